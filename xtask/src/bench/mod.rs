@@ -107,9 +107,9 @@ pub struct Arguments {
     /// Which binary of Consort to measure [default: it is built]
     #[arg(long)]
     program: Option<PathBuf>,
-    /// Another binary of Consort, from before a change say, to measure in the same run
-    #[arg(long)]
-    baseline: Option<PathBuf>,
+    /// Other binaries of Consort, from before a change say, to measure in the same run with the first of the keyspaces
+    #[arg(long, value_delimiter = ',')]
+    baseline: Vec<PathBuf>,
     /// Leave Consort out (to measure the peers alone)
     #[arg(long)]
     without_consort: bool,
@@ -194,9 +194,9 @@ fn start(nursery: &Nursery, program: Option<&Path>, arguments: &Arguments) -> Re
             systems.push(consort(name, program, keyspace)?);
         }
     }
-    if let Some(program) = &arguments.baseline {
+    for (program, number) in arguments.baseline.iter().zip(1..) {
         let keyspace = arguments.keyspaces.first().copied().unwrap_or(Keyspace::Raft);
-        systems.push(consort("baseline", program, keyspace)?);
+        systems.push(consort(format!("baseline-{number}").leak(), program, keyspace)?);
     }
     for peer in &arguments.peers {
         systems.push(System::peer(nursery, *peer, arguments.route, KEYS)?);
