@@ -3,6 +3,8 @@
 //! Chunks of one size leave no gaps in the allocator, whatever leaves grow and shrink, and growing copies nothing. A
 //! piece never crosses from one chunk to the next.
 
+use crate::table::touch::prefetch;
+
 /// The size of a chunk: small beside a leaf, since the last one is half empty on average.
 pub(super) const CHUNK_BYTES: usize = 4096;
 
@@ -26,6 +28,11 @@ impl Arena {
         self.end = start + bytes;
         self.used += bytes;
         start
+    }
+
+    /// Fetches into the cache where the chunks are.
+    pub fn touch(&self) {
+        self.chunks.first().into_iter().chain(self.chunks.last()).for_each(prefetch);
     }
 
     /// The bytes from `start` to the end of their chunk.

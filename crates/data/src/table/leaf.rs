@@ -10,6 +10,7 @@ use bytes::BufMut;
 
 use crate::entry::{APART, Entry, ValueRef};
 use crate::table::arena::Arena;
+use crate::table::touch::prefetch;
 use crate::table::{Position, Weight, apart::Apart};
 use crate::varint::{self, Reader};
 
@@ -91,25 +92,25 @@ impl Leaf {
         guess.min(self.len() - 1)
     }
 
-    /// Loads the slots that [`Leaf::lower_bound`] will look at into the cache, for the most part. What it returns means nothing.
-    pub fn touch_slots(&self, position: Position) -> u32 {
-        // A guess is that far off: the deviation of a binomial distribution of some hundred.
-        const OFF: [isize; 5] = [-12, -6, 0, 6, 12];
+    /// Fetches the slots that [`Leaf::lower_bound`] will look at into the cache, for the most part.
+    pub fn touch_slots(&self, position: Position) {
+        // A guess is that far off: the deviation of a binomial distribution of some hundred. Five slots fit into a cache line.
+        const OFF: [isize; 5] = [-10, -5, 0, 5, 10];
         let (first, last) = self.ends;
         if position <= first || position > last {
-            return 0;
+            return;
         }
+        self.arena.touch();
         let guess = self.guess(position);
-        let touch = |off| guess.checked_add_signed(off).and_then(|index| self.slots.get(index));
-        OFF.iter().filter_map(|&off| touch(off)).fold(0, |sum, slot| sum ^ slot.position_low)
+        let near = |off| guess.checked_add_signed(off).and_then(|index| self.slots.get(index));
+        OFF.into_iter().filter_map(near).for_each(prefetch);
     }
 
-    /// Loads the entry at `index` into the cache, if it is short. What it returns means nothing.
-    pub fn touch_entry(&self, index: usize) -> u8 {
-        const CACHE_LINE: usize = 64;
-        let Some(slot) = self.slots.get(index) else { return 0 };
+    /// Fetches the entry at `index` into the cache: its first hundred bytes, which lie in two lines or three.
+    pub fn touch_entry(&self, index: usize) {
+        let Some(slot) = self.slots.get(index) else { return };
         let bytes = self.arena.tail(slot.offset as usize);
-        bytes[0] ^ bytes[bytes.len().min(CACHE_LINE) - 1]
+        [0, 50, 100].into_iter().filter_map(|at| bytes.get(at)).for_each(prefetch);
     }
 
     /// A range of slots around `guess` in which the lower bound of `position` lies: strides double, so a bad guess costs
