@@ -12,6 +12,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -217,6 +218,8 @@ impl Worker {
 
     /// Runs until the node stops. To be awaited on the worker's own `LocalSet`.
     pub async fn drive(self: Rc<Self>) {
+        // It is only ever set to an earlier time: to set it costs a system call, and most deadlines are gone by the next batch.
+        let mut alarm = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
             self.scheduled.set(false);
             let wake_at = self.batch();
@@ -228,7 +231,14 @@ impl Worker {
                 Some(instant) if instant <= Instant::now() => tokio::task::yield_now().await,
                 Some(instant) => {
                     let deadline = tokio::time::Instant::from_std(instant);
-                    let _ = tokio::time::timeout_at(deadline, self.inbox.notified()).await;
+                    if alarm.is_elapsed() || deadline < alarm.deadline() {
+                        alarm.as_mut().reset(deadline);
+                    }
+                    tokio::select! {
+                        biased;
+                        () = self.inbox.notified() => {}
+                        () = &mut alarm => {}
+                    }
                 }
                 None => self.inbox.notified().await,
             }
@@ -642,7 +652,7 @@ impl Worker {
         }
     }
 
-    /// Gives out what the shard wants done: to the log thread first (it works meanwhile), then to peers, then replies.
+    /// Gives out what the shard wants done: peers, whose answers take longest, are sent theirs before a sync begins here, and clients their replies after that.
     fn hand_out(&self, state: &mut State) {
         let mut outputs = std::mem::take(&mut state.outputs);
         state.outbox.refresh(&self.node.peers, &self.node.context.stats);
@@ -695,12 +705,12 @@ impl Worker {
             }
         }
         state.outputs = outputs;
+        state.outbox.flush(&self.node.context.stats);
         state.log.push(&mut state.jobs);
     }
 
-    /// What was handed out for others goes to them.
+    /// What was handed out for other workers goes to them.
     fn send_off(&self, state: &mut State) {
-        state.outbox.flush(&self.node.context.stats);
         for (worker, batch) in state.for_workers.iter_mut().enumerate() {
             if !batch.requests.is_empty() {
                 batch.other.push(Delivery::Requests(std::mem::take(&mut batch.requests)));

@@ -7,7 +7,7 @@
 //! contract: what is sent while there is no connection, or over the bound of the queue, is dropped and counted.
 //!
 //! The sockets live on worker 0. Drivers of all workers encode what they send into one piece of bytes per peer and batch
-//! ([`Outbox`]) and leave it in the peer's [`Link`]; what arrives goes to the shard of its partition.
+//! ([`Outbox`]) and give it to the peer's [`Link`], which sends it at once if nothing waits there; what arrives goes to the shard of its partition.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -25,6 +25,7 @@ use replication::contract::Input;
 use replication::wire::{self, Message};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::Notify;
 
 use crate::channels::Said;
@@ -94,6 +95,8 @@ struct Queue {
     frames: BytesMut,
     /// Long answers to requests of its clients, a frame each. All else goes between them: the peer is not to miss signs of life for as long as they take.
     answers: VecDeque<BytesMut>,
+    /// The connection, while its task is not in the middle of anything.
+    idle: Option<OwnedWriteHalf>,
 }
 
 impl Link {
@@ -126,10 +129,18 @@ impl Link {
         attempt.checked_rem(addresses.len()).map(|turn| addresses.swap_remove(turn))
     }
 
-    /// Leaves frames to be sent; `frames` is empty afterwards. Returns whether there was room.
-    fn push(&self, frames: &mut BytesMut) -> bool {
+    /// Sends frames, or leaves them to be sent; `frames` is empty afterwards. Returns whether there was room.
+    fn push(&self, frames: &mut BytesMut, stats: &Stats) -> bool {
         let mut queue = self.lock();
         if queue.frames.is_empty() {
+            // The connection's task would have its turn only after all clients have their replies. It gets what is left, and meets any error again.
+            let sent = queue.idle.as_ref().and_then(|idle| idle.try_write(frames).ok()).unwrap_or(0);
+            stats.peer_bytes_out.add(sent as u64);
+            if sent == frames.len() {
+                give_back(frames);
+                return true;
+            }
+            frames.advance(sent);
             std::mem::swap(&mut queue.frames, frames);
         } else if queue.frames.len() + frames.len() <= QUEUE_BYTES {
             queue.frames.extend_from_slice(frames);
@@ -327,7 +338,7 @@ impl Outbox {
     /// Leaves everything with the links.
     pub fn flush(&mut self, stats: &Stats) {
         for (_, link, bytes) in &mut self.links {
-            if !bytes.is_empty() && !link.push(bytes) {
+            if !bytes.is_empty() && !link.push(bytes, stats) {
                 stats.peer_drops.add(1);
             }
         }
@@ -354,7 +365,6 @@ pub async fn keep_sending(worker: Rc<Worker>, link: Arc<Link>) {
                 tracing::info!(peer = link.name, id = %hexadecimal(link.id), "connected");
                 let error = send(stream, &link, &node.context.stats).await;
                 link.connected.store(false, Ordering::Release);
-                link.forget();
                 node.context.cluster.set_alive(link.id, false);
                 worker.peer_lost(link.id);
                 tracing::info!(peer = link.name, %error, "connection lost");
@@ -448,11 +458,20 @@ pub async fn ask_to_join(
 }
 
 /// Sends what is left in the link until the connection breaks.
-async fn send(mut stream: TcpStream, link: &Link, stats: &Stats) -> io::Error {
-    let (mut reader, mut writer) = stream.split();
+async fn send(stream: TcpStream, link: &Link, stats: &Stats) -> io::Error {
+    /// The connection ends with this task, however that does.
+    struct Forgets<'a>(&'a Link);
+    impl Drop for Forgets<'_> {
+        fn drop(&mut self) {
+            self.0.forget();
+        }
+    }
+    let _forgets = Forgets(link);
+    let (mut reader, mut writer) = stream.into_split();
     let mut scratch = [0; 64];
     let mut frames = BytesMut::new();
     loop {
+        link.lock().idle = Some(writer);
         tokio::select! {
             biased;
             () = link.notify.notified() => {}
@@ -465,6 +484,7 @@ async fn send(mut stream: TcpStream, link: &Link, stats: &Stats) -> io::Error {
         if link.closed.load(Ordering::Acquire) {
             return io::Error::other("it is no member any more");
         }
+        writer = link.lock().idle.take().expect("only this task takes it");
         loop {
             let answer = link.take(&mut frames);
             for bytes in [Some(&frames), answer.as_ref()].into_iter().flatten() {
@@ -755,129 +775,4 @@ fn deliver(worker: &Worker, hello: &Hello, message: Message) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn frames(buffer: &mut BytesMut) -> io::Result<Vec<Bytes>> {
-        std::iter::from_fn(|| next_frame(buffer).transpose()).collect()
-    }
-
-    #[test]
-    fn frames_are_found_however_the_bytes_come() {
-        let messages = [&b"abc"[..], b"", b"d"];
-        let bytes: Vec<u8> =
-            messages.iter().flat_map(|message| [&header(message)[..], message].concat()).collect();
-        for cut in 0..bytes.len() {
-            let mut buffer = BytesMut::from(&bytes[..cut]);
-            let mut found = frames(&mut buffer).unwrap();
-            buffer.extend_from_slice(&bytes[cut..]);
-            found.extend(frames(&mut buffer).unwrap());
-            assert_eq!(found, messages);
-        }
-    }
-
-    /// Whichever bit is wrong, no message comes of it, and nothing is waited for.
-    #[test]
-    fn damage_ends_the_connection() {
-        let bytes = [&header(b"abc")[..], b"abc"].concat();
-        for bit in 0..8 * bytes.len() {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            let error = next_frame(&mut BytesMut::from(damaged.as_slice())).unwrap_err();
-            assert!(error.to_string().ends_with("is damaged"), "bit {bit}: {error}");
-        }
-        let mut endless = [0xff; HEADER_BYTES];
-        let sum = crc32fast::hash(&endless[..8]).to_le_bytes();
-        endless[8..].copy_from_slice(&sum);
-        assert!(next_frame(&mut BytesMut::from(&endless[..])).is_err());
-    }
-
-    #[test]
-    fn what_was_said_before_members_changed_is_sent() {
-        let (peers, stats, mut outbox) = (Peers::default(), Stats::default(), Outbox::default());
-        let two = || vec![(NodeId(2), "n2".to_string(), Vec::new())];
-        let link = peers.follow(two()).remove(0);
-        link.connected.store(true, Ordering::Release);
-        outbox.refresh(&peers, &stats);
-        outbox.send(NodeId(2), &Message::Many(Vec::new()), &stats);
-        assert!(peers.follow(two()).is_empty(), "it is the same way");
-        outbox.refresh(&peers, &stats);
-        outbox.send(NodeId(2), &Message::Many(Vec::new()), &stats);
-        outbox.flush(&stats);
-        let mut sent = BytesMut::new();
-        link.take(&mut sent);
-        assert_eq!((frames(&mut sent).unwrap().len(), stats.peer_drops.get()), (2, 0));
-    }
-
-    #[test]
-    fn a_queue_keeps_the_order_and_takes_no_more_than_its_bound() {
-        let link = Link::new(NodeId(1), "n1".into(), Vec::new(), Arc::default());
-        let piece = |byte: u8, length: usize| BytesMut::from(vec![byte; length].as_slice());
-        assert!(link.push(&mut BytesMut::zeroed(QUEUE_BYTES + 1)), "one piece always fits");
-        assert!(!link.push(&mut piece(2, 1)));
-        let mut taken = BytesMut::new();
-        link.take(&mut taken);
-        assert_eq!(taken.len(), QUEUE_BYTES + 1);
-        let mut pieces = [piece(1, 3), piece(2, 2), piece(3, 1)];
-        for piece in &mut pieces {
-            assert!(link.push(piece));
-            assert!(piece.is_empty());
-        }
-        taken.clear();
-        link.take(&mut taken);
-        assert_eq!(taken[..], [1, 1, 1, 2, 2, 3]);
-    }
-
-    /// They take long on their way: several wait for one another, and all else goes before them.
-    #[test]
-    fn long_answers_wait_apart_and_take_nothing_with_them() {
-        let (peers, stats, mut outbox) = (Peers::default(), Stats::default(), Outbox::default());
-        let link = peers.follow(vec![(NodeId(2), "n2".to_string(), Vec::new())]).remove(0);
-        link.connected.store(true, Ordering::Release);
-        outbox.refresh(&peers, &stats);
-        let value = Bytes::from(vec![b'v'; 40 << 20]);
-        for sequence in 0..3 {
-            let (value, seen) = (value.clone(), Bytes::new());
-            let answer = Message::Forwarded { sequence, sender_incarnation: 7, outcome: 0, value, seen };
-            outbox.send(NodeId(2), &answer, &stats);
-            outbox.send(NodeId(2), &Message::Many(Vec::new()), &stats);
-            outbox.flush(&stats);
-        }
-        let (mut others, mut answers) = (BytesMut::new(), Vec::new());
-        while let Some(answer) = link.take(&mut others) {
-            answers.push(answer);
-            if answers.len() == 1 {
-                assert_eq!(frames(&mut others).unwrap().len(), 3, "all of them go with the first");
-            }
-        }
-        assert!(answers.iter().all(|answer| answer.len() > value.len()));
-        assert_eq!((answers.len(), stats.peer_drops.get()), (3, 0));
-    }
-
-    #[test]
-    fn a_long_message_without_room_is_lost_alone() {
-        let (peers, stats, mut outbox) = (Peers::default(), Stats::default(), Outbox::default());
-        let link = peers.follow(vec![(NodeId(2), "n2".to_string(), Vec::new())]).remove(0);
-        link.connected.store(true, Ordering::Release);
-        outbox.refresh(&peers, &stats);
-        assert!(link.push(&mut BytesMut::zeroed(QUEUE_BYTES / 2)));
-        let forward = |call: Bytes| Message::Forward {
-            partition: CATALOGUE,
-            receiver_incarnation: 7,
-            sequence: 0,
-            generation: 0,
-            origin: 0,
-            deadline_ms: 0,
-            layout: 0,
-            call,
-        };
-        for length in [10, LONG_BYTES, 10] {
-            outbox.send(NodeId(2), &forward(Bytes::from(vec![0; length])), &stats);
-        }
-        outbox.flush(&stats);
-        let mut sent = BytesMut::new();
-        link.take(&mut sent);
-        sent.advance(QUEUE_BYTES / 2);
-        assert_eq!((frames(&mut sent).unwrap().len(), stats.peer_drops.get()), (2, 1));
-    }
-}
+mod tests;
