@@ -18,12 +18,8 @@ use crate::bench;
 pub fn run() -> Result<(), String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("."));
     let folder = bench::target_folder(root).join("pgo");
-    let host = host()?;
-    let tool = Path::new(&printed("rustc", &["--print", "sysroot"])?)
-        .join(format!("lib/rustlib/{host}/bin/llvm-profdata"));
-    if !tool.exists() {
-        return Err(format!("{} is missing: rustup component add llvm-tools", tool.display()));
-    }
+    let host = of_compiler("host")?;
+    let tool = profile_tool(&host)?;
     let (counts, profile) = (folder.join("counts"), folder.join("consort.profdata"));
     // What other code has counted says nothing of this.
     if counts.exists() {
@@ -68,14 +64,10 @@ struct Bolt {
 impl Bolt {
     /// Looks for them: distributions add LLVM's version to the names. The newest is taken.
     fn find() -> Option<Bolt> {
-        let path = env::var_os("PATH")?;
         let tools = |suffix: &str| {
-            let found = |name: String| {
-                env::split_paths(&path).map(|folder| folder.join(&name)).find(|file| file.exists())
-            };
             Some(Bolt {
-                bolt: found(format!("llvm-bolt{suffix}"))?,
-                merge: found(format!("merge-fdata{suffix}"))?,
+                bolt: installed(&format!("llvm-bolt{suffix}"))?,
+                merge: installed(&format!("merge-fdata{suffix}"))?,
             })
         };
         tools("").or_else(|| (16..100).rev().find_map(|version| tools(&format!("-{version}"))))
@@ -134,11 +126,29 @@ fn build(root: &Path, folder: &Path, host: &str, flags: &str) -> Result<PathBuf,
     Ok(folder.join(host).join("release/consort"))
 }
 
-/// For which system this compiler builds if nobody says otherwise.
-fn host() -> Result<String, String> {
+/// What the compiler says of itself under this heading.
+fn of_compiler(heading: &str) -> Result<String, String> {
     let version = printed("rustc", &["-vV"])?;
-    let host = version.lines().find_map(|line| line.strip_prefix("host: "));
-    host.map(str::to_owned).ok_or_else(|| format!("rustc -vV names no host: {version}"))
+    let found = version.lines().find_map(|line| line.strip_prefix(heading)?.strip_prefix(": "));
+    found.map(str::to_owned).ok_or_else(|| format!("rustc -vV names no {heading}: {version}"))
+}
+
+/// `llvm-profdata`: that of the toolchain, or the distribution's for the same version of LLVM.
+fn profile_tool(host: &str) -> Result<PathBuf, String> {
+    let own = Path::new(&printed("rustc", &["--print", "sysroot"])?)
+        .join(format!("lib/rustlib/{host}/bin/llvm-profdata"));
+    if own.exists() {
+        return Ok(own);
+    }
+    let version = of_compiler("LLVM version")?;
+    let major = version.split('.').next().unwrap_or_default();
+    installed(&format!("llvm-profdata-{major}")).ok_or_else(|| {
+        format!("llvm-profdata is missing: rustup component add llvm-tools, or apt install llvm-{major}")
+    })
+}
+
+fn installed(program: &str) -> Option<PathBuf> {
+    env::split_paths(&env::var_os("PATH")?).map(|folder| folder.join(program)).find(|file| file.exists())
 }
 
 fn printed(program: &str, arguments: &[&str]) -> Result<String, String> {

@@ -139,7 +139,7 @@ impl Measurement {
                 let _ = writeln!(out, "  {:15} {} failed, first: {failure}", "", row.failures);
             }
         }
-        if let Some(ratios) = ratios(&figures) {
+        for ratios in ratios(&figures) {
             let _ = writeln!(out, "  {ratios}");
         }
         out
@@ -186,14 +186,16 @@ fn spread(values: &[f64]) -> f64 {
     if values.is_empty() { 0.0 } else { (largest - smallest) / median(values).max(1e-9) }
 }
 
-/// The throughput of Consort as a multiple of each other system's.
-fn ratios(figures: &[Figures]) -> Option<String> {
-    let own = figures.iter().find(|row| row.system == "consort")?;
-    let others = figures.iter().filter(|row| row.system != "consort");
-    let ratios: Vec<String> = others
-        .map(|row| format!("consort/{} {:.2}", row.system, own.throughput / row.throughput.max(1e-9)))
-        .collect();
-    if ratios.is_empty() { None } else { Some(ratios.join("   ")) }
+/// A line for each cluster of Consort: its throughput as a multiple of each other system's.
+fn ratios(figures: &[Figures]) -> Vec<String> {
+    let (own, others): (Vec<_>, Vec<_>) = figures.iter().partition(|row| row.system.starts_with("consort"));
+    let line = |own: &Figures| {
+        let ratio = |row: &&Figures| {
+            format!("{}/{} {:.2}", own.system, row.system, own.throughput / row.throughput.max(1e-9))
+        };
+        others.iter().map(ratio).collect::<Vec<_>>().join("   ")
+    };
+    own.into_iter().map(line).filter(|line| !line.is_empty()).collect()
 }
 
 /// Memory and restart of one system with many keys.

@@ -12,7 +12,14 @@ use super::systems::{Keyspace, Route, System};
 use super::wire::Operation;
 use super::wire::resp::Client;
 
-const KEYSPACES: [Keyspace; 4] = [Keyspace::Raft, Keyspace::Async, Keyspace::Multi, Keyspace::Leaderless];
+const KEYSPACES: [Keyspace; 6] = [
+    Keyspace::Raft,
+    Keyspace::Sync,
+    Keyspace::Async,
+    Keyspace::Relaxed,
+    Keyspace::Multi,
+    Keyspace::Leaderless,
+];
 const KEYS: u32 = 100_000;
 const CONNECTIONS: usize = 50;
 const EACH: Duration = Duration::from_secs(3);
