@@ -195,6 +195,10 @@ pub struct Timing {
     pub heartbeat: Duration,
     /// How long a client's command may take before it is refused or unknown.
     pub request_timeout: Duration,
+    /// How long a write waits at the most for those of other clients.
+    pub commit_delay: Duration,
+    /// How often at the most asynchronous replicas are sent new writes.
+    pub ship_interval: Duration,
 }
 
 /// How the log is kept.

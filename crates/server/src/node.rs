@@ -582,6 +582,8 @@ fn make_shard(index: usize, node: &Node, recovered: Vec<Recovered>) -> Shard {
         hint_bytes: config.hints.bytes,
         hint_window: config.hints.window,
         hot_reads: config.hot_reads,
+        commit_delay: config.timing.commit_delay,
+        ship_interval: config.timing.ship_interval,
         telling: node.context.telling.clone(),
         founding: node.founding_catalogue(),
         #[cfg(feature = "planted-bugs")]

@@ -12,6 +12,7 @@ pub struct Counters {
 
 /// Everything that must have happened at least once over a fair number of seeds.
 pub const EXPECTED: &[&str] = &[
+    "client.anticipated",
     "client.done",
     "client.refused",
     "client.retried",

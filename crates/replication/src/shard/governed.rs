@@ -408,6 +408,7 @@ impl Shard {
 
     pub(super) fn give_up(&mut self, partition: PartitionId) {
         let Some(mut replica) = self.replicas.remove(&partition) else { return };
+        self.gather.note(partition, None);
         let (promises, newest_snapshot) = replica.give_up(&mut self.outbox);
         self.gate.forget(partition);
         self.touched.remove(&partition);

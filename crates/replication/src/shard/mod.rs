@@ -7,8 +7,10 @@
 //!
 //! A strategy is a variant of [`Strategy`], chosen in one place ([`Shard::new`]); nothing else here asks which one it is.
 
+mod anticipation;
 pub(crate) mod balance;
 pub(crate) mod call;
+mod finish;
 mod forward;
 mod gather;
 mod governed;
@@ -32,7 +34,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use data::Table;
 
-use crate::catalogue::{CATALOGUE, Catalogue};
+use crate::catalogue::Catalogue;
 use crate::configuration::Group;
 use crate::consistency::{Consistency, Seen};
 use crate::contract::{Input, Lost, Output, Reply, Request, Telling};
@@ -101,6 +103,10 @@ pub struct Options {
     /// How long a write waits at the most for others to share a log batch and frames with, while earlier ones are under
     /// way ([`gather`]). Zero: not at all.
     pub gather: Duration,
+    /// How long it waits at the most for clients that are about to write again ([`anticipation`]). Zero: not at all.
+    pub commit_delay: Duration,
+    /// Primaries that acknowledge alone send their members new writes no more often than this, unless a client waits for it.
+    pub ship_interval: Duration,
     /// What is to be told of keys.
     pub telling: Arc<Telling>,
     /// Tell every applied entry (for the simulator's oracles).
@@ -113,6 +119,11 @@ pub struct Options {
 }
 
 impl Options {
+    /// The default of [`Options::commit_delay`].
+    pub const COMMIT_DELAY: Duration = Duration::from_millis(8);
+    /// The default of [`Options::ship_interval`].
+    pub const SHIP_INTERVAL: Duration = Duration::from_millis(5);
+
     /// The defaults of a node.
     pub fn new(node: NodeId, incarnation: u64, seed: u64) -> Options {
         Options {
@@ -130,6 +141,8 @@ impl Options {
             hint_window: Duration::from_secs(3 * 3600),
             hot_reads: 0,
             gather: Duration::from_millis(2),
+            commit_delay: Options::COMMIT_DELAY,
+            ship_interval: Options::SHIP_INTERVAL,
             telling: Arc::default(),
             announce_applied: false,
             #[cfg(any(test, feature = "planted-bugs"))]
@@ -160,8 +173,6 @@ pub struct Shard {
     peers: Peers,
     forwards: Forwards,
     gather: Gather,
-    /// The same for what primaries that acknowledge alone send to their members.
-    ship: Gather,
     gate: Gate,
     outbox: Outbox,
     arrivals: u64,
@@ -289,8 +300,7 @@ impl Shard {
         let peers = Peers::new(alive_interval, options.raft.election_timeout * 2, now.time);
         let mut shard = Shard {
             forwards: Forwards::new(options.lane),
-            gather: Gather::new(Strategy::under_way, options.gather),
-            ship: Gather::new(Strategy::to_ship, options.gather),
+            gather: Gather::new(&options),
             options,
             placement: placement.clone(),
             touched: replicas.keys().copied().collect(),
@@ -722,64 +732,6 @@ impl Shard {
         }
     }
 
-    /// Ends a batch of inputs: gives out what is to be sent and persisted for all of them.
-    pub fn finish(&mut self, now: Now, outputs: &mut Vec<Output>) {
-        let gathering = (
-            self.gather.begin(&self.replicas, &mut self.touched, now.time),
-            self.ship.begin(&self.replicas, &mut self.touched, now.time),
-        );
-        let may_differ = self.touched.contains(&CATALOGUE);
-        self.finish_replicas(gathering, now);
-        if may_differ && self.read_catalogue(now) {
-            // Partitions came and went.
-            self.finish_replicas(gathering, now);
-        }
-        for partition in std::mem::take(&mut self.outbox.forsaken) {
-            // It is opened again once that is durable.
-            self.give_up(partition);
-        }
-        self.release_hints(now);
-        self.tell_reports(now);
-        self.keep_lost();
-        self.settle(now, outputs);
-        self.gate.flush(&mut self.outbox, outputs);
-        self.note_given_up();
-    }
-
-    /// Partitions that come about are here when this ends, before it is looked at which ought to be.
-    fn finish_replicas(&mut self, gathering: (bool, bool), now: Now) {
-        self.finish_touched(gathering, now);
-        while self.deliver(now) {
-            self.finish_touched(gathering, now);
-        }
-    }
-
-    fn finish_touched(&mut self, (gathering, keeps_back): (bool, bool), now: Now) {
-        for partition in std::mem::take(&mut self.touched) {
-            let Some(replica) = self.replicas.get_mut(&partition) else {
-                match partition.hinted() {
-                    None => self.finish_primary(partition, now),
-                    Some(_) => self.finish_hints(partition, now),
-                }
-                continue;
-            };
-            replica.gather(gathering);
-            replica.keep_back(keeps_back);
-            replica.finish(now, &mut self.outbox);
-            self.gather.note(partition, replica, now.time);
-            self.ship.note(partition, replica, now.time);
-            let (at, has_snapshot) = (replica.wake_at(now), replica.has_snapshot());
-            let was_read = replica.has_relaxed_reads();
-            self.set_timer(partition, at);
-            if has_snapshot {
-                self.note_durable(partition);
-            }
-            if was_read && self.options.hot_reads > 0 {
-                self.heat.arm(now.time);
-            }
-        }
-    }
-
     /// Deadlines move away with every sign of life, so a timer is only ever moved to an earlier time: one that goes off
     /// too early finds nothing due and is set anew.
     fn set_timer(&mut self, partition: PartitionId, at: Time) {
@@ -801,12 +753,16 @@ impl Shard {
             .min(self.peers.wake_at())
             .min(self.forwards.wake_at())
             .min(self.gather.wake_at())
-            .min(self.ship.wake_at())
             .min(self.heat.wake_at())
             .min(self.governed.wake_at())
             .min(self.releases_at)
             .min(self.forwards.next_sweep)
             .min(self.next_hand_over)
+    }
+
+    /// Do writes wait for those of other clients, and for nothing else ([`Options::commit_delay`])?
+    pub fn delays_writes(&self) -> bool {
+        self.gather.delays_writes()
     }
 
     /// The replica that wants to be woken first, if one does.

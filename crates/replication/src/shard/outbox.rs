@@ -189,6 +189,8 @@ pub(crate) struct Outbox {
     pub homes: Arc<Placement>,
     /// Requests that are settled.
     pub answers: Vec<(Requester, Reply)>,
+    /// Whose writes were proposed ([`Work::origin`]).
+    pub writers: Vec<u64>,
     /// What sessions have seen by answers that came from other nodes.
     pub seen: BTreeMap<RequestId, Seen>,
     /// Requests whose time is over, and that have had no effect.

@@ -200,20 +200,16 @@ impl Strategy {
         each!(self, replica => replica.wake_at(now))
     }
 
-    pub fn keep_back(&mut self, keeps_back: bool) {
-        each!(self, replica => replica.keep_back(keeps_back))
+    pub fn hold(&mut self, writes: raft::Hold, shipments: raft::Hold) {
+        each!(self, replica => replica.hold(writes, shipments))
     }
 
-    pub fn to_ship(&self) -> (u64, u64) {
+    pub fn to_ship(&self) -> raft::Backlog {
         each!(self, replica => replica.to_ship())
     }
 
-    pub fn gather(&mut self, gathering: bool) {
-        each!(self, replica => replica.gather(gathering))
-    }
-
-    pub fn under_way(&self) -> (u64, u64) {
-        each!(self, replica => replica.under_way())
+    pub fn to_commit(&self) -> raft::Backlog {
+        each!(self, replica => replica.to_commit())
     }
 
     pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {

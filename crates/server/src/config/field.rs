@@ -304,6 +304,22 @@ pub const FIELDS: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "timing.commit_delay",
+        about: "How long a write to a raft or primary-replica keyspace waits at the most for other clients that are about to write again, so that all share one sync. A client that is alone never waits, and a node stops waiting while the others do not come. 0: never, which gives the shortest tail of latencies where writes come independently of each other.",
+        accepts: "a duration from 0 to 50ms",
+        set: |draft, text| put(&mut draft.config.timing.commit_delay, duration(text, 0, 50)?),
+        get: |config| quoted(&format_duration(config.timing.commit_delay)),
+        secret: false,
+    },
+    Field {
+        path: "timing.ship_interval",
+        about: "Primaries of ACK async keyspaces send new writes to their replicas no more often than this, unless a client waits for it (WAIT, CLIENT ACK). A worker that has sent none for so long sends at once. Under load a failover may lose what was acknowledged in this time, beside what is on its way; it counts as lag, so keep MAX-LAG-MS well above it. Shorter takes more processor time.",
+        accepts: "a duration from 0 to 50ms",
+        set: |draft, text| put(&mut draft.config.timing.ship_interval, duration(text, 0, 50)?),
+        get: |config| quoted(&format_duration(config.timing.ship_interval)),
+        secret: false,
+    },
+    Field {
         path: "storage.snapshot_log_bytes",
         about: "A partition takes a snapshot when its log holds more than this (or than its data, if that is more). Smaller restarts faster and writes snapshots more often. The log takes up to about partitions x this on disk. Replicas that all take writes keep up to four times this in memory for one that is silent.",
         accepts: "a size from 4KiB to 64GiB",

@@ -104,6 +104,8 @@ fn defaults() -> Config {
             election_timeout: Duration::from_millis(300),
             heartbeat: Duration::from_millis(60),
             request_timeout: Duration::from_secs(4),
+            commit_delay: replication::shard::Options::COMMIT_DELAY,
+            ship_interval: replication::shard::Options::SHIP_INTERVAL,
         },
         storage: Storage { snapshot_log_bytes: 64 << 20, segment_bytes: 64 << 20 },
         tokens: Tokens { retention: Duration::from_secs(600), limit: 100_000 },

@@ -95,6 +95,8 @@ impl Scenario {
             max_apply_entries: *random.pick(&[1, 16, 4096]),
             quiet_after: *random.pick(&[150, 500, 2000]) * MILLISECOND,
             quick_start: false,
+            commit_delay: 0,
+            ship_interval: 0,
         };
         // Every third is like that.
         consensus.quick_start = consensus.max_apply_entries > 16;
@@ -133,6 +135,8 @@ impl Scenario {
             // Not drawn: seeds stay what they were.
             scenario.workload.queue_per_mille = 150;
         }
+        scenario.consensus.commit_delay = [0, 1, 8, 8, 50][(scenario.chance / 7 % 5) as usize] * MILLISECOND;
+        scenario.consensus.ship_interval = [0, 5, 5, 50][(scenario.chance / 35 % 4) as usize] * MILLISECOND;
         scenario
     }
 }

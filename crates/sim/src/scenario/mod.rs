@@ -133,6 +133,12 @@ pub struct Consensus {
     /// A leader with nothing to do falls quiet after so long.
     #[serde(with = "text::milliseconds")]
     pub quiet_after: TrueTime,
+    /// A write waits for those of other clients for so long at the most.
+    #[serde(default, with = "text::milliseconds")]
+    pub commit_delay: TrueTime,
+    /// Asynchronous replicas are sent new writes no more often than this.
+    #[serde(default, with = "text::milliseconds")]
+    pub ship_interval: TrueTime,
 }
 
 /// What a run is made of.

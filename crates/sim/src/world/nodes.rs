@@ -42,6 +42,8 @@ impl World {
         }
         options.snapshot_log_bytes = self.scenario.snapshot_log_bytes;
         options.announce_applied = true;
+        options.commit_delay = Duration::from_nanos(self.scenario.consensus.commit_delay);
+        options.ship_interval = Duration::from_nanos(self.scenario.consensus.ship_interval);
         options.hot_reads = self.scenario.hot_reads;
         if self.scenario.is_sloppy() {
             let chance = self.scenario.chance;
@@ -179,6 +181,9 @@ impl World {
         process.step_planned = false;
         let outputs = process.step(now);
         let more = !process.is_idle();
+        if process.shard.delays_writes() {
+            self.counters.add("client.anticipated");
+        }
         self.on_outputs(node, life, outputs)?;
         if self.process(node, life).is_some() {
             if more {

@@ -65,9 +65,7 @@ impl Raft {
     fn finish_leading(&mut self, now: Time) {
         self.advance_appointed(now);
         self.leave_joint_if_committed(now);
-        if !self.gathering {
-            self.log.release();
-        }
+        self.release_gathered();
         #[cfg(any(test, feature = "planted-bugs"))]
         if self.has_bug(super::Bug::OwnLogBeforeDurable) {
             self.advance_commit();

@@ -9,7 +9,7 @@
 //!
 //! - `start`: the log on disk begins after it. `written`: handed out to be made durable; `durable`: is. `held`, in between: would
 //!   survive the death of the process.
-//! - `released`: what may be sent and written; a leader gathers what comes after it ([`super::Raft::gather`]).
+//! - `released`: what may be sent and written; a leader gathers what comes after it ([`super::Raft::hold`]).
 //! - In memory are at least all entries that are not applied or not durable, and before them an applied tail of bounded
 //!   size for followers a little behind. It may reach back before `start`.
 //! - The terms of all entries on disk or in memory (and of the one before the first) are known, as a list of runs.

@@ -18,6 +18,7 @@ mod appointed;
 mod bug;
 mod elect;
 mod finish;
+mod hold;
 mod lead;
 mod log;
 mod membership;
@@ -38,6 +39,7 @@ mod write;
 pub use appointed::Lag;
 #[cfg(any(test, feature = "planted-bugs"))]
 pub use bug::Bug;
+pub use hold::{Backlog, Hold};
 pub use message::Message;
 pub use types::{
     Effects, Entry, EntryKind, Fetch, HardState, Initial, Membership, Options, PersistToken, ProposeRefused,
@@ -52,6 +54,7 @@ use crate::random::Random;
 use crate::time::Time;
 use crate::{NodeId, PartitionId};
 use finish::Outbox;
+use hold::Holding;
 use lead::Leading;
 use log::Log;
 use membership::Memberships;
@@ -89,10 +92,7 @@ pub struct Raft {
     patience: Duration,
     quiet: bool,
     disk_full: bool,
-    /// What clients propose is neither sent nor written for now.
-    gathering: bool,
-    /// What no client waits for is not sent to members for now.
-    keeps_back: bool,
+    holding: Holding,
     /// Something is to be done with the group for which it has to stay awake.
     busy: bool,
     /// How fast new members are sent old entries; and did one have to wait for that?
@@ -182,8 +182,7 @@ impl Raft {
             patience: Duration::ZERO,
             quiet: false,
             disk_full: false,
-            gathering: false,
-            keeps_back: false,
+            holding: Holding::default(),
             busy: false,
             copies: Pace::default(),
             copies_wait: false,
@@ -284,45 +283,9 @@ impl Raft {
         if self.is_appointed() { self.log.terms_up_to(index) } else { Vec::new() }
     }
 
-    /// From the next [`Raft::finish`] on, does a leader keep what is proposed to itself? What has been gathered goes out,
-    /// with everything after it, in the first `finish` without. Entries of the protocol's own never wait, nor does what
-    /// stands before them.
-    pub fn gather(&mut self, gathering: bool) {
-        self.gathering = gathering;
-    }
-
-    /// From the next [`Raft::finish`] on, does a primary that acknowledges alone send its members nothing new?
-    pub fn keep_back(&mut self, keeps_back: bool) {
-        self.keeps_back = keeps_back;
-    }
-
-    /// How many entries such a primary has sent that are not answered, and how many it has not sent, to the member of whom that is
-    /// most.
-    pub fn to_ship(&self) -> (u64, u64) {
-        let Some(leading) = self.leading.as_ref().filter(|_| self.nobody_waits_for_members()) else {
-            return (0, 0);
-        };
-        let replicating = leading.progress.values().filter(|progress| progress.is_replicating());
-        let released = self.log.released();
-        replicating.fold((0, 0), |(sent, kept), progress| {
-            let next = progress.next_index.min(released + 1);
-            (sent.max(next - 1 - progress.held.min(next - 1)), kept.max(released + 1 - next))
-        })
-    }
-
     /// Is something to be done with the group, so that its leader must not fall quiet?
     pub fn keep_awake(&mut self, busy: bool) {
         self.busy = busy;
-    }
-
-    /// How many entries a leader has sent that are not committed, and how many it has gathered.
-    pub fn under_way(&self) -> (u64, u64) {
-        match self.leading {
-            Some(_) => {
-                (self.log.released().saturating_sub(self.commit), self.log.last_index() - self.log.released())
-            }
-            None => (0, 0),
-        }
     }
 
     /// May others count on what this replica holds? Not if neither the latest membership that it knows to be committed nor

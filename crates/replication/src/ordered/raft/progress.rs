@@ -45,6 +45,8 @@ pub(super) struct Progress {
     pub heard_at: Time,
     /// The commit index it was told last, and that it has reported.
     pub commit_sent: u64,
+    /// Reads there wait until it has applied so much.
+    pub read_index: u64,
     pub commit_known: u64,
     /// The connection to it broke, and nothing was heard of it since.
     pub lost: bool,
@@ -80,6 +82,7 @@ impl Progress {
             acked_round: 0,
             heard_at: now,
             commit_sent: 0,
+            read_index: 0,
             commit_known: 0,
             lost: false,
             refuses: false,

@@ -210,6 +210,11 @@ impl Raft {
         match (asker, answer) {
             (Asker::Ticket(ticket), answer) => self.outbox.reads.push((ticket, answer)),
             (Asker::Batch { node, batch }, Ok(index)) => {
+                if let Some(progress) =
+                    self.leading.as_mut().and_then(|leading| leading.progress.get_mut(&node))
+                {
+                    progress.read_index = index;
+                }
                 self.send(node, Message::ReadIndexOk { term: self.term(), batch, index });
             }
             (Asker::Batch { .. }, Err(ReadRefused)) => {}

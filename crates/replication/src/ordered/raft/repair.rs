@@ -21,6 +21,7 @@ impl Raft {
         let Some(mut leading) = self.leading.take() else { return };
         let mut waits_for_disk = Vec::new();
         self.copies_wait = false;
+        self.holding.untold = 0;
         for (&node, progress) in &mut leading.progress {
             let mut round = || leading.rounds.open(now);
             match progress.mode {
@@ -69,7 +70,7 @@ impl Raft {
         round: &mut impl FnMut() -> u64,
     ) -> Option<usize> {
         let is_new = !self.membership().is_voter(node);
-        if self.keeps_back && !self.outbox.hurries && self.nobody_waits_for_members() {
+        if self.holds_shipment(progress) {
             return None;
         }
         while progress.is_replicating()
@@ -143,10 +144,15 @@ impl Raft {
         self.outbox.send.push((node, append));
     }
 
-    /// Followers apply soon: tells what is committed, if no append just did.
+    /// Followers apply soon: tells what is committed, if no append just did or is about to.
     fn announce_commit(&mut self, node: NodeId, progress: &mut Progress) {
         let commit = self.stable().min(progress.match_index);
-        if commit > progress.commit_sent {
+        if commit <= progress.commit_sent {
+            return;
+        }
+        if self.holds_commit(progress) {
+            self.holding.untold += 1;
+        } else {
             progress.commit_sent = commit;
             self.outbox.send.push((node, Message::Commit { term: self.term(), commit }));
         }

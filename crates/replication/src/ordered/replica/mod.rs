@@ -428,24 +428,19 @@ impl Replica {
         self.raft.is_removed()
     }
 
-    /// Keeps what is proposed from now on back ([`Raft::gather`]).
-    pub fn gather(&mut self, gathering: bool) {
-        self.raft.gather(gathering);
+    /// See [`Raft::hold`].
+    pub fn hold(&mut self, writes: raft::Hold, shipments: raft::Hold) {
+        self.raft.hold(writes, shipments);
     }
 
-    /// Sends members nothing that no client waits for ([`Raft::keep_back`]).
-    pub fn keep_back(&mut self, keeps_back: bool) {
-        self.raft.keep_back(keeps_back);
-    }
-
-    /// Writes sent to members and not answered, and writes not sent, where no client waits for that ([`Raft::to_ship`]).
-    pub fn to_ship(&self) -> (u64, u64) {
+    /// See [`Raft::to_ship`].
+    pub fn to_ship(&self) -> raft::Backlog {
         self.raft.to_ship()
     }
 
-    /// Writes sent and not committed, and writes kept back ([`Raft::under_way`]).
-    pub fn under_way(&self) -> (u64, u64) {
-        self.raft.under_way()
+    /// See [`Raft::to_commit`].
+    pub fn to_commit(&self) -> raft::Backlog {
+        self.raft.to_commit()
     }
 
     /// Ends a batch: asks the consensus what came of it, applies, answers.

@@ -200,6 +200,7 @@ impl Replica {
         }
         match self.raft.propose(bytes, now.time) {
             Ok(index) => {
+                outbox.writers.push(work.origin);
                 if let Some(mutation) = &mutation {
                     self.note_proposed(index, mutation);
                 }

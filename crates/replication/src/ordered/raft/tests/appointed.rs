@@ -594,3 +594,29 @@ fn who_holds_what_a_primary_by_force_lacks_answers_no_read_before_it_has_given_t
         assert_eq!(*reads, [(5, answer)]);
     }
 }
+
+#[test]
+fn who_waits_for_members_to_have_a_gathered_write_still_does_when_it_goes_out() {
+    let mut one = leading(&[1, 2], Acknowledgement::Async);
+    one.raft.hold(Hold::Entries, Hold::EntriesAndCommit);
+    one.raft.hurry();
+    one.propose("x");
+    one.raft.hold(Hold::Nothing, Hold::EntriesAndCommit);
+    let sent = one.finish().send.iter().filter(|(to, _)| to.0 == 2).map(|(_, message)| message);
+    let sent: Vec<_> = sent.collect();
+    assert!(matches!(sent[..], [Message::Append { .. }, Message::Wake { .. }]), "{sent:?}");
+}
+
+#[test]
+fn what_was_read_from_the_disk_for_a_member_is_sent_between_shipments() {
+    let mut one = leading(&[1], Acknowledgement::Async);
+    let round = one.round_to(2);
+    let payload = Bytes::from(vec![0; 2 * Options::default().memory_tail_bytes]);
+    let index = one.raft.propose(payload.clone(), one.now).expect("it is taken");
+    one.finish();
+    one.raft.applied(index);
+    assert!(one.step(2, Message::AppendOk { term: 1, round, match_index: 1, version: 1 }).fetch.is_some());
+    one.raft.hold(Hold::Nothing, Hold::EntriesAndCommit);
+    one.raft.fetched(index, vec![Entry { index, term: 1, kind: EntryKind::Normal, payload }], one.now);
+    assert!(one.finish().send.iter().any(|(to, message)| to.0 == 2 && message.carries_entries()));
+}

@@ -377,13 +377,13 @@ fn what_is_gathered_is_neither_written_nor_committed_until_it_is_let_go() {
     };
     settle(&mut raft);
     assert!(raft.is_leader() && raft.commit() == raft.last_index(), "its first entry does not wait");
-    raft.gather(true);
+    raft.hold(Hold::Entries, Hold::Nothing);
     raft.propose(Bytes::from_static(b"a"), now).expect("it leads");
     raft.propose(Bytes::from_static(b"b"), now).expect("it leads");
-    assert_eq!((settle(&mut raft), raft.under_way()), (0, (0, 2)));
+    assert_eq!((settle(&mut raft), raft.to_commit()), (0, Backlog { gathered: 2, ..Backlog::default() }));
     assert_eq!(raft.durable_index() + 2, raft.last_index());
-    raft.gather(false);
-    assert_eq!((settle(&mut raft), raft.under_way()), (2, (0, 0)));
+    raft.hold(Hold::Nothing, Hold::Nothing);
+    assert_eq!((settle(&mut raft), raft.to_commit()), (2, Backlog::default()));
     assert_eq!((raft.commit(), raft.durable_index()), (raft.last_index(), raft.last_index()));
 }
 
@@ -504,4 +504,21 @@ fn a_new_member_that_holds_nothing_is_given_the_state_if_the_log_would_have_to_b
     let mut short = leader_with_a_long_log(0, &[]);
     add_learners(&mut short, &[2]);
     assert_eq!(short.replicas[&1].needs_snapshot, [], "the log is in memory");
+}
+
+#[test]
+fn a_commit_that_is_held_back_is_told_to_who_reads_and_later_to_all() {
+    let mut group = Group::led_by_1(3);
+    group.replicas.values_mut().for_each(|replica| replica.slow_disk = true);
+    group.propose(1, "a").expect("it leads");
+    group.raft(1).hold(Hold::EntriesAndCommit, Hold::Nothing);
+    group.replicas.values_mut().for_each(|replica| replica.slow_disk = false);
+    group.settle();
+    let applied = |group: &Group| [1, 2, 3].map(|id| group.applied(id).len());
+    assert_eq!((applied(&group), group.raft(1).to_commit().untold), ([1, 0, 0], 2));
+    group.read(2, 7);
+    assert_eq!(applied(&group), [1, 1, 0]);
+    group.raft(1).hold(Hold::Nothing, Hold::Nothing);
+    group.settle();
+    assert_eq!((applied(&group), group.raft(1).to_commit()), ([1, 1, 1], Backlog::default()));
 }
