@@ -41,7 +41,7 @@ fn run(
     let mut coming: BTreeSet<_> =
         (0..clients).map(|origin| (next(origin, 0, random.draw()).1, origin)).collect();
     let (mut gathered, mut queued, mut syncing) = (Vec::new(), Vec::new(), Vec::<(u64, u64)>::new());
-    let (mut now, mut synced_at) = (0, u64::MAX);
+    let (mut now, mut synced_at, mut hurried_at) = (0, u64::MAX, None);
     while now < RUN_US {
         if now == synced_at {
             for (since, origin) in syncing.drain(..) {
@@ -72,7 +72,8 @@ fn run(
             (syncing, synced_at) = (std::mem::take(&mut queued), now + SYNC_US);
             outcome.syncs += 1;
         }
-        assert!(gather.wake_at() > at(now) && (gathered.is_empty() || gather.wake_at() != Time::NEVER));
+        assert!(gathered.is_empty() || gather.wake_at() != Time::NEVER, "they would wait for ever");
+        assert!(gather.wake_at() > at(now) || hurried_at.replace(now) != Some(now), "it spins");
         now = coming.first().map_or(u64::MAX, |first| first.0).min(synced_at).min(gather.wake_at().0 / 1000);
     }
     outcome

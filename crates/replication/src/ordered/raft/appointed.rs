@@ -26,6 +26,7 @@
 //! A primary leads in a term once: after a restart it may have forgotten entries that it had sent, so it asks for another.
 
 pub(super) mod lost;
+pub(super) mod straggler;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -384,8 +385,9 @@ impl Raft {
 
     /// At each heartbeat of the primary: who is in sync, and who not any more?
     pub(super) fn look_after_members(&mut self, now: Time) {
+        self.look_for_straggler(now);
         let timeout = self.options.election_timeout;
-        let held_by_all = self.reached_by_all(|node| self.held_at(node));
+        let held_by_all = self.held_by_all();
         // Failovers may rely on the policy only once what was acknowledged under a weaker one is held as it asks.
         let is_held_so =
             self.group().is_some_and(|group| self.held_by(group.policy.acknowledgement) >= self.commit);
@@ -583,6 +585,7 @@ impl Raft {
 
     /// What is stable and what may be acknowledged, at the primary.
     pub(super) fn advance_appointed(&mut self, now: Time) {
+        let straggler = self.follow_straggler();
         let Some(leading) = &self.leading else { return };
         let Some(appointed) = &self.appointed else { return };
         let configuration = &appointed.group.configuration;
@@ -596,8 +599,8 @@ impl Raft {
         };
         let own = self.held_at(self.id);
         // What all hold whoever is primary next has, unless their machines die; what is stable even then.
-        let held_by_all = self.reached_by_all(|node| self.held_at(node)).min(own);
-        let stable = self.reached_by_all(durable).min(own_durable);
+        let held_by_all = self.held_by_all().min(own);
+        let stable = self.reached_by_all(durable).min(own_durable).min(straggler.map_or(u64::MAX, durable));
         let stable = if self.has_bug_stable_before_durable() { held_by_all } else { stable };
         let copies = self.held_by_others();
         // A policy that asks for less than what is guaranteed holds once the catalogue says so.
@@ -658,9 +661,7 @@ impl Raft {
     pub fn held_by(&self, acknowledgement: Acknowledgement) -> u64 {
         let held = self.held_by_others();
         match acknowledgement {
-            Acknowledgement::Sync if self.is_leader() => {
-                self.reached_by_all(|node| self.held_at(node)).min(self.commit)
-            }
+            Acknowledgement::Sync if self.is_leader() => self.held_by_all().min(self.commit),
             Acknowledgement::Sync => self.stable(),
             Acknowledgement::Async => self.commit,
             Acknowledgement::SemiSync(copies) => {

@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::appointed::straggler::Straggler;
 use super::progress::Progress;
 use super::transfer::Transfer;
 use super::{Message, Raft, Role};
@@ -37,6 +38,7 @@ pub(super) struct Leading {
     pub lease_given_up: bool,
     /// Whose entries were read back from disk last; the next in turn is served next.
     pub served_from_disk: NodeId,
+    pub straggler: Straggler,
 }
 
 impl Leading {
@@ -132,6 +134,7 @@ impl Raft {
             transfer: None,
             lease_given_up: false,
             served_from_disk: NodeId(0),
+            straggler: Straggler::None,
         }));
         self.follow_membership(now);
         self.append_noop(now);

@@ -620,3 +620,35 @@ fn what_was_read_from_the_disk_for_a_member_is_sent_between_shipments() {
     one.raft.fetched(index, vec![Entry { index, term: 1, kind: EntryKind::Normal, payload }], one.now);
     assert!(one.finish().send.iter().any(|(to, message)| to.0 == 2 && message.carries_entries()));
 }
+
+/// A write, a heartbeat, and the answer of member 2, which is so many writes behind. Was it asked for to be in sync?
+fn write_ahead_of_2(one: &mut One, behind: u64) -> bool {
+    let index = one.propose("x");
+    let is_asked_for = one.pass(60).asks.contains(&Wish::Admit(NodeId(2)));
+    if !is_asked_for {
+        one.holds(2, index.saturating_sub(behind));
+    }
+    is_asked_for
+}
+
+#[test]
+fn a_member_that_is_always_a_little_behind_comes_in_with_all_that_was_held_by_all() {
+    for acknowledgement in [Acknowledgement::Async, Acknowledgement::Sync] {
+        let mut one = leading(&[1], acknowledgement);
+        assert!((0..20).any(|_| write_ahead_of_2(&mut one, 1)), "{acknowledgement:?}");
+        let (last, held) = (one.raft.last_index(), one.raft.last_index() - 2);
+        assert_eq!((one.raft.stable(), one.raft.held_by(Acknowledgement::Sync)), (held, held));
+        assert_eq!(one.raft.commit(), if acknowledgement == Acknowledgement::Sync { held } else { last });
+    }
+}
+
+#[test]
+fn a_member_that_gets_no_further_is_waited_for_once_and_not_for_long() {
+    let mut one = leading(&[1], Acknowledgement::Sync);
+    let waits = |one: &One| one.raft.commit() < one.raft.last_index();
+    assert!((0..20).any(|_| !write_ahead_of_2(&mut one, 2) && waits(&one)));
+    for behind in 3..40 {
+        assert!(!write_ahead_of_2(&mut one, behind));
+        assert!(behind < 8 || !waits(&one), "{behind}");
+    }
+}
