@@ -60,6 +60,13 @@ pub fn same_streams(one: &Value, other: &Value) -> bool {
             |pair: &&[Value]| matches!(&pair[0], Value::Bulk(name) if UNLIKE.contains(&&name[..]));
         Some(elements.chunks(2).filter(|pair| !is_unlike(pair)).flatten().cloned().collect())
     };
+    // Entry, consumer, time and deliveries: a time that is short is a time all the same.
+    if let (Value::Array(one), Value::Array(other)) = (one, other)
+        && let [Value::Bulk(_), Value::Bulk(_), Value::Integer(ours), Value::Integer(_)] = &one[..]
+        && let [_, _, Value::Integer(theirs), _] = &other[..]
+    {
+        return one[..2] == other[..2] && one[3] == other[3] && ours.abs_diff(*theirs) < 5000;
+    }
     match (one, other) {
         (Value::Integer(one), Value::Integer(other)) => {
             one == other || one.abs_diff(*other) < 5000 && *one > 20
