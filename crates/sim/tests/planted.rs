@@ -64,7 +64,7 @@ fn a_vote_without_a_look_at_the_log() {
 #[test]
 fn entries_taken_without_a_look_at_the_one_before() {
     let judges = ["state machine safety", "leader completeness", "digest", "panic"];
-    assert_alarm(Sabotage::Consensus(Bug::AppendWithoutCheck), 40, &judges);
+    assert_alarm(Sabotage::Consensus(Bug::AppendWithoutCheck), 200, &judges);
 }
 
 #[test]

@@ -263,3 +263,17 @@ fn writes_wait_while_those_before_them_take_much_away() {
     assert_eq!(deletions(policy), [4]);
     assert_eq!(deletions(PrimaryReplica { max_lag_bytes: 100, ..policy }), [2, 2]);
 }
+
+#[test]
+fn a_replica_is_not_dropped_for_a_record_from_before_it_had_its_seat() {
+    for planted in [None, Some(crate::merged::causal::Bug::OldCatalogueTaken)] {
+        let mut node = Node::new();
+        node.shard.options.planted = planted;
+        node.epoch = 5;
+        node.open();
+        // As after a start, when it reads the catalogue from its beginning.
+        (node.epoch, node.shard.placement) = (1, Node::new().shard.placement);
+        node.place(&[(OTHER, Seat::default())]);
+        assert_eq!(node.shard.primaries.contains_key(&GROUP), planted.is_none());
+    }
+}
