@@ -224,6 +224,8 @@ pub struct PartitionStatus {
     pub tokens: u64,
     /// Is the group quiet?
     pub quiet: bool,
+    /// Has it held, at any time since it started, all that was acknowledged then? Until it has it answers no read by itself, at whatever level.
+    pub caught_up: bool,
     /// What the catalogue has decided of it, if it appoints its leaders.
     pub group: Option<Group>,
     /// Up to here every member in sync holds it.

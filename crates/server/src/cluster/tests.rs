@@ -67,6 +67,7 @@ pub(crate) fn status(partition: u32, leader: Option<u64>) -> PartitionStatus {
         lag: Default::default(),
         merged: None,
         staleness: None,
+        caught_up: true,
     }
 }
 

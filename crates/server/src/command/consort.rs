@@ -316,6 +316,7 @@ fn replica_entry(status: &PartitionStatus) -> Value {
         ("digest_mismatches", integer(status.digest_mismatches)),
         ("tokens", integer(status.tokens)),
         ("quiet", Value::Boolean(status.quiet)),
+        ("caught_up", Value::Boolean(status.caught_up)),
     ])
 }
 

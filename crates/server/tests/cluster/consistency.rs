@@ -430,7 +430,6 @@ fn explained_of_a_partition_is_what_happens_on_both_sides() {
     let keys = |prefix: &str| [0, 1, 2].map(|node| format!("{prefix}key{node}"));
     for (prefix, _) in EXPLAINED {
         for node in 0..3 {
-            // Every replica has it, and has been heard to.
             let mut reader = at(&cluster, node, "eventual");
             for key in keys(prefix) {
                 eventually("the replica", || {
@@ -439,6 +438,8 @@ fn explained_of_a_partition_is_what_happens_on_both_sides() {
             }
         }
     }
+    // Those reads may have been answered by the leader: a replica that has not caught up once passes them on, and refuses them when it is cut off.
+    (0..3).for_each(|node| cluster.wait_until_caught_up(node));
     let fault = "IF n0 n1 | n2 PARTED";
     let foretold = EXPLAINED.map(|(prefix, _)| [0, 1].map(|side| of_side(&mut client, prefix, fault, side)));
     part(&cluster, &[0, 1], &[2]);

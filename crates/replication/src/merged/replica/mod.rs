@@ -592,6 +592,7 @@ impl Replica {
             digest_mismatches: self.causal.as_ref().map_or(0, Causal::differences),
             tokens: 0,
             quiet: self.causal.as_ref().is_some_and(Causal::rests),
+            caught_up: serving,
             group: None,
             stable: self
                 .causal

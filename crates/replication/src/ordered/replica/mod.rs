@@ -697,6 +697,7 @@ impl Replica {
             digest_mismatches: self.digests.mismatches,
             tokens: self.tokens.len() as u64,
             quiet: self.raft.is_quiet(),
+            caught_up: self.has_been_fresh(),
             group: self.raft.group().cloned(),
             stable: self.raft.stable(),
             lag: self.raft.lag(),

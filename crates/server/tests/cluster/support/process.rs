@@ -256,6 +256,18 @@ impl Cluster {
         });
     }
 
+    /// Waits until each replica of a node answers reads below `strong` by itself.
+    pub fn wait_until_caught_up(&self, node: usize) {
+        let mut client = self.client(node);
+        eventually("the node's replicas catching up", || {
+            let status = client.call("CONSORT STATUS");
+            let all = ["partitions", "groups"].into_iter().flat_map(|name| elements(field(&status, name)));
+            let mut replicas = all.map(|of| field(of, "replica")).filter(|replica| **replica != Value::Null);
+            let is_true = |flag: &Value| matches!(flag, Value::Boolean(true) | Value::Integer(1));
+            replicas.all(|replica| is_true(field(replica, "caught_up"))).then_some(())
+        });
+    }
+
     /// A connection to a node.
     pub fn client(&self, node: usize) -> Client {
         self.nodes[node].client()
