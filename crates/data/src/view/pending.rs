@@ -1,5 +1,6 @@
 //! Writes that were prepared and not yet applied.
 
+use std::cell::{Cell, OnceCell};
 use std::collections::VecDeque;
 
 use bytes::Bytes;
@@ -14,19 +15,29 @@ use crate::view::overlay::Overlay;
 /// Writes that were prepared and not yet applied, by the log position that carries them.
 ///
 /// Remembering a mutation costs what the mutation weighs, whatever it is about; its keys and values are kept as slices
-/// of it, not copied.
+/// of it, not copied. A plain `SET` does not ask what was there before, so mutations are taken apart by key only once somebody asks for one.
 #[derive(Debug, Default)]
 pub struct Pending {
-    overlays: HashTable<Written>,
-    /// The positions of writes with the hashes of their keys, in order: what [`Pending::applied`] goes through.
-    written: VecDeque<(u64, u64)>,
-    /// Where the last pending flush stands. Overlays from before it are gone.
-    flushed: Option<u64>,
+    /// Mutations with their positions, for as long as there is no `by_key`.
+    unread: VecDeque<(u64, Mutation)>,
+    by_key: OnceCell<ByKey>,
+    /// A key was asked for since nothing was under way: that is likely to happen again.
+    was_asked: Cell<bool>,
     /// The position of the last mutation.
     last: Option<u64>,
     /// The bytes of values that are taken away, by position, as far as somebody said so; and all of them.
     taken_away: VecDeque<(u64, u64)>,
     bytes_taken_away: u64,
+}
+
+/// What the pending mutations come to for each key.
+#[derive(Debug, Default)]
+struct ByKey {
+    overlays: HashTable<Written>,
+    /// The positions of writes with the hashes of their keys, in order: what [`ByKey::applied`] goes through.
+    written: VecDeque<(u64, u64)>,
+    /// Where the last pending flush stands. Overlays from before it are gone.
+    flushed: Option<u64>,
 }
 
 /// What was written to a key.
@@ -52,9 +63,9 @@ impl Pending {
     /// Remembers `mutation`, which stands in the log at `position` (rising from call to call).
     pub fn record(&mut self, position: u64, mutation: &Mutation) {
         self.last = Some(position);
-        // A mutation that is not well formed is refused by `Table::apply`; what could be read of it does not matter.
-        for operation in mutation.operations().map_while(Result::ok) {
-            self.record_operation(position, &mutation.0, &operation);
+        match self.by_key.get_mut() {
+            Some(by_key) => by_key.record(position, mutation),
+            None => self.unread.push_back((position, mutation.clone())),
         }
     }
 
@@ -75,14 +86,86 @@ impl Pending {
             self.clear();
             return;
         }
-        if self.flushed.is_some_and(|at| at <= position) {
-            self.flushed = None;
-        }
         while let Some((_, bytes)) = self.taken_away.pop_front_if(|(at, _)| *at <= position) {
             self.bytes_taken_away -= bytes;
         }
-        while self.written.front().is_some_and(|(at, _)| *at <= position) {
-            let Some((_, hash)) = self.written.pop_front() else { break };
+        while self.unread.pop_front_if(|(at, _)| *at <= position).is_some() {}
+        if let Some(by_key) = self.by_key.get_mut() {
+            by_key.applied(position);
+        }
+    }
+
+    /// Nothing is under way any more (the leader stepped down).
+    pub fn clear(&mut self) {
+        if self.last.take().is_some() {
+            self.unread.clear();
+            match self.by_key.get_mut() {
+                Some(by_key) if self.was_asked.take() => by_key.clear(),
+                _ => drop(self.by_key.take()),
+            }
+        }
+        self.taken_away.clear();
+        self.bytes_taken_away = 0;
+    }
+
+    /// The log position of the last pending write that touches `key` (a pending flush touches every key).
+    pub fn position_of(&self, key: &[u8]) -> Option<u64> {
+        let by_key = self.by_key()?;
+        // An overlay that outlived a flush was written after it.
+        by_key.find(key).map(|overlay| overlay.last).or(by_key.flushed)
+    }
+
+    /// Does it say what a key holds, and not only when that ends?
+    pub fn puts_value(&self, key: &[u8]) -> bool {
+        self.by_key().is_some_and(|by_key| {
+            by_key.flushed.is_some() || by_key.find(key).is_some_and(Overlay::puts_value)
+        })
+    }
+
+    /// The log position of the last pending write to any key.
+    pub fn last_position(&self) -> Option<u64> {
+        self.last
+    }
+
+    /// Is nothing under way?
+    pub fn is_empty(&self) -> bool {
+        self.last.is_none()
+    }
+
+    pub(super) fn layer(&self, key: &[u8]) -> Layer<'_> {
+        let Some(by_key) = self.by_key() else { return Layer::Untouched };
+        match by_key.find(key) {
+            Some(overlay) => Layer::Touched(overlay),
+            None if by_key.flushed.is_some() => Layer::Flushed,
+            None => Layer::Untouched,
+        }
+    }
+
+    /// None while nothing is under way.
+    fn by_key(&self) -> Option<&ByKey> {
+        self.was_asked.set(true);
+        self.last?;
+        Some(self.by_key.get_or_init(|| {
+            let mut by_key = ByKey::default();
+            self.unread.iter().for_each(|(position, mutation)| by_key.record(*position, mutation));
+            by_key
+        }))
+    }
+}
+
+impl ByKey {
+    fn record(&mut self, position: u64, mutation: &Mutation) {
+        // A mutation that is not well formed is refused by `Table::apply`; what could be read of it does not matter.
+        for operation in mutation.operations().map_while(Result::ok) {
+            self.record_operation(position, &mutation.0, &operation);
+        }
+    }
+
+    fn applied(&mut self, position: u64) {
+        if self.flushed.is_some_and(|at| at <= position) {
+            self.flushed = None;
+        }
+        while let Some((_, hash)) = self.written.pop_front_if(|(at, _)| *at <= position) {
             // Should two keys have the same hash, what is true of one is of the other: all up to here is applied.
             while let Ok(found) = self
                 .overlays
@@ -97,49 +180,13 @@ impl Pending {
         }
     }
 
-    /// Nothing is under way any more (the leader stepped down).
-    pub fn clear(&mut self) {
+    fn clear(&mut self) {
         self.overlays.clear();
         self.written.clear();
         self.flushed = None;
-        self.last = None;
-        self.taken_away.clear();
-        self.bytes_taken_away = 0;
-    }
-
-    /// The log position of the last pending write that touches `key` (a pending flush touches every key).
-    pub fn position_of(&self, key: &[u8]) -> Option<u64> {
-        // An overlay that outlived a flush was written after it.
-        self.find(key).map(|overlay| overlay.last).or(self.flushed)
-    }
-
-    /// Does it say what a key holds, and not only when that ends?
-    pub fn puts_value(&self, key: &[u8]) -> bool {
-        self.flushed.is_some() || self.find(key).is_some_and(Overlay::puts_value)
-    }
-
-    /// The log position of the last pending write to any key.
-    pub fn last_position(&self) -> Option<u64> {
-        self.last
-    }
-
-    /// Is nothing under way?
-    pub fn is_empty(&self) -> bool {
-        self.last.is_none()
-    }
-
-    pub(super) fn layer(&self, key: &[u8]) -> Layer<'_> {
-        match self.find(key) {
-            Some(overlay) => Layer::Touched(overlay),
-            None if self.flushed.is_some() => Layer::Flushed,
-            None => Layer::Untouched,
-        }
     }
 
     fn find(&self, key: &[u8]) -> Option<&Overlay> {
-        if self.overlays.is_empty() {
-            return None;
-        }
         let found = self.overlays.find(xxh3_64(key), |written| written.key == key);
         found.map(|written| &written.overlay)
     }
@@ -177,8 +224,7 @@ impl Pending {
                 self.overlay(position, whole, key).expire(position, expire_at_ms);
             }
             Operation::Flush => {
-                self.overlays.clear();
-                self.written.clear();
+                self.clear();
                 self.flushed = Some(position);
             }
         }

@@ -217,7 +217,7 @@ fn position_name(number: u64) -> Vec<u8> {
 proptest! {
     /// Two layers over a table that lags behind, at every lag, against a table to which all is applied.
     #[test]
-    fn layers_show_the_state_to_come(operations in operations(), applied in 0..60usize, own_from in 0..60usize) {
+    fn layers_show_the_state_to_come(operations in operations(), applied in 0..60usize, own_from in 0..60usize, asked_at in 0..120usize, looked_from in 0..30usize) {
         let (mut full, mut lagging) = (Table::new(), Table::new());
         let (mut pending, mut own) = (Pending::default(), Pending::default());
         let mut log = Vec::new();
@@ -229,6 +229,10 @@ proptest! {
         for (index, mutation) in log.iter().enumerate() {
             let layer = if index < own_from { &mut pending } else { &mut own };
             layer.record(index as u64 + 1, mutation);
+            // Mutations are taken apart when a key is first asked for: in the middle, or only after some are applied.
+            if index == asked_at {
+                layer.position_of(b"any");
+            }
         }
         let applied = applied.min(own_from).min(log.len());
         for step in 0..=applied {
@@ -236,7 +240,7 @@ proptest! {
                 lagging.apply(&log[index]).expect("well formed");
                 pending.applied(index as u64 + 1);
             }
-            if step % 5 != 0 && step != applied {
+            if (step % 5 != 0 || step < looked_from) && step != applied {
                 continue;
             }
             let view = View::new(&lagging, Some(&pending), 0);
@@ -350,6 +354,24 @@ fn positions_of_pending_writes() {
     pending.record(11, &set("a", "4"));
     pending.clear();
     assert!(pending.is_empty() && pending.position_of(b"a").is_none());
+}
+
+#[test]
+fn writes_that_nobody_asked_about_are_found_and_forgotten_like_others() {
+    let mut pending = Pending::default();
+    // Each round ends with nothing under way, and the next one begins as if it were asked again, or not.
+    for (round, asks) in (0..).step_by(10).zip([false, true, true, false, false, true]) {
+        pending.record(round + 1, &set("a", "1"));
+        pending.record(round + 2, &set("b", "1"));
+        pending.applied(round + 1);
+        if asks {
+            assert_eq!([pending.position_of(b"a"), pending.position_of(b"b")], [None, Some(round + 2)]);
+            pending.record(round + 3, &set("c", "1"));
+            assert_eq!(pending.position_of(b"c"), Some(round + 3));
+        }
+        pending.applied(round + 3);
+        assert!(pending.is_empty());
+    }
 }
 
 /// A key that is written all the time must not gather what was applied long ago.
