@@ -196,13 +196,7 @@ pub struct Mutation(pub Bytes);
 impl Mutation {
     /// The operations, in order. The iterator ends after the first error.
     pub fn operations(&self) -> Operations<'_> {
-        let mut reader = Reader::new(&self.0);
-        let failed = match reader.byte() {
-            Ok(MUTATION_VERSION) => None,
-            Ok(_) => Some(Malformed("a mutation of an unknown version")),
-            Err(error) => Some(error),
-        };
-        Operations { reader, failed, done: false }
+        Operations::of(&self.0)
     }
 
     /// The key that the first operation of these bytes, which are or become a mutation, is about, as far as can be told at a glance.
@@ -230,6 +224,17 @@ pub struct Operations<'a> {
 }
 
 impl<'a> Operations<'a> {
+    /// Those in the bytes of a mutation.
+    pub(crate) fn of(bytes: &'a [u8]) -> Self {
+        let mut reader = Reader::new(bytes);
+        let failed = match reader.byte() {
+            Ok(MUTATION_VERSION) => None,
+            Ok(_) => Some(Malformed("a mutation of an unknown version")),
+            Err(error) => Some(error),
+        };
+        Operations { reader, failed, done: false }
+    }
+
     /// The bytes of those that are still to come.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.reader.rest()
@@ -256,6 +261,7 @@ impl<'a> Iterator for Operations<'a> {
     }
 }
 
+#[inline]
 fn read_operation<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malformed> {
     match reader.byte()? {
         SET => read_set(reader, None),
@@ -293,6 +299,7 @@ fn read_operation<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malforme
     }
 }
 
+#[inline]
 fn read_set<'a>(reader: &mut Reader<'a>, expire_at_ms: Option<u64>) -> Result<Operation<'a>, Malformed> {
     Ok(Operation::Set { key: reader.block()?, value: reader.block()?, expire_at_ms })
 }
@@ -364,7 +371,11 @@ impl MutationBuilder {
     pub fn push(&mut self, operation: &Operation<'_>) {
         match *operation {
             Operation::Set { key, value, expire_at_ms } => {
-                self.start(key.len() + value.len());
+                // Exactly: what fills its memory is frozen without another allocation, and most mutations are no more than this.
+                let block = |bytes: &[u8]| varint::length(bytes.len() as u64) + bytes.len();
+                self.start_exactly(
+                    1 + expire_at_ms.map_or(0, |_| size_of::<u64>()) + block(key) + block(value),
+                );
                 match expire_at_ms {
                     None => self.bytes.put_u8(SET),
                     Some(at_ms) => {
@@ -452,7 +463,12 @@ impl MutationBuilder {
     /// Writes the version before the first operation, and makes room for one with `payload_bytes` of blocks.
     fn start(&mut self, payload_bytes: usize) {
         // Tag, expiry and three varints take 29 bytes at most with lengths below 4 GiB.
-        self.bytes.reserve(payload_bytes + 32);
+        self.start_exactly(payload_bytes + 32);
+    }
+
+    /// The same for one that takes so many bytes in all.
+    fn start_exactly(&mut self, operation_bytes: usize) {
+        self.bytes.reserve(operation_bytes + usize::from(self.bytes.is_empty()));
         if self.bytes.is_empty() {
             self.bytes.put_u8(MUTATION_VERSION);
         }

@@ -119,6 +119,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A length, then that many bytes.
+    #[inline]
     pub fn block(&mut self) -> Result<&'a [u8], Malformed> {
         let length = self.varint()?;
         self.take(usize::try_from(length).map_err(|_| Malformed("a length goes past the end"))?)

@@ -4,7 +4,7 @@ use crate::collection::{Collection, CollectionRef, Element, Kind, block};
 use crate::entry::{Entry, ValueRef};
 use crate::mutation::{Mutation, Operation};
 use crate::table::leaf::Leaf;
-use crate::table::{Malformed, Position, Table, Weight, position_of};
+use crate::table::{Hint, Malformed, Position, Table, Weight, position_of};
 
 impl Table {
     /// Changes the state. Returns once all operations are applied.
@@ -12,14 +12,42 @@ impl Table {
     /// # Errors
     /// The bytes are not a mutation; nothing was applied.
     pub fn apply(&mut self, mutation: &Mutation) -> Result<(), Malformed> {
+        self.apply_with(mutation, None)
+    }
+
+    /// The same, with a hint where the key of its first operation stands. One that is wrong does no harm.
+    ///
+    /// # Errors
+    /// As [`Table::apply`].
+    pub fn apply_with(&mut self, mutation: &Mutation, hint: Option<Hint>) -> Result<(), Malformed> {
         let mut operations = mutation.operations();
-        let first = operations.next().transpose()?;
-        // All or nothing: look at every operation before the first one changes anything.
-        operations.clone().try_for_each(|operation| operation.map(|_| ()))?;
-        for operation in first.into_iter().chain(operations.map_while(Result::ok)) {
-            self.apply_one(&operation);
+        let Some(first) = operations.next().transpose()? else { return Ok(()) };
+        let are_more = !operations.rest().is_empty();
+        if are_more {
+            // All or nothing: look at every operation before the first one changes anything.
+            operations.clone().try_for_each(|operation| operation.map(|_| ()))?;
+        }
+        if !hint.is_some_and(|hint| self.overwrite(hint, &first)) {
+            self.apply_one(&first);
+        }
+        if are_more {
+            operations.map_while(Result::ok).for_each(|operation| self.apply_one(&operation));
         }
         Ok(())
+    }
+
+    /// Applies an operation if it sets a short string over one as long, and that stands where the hint says. Returns whether it did.
+    fn overwrite(&mut self, Hint { leaf, index }: Hint, operation: &Operation<'_>) -> bool {
+        let Operation::Set { key, value, expire_at_ms } = *operation else { return false };
+        if self.leaves.get(leaf).is_none_or(|leaf| index >= leaf.len()) {
+            return false;
+        }
+        let (leaf, entry) =
+            (self.leaves.leaf_mut(leaf), Entry { key, value: ValueRef::String(value), expire_at_ms });
+        let Some((before, after)) = leaf.put_over(index, &entry) else { return false };
+        let position = leaf.position(index);
+        self.weigh_anew(position, before, after);
+        true
     }
 
     pub(super) fn apply_one(&mut self, operation: &Operation<'_>) {

@@ -5,8 +5,8 @@
 
 use crate::table::touch::prefetch;
 
-/// The size of a chunk: small beside a leaf, since the last one is half empty on average.
-pub(super) const CHUNK_BYTES: usize = 4096;
+/// The size of the pieces of memory in which a table holds its short entries: small beside a leaf, since the last one is half empty on average.
+pub const CHUNK_BYTES: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Arena {

@@ -40,6 +40,11 @@ impl Directory {
         &self.leaves[number]
     }
 
+    /// The leaf with a number that may be from before others were merged.
+    pub fn get(&self, number: usize) -> Option<&Leaf> {
+        self.leaves.get(number).map(|leaf| &**leaf)
+    }
+
     pub fn leaf_mut(&mut self, number: usize) -> &mut Leaf {
         &mut self.leaves[number]
     }

@@ -10,7 +10,6 @@ use bytes::BufMut;
 
 use crate::entry::{APART, Entry, ValueRef};
 use crate::table::arena::Arena;
-use crate::table::touch::prefetch;
 use crate::table::{Position, Weight, apart::Apart};
 use crate::varint::{self, Reader};
 
@@ -32,7 +31,7 @@ const GAP_BYTES: usize = 512;
 
 /// An entry's place: 12 bytes, so that position and offset lie in one cache line.
 #[derive(Clone, Copy, Debug)]
-struct Slot {
+pub(super) struct Slot {
     position_high: u32,
     position_low: u32,
     offset: u32,
@@ -92,25 +91,23 @@ impl Leaf {
         guess.min(self.len() - 1)
     }
 
-    /// Fetches the slots that [`Leaf::lower_bound`] will look at into the cache, for the most part.
-    pub fn touch_slots(&self, position: Position) {
-        // A guess is that far off: the deviation of a binomial distribution of some hundred. Five slots fit into a cache line.
-        const OFF: [isize; 5] = [-10, -5, 0, 5, 10];
+    /// The slots that [`Leaf::lower_bound`] will look at, for the most part. Where the arena has its chunks is fetched into the cache.
+    pub fn slots_near(&self, position: Position) -> &[Slot] {
+        // A guess is that far off: the deviation of a binomial distribution of some hundred.
+        const OFF: usize = 10;
         let (first, last) = self.ends;
         if position <= first || position > last {
-            return;
+            return &[];
         }
         self.arena.touch();
         let guess = self.guess(position);
-        let near = |off| guess.checked_add_signed(off).and_then(|index| self.slots.get(index));
-        OFF.into_iter().filter_map(near).for_each(prefetch);
+        &self.slots[guess.saturating_sub(OFF)..self.len().min(guess + OFF + 1)]
     }
 
-    /// Fetches the entry at `index` into the cache: its first hundred bytes, which lie in two lines or three.
-    pub fn touch_entry(&self, index: usize) {
-        let Some(slot) = self.slots.get(index) else { return };
-        let bytes = self.arena.tail(slot.offset as usize);
-        [0, 50, 100].into_iter().filter_map(|at| bytes.get(at)).for_each(prefetch);
+    /// The first hundred bytes of the arena from the entry at `index` on, if there is one: two cache lines or three.
+    pub fn beginning_of(&self, index: usize) -> &[u8] {
+        let bytes = self.slots.get(index).map_or(&[][..], |slot| self.arena.tail(slot.offset as usize));
+        &bytes[..bytes.len().min(100)]
     }
 
     /// A range of slots around `guess` in which the lower bound of `position` lies: strides double, so a bad guess costs
@@ -217,7 +214,7 @@ impl Leaf {
     }
 
     /// The same for a short string over one that is as long, which is most of what a table does: the entry is read and digested once
-    /// before and once after. Returns what it weighed and weighs; nothing was done if it is not such an entry.
+    /// before and once after. Returns what it weighed and weighs; nothing was done if it is not such an entry, or of another key.
     pub fn put_over(&mut self, index: usize, entry: &Entry<'_>) -> Option<(Weight, Weight)> {
         let start = self.start(index);
         let room = self.arena.tail_mut(start);
@@ -227,7 +224,7 @@ impl Leaf {
         let mut reader = Reader::new(room);
         let old = Entry::read(&mut reader).expect("the arena holds entries that we wrote");
         let is_string = old.value.as_string().is_some() && entry.value.as_string().is_some();
-        if !is_string || !old.has_layout_of(entry) {
+        if !is_string || !old.has_layout_of(entry) || old.key != entry.key {
             return None;
         }
         let length = room.len() - reader.remaining();

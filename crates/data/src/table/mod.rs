@@ -27,8 +27,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub use crate::entry::{Entry, ValueRef};
 use crate::slot::{SLOTS, key_slot};
+pub use arena::CHUNK_BYTES;
 use directory::Directory;
 pub use slice::Cursor;
+pub use touch::Hint;
 pub use undo::Inverse;
 
 /// Where a key stands in the order of its table: 14 bits of slot, then 50 bits of hash. One number serves as cursor for

@@ -357,6 +357,23 @@ proptest! {
         }
     }
 
+    /// Hints are taken before the mutations in front are applied, and some are meant for another key.
+    #[test]
+    fn a_hint_changes_nothing(steps in proptest::collection::vec((step(), any::<u8>()), 1..300)) {
+        let (mut table, mut twin) = (Table::new(), Twin::new());
+        for steps in steps.chunks(Table::TOUCHED_AT_ONCE) {
+            let keys: Vec<_> = steps.iter().map(|(step, _)| key(step.number())).collect();
+            let hints = table.touch(keys.iter().map(Vec::as_slice));
+            for (turn, (step, chance)) in steps.iter().enumerate() {
+                let Some(mutation) = step.mutation(&twin) else { continue };
+                let hint = hints.get(usize::from(*chance)).unwrap_or(&hints[turn]);
+                prop_assert_eq!(table.apply_with(&mutation, Some(*hint)), Ok(()));
+                step.apply_to(&mut twin);
+            }
+        }
+        check(&table, &twin);
+    }
+
     /// What takes a mutation back does, whatever it was, and the last of several first. Most have several operations, on few keys.
     #[test]
     fn mutations_can_be_taken_back(
@@ -490,7 +507,7 @@ proptest! {
             }
             digests.push(table.digest());
         }
-        prop_assert_eq!(together.apply_all(&mutations), digests);
+        prop_assert_eq!(together.apply_all(bytes_of(&mutations)), digests);
         prop_assert_eq!(contents(&together), contents(&table));
         prop_assert_eq!(together.digest(), together.recompute_digest());
         prop_assert_eq!(together.expiring(), table.expiring());
@@ -537,6 +554,10 @@ proptest! {
     }
 }
 
+fn bytes_of(mutations: &[Option<Mutation>]) -> impl Iterator<Item = Option<&[u8]>> {
+    mutations.iter().map(|mutation| mutation.as_ref().map(|mutation| &mutation.0[..]))
+}
+
 fn set(table: &mut Table, key: &[u8], value: &[u8], expire_at_ms: Option<u64>) {
     table.put(&Entry { key, value: ValueRef::String(value), expire_at_ms });
 }
@@ -544,6 +565,35 @@ fn set(table: &mut Table, key: &[u8], value: &[u8], expire_at_ms: Option<u64>) {
 fn delete(table: &mut Table, key: &[u8]) {
     let builder = MutationBuilder::from_iter([Operation::Delete { key }]);
     table.apply(&builder.finish().expect("an operation")).expect("well formed");
+}
+
+/// All entries are alike but for their keys, so that nothing else tells a wrong hint from a right one.
+#[test]
+fn a_hint_at_another_key_or_at_a_leaf_that_is_gone_is_not_followed() {
+    let (mut table, mut twin) = (Table::new(), Twin::new());
+    let keys: Vec<_> = (0..3000).map(|number| format!("key:{number:08}").into_bytes()).collect();
+    keys.iter().for_each(|key| set(&mut table, key, b"old", Some(7)));
+    let hints = table.touch(keys.iter().map(Vec::as_slice));
+    for (key, hint) in keys.iter().zip(hints) {
+        assert_eq!(table.leaves.leaf(hint.leaf).entry(hint.index).key, key, "a fresh hint is right");
+    }
+    let mut write = |table: &mut Table, key: &Vec<u8>, value: &[u8], hint| {
+        let operation = Operation::Set { key, value, expire_at_ms: Some(9) };
+        let mutation = MutationBuilder::from_iter([operation]).finish().expect("an operation");
+        table.apply_with(&mutation, Some(hint)).expect("well formed");
+        twin.insert(key.clone(), (Held::String(value.to_vec()), Some(9)));
+    };
+    for (key, hint) in keys.iter().zip(hints.into_iter().cycle()) {
+        write(&mut table, key, b"new", hint);
+    }
+    assert!(table.entries_from(0).all(|(_, entry)| entry.value == ValueRef::String(b"new")));
+    keys[hints.len()..].iter().for_each(|key| delete(&mut table, key));
+    assert!(hints.iter().any(|hint| hint.leaf >= table.leaves.len()));
+    for (key, hint) in keys.iter().zip(hints) {
+        write(&mut table, key, b"end", hint);
+    }
+    twin.retain(|key, _| keys[..hints.len()].contains(key));
+    check(&table, &twin);
 }
 
 #[test]
@@ -591,7 +641,7 @@ fn a_table_loaded_in_order_is_as_full_as_others() {
         cursor = table.slice(&from, 10_000, &mut slice);
         loaded.load(&slice).expect("a slice");
     }
-    assert_eq!(replayed.apply_all(&log).last(), Some(&table.digest()));
+    assert_eq!(replayed.apply_all(bytes_of(&log)).last(), Some(&table.digest()));
     for mut copy in [loaded, replayed] {
         assert!(copy.leaves.len() <= table.leaves.len(), "{} leaves", copy.leaves.len());
         assert!(copy.entries_from(0).eq(table.entries_from(0)));

@@ -1,6 +1,7 @@
 //! Committed entries become state, and those who waited for them are answered.
 
-use data::Digest;
+use data::table::Hint;
+use data::{Digest, Table};
 
 use super::Replica;
 use super::payload::Payload;
@@ -24,33 +25,71 @@ impl Replica {
         let stable = self.raft.stable();
         let changes_only_keys =
             |entry: &&Entry| entry.index <= stable && Payload::division_in(&entry.payload).is_none();
-        let mutation = |entry: &Entry| match entry.kind {
-            EntryKind::Normal => Payload::decode(entry.payload.clone())?.mutation,
+        let mutations = entries.iter().take_while(changes_only_keys).map(|entry| match entry.kind {
+            EntryKind::Normal => Payload::mutation_in(&entry.payload),
             _ => None,
-        };
-        let mutations: Vec<_> = entries.iter().take_while(changes_only_keys).map(mutation).collect();
-        self.table.apply_all(&mutations)
+        });
+        self.table.apply_all(mutations)
+    }
+
+    /// Applies the next committed entries and takes them out of `entries`. By the first of them the table has been changed already, and had the digests in
+    /// `changed` then. Returns whether requests went on that may have led to proposals.
+    pub(super) fn apply_all(
+        &mut self,
+        entries: &mut Vec<Entry>,
+        changed: &[Digest],
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> bool {
+        let mut more = false;
+        let mut hints = None;
+        let mut entries = entries.drain(..);
+        for count in 0.. {
+            let (changed, turn) = (changed.get(count).copied(), count % Table::TOUCHED_AT_ONCE);
+            if turn == 0 && changed.is_none() {
+                hints = self.touch(entries.as_slice());
+            }
+            let Some(entry) = entries.next() else { break };
+            self.apply(entry, changed, hints.as_ref().map(|hints| hints[turn]), now, outbox);
+            // After each entry: a read must not see the writes that came after it.
+            more |= self.wake_applied(now, outbox);
+        }
+        more
+    }
+
+    /// Has what the next of these entries will change fetched into the cache, if there are several.
+    fn touch(&self, entries: &[Entry]) -> Option<[Hint; Table::TOUCHED_AT_ONCE]> {
+        let keys = entries.iter().map(|entry| Payload::first_key(&entry.payload).unwrap_or_default());
+        (entries.len() > 1).then(|| self.table.touch(keys))
     }
 
     /// Applies the next committed entry. With `changed` the table has been changed by it already, and had this digest then.
     ///
     /// # Panics
     /// If entries do not come in order, or the entry is not readable: going on would let replicas differ.
-    pub(super) fn apply(&mut self, entry: Entry, changed: Option<Digest>, now: Now, outbox: &mut Outbox) {
+    fn apply(
+        &mut self,
+        mut entry: Entry,
+        changed: Option<Digest>,
+        hint: Option<Hint>,
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
         assert_eq!(entry.index, self.applied + 1, "entries are applied in order, each once");
         self.log_bytes += entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES;
-        let payload = (entry.kind == EntryKind::Normal).then(|| self.decode(&entry));
+        let hash = self.hash_of(&entry);
+        let payload = (entry.kind == EntryKind::Normal).then(|| self.take_payload(&mut entry));
         if !self.lost_here.is_empty() {
             self.print_lost(now, outbox);
         }
         if !self.unstable.is_empty() {
             self.keep_stable(outbox);
         }
-        if !self.note_unstable(&entry, payload.as_ref()) {
-            self.announce(entry.index, entry.term, self.hash_of(&entry), outbox);
+        if !self.note_unstable(&entry, hash, payload.as_ref()) {
+            self.announce(entry.index, entry.term, hash, outbox);
         }
         if let Some(payload) = payload {
-            self.apply_payload(&entry, payload, changed.is_some(), now, outbox);
+            self.apply_payload(&entry, payload, changed.is_some(), hint, now, outbox);
         }
         self.applied = entry.index;
         self.applied_term = entry.term;
@@ -61,15 +100,8 @@ impl Replica {
         }
     }
 
-    /// Has what the next of these entries will change fetched into the cache.
-    pub(super) fn touch(&self, entries: &[Entry]) {
-        if entries.len() > 1 {
-            self.table.touch(entries.iter().filter_map(|entry| Payload::first_key(&entry.payload)));
-        }
-    }
-
-    fn decode(&self, entry: &Entry) -> Payload {
-        let Some(payload) = Payload::decode(entry.payload.clone()) else {
+    fn take_payload(&self, entry: &mut Entry) -> Payload {
+        let Some(payload) = Payload::decode(std::mem::take(&mut entry.payload)) else {
             panic!(
                 "entry {} of partition {} has a payload that this version cannot read",
                 entry.index, self.partition.0
@@ -83,12 +115,13 @@ impl Replica {
         entry: &Entry,
         payload: Payload,
         is_changed: bool,
+        hint: Option<Hint>,
         now: Now,
         outbox: &mut Outbox,
     ) {
         self.clock.saw(payload.time_ms, now.time);
         if let Some(mutation) = payload.mutation.as_ref().filter(|_| !is_changed)
-            && let Err(malformed) = self.table.apply(mutation)
+            && let Err(malformed) = self.table.apply_with(mutation, hint)
         {
             panic!(
                 "entry {} of partition {} is not a mutation: {}",

@@ -547,18 +547,7 @@ impl Replica {
         let mut more = false;
         let (applied_before, layout_before) = (self.applied, self.extent.layout());
         let changed = if effects.is_start { self.change_together(&effects.committed) } else { Vec::new() };
-        let mut committed = effects.committed.drain(..);
-        for count in 0.. {
-            let changed = changed.get(count).copied();
-            if count % Table::TOUCHED_AT_ONCE == 0 && changed.is_none() {
-                self.touch(committed.as_slice());
-            }
-            let Some(entry) = committed.next() else { break };
-            self.apply(entry, changed, now, outbox);
-            // After each entry: a read must not see the writes that came after it.
-            more |= self.wake_applied(now, outbox);
-        }
-        drop(committed);
+        more |= self.apply_all(&mut effects.committed, &changed, now, outbox);
         if effects.is_start {
             // It had room for a whole log.
             effects.committed = Vec::new();

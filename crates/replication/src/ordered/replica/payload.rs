@@ -109,7 +109,12 @@ impl Payload {
     }
 
     /// The first key that the mutation in the payload of an entry is about, as far as can be told at a glance.
-    pub fn first_key(mut bytes: &[u8]) -> Option<&[u8]> {
+    pub fn first_key(bytes: &[u8]) -> Option<&[u8]> {
+        Mutation::first_key(Payload::mutation_in(bytes)?)
+    }
+
+    /// The bytes of the mutation in the payload of an entry, if it has one.
+    pub fn mutation_in(mut bytes: &[u8]) -> Option<&[u8]> {
         let head = bytes.try_get_u8().ok()?;
         if head & 0x0f != VERSION || head & HAS_MUTATION == 0 {
             return None;
@@ -121,7 +126,7 @@ impl Payload {
             let reply_length = bytes.try_get_u32_le().ok()? as usize;
             bytes = bytes.get(reply_length..)?;
         }
-        Mutation::first_key(bytes)
+        Some(bytes)
     }
 
     /// The division in the payload of an entry, if it carries one.

@@ -41,7 +41,7 @@ impl Unstable {
 
 impl Replica {
     /// An entry is about to be applied: if it is not stable it is remembered how to take it back. Returns whether that is so.
-    pub(super) fn note_unstable(&mut self, entry: &Entry, payload: Option<&Payload>) -> bool {
+    pub(super) fn note_unstable(&mut self, entry: &Entry, hash: u64, payload: Option<&Payload>) -> bool {
         if !self.raft.is_appointed() || entry.index <= self.raft.stable() {
             return false;
         }
@@ -54,7 +54,7 @@ impl Replica {
             index: entry.index,
             previous_term: self.applied_term,
             term: entry.term,
-            hash: self.hash_of(entry),
+            hash,
             inverse,
             token: payload.and_then(|payload| payload.token.as_ref()).map(|(token, _)| token.clone()),
         });
