@@ -188,12 +188,10 @@ impl<D: Disk> Journal<D> {
         &mut self,
         batches: impl Iterator<Item = &'a Batch> + Clone,
     ) -> Result<Option<Unwritten<D::File>>, AppendError> {
-        let records = batches.clone().flat_map(|batch| &batch.writes).map(record);
-        let records: Option<Vec<_>> = records.collect();
-        let Some(records) = records.filter(|records| !records.iter().any(is_forget)) else {
-            return Ok(None);
-        };
-        if !self.forgetting.is_empty() {
+        let count = batches.clone().map(|batch| batch.writes.len()).sum();
+        let mut records = Vec::with_capacity(count);
+        batches.clone().for_each(|batch| records.extend(batch.writes.iter().filter_map(record)));
+        if records.len() < count || records.iter().any(is_forget) || !self.forgetting.is_empty() {
             return Ok(None);
         }
         let unwritten = self.log.append_unwritten(&records)?;

@@ -407,7 +407,9 @@ impl Gate {
                 messages: Vec::new(),
                 once_written: Vec::new(),
             });
-            let writes = std::mem::take(&mut outbox.writes);
+            // The next batch will have about as many.
+            let room = Vec::with_capacity(outbox.writes.len().next_power_of_two().min(1024));
+            let writes = std::mem::replace(&mut outbox.writes, room);
             let urgency = outbox.urgency.take().unwrap_or_default();
             let tells_written = std::mem::take(&mut outbox.tells_written);
             outputs.push(Output::Persist(Batch { number, writes, urgency, tells_written }));

@@ -175,7 +175,8 @@ fn append(reader: &mut Reader, term: u64, admitted: u64) -> Result<Message, Malf
     let prev_term = reader.number()?;
     let commit = reader.number()?;
     let count = reader.number()?;
-    let mut entries = Vec::new();
+    // The count is not trusted with more memory than this before the entries were seen.
+    let mut entries = Vec::with_capacity(count.min(256) as usize);
     for offset in 1..=count {
         let kind =
             EntryKind::from_byte(reader.byte()?).ok_or(Malformed("a kind of entry that is not known"))?;

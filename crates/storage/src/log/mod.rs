@@ -208,6 +208,7 @@ impl<D: Disk> Log<D> {
             let read = read_exact_at(&file, offset, &mut before);
             read.map_err(|error| Failure::of("read", &segments::name(segment))(error))?;
         }
+        before.reserve_exact(GROUP_HEADER_BYTES + (size + BLOCK_BYTES) as usize);
         self.unwritten = Some(before);
         self.write_group(size, records.iter().map(Record::parts))?;
         let mut bytes = self.unwritten.take().expect("it was put there");
