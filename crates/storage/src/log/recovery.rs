@@ -17,7 +17,7 @@ use super::{Group, Log, Options, PartitionLog};
 use crate::disk::{Disk, File, read_exact_at};
 use crate::error::{Damage, Failure, OpenError};
 
-/// Read at once. Entries keep what was read with them alive, so it should not be much more than they are.
+/// Read at once. Long entries keep what was read with them alive, so it should not be much more than they are.
 const CHUNK_BYTES: u64 = 1 << 20;
 
 /// Reads a file from front to back in large pieces.
@@ -129,7 +129,7 @@ impl Walk {
             return Ok(Err(Stop { offset, reason }));
         }
         for (header, location, payload) in records {
-            self.replay.apply(&header, location, body.slice(payload));
+            self.replay.apply(&header, location, &body, payload);
         }
         self.sequence += 1;
         self.life = group.life;
@@ -284,7 +284,8 @@ fn walk_segments<F: File>(found: &mut VecDeque<Segment<F>>, firsts: &[u64]) -> R
     let sequence = firsts.first().copied().unwrap_or(1);
     // All groups before a segment's first were durable when it began.
     let durable = firsts.last().map_or(0, |first| first - 1);
-    let mut walk = Walk { replay: Replay::default(), sequence, life: 0, durable, groups: Vec::new() };
+    let replay = Replay::new(found.iter().map(|segment| segment.length).sum());
+    let mut walk = Walk { replay, sequence, life: 0, durable, groups: Vec::new() };
     for (place, segment) in found.iter_mut().enumerate() {
         let until = firsts.get(place + 1).copied();
         if walk.sequence != firsts[place] {

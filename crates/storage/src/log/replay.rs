@@ -4,12 +4,22 @@
 //! met before those that precede it; at the end, though, none may be missing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::PartitionLog;
 use super::format::{Entry, Kind, Location, RecordHeader};
 use super::index::{Index, Partition};
+
+/// Short payloads of a partition share pieces of memory of this size. Tables are made of such pieces, too, so the allocator gives them the ones that are
+/// free again; memory of another size would be left unused, and fresh memory costs a page fault for each piece.
+const ROOM_BYTES: usize = data::table::CHUNK_BYTES;
+/// The longest payload that does, and the longest that is copied at all.
+const SHORT_BYTES: usize = ROOM_BYTES / 4;
+const COPIED_BYTES: usize = 64 << 10;
+/// Room is made at once for at most so many times the entries that a partition has.
+const MOST_GROWTH: u64 = 7;
 
 #[derive(Debug, Default)]
 struct Found {
@@ -18,16 +28,39 @@ struct Found {
     state: Option<(Location, Bytes)>,
     /// The position of the first of `entries`.
     first: u64,
-    entries: VecDeque<Option<(Location, Entry)>>,
+    entries: VecDeque<Option<Entry>>,
+    /// Where each of them stands. Apart from them, so that they are given out in the memory that they have.
+    locations: VecDeque<Option<Location>>,
+    /// What is left of the piece of memory that short payloads are copied to.
+    room: BytesMut,
 }
 
 impl Found {
+    /// The payload in memory of this partition's own. Where it was read it stands among those of all others, and none of that could be given back
+    /// before the last of them has applied its entries: a start would need room for the whole log beside all tables.
+    fn own(&mut self, read: &Bytes, payload: Range<usize>) -> Bytes {
+        if payload.len() > COPIED_BYTES {
+            return read.slice(payload);
+        }
+        if payload.len() > SHORT_BYTES {
+            return Bytes::copy_from_slice(&read[payload]);
+        }
+        if self.room.capacity() < payload.len() {
+            self.room = BytesMut::with_capacity(ROOM_BYTES);
+        }
+        self.room.extend_from_slice(&read[payload]);
+        self.room.split().freeze()
+    }
+
     fn truncate(&mut self, position: u64) {
-        self.entries.truncate(usize::try_from(position.saturating_sub(self.first)).unwrap_or(usize::MAX));
+        let kept = usize::try_from(position.saturating_sub(self.first)).unwrap_or(usize::MAX);
+        self.entries.truncate(kept);
+        self.locations.truncate(kept);
     }
 
     fn trim(&mut self, position: u64) {
         while self.first <= position && self.entries.pop_front().is_some() {
+            self.locations.pop_front();
             self.first += 1;
         }
     }
@@ -39,12 +72,15 @@ impl Found {
         }
         while position < self.first {
             self.entries.push_front(None);
+            self.locations.push_front(None);
             self.first -= 1;
         }
         while position >= self.first + self.entries.len() as u64 {
             self.entries.push_back(None);
+            self.locations.push_back(None);
         }
-        self.entries[(position - self.first) as usize] = Some((at, entry));
+        let place = (position - self.first) as usize;
+        (self.entries[place], self.locations[place]) = (Some(entry), Some(at));
     }
 }
 
@@ -53,11 +89,19 @@ impl Found {
 pub(super) struct Replay {
     partitions: BTreeMap<u32, Found>,
     forgotten: BTreeSet<u32>,
+    /// How long the log is at the most, and how much of it was taken in.
+    log_bytes: u64,
+    read_bytes: u64,
 }
 
 impl Replay {
-    /// Takes in the next record.
-    pub fn apply(&mut self, header: &RecordHeader, at: Location, payload: Bytes) {
+    /// For a log whose segments have so many bytes.
+    pub fn new(log_bytes: u64) -> Replay {
+        Replay { log_bytes, ..Replay::default() }
+    }
+
+    /// Takes in the next record, whose payload is this part of what was read.
+    pub fn apply(&mut self, header: &RecordHeader, at: Location, read: &Bytes, payload: Range<usize>) {
         if header.kind == Kind::Forget {
             self.partitions.remove(&header.partition);
             self.forgotten.insert(header.partition);
@@ -70,6 +114,15 @@ impl Replay {
                 self.partitions.entry(header.partition).or_default()
             }
         };
+        self.read_bytes += at.bytes();
+        if found.entries.len() == found.entries.capacity() {
+            // As much as the rest of the log is likely to bring: to double again and again writes to twice the memory that is needed.
+            let more = found.entries.len()
+                * (self.log_bytes / self.read_bytes.max(1)).clamp(1, MOST_GROWTH) as usize;
+            found.entries.reserve_exact(more);
+            found.locations.reserve_exact(more);
+        }
+        let payload = found.own(read, payload);
         match header.kind {
             Kind::Append => {
                 found.truncate(header.position);
@@ -78,7 +131,7 @@ impl Replay {
             Kind::Rewrite => found.put(at, header.entry(payload)),
             Kind::State => found.state = Some((at, payload)),
             Kind::Reset => {
-                found.entries.clear();
+                found.truncate(0);
                 (found.start, found.start_at) = (header.position, Some(at));
             }
             Kind::Trim => {
@@ -112,12 +165,12 @@ impl Found {
             return Err(missing(self.start + 1));
         }
         let mut known = Partition { start: self.start, start_at: self.start_at, ..Partition::default() };
-        let mut entries = Vec::with_capacity(self.entries.len());
-        for (position, entry) in (self.first..).zip(self.entries) {
-            let (at, entry) = entry.ok_or_else(|| missing(position))?;
-            known.entries.push_back(at);
-            entries.push(entry);
+        known.entries.reserve_exact(self.locations.len());
+        for (position, at) in (self.first..).zip(self.locations) {
+            known.entries.push_back(at.ok_or_else(|| missing(position))?);
         }
+        let entries =
+            Vec::from(self.entries).into_iter().map(|entry| entry.expect("it has a location")).collect();
         let state = self.state.map(|(at, bytes)| {
             known.state_at = Some(at);
             bytes
