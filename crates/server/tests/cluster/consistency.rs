@@ -59,7 +59,8 @@ fn with_the_others_gone_each_level_does_what_it_says() {
     let levels = ["strong", "bounded 300", "session", "eventual"];
     for (prefix, _) in ORDERED {
         done(&mut writer, &format!("SET {prefix}key first"));
-        // Each of them has been answered by this node since it started.
+        // Until its replica has caught up this node passes reads on, and their answers say nothing of what it holds.
+        cluster.wait_until_caught_up(2);
         let mut readers = levels.map(|level| at(&cluster, 2, level));
         for (reader, level) in readers.iter_mut().zip(levels) {
             eventually(level, || (reader.call(&format!("GET {prefix}key")) == bulk("first")).then_some(()));
