@@ -131,20 +131,24 @@ fn is_disturbed(answers: &[String]) -> bool {
     answers.iter().any(|answer| refusals.iter().any(|refusal| answer.contains(&format!("Error(\"{refusal}"))))
 }
 
-/// Was a transaction given up once and not the other time? A new primary does not know what was changed before it led, so it does that with those that watch a
-/// key since then.
-fn is_given_up_once(program: &[Piece], answers: &[String], expected: &[String]) -> bool {
-    let mut commands = program.iter().flat_map(|piece| &piece.commands);
-    let is_given_up = |answer: &String| answer == "NullArray";
-    commands.any(|command| command.starts_with("KEYSPACE FAILOVER"))
-        && answers.iter().zip(expected).any(|(one, other)| is_given_up(one) != is_given_up(other))
+/// The commands that are answered.
+fn answered(program: &[Piece]) -> impl Iterator<Item = &String> {
+    program.iter().filter(|piece| piece.is_answered).flat_map(|piece| &piece.commands)
+}
+
+/// The first transaction that was given up once and not the other time, in either protocol's word for nil.
+fn given_up_once(program: &[Piece], answers: &[String], expected: &[String]) -> Option<usize> {
+    let is_nil = |answer: &String| answer == "NullArray" || answer == "Null";
+    let mut all = answered(program).zip(answers.iter().zip(expected));
+    all.position(|(command, (one, other))| command == "EXEC" && is_nil(one) != is_nil(other))
 }
 
 /// Was a transaction given up in one go only, since a `WATCH` before it was refused? Whoever has heard that has none that it depends on.
 fn is_given_up_unheard(program: &[Piece], answers: &[String], expected: &[String]) -> bool {
-    let commands = program.iter().filter(|piece| piece.is_answered).flat_map(|piece| &piece.commands);
     let is_given_up = |answer: &String| answer.contains("EXECABORT");
-    commands.zip(answers).any(|(command, answer)| command.starts_with("WATCH") && answer.starts_with("Error"))
+    answered(program)
+        .zip(answers)
+        .any(|(command, answer)| command.starts_with("WATCH") && answer.starts_with("Error"))
         && answers.iter().zip(expected).any(|(one, other)| is_given_up(one) && !is_given_up(other))
 }
 
@@ -178,7 +182,7 @@ fn in_pipelines(client: &mut Client, program: &[Piece], run: &str, sizes: &[usiz
             }
         });
         let mut answers = Vec::new();
-        for command in program.iter().filter(|piece| piece.is_answered).flat_map(|piece| &piece.commands) {
+        for command in answered(program) {
             match client.read() {
                 Ok(answer) => answers.push(comparable(command, &answer, run)),
                 Err(error) => {
@@ -219,10 +223,20 @@ fn commands_say_the_same_in_pipelines_as_one_by_one() {
     let runs = std::cell::Cell::new(0);
     let is_same = |program: &[Piece], sizes: &[usize], one: usize, other: usize| {
         runs.set(runs.get() + 1);
-        let expected = one_by_one(&mut cluster.client(one), program, &format!("a{}.", runs.get()));
-        let answers = in_pipelines(&mut cluster.client(other), program, &format!("b{}.", runs.get()), sizes);
+        let leadership = || (0..3).map(|node| cluster.roles_and_terms(node)).collect::<Vec<_>>();
+        let before = leadership();
+        let mut expected = one_by_one(&mut cluster.client(one), program, &format!("a{}.", runs.get()));
+        let mut answers =
+            in_pipelines(&mut cluster.client(other), program, &format!("b{}.", runs.get()), sizes);
         prop_assume!(!is_disturbed(&answers) && !is_disturbed(&expected));
-        prop_assume!(!is_given_up_once(program, &answers, &expected));
+        // A new leader does not know what was changed before it led, and gives up transactions that watch a key since then. It may have been asked for by
+        // this program, by the one before, or by nobody.
+        if let Some(alike) = given_up_once(program, &answers, &expected)
+            && leadership() != before
+        {
+            answers.truncate(alike);
+            expected.truncate(alike);
+        }
         prop_assume!(!is_given_up_unheard(program, &answers, &expected));
         prop_assert_eq!(answers, expected);
         Ok(())

@@ -258,14 +258,23 @@ impl Cluster {
 
     /// Waits until each replica of a node answers reads below `strong` by itself.
     pub fn wait_until_caught_up(&self, node: usize) {
-        let mut client = self.client(node);
+        let is_true = |flag: &Value| matches!(flag, Value::Boolean(true) | Value::Integer(1));
         eventually("the node's replicas catching up", || {
-            let status = client.call("CONSORT STATUS");
-            let all = ["partitions", "groups"].into_iter().flat_map(|name| elements(field(&status, name)));
-            let mut replicas = all.map(|of| field(of, "replica")).filter(|replica| **replica != Value::Null);
-            let is_true = |flag: &Value| matches!(flag, Value::Boolean(true) | Value::Integer(1));
-            replicas.all(|replica| is_true(field(replica, "caught_up"))).then_some(())
+            self.replicas(node).iter().all(|replica| is_true(field(replica, "caught_up"))).then_some(())
         });
+    }
+
+    /// Of each replica of a node: they are others once another node has led.
+    pub fn roles_and_terms(&self, node: usize) -> Vec<[Value; 2]> {
+        let of = |replica: &Value| ["role", "term"].map(|name| field(replica, name).clone());
+        self.replicas(node).iter().map(of).collect()
+    }
+
+    /// What a node says of each of its replicas.
+    fn replicas(&self, node: usize) -> Vec<Value> {
+        let status = self.client(node).call("CONSORT STATUS");
+        let all = ["partitions", "groups"].into_iter().flat_map(|name| elements(field(&status, name)));
+        all.map(|of| field(of, "replica").clone()).filter(|replica| *replica != Value::Null).collect()
     }
 
     /// A connection to a node.
