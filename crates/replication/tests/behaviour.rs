@@ -443,6 +443,64 @@ fn tokens_survive_snapshots() {
 }
 
 #[test]
+fn a_log_that_is_replayed_at_a_start_leaves_all_that_it_does_when_applied_in_turn() {
+    for replay_from in [1, u64::MAX] {
+        let mut cluster = Cluster::with(3, |options| {
+            (options.replay_from, options.snapshot_log_bytes) = (replay_from, 2_000_000);
+        });
+        let (leader, absent) = (cluster.leader(), cluster.follower());
+        cluster.kill(absent);
+        let increment = || command(&["INCR", "counter"], Some("token"));
+        let id = cluster.send(leader, increment(), false);
+        assert_eq!(cluster.wait(id), integer(1));
+        (0..4).for_each(|round| fill(&mut cluster, leader, round));
+        let before = cluster.shard(leader).status().remove(0);
+
+        cluster.ids().into_iter().for_each(|id| cluster.restart(id));
+        let at_once = cluster.shard(leader).status().remove(0).applied;
+        assert_eq!(at_once > 1_000, replay_from == 1, "{at_once} entries are applied by the start itself");
+        // The one that was away needs entries that the others have only on their disks.
+        let leader = cluster.leader();
+        cluster.converge();
+        assert_eq!(cluster.shard(absent).status()[0].digest, before.digest);
+        let id = cluster.send(leader, increment(), false);
+        assert_eq!(cluster.wait(id), integer(1), "the token is remembered");
+
+        let taken = |cluster: &Cluster| {
+            let is_taken = |event: &Event| matches!(event, Event::SnapshotTaken { .. });
+            cluster.events.iter().any(|(node, event)| *node == leader && is_taken(event))
+        };
+        assert!(!taken(&cluster));
+        fill(&mut cluster, leader, 4);
+        cluster.run_for(Duration::from_millis(500));
+        assert!(taken(&cluster), "what was replayed counts for the size of the log");
+        cluster.assert_no_alarm();
+    }
+}
+
+#[test]
+fn a_replica_goes_on_from_the_latest_time_that_it_has_replayed() {
+    let mut cluster = Cluster::with(3, |options| options.replay_from = 1);
+    let leader = cluster.leader();
+    assert_eq!(cluster.ask(leader, &["SET", "lock", "1", "PX", "60000"]), ok());
+    cluster.advance_wall(50_000);
+    assert_eq!(cluster.ask(leader, &["SET", "key", "value"]), ok());
+    // What is committed goes to the disk with a new term, and the entry that begins one has no time.
+    cluster.converge();
+    cluster.isolate(leader);
+    cluster.run_for(Duration::from_secs(2));
+    cluster.heal();
+    cluster.converge();
+    cluster.advance_wall(-50_000);
+    cluster.ids().into_iter().for_each(|id| cluster.restart(id));
+    let status = cluster.shard(leader).status().remove(0);
+    assert_eq!(status.keys, 2, "both writes are replayed");
+    let leader = cluster.leader();
+    let left = cluster.ask(leader, &["PTTL", "lock"]);
+    assert!(matches!(left, Reply::Done(Value::Integer(1..=10_000))), "{left:?}");
+}
+
+#[test]
 fn a_node_that_lost_its_disk_comes_back_under_a_new_name() {
     let mut cluster = Cluster::with(3, |options| options.snapshot_log_bytes = 100_000);
     let lost = cluster.follower();

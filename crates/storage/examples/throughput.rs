@@ -123,6 +123,7 @@ fn recovery(folder: &Path) -> Result<(), Box<dyn Error>> {
         let start = Instant::now();
         let (log, found) = Log::open(RealDisk::open(folder)?, Options::default())?;
         let seconds = start.elapsed().as_secs_f64();
+        let found: Vec<_> = found.iter().map(|found| found.unpacked()).collect();
         let count: usize = found.iter().map(|found| found.entries.len()).sum();
         println!(
             "recovery of {count} entries ({} MB), {round} time: {seconds:.2} s",

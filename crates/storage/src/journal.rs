@@ -421,20 +421,27 @@ fn record(write: &Write) -> Option<Record<&[u8]>> {
     })
 }
 
-fn raft_entry(partition: u32, entry: Entry) -> Result<raft::Entry, Damage> {
-    let Entry { position, epoch, kind, payload } = entry;
-    let kind = raft::EntryKind::from_byte(kind).ok_or_else(|| {
+fn kind_of<P>(partition: u32, entry: &Entry<P>) -> Result<raft::EntryKind, Damage> {
+    let Entry { position, kind, .. } = entry;
+    raft::EntryKind::from_byte(*kind).ok_or_else(|| {
         let reason = format!("entry {position} of partition {partition} is of the unknown kind {kind}");
         Damage::new("the log", 0, reason)
-    })?;
-    Ok(raft::Entry { index: position, term: epoch, kind, payload })
+    })
 }
 
-fn recovered(found: PartitionLog) -> Result<Recovered, Damage> {
+fn raft_entry(partition: u32, entry: Entry) -> Result<raft::Entry, Damage> {
+    let kind = kind_of(partition, &entry)?;
+    Ok(raft::Entry { index: entry.position, term: entry.epoch, kind, payload: entry.payload })
+}
+
+fn recovered(found: PartitionLog<raft::Payloads>) -> Result<Recovered, Damage> {
     let PartitionLog { partition, state, start, entries } = found;
-    let entries = entries.into_iter().map(|entry| raft_entry(partition, entry)).collect::<Result<_, _>>()?;
-    let nothing = Recovered::nothing(PartitionId(partition));
-    Ok(Recovered { state, log_start: start, entries, ..nothing })
+    let runs = entries.into_iter().map(|run| {
+        let kind = kind_of(partition, &run)?;
+        Ok(raft::Run { first: run.position, term: run.epoch, kind, payloads: run.payload })
+    });
+    let entries = raft::Packed::new(runs.collect::<Result<_, Damage>>()?);
+    Ok(Recovered { state, log_start: start, entries, ..Recovered::nothing(PartitionId(partition)) })
 }
 
 /// The number, meta and content of a snapshot.

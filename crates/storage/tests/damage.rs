@@ -30,7 +30,7 @@ fn synced_log() -> (MemoryDisk, Vec<PartitionLog>) {
     }
     drop(log);
     disk.kill();
-    let (_, found) = Log::open(disk.copy(), options()).unwrap();
+    let found = found_in(&disk);
     assert_eq!(found[0].entries.len(), 100);
     (disk, found)
 }
@@ -39,11 +39,15 @@ fn log_files(disk: &MemoryDisk) -> Vec<String> {
     disk.list().unwrap().into_iter().filter(|name| name.starts_with("wal-")).collect()
 }
 
+fn found_in(disk: &MemoryDisk) -> Vec<PartitionLog> {
+    Log::open(disk.copy(), options()).unwrap().1.iter().map(PartitionLog::unpacked).collect()
+}
+
 /// Opens a damaged copy. Returns where the damage was reported, if it was; otherwise nothing must have changed.
 fn reported(disk: &MemoryDisk, found: &[PartitionLog], story: &str) -> Option<Damage> {
     match Log::open(disk.clone(), options()) {
         Ok((_, now)) => {
-            assert!(now == found, "{story}: not noticed");
+            assert!(now.iter().map(PartitionLog::unpacked).eq(found.iter().cloned()), "{story}: not noticed");
             None
         }
         Err(OpenError::Corrupt(damage)) => Some(damage),
@@ -213,7 +217,7 @@ fn a_segment_from_an_earlier_time_is_reported_unless_it_is_the_newest() {
     }
     drop(log);
     disk.kill();
-    let (_, found) = Log::open(disk.copy(), options()).unwrap();
+    let found = found_in(&disk);
     let files = log_files(&disk);
     assert!(files.len() > 2);
     let (mut stale, mut newest) = (0, 0);

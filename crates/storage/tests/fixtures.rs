@@ -112,7 +112,7 @@ fn assert_is_read(disk: &MemoryDisk) {
         partition(7, Some(b"new state"), 0, vec![entry(1, 1), entry(2, 1), entry(3, 2)]),
         partition(9, None, 20, vec![entry(21, 3)]),
     ];
-    assert_eq!(found, expected);
+    assert_eq!(found.iter().map(PartitionLog::unpacked).collect::<Vec<_>>(), expected);
     assert_eq!(log.read(7, 1, 3, usize::MAX).unwrap(), expected[2].entries);
 
     let snapshots = Snapshots::open(disk.clone()).unwrap();

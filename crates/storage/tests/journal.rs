@@ -49,6 +49,10 @@ fn finish(journal: &mut Journal<MemoryDisk>, snapshot: u64, meta: &'static [u8])
     journal.snapshot(SnapshotWrite::Finish { partition: P, snapshot, sequence: 0, meta }).unwrap()
 }
 
+fn entries(found: &Recovered) -> Vec<Entry> {
+    found.entries.iter().collect()
+}
+
 fn meta(found: &Recovered) -> Option<&[u8]> {
     found.snapshot.as_ref().map(|(meta, _)| &meta[..])
 }
@@ -77,8 +81,8 @@ fn batches_and_snapshots_are_found_again() {
     assert_eq!(found.len(), 1);
     assert_eq!((found[0].partition, found[0].log_start, meta(&found[0])), (P, 2, Some(&b"up to 2"[..])));
     assert_eq!(found[0].state.as_deref(), Some(&b"s"[..]));
-    assert_eq!(found[0].entries, [entry(3, b"payload"), entry(4, b"payload")]);
-    assert_eq!(journal.fetch(P, 3, 4, 1000).unwrap(), found[0].entries);
+    assert_eq!(entries(&found[0]), [entry(3, b"payload"), entry(4, b"payload")]);
+    assert_eq!(journal.fetch(P, 3, 4, 1000).unwrap(), entries(&found[0]));
 }
 
 #[test]
@@ -161,7 +165,7 @@ fn a_reset_takes_the_log_to_the_snapshot() {
     journal.sync().unwrap();
     write(&mut journal, 3, vec![append(91)]);
     let (_, found) = reopen(&disk);
-    assert_eq!((found[0].log_start, &found[0].entries[..]), (90, &[entry(91, b"payload")][..]));
+    assert_eq!((found[0].log_start, &entries(&found[0])[..]), (90, &[entry(91, b"payload")][..]));
     assert_eq!((meta(&found[0]), found[0].state.as_deref()), (Some(&b"up to 90"[..]), Some(&b"after"[..])));
 }
 
@@ -266,7 +270,7 @@ fn destroying_leaves_nothing_and_cannot_be_done_by_half() {
         copy.crash(changes);
         match try_open(&copy) {
             Ok((_, found)) => {
-                let all = found.len() == 1 && found[0].entries.len() == 1 && meta(&found[0]) == Some(b"x");
+                let all = found.len() == 1 && found[0].entries.count() == 1 && meta(&found[0]) == Some(b"x");
                 assert!(found.is_empty() || (all && !done), "all or nothing");
             }
             Err(error) => {
@@ -343,7 +347,7 @@ fn a_batch_that_does_not_fit_changes_nothing() {
     write(&mut journal, 3, vec![append(2)]);
     assert_eq!(journal.sync().unwrap(), 3);
     let (_, found) = reopen(&disk);
-    assert_eq!((found[0].entries.len(), meta(&found[0])), (2, Some(&b"snapshot"[..])));
+    assert_eq!((found[0].entries.count(), meta(&found[0])), (2, Some(&b"snapshot"[..])));
 }
 
 /// What forgets a partition and goes on about it is written in two parts.
@@ -363,5 +367,5 @@ fn a_batch_of_which_only_the_first_part_fits_is_gone_on_with() {
     journal.append(&batch).unwrap();
     assert_eq!(journal.sync().unwrap(), 2);
     let (_, found) = reopen(&disk);
-    assert_eq!((found[0].entries.len(), found[0].state.as_deref()), (1, Some(&[7; 2000][..])));
+    assert_eq!((found[0].entries.count(), found[0].state.as_deref()), (1, Some(&[7; 2000][..])));
 }

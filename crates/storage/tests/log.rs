@@ -12,7 +12,8 @@ fn options() -> Options {
 }
 
 fn open(disk: &MemoryDisk) -> (Log<MemoryDisk>, Vec<PartitionLog>) {
-    Log::open(disk.clone(), options()).unwrap()
+    let (log, found) = Log::open(disk.clone(), options()).unwrap();
+    (log, found.iter().map(PartitionLog::unpacked).collect())
 }
 
 fn entry(position: u64, epoch: u64, payload: &[u8]) -> Entry {

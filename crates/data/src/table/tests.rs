@@ -500,14 +500,9 @@ proptest! {
         if let Some(mutation) = damaged.and_then(|number| mutations.get_mut(number)?.as_mut()) {
             *mutation = Mutation(Bytes::from([&mutation.0[..], b"\xff"].concat()));
         }
-        let mut digests = Vec::new();
-        for mutation in &mutations {
-            if mutation.as_ref().is_some_and(|mutation| table.apply(mutation).is_err()) {
-                break;
-            }
-            digests.push(table.digest());
-        }
-        prop_assert_eq!(together.apply_all(bytes_of(&mutations)), digests);
+        let in_turn = mutations.iter().flatten().try_for_each(|mutation| table.apply(mutation));
+        prop_assert_eq!(together.apply_all(bytes_of(&mutations), 0).is_ok(), in_turn.is_ok());
+        prop_assert_eq!(together.digest(), table.digest());
         prop_assert_eq!(contents(&together), contents(&table));
         prop_assert_eq!(together.digest(), together.recompute_digest());
         prop_assert_eq!(together.expiring(), table.expiring());
@@ -554,8 +549,8 @@ proptest! {
     }
 }
 
-fn bytes_of(mutations: &[Option<Mutation>]) -> impl Iterator<Item = Option<&[u8]>> {
-    mutations.iter().map(|mutation| mutation.as_ref().map(|mutation| &mutation.0[..]))
+fn bytes_of(mutations: &[Option<Mutation>]) -> impl Iterator<Item = &[u8]> {
+    mutations.iter().flatten().map(|mutation| &mutation.0[..])
 }
 
 fn set(table: &mut Table, key: &[u8], value: &[u8], expire_at_ms: Option<u64>) {
@@ -641,7 +636,8 @@ fn a_table_loaded_in_order_is_as_full_as_others() {
         cursor = table.slice(&from, 10_000, &mut slice);
         loaded.load(&slice).expect("a slice");
     }
-    assert_eq!(replayed.apply_all(bytes_of(&log)).last(), Some(&table.digest()));
+    replayed.apply_all(bytes_of(&log), log.len()).expect("they are mutations");
+    assert_eq!(replayed.digest(), table.digest());
     for mut copy in [loaded, replayed] {
         assert!(copy.leaves.len() <= table.leaves.len(), "{} leaves", copy.leaves.len());
         assert!(copy.entries_from(0).eq(table.entries_from(0)));

@@ -141,7 +141,7 @@ pub(crate) struct Hints {
 impl Hints {
     /// What storage found, or nothing.
     pub fn new(options: Options, recovered: Recovered, group: PartitionId, now: Now) -> Hints {
-        let last_index = recovered.log_start + recovered.entries.len() as u64;
+        let last_index = recovered.log_start + recovered.entries.count();
         let mut hints = Hints {
             group,
             partition: recovered.partition,
@@ -170,7 +170,7 @@ impl Hints {
             handed_over: 0,
             refused: 0,
         };
-        for entry in recovered.entries {
+        for entry in recovered.entries.iter() {
             let Ok(merge) = Merge::decode(&entry.payload) else {
                 panic!("the hints of group {:08x} hold something else", group.0);
             };

@@ -355,13 +355,14 @@ impl Shard {
             }
             let found = self.governed.given_up.remove(&partition);
             let found = found.unwrap_or_else(|| Recovered::nothing(partition));
-            let mut replica = Strategy::start_group(self.options.clone(), found, group, now);
+            self.outbox.event(Event::Opened { partition });
+            let mut replica =
+                Strategy::start_group(self.options.clone(), found, group, now, &mut self.outbox);
             replica.set_disk_full(self.disk_full);
             replica.set_patience(self.peers.patience());
             replica.limit_copies(placement.move_bytes_per_second);
             self.replicas.insert(partition, replica);
             self.touched.insert(partition);
-            self.outbox.event(Event::Opened { partition });
         }
     }
 
@@ -387,7 +388,7 @@ impl Shard {
             Recovered { state: Some(state.encode()), ..Recovered::nothing(partition) }
         });
         // What is known of its members is what its log will say.
-        let mut replica = Strategy::start(self.options.clone(), recovered, None, now);
+        let mut replica = Strategy::start(self.options.clone(), recovered, None, now, &mut self.outbox);
         replica.set_disk_full(self.disk_full);
         replica.set_patience(self.peers.patience());
         replica.set_readers(self.placement.readers_of(partition));

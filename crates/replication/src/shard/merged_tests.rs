@@ -182,7 +182,7 @@ impl Cluster {
         let incarnation = self.incarnations[&node] + 100;
         self.incarnations.insert(node, incarnation);
         let (state, entries) = self.disks.get(&node).cloned().unwrap_or_default();
-        let found = Recovered { state, entries, ..Recovered::nothing(GROUP) };
+        let found = Recovered { state, entries: entries.into_iter().collect(), ..Recovered::nothing(GROUP) };
         let placement = Arc::new(Placement::round_robin(&[GOVERNOR], 1, 1));
         let options = Options::new(node, incarnation, 7);
         let shard = Shard::new(options, placement, Vec::new(), vec![found], self.now);

@@ -87,6 +87,8 @@ pub struct Options {
     pub raft: raft::Options,
     /// A partition's log is cut by a snapshot when it holds more bytes than this (or than its table, if that is more).
     pub snapshot_log_bytes: u64,
+    /// What is known to be committed at a start is applied all together, in a fraction of the time, if it is at least so many entries.
+    pub replay_from: u64,
     /// A write whose log entry would be larger than this is refused: it has to fit into one frame to each peer, and holds
     /// up heartbeats while it is on its way.
     pub max_payload_bytes: usize,
@@ -134,6 +136,7 @@ impl Options {
             seed,
             raft: raft::Options::default(),
             snapshot_log_bytes: 64 << 20,
+            replay_from: 1024,
             max_payload_bytes: 64 << 20,
             token_retention_ms: 600_000,
             token_limit: 100_000,
@@ -290,13 +293,15 @@ impl Shard {
             lost.insert(found.partition, LostWrites { writes, checked: 0 });
         }
         let mut replicas = BTreeMap::new();
+        let mut outbox = Outbox::new(placement.clone());
         let nursery = Nursery::recover(&mut recovered);
         // Groups begin when the catalogue says what is to become of them.
         let begins = |partition: &PartitionId| !nursery.awaits(*partition) && partition.keyspace() == 0;
         for partition in partitions.into_iter().filter(begins) {
             let found = recovered.remove(&partition).unwrap_or_else(|| Recovered::nothing(partition));
             let place = place_of(&placement, partition);
-            replicas.insert(partition, Strategy::start(options.clone(), found, place.as_ref(), now));
+            replicas
+                .insert(partition, Strategy::start(options.clone(), found, place.as_ref(), now, &mut outbox));
         }
         let alive_interval = options.raft.heartbeat_interval * 2;
         let peers = Peers::new(alive_interval, options.raft.election_timeout * 2, now.time);
@@ -316,7 +321,7 @@ impl Shard {
             timer_of: BTreeMap::new(),
             peers,
             gate: Gate::default(),
-            outbox: Outbox::new(placement.clone()),
+            outbox,
             arrivals: 0,
             nobody_gone_before: Time::default(),
             looks_for_gone_at: Time::default(),

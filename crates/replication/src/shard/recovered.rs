@@ -51,7 +51,7 @@ pub struct Recovered {
     /// The index after which the log begins.
     pub log_start: u64,
     /// The log.
-    pub entries: Vec<raft::Entry>,
+    pub entries: raft::Packed,
     /// What was kept apart of it as lost ([`Write::Lost`](crate::contract::Write::Lost)).
     pub lost: Vec<Lost>,
 }
@@ -65,7 +65,7 @@ impl Recovered {
             snapshot: None,
             newest_snapshot: 0,
             log_start: 0,
-            entries: Vec::new(),
+            entries: raft::Packed::default(),
             lost: Vec::new(),
         }
     }
@@ -82,7 +82,7 @@ impl Recovered {
     /// Everything up to this entry was committed, as is known from elsewhere: a log with that entry agrees with all others up to it (Ongaro 2014,
     /// section 3.5).
     pub fn note_committed(&mut self, index: u64, term: u64) {
-        let has_it = self.entries.iter().any(|entry| (entry.index, entry.term) == (index, term));
+        let has_it = self.entries.term_at(index) == Some(term);
         let state = self.state.as_ref().and_then(|state| raft::HardState::decode(state));
         if let Some(mut state) = state.filter(|_| has_it) {
             state.commit = state.commit.max(index);

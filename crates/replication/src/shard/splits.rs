@@ -76,7 +76,8 @@ impl Shard {
             }
             let found = self.nursery.unborn.remove(&child).unwrap_or_else(|| Recovered::nothing(child));
             let found = Recovered { snapshot: Some((meta, Content::Table(table))), ..found };
-            let mut replica = Strategy::start(self.options.clone(), found, Some(&placed), now);
+            let mut replica =
+                Strategy::start(self.options.clone(), found, Some(&placed), now, &mut self.outbox);
             replica.set_disk_full(self.disk_full);
             replica.set_patience(self.peers.patience());
             // A record, if there is one, is newer.

@@ -120,12 +120,12 @@ impl Node {
         | Write::Forget { partition }) = write;
         let found = self.disk.entry(partition).or_insert_with(|| Recovered::nothing(partition));
         match write {
-            Write::Append { entry, .. } => found.entries.push(entry),
+            Write::Append { entry, .. } => found.entries.extend([entry]),
             Write::State { state, .. } => found.state = Some(state),
-            Write::Reset { index, .. } => (found.log_start, found.entries) = (index, Vec::new()),
+            Write::Reset { index, .. } => (found.log_start, found.entries) = (index, Default::default()),
             Write::Trim { index, .. } => {
                 found.log_start = index;
-                found.entries.retain(|entry| entry.index > index);
+                found.entries.trim(index);
             }
             Write::Forget { .. } | Write::Lost { .. } => {}
         }

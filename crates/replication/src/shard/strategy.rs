@@ -43,13 +43,20 @@ impl Strategy {
         recovered: Recovered,
         placement: Option<&PartitionPlacement>,
         now: Now,
+        outbox: &mut Outbox,
     ) -> Strategy {
-        Strategy::Raft(Box::new(Replica::new(options, recovered, placement, None, now)))
+        Strategy::Raft(Box::new(Replica::new(options, recovered, placement, None, now, outbox)))
     }
 
     /// A replica of a group of its keyspace's own.
-    pub fn start_group(options: Options, recovered: Recovered, group: &Group, now: Now) -> Strategy {
-        Strategy::PrimaryReplica(Box::new(Replica::new(options, recovered, None, Some(group), now)))
+    pub fn start_group(
+        options: Options,
+        recovered: Recovered,
+        group: &Group,
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Strategy {
+        Strategy::PrimaryReplica(Box::new(Replica::new(options, recovered, None, Some(group), now, outbox)))
     }
 
     pub fn version_known(&self) -> u64 {

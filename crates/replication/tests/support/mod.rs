@@ -500,7 +500,7 @@ impl Disk {
             snapshot: snapshot.map(|(meta, table)| (meta, replication::shard::Content::Table(table))),
             newest_snapshot,
             log_start,
-            entries,
+            entries: entries.into_iter().collect(),
             lost: lost.unwrap_or_default(),
         }
     }

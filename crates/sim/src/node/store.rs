@@ -67,7 +67,7 @@ impl Store {
         };
         let (journal, recovered) = Journal::open(disk.clone(), options, make_table)?;
         let found = Found {
-            entries: recovered.iter().map(|found| found.entries.len() as u64).sum(),
+            entries: recovered.iter().map(|found| found.entries.count()).sum(),
             snapshots: recovered.iter().filter(|found| found.snapshot.is_some()).count() as u64,
             groups: crate::oracle::copies::Found::of(&recovered),
         };

@@ -140,7 +140,7 @@ mod tests {
         let nothing = Found::default();
         copies.on_start(NodeId(1), &nothing, &catalogue);
         assert!(!copies.is_gone(&name), "another one has it");
-        let with = Recovered { entries: vec![entry.clone()], ..Recovered::nothing(group) };
+        let with = Recovered { entries: [entry.clone()].into_iter().collect(), ..Recovered::nothing(group) };
         copies.on_start(NodeId(2), &Found::of(&[with]), &catalogue);
         assert!(!copies.is_gone(&name));
         let trimmed = Recovered { log_start: 7, ..Recovered::nothing(group) };

@@ -250,7 +250,6 @@ impl Scenario {
             max_inflight_bytes: self.consensus.max_inflight_bytes,
             memory_tail_bytes: self.consensus.memory_tail_bytes,
             max_apply_entries: self.consensus.max_apply_entries,
-            together_from: if self.consensus.quick_start { 1 } else { u64::MAX },
             early_timeouts: if self.consensus.quick_start { 10 } else { 0 },
             quiet_after: std::time::Duration::from_nanos(self.consensus.quiet_after),
             #[cfg(feature = "planted-bugs")]

@@ -41,6 +41,7 @@ impl World {
             options.planted = self.scenario.planted_merged;
         }
         options.snapshot_log_bytes = self.scenario.snapshot_log_bytes;
+        options.replay_from = if self.scenario.consensus.quick_start { 1 } else { u64::MAX };
         options.announce_applied = true;
         options.commit_delay = Duration::from_nanos(self.scenario.consensus.commit_delay);
         options.ship_interval = Duration::from_nanos(self.scenario.consensus.ship_interval);

@@ -48,6 +48,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
+use replication::ordered::raft::Payloads;
 
 use crate::disk::{Disk, File, read_exact_at};
 use crate::error::{AppendError, Failure};
@@ -112,15 +113,35 @@ struct LastBlock {
 
 /// A partition as found at start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PartitionLog {
+pub struct PartitionLog<P = Bytes> {
     /// The partition.
     pub partition: u32,
     /// The latest [`Record::State`].
     pub state: Option<Bytes>,
     /// The position after which the log begins.
     pub start: u64,
-    /// The entries, from `start + 1` on.
-    pub entries: Vec<Entry>,
+    /// The entries, from `start + 1` on. With [`Payloads`] each stands for several, and has the position of the first.
+    pub entries: Vec<Entry<P>>,
+}
+
+impl PartitionLog<Payloads> {
+    /// The same with each entry by itself.
+    pub fn unpacked(&self) -> PartitionLog {
+        let entries = self.entries.iter().flat_map(|&Entry { position, epoch, kind, ref payload }| {
+            payload.shared().zip(position..).map(move |(payload, position)| Entry {
+                position,
+                epoch,
+                kind,
+                payload,
+            })
+        });
+        PartitionLog {
+            partition: self.partition,
+            state: self.state.clone(),
+            start: self.start,
+            entries: entries.collect(),
+        }
+    }
 }
 
 /// An open log.

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use replication::ordered::raft::Payloads;
 
 use super::format::{
     self, ALIGNMENT, FIRST_GROUP, GROUP_HEADER_BYTES, GROUP_MAGIC, GroupHeader, HeaderError,
@@ -165,7 +166,7 @@ impl<D: Disk> Log<D> {
     ///
     /// # Errors
     /// The folder is damaged, of another version, or the disk refused.
-    pub fn open(disk: D, options: Options) -> Result<(Log<D>, Vec<PartitionLog>), OpenError> {
+    pub fn open(disk: D, options: Options) -> Result<(Log<D>, Vec<PartitionLog<Payloads>>), OpenError> {
         assert!(
             options.segment_bytes >= 4096 && options.segment_bytes.is_multiple_of(4096),
             "segments are a multiple of 4096 bytes"
@@ -284,8 +285,7 @@ fn walk_segments<F: File>(found: &mut VecDeque<Segment<F>>, firsts: &[u64]) -> R
     let sequence = firsts.first().copied().unwrap_or(1);
     // All groups before a segment's first were durable when it began.
     let durable = firsts.last().map_or(0, |first| first - 1);
-    let replay = Replay::new(found.iter().map(|segment| segment.length).sum());
-    let mut walk = Walk { replay, sequence, life: 0, durable, groups: Vec::new() };
+    let mut walk = Walk { replay: Replay::default(), sequence, life: 0, durable, groups: Vec::new() };
     for (place, segment) in found.iter_mut().enumerate() {
         let until = firsts.get(place + 1).copied();
         if walk.sequence != firsts[place] {

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use replication::ordered::raft::{Packer, Payloads};
 
 use super::PartitionLog;
 use super::format::{Entry, Kind, Location, RecordHeader};
@@ -18,69 +19,105 @@ const ROOM_BYTES: usize = data::table::CHUNK_BYTES;
 /// The longest payload that does, and the longest that is copied at all.
 const SHORT_BYTES: usize = ROOM_BYTES / 4;
 const COPIED_BYTES: usize = 64 << 10;
-/// Room is made at once for at most so many times the entries that a partition has.
-const MOST_GROWTH: u64 = 7;
+
+/// The entries of a partition, in memory of its own. Where they were read they stand among those of all others, and none of that could be given back before
+/// the last of them has applied its entries: a start would need room for the whole log beside all tables.
+#[derive(Debug, Default)]
+struct Runs {
+    /// By the position of their first entry. They do not overlap.
+    closed: BTreeMap<u64, Entry<Payloads>>,
+    /// One more that may grow, and the position, epoch and kind of an entry that it would take.
+    open: Packer,
+    next: (u64, u64, u8),
+}
+
+impl Runs {
+    /// Adds the entry that is this part of what was read. There is none at its position.
+    fn put(&mut self, header: &RecordHeader, read: &Bytes, payload: Range<usize>) {
+        let (this, bytes) = ((header.position, header.epoch, header.entry_kind), &read[payload.clone()]);
+        if this != self.next || bytes.len() > SHORT_BYTES {
+            self.close();
+        }
+        if bytes.len() > SHORT_BYTES {
+            let own =
+                if bytes.len() > COPIED_BYTES { read.slice(payload) } else { Bytes::copy_from_slice(bytes) };
+            return self.insert(this, own.into());
+        }
+        while !self.open.try_push(bytes) {
+            self.close();
+            self.open = Packer::with_capacity(ROOM_BYTES);
+        }
+        self.next = (header.position + 1, header.epoch, header.entry_kind);
+    }
+
+    fn close(&mut self) {
+        if let Some(payloads) = self.open.take() {
+            let (next, epoch, kind) = self.next;
+            self.insert((next - payloads.count(), epoch, kind), payloads);
+        }
+    }
+
+    fn insert(&mut self, (position, epoch, kind): (u64, u64, u8), payload: Payloads) {
+        self.closed.insert(position, Entry { position, epoch, kind, payload });
+    }
+
+    /// Keeps the entries before `position` and returns the others.
+    fn split_off(&mut self, position: u64) -> BTreeMap<u64, Entry<Payloads>> {
+        self.close();
+        if let Some((&first, run)) = self.closed.range_mut(..position).next_back()
+            && first + run.payload.count() > position
+        {
+            let (others, epoch, kind) = (run.payload.split_off(position - first), run.epoch, run.kind);
+            self.insert((position, epoch, kind), others);
+        }
+        self.closed.split_off(&position)
+    }
+}
 
 #[derive(Debug, Default)]
 struct Found {
     start: u64,
     start_at: Option<Location>,
     state: Option<(Location, Bytes)>,
-    /// The position of the first of `entries`.
+    /// The position of the first of `locations`.
     first: u64,
-    entries: VecDeque<Option<Entry>>,
-    /// Where each of them stands. Apart from them, so that they are given out in the memory that they have.
+    /// Where each entry stands; `None` for one that was not met yet.
     locations: VecDeque<Option<Location>>,
-    /// What is left of the piece of memory that short payloads are copied to.
-    room: BytesMut,
+    runs: Runs,
 }
 
 impl Found {
-    /// The payload in memory of this partition's own. Where it was read it stands among those of all others, and none of that could be given back
-    /// before the last of them has applied its entries: a start would need room for the whole log beside all tables.
-    fn own(&mut self, read: &Bytes, payload: Range<usize>) -> Bytes {
-        if payload.len() > COPIED_BYTES {
-            return read.slice(payload);
-        }
-        if payload.len() > SHORT_BYTES {
-            return Bytes::copy_from_slice(&read[payload]);
-        }
-        if self.room.capacity() < payload.len() {
-            self.room = BytesMut::with_capacity(ROOM_BYTES);
-        }
-        self.room.extend_from_slice(&read[payload]);
-        self.room.split().freeze()
-    }
-
     fn truncate(&mut self, position: u64) {
         let kept = usize::try_from(position.saturating_sub(self.first)).unwrap_or(usize::MAX);
-        self.entries.truncate(kept);
-        self.locations.truncate(kept);
+        if kept < self.locations.len() {
+            self.locations.truncate(kept);
+            self.runs.split_off(position);
+        }
     }
 
     fn trim(&mut self, position: u64) {
-        while self.first <= position && self.entries.pop_front().is_some() {
-            self.locations.pop_front();
+        while self.first <= position && self.locations.pop_front().is_some() {
             self.first += 1;
         }
+        self.runs.closed = self.runs.split_off(position.saturating_add(1));
     }
 
-    fn put(&mut self, at: Location, entry: Entry) {
-        let position = entry.position;
-        if self.entries.is_empty() {
+    fn put(&mut self, header: &RecordHeader, at: Location, read: &Bytes, payload: Range<usize>) {
+        let position = header.position;
+        if self.locations.is_empty() {
             self.first = position;
         }
         while position < self.first {
-            self.entries.push_front(None);
             self.locations.push_front(None);
             self.first -= 1;
         }
-        while position >= self.first + self.entries.len() as u64 {
-            self.entries.push_back(None);
+        while position >= self.first + self.locations.len() as u64 {
             self.locations.push_back(None);
         }
-        let place = (position - self.first) as usize;
-        (self.entries[place], self.locations[place]) = (Some(entry), Some(at));
+        // One that is here already was only moved: whatever took it away or its place since would have been read, too.
+        if self.locations[(position - self.first) as usize].replace(at).is_none() {
+            self.runs.put(header, read, payload);
+        }
     }
 }
 
@@ -89,17 +126,9 @@ impl Found {
 pub(super) struct Replay {
     partitions: BTreeMap<u32, Found>,
     forgotten: BTreeSet<u32>,
-    /// How long the log is at the most, and how much of it was taken in.
-    log_bytes: u64,
-    read_bytes: u64,
 }
 
 impl Replay {
-    /// For a log whose segments have so many bytes.
-    pub fn new(log_bytes: u64) -> Replay {
-        Replay { log_bytes, ..Replay::default() }
-    }
-
     /// Takes in the next record, whose payload is this part of what was read.
     pub fn apply(&mut self, header: &RecordHeader, at: Location, read: &Bytes, payload: Range<usize>) {
         if header.kind == Kind::Forget {
@@ -114,22 +143,13 @@ impl Replay {
                 self.partitions.entry(header.partition).or_default()
             }
         };
-        self.read_bytes += at.bytes();
-        if found.entries.len() == found.entries.capacity() {
-            // As much as the rest of the log is likely to bring: to double again and again writes to twice the memory that is needed.
-            let more = found.entries.len()
-                * (self.log_bytes / self.read_bytes.max(1)).clamp(1, MOST_GROWTH) as usize;
-            found.entries.reserve_exact(more);
-            found.locations.reserve_exact(more);
-        }
-        let payload = found.own(read, payload);
         match header.kind {
             Kind::Append => {
                 found.truncate(header.position);
-                found.put(at, header.entry(payload));
+                found.put(header, at, read, payload);
             }
-            Kind::Rewrite => found.put(at, header.entry(payload)),
-            Kind::State => found.state = Some((at, payload)),
+            Kind::Rewrite => found.put(header, at, read, payload),
+            Kind::State => found.state = Some((at, Bytes::copy_from_slice(&read[payload]))),
             Kind::Reset => {
                 found.truncate(0);
                 (found.start, found.start_at) = (header.position, Some(at));
@@ -153,15 +173,15 @@ impl Replay {
     ///
     /// # Errors
     /// An entry is missing; the text says which.
-    pub fn finish(self, index: &mut Index) -> Result<Vec<PartitionLog>, String> {
+    pub fn finish(self, index: &mut Index) -> Result<Vec<PartitionLog<Payloads>>, String> {
         self.partitions.into_iter().map(|(partition, found)| found.finish(partition, index)).collect()
     }
 }
 
 impl Found {
-    fn finish(self, partition: u32, index: &mut Index) -> Result<PartitionLog, String> {
+    fn finish(mut self, partition: u32, index: &mut Index) -> Result<PartitionLog<Payloads>, String> {
         let missing = |position| format!("entry {position} of partition {partition} is missing");
-        if !self.entries.is_empty() && self.first != self.start + 1 {
+        if !self.locations.is_empty() && self.first != self.start + 1 {
             return Err(missing(self.start + 1));
         }
         let mut known = Partition { start: self.start, start_at: self.start_at, ..Partition::default() };
@@ -169,8 +189,8 @@ impl Found {
         for (position, at) in (self.first..).zip(self.locations) {
             known.entries.push_back(at.ok_or_else(|| missing(position))?);
         }
-        let entries =
-            Vec::from(self.entries).into_iter().map(|entry| entry.expect("it has a location")).collect();
+        self.runs.close();
+        let entries = self.runs.closed.into_values().collect();
         let state = self.state.map(|(at, bytes)| {
             known.state_at = Some(at);
             bytes

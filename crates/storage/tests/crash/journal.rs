@@ -138,7 +138,10 @@ impl World {
         for found in found {
             let Recovered { partition, state, snapshot, log_start, entries, .. } = found;
             let snapshot = snapshot.map(|(meta, _)| meta);
-            model.insert(partition.0, Partition { state, start: log_start, entries, snapshot });
+            model.insert(
+                partition.0,
+                Partition { state, start: log_start, entries: entries.iter().collect(), snapshot },
+            );
         }
         // A partition of which nothing is known may be found or not: the model does not tell.
         let strip = |model: &Model| -> Model {

@@ -59,7 +59,7 @@ fn record(random: &mut Random, model: &Model) -> Record {
             let payload = payload(random, position, epoch);
             Record::Append {
                 partition,
-                entry: Entry { position, epoch, kind: random.below(3) as u8, payload },
+                entry: Entry { position, epoch, kind: random.below(12).saturating_sub(9) as u8, payload },
             }
         }
         40..48 => Record::State { partition, bytes: payload(random, 1, 2) },
@@ -113,7 +113,8 @@ impl World {
             match Log::open(self.disk.clone(), self.options.clone()) {
                 Ok((log, found)) => {
                     self.disk.stop_after(u64::MAX);
-                    let found = Model(found.into_iter().map(|found| (found.partition, found)).collect());
+                    let found =
+                        Model(found.into_iter().map(|found| (found.partition, found.unpacked())).collect());
                     let place = self.candidates.iter().rposition(|candidate| *candidate == found);
                     let place = place.unwrap_or_else(|| self.explain(&found));
                     self.met.lost_batches += (self.candidates.len() - 1 - place) as u64;
@@ -269,6 +270,8 @@ fn it_may_stop_at_any_change() {
             log.sync().unwrap();
             disk.crash(seed);
             let (_, after) = Log::open(disk, options.clone()).unwrap();
+            let [found, after]: [Vec<_>; 2] =
+                [found, after].map(|all| all.iter().map(PartitionLog::unpacked).collect());
             assert_eq!(after[..found.len()], found, "stopped after {changes}, seed {seed}");
             assert_eq!(after[found.len()].state.as_deref(), Some(&b"after"[..]));
         }

@@ -191,7 +191,8 @@ fn what_is_too_much_is_not_taken_and_what_was_taken_stays() {
 fn what_was_held_is_held_after_a_start() {
     let entry = |index: u64, payload: Bytes| Entry { index, term: TERM, kind: EntryKind::Normal, payload };
     let entries = vec![entry(1, mutation(1, 5, &[(1, 4)])), entry(2, mutation(2, 8, &[(1, 5), (2, 7)]))];
-    let recovered = Recovered { entries, ..Recovered::nothing(GROUP.of_hints()) };
+    let recovered =
+        Recovered { entries: entries.into_iter().collect(), ..Recovered::nothing(GROUP.of_hints()) };
     let mut hints = hints(1 << 20, recovered);
     assert_eq!(hints.dots().count(), 2);
     hint(&mut hints, &[(1, 4)], vec![mutation(1, 6, &[(1, 5)])], at(1));

@@ -373,10 +373,10 @@ impl Replica {
             Content::Merged(state) => (*state, meta),
             Content::Table(_) => panic!("group {:08x} has a snapshot of another strategy", self.partition.0),
         });
-        let end = found.log_start + found.entries.len() as u64;
+        let end = found.log_start + found.entries.count();
         // Else each start would put the next snapshot off, and the log grow for ever.
         self.snapshots.log_bytes = found.entries.iter().map(|entry| entry.payload.len() as u64).sum();
-        let log = found.entries.into_iter().map(|entry| (entry.index, entry.payload)).collect();
+        let log = found.entries.iter().map(|entry| (entry.index, entry.payload)).collect();
         let mut options = causal::Options { life: self.options.incarnation, ..causal::Options::new(origin) };
         #[cfg(any(test, feature = "planted-bugs"))]
         {

@@ -146,10 +146,7 @@ impl Raft {
     }
 
     fn give_out_committed(&mut self, effects: &mut Effects) {
-        let waiting = self.commit - self.handed_out;
-        effects.is_start = std::mem::take(&mut self.starting) && waiting >= self.options.together_from;
-        let most = if effects.is_start { waiting } else { self.options.max_apply_entries.max(1) };
-        let to = self.commit.min(self.handed_out + most);
+        let to = self.commit.min(self.handed_out + self.options.max_apply_entries.max(1));
         effects.committed.reserve((to - self.handed_out) as usize);
         while self.handed_out < to {
             self.handed_out += 1;

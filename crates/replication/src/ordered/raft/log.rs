@@ -19,7 +19,7 @@
 
 use std::collections::VecDeque;
 
-use super::Entry;
+use super::{Entry, Packed};
 
 /// Entries from `first` on, until the next run begins, are of `term`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,30 +64,43 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// A log that goes on, durable, after `index` of `term`; `entries` are in it already, durable as well.
-    pub fn new(index: u64, term: u64, entries: Vec<Entry>, tail_limit: usize) -> Log {
-        let mut runs = VecDeque::from([Run { first: index, term }]);
-        let mut last = index;
-        for entry in &entries {
-            extend(&mut runs, last, entry);
-            last = entry.index;
-        }
+    /// An empty log that goes on, durable, after `index` of `term`.
+    pub fn new(index: u64, term: u64, tail_limit: usize) -> Log {
         Log {
             start: index,
-            runs,
-            memory: entries.into(),
+            runs: VecDeque::from([Run { first: index, term }]),
+            memory: VecDeque::new(),
             memory_first: index + 1,
             applied: index,
             applied_bytes: 0,
             tail_limit,
-            last,
-            released: last,
-            written: last,
-            durable: last,
-            held: last,
+            last: index,
+            released: index,
+            written: index,
+            durable: index,
+            held: index,
             read_back: Vec::new(),
             keeps_terms: false,
         }
+    }
+
+    /// An empty log takes what was found on the disk. Of what is `applied` already no more than the tail comes into memory.
+    pub fn recover(&mut self, entries: &Packed, applied: u64) {
+        let (mut only_on_disk, mut tail_bytes) =
+            (entries.runs().partition_point(|run| run.last() <= applied), 0);
+        while only_on_disk > 0 && tail_bytes < self.tail_limit {
+            only_on_disk -= 1;
+            tail_bytes += entries.runs()[only_on_disk].bytes();
+        }
+        let (only_on_disk, in_memory) = entries.runs().split_at(only_on_disk);
+        for run in only_on_disk {
+            extend(&mut self.runs, self.last, run.first, run.term);
+            self.last = run.last();
+        }
+        (self.memory_first, self.applied) = (self.last + 1, self.last);
+        in_memory.iter().flat_map(|run| run.entries()).for_each(|entry| self.push(entry));
+        (self.released, self.written, self.durable, self.held) = (self.last, self.last, self.last, self.last);
+        self.set_applied(applied);
     }
 
     pub fn start(&self) -> u64 {
@@ -187,7 +200,7 @@ impl Log {
 
     /// Adds an entry at the end.
     pub fn push(&mut self, entry: Entry) {
-        extend(&mut self.runs, self.last, &entry);
+        extend(&mut self.runs, self.last, entry.index, entry.term);
         self.last = entry.index;
         self.memory.push_back(entry);
     }
@@ -212,7 +225,7 @@ impl Log {
     /// Starts over after `index` of `term`: a durable snapshot holds everything up to there.
     pub fn reset(&mut self, index: u64, term: u64, terms: &[(u64, u64)]) {
         let keeps_terms = self.keeps_terms;
-        *self = Log::new(index, term, Vec::new(), self.tail_limit);
+        *self = Log::new(index, term, self.tail_limit);
         self.keeps_terms = keeps_terms;
         self.know_terms(terms);
     }
@@ -277,7 +290,7 @@ impl Log {
         }
     }
 
-    /// After a restart the whole log was here.
+    /// After a restart much of the log may have been here.
     fn give_room_back(&mut self) {
         let held = self.memory.len();
         if self.memory.capacity() > 8 * (held + 64) {
@@ -345,13 +358,13 @@ impl Log {
     }
 }
 
-/// An entry follows the `last` one.
-fn extend(runs: &mut VecDeque<Run>, last: u64, entry: &Entry) {
-    assert_eq!(entry.index, last + 1, "a log has no gaps");
-    let term = runs.back().map_or(0, |run| run.term);
-    assert!(entry.term >= term, "terms in a log never fall");
-    if entry.term > term {
-        runs.push_back(Run { first: entry.index, term: entry.term });
+/// The entry at `index`, of `term`, follows the `last` one.
+fn extend(runs: &mut VecDeque<Run>, last: u64, index: u64, term: u64) {
+    assert_eq!(index, last + 1, "a log has no gaps");
+    let before = runs.back().map_or(0, |run| run.term);
+    assert!(term >= before, "terms in a log never fall");
+    if term > before {
+        runs.push_back(Run { first: index, term });
     }
 }
 

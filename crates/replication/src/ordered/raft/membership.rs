@@ -5,7 +5,7 @@
 //! one, or the one after shares a voter with the majority (or both majorities) that this leader's membership asks for.
 //! The leader nevertheless counts its rounds anew after each change.
 
-use super::{Entry, EntryKind, Membership, ProposeRefused, Raft, SnapshotMeta};
+use super::{EntryKind, Membership, Packed, ProposeRefused, Raft, Run, SnapshotMeta};
 use crate::NodeId;
 use crate::time::Time;
 
@@ -18,9 +18,11 @@ pub(super) struct Memberships {
 
 impl Memberships {
     /// The snapshot's, then those in the log after it.
-    pub fn new(snapshot: &SnapshotMeta, entries: &[Entry]) -> Memberships {
+    pub fn new(snapshot: &SnapshotMeta, entries: &Packed) -> Memberships {
         let mut memberships = Memberships { history: vec![(snapshot.index, snapshot.membership.clone())] };
-        for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Membership) {
+        for entry in
+            entries.runs().iter().filter(|run| run.kind == EntryKind::Membership).flat_map(Run::entries)
+        {
             let membership = Membership::decode(&entry.payload);
             memberships
                 .push(entry.index, membership.expect("the log holds only memberships that can be read"));

@@ -24,6 +24,7 @@ mod log;
 mod membership;
 mod message;
 mod newcomer;
+mod packed;
 mod persist;
 mod progress;
 mod quiet;
@@ -41,6 +42,7 @@ pub use appointed::Lag;
 pub use bug::Bug;
 pub use hold::{Backlog, Hold};
 pub use message::Message;
+pub use packed::{Packed, Packer, Payloads, Run};
 pub use types::{
     Effects, Entry, EntryKind, Fetch, HardState, Initial, Membership, Options, PersistToken, ProposeRefused,
     ReadRefused, SnapshotMeta,
@@ -115,8 +117,6 @@ pub struct Raft {
     commit_written: u64,
     /// Handed out to be applied up to here.
     handed_out: u64,
-    /// Nothing was handed out yet.
-    starting: bool,
     /// Entries from here on are being read back from disk.
     fetching: Option<u64>,
     reads: Reads,
@@ -150,20 +150,23 @@ impl Raft {
         seed: u64,
         now: Time,
     ) -> Raft {
-        let Initial { hard_state, snapshot, entries } = initial;
+        let commit = initial.committed().end - 1;
+        let Initial { hard_state, snapshot, entries, applied } = initial;
+        let applied = applied.max(snapshot.index);
+        assert!(applied <= commit, "applied {applied}, known to be committed {commit}");
         // Nothing of it was ever durable here, so it has promised nothing.
         let is_new = hard_state == HardState::default() && entries.is_empty();
-        let parted = appointed::lost::parted_from(&snapshot, &entries).iter();
-        let parted = parted.filter(|entry| entry.kind == EntryKind::Normal).cloned().collect();
+        let parted = appointed::lost::parted_from(&snapshot, &entries);
+        let parted = parted.filter(|entry| entry.kind == EntryKind::Normal).collect();
         let (entries, reset) = repair::entries_after(&snapshot, entries);
         let memberships = Memberships::new(&snapshot, &entries);
-        let mut log = Log::new(snapshot.index, snapshot.term, entries, options.memory_tail_bytes);
+        let mut log = Log::new(snapshot.index, snapshot.term, options.memory_tail_bytes);
+        log.recover(&entries, applied);
         log.know_terms(&snapshot.terms);
         let term = hard_state.term.max(log.last_term());
         #[cfg(any(test, feature = "planted-bugs"))]
         let term = if options.planted == Some(Bug::VoteNotPersisted) { hard_state.term } else { term };
         let vote = hard_state.vote.filter(|_| term == hard_state.term);
-        let commit = hard_state.commit.max(snapshot.exact_at).min(log.last_index()).max(snapshot.index);
         let mut raft = Raft {
             id,
             partition,
@@ -199,15 +202,14 @@ impl Raft {
             memberships,
             commit,
             commit_written: hard_state.commit,
-            handed_out: snapshot.index,
-            starting: true,
+            handed_out: applied,
             fetching: None,
             reads: Reads::new(seed),
             version_at_start: hard_state.version,
             sound_at_start: hard_state.sound,
             parted,
             appointed: None,
-            applied_by_table: snapshot.index,
+            applied_by_table: applied,
             loaded: snapshot,
             outbox: Outbox { reset, role_changed: true, ..Outbox::default() },
             options,

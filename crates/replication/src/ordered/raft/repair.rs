@@ -6,7 +6,7 @@
 
 use super::log::Found;
 use super::progress::{Mode, Progress};
-use super::{Entry, Fetch, Message, Raft, SnapshotMeta};
+use super::{Entry, Fetch, Message, Packed, Raft, SnapshotMeta};
 use crate::NodeId;
 use crate::time::Time;
 
@@ -288,7 +288,7 @@ impl Raft {
         self.log.reset(meta.index, meta.term, &meta.terms);
         self.persistence.reset(meta.index);
         if !self.is_appointed() {
-            self.memberships = super::Memberships::new(meta, &[]);
+            self.memberships = super::Memberships::new(meta, &Packed::default());
             self.outbox.memberships.push((meta.index, meta.membership.clone(), true));
         }
         self.outbox.reset = Some(meta.index);
@@ -321,19 +321,22 @@ impl Raft {
 
 /// What of `entries` comes after the snapshot; and, if the log on disk may not fit to the snapshot, the index after which
 /// it has to begin anew. That is so after a crash between a received snapshot and the reset of the log.
-pub(super) fn entries_after(snapshot: &SnapshotMeta, mut entries: Vec<Entry>) -> (Vec<Entry>, Option<u64>) {
-    let first = entries.first().map_or(snapshot.index + 1, |entry| entry.index);
+pub(super) fn entries_after(snapshot: &SnapshotMeta, mut entries: Packed) -> (Packed, Option<u64>) {
+    if !goes_on_from(snapshot, &entries) {
+        return (Packed::default(), (snapshot.index > 0).then_some(snapshot.index));
+    }
+    entries.trim(snapshot.index);
+    (entries, None)
+}
+
+/// Are there entries after the snapshot, in a log that does not contradict it?
+pub(super) fn goes_on_from(snapshot: &SnapshotMeta, entries: &Packed) -> bool {
+    let first = entries.runs().first().map_or(snapshot.index + 1, |run| run.first);
     assert!(
         first <= snapshot.index + 1,
         "the log begins at {first}, after the snapshot at {}",
         snapshot.index
     );
-    let known = entries.partition_point(|entry| entry.index <= snapshot.index);
-    let contradicts = known > 0 && entries[known - 1].term != snapshot.term;
-    if contradicts || known == entries.len() {
-        let reset = (snapshot.index > 0).then_some(snapshot.index);
-        return (Vec::new(), reset);
-    }
-    entries.drain(..known);
-    (entries, None)
+    entries.last().is_some_and(|last| last > snapshot.index)
+        && entries.term_at(snapshot.index).is_none_or(|term| term == snapshot.term)
 }

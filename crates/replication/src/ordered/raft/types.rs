@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Message;
+use super::Packed;
 use crate::NodeId;
 use crate::configuration::Wish;
 use crate::contract::{Urgency, Write};
@@ -224,9 +225,6 @@ pub struct Options {
     /// The most entries that one [`Raft::finish`](super::Raft::finish) gives out to be applied: there may be many, and messages and
     /// timers must not wait for all of them.
     pub max_apply_entries: u64,
-    /// But the first one after a start gives out all that is known to be committed, if that is at least so many entries: nobody waits
-    /// for anything yet, and to apply them together takes half as long.
-    pub together_from: u64,
     /// For so many election timeouts after a start the replica that is to lead asks for votes again with each heartbeat interval.
     pub early_timeouts: u32,
     /// A leader without proposals and reads for this long, whose followers hold everything, falls quiet.
@@ -249,7 +247,6 @@ impl Default for Options {
             max_inflight_bytes: 8 << 20,
             memory_tail_bytes: 256 << 10,
             max_apply_entries: 4096,
-            together_from: 1024,
             early_timeouts: 10,
             quiet_after: Duration::from_secs(2),
             losses: 0,
@@ -267,7 +264,18 @@ pub struct Initial {
     /// What the table was loaded from. A new group starts from `index` 0, `term` 0 and its first membership.
     pub snapshot: SnapshotMeta,
     /// The log, consecutive. Entries at or before the snapshot's index are skipped.
-    pub entries: Vec<Entry>,
+    pub entries: Packed,
+    /// Entries up to this one are applied already and are not given out: none beyond [`Initial::committed`].
+    pub applied: u64,
+}
+
+impl Initial {
+    /// The indexes of the entries after the snapshot that are known to be committed.
+    pub fn committed(&self) -> std::ops::Range<u64> {
+        let SnapshotMeta { index, exact_at, .. } = self.snapshot;
+        let last = self.entries.last().filter(|_| super::repair::goes_on_from(&self.snapshot, &self.entries));
+        index + 1..self.hard_state.commit.max(exact_at).min(last.unwrap_or(index)).max(index) + 1
+    }
 }
 
 /// Names what one [`Effects::persist`] gave out. Handed back through [`Raft::persisted`](super::Raft::persisted) once
@@ -303,8 +311,6 @@ pub struct Effects {
     pub waits_for_write: bool,
     /// Entries to apply now, in order; each exactly once over the life of this value.
     pub committed: Vec<Entry>,
-    /// `committed` is what was known to be committed when this replica started.
-    pub is_start: bool,
     /// Reads that may go ahead once everything up to the index is applied, by ticket; `Err` if the leader is not known
     /// or changed (ask again or refuse: a read never happened).
     pub reads: Vec<(u64, Result<u64, ReadRefused>)>,
@@ -341,7 +347,6 @@ impl Effects {
         self.urgency = Urgency::AtOnce;
         self.waits_for_write = false;
         self.committed.clear();
-        self.is_start = false;
         self.reads.clear();
         self.fetch = None;
         self.needs_snapshot.clear();

@@ -13,44 +13,25 @@ use crate::shard::outbox::Outbox;
 use crate::time::Now;
 
 /// What an entry costs in the log beside its payload, about.
-const ENTRY_OVERHEAD_BYTES: u64 = 40;
+pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 40;
+
+/// What oracles tell entries apart by.
+pub(super) fn hash_of(term: u64, payload: &[u8]) -> u64 {
+    xxhash_rust::xxh3::xxh3_64_with_seed(payload, term)
+}
 
 impl Replica {
-    /// Has the table changed by the first of these entries, all together, and returns its digests after each: as many as can be told
-    /// apart by nobody from entries that are applied in turn. They are to be applied next, see [`Replica::apply`].
-    pub(super) fn change_together(&mut self, entries: &[Entry]) -> Vec<Digest> {
-        if !self.apply_waits.is_empty() || !self.awaited.is_empty() || !self.lost_here.is_empty() {
-            return Vec::new();
-        }
-        let stable = self.raft.stable();
-        let changes_only_keys =
-            |entry: &&Entry| entry.index <= stable && Payload::division_in(&entry.payload).is_none();
-        let mutations = entries.iter().take_while(changes_only_keys).map(|entry| match entry.kind {
-            EntryKind::Normal => Payload::mutation_in(&entry.payload),
-            _ => None,
-        });
-        self.table.apply_all(mutations)
-    }
-
-    /// Applies the next committed entries and takes them out of `entries`. By the first of them the table has been changed already, and had the digests in
-    /// `changed` then. Returns whether requests went on that may have led to proposals.
-    pub(super) fn apply_all(
-        &mut self,
-        entries: &mut Vec<Entry>,
-        changed: &[Digest],
-        now: Now,
-        outbox: &mut Outbox,
-    ) -> bool {
+    /// Applies the next committed entries and takes them out of `entries`. Returns whether requests went on that may have led to proposals.
+    pub(super) fn apply_all(&mut self, entries: &mut Vec<Entry>, now: Now, outbox: &mut Outbox) -> bool {
         let mut more = false;
         let mut hints = None;
         let mut entries = entries.drain(..);
-        for count in 0.. {
-            let (changed, turn) = (changed.get(count).copied(), count % Table::TOUCHED_AT_ONCE);
-            if turn == 0 && changed.is_none() {
+        for turn in (0..Table::TOUCHED_AT_ONCE).cycle() {
+            if turn == 0 {
                 hints = self.touch(entries.as_slice());
             }
             let Some(entry) = entries.next() else { break };
-            self.apply(entry, changed, hints.as_ref().map(|hints| hints[turn]), now, outbox);
+            self.apply(entry, hints.as_ref().map(|hints| hints[turn]), now, outbox);
             // After each entry: a read must not see the writes that came after it.
             more |= self.wake_applied(now, outbox);
         }
@@ -63,21 +44,14 @@ impl Replica {
         (entries.len() > 1).then(|| self.table.touch(keys))
     }
 
-    /// Applies the next committed entry. With `changed` the table has been changed by it already, and had this digest then.
+    /// Applies the next committed entry.
     ///
     /// # Panics
     /// If entries do not come in order, or the entry is not readable: going on would let replicas differ.
-    fn apply(
-        &mut self,
-        mut entry: Entry,
-        changed: Option<Digest>,
-        hint: Option<Hint>,
-        now: Now,
-        outbox: &mut Outbox,
-    ) {
+    fn apply(&mut self, mut entry: Entry, hint: Option<Hint>, now: Now, outbox: &mut Outbox) {
         assert_eq!(entry.index, self.applied + 1, "entries are applied in order, each once");
         self.log_bytes += entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES;
-        let hash = self.hash_of(&entry);
+        let hash = if self.options.announce_applied { hash_of(entry.term, &entry.payload) } else { 0 };
         let payload = (entry.kind == EntryKind::Normal).then(|| self.take_payload(&mut entry));
         if !self.lost_here.is_empty() {
             self.print_lost(now, outbox);
@@ -89,14 +63,14 @@ impl Replica {
             self.announce(entry.index, entry.term, hash, outbox);
         }
         if let Some(payload) = payload {
-            self.apply_payload(&entry, payload, changed.is_some(), hint, now, outbox);
+            self.apply_payload(&entry, payload, hint, now, outbox);
         }
         self.applied = entry.index;
         self.applied_term = entry.term;
         self.pending.applied(entry.index);
         self.settle(entry.index, entry.term, outbox);
         if self.applied >= self.exact_at && self.digests.wants(entry.index) {
-            self.check_digest(entry.index, changed.unwrap_or(self.table.digest()), outbox);
+            self.check_digest(entry.index, self.table.digest(), outbox);
         }
     }
 
@@ -114,13 +88,12 @@ impl Replica {
         &mut self,
         entry: &Entry,
         payload: Payload,
-        is_changed: bool,
         hint: Option<Hint>,
         now: Now,
         outbox: &mut Outbox,
     ) {
         self.clock.saw(payload.time_ms, now.time);
-        if let Some(mutation) = payload.mutation.as_ref().filter(|_| !is_changed)
+        if let Some(mutation) = &payload.mutation
             && let Err(malformed) = self.table.apply_with(mutation, hint)
         {
             panic!(
@@ -144,7 +117,7 @@ impl Replica {
                 return;
             }
             let (retention_ms, limit) = (self.options.token_retention_ms, self.options.token_limit);
-            self.tokens.insert(token, reply, payload.time_ms, retention_ms, limit);
+            self.tokens.insert(&token, &reply, payload.time_ms, retention_ms, limit);
         }
     }
 

@@ -61,11 +61,6 @@ impl Awaited {
         Some(awaiting)
     }
 
-    /// Does nobody wait?
-    pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
-    }
-
     /// When the first has waited for long enough.
     pub fn wake_at(&self) -> Time {
         self.waiting.values().map(|awaiting| awaiting.until).min().unwrap_or(Time::NEVER)

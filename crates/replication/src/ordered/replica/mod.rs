@@ -19,6 +19,7 @@ mod members;
 pub(crate) mod payload;
 mod placed;
 mod read;
+mod replay;
 mod snapshot;
 pub(crate) mod split;
 mod tokens;
@@ -165,6 +166,7 @@ impl Replica {
         placement: Option<&PartitionPlacement>,
         group: Option<&Group>,
         now: Now,
+        outbox: &mut Outbox,
     ) -> Replica {
         let partition = recovered.partition;
         let telling = if partition == CATALOGUE { Arc::default() } else { options.telling.clone() };
@@ -172,22 +174,22 @@ impl Replica {
         // Another one in each life of each replica, whatever the driver gives.
         let life = options.incarnation.rotate_left(32) ^ u64::from(partition.0);
         let seed = options.seed ^ life.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let start = snapshot::start_from(recovered, placement);
-        let applied = start.initial.snapshot.index;
-        let exact_at = start.initial.snapshot.exact_at;
-        let fresh = applied == 0 && start.initial.entries.is_empty() && start.initial.hard_state.term == 0;
-        let applied_term = start.initial.snapshot.term;
-        let mut raft =
-            Raft::new(options.node, partition, options.raft.clone(), start.initial, seed, now.time);
+        let mut start = snapshot::start_from(recovered, placement);
         let mut preferred = placement.and_then(|placement| placement.replicas.first().copied());
         let mut slots = placement.map(|placement| (placement.first_slot, placement.last_slot));
-        let mut table = start.table;
         if let Some(group) = group {
-            raft.appoint(group, now.time);
             let (first, last) = (group.configuration.first_slot, group.configuration.last_slot);
             preferred = group.configuration.preferred();
             slots = Some((first, last));
-            table.set_slots(first, last);
+            start.table.set_slots(first, last);
+        }
+        start.replay(partition, &options, outbox);
+        let (applied, exact_at) = (start.initial.applied, start.initial.snapshot.exact_at);
+        let fresh = applied == 0 && start.initial.entries.is_empty() && start.initial.hard_state.term == 0;
+        let mut raft =
+            Raft::new(options.node, partition, options.raft.clone(), start.initial, seed, now.time);
+        if let Some(group) = group {
+            raft.appoint(group, now.time);
         }
         match preferred == Some(options.node) && group.is_none() {
             true if fresh => raft.campaign(now.time),
@@ -200,9 +202,9 @@ impl Replica {
             placed: None,
             report_at: Time::default(),
             raft,
-            table,
+            table: start.table,
             applied,
-            applied_term,
+            applied_term: start.applied_term,
             exact_at,
             clock: CommandClock::after(start.last_stamp_ms, now.time),
             tokens: start.tokens,
@@ -227,7 +229,7 @@ impl Replica {
             happened: VecDeque::new(),
             untold_digests: VecDeque::new(),
             undo_bytes: 0,
-            log_bytes: 0,
+            log_bytes: start.log_bytes,
             taking: None,
             next_snapshot: start.next_snapshot,
             transfers: BTreeMap::new(),
@@ -546,12 +548,7 @@ impl Replica {
         }
         let mut more = false;
         let (applied_before, layout_before) = (self.applied, self.extent.layout());
-        let changed = if effects.is_start { self.change_together(&effects.committed) } else { Vec::new() };
-        more |= self.apply_all(&mut effects.committed, &changed, now, outbox);
-        if effects.is_start {
-            // It had room for a whole log.
-            effects.committed = Vec::new();
-        }
+        more |= self.apply_all(&mut effects.committed, now, outbox);
         if self.applied > applied_before {
             self.raft.applied(self.applied);
         }

@@ -110,23 +110,7 @@ impl Payload {
 
     /// The first key that the mutation in the payload of an entry is about, as far as can be told at a glance.
     pub fn first_key(bytes: &[u8]) -> Option<&[u8]> {
-        Mutation::first_key(Payload::mutation_in(bytes)?)
-    }
-
-    /// The bytes of the mutation in the payload of an entry, if it has one.
-    pub fn mutation_in(mut bytes: &[u8]) -> Option<&[u8]> {
-        let head = bytes.try_get_u8().ok()?;
-        if head & 0x0f != VERSION || head & HAS_MUTATION == 0 {
-            return None;
-        }
-        bytes.try_get_u64_le().ok()?;
-        if head & HAS_TOKEN != 0 {
-            let token_length = usize::from(bytes.try_get_u8().ok()?);
-            bytes = bytes.get(token_length..)?;
-            let reply_length = bytes.try_get_u32_le().ok()? as usize;
-            bytes = bytes.get(reply_length..)?;
-        }
-        Some(bytes)
+        Mutation::first_key(Parts::of(bytes)?.mutation?)
     }
 
     /// The division in the payload of an entry, if it carries one.
@@ -139,13 +123,9 @@ impl Payload {
 
     /// The payload in `bytes`; `None` if they are not one, which only damage or a newer version can bring about.
     pub fn decode(mut bytes: Bytes) -> Option<Payload> {
-        let head = bytes.try_get_u8().ok()?;
-        let is_division = head == VERSION_DIVISION;
-        if head & 0x0f != VERSION && !is_division {
-            return None;
-        }
-        let time_ms = bytes.try_get_u64_le().ok()?;
-        if is_division {
+        if bytes.first() == Some(&VERSION_DIVISION) {
+            bytes.advance(1);
+            let time_ms = bytes.try_get_u64_le().ok()?;
             let kind = bytes.try_get_u8().ok()?;
             let child = PartitionId(bytes.try_get_u32_le().ok()?);
             let division = match kind {
@@ -161,20 +141,40 @@ impl Payload {
             let division = bytes.is_empty().then_some(division)?;
             return Some(Payload { time_ms, token: None, mutation: None, division: Some(division) });
         }
-        let mut token = None;
-        if head & HAS_TOKEN != 0 {
-            let token_length = usize::from(bytes.try_get_u8().ok()?);
-            let name = split(&mut bytes, token_length)?;
-            let reply_length = bytes.try_get_u32_le().ok()? as usize;
-            token = Some((name, split(&mut bytes, reply_length)?));
-        }
-        let mutation = (head & HAS_MUTATION != 0).then_some(Mutation(bytes));
+        let Parts { time_ms, token, mutation } = Parts::of(&bytes)?;
+        let token = token.map(|(name, reply)| (bytes.slice_ref(name), bytes.slice_ref(reply)));
+        let mutation = mutation.map(<[u8]>::len).map(|length| {
+            // In place: a slice would cost a count of references for each write.
+            bytes.advance(bytes.len() - length);
+            Mutation(bytes)
+        });
         Some(Payload { time_ms, token, mutation, division: None })
     }
 }
 
-fn split(bytes: &mut Bytes, length: usize) -> Option<Bytes> {
-    (length <= bytes.len()).then(|| bytes.split_to(length))
+/// A payload that is no [`Division`], read where it stands.
+#[derive(Debug, Default)]
+pub(crate) struct Parts<'p> {
+    pub time_ms: u64,
+    /// Token and encoded reply.
+    pub token: Option<(&'p [u8], &'p [u8])>,
+    pub mutation: Option<&'p [u8]>,
+}
+
+impl Parts<'_> {
+    /// `None` for a division, and for what is no payload.
+    pub fn of(mut bytes: &[u8]) -> Option<Parts<'_>> {
+        let head = bytes.try_get_u8().ok().filter(|head| head & 0x0f == VERSION)?;
+        let time_ms = bytes.try_get_u64_le().ok()?;
+        let mut token = None;
+        if head & HAS_TOKEN != 0 {
+            let token_length = usize::from(bytes.try_get_u8().ok()?);
+            let name = bytes.split_off(..token_length)?;
+            let reply_length = bytes.try_get_u32_le().ok()? as usize;
+            token = Some((name, bytes.split_off(..reply_length)?));
+        }
+        Some(Parts { time_ms, token, mutation: (head & HAS_MUTATION != 0).then_some(bytes) })
+    }
 }
 
 #[cfg(test)]

@@ -272,6 +272,9 @@ pub(super) struct Start {
     pub last_stamp_ms: u64,
     pub tokens: Tokens,
     pub next_snapshot: u64,
+    /// The term of the last entry that the table has, and what the entries after the snapshot up to that one take.
+    pub applied_term: u64,
+    pub log_bytes: u64,
 }
 
 /// Puts together what storage found. Where a snapshot from elsewhere had become durable and the log does not know of it
@@ -293,6 +296,8 @@ pub(super) fn start_from(recovered: Recovered, placement: Option<&PartitionPlace
         last_stamp_ms: 0,
         tokens: Tokens::default(),
         next_snapshot: 0,
+        applied_term: 0,
+        log_bytes: 0,
     };
     match recovered.snapshot {
         Some((_, Content::Merged(_))) => {
@@ -307,6 +312,7 @@ pub(super) fn start_from(recovered: Recovered, placement: Option<&PartitionPlace
             start.extent = tail.extent;
             start.last_stamp_ms = tail.last_stamp_ms;
             start.tokens = tail.tokens;
+            (start.initial.applied, start.applied_term) = (tail.meta.index, tail.meta.term);
             start.initial.snapshot = tail.meta;
         }
         None if start.initial.hard_state.newcomer => {}
@@ -393,7 +399,7 @@ mod tests {
 
     fn tokens() -> Tokens {
         let mut tokens = Tokens::default();
-        tokens.insert(Bytes::from_static(b"t"), Bytes::from_static(b"+OK\r\n"), 9, 100, 10);
+        tokens.insert(b"t", b"+OK\r\n", 9, 100, 10);
         tokens
     }
 

@@ -58,16 +58,15 @@ impl Tokens {
     }
 
     /// Remembers a write that was applied at `time_ms` and forgets what is too old or too much.
-    pub fn insert(&mut self, token: Bytes, reply: Bytes, time_ms: u64, retention_ms: u64, limit: usize) {
-        // Copies: slices would keep the whole log entry in memory.
-        let token = Bytes::copy_from_slice(&token);
+    pub fn insert(&mut self, token: &[u8], reply: &[u8], time_ms: u64, retention_ms: u64, limit: usize) {
+        let token = Bytes::copy_from_slice(token);
         self.bytes += reply.len();
         let passed_ms = self.last_ms.replace(time_ms).map_or(0, |last_ms| time_ms.saturating_sub(last_ms));
         self.now_ms = match self.now_ms {
             0 => time_ms,
             now_ms => now_ms + passed_ms.min(retention_ms / PARTS),
         };
-        match self.replies.insert(token.clone(), Bytes::copy_from_slice(&reply)) {
+        match self.replies.insert(token.clone(), Bytes::copy_from_slice(reply)) {
             Some(former) => self.bytes -= former.len(),
             None => self.ages.push_back((self.now_ms, token)),
         }
@@ -136,13 +135,13 @@ mod tests {
     fn the_oldest_go_when_there_are_too_many_or_when_they_are_too_old() {
         let mut tokens = Tokens::default();
         for number in 0..5 {
-            tokens.insert(token(number), Bytes::from_static(b"+OK\r\n"), 1000 + u64::from(number), 100, 3);
+            tokens.insert(&token(number), b"+OK\r\n", 1000 + u64::from(number), 100, 3);
         }
         assert_eq!(tokens.len(), 3);
         assert!(tokens.reply(b"token-1").is_none());
         assert!(tokens.reply(b"token-2").is_some());
         for number in 5..=104u32 {
-            tokens.insert(token(number), Bytes::new(), 1000 + u64::from(number), 100, 1000);
+            tokens.insert(&token(number), b"", 1000 + u64::from(number), 100, 1000);
         }
         assert!(tokens.reply(b"token-3").is_none(), "1003 + 100 < 1104");
         assert!(tokens.reply(b"token-4").is_some());
@@ -153,19 +152,19 @@ mod tests {
     fn a_clock_that_jumps_makes_no_token_old() {
         const HOUR: u64 = 3_600_000;
         let (mut tokens, retention_ms) = (Tokens::default(), HOUR / 6);
-        tokens.insert(token(0), Bytes::new(), 50 * HOUR, retention_ms, 1000);
-        tokens.insert(token(1), Bytes::new(), 51 * HOUR, retention_ms, 1000);
+        tokens.insert(&token(0), b"", 50 * HOUR, retention_ms, 1000);
+        tokens.insert(&token(1), b"", 51 * HOUR, retention_ms, 1000);
         assert!(tokens.reply(&token(0)).is_some());
         let mut out = BytesMut::new();
         tokens.encode(&BTreeSet::new(), &mut out);
         tokens = Tokens::decode(&mut out.freeze()).expect("decodes");
-        tokens.insert(token(2), Bytes::new(), 60 * HOUR, retention_ms, 1000);
+        tokens.insert(&token(2), b"", 60 * HOUR, retention_ms, 1000);
         assert!(tokens.reply(&token(0)).is_some());
         // From here on it is the time that passes.
         for second in 1..=600 {
-            tokens.insert(token(9), Bytes::new(), 60 * HOUR + second * 1000, retention_ms, 1000);
+            tokens.insert(&token(9), b"", 60 * HOUR + second * 1000, retention_ms, 1000);
         }
-        tokens.insert(token(3), Bytes::new(), 60 * HOUR + 601_000, retention_ms, 1000);
+        tokens.insert(&token(3), b"", 60 * HOUR + 601_000, retention_ms, 1000);
         assert!(tokens.reply(&token(0)).is_none());
     }
 
@@ -174,7 +173,7 @@ mod tests {
         let mut tokens = Tokens::default();
         let reply = Bytes::from(vec![b'x'; REPLY_BYTES / 4]);
         for number in 0..6 {
-            tokens.insert(token(number), reply.clone(), 1, 100, 5);
+            tokens.insert(&token(number), &reply, 1, 100, 5);
         }
         let kept: Vec<usize> =
             (0..6).filter_map(|number| tokens.reply(&token(number)).map(Bytes::len)).collect();
@@ -182,7 +181,7 @@ mod tests {
         let mut out = BytesMut::new();
         tokens.encode(&BTreeSet::new(), &mut out);
         tokens = Tokens::decode(&mut out.freeze()).expect("decodes");
-        tokens.insert(token(9), reply, 1, 100, 9);
+        tokens.insert(&token(9), &reply, 1, 100, 9);
         assert_eq!(tokens.reply(&token(2)).map(Bytes::len), Some(0), "the oldest that was kept");
         assert_eq!((tokens.len(), tokens.bytes), (6, REPLY_BYTES));
     }
@@ -191,7 +190,7 @@ mod tests {
     fn the_table_survives_its_encoding() {
         let mut tokens = Tokens::default();
         for number in 0..10 {
-            tokens.insert(token(number), Bytes::from(vec![7; number as usize]), u64::from(number), 100, 100);
+            tokens.insert(&token(number), &vec![7; number as usize], u64::from(number), 100, 100);
         }
         let mut out = BytesMut::new();
         tokens.encode(&BTreeSet::new(), &mut out);

@@ -160,13 +160,6 @@ impl Replica {
         is_far_ahead && self.raft.lag().since.is_none_or(|since| now.time < since + PATIENCE)
     }
 
-    pub(super) fn hash_of(&self, entry: &Entry) -> u64 {
-        match self.options.announce_applied {
-            true => xxhash_rust::xxh3::xxh3_64_with_seed(&entry.payload, entry.term),
-            false => 0,
-        }
-    }
-
     /// For oracles: this entry is applied here for good.
     pub(super) fn announce(&self, index: u64, term: u64, hash: u64, outbox: &mut Outbox) {
         if self.options.announce_applied {

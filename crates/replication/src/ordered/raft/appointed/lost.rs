@@ -11,7 +11,7 @@
 
 use super::Appointed;
 use crate::ordered::raft::log::Found;
-use crate::ordered::raft::{Effects, Entry, EntryKind, Fetch, Raft, SnapshotMeta};
+use crate::ordered::raft::{Effects, Entry, EntryKind, Fetch, Packed, Raft, SnapshotMeta};
 
 /// Entries that are committed here and not in the log of the primary.
 #[derive(Debug)]
@@ -40,15 +40,15 @@ fn term_in(terms: &[(u64, u64)], index: u64) -> Option<u64> {
 }
 
 /// Those of `entries`, found on the disk, that are not in the log which the snapshot beside them stands for: a crash came before they were given out.
-pub(in crate::ordered::raft) fn parted_from<'e>(
+pub(in crate::ordered::raft) fn parted_from(
     snapshot: &SnapshotMeta,
-    entries: &'e [Entry],
-) -> &'e [Entry] {
-    let is_other = |entry: &Entry| {
-        let theirs = term_in(&snapshot.terms, entry.index).filter(|_| entry.index <= snapshot.index);
-        theirs.is_some_and(|theirs| theirs != entry.term)
-    };
-    &entries[entries.iter().position(is_other).unwrap_or(entries.len())..]
+    entries: &Packed,
+) -> impl Iterator<Item = Entry> {
+    let is_other =
+        |entry: &Entry| term_in(&snapshot.terms, entry.index).is_some_and(|theirs| theirs != entry.term);
+    let first =
+        entries.iter().take_while(|entry| entry.index <= snapshot.index).position(|entry| is_other(&entry));
+    first.into_iter().flat_map(|first| entries.iter().skip(first))
 }
 
 impl Raft {

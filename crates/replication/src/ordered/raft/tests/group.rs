@@ -111,6 +111,7 @@ impl Group {
             hard_state: old.state,
             snapshot: SnapshotMeta { membership, ..SnapshotMeta::default() },
             entries: old.log.values().cloned().collect(),
+            applied: 0,
         };
         self.start(id, initial);
     }

@@ -388,7 +388,7 @@ fn what_is_gathered_is_neither_written_nor_committed_until_it_is_let_go() {
 }
 
 #[test]
-fn a_restarted_replica_knows_most_of_what_was_committed_and_applies_it_at_once() {
+fn a_restarted_replica_knows_most_of_what_was_committed() {
     let options = Options { max_apply_entries: 100, ..Options::default() };
     let mut group = Group::with_options(3, options);
     group.elect(1);
@@ -404,9 +404,12 @@ fn a_restarted_replica_knows_most_of_what_was_committed_and_applies_it_at_once()
         // Alone, before any leader is heard of. It may not know the latest.
         let known = raft.commit();
         assert!((committed - 600..=committed).contains(&known), "{id} knows of {known}");
-        let mut effects = Effects::default();
-        raft.finish(now, &mut effects);
-        assert_eq!((effects.committed.len() as u64, effects.is_start), (known, true));
+        let (mut effects, mut applied) = (Effects::default(), 0);
+        while raft.has_more_to_apply() {
+            raft.finish(now, &mut effects);
+            applied += effects.committed.len() as u64;
+        }
+        assert_eq!(applied, known);
     }
     // What it learns of later comes in pieces.
     let now = group.now;
@@ -417,7 +420,7 @@ fn a_restarted_replica_knows_most_of_what_was_committed_and_applies_it_at_once()
     let (mut effects, mut applied) = (Effects::default(), known);
     while raft.has_more_to_apply() {
         raft.finish(now, &mut effects);
-        assert!(effects.committed.len() <= 100 && !effects.is_start);
+        assert!(effects.committed.len() <= 100);
         applied += effects.committed.len() as u64;
     }
     assert_eq!(applied, last);

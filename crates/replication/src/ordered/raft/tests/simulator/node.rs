@@ -113,6 +113,7 @@ impl Node {
             hard_state: self.disk.state,
             snapshot,
             entries: self.disk.log.values().cloned().collect(),
+            applied: 0,
         };
         let raft =
             Raft::new(self.id, PartitionId(1), options, initial, random.draw(), self.clock.local(real));

@@ -86,7 +86,6 @@ impl World {
             max_inflight_bytes: 1_000,
             memory_tail_bytes: 500,
             max_apply_entries: 3,
-            together_from: 3,
             early_timeouts: 10,
             quiet_after: Duration::from_millis(200),
             losses: 0,
