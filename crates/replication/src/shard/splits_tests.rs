@@ -60,7 +60,7 @@ struct Node {
 
 impl Node {
     fn start(disk: BTreeMap<PartitionId, Recovered>) -> Node {
-        let options = Options { snapshot_log_bytes: 1, ..Options::new(NODE, 7, 7) };
+        let options = Options { snapshot_log_bytes: 1, replay_from: 1, ..Options::new(NODE, 7, 7) };
         for found in disk.values() {
             assert!(found.snapshot.is_none(), "tables are not copied: restart before there is a snapshot");
         }
