@@ -344,6 +344,28 @@ fn a_replica_that_was_away_for_long_catches_up_while_writes_go_on() {
     assert_eq!(cluster.ask(absent, &["STRLEN", "key-7-2"]), integer(1_000));
 }
 
+/// It asks once how far the leader is, and what it hears while a state is on its way says nothing.
+#[test]
+fn a_replica_that_was_sent_a_state_finds_out_that_it_has_caught_up_though_nobody_reads() {
+    for milliseconds in [1, 2, 3, 5, 10, 20, 40, 60, 80, 120] {
+        let mut cluster = Cluster::with(3, |options| options.snapshot_log_bytes = 100_000);
+        let (leader, absent) = (cluster.leader(), cluster.follower());
+        cluster.kill(absent);
+        (0..3).for_each(|round| fill(&mut cluster, leader, round));
+        // For a second time, so that a piece of the state may be the first that it hears.
+        cluster.restart(absent);
+        cluster.run_for(Duration::from_millis(milliseconds));
+        cluster.restart(absent);
+        cluster.converge();
+        cluster.run_for(Duration::from_secs(1));
+        let installed = |(node, event): &(NodeId, Event)| {
+            *node == absent && matches!(event, Event::SnapshotInstalled { .. })
+        };
+        assert!(cluster.events.iter().any(installed));
+        assert!(cluster.shard(absent).status()[0].caught_up, "started again after {milliseconds} ms");
+    }
+}
+
 /// A leader that takes long over a slice is deposed meanwhile, and the next one begins anew.
 #[test]
 fn a_long_value_goes_to_another_replica_in_many_pieces() {

@@ -46,6 +46,8 @@ pub(super) struct Governed {
     catalogue: Option<Arc<Catalogue>>,
     /// Until when this node, which has just started, waits for the present one.
     patient_until: Option<Time>,
+    /// When it looks at the catalogue again therefore: the replica of that may be quiet by then.
+    reads_again_at: Time,
     /// The promises of replicas that were given up.
     given_up: BTreeMap<PartitionId, Recovered>,
     /// Given up, and not yet durably so, by the number of the log batch; 0: not yet given out. They are not opened again
@@ -69,6 +71,7 @@ impl Governed {
         Governed {
             catalogue: None,
             patient_until: None,
+            reads_again_at: Time::NEVER,
             given_up,
             leaving: BTreeMap::new(),
             tries_again_at: Time::NEVER,
@@ -130,7 +133,7 @@ impl Governed {
     }
 
     pub fn wake_at(&self) -> Time {
-        self.steers_at.min(self.tries_again_at)
+        self.steers_at.min(self.tries_again_at).min(self.reads_again_at)
     }
 }
 
@@ -467,12 +470,14 @@ impl Shard {
         };
         // In the one that was on its disk it may be a primary that was replaced by force meanwhile. Where nobody can tell it the present one it goes by that.
         let patience = self.options.raft.election_timeout * PATIENCE_IN_ELECTIONS;
-        if self.governed.catalogue.is_none()
-            && !replica.has_been_fresh()
-            && now.time < *self.governed.patient_until.get_or_insert(now.time + patience)
-        {
-            return false;
+        if self.governed.catalogue.is_none() && !replica.has_been_fresh() {
+            let until = *self.governed.patient_until.get_or_insert(now.time + patience);
+            if now.time < until {
+                self.governed.reads_again_at = until;
+                return false;
+            }
         }
+        self.governed.reads_again_at = Time::NEVER;
         self.governed.catalogue = Some(catalogue.clone());
         if self.governed.steers_at != Time::NEVER {
             self.governed.steers_at = now.time;
@@ -541,6 +546,10 @@ impl Shard {
 
     /// Asks for the next change of the catalogue, if this node leads it and the one before is done.
     pub(super) fn steer(&mut self, now: Now) {
+        if self.governed.reads_again_at <= now.time {
+            self.governed.reads_again_at = Time::NEVER;
+            self.with(CATALOGUE, |_, _| {});
+        }
         if self.governed.tries_again_at <= now.time {
             self.open_and_give_up(now);
         }

@@ -326,12 +326,18 @@ impl Replica {
         }
     }
 
+    /// Is a state on its way that is to take the place of this one?
+    fn awaits_state(&self) -> bool {
+        !self.raft.is_leader() && self.incoming.is_some()
+    }
+
     /// Puts the one question of all reads since the last batch to the consensus.
     pub(super) fn ask_reads(&mut self, now: Now, outbox: &mut Outbox) {
         for waiting in std::mem::take(&mut self.open_reads) {
             self.keep_if_leading(waiting, outbox, |replica, waiting| replica.open_reads.push(waiting));
         }
-        let wanted = std::mem::take(&mut self.freshness.wanted) && self.asked_reads.is_empty();
+        let wanted =
+            !self.awaits_state() && std::mem::take(&mut self.freshness.wanted) && self.asked_reads.is_empty();
         if self.open_reads.is_empty() && !wanted {
             return;
         }
@@ -392,7 +398,9 @@ impl Replica {
         outbox: &mut Outbox,
     ) -> bool {
         // Nor is a state waited for that is on its way here.
-        let index = index.filter(|_| self.raft.is_leader() || self.incoming.is_none());
+        let index = index.filter(|_| !self.awaits_state());
+        // It asks again once that is here: no read may ever make it.
+        self.freshness.wanted |= self.awaits_state() && self.freshness.as_of.is_none();
         let asked_at = self.freshness.asked.remove(&ticket);
         let later = self.asked_reads.split_off(&(ticket + 1));
         let waits = match index {
