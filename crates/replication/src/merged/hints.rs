@@ -170,7 +170,7 @@ impl Hints {
             handed_over: 0,
             refused: 0,
         };
-        for entry in recovered.entries.iter() {
+        for entry in recovered.entries.into_entries() {
             let Ok(merge) = Merge::decode(&entry.payload) else {
                 panic!("the hints of group {:08x} hold something else", group.0);
             };

@@ -374,9 +374,9 @@ impl Replica {
             Content::Table(_) => panic!("group {:08x} has a snapshot of another strategy", self.partition.0),
         });
         let end = found.log_start + found.entries.count();
+        let log: Vec<_> = found.entries.into_entries().map(|entry| (entry.index, entry.payload)).collect();
         // Else each start would put the next snapshot off, and the log grow for ever.
-        self.snapshots.log_bytes = found.entries.iter().map(|entry| entry.payload.len() as u64).sum();
-        let log = found.entries.iter().map(|entry| (entry.index, entry.payload)).collect();
+        self.snapshots.log_bytes = log.iter().map(|(_, payload)| payload.len() as u64).sum();
         let mut options = causal::Options { life: self.options.incarnation, ..causal::Options::new(origin) };
         #[cfg(any(test, feature = "planted-bugs"))]
         {

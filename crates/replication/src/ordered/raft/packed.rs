@@ -173,6 +173,11 @@ impl Packed {
         self.runs.iter().flat_map(Run::entries)
     }
 
+    /// The same, letting go of each run once it is given out.
+    pub fn into_entries(self) -> impl Iterator<Item = Entry> {
+        self.runs.into_iter().flat_map(|run| run.entries().collect::<Vec<_>>())
+    }
+
     /// The index of the last entry.
     pub fn last(&self) -> Option<u64> {
         self.runs.last().map(Run::last)

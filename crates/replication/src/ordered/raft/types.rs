@@ -7,8 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Message;
-use super::Packed;
+use super::{Message, Packed};
 use crate::NodeId;
 use crate::configuration::Wish;
 use crate::contract::{Urgency, Write};
