@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use resp::Value;
 
 use super::children::Nursery;
-use super::systems::{Keyspace, Route, System};
-use super::wire::resp::Client;
+use super::systems::{FAULTS, Keyspace, Route, System};
+use super::wire::resp::{Client, field};
 
 const NODES: u64 = 3;
 const BATCH_EVERY: Duration = Duration::from_millis(20);
@@ -49,8 +49,7 @@ pub fn measure(folder: &Path, program: &Path, cut_for: Duration, rates: Rates) -
     );
     let nursery = Nursery::new(folder)?;
     let (route, keyspace) = (Route::Any, Keyspace::Multi);
-    let faults = "[development]\nfaults = \"yes\"\n";
-    let system = System::consort(&nursery, "consort-multi", program, route, 1, keyspace, faults)?;
+    let system = System::consort(&nursery, "consort-multi", program, route, 1, keyspace, FAULTS)?;
     let addresses = system.addresses();
     let (stop, written, rate) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(rates.cut));
     thread::scope(|scope| {
@@ -62,7 +61,7 @@ pub fn measure(folder: &Path, program: &Path, cut_for: Duration, rates: Rates) -
                 scope.spawn(move || write(*address, seed, rate, stop, written))
             })
             .collect();
-        let told = cut_and_heal(&addresses, cut_for, rates, &rate, &written);
+        let told = cut_and_heal(&system, cut_for, rates, &rate, &written);
         stop.store(true, Relaxed);
         for writer in writers {
             writer.join().map_err(|_| "a writer panicked")??;
@@ -72,25 +71,15 @@ pub fn measure(folder: &Path, program: &Path, cut_for: Duration, rates: Rates) -
 }
 
 fn cut_and_heal(
-    addresses: &[SocketAddr],
+    system: &System,
     cut_for: Duration,
     rates: Rates,
     rate: &AtomicU64,
     written: &AtomicU64,
 ) -> Result<(), String> {
-    let mut clients =
-        addresses.iter().map(|address| Client::connect(*address)).collect::<Result<Vec<_>, _>>()?;
-    let last = clients.len() - 1;
-    let fault = |client: &mut Client, words: &[&str]| match client
-        .call(&[&["CONSORT", "FAULT"][..], words].concat())?
-    {
-        Value::Error(text) => Err(format!("CONSORT FAULT {words:?}: {text}")),
-        _ => Ok(()),
-    };
+    let mut clients = system.addresses().into_iter().map(Client::connect).collect::<Result<Vec<_>, _>>()?;
     thread::sleep(Duration::from_secs(3));
-    for node in 0..last {
-        fault(&mut clients[last], &["CUT", &format!("n{node}")])?;
-    }
+    system.cut_off_last()?;
     let (begun, before) = (Instant::now(), written.load(Relaxed));
     while begun.elapsed() < cut_for {
         thread::sleep(Duration::from_secs(10).min(cut_for.saturating_sub(begun.elapsed())));
@@ -99,7 +88,7 @@ fn cut_and_heal(
     }
     rate.store(rates.heals, Relaxed);
     let apart = applied(&mut clients)?;
-    fault(&mut clients[last], &["HEAL"])?;
+    system.heal_last()?;
     let healed = Instant::now();
     println!("  applied when it healed: {apart:?}");
     loop {
@@ -124,15 +113,9 @@ fn cut_and_heal(
 /// How many mutations each node has applied, of all origins.
 fn applied(clients: &mut [Client]) -> Result<Vec<u64>, String> {
     let of = |client: &mut Client| {
-        let reply = client.call(&["INFO", "consort"])?;
-        let (Value::Bulk(info) | Value::Verbatim(_, info)) = reply else {
-            return Err(format!("INFO: {reply:?}"));
-        };
-        let info = String::from_utf8_lossy(&info).into_owned();
+        let info = client.info()?;
         let rows = info.lines().filter(|line| line.contains("strategy=multi-primary"));
-        let applied = rows.filter_map(|row| {
-            row.split(',').find_map(|field| field.strip_prefix("applied="))?.parse::<u64>().ok()
-        });
+        let applied = rows.filter_map(|row| field(row, "applied")?.parse::<u64>().ok());
         Ok(applied.sum::<u64>())
     };
     clients.iter_mut().map(of).collect()

@@ -11,7 +11,7 @@ use super::children::Nursery;
 use super::keys::{Key, VALUE_BYTES, key_of_every_slot};
 use super::report::{Footprint, Report};
 use super::systems::{Keyspace, Peer, Route, System};
-use super::wire::resp::Client;
+use super::wire::resp::{Client, field};
 
 const KEYS: u32 = 1_000_000;
 /// How long a restart may take before it counts as failed.
@@ -96,17 +96,9 @@ fn rebuild(nursery: &Nursery, system: &mut System) -> Result<Duration, String> {
 
 /// Whether a node has a vote in every partition and all keys.
 fn holds_everything(address: SocketAddr) -> Result<(), String> {
-    let reply = Client::connect(address)?.call(&["INFO"])?;
-    let (Value::Bulk(info) | Value::Verbatim(_, info)) = reply else {
-        return Err(format!("INFO: {reply:?}"));
-    };
-    let info = String::from_utf8_lossy(&info).into_owned();
-    let field = |row: &str, name: &str| {
-        row.split([',', ':']).find_map(|field| field.strip_prefix(name)?.strip_prefix('=').map(str::to_owned))
-    };
+    let info = Client::connect(address)?.info()?;
     let rows: Vec<&str> = info.lines().filter(|line| line.contains(":role=")).collect();
-    let votes =
-        rows.iter().filter(|row| matches!(field(row, "role").as_deref(), Some("leader" | "follower")));
+    let votes = rows.iter().filter(|row| matches!(field(row, "role"), Some("leader" | "follower")));
     let keys: u64 = rows.iter().filter_map(|row| field(row, "keys")?.parse::<u64>().ok()).sum();
     let votes = votes.count();
     match votes == rows.len() && votes > 0 && keys == u64::from(KEYS) {

@@ -6,9 +6,10 @@
 //! its rounds, latencies are those of all rounds together. Nothing here asserts a time.
 //!
 //! Where to read next: [`systems`] (what is started, and how), [`load`] (the closed loop), [`wire`] (the protocols),
-//! [`limit`] (the bare server), [`report`], [`memory`], [`growth`], [`heal`], [`children`] (that nothing is left behind).
+//! [`limit`] (the bare server), [`report`], [`memory`], [`growth`], [`heal`], [`failover`], [`rejoin`], [`children`] (that nothing is left behind).
 
 mod children;
+mod failover;
 mod growth;
 mod heal;
 mod keys;
@@ -16,6 +17,7 @@ mod limit;
 mod load;
 mod memory;
 mod process;
+mod rejoin;
 mod report;
 mod share;
 mod systems;
@@ -88,6 +90,12 @@ pub struct Arguments {
     /// Where they go meanwhile: to those who lead at that moment, or to the first three nodes
     #[arg(long, value_enum, default_value = "any")]
     growth_route: Route,
+    /// Also: for how long writes stand still when a node is killed, so many times for each of the keyspaces
+    #[arg(long, value_name = "TIMES")]
+    failover: Option<u32>,
+    /// Also: how a replica of `ACK async` gets in sync again after it was cut off for so many seconds under 20 MB/s of writes
+    #[arg(long, value_name = "SECONDS")]
+    rejoin: Option<u64>,
     /// Also: how long replicas that all take writes need to become the same after one was cut off for so many seconds
     #[arg(long)]
     heal: Option<u64>,
@@ -153,6 +161,12 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
             arguments.growth_pipeline,
             arguments.growth_route,
         )?;
+    }
+    if let (Some(times), Some(program)) = (arguments.failover, &program) {
+        failover::measure(&folder, program, &arguments.keyspaces, times)?;
+    }
+    if let (Some(seconds), Some(program)) = (arguments.rejoin, &program) {
+        rejoin::measure(&folder, program, Duration::from_secs(seconds))?;
     }
     if let (Some(seconds), Some(program)) = (arguments.heal, &program) {
         let cut = arguments.heal_rate;

@@ -17,8 +17,11 @@ use super::keys::Key;
 use super::load::Plan;
 use super::process;
 use super::wire::etcd::Etcd;
-use super::wire::resp::Resp;
+use super::wire::resp::{Client, Resp};
 use super::wire::{Operation, Wire};
+
+/// The settings with which nodes of Consort can be [cut off](System::cut_off_last).
+pub const FAULTS: &str = "[development]\nfaults = \"yes\"\n";
 
 /// A system beside which Consort is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -238,6 +241,32 @@ impl System {
     /// Can a node of it come back without its disk?
     pub fn can_rebuild(&self) -> bool {
         self.rebuild.is_some()
+    }
+
+    /// Cuts the last node of Consort off from the others; clients still reach it.
+    ///
+    /// # Errors
+    /// It was started without [`FAULTS`].
+    pub fn cut_off_last(&self) -> Result<(), String> {
+        (0..self.servers.len() - 1).try_for_each(|other| self.fault_of_last(&["CUT", &format!("n{other}")]))
+    }
+
+    /// Takes that back.
+    ///
+    /// # Errors
+    /// It was started without [`FAULTS`].
+    pub fn heal_last(&self) -> Result<(), String> {
+        self.fault_of_last(&["HEAL"])
+    }
+
+    fn fault_of_last(&self, words: &[&str]) -> Result<(), String> {
+        let last = self.targets.last().ok_or("no address")?;
+        Client::connect(last.address)?.call(&[&["CONSORT", "FAULT"], words].concat()).map(drop)
+    }
+
+    /// Kills its last process (`SIGKILL`), and waits until that is gone.
+    pub fn kill_last(&mut self) {
+        drop(self.servers.pop());
     }
 
     /// Kills its last process and starts it again with nothing.

@@ -127,6 +127,17 @@ impl Client {
         }
     }
 
+    /// What `INFO` says.
+    ///
+    /// # Errors
+    /// The connection broke, or the reply is no text.
+    pub fn info(&mut self) -> Result<String, String> {
+        match self.call(&["INFO"])? {
+            Value::Bulk(info) | Value::Verbatim(_, info) => Ok(String::from_utf8_lossy(&info).into_owned()),
+            other => Err(format!("INFO: {other:?}")),
+        }
+    }
+
     fn reply(&mut self) -> Result<Value, String> {
         let mut piece = [0; 65536];
         loop {
@@ -140,6 +151,11 @@ impl Client {
             }
         }
     }
+}
+
+/// A field of a row of `INFO`, such as `partition0:role=leader,keys=7`.
+pub fn field<'a>(row: &'a str, name: &str) -> Option<&'a str> {
+    row.split([',', ':']).find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
 }
 
 #[cfg(test)]
