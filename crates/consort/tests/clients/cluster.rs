@@ -26,11 +26,24 @@ pub struct Node {
 }
 
 impl Cluster {
-    /// Starts a cluster and waits until it is ready.
+    /// Starts a cluster in which nothing is to fail, and waits until it is ready. Its leaders may be silent for long: on a machine with much else
+    /// to do there would be elections, and commands that are rightly refused in them.
     ///
     /// # Panics
     /// It does not get ready; with its logs.
     pub fn start(test: &str) -> Self {
+        Self::start_with(test, &["--set", "timing.election_timeout=2s"])
+    }
+
+    /// The same with default settings, for tests that expect failovers.
+    ///
+    /// # Panics
+    /// It does not get ready; with its logs.
+    pub fn start_for_faults(test: &str) -> Self {
+        Self::start_with(test, &[])
+    }
+
+    fn start_with(test: &str, options: &[&str]) -> Self {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{test}-{}", std::process::id()));
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir_all(&folder).unwrap();
@@ -41,7 +54,7 @@ impl Cluster {
             command.env_remove(name);
         }
         command.args(["dev", "--nodes", &NODES.to_string(), "--base-port", &base_port().to_string()]);
-        command.arg("--data").arg(&folder);
+        command.arg("--data").arg(&folder).args(options);
         command.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
         let dev = command.spawn().unwrap();
         let mut cluster = Cluster { dev, folder, nodes: Vec::new() };

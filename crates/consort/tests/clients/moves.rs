@@ -132,7 +132,7 @@ fn disturb(cluster: &Cluster, joined: &Joined, failover: impl FnOnce()) {
 /// Runs a script that prints `going` once it is and ends when its standard input does. A cluster that is `strict` redirects
 /// every connection, as Redis Cluster does; another one serves all that do not ask for slots on the same connection.
 fn with_script(test: &str, strict: bool, mut command: Command) {
-    let cluster = Cluster::start(test);
+    let cluster = Cluster::start_for_faults(test);
     for node in cluster.nodes().iter().filter(|_| strict) {
         ask(node.client, &["CONFIG", "SET", "cluster-redirect", "always"]).unwrap();
     }
@@ -210,7 +210,7 @@ impl Drop for Ends<'_> {
 /// its connection anew after an error, as this one does.
 #[test]
 fn redis_crate_cluster_through_moves_and_a_failover() {
-    let cluster = Cluster::start("redis_crate_cluster_through_moves_and_a_failover");
+    let cluster = Cluster::start_for_faults("redis_crate_cluster_through_moves_and_a_failover");
     let addresses: Vec<String> =
         cluster.nodes().iter().map(|node| format!("redis://{}", node.client)).collect();
     let (failover, ended) = (AtomicBool::new(false), AtomicBool::new(false));

@@ -9,7 +9,16 @@ use check::linearizable::Budget;
 use crate::cluster::Cluster;
 use crate::tools;
 
-fn with_python(test: &str, script: &str, prepare: impl FnOnce(&mut Command, &Cluster)) -> Option<Cluster> {
+fn without_faults(test: &str, script: &str) {
+    with_python(test, script, Cluster::start, |_, _| {});
+}
+
+fn with_python(
+    test: &str,
+    script: &str,
+    start: fn(&str) -> Cluster,
+    prepare: impl FnOnce(&mut Command, &Cluster),
+) -> Option<Cluster> {
     let python = match tools::python() {
         Ok(python) => python,
         Err(missing) => {
@@ -17,7 +26,7 @@ fn with_python(test: &str, script: &str, prepare: impl FnOnce(&mut Command, &Clu
             return None;
         }
     };
-    let cluster = Cluster::start(test);
+    let cluster = start(test);
     let mut command = Command::new(python);
     command.env("PYTHONDONTWRITEBYTECODE", "1").arg(tools::scripts("python").join(script));
     prepare(&mut command, &cluster);
@@ -27,27 +36,27 @@ fn with_python(test: &str, script: &str, prepare: impl FnOnce(&mut Command, &Clu
 
 #[test]
 fn redis_py() {
-    with_python("redis_py", "plain.py", |_, _| {});
+    without_faults("redis_py", "plain.py");
 }
 
 #[test]
 fn redis_py_cluster() {
-    with_python("redis_py_cluster", "cluster.py", |_, _| {});
+    without_faults("redis_py_cluster", "cluster.py");
 }
 
 #[test]
 fn redis_py_where_all_replicas_take_writes() {
-    with_python("redis_py_where_all_replicas_take_writes", "strategies.py", |_, _| {});
+    without_faults("redis_py_where_all_replicas_take_writes", "strategies.py");
 }
 
 #[test]
 fn redis_py_users_and_levels() {
-    with_python("redis_py_users_and_levels", "users.py", |_, _| {});
+    without_faults("redis_py_users_and_levels", "users.py");
 }
 
 #[test]
 fn rq_and_celery() {
-    with_python("rq_and_celery", "queues.py", |_, _| {});
+    without_faults("rq_and_celery", "queues.py");
 }
 
 #[test]
@@ -57,7 +66,7 @@ fn the_page_in_a_browser() {
         Ok(browser) => browser,
         Err(missing) => return tools::skip(test, &missing),
     };
-    with_python(test, "page.py", |command, cluster| {
+    with_python(test, "page.py", Cluster::start_for_faults, |command, cluster| {
         command.env("CLIENT_TEST_BROWSER", browser).env("CLIENT_TEST_PAGES", cluster.pages());
     });
 }
@@ -65,7 +74,8 @@ fn the_page_in_a_browser() {
 #[test]
 fn leaders_killed_under_load_lose_nothing() {
     let history = |cluster: &Cluster| cluster.folder().join("history.jsonl");
-    let cluster = with_python("leaders_killed_under_load_lose_nothing", "failover.py", |command, cluster| {
+    let test = "leaders_killed_under_load_lose_nothing";
+    let cluster = with_python(test, "failover.py", Cluster::start_for_faults, |command, cluster| {
         command.env("CLIENT_TEST_HISTORY", history(cluster));
     });
     let Some(cluster) = cluster else { return };
