@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::collection::stream::{self, Numbers};
-use crate::collection::{Element, End, Kind, score};
+use crate::collection::{Element, End, Kind, Order, score};
 use crate::mutation::{Mutation, MutationBuilder, Operation};
 use crate::{Command, Prepared, Stamp, answer, fingerprint, prepare, prepare_transaction};
 
@@ -43,14 +43,31 @@ fn state(found: Option<Found<'_>>) -> Option<State> {
                 Kind::Hash | Kind::Set => elements.sort(),
                 Kind::Stream => check_stream(&found, &elements),
             }
-            let (part, next) = found.scan(0, 1);
-            assert!(next > 0 || part.len() == elements.len());
+            if found.kind.order() == Order::ByHash {
+                check_scan(&found, &elements);
+            }
             if let Some(drawn) = Lots::of(&found).draw(elements.len() as u64 * 7 + 3) {
                 assert_eq!(found.get(drawn.name), Some(drawn.value));
             }
             Some(State::Collection(found.kind, elements, found.expire_at_ms))
         }
     }
+}
+
+/// A scan in the smallest parts gives every element once.
+fn check_scan(found: &FoundCollection<'_>, elements: &[(Vec<u8>, Vec<u8>)]) {
+    let (mut scanned, mut cursor) = found.scan(0, 1);
+    while cursor != 0 {
+        let (part, next) = found.scan(cursor, 1);
+        assert!(next == 0 || next > cursor);
+        scanned.extend(part);
+        cursor = next;
+    }
+    let mut scanned: Vec<_> = scanned.iter().map(|element| (element.name, element.value)).collect();
+    let mut expected: Vec<_> = elements.iter().map(|(name, value)| (&name[..], &value[..])).collect();
+    scanned.sort_unstable();
+    expected.sort_unstable();
+    assert_eq!(scanned, expected);
 }
 
 fn check_list(found: &FoundCollection<'_>, elements: &[(Vec<u8>, Vec<u8>)]) {

@@ -405,6 +405,7 @@ impl<'a> FoundCollection<'a> {
 
     /// The elements at or after a cursor, and the next cursor (0: that was all). For `HSCAN`, `SSCAN` and `ZSCAN`.
     pub(crate) fn scan(&self, cursor: u64, count: usize) -> (Vec<Element<'a>>, u64) {
+        debug_assert_eq!(self.kind.order(), Order::ByHash, "a cursor is a hash");
         let Content::Tree(collection) = self.base.content else {
             return (self.elements().collect(), 0);
         };
