@@ -157,7 +157,6 @@ pub(crate) const NEGATIVE_TTL: Value = text("ERR Invalid TTL value, must be >= 0
 pub(crate) const NEGATIVE_IDLETIME: Value = text("ERR Invalid IDLETIME value, must be >= 0");
 pub(crate) const FREQUENCY_RANGE: Value = text("ERR Invalid FREQ value, must be >= 0 and <= 255");
 pub(crate) const DUMP_CHECKSUM: Value = text("ERR DUMP payload version or checksum are wrong");
-pub(crate) const DUMP_STREAM: Value = text("ERR there is no DUMP of streams: copy them with XRANGE and XADD");
 pub(crate) const DUMP_FORMAT: Value = text("ERR Bad data format");
 pub(crate) const NOT_A_HYPERLOGLOG: Value = text("WRONGTYPE Key is not a valid HyperLogLog string value.");
 pub(crate) const DAMAGED_HYPERLOGLOG: Value = text("INVALIDOBJ Corrupted HLL object detected");

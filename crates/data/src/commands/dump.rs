@@ -13,7 +13,7 @@ pub(crate) fn dump(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Val
     let Some(found) = context.find(&arguments[1]) else { return Ok(Value::Null) };
     let joined = hyperloglog::joined(context, &arguments[1], &found);
     let found = joined.as_ref().map_or(found, |joined| Found::String(FoundString::new(joined, None)));
-    dump::write(&found).map(Value::bulk).ok_or(errors::DUMP_STREAM)
+    Ok(Value::bulk(dump::write(&found)))
 }
 
 pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {

@@ -1,16 +1,19 @@
 //! What a key holds as bytes that Redis and Valkey understand: what `DUMP` gives and `RESTORE` takes. It is the encoding of their snapshots (RDB), with
 //! the version of that and a checksum behind it.
 //!
-//! Written is the plainest form, which all of them read from Redis 4 on; read is every form up to Redis 8.8 and Valkey 9.1. What is read may come from
+//! Written is the plainest form, which all of them read from Redis 4 on (streams: from 7 on); read is every form up to Redis 8.8 and Valkey 9.1. What is read may come from
 //! anybody: it is looked through to its end, and counts only as a whole.
 //!
-//! Where to read next: `packed` (short collections). The server reads whole snapshots by the same rules.
+//! Where to read next: `packed` (short collections), `stream`, `snapshot` (all keys in one file). The server reads whole snapshots by the same rules.
 
 pub mod packed;
+mod snapshot;
+mod stream;
 
 use std::borrow::Cow;
 
-use crc::{CRC_64_REDIS, Crc, Table};
+use bytes::Bytes;
+use crc::{CRC_64_REDIS, Crc};
 use resp::Value;
 
 use self::packed::{Rest, Wrong};
@@ -18,16 +21,22 @@ use crate::collection::{Element, Kind, score};
 use crate::context::MOST_BYTES;
 use crate::errors;
 use crate::number::Decimal;
-use crate::view::Found;
+use crate::table::Table;
+use crate::view::{Found, View};
+
+pub use self::snapshot::Snapshot;
+
+static CRC64: Crc<u64, crc::Table<16>> = Crc::<u64, crc::Table<16>>::new(&CRC_64_REDIS);
 
 /// That of the last bytes of what `DUMP` and `FUNCTION DUMP` give.
 pub fn checksum(bytes: &[u8]) -> u64 {
-    static CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
     CRC64.checksum(bytes)
 }
 
 /// That which brought scores of eight bytes.
 const VERSION: u16 = 8;
+/// That of Redis 7.0, in which streams know how many entries they ever had.
+const STREAM_VERSION: u16 = 10;
 /// The latest of Redis that is known, and that of Valkey.
 const LATEST_VERSION: u16 = 14;
 const VALKEY_VERSION: u16 = 80;
@@ -41,6 +50,7 @@ const OLD_SORTED_SET: u8 = 3;
 const HASH: u8 = 4;
 const SORTED_SET: u8 = 5;
 const LIST_OF_PACKS: u8 = 18;
+const STREAM: u8 = 19;
 
 /// An element counts as so many bytes more, for what is needed to look it through.
 const ELEMENT_BYTES: usize = 48;
@@ -71,8 +81,26 @@ pub(crate) enum Restored {
     Collection(Kind, Vec<u8>),
 }
 
-/// The bytes for what a key holds; `None`: a stream.
-pub(crate) fn write(found: &Found<'_>) -> Option<Vec<u8>> {
+/// What a key holds, as `RESTORE ... ABSTTL` takes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Dumped {
+    /// What `DUMP` gives.
+    pub payload: Bytes,
+    /// When the key ends, in milliseconds since 1970.
+    pub expire_at_ms: Option<u64>,
+}
+
+impl Dumped {
+    /// Of a key that is in the table, though its time may be over.
+    pub fn of(table: &Table, key: &[u8]) -> Option<Dumped> {
+        let expire_at_ms = table.get(key)?.expire_at_ms;
+        let payload = write(&View::new(table, None, 0).find(None, key)?).into();
+        Some(Dumped { payload, expire_at_ms })
+    }
+}
+
+/// The bytes for what a key holds.
+pub(crate) fn write(found: &Found<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     match found {
         Found::String(string) => {
@@ -85,7 +113,11 @@ pub(crate) fn write(found: &Found<'_>) -> Option<Vec<u8>> {
                 Kind::Set => SET,
                 Kind::SortedSet => SORTED_SET,
                 Kind::Hash => HASH,
-                Kind::Stream => return None,
+                Kind::Stream => {
+                    out.push(STREAM);
+                    stream::write(collection, &mut out);
+                    return close(out, STREAM_VERSION);
+                }
             });
             put_length(&mut out, collection.len());
             for Element { name, value } in collection.elements() {
@@ -100,12 +132,12 @@ pub(crate) fn write(found: &Found<'_>) -> Option<Vec<u8>> {
             }
         }
     }
-    Some(close(out))
+    close(out, VERSION)
 }
 
 /// Puts version and checksum behind a value.
-fn close(mut out: Vec<u8>) -> Vec<u8> {
-    out.extend_from_slice(&VERSION.to_le_bytes());
+fn close(mut out: Vec<u8>, version: u16) -> Vec<u8> {
+    out.extend_from_slice(&version.to_le_bytes());
     let checksum = checksum(&out);
     out.extend_from_slice(&checksum.to_le_bytes());
     out
@@ -117,6 +149,11 @@ fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 fn put_length(out: &mut Vec<u8>, length: usize) {
+    put_number(out, length as u64);
+}
+
+/// Numbers are written like lengths.
+fn put_number(out: &mut Vec<u8>, length: u64) {
     match length {
         0..0x40 => out.push(length as u8),
         0x40..0x4000 => out.extend_from_slice(&(0x4000 | length as u16).to_be_bytes()),
@@ -127,7 +164,7 @@ fn put_length(out: &mut Vec<u8>, length: usize) {
             }
             Err(_) => {
                 out.push(0x81);
-                out.extend_from_slice(&(length as u64).to_be_bytes());
+                out.extend_from_slice(&length.to_be_bytes());
             }
         },
     }

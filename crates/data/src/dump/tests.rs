@@ -74,7 +74,7 @@ fn what_redis_and_valkey_dump_is_read() {
 fn strings_of_any_length_come_back() {
     for length in [0, 1, 63, 64, 16_383, 16_384, 70_000] {
         let string = vec![b'x'; length];
-        let payload = write(&Found::String(FoundString::new(&string, None))).unwrap();
+        let payload = write(&Found::String(FoundString::new(&string, None)));
         assert_eq!(read_alone(&payload), Ok(Restored::String(string)));
     }
 }
@@ -95,7 +95,7 @@ fn what_no_key_can_hold_is_refused() {
         b"\x10\x0a\x0a\0\0\0\x01\0\x81a\x02\xff",
         b"\x63\x01a",
     ] {
-        assert_eq!(read_alone(&close(value.to_vec())), Err(errors::DUMP_FORMAT), "{value:?}");
+        assert_eq!(read_alone(&close(value.to_vec(), VERSION)), Err(errors::DUMP_FORMAT), "{value:?}");
     }
 }
 
@@ -105,7 +105,7 @@ fn few_bytes_do_not_become_very_many() {
     let packed = [&[0; 6][..], &b"\x01\x01".repeat(200_000), b"\xff"].concat();
     let mut value = vec![LIST_OF_PACKS, 1, 2];
     put_string(&mut value, &packed);
-    assert_eq!(read_alone(&close(value)), Err(errors::COLLECTION_TOO_LARGE));
+    assert_eq!(read_alone(&close(value, VERSION)), Err(errors::COLLECTION_TOO_LARGE));
     // A string that says to be long, of which each three bytes give 264.
     let run = b"\xff\xff\x00".repeat(100_000);
     let mut value = vec![STRING, 0xc3];
@@ -113,7 +113,7 @@ fn few_bytes_do_not_become_very_many() {
     put_length(&mut value, 264 * 100_000 + 1);
     value.extend_from_slice(b"\x00a");
     value.extend_from_slice(&run);
-    assert_eq!(read_alone(&close(value)), Err(errors::COLLECTION_TOO_LARGE));
+    assert_eq!(read_alone(&close(value, VERSION)), Err(errors::COLLECTION_TOO_LARGE));
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn whatever_has_a_right_checksum_is_read_or_refused() {
             let place = draw(value.len());
             value[place] = draw(256) as u8;
         }
-        match read_alone(&close(value)) {
+        match read_alone(&close(value, VERSION)) {
             Ok(Restored::Collection(kind, content)) => {
                 assert_eq!(kind.check_content(&content), Ok(()));
                 good += 1;

@@ -23,7 +23,7 @@ fn keys_go_to_redis_and_come_back() {
             redis.ask(&generate(&mut random));
         }
         for key in all_keys(&mut redis) {
-            // Of streams there is no dump.
+            // Streams are not restored here.
             if redis.ask(&[Bytes::from("TYPE"), key.clone()]) == Value::Simple("stream".into()) {
                 redis.ask(&[Bytes::from("DEL"), key]);
             }
@@ -43,6 +43,60 @@ fn keys_go_to_redis_and_come_back() {
             assert_eq!(redis.ask(&restore(&key, &ends_at, dumped)), Value::OK, "{key:?}");
         }
         compare_state(&mut ours, &mut redis);
+    }
+}
+
+#[test]
+fn streams_go_to_redis() {
+    let Some(mut redis) = Redis::start() else {
+        println!("skipped: there is no redis-server on the PATH");
+        return;
+    };
+    // Then it looks at every byte of what it restores.
+    assert_eq!(redis.ask_words("CONFIG SET sanitize-dump-payload yes"), Value::OK);
+    let words = |text: &str| -> Vec<Bytes> { text.split(' ').map(|word| word.to_owned().into()).collect() };
+    let mut streams = 0;
+    for seed in 1..=20 {
+        redis.ask_words("FLUSHALL");
+        let (mut random, mut ours) = (Random::new(seed), Ours::new(false));
+        for _ in 0..COMMANDS / 3 {
+            ours.run(&generate(&mut random));
+        }
+        ours.apply_but(0);
+        let Value::Array(keys) = ours.run(&words("KEYS *")) else { panic!("KEYS gives an array") };
+        for key in keys {
+            let Value::Bulk(key) = key else { panic!("a key") };
+            let [dumped, ends_at, kind] =
+                ["DUMP", "PEXPIRETIME", "TYPE"].map(|name| ours.run(&[Bytes::from(name), key.clone()]));
+            streams += usize::from(kind == Value::Simple("stream".into()));
+            assert_eq!(redis.ask(&restore(&key, &ends_at, dumped)), Value::OK, "{key:?}");
+        }
+        compare_state(&mut ours, &mut redis);
+    }
+    assert!(streams > 10, "{streams} streams");
+
+    // Many nodes, fields that differ, ids that are far apart, and texts on both sides of each bound of an encoding.
+    let mut ours = Ours::new(false);
+    let lengths = [0, 63, 64, 125, 126, 4095, 4096, 16_377, 16_379, 2_097_145, 2_097_147];
+    for number in 1..500_u64 {
+        let length = lengths.get(number as usize).copied().unwrap_or(3);
+        let id = format!("{}-{}", number * number * number, if number % 2 == 0 { u64::MAX } else { number });
+        let added = ours.run(&words(&format!(
+            "XADD long {id} f{} {} g {number}",
+            number % 50 / 49,
+            "x".repeat(length)
+        )));
+        assert_eq!(added, Value::bulk(id));
+    }
+    let key = Bytes::from("long");
+    assert_eq!(redis.ask(&restore(&key, &Value::Null, ours.run(&words("DUMP long")))), Value::OK);
+    for asked in [
+        "XRANGE long - +",
+        "XREVRANGE long + -",
+        "XADD long 9999999999-1 f0 v g w",
+        "XREVRANGE long + - COUNT 2",
+    ] {
+        assert!(ours.run(&words(asked)) == redis.ask_words(asked), "{asked}");
     }
 }
 
