@@ -32,7 +32,7 @@ pub struct Arguments {
     /// Run the scenario in this file instead (such as a failing run prints).
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seeds", "first_seed", "keep_going"])]
     scenario: Option<PathBuf>,
-    /// Scenarios that dwell on something: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, hours.
+    /// Scenarios that dwell on something: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, hours.
     #[arg(long, value_parser = focus)]
     focus: Option<Focus>,
     /// Print the scenario of the first seed and run nothing.
@@ -65,8 +65,9 @@ fn focus(text: &str) -> Result<Focus, String> {
         "sloppy" => Ok(Focus::Sloppy),
         "reads" => Ok(Focus::Reads),
         "hot" => Ok(Focus::Hot),
+        "exports" => Ok(Focus::Exports),
         "hours" => Ok(Focus::Hours),
-        _ => Err("accepted: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, hours".into()),
+        _ => Err("accepted: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, hours".into()),
     }
 }
 

@@ -30,6 +30,7 @@ use resp::Value;
 use crate::catalogue::{Catalogue, Change};
 use crate::configuration::Acknowledgement;
 use crate::consistency::{Consistency, Seen};
+use crate::export::Question;
 use crate::ordered::raft::Entry;
 use crate::primaries::Quorum;
 use crate::time::Time;
@@ -154,6 +155,8 @@ pub enum Admin {
     Await { kind: Kind, keys: Vec<Bytes>, known: Vec<Bytes>, waited_ms: u32, milliseconds: u32 },
     /// Of a keyspace whose replicas all take writes: what whoever asks has seen at the most, as an encoded vector.
     Seen,
+    /// What has changed since a place in the log, and what keys hold: the reply is an [`Answer`](crate::export::Answer).
+    Export(Box<Question>),
     /// To that node, whether it leads or not: what of the group it keeps as lost. The reply is an array, see
     /// [`crate::shard::lost`].
     Lost { node: NodeId },

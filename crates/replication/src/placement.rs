@@ -277,6 +277,14 @@ impl Placement {
         }
     }
 
+    /// The first and the last slot of a partition, or of a group with a primary.
+    pub fn slots_of(&self, partition: PartitionId) -> Option<(u16, u16)> {
+        match self.groups.get(&partition) {
+            Some(group) => Some((group.configuration.first_slot, group.configuration.last_slot)),
+            None => self.get(partition).map(|placed| (placed.first_slot, placed.last_slot)),
+        }
+    }
+
     /// Everything that holds keys: partitions, then groups.
     pub fn all(&self) -> impl Iterator<Item = PartitionId> {
         let groups = self.groups.keys().chain(self.primaries.keys()).copied();

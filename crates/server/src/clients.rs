@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 
 use crate::acl::{DEFAULT, Users};
 use crate::clock::monotonic_ms;
+use crate::export::Progress;
 use crate::session::Session;
 
 /// The names that a client gave itself.
@@ -82,6 +83,8 @@ pub struct Client {
     unblocked: Notify,
     /// Is a command of it under way that takes its time?
     waits: AtomicBool,
+    /// How far it is, if it is a replica.
+    exported: Mutex<Option<Progress>>,
 }
 
 /// How `CLIENT UNBLOCK` ends a wait.
@@ -129,7 +132,18 @@ impl Client {
             unblock: AtomicUsize::new(0),
             unblocked: Notify::new(),
             waits: AtomicBool::new(false),
+            exported: Mutex::default(),
         }
+    }
+
+    /// How far it is, if it is a replica (`PSYNC`).
+    pub(crate) fn exported(&self) -> Option<Progress> {
+        *lock(&self.exported)
+    }
+
+    /// It is one, and so far.
+    pub(crate) fn set_exported(&self, progress: Progress) {
+        *lock(&self.exported) = Some(progress);
     }
 
     /// It waits until there is something to pop, or does so no longer.
@@ -282,6 +296,7 @@ impl Client {
     fn flags(&self, queued: i64) -> String {
         let flags: String = [
             (self.is_monitor(), 'O'),
+            (self.exported().is_some(), 'S'),
             (self.is_listening(), 'P'),
             (self.keeps_something(), 't'),
             (queued >= 0, 'x'),

@@ -25,6 +25,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::dispatch::{Dispatch, REPLY_BYTES};
 use crate::driver::Worker;
+use crate::export;
 use crate::pipeline::{Manner, Shared};
 use crate::session::Session;
 
@@ -121,7 +122,16 @@ async fn talk(worker: &Rc<Worker>, stream: tokio::net::TcpStream, session: Sessi
     let mut killed = pin!(client.killed());
     let end = std::future::poll_fn(|cx| connection.poll(cx, killed.as_mut())).await;
     match end {
-        End::Done | End::Killed | End::Broken => {}
+        End::Done => {
+            let Some(follower) = connection.dispatch.follower.take() else { return };
+            let Some(client_hears) = pipeline.borrow_mut().hang_up() else { return };
+            tokio::select! {
+                // Few connections ever need what this takes.
+                () = Box::pin(export::serve(worker, &client, follower, (connection.client, client_hears))) => {}
+                () = killed => {}
+            }
+        }
+        End::Killed | End::Broken => {}
         End::TooSlow => {
             context.stats.output_buffer_disconnections.add(1);
             tracing::info!(client = client.id, peer = %client.peer, "cut off: it does not read its replies");

@@ -32,6 +32,7 @@ use crate::clock::monotonic_ms;
 use crate::command::{self, Action};
 use crate::config::Redirect;
 use crate::driver::Worker;
+use crate::export::Follower;
 use crate::inbox::KeysInSlot;
 use crate::pipeline::{ENCODE_BYTES, Finish, Manner, Shared};
 use crate::random;
@@ -85,6 +86,8 @@ pub struct Dispatch {
     /// The command that runs waits until there is something to pop.
     blocked: bool,
     closing: bool,
+    /// It does not close then, but is served as this replica.
+    pub follower: Option<Follower>,
     /// No more is taken while replies of so many bytes wait to be sent.
     pub most_reply_bytes: usize,
     in_flight_limit: usize,
@@ -130,6 +133,7 @@ impl Dispatch {
             last_used: None,
             blocked: false,
             closing: false,
+            follower: None,
             in_flight_limit,
             layout,
             written: Written::default(),
@@ -658,6 +662,7 @@ impl Dispatch {
                 tokio::task::spawn_local(crate::import::run(self.worker.node.clone(), import));
                 self.reply(Value::OK);
             }
+            Action::Export(follower) => (self.follower, self.closing) = (Some(follower), true),
             Action::KeysInSlot { slot, limit } => {
                 let bytes = COMMAND_BYTES + self.expected_reply_bytes(limit.is_some());
                 let asker = self.take_place(Finish::Plain, 1, false, bytes);
@@ -812,10 +817,7 @@ fn changed_reply(changed: Result<Value, String>) -> Reply {
 /// its own.
 pub(crate) fn home_after(placement: &Placement, partition: PartitionId) -> Option<Home> {
     let keyspace = partition.keyspace();
-    let last_slot = match placement.groups.get(&partition) {
-        Some(group) => group.configuration.last_slot,
-        None => placement.get(partition).map_or(SLOTS - 1, |placed| placed.last_slot),
-    };
+    let last_slot = placement.slots_of(partition).map_or(SLOTS - 1, |(_, last)| last);
     if last_slot < SLOTS - 1 {
         return Some(Home { keyspace, slot: last_slot + 1 });
     }

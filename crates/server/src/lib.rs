@@ -22,6 +22,7 @@ mod disk;
 mod dispatch;
 mod driver;
 mod events;
+mod export;
 pub mod faults;
 mod forced;
 mod format;

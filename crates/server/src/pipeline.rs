@@ -168,9 +168,9 @@ impl Pipeline {
         self.client = Some(client);
     }
 
-    /// Tells the client that nothing more will come.
-    pub fn hang_up(&mut self) {
-        self.client = None;
+    /// Nothing more goes to the client from here. It is told so when what is returned is dropped.
+    pub fn hang_up(&mut self) -> Option<OwnedWriteHalf> {
+        self.client.take()
     }
 
     /// Takes the next place, for a command whose reply is known already.

@@ -15,6 +15,7 @@ use resp::Protocol;
 
 use crate::acl::{DEFAULT, User, Users};
 use crate::clients::{Client, Clients};
+use crate::export::Greeting;
 use crate::profile::Profile;
 use crate::tracking::Keeps;
 
@@ -65,6 +66,8 @@ pub struct Session {
     pub keeps: Option<Keeps>,
     /// The groups that were used without being told what was seen of them.
     pub used: BTreeSet<PartitionId>,
+    /// What it has said of itself as a replica.
+    pub greeting: Greeting,
     clients: Arc<Clients>,
 }
 
@@ -87,6 +90,7 @@ impl Session {
             seen: BTreeMap::new(),
             used: BTreeSet::new(),
             keeps: None,
+            greeting: Greeting::default(),
             clients,
         }
     }

@@ -84,6 +84,8 @@ pub struct Stats {
     pub splits: Counter,
     /// Writes that this node had as primary and its successor has not.
     pub lost_writes: Counter,
+    /// Whole copies that were begun for replicas (`PSYNC`).
+    pub full_syncs: Counter,
     /// Snapshots sent to peers.
     pub snapshots_sent: Counter,
     /// Snapshots of peers that took the place of our state.

@@ -135,6 +135,7 @@ fn keep_a_scenario() {
         "Sloppy" => Some(Focus::Sloppy),
         "Reads" => Some(Focus::Reads),
         "Hot" => Some(Focus::Hot),
+        "Exports" => Some(Focus::Exports),
         other => panic!("no such focus: {other}"),
     };
     let consensus = Bug::ALL.into_iter().find(|known| format!("{known:?}") == bug);

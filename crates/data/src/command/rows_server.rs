@@ -67,6 +67,27 @@ pub(super) const ROWS: &[Command] = &[
         "O(1)",
         "Shows what clients of this node ask for, as it comes.",
     ),
+    Command::server("psync", -3)
+        .flags("admin noscript no_async_loading no_multi", "")
+        .docs(
+            "server",
+            "2.8.0",
+            "O(N) in the keys",
+            "Makes the connection a replica of the keys that its user may read.",
+        )
+        .arguments(&[A::new("replicationid", STRING), A::new("offset", ArgumentKind::Integer)]),
+    Command::server("sync", 1).flags("admin noscript no_async_loading no_multi", "").docs(
+        "server",
+        "1.0.0",
+        "O(N) in the keys",
+        "The same as PSYNC, as redis-cli --rdb says it.",
+    ),
+    Command::server("replconf", -1).flags("admin noscript loading stale allow_busy", "").docs(
+        "server",
+        "3.0.0",
+        "O(1)",
+        "What a replica says of itself before PSYNC.",
+    ),
     Command::server("latency", -2)
         .docs("server", "2.8.13", "O(1)", "Questions about delays.")
         .subcommands(LATENCY),

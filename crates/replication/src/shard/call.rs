@@ -8,6 +8,7 @@ use crate::NodeId;
 use crate::configuration::Acknowledgement;
 use crate::consistency::{Consistency, Seen};
 use crate::contract::{Admin, Call};
+use crate::export::Question;
 use crate::primaries::{Level, Quorum};
 
 const COMMAND: u8 = 0;
@@ -29,6 +30,7 @@ const EPOCH: u8 = 15;
 const WHOLE: u8 = 16;
 const HEARD: u8 = 17;
 const AWAIT_NEWS: u8 = 18;
+const EXPORT: u8 = 19;
 
 /// The bytes of a call.
 pub(crate) fn encode_call(call: &Call) -> Bytes {
@@ -86,6 +88,10 @@ pub(crate) fn encode_call(call: &Call) -> Bytes {
             out.put_slice(&encode_call(call));
         }
         Call::Admin(Admin::Seen) => out.put_u8(SEEN),
+        Call::Admin(Admin::Export(question)) => {
+            out.put_u8(EXPORT);
+            put_string(&question.encode(), &mut out);
+        }
         Call::Admin(Admin::Wait { term, copies, milliseconds, durably }) => {
             out.put_u8(if *durably { WAIT_DURABLY } else { WAIT });
             out.put_u64_le(*term);
@@ -194,6 +200,7 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<Call> {
             return Some(Call::After { seen, call: Box::new(decode_call(bytes)?) });
         }
         SEEN => Call::Admin(Admin::Seen),
+        EXPORT => Call::Admin(Admin::Export(Box::new(Question::decode(&get_string(&mut bytes)?)?))),
         kind @ (WAIT | WAIT_DURABLY) => Call::Admin(Admin::Wait {
             term: bytes.try_get_u64_le().ok()?,
             copies: bytes.try_get_u32_le().ok()?,

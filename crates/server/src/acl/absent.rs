@@ -9,9 +9,8 @@ pub const CATEGORIES: &str = "admin bitmap blocking connection dangerous fast ge
 const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop arring \
     arscan arseek arset bgrewriteaof bgsave clusterscan commandlog debug failover hexpire hexpireat hexpiretime \
     hgetex hotkeys hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl lastsave lolwut migrate module \
-    move pfdebug pfselftest psync replconf \
-    replicaof restore-asking save slaveof swapdb \
-    sync trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
+    move pfdebug pfselftest replicaof restore-asking save slaveof swapdb \
+    trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
     xcfgset xidmprecord xnack";
 
 /// Subcommands of what there is here, that only Redis has.

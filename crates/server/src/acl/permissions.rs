@@ -273,6 +273,11 @@ impl Permissions {
         (!self.keys.iter().any(KeyPattern::is_all)).then(|| self.keys.iter().map(rule).collect())
     }
 
+    /// The patterns of the keys that may be read.
+    pub fn readable(&self) -> impl Iterator<Item = Bytes> {
+        self.keys.iter().filter(|allowed| allowed.reads).map(|allowed| allowed.pattern.clone())
+    }
+
     /// May all keys be read that begin so?
     fn reads_all_of(&self, prefix: &[u8]) -> bool {
         self.keys.iter().filter(|allowed| allowed.reads).any(|allowed| {

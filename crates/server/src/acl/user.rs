@@ -205,6 +205,13 @@ impl User {
         allowing.map_or_else(|| Some(Vec::new()), Permissions::rules_for_keys)
     }
 
+    /// The patterns of the keys that it may read with a command that names none: what the permissions say that allow the command.
+    pub fn readable(&self, command: &'static Command, arguments: &[Bytes]) -> Vec<Bytes> {
+        let allowing =
+            self.permissions().filter(|permissions| permissions.permits(command, arguments).is_ok());
+        allowing.flat_map(Permissions::readable).collect()
+    }
+
     /// May it say anything in any channel? A script can, and who runs it does not know who has sent it.
     pub fn permits_all_channels(&self) -> bool {
         self.permissions().any(Permissions::permits_all_channels)

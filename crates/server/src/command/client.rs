@@ -314,12 +314,13 @@ fn list_checked(call: &Call<'_>) -> Result<Value, Value> {
     Ok(text(clients.iter().map(|client| client.row(now_ms) + "\n").collect::<String>()))
 }
 
-/// Is a client of that type? There are no replicas by `PSYNC`.
+/// Is a client of that type?
 fn of_type(kind: &[u8]) -> Result<fn(&Client) -> bool, Value> {
     match kind.to_ascii_lowercase().as_slice() {
-        b"normal" => Ok(|client| !client.is_listening()),
+        b"normal" => Ok(|client| !client.is_listening() && client.exported().is_none()),
         b"pubsub" => Ok(Client::is_listening),
-        b"master" | b"replica" | b"slave" => Ok(|_| false),
+        b"replica" | b"slave" => Ok(|client| client.exported().is_some()),
+        b"master" => Ok(|_| false),
         _ => Err(error(format!("ERR Unknown client type '{}'", lossy(kind)))),
     }
 }

@@ -13,6 +13,7 @@ use super::process::{operating_system, process, total_memory};
 use super::{Action, Call, Context, REDIS_VERSION, text};
 use crate::channels::Space;
 use crate::cluster::ClusterState;
+use crate::export::Progress;
 use crate::keyspaces::Report;
 
 /// A section: its name in lower case, its title, and what writes its lines.
@@ -182,7 +183,7 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
 }
 
 /// Each node leads some partitions and so calls itself a master; the other nodes are its replicas.
-fn replication(lines: &mut Lines, _: &Context, state: &ClusterState) {
+fn replication(lines: &mut Lines, context: &Context, state: &ClusterState) {
     let offset: u64 = state.statuses().map(|status| status.applied).sum();
     let peers: Vec<_> = state.nodes.iter().filter(|node| node.alive && node.id != state.myself).collect();
     lines.add("role", "master");
@@ -198,6 +199,21 @@ fn replication(lines: &mut Lines, _: &Context, state: &ClusterState) {
     lines.add("master_repl_offset", offset);
     lines.add("second_repl_offset", -1);
     lines.add("repl_backlog_active", 0);
+    let clients = context.clients.all();
+    let exports: Vec<_> =
+        clients.iter().filter_map(|client| Some((client.peer.ip(), client.exported()?))).collect();
+    lines.add("exports_begun", context.stats.full_syncs.get());
+    lines.add("exports", exports.len());
+    for (number, (ip, Progress { port, keys, offset, acknowledged, complete })) in
+        exports.into_iter().enumerate()
+    {
+        let (state, acknowledged) = acknowledged.map_or(("copying", 0), |offset| ("online", offset));
+        let lag_ms = complete.map_or(-1, |at| at.elapsed().as_millis() as i64 + 1);
+        let row = format!(
+            "ip={ip},port={port},state={state},keys={keys},offset={offset},acknowledged={acknowledged},lag_ms={lag_ms}"
+        );
+        lines.add(&format!("export{number}"), row);
+    }
 }
 
 fn cpu(lines: &mut Lines, _: &Context, _: &ClusterState) {

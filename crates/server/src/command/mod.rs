@@ -202,6 +202,8 @@ pub enum Action {
     },
     /// `KEYSPACE IMPORT ... FROM`: the import is to be run.
     Import(Arc<crate::import::Import>),
+    /// `PSYNC`: the connection takes no more commands, and is given keys and their changes.
+    Export(crate::export::Follower),
     /// `CLUSTER COUNTKEYSINSLOT` (`limit` is `None`: answer the number) and `GETKEYSINSLOT` (answer up to so many keys),
     /// from this node's own replica; 0 or none if it has no replica of the slot.
     KeysInSlot {
@@ -298,16 +300,19 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("memory", diagnostics::memory),
     ("node", node::node),
     ("ping", connection::ping),
+    ("psync", crate::export::psync),
     ("pubsub", pubsub::pubsub),
     ("quit", connection::quit),
     ("readonly", connection::readonly),
     ("readwrite", connection::readwrite),
+    ("replconf", crate::export::replconf),
     ("reset", connection::reset),
     ("role", connection::role),
     ("script", script::script),
     ("select", connection::select),
     ("shutdown", connection::shutdown),
     ("slowlog", diagnostics::slowlog),
+    ("sync", crate::export::psync),
     ("time", connection::time),
 ];
 

@@ -292,7 +292,7 @@ impl Parameter {
     }
 }
 
-/// Groups of `class hard soft seconds`. Classes other than `normal` are accepted and have no clients.
+/// Groups of `class hard soft seconds`. Classes other than `normal` are accepted and say nothing: that of `normal` holds for all.
 fn output_buffer(value: &str) -> Result<Checked, String> {
     let words: Vec<&str> = value.split_whitespace().collect();
     let groups = words.chunks_exact(4);

@@ -253,7 +253,7 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "limits.output_buffer_bytes",
-        about: "Replies that wait for a client that sends and does not read. If it then reads nothing for 30 s it is cut off, so that it cannot take the memory of others. At least limits.bulk_bytes, or the longest value could not be read.",
+        about: "Replies that wait for a client that sends and does not read. If it then reads nothing for 30 s it is cut off, so that it cannot take the memory of others. At least limits.bulk_bytes, or the longest value could not be read. The names of the keys that a replica (PSYNC) has yet to be given may take as much.",
         accepts: "a size from 64KiB to 16GiB",
         set: |draft, text| {
             put(&mut draft.config.limits.output_buffer_bytes, size(text, 64 << 10, 16 << 30)? as usize)

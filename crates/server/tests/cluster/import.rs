@@ -1,10 +1,7 @@
-//! `KEYSPACE IMPORT` from a real Redis, while it is written to, nodes die and the connection breaks. Without a `redis-server` on the
-//! PATH the test says so and passes, unless `CONSORT_REQUIRE_CLIENTS` is set.
+//! `KEYSPACE IMPORT` from a real Redis, while it is written to, nodes die and the connection breaks.
 
-use std::collections::BTreeMap;
-use std::io::{ErrorKind, Read, Write};
+use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -12,70 +9,8 @@ use resp::Value;
 use server::Start;
 
 use crate::support::client::{bulk, field};
+use crate::support::redis::{Redis, content};
 use crate::support::{Client, Cluster, eventually};
-
-struct Redis {
-    process: Child,
-    port: u16,
-}
-
-impl Redis {
-    fn start(arguments: &[&str]) -> Option<Redis> {
-        // A port that was free a moment ago may be another test's by now: then Redis ends, and the next is tried.
-        let redis = (0..20).find_map(|_| {
-            let port = crate::support::process::free_ports(1)[0];
-            let spawned = Command::new("redis-server")
-                .args([
-                    "--port",
-                    &port.to_string(),
-                    "--bind",
-                    "127.0.0.1",
-                    "--save",
-                    "",
-                    "--appendonly",
-                    "no",
-                ])
-                .args(["--repl-diskless-sync-delay", "0", "--dir"])
-                .arg(std::env::temp_dir())
-                .args(["--dbfilename", &format!("consort-test-{port}.rdb")])
-                .args(arguments)
-                .stdout(Stdio::null())
-                .spawn();
-            let mut redis = match spawned {
-                Ok(process) => Redis { process, port },
-                Err(error) if error.kind() == ErrorKind::NotFound => return Some(None),
-                Err(error) => panic!("redis-server does not start: {error}"),
-            };
-            let is_up = eventually("redis-server listens or ends", || match redis.process.try_wait() {
-                Ok(None) => Client::connect(port).ok().map(|_| true),
-                _ => Some(false),
-            });
-            std::thread::sleep(Duration::from_millis(100));
-            let lives = is_up && matches!(redis.process.try_wait(), Ok(None));
-            lives.then_some(Some(redis))
-        });
-        let redis = redis.expect("a port for redis-server");
-        if redis.is_none() {
-            let is_required = std::env::var("CONSORT_REQUIRE_CLIENTS").is_ok();
-            assert!(!is_required, "there is no redis-server on the PATH");
-            println!("skipped: there is no redis-server on the PATH");
-        }
-        redis
-    }
-
-    fn client(&self) -> Client {
-        Client::connect(self.port).expect("redis-server takes connections")
-    }
-}
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-        let file = format!("consort-test-{}.rdb", self.port);
-        let _ = std::fs::remove_file(std::env::temp_dir().join(file));
-    }
-}
 
 fn status(cluster: &Cluster, node: usize, prefix: &str) -> Value {
     cluster.client(node).call(&format!("KEYSPACE IMPORT {prefix}"))
@@ -86,51 +21,6 @@ fn phase(status: &Value) -> String {
         Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
         other => panic!("{other:?} is no phase"),
     }
-}
-
-/// What all keys of the prefix hold, and whether they expire.
-fn content(client: &mut Client, prefix: &str) -> BTreeMap<Vec<u8>, (Value, bool)> {
-    let Value::Array(keys) = client.call(&format!("KEYS {prefix}*")) else { panic!("a list of keys") };
-    let entry = |key: Value| {
-        let Value::Bulk(key) = key else { panic!("a key") };
-        let kind = client.call_of(&[b"TYPE", &key]);
-        let is = |name: &str| kind == Value::Simple(name.to_owned().into());
-        let value = match () {
-            () if is("list") => client.call_of(&[b"LRANGE", &key, b"0", b"-1"]),
-            () if is("zset") => scores(client.call_of(&[b"ZRANGE", &key, b"0", b"-1", b"WITHSCORES"])),
-            () if is("set") => sorted(client.call_of(&[b"SMEMBERS", &key]), 1),
-            () if is("hash") => sorted(client.call_of(&[b"HGETALL", &key]), 2),
-            () if is("stream") => Value::Array(vec![
-                client.call_of(&[b"XRANGE", &key, b"-", b"+"]),
-                client.call_of(&[b"XPENDING", &key, b"g"]),
-            ]),
-            () => client.call_of(&[b"GET", &key]),
-        };
-        let expires = client.call_of(&[b"PTTL", &key]) != Value::Integer(-1);
-        (key.to_vec(), (value, expires))
-    };
-    keys.into_iter().map(entry).collect()
-}
-
-/// What has no order in an order.
-fn sorted(reply: Value, step: usize) -> Value {
-    let Value::Array(elements) = reply else { panic!("{reply:?} is no array") };
-    let mut parts: Vec<Vec<Value>> = elements.chunks(step).map(<[Value]>::to_vec).collect();
-    parts.sort_by_key(|part| format!("{part:?}"));
-    Value::Array(parts.concat())
-}
-
-/// Scores are written with other digits by other versions.
-fn scores(reply: Value) -> Value {
-    let Value::Array(elements) = reply else { panic!("{reply:?} is no array") };
-    let number = |value: Value| match value {
-        Value::Bulk(text) => Value::Double(
-            std::str::from_utf8(&text).ok().and_then(|text| text.parse().ok()).expect("a score"),
-        ),
-        other => panic!("{other:?} is no score"),
-    };
-    let each = elements.into_iter().enumerate();
-    Value::Array(each.map(|(place, value)| if place % 2 == 1 { number(value) } else { value }).collect())
 }
 
 #[test]

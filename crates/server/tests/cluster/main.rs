@@ -11,6 +11,7 @@ mod collections;
 mod consistency;
 mod damage;
 mod events;
+mod export;
 mod faults;
 mod hot;
 mod import;

@@ -119,6 +119,7 @@ impl Scenario {
             leaderless: None,
             bounded: false,
             alters: false,
+            exports: false,
             hot_reads: 0,
             clients: random.between(4, 9) as usize,
             workload: Workload::draw(random),
@@ -172,6 +173,8 @@ pub enum Focus {
     Hot,
     /// Partitions are split, and at that very moment nodes die or are cut off; logs are cut all the time.
     Splits,
+    /// A Redis follows the keys through splits, moves and failovers of all kinds.
+    Exports,
     /// Hours in which clients come for a few seconds now and then, and nodes and links are gone for minutes.
     Hours,
 }
@@ -180,6 +183,12 @@ impl Scenario {
     fn draw_focused(focus: Focus, random: &mut Random) -> Scenario {
         let mut scenario = Scenario::draw(random);
         match focus {
+            Focus::Exports => {
+                use Focus::{Elections, Forced, Moves, Pauses, Primary, Relaxed, Splits};
+                let beside = *random
+                    .pick(&[Splits, Splits, Primary, Primary, Relaxed, Forced, Moves, Pauses, Elections]);
+                scenario = Scenario { exports: true, ..Scenario::draw_focused(beside, random) };
+            }
             Focus::Members => {
                 scenario.nodes = 5;
                 scenario.replication_factor = 3;

@@ -193,6 +193,9 @@ pub struct Scenario {
     /// Now and then that keyspace is given other numbers of which the same can be said.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub alters: bool,
+    /// A Redis follows all keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exports: bool,
     /// Copies for reads alone come about from so many reads a second for each copy on.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub hot_reads: u32,

@@ -7,6 +7,7 @@
 
 mod clients;
 mod effects;
+mod export;
 mod faults;
 mod forced;
 mod hints;
@@ -75,6 +76,8 @@ enum Event {
     Fault { index: usize },
     /// The end of one.
     Undo { number: u64 },
+    /// A Redis that follows the cluster looks for something to do.
+    ExportTurn,
     /// A look at the stage of the run.
     Tick,
 }
@@ -124,6 +127,7 @@ pub struct World {
     /// What clients are to do in the later stages, each at its node if one is given.
     tasks: VecDeque<(Option<usize>, Intent)>,
     stage: Stage,
+    stage_began: TrueTime,
     stage_ends: TrueTime,
     undos: BTreeMap<u64, Undo>,
     next_fault: u64,
@@ -142,6 +146,8 @@ pub struct World {
     merged: Merged,
     /// What clients were told to be done, by group, index and term.
     acknowledged: BTreeMap<(PartitionId, u64, u64), Option<Acknowledgement>>,
+    /// By partition or group: the term and index of the latest of them.
+    last_acknowledged: BTreeMap<PartitionId, (u64, u64)>,
     /// By node: what it ever listed as lost, and the keys. With a node that is removed its list goes.
     listed: BTreeMap<NodeId, BTreeMap<(PartitionId, u64, u64), Vec<String>>>,
     /// By group: the term for which an operator appointed a primary by force, until somebody leads in that or a later one.
@@ -155,6 +161,7 @@ pub struct World {
     leases: Leases,
     digests: Digests,
     history: History,
+    follower: export::Follower,
     /// What was exercised.
     pub counters: Counters,
     /// What happened.
@@ -185,6 +192,7 @@ impl World {
             (0..scenario.clients as u64).map(|number| Client::new(part(CLIENTS + number))).collect();
         let world = World {
             network: Network::new(scenario.network.clone(), part(NETWORK).next()),
+            stage_began: 0,
             stage_ends: scenario.breaks_until,
             random: part(REST),
             aim: None,
@@ -217,6 +225,7 @@ impl World {
             leaders: Leaders::default(),
             merged: Merged::default(),
             acknowledged: BTreeMap::new(),
+            last_acknowledged: BTreeMap::new(),
             listed: BTreeMap::new(),
             forced: BTreeMap::new(),
             unlisted: BTreeSet::new(),
@@ -226,6 +235,7 @@ impl World {
             leases: Leases::default(),
             digests: Digests::default(),
             history: History::default(),
+            follower: export::Follower::default(),
             counters: Counters::default(),
             story: Story::new(keep_story),
             scenario,
@@ -268,6 +278,10 @@ impl World {
             }
         }
         self.queue.push(50 * MILLISECOND, Event::Tick);
+        if self.scenario.exports {
+            let at = self.random.between(0, self.scenario.breaks_until / 2);
+            self.queue.push(at, Event::ExportTurn);
+        }
         while self.stage != Stage::Over {
             let Some((at, event)) = self.queue.pop() else { break };
             debug_assert!(at >= self.at);
@@ -325,6 +339,7 @@ impl World {
             }
             Event::Fault { index } => self.on_fault(index),
             Event::Undo { number } => self.on_undo(number),
+            Event::ExportTurn => self.on_export_turn(),
             Event::Tick => self.on_tick(),
         }
     }

@@ -278,6 +278,7 @@ impl World {
                 }
                 Output::Snapshot(write) => self.on_snapshot_write(node, life, write),
                 Output::Reply { id, reply, seen } => {
+                    self.on_export_reply((node, life, id), &reply)?;
                     let mut produced = Default::default();
                     let now = self.nodes[node].now(self.at);
                     let Some(process) = self.process(node, life) else { return Ok(()) };

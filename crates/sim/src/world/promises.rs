@@ -20,6 +20,8 @@ impl World {
         (index, term): (u64, u64),
         demand: Option<Acknowledgement>,
     ) -> Result<(), Violation> {
+        let last = self.last_acknowledged.entry(partition).or_default();
+        *last = (term, index).max(*last);
         if partition.keyspace() == 0 {
             return Ok(());
         }

@@ -43,7 +43,7 @@ impl World {
             Stage::Break | Stage::Calm => self.at >= self.stage_ends,
             Stage::Drain => idle,
             Stage::Probe | Stage::Audit => idle && self.tasks.is_empty(),
-            Stage::Converge => self.differences().is_none(),
+            Stage::Converge => self.differences().is_none() && self.export_is_complete()?,
             Stage::Rest => self.restless().is_none(),
             Stage::Over => return Ok(()),
         };
@@ -80,7 +80,7 @@ impl World {
             Stage::Rest => PROGRESS_BOUND + 4 * MILLISECOND * self.most_keys(),
             _ => PROGRESS_BOUND,
         };
-        self.stage_ends = self.at + takes;
+        (self.stage_began, self.stage_ends) = (self.at, self.at + takes);
         let stage = self.stage;
         self.tell(|| format!("==== {stage:?}"));
     }
@@ -240,6 +240,9 @@ impl World {
         let mut text = format!("{:?} should be over by now", self.stage);
         for (number, client) in self.clients.iter().enumerate().filter(|(_, client)| !client.is_idle()) {
             text.push_str(&format!("\n    client {number} wants {}", client.describe()));
+        }
+        if self.stage == Stage::Converge && !matches!(self.export_is_complete(), Ok(true)) {
+            text.push_str("\n    the export is not complete");
         }
         if let Some(missing) = self.differences().or_else(|| self.restless()) {
             text.push_str(&format!("\n    {missing}"));

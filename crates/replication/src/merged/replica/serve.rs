@@ -306,6 +306,9 @@ impl Replica {
             Admin::Transfer { .. } => {
                 refuse("ERR a keyspace whose replicas all take writes has no leader to hand over")
             }
+            Admin::Export(_) => {
+                refuse("ERR a keyspace whose replicas all take writes has no log that a Redis could follow")
+            }
             Admin::Lost { .. } => Reply::Done(Value::Array(Vec::new())),
             Admin::ForgetLost { .. } | Admin::Epoch { .. } | Admin::Whole { .. } | Admin::Heard { .. } => {
                 Reply::Done(Value::Integer(0))

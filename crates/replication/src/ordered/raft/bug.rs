@@ -82,11 +82,17 @@ pub enum Bug {
     BoundIgnored,
     /// A follower takes the rounds of a new leader for late ones of the former.
     RoundsOfFormerLeader,
+    /// An export goes on although it has been given writes that a failover has taken back.
+    ExportKeepsLostWrites,
+    /// An export goes on although the leader does not know all that has changed since it asked last.
+    ExportSkipsChanges,
+    /// An export is told that keys are not there which were split off.
+    ExportOfWhatWasSplitOff,
 }
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Bug; 38] = [
+    pub const ALL: [Bug; 41] = [
         Bug::OwnVoteBeforeDurable,
         Bug::OwnLogBeforeDurable,
         Bug::LeaseTooLong,
@@ -125,5 +131,8 @@ impl Bug {
         Bug::SeenIgnored,
         Bug::BoundIgnored,
         Bug::RoundsOfFormerLeader,
+        Bug::ExportKeepsLostWrites,
+        Bug::ExportSkipsChanges,
+        Bug::ExportOfWhatWasSplitOff,
     ];
 }

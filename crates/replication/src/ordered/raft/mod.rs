@@ -252,6 +252,11 @@ impl Raft {
         self.log.term_at(index)
     }
 
+    /// The entry at `index`, if it is in memory.
+    pub fn entry_at(&self, index: u64) -> Option<&Entry> {
+        self.log.get(index)
+    }
+
     /// The last entry of the log, durable or not.
     pub fn last_index(&self) -> u64 {
         self.log.last_index()

@@ -103,6 +103,9 @@ impl Replica {
         }
         if let Some(mutation) = &payload.mutation {
             self.tell_awaiting(mutation, outbox);
+            if let Some(changes) = &mut self.changes {
+                changes.note(entry.index, mutation, now.time);
+            }
             if self.options.telling.has_changes() {
                 outbox.event(Event::Changed(mutation.clone()));
             }

@@ -59,6 +59,14 @@ impl Replica {
                 let seen = Seen::Log { term: self.raft.term(), index: self.raft.commit() };
                 self.confirm(work, Value::Bulk(seen.encode()), 0, now, outbox);
             }
+            Call::Admin(Admin::Export(_)) if !self.is_serving() => {
+                let text = "TRYAGAIN the leader is new or hands over, nothing was done";
+                outbox.answers.push((work.requester, Reply::Refused(text.into())));
+            }
+            Call::Admin(Admin::Export(question)) => {
+                let answer = self.export(question, now);
+                self.confirm(work, Value::Bulk(answer.encode()), 0, now, outbox);
+            }
             _ => unreachable!("not an order to a leader"),
         }
     }

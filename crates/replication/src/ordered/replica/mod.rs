@@ -15,6 +15,7 @@ mod apply;
 mod awaiting;
 mod demand;
 mod digests;
+mod export;
 mod members;
 pub(crate) mod payload;
 mod placed;
@@ -109,6 +110,8 @@ pub(crate) struct Replica {
     /// Clients that wait until there is something to pop.
     awaited: Awaited,
     watched: Watched,
+    /// Which keys were written lately, while a leader is asked for that.
+    changes: Option<export::Changes>,
     /// Lost, and what their keys were before is not known yet.
     lost_here: Vec<Lost>,
     /// Applied, and not held by every member in sync: a primary's that may have to be taken back.
@@ -224,6 +227,7 @@ impl Replica {
             waits: Vec::new(),
             awaited: Awaited::default(),
             watched: Watched::new(seed),
+            changes: None,
             lost_here: Vec::new(),
             unstable: VecDeque::new(),
             happened: VecDeque::new(),
@@ -397,6 +401,7 @@ impl Replica {
         if self.next_sweep <= now.time {
             self.sweep(now, outbox);
         }
+        self.changes.take_if(|changes| changes.wanted_until <= now.time);
         self.hand_on_reads(now.time, outbox);
         self.transfer_wake(now, outbox);
         self.lead_elsewhere(now, alive);
@@ -410,6 +415,7 @@ impl Replica {
         let mut at = self.raft.wake_at().min(self.next_sweep);
         at = at.min(self.demands_wake_at()).min(self.awaited.wake_at()).min(self.reads_wake_at());
         at = at.min(self.transfer_wake_at()).min(self.lead_elsewhere_at()).min(self.report_wake_at());
+        at = at.min(self.changes.as_ref().map_or(Time::NEVER, |changes| changes.wanted_until));
         if self.raft.has_more_to_apply() {
             at = now.time;
         }
@@ -594,6 +600,7 @@ impl Replica {
         self.pending.clear();
         self.pending_tokens.clear();
         self.watched.forget();
+        self.changes = None;
         self.transfers.clear();
         self.splitting = None;
         self.settling = false;

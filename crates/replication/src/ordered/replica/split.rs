@@ -44,7 +44,7 @@ pub const FIRST_OF_CHILD: u64 = 1;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Extent {
     /// The slots that it covers; `None`: no split had to do with it, and the placement says.
-    slots: Option<(u16, u16)>,
+    pub(super) slots: Option<(u16, u16)>,
     /// Requests that were routed when there were fewer partitions than this may mean what is elsewhere now.
     layout: u32,
     /// The entry that split it last.

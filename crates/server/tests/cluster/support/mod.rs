@@ -2,6 +2,7 @@
 
 pub mod client;
 pub mod process;
+pub mod redis;
 
 pub use client::Client;
 pub use process::Cluster;
