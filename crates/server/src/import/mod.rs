@@ -566,7 +566,7 @@ async fn keep_up(
             }
             Err(_) => {}
         }
-        let (mut done, translator) = (position.offset, &mut position.translator);
+        let (mut done, mut commands, translator) = (position.offset, 0, &mut position.translator);
         let work = async {
             while let Some(arguments) =
                 decoder.decode(&mut buffer).map_err(|error| End::Failed(format!("the source: {error}")))?
@@ -576,7 +576,7 @@ async fn keep_up(
                 let token = format!("{:016x}-{done}", import.number);
                 for (command, keys) in translator.translate(import, arguments, &token)? {
                     target.write(command, &keys).await?;
-                    import.update(|progress| progress.commands += 1);
+                    commands += 1;
                 }
             }
             target.flush().await
@@ -586,6 +586,7 @@ async fn keep_up(
         position.offset = done;
         import.update(|progress| {
             (progress.read, progress.applied, progress.heard_ms) = (read, position.offset, heard_ms);
+            progress.commands += commands;
         });
         if has_news || is_due(told_ms) {
             told_ms = monotonic_ms();
