@@ -187,7 +187,9 @@ struct Followed {
     /// It is asked then, whether there is something to tell or not; after a failure not before.
     ask_at: Time,
     has_failed: bool,
-    /// Not for values or a page before this: a question that has failed may have been too much for its leader.
+    /// The last question for values had no answer. Once that is a lost message; if it happens again they may be too much for the leader,
+    /// which is then not asked for values or a page before `large_at`.
+    values_failed: bool,
     large_at: Time,
 }
 
@@ -336,13 +338,14 @@ impl Export {
             Some(Answer::Ended(end)) => return Err(end),
             None => {
                 (group.has_failed, group.ask_at) = (true, now + SHORTEST_PAUSE);
-                if asked.for_values {
+                if asked.for_values && std::mem::replace(&mut group.values_failed, true) {
                     group.large_at = now + now.since(asked.at);
                 }
                 return Ok(());
             }
         };
         (group.known, group.told_at) = (Some(place), Some(asked.at));
+        group.values_failed &= !asked.for_values;
         // What it does not tell of was split off, as the catalogue is going to say.
         group.has_failed = asked.for_values && values.is_empty() || asked.for_page && page.is_none();
         group.pause = match changed.is_empty() {
@@ -454,14 +457,17 @@ mod tests {
     }
 
     #[test]
-    fn values_that_took_too_long_are_not_asked_for_again_at_once_but_changes_are() {
+    fn values_that_took_too_long_twice_are_not_asked_for_again_at_once_but_changes_are() {
         let mut export = export("a*");
         assert!(asked(&mut export, 0).is_empty());
         tell(&mut export, 0, Some(Page { keys: vec!["a".into(), "b".into()], next: None }));
-        assert_eq!(asked(&mut export, 0), ["a"]);
-        assert_eq!(export.hear(ONLY, &Reply::Unknown("late".into()), at(4000), &mut Vec::new()), Ok(()));
-        assert!(asked(&mut export, 4010).is_empty());
-        tell(&mut export, 4010, None);
-        assert_eq!(asked(&mut export, 8000), ["a"]);
+        let late = Reply::Unknown("late".into());
+        for (asked_ms, failed_ms) in [(0, 3990), (4000, 8000)] {
+            assert_eq!(asked(&mut export, asked_ms), ["a"]);
+            assert_eq!(export.hear(ONLY, &late, at(failed_ms), &mut Vec::new()), Ok(()));
+        }
+        assert!(asked(&mut export, 8010).is_empty());
+        tell(&mut export, 8010, None);
+        assert_eq!(asked(&mut export, 12_000), ["a"]);
     }
 }

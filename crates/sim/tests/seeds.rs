@@ -55,6 +55,8 @@ fn seeds_that_failed_once_are_good() {
         (Focus::Reads, 600_352),
         (Focus::Hot, 633_697),
         (Focus::Hot, 635_874),
+        (Focus::Exports, 77),
+        (Focus::Exports, 2068),
     ];
     for (focus, seed) in failed {
         let outcome = sim::run(&Scenario::of_seed_focused(seed, focus), false);
