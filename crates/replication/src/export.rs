@@ -187,10 +187,6 @@ struct Followed {
     /// It is asked then, whether there is something to tell or not; after a failure not before.
     ask_at: Time,
     has_failed: bool,
-    /// The last question for values had no answer. Once that is a lost message; if it happens again they may be too much for the leader,
-    /// which is then not asked for values or a page before `large_at`.
-    values_failed: bool,
-    large_at: Time,
 }
 
 /// The rest of the slots that a group had when the export began. What was split off since is listed by the child.
@@ -269,7 +265,7 @@ impl Export {
         let mut large_left = if room { LARGE_QUESTIONS - under_way } else { 0 };
         let mut questions = Vec::new();
         for (&id, group) in self.groups.iter_mut().filter(|(_, group)| group.asked.is_none()) {
-            let may_be_large = large_left > 0 && now >= group.large_at;
+            let may_be_large = large_left > 0;
             let for_values = may_be_large && !group.keys.is_empty();
             let list_from = group.to_list.filter(|_| may_be_large && !for_values).map(|listing| listing.from);
             let is_large = for_values || list_from.is_some();
@@ -338,14 +334,10 @@ impl Export {
             Some(Answer::Ended(end)) => return Err(end),
             None => {
                 (group.has_failed, group.ask_at) = (true, now + SHORTEST_PAUSE);
-                if asked.for_values && std::mem::replace(&mut group.values_failed, true) {
-                    group.large_at = now + now.since(asked.at);
-                }
                 return Ok(());
             }
         };
         (group.known, group.told_at) = (Some(place), Some(asked.at));
-        group.values_failed &= !asked.for_values;
         // What it does not tell of was split off, as the catalogue is going to say.
         group.has_failed = asked.for_values && values.is_empty() || asked.for_page && page.is_none();
         group.pause = match changed.is_empty() {
@@ -420,28 +412,12 @@ fn groups_with(patterns: &[Bytes], placement: &Placement) -> Result<Vec<Partitio
 mod tests {
     use super::*;
 
-    const ONLY: PartitionId = PartitionId(0);
-
     fn export(pattern: &'static str) -> Export {
         Export::new(vec![pattern.into()], 1 << 20, (Arc::new(Placement::of_slots(1)), Time(0))).expect("raft")
     }
 
     fn at(ms: u64) -> Time {
         Time::default() + Duration::from_millis(ms)
-    }
-
-    /// The keys whose values are asked for then.
-    fn asked(export: &mut Export, ms: u64) -> Vec<Bytes> {
-        match &export.ask(at(ms), true, &mut Vec::new())[..] {
-            [(ONLY, Call::Admin(Admin::Export(question)))] => question.keys.clone(),
-            other => panic!("{other:?}"),
-        }
-    }
-
-    fn tell(export: &mut Export, ms: u64, page: Option<Page>) {
-        let told = Told { place: Place { term: 1, index: 1 }, changed: Vec::new(), values: Vec::new(), page };
-        let reply = Reply::Done(Value::Bulk(Answer::Told(told).encode()));
-        assert_eq!(export.hear(ONLY, &reply, at(ms), &mut Vec::new()), Ok(()));
     }
 
     #[test]
@@ -454,20 +430,5 @@ mod tests {
             let outcome = export("a:*").place((Arc::new(placement), at(1)));
             assert_eq!(outcome.err(), ends.then_some(End::Keyspaces), "{prefix}");
         }
-    }
-
-    #[test]
-    fn values_that_took_too_long_twice_are_not_asked_for_again_at_once_but_changes_are() {
-        let mut export = export("a*");
-        assert!(asked(&mut export, 0).is_empty());
-        tell(&mut export, 0, Some(Page { keys: vec!["a".into(), "b".into()], next: None }));
-        let late = Reply::Unknown("late".into());
-        for (asked_ms, failed_ms) in [(0, 3990), (4000, 8000)] {
-            assert_eq!(asked(&mut export, asked_ms), ["a"]);
-            assert_eq!(export.hear(ONLY, &late, at(failed_ms), &mut Vec::new()), Ok(()));
-        }
-        assert!(asked(&mut export, 8010).is_empty());
-        tell(&mut export, 8010, None);
-        assert_eq!(asked(&mut export, 12_000), ["a"]);
     }
 }
