@@ -19,6 +19,7 @@ pub mod quorum;
 pub mod random;
 pub mod shard;
 pub mod time;
+pub mod version;
 pub mod wire;
 
 pub use contract::{Event, Input, Output, Reply, Request};
@@ -26,3 +27,4 @@ pub use ordered::FIRST_OF_CHILD;
 pub use placement::{NodeId, PartitionId, Placement};
 pub use shard::Shard;
 pub use time::{Now, Time};
+pub use version::Version;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use data::slot::SLOTS;
 use serde::{Deserialize, Serialize};
 
+use crate::Version;
 use crate::catalogue::{CATALOGUE, StrategyKind};
 use crate::configuration::Group;
 use crate::consistency::Consistency;
@@ -61,6 +62,9 @@ const HINTS: u32 = 1 << 31;
 pub struct Placement {
     /// Rises with every change.
     pub epoch: u64,
+    /// The active cluster version: nothing newer may be stored or sent.
+    #[serde(skip)]
+    pub version: Version,
     /// The nodes that vote on the catalogue which this follows from; empty if it follows from none.
     pub catalogue: Vec<NodeId>,
     /// All members of the cluster, if it follows from a catalogue.

@@ -11,6 +11,7 @@
 mod causal;
 mod consensus;
 mod fields;
+mod since;
 #[cfg(test)]
 mod tests;
 

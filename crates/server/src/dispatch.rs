@@ -565,6 +565,9 @@ impl Dispatch {
             Action::Force { prefix, node } => self.answer_with(async move {
                 changed_reply(crate::forced::run(&worker, &prefix, node).await.map(|()| Value::OK))
             }),
+            Action::Upgrade(upgrade) => {
+                self.answer_with(async move { changed_reply(upgrade.run(&worker).await) });
+            }
             Action::SessionToken => {
                 self.note_seen();
                 let (used, seen) = (self.session.used.clone(), self.session.seen.clone());
@@ -655,6 +658,7 @@ impl Dispatch {
             | Action::Functions(_)
             | Action::Lost { .. }
             | Action::Force { .. }
+            | Action::Upgrade(_)
             | Action::SessionToken => {
                 self.hold_until_answered(Hold::Begin(action));
             }

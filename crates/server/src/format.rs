@@ -14,7 +14,7 @@ use std::time::Duration;
 use replication::catalogue::{CATALOGUE, Catalogue, Member, MemberState, Settings};
 use replication::contract::{Batch, Write};
 use replication::ordered::raft::HardState;
-use replication::{NodeId, PartitionId, Placement};
+use replication::{NodeId, PartitionId, Placement, Version};
 use storage::journal::{Journal, Options};
 use storage::{FolderLock, RealDisk};
 
@@ -154,7 +154,7 @@ fn bootstrap(config: &Config, roster: &Roster, found: Option<Identity>) -> Resul
         }
     }
     let id = derived_id(&config.cluster, &config.node);
-    let mut identity = Identity::new(config, id, wall_clock_ms());
+    let mut identity = Identity::new(config, id, wall_clock_ms()).with_cluster_version(Version::NEWEST);
     let founding = founding_catalogue(config).placement();
     let text = toml::to_string(&founding).map_err(|error| format!("cannot encode the placement: {error}"))?;
     identity.rebuilding = true;
@@ -211,6 +211,7 @@ async fn become_member(
         peer: myself.peer.to_string(),
         zone: myself.zone.clone(),
         weight: myself.weight,
+        newest: Version::NEWEST,
         rebuilds: match rebuilds {
             false => Rebuilds::No,
             true if has_data(config) => Rebuilds::Kept,
@@ -344,6 +345,7 @@ mod tests {
         assert_ne!(identity.format, interrupted.format);
         // Zones and states of members are known when the catalogue itself is read.
         let mut expected = founding_catalogue(&config).placement();
+        expected.version = Version::default();
         expected.zones.clear();
         expected.active.clear();
         assert_eq!(founding, Some(expected));

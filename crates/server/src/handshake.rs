@@ -20,6 +20,7 @@ use std::io;
 
 use bytes::{BufMut, BytesMut};
 use hmac::{Hmac, Mac};
+use replication::Version;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -32,7 +33,9 @@ use crate::roster::{Content, Stranger};
 
 const MAGIC: &[u8; 8] = b"consort\0";
 /// The versions of the peer protocol that this program speaks.
-const VERSIONS: (u16, u16) = (18, 18);
+const VERSIONS: (u16, u16) = (Version::OLDEST.0 + PROTOCOL_OFFSET, Version::NEWEST.0 + PROTOCOL_OFFSET);
+/// Cluster version 1 is peer protocol 18.
+const PROTOCOL_OFFSET: u16 = 17;
 const FRAME_BYTES: usize = 64 << 10;
 /// The list of members may be longer; it is taken only from whom this node asked for it.
 const JOINED_BYTES: usize = 16 << 20;
@@ -52,6 +55,9 @@ pub struct Hello {
     pub members_of: u64,
     /// It dials to hear of later ones, and for nothing else.
     pub only_asks: bool,
+    /// The newest cluster version that the sender supports; it travels in the frame header.
+    #[serde(skip)]
+    pub newest: Version,
 }
 
 /// Who wants to become a member.
@@ -75,6 +81,9 @@ pub struct JoinRequest {
     pub weight: u32,
     /// Does it take the place of the member that has its name?
     pub rebuilds: Rebuilds,
+    /// The newest cluster version that it supports; it travels in the frame header.
+    #[serde(skip)]
+    pub newest: Version,
 }
 
 /// Is a node that wants to become a member a former one, which is rebuilt? (A program that knows no third answer reads the first two.)
@@ -169,7 +178,7 @@ fn hello(node: &Node) -> Hello {
     let members_of = node.roster.content().epoch;
     let (identity, incarnation) = (node.identity.clone(), node.context.incarnation);
     let peer = node.context.config.myself().peer.to_string();
-    Hello { identity, incarnation, nonce, peer, members_of, only_asks: false }
+    Hello { identity, incarnation, nonce, peer, members_of, only_asks: false, newest: Version::NEWEST }
 }
 
 /// Introduces this node to the node named `expected`, at the other end of `stream`, and hears from it of members that it does not know; with
@@ -366,6 +375,7 @@ fn check_name(theirs: &Hello, expected: &str) -> Result<(), Refusal> {
 fn check(node: &Node, theirs: &Hello) -> Result<(), Refusal> {
     let (ours, identity) = (&node.identity, &theirs.identity);
     ours.layout().same(&identity.layout())?;
+    node.version.admits(&identity.name, theirs.newest)?;
     if identity.name == ours.name || identity.node == ours.node {
         return Err(format!("two nodes say that they are '{}'", identity.name).into());
     }
@@ -457,7 +467,14 @@ fn decode(bytes: &[u8]) -> Result<Frame, String> {
     if crc32fast::hash(&bytes[..bytes.len() - 4]) != u32::from_le_bytes(*sum) {
         return Err("a handshake frame is damaged".into());
     }
-    postcard::from_bytes(body).map_err(|_| "a handshake frame is malformed".into())
+    let mut frame = postcard::from_bytes(body).map_err(|_| "a handshake frame is malformed")?;
+    let newest = Version(high - PROTOCOL_OFFSET);
+    match &mut frame {
+        Frame::Hello(hello) | Frame::Welcome(hello, _) => hello.newest = newest,
+        Frame::Join { request, .. } => request.newest = newest,
+        _ => {}
+    }
+    Ok(frame)
 }
 
 /// The name of the node whose first bytes on a connection these are; `None` while more are needed. For who stands between

@@ -1,6 +1,6 @@
 //! Who this node is: the file `node.toml` in its data folder.
 //!
-//! The identity is made when the data folder is formatted and never changes. Formatting needs consent, since a node
+//! The identity is made when the data folder is formatted and only its version changes. Formatting needs consent, since a node
 //! that comes back empty under its old identity could break promises that the old one made (votes, acknowledged
 //! writes): a new cluster is made with `--bootstrap`, a node that lost its disk comes back with `--rebuild` under a *new*
 //! identity and is let in as a new member. Every formatting draws a *format id*; peers remember it beside the node id
@@ -16,7 +16,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use replication::NodeId;
+use replication::{NodeId, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{Address, Config, NodeConfig};
@@ -42,7 +42,8 @@ pub enum Start {
 /// What `node.toml` says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The version of the data folder's layout: 2.
+    /// The version of the data folder's layout, one above the cluster version; see
+    /// [`Identity::cluster_version`].
     pub version: u32,
     /// The cluster's name.
     pub cluster: String,
@@ -76,10 +77,20 @@ impl Identity {
         NodeId(self.node)
     }
 
+    /// The highest cluster version that the data folder has seen active.
+    pub fn cluster_version(&self) -> Version {
+        Version((self.version - 1) as u16)
+    }
+
+    /// The same identity in a cluster of this version.
+    pub fn with_cluster_version(self, version: Version) -> Identity {
+        Identity { version: layout_version(version), ..self }
+    }
+
     /// A fresh identity for the node that `config` describes.
     pub fn new(config: &Config, node: NodeId, now_ms: u64) -> Identity {
         Identity {
-            version: VERSION,
+            version: layout_version(Version::OLDEST),
             cluster: config.cluster.clone(),
             name: config.node.clone(),
             node: node.0,
@@ -118,9 +129,10 @@ impl Identity {
         };
         let identity: Identity = toml::from_str(&text)
             .map_err(|error| format!("{} is damaged or incomplete: {error}", path.display()))?;
-        if identity.version != VERSION {
+        let (oldest, newest) = (layout_version(Version::OLDEST), layout_version(Version::NEWEST));
+        if !(oldest..=newest).contains(&identity.version) {
             return Err(format!(
-                "{} is of version {}; this program understands version {VERSION}",
+                "{} is of version {}; this program understands versions {oldest} to {newest}",
                 path.display(),
                 identity.version
             ));
@@ -254,7 +266,10 @@ fn founder(node: &NodeConfig) -> String {
     text
 }
 
-const VERSION: u32 = 2;
+/// The version in `node.toml` follows the cluster version, so that a binary refuses a folder that is too new.
+fn layout_version(version: Version) -> u32 {
+    u32::from(version.0) + 1
+}
 
 fn path(folder: &Path) -> PathBuf {
     folder.join("node.toml")

@@ -58,6 +58,7 @@ mod testing;
 pub mod tracking;
 mod transaction;
 mod under_prefix;
+mod upgrade;
 
 use std::fmt;
 use std::future::Future;

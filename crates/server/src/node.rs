@@ -40,6 +40,7 @@ use crate::random;
 use crate::roster::{Content, Roster};
 use crate::saying::Speaks;
 use crate::strangers::Visit;
+use crate::upgrade::ActiveVersion;
 
 /// How long a stopping node tries to hand its leaderships over.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -71,6 +72,8 @@ pub struct Node {
     pub context: Context,
     /// Who this node is.
     pub identity: Identity,
+    /// The active cluster version.
+    pub version: ActiveVersion,
     /// Who the peers are.
     pub roster: Roster,
     /// The placement that the cluster began with, if this node is one of its founders.
@@ -124,6 +127,7 @@ impl Node {
         let node = Node {
             losses,
             context,
+            version: ActiveVersion::of(&identity),
             identity,
             roster,
             founding,
@@ -154,6 +158,8 @@ impl Node {
         if !same || catalogue.partitions.len() != placement.partitions.len() {
             return None;
         }
+        // Founders that the previous release formatted may still run it.
+        catalogue.version = self.version.get();
         catalogue.voters.clone_from(&placement.catalogue);
         for (record, placed) in catalogue.partitions.iter_mut().zip(&placement.partitions) {
             record.replicas.clone_from(&placed.replicas);
@@ -203,6 +209,7 @@ impl Node {
             self.fail("this node was removed from the cluster; its data folder may be deleted".into());
             return None;
         }
+        self.version.follow(catalogue.version, &self.context.config.data);
         self.roster.follow(catalogue);
         if let Err(reason) = self.known.note(catalogue, read_at) {
             self.fail(reason);
@@ -519,6 +526,8 @@ async fn keep_known(node: Arc<Node>) {
         let of = node.clone();
         let noted = tokio::task::spawn_blocking(move || {
             of.roster.catch_up();
+            // The first failure was logged.
+            let _ = of.version.save(&of.context.config.data);
             of.known.catch_up()
         })
         .await;

@@ -19,10 +19,10 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use replication::NodeId;
 use replication::catalogue::{CATALOGUE, Catalogue, Change, Member, MemberState};
 use replication::contract::Input;
 use replication::wire::{self, Message};
+use replication::{NodeId, Version};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedWriteHalf;
@@ -122,10 +122,16 @@ impl Link {
         self.said.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// The one to be tried next.
-    fn address(&self, attempt: usize) -> Option<Address> {
+    /// Every address at which the peer may be.
+    fn candidates(&self) -> Vec<Address> {
         let mut addresses = self.addresses().clone();
         addresses.extend(self.said().clone().filter(|said| !addresses.contains(said)));
+        addresses
+    }
+
+    /// The one to be tried next.
+    fn address(&self, attempt: usize) -> Option<Address> {
+        let mut addresses = self.candidates();
         attempt.checked_rem(addresses.len()).map(|turn| addresses.swap_remove(turn))
     }
 
@@ -420,6 +426,22 @@ async fn connect(
     }
 }
 
+/// Asks a peer, with a fresh handshake, for the newest cluster version that it supports.
+///
+/// # Errors
+/// It answers at none of its addresses.
+pub async fn probe_version(node: &Node, link: &Link) -> Result<Version, String> {
+    let mut reason = String::new();
+    let addresses = link.candidates().len();
+    for attempt in 0..addresses.max(1) {
+        match connect(node, link, attempt, true).await {
+            Ok((_, hello)) => return Ok(hello.newest),
+            Err(rejection) => reason = rejection.to_string(),
+        }
+    }
+    Err(reason)
+}
+
 /// Opens a connection to a peer's address.
 async fn open(address: &Address) -> io::Result<TcpStream> {
     let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
@@ -568,6 +590,8 @@ async fn let_in(worker: &Rc<Worker>, stream: &mut TcpStream, request: JoinReques
     let is_there = |node: NodeId| worker.node.context.cluster.state().is_alive(node);
     // Made up anew for each attempt: the catalogue may have changed.
     let change = |catalogue: &Catalogue| {
+        // Checked against the catalogue that the change holds for, since a finalization may race with it.
+        crate::upgrade::check_binary(catalogue.version, &request.name, request.newest)?;
         let former = catalogue.member_named(&request.name).map(|(former, _)| former);
         let rebuilds = request.rebuilds != Rebuilds::No;
         if rebuilds && former.is_none() {
@@ -618,6 +642,7 @@ async fn read_frames(worker: &Rc<Worker>, stream: &mut TcpStream, hello: &Rc<Hel
         {
             return Err(io::Error::other("it is no member any more"));
         }
+        worker.node.version.admits(&hello.identity.name, hello.newest).map_err(io::Error::other)?;
         worker.node.context.stats.peer_bytes_in.add(count as u64);
         while let Some(frame) = next_frame(&mut buffer)? {
             if frame.first() == Some(&SAID) {

@@ -8,13 +8,14 @@ use data::{Command, MutationBuilder, Operation, Table, View, Watch};
 use super::failover::{Target, failover};
 use super::{
     Catalogue, Keyspace, Member, MemberState, Policy, Record, Report, Settings, libraries, readers, rebuilt,
+    upgrade,
 };
 use crate::configuration::{Acknowledgement, Configuration, PrimaryReplica};
 use crate::consistency::Consistency;
 use crate::contract::Call;
 use crate::placement::{PartitionPlacement, Placement, Reader, Split};
 use crate::primaries::{Leaderless, Level, MultiPrimary, Primaries, Replicas};
-use crate::{NodeId, PartitionId};
+use crate::{NodeId, PartitionId, Version};
 
 /// A change of the catalogue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,6 +117,8 @@ pub enum Change {
     Libraries(BTreeMap<Bytes, Option<Bytes>>),
     /// What is told in channels of changed keys: see [`Catalogue::told`].
     Told(String),
+    /// Activates cluster version `to`; `supported` is the newest version that each member has reported.
+    Finalize { to: Version, supported: BTreeMap<NodeId, Version> },
     /// The keyspace is gone; its keys belong to the one with the next shorter prefix.
     DropKeyspace {
         /// What its keys begin with.
@@ -169,6 +172,7 @@ impl Change {
         let mut touched = BTreeSet::new();
         self.edit(&mut after, &mut touched)?;
         touched.retain(|record| record.value(&after) != record.value(before));
+        upgrade::check_records(&after, &touched)?;
         if !touched.is_empty() {
             after.epoch += 1;
             touched.insert(Record::Epoch);
@@ -291,6 +295,7 @@ impl Change {
                 touched.insert(Record::Told);
                 Ok(())
             }
+            Change::Finalize { to, supported } => upgrade::finalize(catalogue, touched, *to, supported),
             Change::Readers(decided) => readers::set(catalogue, touched, decided),
             Change::CreateKeyspace { prefix, policy, read } => {
                 create_keyspace(catalogue, touched, prefix, policy)?;

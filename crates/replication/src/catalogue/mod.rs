@@ -30,6 +30,7 @@ mod record;
 mod steward;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 use std::collections::BTreeMap;
 
@@ -49,7 +50,7 @@ use crate::configuration::{Configuration, Group};
 use crate::consistency::Consistency;
 use crate::placement::{PartitionPlacement, Reader, Split};
 use crate::primaries::Primaries;
-use crate::{NodeId, PartitionId, Placement};
+use crate::{NodeId, PartitionId, Placement, Version};
 
 /// The partition that holds the catalogue.
 pub const CATALOGUE: PartitionId = PartitionId(u32::MAX);
@@ -62,6 +63,8 @@ pub const CATALOGUE_VOTERS: usize = 5;
 pub struct Catalogue {
     /// Rises by one with every change; 0: there is none yet.
     pub epoch: u64,
+    /// The active cluster version.
+    pub version: Version,
     /// What holds for the whole cluster.
     pub settings: Settings,
     /// The nodes that vote on the catalogue, or are to.
@@ -158,7 +161,8 @@ pub struct Report {
 impl Catalogue {
     /// The catalogue that a new cluster begins with: every founder comes to the same by itself.
     pub fn genesis(members: BTreeMap<NodeId, Member>, partitions: u32, settings: Settings) -> Catalogue {
-        let mut catalogue = Catalogue { epoch: 1, settings, members, ..Catalogue::default() };
+        let mut catalogue =
+            Catalogue { epoch: 1, version: Version::NEWEST, settings, members, ..Catalogue::default() };
         catalogue.voters = plan::catalogue_voters(&catalogue);
         catalogue.partitions = Placement::of_slots(partitions).partitions;
         let planned = plan::plan(&catalogue);
@@ -178,6 +182,7 @@ impl Catalogue {
     pub fn placement(&self) -> Placement {
         Placement {
             epoch: self.epoch,
+            version: self.version,
             catalogue: self.voters.clone(),
             members: self.members.keys().copied().collect(),
             move_bytes_per_second: self.settings.move_bytes_per_second,

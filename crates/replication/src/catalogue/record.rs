@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use super::{Catalogue, Keyspace, Member, PartitionPlacement, Policy};
 use crate::configuration::Configuration;
 use crate::consistency::Consistency;
-use crate::{NodeId, PartitionId};
+use crate::{NodeId, PartitionId, Version};
 
 /// The version byte of all values.
 const VERSION: u8 = 1;
@@ -58,6 +58,8 @@ pub enum Record {
     Primaries(PartitionId),
     /// One of [`Catalogue::readers`].
     Readers(PartitionId),
+    /// [`Catalogue::version`]; absent at [`Version::V1`].
+    Version,
 }
 
 /// A record cannot be understood: another version of the program wrote it.
@@ -65,6 +67,17 @@ pub enum Record {
 pub struct Unreadable(pub String);
 
 impl Record {
+    /// The cluster version that must be active before this record is written.
+    pub fn since(&self) -> Version {
+        use Record::*;
+        match self {
+            Epoch | Settings | Voters | Member(_) | Removed(_) | Keyspace(_) | Read(_) | User(_)
+            | Library(_) | Partition(_) | PartitionsWanted | Split | Parents | Group(_)
+            | KeyspacesNumbered | Told | Primaries(_) | Readers(_) => crate::Version::V1,
+            Version => crate::Version::V2,
+        }
+    }
+
     /// The key of the record.
     pub fn key(&self) -> Bytes {
         let mut key = BytesMut::new();
@@ -77,6 +90,7 @@ impl Record {
             Record::Parents => key.put_slice(b"parents"),
             Record::KeyspacesNumbered => key.put_slice(b"keyspaces-numbered"),
             Record::Told => key.put_slice(b"told"),
+            Record::Version => key.put_slice(b"version"),
             Record::Group(PartitionId(number)) => key.put_slice(format!("group/{number:08x}").as_bytes()),
             Record::Primaries(PartitionId(number)) => {
                 key.put_slice(format!("primaries/{number:08x}").as_bytes());
@@ -117,6 +131,7 @@ impl Record {
             b"parents" => Record::Parents,
             b"keyspaces-numbered" => Record::KeyspacesNumbered,
             b"told" => Record::Told,
+            b"version" => Record::Version,
             _ => {
                 let (kind, rest) = key.split_at(key.iter().position(|&byte| byte == b'/')? + 1);
                 match kind {
@@ -161,6 +176,7 @@ impl Record {
                 (catalogue.keyspaces_numbered > 0).then(|| encode(&catalogue.keyspaces_numbered))
             }
             Record::Told => (!catalogue.told.is_empty()).then(|| encode(&catalogue.told)),
+            Record::Version => (catalogue.version > Version::V1).then(|| encode(&catalogue.version)),
             Record::Parents => (!catalogue.parents.is_empty()).then(|| encode(&catalogue.parents)),
         }
     }
@@ -184,6 +200,7 @@ impl Record {
             Record::Parents,
             Record::KeyspacesNumbered,
             Record::Told,
+            Record::Version,
         ];
         let rare = rare.into_iter().filter(|record| record.value(catalogue).is_some());
         single
@@ -284,7 +301,7 @@ pub fn read_epoch(bytes: &[u8]) -> Result<u64, Unreadable> {
 /// # Errors
 /// See [`Unreadable`].
 pub fn load(table: &Table) -> Result<Catalogue, Unreadable> {
-    let mut catalogue = Catalogue::default();
+    let mut catalogue = Catalogue { version: Version::V1, ..Catalogue::default() };
     let mut partitions: BTreeMap<u32, PartitionPlacement> = BTreeMap::new();
     for (_, entry) in table.entries_from(0) {
         let key = entry.key_bytes();
@@ -324,6 +341,7 @@ pub fn load(table: &Table) -> Result<Catalogue, Unreadable> {
             Record::Parents => catalogue.parents = decode(&record, bytes)?,
             Record::KeyspacesNumbered => catalogue.keyspaces_numbered = decode(&record, bytes)?,
             Record::Told => catalogue.told = decode(&record, bytes)?,
+            Record::Version => catalogue.version = decode(&record, bytes)?,
             Record::Group(number) => {
                 catalogue.groups.insert(*number, decode_group(&record, bytes)?);
             }

@@ -182,6 +182,8 @@ pub enum Action {
     Users(Edit),
     /// Other libraries of functions.
     Functions(functions::Edit),
+    /// `NODE UPGRADE`: asks every member for its version.
+    Upgrade(crate::upgrade::Upgrade),
     /// `CLIENT SESSION TOKEN`.
     SessionToken,
     /// `KEYSPACE LOST`: asks every node.

@@ -12,6 +12,7 @@ use super::{Action, Call, Made, bulk, error, integer, lossy, map, parse_integer}
 use crate::cluster::ClusterState;
 use crate::config::MOST_WEIGHT;
 use crate::config::units::{parse_bytes, parse_duration};
+use crate::upgrade::Upgrade;
 
 pub(super) const NODE: Container = Container {
     name: "node",
@@ -64,6 +65,13 @@ pub(super) const NODE: Container = Container {
             usage: "SPLIT <partition> [<slot>]",
             about: "Make two partitions of one: the second begins at the slot, by default in the middle.",
             run: split,
+        },
+        Subcommand {
+            name: "upgrade",
+            arity: 3,
+            usage: "UPGRADE STATUS|FINALIZE",
+            about: "Return each member's version, or activate the new cluster version once all support it.",
+            run: upgrade,
         },
         Subcommand {
             name: "weight",
@@ -222,6 +230,16 @@ fn split(call: &mut Call<'_>) -> Action {
             Action::Change(Change::Split { partition: PartitionId(partition as u32), first_slot })
         }
         _ => error("ERR the slot to split at is a number from 1 to 16383").into(),
+    }
+}
+
+fn upgrade(call: &mut Call<'_>) -> Action {
+    if call.is(2, "status") {
+        Action::Upgrade(Upgrade::Status)
+    } else if call.is(2, "finalize") {
+        Action::Upgrade(Upgrade::Finalize)
+    } else {
+        error(format!("ERR unknown argument '{}'; accepted: STATUS, FINALIZE", call.text(2))).into()
     }
 }
 

@@ -211,6 +211,7 @@ async fn who_wants_to_join_has_to_know_the_secret_and_the_cluster() {
     let folder = Folder::new();
     let node = node(&folder, "n1", Some("secret"));
     let request = JoinRequest {
+        newest: Version::NEWEST,
         cluster: node.identity.cluster.clone(),
         name: "n4".into(),
         node: 4,

@@ -28,6 +28,7 @@ mod streams;
 mod support;
 mod tracking;
 mod transactions;
+mod upgrade;
 
 /// The life of a node, in a process of its own ([`support::Node`]).
 #[test]

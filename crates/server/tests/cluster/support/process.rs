@@ -228,6 +228,28 @@ impl Cluster {
         cluster
     }
 
+    /// Like [`Cluster::start`], but at cluster version 1: an upgraded cluster that is not finalized.
+    pub fn start_unfinalized(count: usize, extra: &str) -> Cluster {
+        assert!(count > 1, "a single node founds the cluster before it can be stopped");
+        let mut cluster = Cluster::prepare(count, extra);
+        // Alone, a founder formats its folder but has no majority to found the catalogue with.
+        for node in &mut cluster.nodes {
+            node.start(Start::Bootstrap);
+            eventually("formatting", || node.log().contains("data folder formatted").then_some(()));
+            node.kill();
+            let path = node.data().join("node.toml");
+            let identity = fs::read_to_string(&path).expect("the folder is formatted");
+            fs::write(&path, identity.replace("version = 3", "version = 2")).expect("it can be written");
+        }
+        for node in &mut cluster.nodes {
+            node.start(Start::Normal);
+        }
+        for index in 0..count {
+            cluster.wait_until_serving(index);
+        }
+        cluster
+    }
+
     /// Waits until a node answers for every partition.
     pub fn wait_until_serving(&mut self, node: usize) {
         let what = format!("node {node} serving every partition; see {}", self.folder.display());

@@ -1,0 +1,57 @@
+//! The cluster version: which stored and peer formats the nodes may write.
+//!
+//! A binary reads every version from [`Version::OLDEST`] to [`Version::NEWEST`] and writes only the active
+//! one, so the previous release can run beside it and can return to its data folder. The catalogue holds the
+//! active version; [`Change::Finalize`](crate::catalogue::Change::Finalize) raises it once every member
+//! supports the next one. All format changes between two releases share one version.
+//!
+//! A node may lag behind the catalogue. That is safe in both directions: older formats are always readable,
+//! and a node that has not yet seen the finalization already reads the newer ones.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::catalogue::Refusal;
+
+/// A set of stored and peer formats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Version(pub u16);
+
+impl Version {
+    /// The first release. Its catalogue has no version record.
+    pub const V1: Version = Version(1);
+    /// The second release.
+    pub const V2: Version = Version(2);
+    /// The oldest version that this binary can run with.
+    pub const OLDEST: Version = Version::V1;
+    /// The version of this binary, at which new clusters start.
+    pub const NEWEST: Version = Version::V2;
+
+    /// Checks that the active version, `self`, allows a feature that needs `needed`.
+    ///
+    /// # Errors
+    /// The upgrade has not been finalized.
+    pub fn require(self, needed: Version, feature: &str) -> Result<(), Refusal> {
+        if self >= needed {
+            return Ok(());
+        }
+        Err(Refusal(format!(
+            "{feature} needs cluster version {needed} and the active version is {self}: upgrade every node, \
+             then run NODE UPGRADE FINALIZE"
+        )))
+    }
+}
+
+impl Default for Version {
+    /// The safe assumption while the active version is unknown.
+    fn default() -> Version {
+        Version::OLDEST
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
