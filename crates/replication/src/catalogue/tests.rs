@@ -523,9 +523,9 @@ fn records_have_their_keys_and_only_those() {
     catalogue.partitions_wanted = 9;
     catalogue.split = Some(Split { parent: PartitionId(1), child: PartitionId(2), first_slot: 9000 });
     catalogue.parents = vec![PartitionId(0)];
-    assert_eq!(Record::all(&catalogue).len(), 3 + 3 + 2 + 1 + 2 + 2);
+    assert_eq!(Record::all(&catalogue).len(), 3 + 4 + 2 + 1 + 2 + 2);
     let catalogue = with_keyspace(&catalogue, "p:", PrimaryReplica::new(Acknowledgement::Sync));
-    assert_eq!(Record::all(&catalogue).len(), 13 + 1 + 1 + 2, "keyspace, number, groups");
+    assert_eq!(Record::all(&catalogue).len(), 14 + 1 + 1 + 2, "keyspace, number, groups");
     for record in Record::all(&catalogue) {
         assert_eq!(Record::of_key(&record.key()), Some(record));
     }
