@@ -46,6 +46,27 @@ pub struct Users {
     log: Mutex<Log>,
 }
 
+/// A user name and the password that came with it, if any.
+#[derive(Debug)]
+pub struct Credential {
+    name: Bytes,
+    hash: Option<[u8; 32]>,
+}
+
+impl Credential {
+    /// Keeps only a hash of the password.
+    pub fn new(name: &[u8], password: Option<&[u8]>) -> Credential {
+        Credential { name: Bytes::copy_from_slice(name), hash: password.map(hash_of) }
+    }
+
+    /// Whether `users` accept it.
+    pub fn is_valid(&self, users: &Users) -> bool {
+        users
+            .find(&self.name)
+            .is_some_and(|user| self.hash.map_or(user.is_open(), |hash| user.lets_in(&hash)))
+    }
+}
+
 /// What was refused.
 #[derive(Debug, Default)]
 struct Log {
@@ -105,7 +126,7 @@ impl Users {
 
     /// Are these the catalogue's users as they were when the node started, or later ones? Before, there are those that it knew when it stopped, and `default` as
     /// the configuration says.
-    pub fn is_loaded(&self) -> bool {
+    pub fn is_current(&self) -> bool {
         self.loaded.load(Ordering::Acquire) != 0
     }
 

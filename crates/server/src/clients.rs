@@ -11,7 +11,7 @@ use replication::contract::Reply;
 use resp::Protocol;
 use tokio::sync::Notify;
 
-use crate::acl::{DEFAULT, Users};
+use crate::acl::{Credential, DEFAULT, Users};
 use crate::clock::monotonic_ms;
 use crate::export::Progress;
 use crate::session::Session;
@@ -74,6 +74,8 @@ pub struct Client {
     last_ms: AtomicU64,
     last_command: AtomicUsize,
     names: Mutex<Names>,
+    /// What it was admitted with, while the users of this node may be out of date.
+    unconfirmed: Mutex<Option<Credential>>,
     killed: AtomicBool,
     kill: Notify,
     /// Does it wait until there is something to pop?
@@ -126,6 +128,7 @@ impl Client {
             last_ms: AtomicU64::new(now_ms),
             last_command: AtomicUsize::new(usize::MAX),
             names: Mutex::default(),
+            unconfirmed: Mutex::default(),
             killed: AtomicBool::new(false),
             kill: Notify::new(),
             blocked: AtomicBool::new(false),
@@ -232,6 +235,21 @@ impl Client {
     /// The names that the client gave itself.
     pub fn names(&self) -> Names {
         lock(&self.names).clone()
+    }
+
+    pub(crate) fn set_unconfirmed(&self, credential: Option<Credential>) {
+        *lock(&self.unconfirmed) = credential;
+    }
+
+    /// Checks an unconfirmed login against `users`, for the last time if they are current. Returns whether
+    /// the connection may stay.
+    pub(crate) fn recheck_login(&self, users: &Users) -> bool {
+        let (is_current, mut unconfirmed) = (users.is_current(), lock(&self.unconfirmed));
+        let is_valid = unconfirmed.as_ref().is_none_or(|credential| credential.is_valid(users));
+        if is_valid && is_current {
+            *unconfirmed = None;
+        }
+        is_valid
     }
 
     pub(crate) fn change_names(&self, change: impl FnOnce(&mut Names)) {

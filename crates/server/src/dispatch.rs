@@ -3,6 +3,7 @@
 //! Everything here is synchronous; replies come back through the [pipeline](crate::pipeline). Commands that need the
 //! replies of all those before them (`WATCH`, `WAIT`) hold the line: nothing more is taken until those have come.
 
+mod admission;
 mod ask;
 mod listening;
 mod scripts;
@@ -294,7 +295,7 @@ impl Dispatch {
         };
         if self.turn_ms.is_none() {
             let users = &self.worker.node.context.users;
-            if !users.is_loaded() && self.worker.is_informed() {
+            if !users.is_current() && self.worker.is_informed() {
                 users.confirm();
             }
             self.session.follow(users);
@@ -305,16 +306,8 @@ impl Dispatch {
             keeps.begin_command(self.transaction.is_open());
         }
         self.session.touch(command, now_ms);
-        if !self.session.authenticated && command::needs_authentication(command) {
-            return self.fail(command::NO_AUTHENTICATION);
-        }
-        if let Err(error) = command.check_arity(&arguments) {
-            return self.fail(error);
-        }
-        if !self.session.user.is_unlimited()
-            && let Err(error) = self.permit(command, &arguments)
-        {
-            return self.fail(error);
+        if let Err(error) = self.admit(command, &arguments) {
+            return self.refuse(command, &arguments, error);
         }
         if self.context().channels.shows_commands() {
             self.show(command, &arguments);
@@ -324,10 +317,8 @@ impl Dispatch {
         {
             return;
         }
-        if !self.worker.is_informed() && needs_catalogue(command) {
-            return self.fail(Value::error(
-                "CLUSTERDOWN this node has not read the catalogue since it started, nothing was done",
-            ));
+        if let Err(error) = self.check_routable(command) {
+            return self.refuse(command, &arguments, error);
         }
         let called = command;
         let command = match self.spell_out(command, &mut arguments) {
@@ -360,11 +351,6 @@ impl Dispatch {
                 None => self.route(command, arguments, None),
             },
         }
-    }
-
-    fn permit(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Value> {
-        let in_transaction = self.transaction.is_open();
-        command::permit(command, arguments, &self.session, &self.worker.node.context, in_transaction)
     }
 
     fn on_multi(&mut self) {
@@ -403,7 +389,11 @@ impl Dispatch {
         // The user may be another one by now than when they were queued.
         let may_all =
             self.transaction.asked_for().try_for_each(|(command, arguments)| self.permit(command, arguments));
+        let selects = self.transaction.selects();
+        let was_interrupted = self.transaction.was_interrupted();
         let taken = self.transaction.take(&*self.worker.placement());
+        // The commands behind a lost `SELECT` would run at other levels.
+        self.closing |= selects && (was_interrupted || taken.as_ref().is_err_and(command::is_temporary));
         self.show_queue();
         let mut execution = match taken.and_then(|execution| may_all.map(|()| execution)) {
             Ok(execution) => execution,
@@ -459,6 +449,10 @@ impl Dispatch {
     fn on_watch(&mut self, arguments: &[Bytes]) {
         let placement = self.worker.placement();
         match self.transaction.watch(&arguments[1..], &*placement) {
+            Err(error) if command::is_temporary(&error) => {
+                self.transaction.miss(arguments[1..].iter().cloned());
+                self.reply(error);
+            }
             Err(error) => self.reply(error),
             Ok(watching) => {
                 let partition = placement.at(watching.home);
@@ -801,7 +795,7 @@ impl Dispatch {
 
     /// The command is wrong; within `MULTI` that spoils the transaction.
     fn fail(&mut self, error: Value) {
-        self.transaction.spoil();
+        self.transaction.spoil(&error);
         self.reply(error);
     }
 }
@@ -868,11 +862,6 @@ fn unknown_command(arguments: &[Bytes]) -> Value {
         beginning.push_str(&format!("'{}' ", text(argument)));
     }
     Value::error(format!("ERR unknown command '{name}', with args beginning with: {beginning}"))
-}
-
-/// Does a command go where keys belong? What a transaction queues was let in by `MULTI`.
-fn needs_catalogue(command: &Command) -> bool {
-    command.kind != Kind::Server || matches!(command.name, "multi" | "watch" | "idempotent")
 }
 
 #[cfg(test)]

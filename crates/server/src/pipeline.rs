@@ -608,6 +608,7 @@ fn finish_one(finish: Finish, reply: Value, fingerprints: &mut Option<Value>) ->
             *fingerprints = Some(reply);
             Value::OK
         }
+        (Finish::Watch, error) => fingerprints.insert(error).clone(),
         (_, reply) => reply,
     };
     (reply, None)

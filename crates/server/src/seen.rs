@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use data::merged::VersionVector;
 use hmac::{Hmac, Mac};
-use replication::PartitionId;
 use replication::consistency::Seen;
 use replication::contract::{Admin, Call, Reply};
+use replication::{PartitionId, Placement};
 use resp::Value;
 use sha2::Sha256;
 
@@ -49,6 +49,29 @@ pub struct Token {
     pub keyspaces: u16,
     /// By group.
     pub seen: BTreeMap<PartitionId, Seen>,
+}
+
+/// The placement that a resumed session has seen. A node with an older one would look for its keys in the
+/// wrong groups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ResumedAt {
+    partitions: u32,
+    keyspaces: u16,
+}
+
+impl ResumedAt {
+    /// The later of this and the token's placement.
+    pub fn and(self, token: &Token) -> ResumedAt {
+        ResumedAt {
+            partitions: self.partitions.max(token.layout),
+            keyspaces: self.keyspaces.max(token.keyspaces),
+        }
+    }
+
+    /// Whether `placement` is at least as recent.
+    pub fn is_covered_by(self, placement: &Placement) -> bool {
+        self.partitions <= placement.layout() && self.keyspaces <= placement.keyspaces_numbered
+    }
 }
 
 /// What a token says; `None`: it is none of the cluster with that key.

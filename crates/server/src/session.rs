@@ -13,10 +13,11 @@ use replication::consistency::{Consistency, Seen};
 use replication::primaries::Quorum;
 use resp::Protocol;
 
-use crate::acl::{DEFAULT, User, Users};
+use crate::acl::{Credential, DEFAULT, User, Users};
 use crate::clients::{Client, Clients};
 use crate::export::Greeting;
 use crate::profile::Profile;
+use crate::seen::ResumedAt;
 use crate::tracking::Keeps;
 
 /// What becomes of replies (`CLIENT REPLY`).
@@ -33,6 +34,28 @@ pub enum ReplyMode {
     Skip,
 }
 
+/// How a connection stands with a node whose users may be out of date.
+#[derive(Clone, Copy, Debug, Default)]
+struct Login {
+    /// The users were [current](Users::is_current) when the connection last looked.
+    is_current: bool,
+    /// The connection has neither logged in nor been served, so `authenticated` follows the default user.
+    is_undecided: bool,
+    /// A change of state was refused with `NOAUTH`: only `AUTH` or `RESET` lets the connection in.
+    is_required: bool,
+    /// `AUTH` failed against users that were not current.
+    was_deferred: bool,
+    /// A change of state was refused by rules that were not current.
+    was_denied_change: bool,
+}
+
+impl Login {
+    fn new(users: &Users) -> Login {
+        let is_current = users.is_current();
+        Login { is_current, is_undecided: !is_current, ..Login::default() }
+    }
+}
+
 /// One client connection.
 #[derive(Debug)]
 pub struct Session {
@@ -46,10 +69,7 @@ pub struct Session {
     pub user: Arc<User>,
     /// The [version](Users::version) that `user` is of.
     users_version: u64,
-    /// It began before this node knew who needs a password, and which.
-    is_provisional: bool,
-    /// As what it has proved itself meanwhile.
-    proved_as: Option<Arc<User>>,
+    login: Login,
     /// `READONLY` was said. To change it use [`Session::set_readonly`].
     pub readonly: bool,
     /// Something was said that only a client says that knows about slots.
@@ -62,6 +82,8 @@ pub struct Session {
     pub selected: Profile,
     /// What was seen of each group by replies that told it, and with `CLIENT SESSION RESUME`.
     pub seen: BTreeMap<PartitionId, Seen>,
+    /// The placement of the tokens given to `CLIENT SESSION RESUME`.
+    pub(crate) resumed_at: Option<ResumedAt>,
     /// `CLIENT TRACKING`: what the client keeps of what it reads.
     pub keeps: Option<Keeps>,
     /// The groups that were used without being told what was seen of them.
@@ -73,15 +95,14 @@ pub struct Session {
 
 impl Session {
     pub(crate) fn new(client: Arc<Client>, clients: Arc<Clients>, users: &Users) -> Session {
-        let (users_version, user) = (users.version(), users.default_user());
+        let (users_version, login, user) = (users.version(), Login::new(users), users.default_user());
         Session {
             client,
             protocol: Protocol::Resp2,
             authenticated: user.is_open(),
             user,
             users_version,
-            is_provisional: !users.is_loaded(),
-            proved_as: None,
+            login,
             readonly: false,
             cluster_aware: false,
             reply_mode: ReplyMode::On,
@@ -89,6 +110,7 @@ impl Session {
             selected: Profile::default(),
             seen: BTreeMap::new(),
             used: BTreeSet::new(),
+            resumed_at: None,
             keeps: None,
             greeting: Greeting::default(),
             clients,
@@ -96,36 +118,71 @@ impl Session {
     }
 
     /// The password was right.
-    pub fn become_user(&mut self, name: &Bytes, user: Arc<User>) {
+    pub fn become_user(&mut self, name: &Bytes, user: Arc<User>, password: &[u8]) {
         self.authenticated = true;
-        self.proved_as = self.is_provisional.then(|| user.clone());
+        self.login = Login { is_undecided: false, is_required: false, was_deferred: false, ..self.login };
         self.user = user;
         self.client.change_names(|names| names.user = name.clone());
+        self.client.set_unconfirmed((!self.login.is_current).then(|| Credential::new(name, Some(password))));
     }
 
-    /// Looks whether the user is another one by now. A connection whose user is gone ends; what stays is what it has proved.
+    /// The password was wrong. If the users may be out of date it may be right after all, and the commands
+    /// behind it must not run as the previous user.
+    pub fn fail_login(&mut self) {
+        if !self.login.is_current {
+            self.authenticated = false;
+            self.login = Login { is_undecided: false, is_required: true, was_deferred: true, ..self.login };
+        }
+    }
+
+    /// Whether the last `AUTH` failed against users that may have been out of date.
+    pub fn login_was_deferred(&self) -> bool {
+        self.login.was_deferred
+    }
+
+    /// Keeps the connection out until it logs in, even if the default user stops needing a password.
+    pub fn require_login(&mut self) {
+        self.login.is_required = true;
+    }
+
+    /// Records that the user's rules refused a change of the connection's state.
+    pub fn note_denied_change(&mut self) {
+        self.login.was_denied_change |= !self.login.is_current;
+    }
+
+    /// Records that a command is served. A connection that is admitted without a password by users that may
+    /// be out of date is checked again once they are current.
+    pub fn note_served(&mut self) {
+        if std::mem::take(&mut self.login.is_undecided) && !self.login.is_current {
+            self.client.set_unconfirmed(Some(Credential::new(DEFAULT, None)));
+        }
+    }
+
+    /// Applies changes of the users. Ends the connection if its user is gone, or if current users overturn a
+    /// decision that was made with outdated ones.
     pub fn follow(&mut self, users: &Users) {
         let version = users.version();
         if version == self.users_version {
             return;
         }
         self.users_version = version;
+        self.login.is_current = users.is_current();
         let name = self.client.names().user;
-        match users.find(&name).filter(|user| user.is_same(&self.user)) {
-            Some(user) => self.user = user,
-            None => {
-                self.user = Arc::new(User::new());
-                self.client.kill();
-            }
+        let stays = |user: &Arc<User>| {
+            user.is_same(&self.user)
+                && self.client.recheck_login(users)
+                && !(self.login.was_denied_change && *user != self.user)
+        };
+        let Some(user) = users.find(&name).filter(stays) else {
+            self.user = Arc::new(User::new());
+            return self.client.kill();
+        };
+        self.user = user;
+        self.login.was_denied_change &= !self.login.is_current;
+        if name == DEFAULT && (self.login.is_undecided || !self.authenticated) {
+            self.authenticated = self.user.is_open() && !self.login.is_required;
+            self.login.is_undecided = true;
         }
-        if self.is_provisional && users.is_loaded() {
-            // A password that was right by what this node knew before it started may have been changed.
-            let is_proved = self.proved_as.take().is_some_and(|user| user == self.user);
-            self.is_provisional = false;
-            self.authenticated &= is_proved || self.user.is_open();
-        }
-        // Nobody needs a password any more.
-        self.authenticated |= name == DEFAULT && self.user.is_open();
     }
 
     /// How fresh reads are to be, if the connection, its number or its user says so.
@@ -178,10 +235,10 @@ impl Session {
 
     /// `RESET`: the state of a new connection. The library's name and version stay, as in Redis.
     pub fn reset(&mut self, users: &Users) {
-        self.user = users.default_user();
         self.users_version = users.version();
-        self.is_provisional = !users.is_loaded();
-        self.proved_as = None;
+        self.login = Login::new(users);
+        self.user = users.default_user();
+        self.client.set_unconfirmed(None);
         self.set_protocol(Protocol::Resp2);
         self.set_readonly(false);
         self.cluster_aware = false;
@@ -191,6 +248,7 @@ impl Session {
         self.selected = Profile::default();
         self.seen.clear();
         self.used.clear();
+        self.resumed_at = None;
         self.keeps = None;
         self.client.no_evict.store(false, Ordering::Relaxed);
         self.client.no_touch.store(false, Ordering::Relaxed);

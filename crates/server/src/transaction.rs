@@ -5,7 +5,7 @@
 //! if the keys still have them. What counts as a change is for the keyspace's strategy to say.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use data::command::Kind;
@@ -13,6 +13,8 @@ use data::errors::{CROSS_KEYSPACE, CROSS_SLOT};
 use data::route::Route;
 use data::{Command, Home, Homes, Watch};
 use resp::Value;
+
+use crate::command::is_temporary;
 
 /// Commands that the server answers itself and that may stand in a transaction, because they change nothing.
 const LOCAL: [&str; 8] = ["ping", "echo", "time", "select", "info", "command", "publish", "spublish"];
@@ -30,6 +32,11 @@ pub struct Transaction {
     watched_home: Option<Home>,
     /// A `WATCH` was refused: an `EXEC` that was sent before its client could know must not go ahead without it.
     watch_failed: bool,
+    /// Keys whose `WATCH` was refused for a temporary reason and has not succeeded since. `EXEC` refuses even
+    /// after the client could have read that: the rest of a pipeline may arrive at any time.
+    missed: BTreeSet<Bytes>,
+    /// A command could not be queued for a temporary reason.
+    interrupted: bool,
 }
 
 #[derive(Debug)]
@@ -97,8 +104,30 @@ impl Transaction {
     }
 
     /// A command could not be queued: `EXEC` will refuse.
-    pub fn spoil(&mut self) {
+    pub fn spoil(&mut self, error: &Value) {
         self.spoilt |= self.open;
+        self.interrupted |= self.open && is_temporary(error);
+    }
+
+    /// Records a `WATCH` that was refused for a temporary reason.
+    pub fn miss(&mut self, keys: impl IntoIterator<Item = Bytes>) {
+        self.missed.extend(keys);
+    }
+
+    /// Whether `EXEC` will refuse because of a temporary refusal.
+    pub fn was_interrupted(&self) -> bool {
+        self.interrupted || !self.missed.is_empty()
+    }
+
+    /// Whether `SELECT` is queued.
+    pub fn selects(&self) -> bool {
+        self.queued.iter().any(|queued| queued.command.name == "select")
+    }
+
+    /// Whether `EXEC` would send a request to a partition.
+    pub fn has_keys(&self) -> bool {
+        let has_keys = || self.queued.iter().any(|queued| queued.command.kind != Kind::Server);
+        self.open && !self.spoilt && (!self.watches.is_empty() || has_keys())
     }
 
     /// `DISCARD`.
@@ -171,7 +200,7 @@ impl Transaction {
             return Err(Value::error("ERR EXEC without MULTI"));
         }
         let taken = std::mem::take(self);
-        if taken.spoilt || taken.watch_failed {
+        if taken.spoilt || taken.watch_failed || !taken.missed.is_empty() {
             return Err(Value::error("EXECABORT Transaction discarded because of previous errors."));
         }
         let (mut commands, mut local, mut saying) = (Vec::new(), Vec::new(), Vec::new());
@@ -219,16 +248,22 @@ impl Transaction {
         Ok(Watching { home, keys: keys.to_vec() })
     }
 
-    /// The partition's answer to `WATCH`: 16 bytes a key, little endian; `None` if it failed.
-    pub fn watched(&mut self, watching: Watching, fingerprints: Option<Value>) {
-        let Some(Value::Array(fingerprints)) = fingerprints else {
-            self.watch_failed = true;
-            return;
+    /// The partition's answer to `WATCH`: 16 bytes a key, little endian, or an error. `None`: the node was
+    /// too busy to ask.
+    pub fn watched(&mut self, watching: Watching, answer: Option<Value>) {
+        let fingerprints = match answer {
+            Some(Value::Array(fingerprints)) => fingerprints,
+            Some(error) if !is_temporary(&error) => {
+                self.watch_failed = true;
+                return;
+            }
+            _ => return self.miss(watching.keys),
         };
         self.watched_home = Some(watching.home);
         for (key, fingerprint) in watching.keys.into_iter().zip(fingerprints) {
             let Value::Bulk(bytes) = fingerprint else { continue };
             let Ok(bytes) = <[u8; 16]>::try_from(bytes.as_ref()) else { continue };
+            self.missed.remove(&key);
             self.watches.entry(key).or_insert(u128::from_le_bytes(bytes));
         }
     }
@@ -242,6 +277,7 @@ impl Transaction {
     /// `UNWATCH`.
     pub fn unwatch(&mut self) {
         self.watches.clear();
+        self.missed.clear();
         self.watched_home = None;
         self.watch_failed = false;
     }
@@ -297,7 +333,7 @@ mod tests {
         let key = [Bytes::from_static(b"a")];
         let refused = |transaction: &mut Transaction| {
             let watching = transaction.watch(&key, &u32::from).unwrap();
-            transaction.watched(watching, None);
+            transaction.watched(watching, Some(Value::error("ERR this keyspace has no WATCH")));
         };
         refused(&mut transaction);
         transaction.heard_all();
@@ -307,6 +343,26 @@ mod tests {
         transaction.open().unwrap();
         transaction.heard_all();
         assert!(transaction.take(&u32::from).is_err(), "MULTI stood behind the WATCH already");
+    }
+
+    #[test]
+    fn a_temporarily_refused_watch_stops_exec_until_its_keys_are_watched() {
+        let [a, b] = ["{1}a", "{1}b"].map(|key| [Bytes::from(key)]);
+        let watch = |transaction: &mut Transaction, keys: &[Bytes], answer: Option<Value>| {
+            let watching = transaction.watch(keys, &u32::from).unwrap();
+            transaction.watched(watching, answer);
+            transaction.heard_all();
+        };
+        let granted = || Some(Value::Array(vec![Value::Bulk(Bytes::from_static(&[7; 16]))]));
+        for refusal in [None, Some(Value::error("TIMEOUT no leader")), Some(Value::error("TRYAGAIN moved"))] {
+            for (next, goes_ahead) in [(&b, false), (&a, true)] {
+                let mut transaction = Transaction::default();
+                watch(&mut transaction, &a, refusal.clone());
+                watch(&mut transaction, next, granted());
+                transaction.open().unwrap();
+                assert_eq!(transaction.take(&u32::from).is_ok(), goes_ahead, "{refusal:?}");
+            }
+        }
     }
 
     /// With each key compared with all before it this took minutes.

@@ -55,6 +55,12 @@ fn redis_py_users_and_levels() {
 }
 
 #[test]
+fn redis_py_pipeline_across_a_temporary_refusal() {
+    let test = "redis_py_pipeline_across_a_temporary_refusal";
+    with_python(test, "interrupted.py", Cluster::start_for_faults, |_, _| {});
+}
+
+#[test]
 fn rq_and_celery() {
     without_faults("rq_and_celery", "queues.py");
 }

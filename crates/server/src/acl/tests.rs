@@ -213,16 +213,16 @@ fn a_text_of_another_version_gives_nothing_more_than_is_understood() {
 #[test]
 fn the_registry_follows_the_catalogue() {
     let users = Users::new(Some("secret"));
-    assert!(!users.is_open() && !users.is_loaded() && !users.governs_default());
+    assert!(!users.is_open() && !users.is_current() && !users.governs_default());
     assert!(users.authenticate(DEFAULT, b"secret").is_some() && users.authenticate(DEFAULT, b"x").is_none());
     assert!(users.authenticate(b"alice", b"pw").is_none());
     let version = users.version();
     let texts = BTreeMap::from([(Bytes::from_static(b"alice"), user("on >pw ~a* +get").text())]);
     users.follow(&texts);
-    assert!(users.version() > version && !users.is_loaded(), "these may be out of date");
+    assert!(users.version() > version && !users.is_current(), "these may be out of date");
     let version = users.version();
     users.confirm();
-    assert!(users.version() > version && users.is_loaded());
+    assert!(users.version() > version && users.is_current());
     let version = users.version();
     users.follow(&texts);
     assert_eq!(users.version(), version, "nothing is new");

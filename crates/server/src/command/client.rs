@@ -194,12 +194,8 @@ fn session(call: &mut Call<'_>) -> Action {
             let Some(token) = crate::seen::parse(token, &crate::seen::key(&call.context.config)) else {
                 return error("ERR that is no token of CLIENT SESSION TOKEN in this cluster").into();
             };
-            let placement = call.context.cluster.state().placement.clone();
-            if token.layout > placement.layout() || token.keyspaces > placement.keyspaces_numbered {
-                let text =
-                    "TRYAGAIN this node does not know yet where all keys belong that the session has seen";
-                return error(text).into();
-            }
+            // Accepted even if this node lags: commands on keys are then refused until it has caught up.
+            call.session.resumed_at = Some(call.session.resumed_at.unwrap_or_default().and(&token));
             // Both what this connection and what the other one had seen.
             for (partition, seen) in token.seen {
                 let seen = match call.session.seen.remove(&partition) {

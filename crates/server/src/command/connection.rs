@@ -84,17 +84,18 @@ pub(super) fn auth(call: &mut Call<'_>) -> Action {
     };
     match authenticate(call, user, password) {
         Ok(known) => {
-            call.session.become_user(user, known);
+            call.session.become_user(user, known, password);
             Value::OK.into()
         }
         Err(error) => error.into(),
     }
 }
 
-fn authenticate(call: &Call<'_>, name: &Bytes, password: &[u8]) -> Result<Arc<User>, Value> {
+fn authenticate(call: &mut Call<'_>, name: &Bytes, password: &[u8]) -> Result<Arc<User>, Value> {
     let known = call.context.users.authenticate(name, password);
     known.ok_or_else(|| {
         super::acl::note(call.context, call.session, "auth", "toplevel", name.clone(), name.clone());
+        call.session.fail_login();
         error(WRONG_PASSWORD)
     })
 }
@@ -129,18 +130,19 @@ fn hello_checked(call: &mut Call<'_>) -> Result<Value, Value> {
         }
     }
     let known = match credentials {
-        Some((user, password)) => Some((user.clone(), authenticate(call, user, password)?)),
+        Some((user, password)) => Some((user, authenticate(call, user, password)?, password)),
         None => None,
     };
     if credentials.is_none() && !call.session.authenticated {
+        call.session.require_login();
         return Err(error(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH \
              <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the \
              same time",
         ));
     }
-    if let Some((name, user)) = known {
-        call.session.become_user(&name, user);
+    if let Some((name, user, password)) = known {
+        call.session.become_user(name, user, password);
     }
     call.session.set_protocol(protocol);
     if let Some(name) = name {

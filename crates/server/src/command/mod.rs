@@ -146,7 +146,7 @@ impl Context {
                 (client.is_listening() || client.is_monitor())
                     && !self.channels.heard_by(client.id).into_iter().all(may_hear)
             };
-            if user.is_none() || hears_what_it_may_not() {
+            if user.is_none() || !client.recheck_login(&self.users) || hears_what_it_may_not() {
                 client.kill();
             }
         }
@@ -359,6 +359,12 @@ pub fn needs_authentication(command: &Command) -> bool {
 /// What a connection without authentication is told.
 pub const NO_AUTHENTICATION: Value =
     Value::Error(std::borrow::Cow::Borrowed("NOAUTH Authentication required."));
+
+/// Whether the same command may succeed when it is sent again unchanged.
+pub fn is_temporary(reply: &Value) -> bool {
+    const PERMANENT: [&str; 6] = ["ERR ", "CROSSSLOT ", "EXECABORT ", "NOAUTH ", "NOPERM ", "WRONGPASS "];
+    matches!(reply, Value::Error(text) if !PERMANENT.iter().any(|prefix| text.starts_with(prefix)))
+}
 
 pub(crate) use acl::{permit, refusal};
 

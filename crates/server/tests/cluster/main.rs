@@ -21,6 +21,7 @@ mod membership;
 mod multi_primary;
 mod order;
 mod primary;
+mod refusals;
 mod scripts;
 mod splits;
 mod start;
