@@ -32,7 +32,7 @@ pub struct Arguments {
     /// Run the scenario in this file instead (such as a failing run prints).
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seeds", "first_seed", "keep_going"])]
     scenario: Option<PathBuf>,
-    /// Scenarios that dwell on something: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, hours.
+    /// Scenarios that dwell on something: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, rebuilds, hours.
     #[arg(long, value_parser = focus)]
     focus: Option<Focus>,
     /// Print the scenario of the first seed and run nothing.
@@ -66,8 +66,9 @@ fn focus(text: &str) -> Result<Focus, String> {
         "reads" => Ok(Focus::Reads),
         "hot" => Ok(Focus::Hot),
         "exports" => Ok(Focus::Exports),
+        "rebuilds" => Ok(Focus::Rebuilds),
         "hours" => Ok(Focus::Hours),
-        _ => Err("accepted: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, hours".into()),
+        _ => Err("accepted: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, rebuilds, hours".into()),
     }
 }
 

@@ -1,6 +1,6 @@
 //! `consort ctl`: what a cluster says of itself, and orders to it. Everything goes over the client port.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -41,7 +41,7 @@ enum Order {
     },
     /// Members, keyspaces, and where partitions live, as the node that is asked knows it
     Catalogue,
-    /// The partitions that are on their way to other nodes; with --wait until there are none
+    /// The copies that are incomplete or on their way to other nodes; with --wait until there are none
     Moves {
         /// Look again until nothing is under way
         #[arg(long)]
@@ -88,15 +88,20 @@ async fn moves(connection: &mut Connection, wait: bool) -> Result<ExitCode, Stri
     let mut said = Vec::new();
     let mut quiet = 0;
     loop {
-        let catalogue = Catalogue::ask(connection, LIMIT).await?;
-        let lines = catalogue.moves();
+        let status = Status::ask(connection, LIMIT).await?;
+        let (mut lines, mut epoch) = (status.pending(), 0);
+        // A node that has just started is waited for; without --wait its refusal is the answer.
+        if status.moves.is_some() || !wait {
+            let catalogue = Catalogue::ask(connection, LIMIT).await?;
+            (lines, epoch) = ([catalogue.moves(), lines].concat(), catalogue.epoch);
+        }
         if lines != said {
             lines.iter().for_each(|line| println!("{line}"));
         }
         quiet = if lines.is_empty() { quiet + 1 } else { 0 };
         if quiet >= QUIET || !wait {
             if lines.is_empty() {
-                println!("nothing is under way (epoch {})", catalogue.epoch);
+                println!("nothing is under way (epoch {epoch})");
             }
             return Ok(ExitCode::SUCCESS);
         }
@@ -219,6 +224,7 @@ impl Report {
                 alarms.push(format!("partition {number} has no leader that answers"));
             }
         }
+        alarms.extend(incomplete_copies(&statuses));
         let node = |node: &crate::status::Node| {
             let (id, client) = (node.id.clone(), node.client.clone());
             let report = NodeReport { id, client, alive: node.alive, status: statuses.remove(&node.name) };
@@ -302,6 +308,25 @@ impl Report {
         };
         all.into_values().map(row).collect()
     }
+}
+
+/// An alarm for each node with incomplete copies. All nodes are heard: each knows best how far its own are.
+fn incomplete_copies(statuses: &BTreeMap<String, Status>) -> Vec<String> {
+    let mut by_node: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for (name, status) in statuses {
+        if status.moves.is_none() {
+            by_node.entry(name).or_default().insert("the catalogue");
+        }
+        for pending in status.moves.iter().flatten() {
+            for node in &pending.incomplete {
+                by_node.entry(node).or_default().insert(&pending.of);
+            }
+        }
+    }
+    let alarm = |(node, of): (&str, BTreeSet<&str>)| {
+        format!("node {node} has an incomplete copy of {}", Vec::from_iter(of).join(", "))
+    };
+    by_node.into_iter().map(alarm).collect()
 }
 
 impl NodeReport {

@@ -31,6 +31,8 @@ pub struct Status {
     pub keyspaces: Vec<Keyspace>,
     /// The groups of those keyspaces of which the node holds a replica.
     pub groups: Vec<Group>,
+    /// The partitions and groups with an incomplete or moving copy; `None` until the node can tell.
+    pub moves: Option<Vec<Move>>,
     /// Its counters.
     pub counters: BTreeMap<String, u64>,
 }
@@ -56,6 +58,15 @@ pub struct Keyspace {
     pub worst_loss_records: u64,
     /// The zones that hold the last acknowledged write of each group.
     pub zones: Vec<String>,
+}
+
+/// An entry of `NODE MOVES`.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Move {
+    /// The partition or keyspace, in words.
+    pub of: String,
+    /// The names of the nodes whose copy is incomplete; none while an old copy is handed over.
+    pub incomplete: Vec<String>,
 }
 
 /// A node as another sees it.
@@ -170,11 +181,30 @@ impl Status {
             keyspaces: field(reply, "keyspaces")
                 .map_or(Some(Vec::new()), |keyspaces| list(keyspaces, Keyspace::parse))?,
             groups: field(reply, "groups").map_or(Some(Vec::new()), |groups| list(groups, Group::parse))?,
+            moves: match field(reply, "moves_known").and_then(number) {
+                Some(0) => None,
+                _ => Some(field(reply, "moves").map_or(Some(Vec::new()), |moves| list(moves, Move::parse))?),
+            },
             counters: counters
                 .iter()
                 .filter_map(|(name, value)| Some((text(name)?, number(value)?)))
                 .collect(),
         })
+    }
+
+    /// What an operator has to wait for, by this node's `NODE MOVES`: a line for each partition or keyspace.
+    pub fn pending(&self) -> Vec<String> {
+        let Some(moves) = &self.moves else {
+            return vec![format!("node {} has not read the catalogue yet", self.node)];
+        };
+        let line = |Move { of, incomplete }: &Move| match incomplete.is_empty() {
+            true => format!("{of}: a copy is being handed over"),
+            false => format!("{of}: incomplete on {}", incomplete.join(" ")),
+        };
+        let mut lines: Vec<String> = moves.iter().map(line).collect();
+        lines.sort_unstable();
+        lines.dedup();
+        lines
     }
 
     /// A counter by name; 0 if the node does not have it.
@@ -210,6 +240,18 @@ impl Keyspace {
             worst_loss_records: of("worst_loss_records")?,
             zones: list(field(value, "zones")?, text)?,
         })
+    }
+}
+
+impl Move {
+    fn parse(value: &Value) -> Option<Move> {
+        // The previous release lists only partitions, without the last two fields.
+        let partition = number(field(value, "partition")?)?;
+        let from = list(field(value, "from")?, text)?;
+        let mut incomplete = list(field(value, "to")?, text)?;
+        incomplete.retain(|node| !from.contains(node));
+        let of = field(value, "of").and_then(text).unwrap_or_else(|| format!("partition {partition}"));
+        Some(Move { of, incomplete })
     }
 }
 

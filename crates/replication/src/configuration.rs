@@ -275,7 +275,7 @@ pub enum Wish {
     Eject(NodeId),
     /// Such a replica that was away lacks nothing that others do not keep.
     Return,
-    /// Such a replica of a `leaderless` keyspace has what may have been acknowledged before it came ([`crate::primaries::Seat::joined`]).
+    /// Such a replica has what was acknowledged before it came ([`crate::primaries::Seat::joined`]).
     Join,
     /// All replicas of such a group go by the number of copies that it was raised to, and each has what any had before
     /// ([`crate::primaries::Primaries::raised`]).

@@ -201,10 +201,17 @@ pub struct Seat {
     pub leaving: bool,
     /// Others do not wait for it: it was silent for so long that what they kept for it is as much as all there is.
     pub away: bool,
-    /// It has caught up: in a `leaderless` keyspace its answers count.
+    /// It holds what the others held when it came. In a `leaderless` keyspace its answers count from then on.
     pub joined: bool,
     /// Another origin had this seat before, and may have acknowledged what is lost with it.
     pub again: bool,
+}
+
+impl Seat {
+    /// Has it caught up, and not fallen so far behind since that it needs a whole state?
+    pub fn is_complete(&self) -> bool {
+        self.joined && !self.away
+    }
 }
 
 /// The replicas of a `multi-primary` keyspace, or those of a `leaderless` one that hold a range of slots.
@@ -402,15 +409,18 @@ impl Primaries {
         }
     }
 
-    /// Among whom is everything that was acknowledged, and how many of them are to be left when one goes. What one replica alone may acknowledge goes with
-    /// it, so all others are enough.
-    pub(crate) fn holders(&self) -> (Vec<NodeId>, usize) {
-        if self.leaderless.is_none() {
-            return (self.members().map(|(node, _)| node).collect(), 1);
-        }
+    /// How many joined replicas of a `leaderless` group must remain when one is discarded: enough to include
+    /// a holder of every acknowledged write, or all the others if one replica alone may acknowledge.
+    pub(crate) fn needed_without_one(&self) -> usize {
         let copies = self.copies as usize;
-        let enough = self.all_acknowledged().of(copies).min(copies.saturating_sub(1)).max(1);
-        (self.counted().collect(), enough)
+        self.all_acknowledged().of(copies).min(copies.saturating_sub(1)).max(1)
+    }
+
+    /// Lets no replica leave until all the `wanted` ones are complete.
+    pub(crate) fn await_complete(&mut self, wanted: &[NodeId]) {
+        if !wanted.iter().all(|node| self.seats.get(node).is_some_and(Seat::is_complete)) {
+            self.seats.values_mut().for_each(|seat| seat.leaving = false);
+        }
     }
 
     /// There are to be so many replicas: as soon as there are, or are no more. One that has not heard of it goes by the number of before, and what

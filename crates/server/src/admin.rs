@@ -1,5 +1,6 @@
 //! What people and monitoring look at, over HTTP, where `admin.listen` says: a page (`/`), what it shows (`/api/state`), metrics for
-//! Prometheus (`/metrics`), and whether the node lives (`/health/live`) and serves (`/health/ready`).
+//! Prometheus (`/metrics`), and whether the node lives (`/health/live`) and serves (`/health/serving`)
+//! with complete copies (`/health/ready`).
 //!
 //! It has a thread of its own and looks at what `INFO` looks at, so that whoever asks too often slows nobody but himself. Nothing can be changed
 //! through it.
@@ -23,6 +24,7 @@ use crate::cluster::ClusterState;
 use crate::command::Context;
 use crate::command::explain::{here, present};
 use crate::command::info::section;
+use crate::copies;
 
 /// The page: markup, style and script in one file, so that a browser asks once and nothing has to be built.
 const PAGE: &str = include_str!("admin/page.html");
@@ -60,8 +62,24 @@ fn router(context: Context) -> Router {
         .route("/api/state", get(async |State(context): State<Context>| Json(state(&context))))
         .route("/metrics", get(async |State(context): State<Context>| metrics(&context)))
         .route("/health/live", get(async || "alive\n"))
-        .route("/health/ready", get(async |State(context): State<Context>| ready(&context)))
+        .route("/health/ready", get(async |State(context): State<Context>| complete(&context)))
+        .route("/health/serving", get(async |State(context): State<Context>| ready(&context)))
         .with_state(context)
+}
+
+/// Does the node serve, and are all its copies complete?
+fn complete(context: &Context) -> Response {
+    let state = context.cluster.state();
+    let Some(catalogue) = copies::catalogue(&state) else {
+        return (StatusCode::SERVICE_UNAVAILABLE, "the catalogue is not known yet\n").into_response();
+    };
+    let serving = ready(context);
+    let incomplete = copies::incomplete_at(state.myself, &copies::moves(&state, catalogue), catalogue);
+    if incomplete.is_empty() || serving.status() != StatusCode::OK {
+        return serving;
+    }
+    let text = format!("incomplete copies: {}\n", incomplete.join(", "));
+    (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }
 
 /// Does the node serve what it holds? Not before it has read the catalogue, and not while it sees no leader of something that it holds.

@@ -14,6 +14,7 @@ use data::slot::SLOTS;
 use replication::catalogue::Catalogue;
 use replication::histogram::Histogram;
 use replication::merged::hints::HintsStatus;
+use replication::ordered::raft::Membership;
 use replication::shard::PartitionStatus;
 use replication::{NodeId, PartitionId, Placement, Time};
 
@@ -47,6 +48,8 @@ pub struct ClusterState {
     pub catalogue: Option<Arc<Catalogue>>,
     /// By partition number: what this node's replica says; `None` where it holds no replica.
     pub partitions: Vec<Option<PartitionStatus>>,
+    /// The members of the catalogue's own group, as this node's replica of it knows them.
+    pub catalogue_members: Option<Membership>,
     /// The nodes to which there is a connection, whether the catalogue that this node knows has them or not yet.
     pub connected: BTreeSet<NodeId>,
     /// What this node's replicas say of groups of keyspaces of their own.
@@ -244,6 +247,7 @@ impl ClusterView {
             nodes,
             placement,
             catalogue: None,
+            catalogue_members: None,
             partitions,
             connected,
             groups,
@@ -274,6 +278,9 @@ impl ClusterView {
                 let number = status.partition.0 as usize;
                 if number >= state.partitions.len() {
                     // The catalogue's own: no client asks for its slots.
+                    if status.partition == replication::catalogue::CATALOGUE {
+                        state.catalogue_members = Some(status.membership);
+                    }
                     continue;
                 }
                 let before = &state.partitions[number];

@@ -28,6 +28,7 @@ use crate::marker;
 use crate::node::shard_folder;
 use crate::peers;
 use crate::random;
+use crate::rebuild;
 use crate::roster::{Content, Roster};
 
 /// How long a node that wants to become a member waits between two attempts.
@@ -187,6 +188,10 @@ async fn become_member(
     if let Some(found) = &found {
         found.check(config)?;
     }
+    let has_old_files = rebuilds && has_data(config) && found.as_ref().is_none_or(|found| !found.rebuilding);
+    if has_old_files {
+        rebuild::check_replicated(&config.data)?;
+    }
     // One that was begun is gone on with: it may have been let in already.
     let begun = match found.clone().filter(|found| found.rebuilding && found.joined) {
         Some(begun) => Some(begun),
@@ -219,6 +224,9 @@ async fn become_member(
         },
     };
     let Joined { layout, members } = ask(config, &seeds, &request).await?;
+    if has_old_files {
+        rebuild::set_aside(&config.data, identity.node);
+    }
     identity.partitions = layout.partitions;
     identity.replication_factor = layout.replication_factor;
     identity.nodes = layout.nodes;

@@ -17,6 +17,7 @@ pub mod cluster;
 pub mod command;
 pub mod config;
 mod connection;
+mod copies;
 pub mod descriptors;
 mod disk;
 mod dispatch;
@@ -44,6 +45,7 @@ mod pipeline;
 mod planted;
 pub mod profile;
 mod random;
+mod rebuild;
 pub mod roster;
 mod saying;
 pub mod scripts;
@@ -105,7 +107,11 @@ pub async fn run(
     admin::start(&node.context).map_err(Failure)?;
     tracing::info!(node = node.identity.name, clients = %node.context.config.listen_client, "ready");
     let serve = async {
-        tokio::join!(acceptor::accept(&node, &mut workers, &clients, &peers), acceptor::keep_house(&node))
+        tokio::join!(
+            acceptor::accept(&node, &mut workers, &clients, &peers),
+            acceptor::keep_house(&node),
+            rebuild::watch(&node)
+        )
     };
     tokio::select! {
         _ = serve => {}

@@ -422,6 +422,7 @@ impl Workers {
         let stopped = tokio::task::spawn_blocking(join).await.unwrap_or_else(|error| Err(error.to_string()));
         let failure = node.lock_failure().clone();
         failure.map_or(stopped, Err)?;
+        crate::rebuild::note_stop(&node);
         if let Err(reason) = boot::end(&node.context.config.data, node.losses) {
             tracing::warn!(reason, "if the machine is booted now, the next start takes it for one that died");
         }
@@ -474,6 +475,7 @@ fn work(index: usize, node: &Arc<Node>, started: oneshot::Sender<Result<LogHandl
         local.spawn_local(driver::or_fail(node.clone(), forget_unseen(node.clone())));
     }
     runtime.block_on(local.run_until(Rc::clone(&worker).drive()));
+    worker.publish_now();
 }
 
 /// The folder that holds a worker's log and snapshots.

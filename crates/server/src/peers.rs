@@ -601,12 +601,16 @@ async fn let_in(worker: &Rc<Worker>, stream: &mut TcpStream, request: JoinReques
             ));
         }
         let replaces = former.filter(|former| rebuilds && *former != id);
-        let kept = replaces.filter(|_| request.rebuilds == Rebuilds::Kept);
-        if let Some(needed) = kept.and_then(|former| catalogue.needs_copies_of(former, &is_there)) {
+        // An empty folder loses nothing, unless the former node still runs somewhere else.
+        let kept = replaces.filter(|former| request.rebuilds == Rebuilds::Kept || is_there(*former));
+        let voting = node.context.cluster.state().catalogue_members.clone().unwrap_or_default();
+        if let Some(needed) = kept.and_then(|former| catalogue.blocks_rebuild_of(former, &voting, &is_there))
+        {
             return Err(format!(
-                "TRYAGAIN without '{}' too few nodes hold {needed}: others are away, or are still being given their copies (NODE MOVES), for which this \
-                 one may be needed. It keeps what it has: start it without --rebuild until then. If that is lost anyway, remove the data folder and \
-                 start it with --rebuild again",
+                "TRYAGAIN without '{}' too few nodes hold {needed}: other copies are unreachable or \
+                 incomplete (NODE MOVES), and may need this one to become complete. The node keeps its \
+                 data: start it without --rebuild until NODE MOVES is empty. If its data is lost anyway, \
+                 move the data folder away and start it with --rebuild again",
                 request.name
             ));
         }

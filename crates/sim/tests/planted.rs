@@ -134,6 +134,7 @@ fn keep_a_scenario() {
         "Leaderless" => Some(Focus::Leaderless),
         "Sloppy" => Some(Focus::Sloppy),
         "Reads" => Some(Focus::Reads),
+        "Rebuilds" => Some(Focus::Rebuilds),
         "Hot" => Some(Focus::Hot),
         "Exports" => Some(Focus::Exports),
         other => panic!("no such focus: {other}"),

@@ -46,6 +46,7 @@ fn status(number: u64, leader: Option<u64>, replica: Replica) -> Status {
         }],
         keyspaces: Vec::new(),
         groups: Vec::new(),
+        moves: Some(Vec::new()),
         counters: BTreeMap::new(),
     }
 }
@@ -195,4 +196,22 @@ fn moves_are_waited_for_over_the_moments_between_them() {
     });
     ended.expect("the moves end");
     assert_eq!(node.join().expect("no panic"), 5 + QUIET);
+}
+
+#[test]
+fn an_incomplete_copy_is_an_alarm_whichever_node_reports_it() {
+    let mut all = [1, 2, 3].map(|number| {
+        let role = if number == 1 { "leader" } else { "follower" };
+        status(number, Some(1), replica(role, 1, 5, "same"))
+    });
+    let alarms = |all: &[Status; 3]| {
+        let answers = all.iter().map(|status| (status.node.clone(), Ok(status.clone()))).collect();
+        Report::put_together("n1", &all[0], answers).alarms
+    };
+    assert_eq!(alarms(&all), [""; 0]);
+    let pending = crate::status::Move { of: "the keyspace 'm:'".into(), incomplete: vec!["n3".into()] };
+    all[2].moves = Some(vec![pending]);
+    assert_eq!(alarms(&all), ["node n3 has an incomplete copy of the keyspace 'm:'"]);
+    all[2].moves = None;
+    assert_eq!(alarms(&all), ["node n3 has an incomplete copy of the catalogue"]);
 }

@@ -763,10 +763,10 @@ impl<'a> Director<'a> {
         Ok(())
     }
 
-    /// Waits until every partition has all its members and they are caught up: a second disk may be lost only then.
+    /// Waits as the manual tells an operator to: a second disk may be lost only when `NODE MOVES` is empty.
     async fn whole(&self) -> Result<(), String> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
-        super::settled::wait_under_load(cluster.nodes.len(), || cluster.statuses()).await.map(|_| ())
+        super::settled::wait_for_moves(cluster.nodes.len(), || cluster.statuses()).await.map(|_| ())
     }
 }
 

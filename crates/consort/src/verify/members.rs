@@ -89,6 +89,7 @@ mod tests {
             partitions: Vec::new(),
             keyspaces: Vec::new(),
             groups: Vec::new(),
+            moves: Some(Vec::new()),
             counters: BTreeMap::new(),
         }
     }

@@ -47,7 +47,7 @@ fn lacks(statuses: &[Status], is_level: impl Fn(&str, &[(String, &Replica)]) -> 
         );
         (!is_whole).then_some(said)
     });
-    wrong.collect()
+    wrong.chain(statuses.iter().flat_map(Status::pending)).collect()
 }
 
 fn count_leaders(replicas: &[(String, &Replica)]) -> usize {
@@ -111,6 +111,17 @@ pub async fn wait_under_load<F: Future<Output = Vec<Status>>>(
     statuses: impl Fn() -> F,
 ) -> Result<Vec<Status>, String> {
     wait_until(nodes, statuses, lacks_since).await
+}
+
+/// Waits until `NODE MOVES` is empty on every node, which is all that the manual asks of an operator.
+///
+/// # Errors
+/// As [`wait`].
+pub async fn wait_for_moves<F: Future<Output = Vec<Status>>>(
+    nodes: usize,
+    statuses: impl Fn() -> F,
+) -> Result<Vec<Status>, String> {
+    wait_until(nodes, statuses, |_, found| found.iter().flat_map(Status::pending).collect()).await
 }
 
 async fn wait_until<F: Future<Output = Vec<Status>>>(
@@ -182,6 +193,7 @@ mod tests {
                 partitions: vec![partition],
                 keyspaces: Vec::new(),
                 groups: Vec::new(),
+                moves: Some(Vec::new()),
                 counters: BTreeMap::new(),
             }
         };

@@ -267,7 +267,7 @@ const NODE: &[Command] = &[
     row("node|help", 2, ALWAYS, "", "0.1.0", "Lists the subcommands."),
     row("node|list", 2, ORDERED, "", "0.1.0", "Gives the members of the cluster."),
     row("node|moves", 2, ORDERED, "", "0.1.0", "Gives the partitions that are being moved."),
-    row("node|remove", 3, ORDERED, "", "0.1.0", "Takes a node out of the cluster."),
+    row("node|remove", -3, ORDERED, "", "0.1.0", "Takes a node out of the cluster."),
     row("node|setting", -2, ORDERED, "", "0.1.0", "Gives or changes what holds for the whole cluster."),
     row("node|split", -3, ORDERED, "", "0.1.0", "Makes two partitions of one."),
     row("node|upgrade", 3, ORDERED, "", "0.1.0", "Shows or finalizes a rolling upgrade."),

@@ -63,6 +63,11 @@ pub enum Change {
         /// Its id.
         node: NodeId,
     },
+    /// A dead member is removed even if it holds the only complete copy of a merged keyspace.
+    Abandon {
+        /// Its id.
+        node: NodeId,
+    },
     /// These vote on the catalogue.
     Voters(Vec<NodeId>),
     /// Each of these partitions is to be held by these nodes, the first as preferred leader.
@@ -201,7 +206,11 @@ impl Change {
         Ok(Some(holds_for(before, touched.iter().map(write).collect())))
     }
 
-    fn edit(&self, catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Result<(), Refusal> {
+    pub(super) fn edit(
+        &self,
+        catalogue: &mut Catalogue,
+        touched: &mut BTreeSet<Record>,
+    ) -> Result<(), Refusal> {
         match self {
             Change::Found(_) => unreachable!("handled before"),
             Change::Join { node, member, replaces } => join(catalogue, touched, *node, member, *replaces),
@@ -233,6 +242,7 @@ impl Change {
                 enough(catalogue)
             }
             Change::Remove { node } => remove(catalogue, touched, *node),
+            Change::Abandon { node } => super::copies::abandon(catalogue, touched, *node),
             Change::Voters(voters) => {
                 if voters.is_empty() || voters.iter().any(|voter| !catalogue.members.contains_key(voter)) {
                     return refuse("who votes on the catalogue has to be a member");

@@ -19,6 +19,7 @@
 //! [`plan`] says where partitions ought to be, [`steward`] what is to be changed next.
 
 mod change;
+mod copies;
 mod explain;
 mod failover;
 mod keyspace;
@@ -39,6 +40,7 @@ use data::slot::SLOTS;
 use serde::{Deserialize, Serialize};
 
 pub use change::{Change, Refusal, unchanged};
+pub use copies::Move;
 pub use explain::{Answer, Answers, Explained, Fault, Side, explain};
 pub use failover::Target;
 pub use keyspace::{Keyspace, Policy, StrategyKind};

@@ -1,13 +1,13 @@
 //! Nodes that are rebuilt: they come back empty, each under another id, which takes the place of the former one.
 //!
 //! Whoever is rebuilt throws away what it had, so others have to hold enough by then; and while one that was rebuilt before it is still being given its
-//! copies they do not ([`Catalogue::needs_copies_of`]).
+//! copies they do not ([`Catalogue::blocks_rebuild_of`]).
 
 use std::collections::BTreeSet;
 
 use super::change::refuse;
 use super::{Catalogue, Member, MemberState, Record, Refusal};
-use crate::{NodeId, PartitionId};
+use crate::NodeId;
 
 /// Gives the place of the member `old` to a node that is to be one.
 pub(super) fn take_place_of(
@@ -42,39 +42,11 @@ pub(super) fn take_place_of(
     Ok(())
 }
 
-impl Catalogue {
-    /// Something of which the other nodes that are there hold too little to do without what this one has; `None`: it is not needed.
-    pub fn needs_copies_of(&self, node: NodeId, is_there: &dyn Fn(NodeId) -> bool) -> Option<String> {
-        let partitions = (0..).map(PartitionId).zip(&self.partitions);
-        let partitions = partitions
-            .map(|(partition, record)| (partition, record.replicas.clone(), record.replicas.len() / 2 + 1));
-        let groups = self.groups.iter().map(|(&partition, group)| {
-            let (holders, enough) = group.holders();
-            (partition, holders.to_vec(), enough)
-        });
-        let primaries = self.primaries.iter().map(|(&partition, group)| {
-            let (holders, enough) = group.holders();
-            (partition, holders, enough)
-        });
-        let is_short = |(_, holders, enough): &(PartitionId, Vec<NodeId>, usize)| {
-            let is_other = |other: &&NodeId| **other != node && self.members.contains_key(*other);
-            let others = holders.iter().filter(is_other).filter(|other| is_there(**other));
-            holders.contains(&node) && others.count() < *enough
-        };
-        let (partition, ..) = partitions.chain(groups).chain(primaries).find(is_short)?;
-        let number = partition.keyspace();
-        let keyspace = self.keyspaces.iter().find(|(_, of)| number != 0 && of.policy.number() == number);
-        Some(match keyspace {
-            Some((prefix, _)) => format!("the keyspace '{}'", String::from_utf8_lossy(prefix)),
-            None => format!("partition {}", partition.0),
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::{Change, Policy, Report, Settings};
     use super::*;
+    use crate::PartitionId;
     use crate::configuration::{Acknowledgement, PrimaryReplica};
     use crate::primaries::{Conflict, Leaderless, Level};
 

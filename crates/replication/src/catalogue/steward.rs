@@ -9,7 +9,7 @@ use super::{CATALOGUE, Catalogue, Change, MemberState, Policy, Report, plan, rea
 use crate::configuration::{Ask, Configuration, PrimaryReplica, Wish};
 use crate::placement::PartitionPlacement;
 use crate::primaries::Replicas;
-use crate::{NodeId, PartitionId};
+use crate::{NodeId, PartitionId, Version};
 
 /// A node that was given up for being silent is taken back when it has been heard of this lately. So none is to be given up sooner than after that.
 pub const HEARD_LATELY: Duration = Duration::from_secs(3);
@@ -84,7 +84,8 @@ const SILENT_PRIMARY: Duration = Duration::from_millis(800);
 fn next_configurations(situation: &Situation<'_>) -> Option<Change> {
     let mut decided: BTreeMap<PartitionId, Configuration> = BTreeMap::new();
     for ask in situation.asks {
-        if decided.contains_key(&ask.partition) {
+        // The rebuild of the sender was admitted for the configuration as it is.
+        if decided.contains_key(&ask.partition) || situation.catalogue.removed.contains_key(&ask.from) {
             continue;
         }
         let Some(record) = situation.catalogue.groups.get(&ask.partition) else { continue };
@@ -120,6 +121,8 @@ fn next_seats(situation: &Situation<'_>) -> Option<Change> {
         let takes_nothing = |node: NodeId| {
             asks.iter().filter(of_record).any(|ask| ask.from == node && ask.wish == Wish::Eject(node))
         };
+        // A replica that asked to leave may have counted on one that was rebuilt since.
+        let is_intact = record.seats.keys().all(|node| catalogue.members.contains_key(node));
         for ask in asks.iter().filter(of_record) {
             match ask.wish {
                 Wish::Claim(claim) => next.claim(ask.from, claim),
@@ -133,19 +136,20 @@ fn next_seats(situation: &Situation<'_>) -> Option<Change> {
                 Wish::Known if !record.awaits_hints() || catalogue.members.keys().all(holds_no_hints) => {
                     next.settle()
                 }
-                Wish::Leave if record.seats.get(&ask.from).is_some_and(|seat| seat.leaving) => {
+                Wish::Leave if is_intact && record.seats.get(&ask.from).is_some_and(|seat| seat.leaving) => {
                     next.seats.remove(&ask.from);
                 }
                 _ => {}
             }
         }
-        // Who was removed from the cluster will not come back; who is to be removed and has been silent for so long that another would
-        // take its place will not either.
-        next.seats.retain(|node, _| match catalogue.members.get(node) {
-            Some(member) if member.state == MemberState::Leaving => !situation.has_left(*node),
-            Some(_) => true,
-            None => false,
-        });
+        next.seats.retain(|node, _| catalogue.members.contains_key(node));
+        // A dead node that is being removed cannot hand over, so the others must hold enough without it.
+        for (&node, member) in record.seats.keys().filter_map(|node| catalogue.members.get_key_value(node)) {
+            let is_gone = member.state == MemberState::Leaving && situation.has_left(node);
+            if is_gone && catalogue.can_drop_member(&next, node, &|other| situation.is_heard(other)) {
+                next.seats.remove(&node);
+            }
+        }
         match (next.leaderless, multi_primary.get(&partition.keyspace())) {
             (Some(options), _) => {
                 next.follow(&plan::peers(catalogue, next.slots.0, options.replicas));
@@ -153,7 +157,12 @@ fn next_seats(situation: &Situation<'_>) -> Option<Change> {
             }
             (None, Some(&replicas)) => {
                 let present: Vec<NodeId> = next.seats.keys().copied().collect();
-                next.follow(&plan::primaries(catalogue, replicas, &present));
+                let wanted = plan::primaries(catalogue, replicas, &present);
+                next.follow(&wanted);
+                // Replicas of the previous release never report that they are complete.
+                if catalogue.version >= Version::V2 {
+                    next.await_complete(&wanted);
+                }
             }
             (None, None) => {}
         }

@@ -271,6 +271,12 @@ pub struct MergedStatus {
     pub read_repairs: u64,
     /// So many nodes stand in for replicas that cannot be reached.
     pub stand_ins: u64,
+    /// The writes that this replica has made.
+    pub written: u64,
+    /// How many of them another replica is known to hold.
+    pub replicated: u64,
+    /// It is taking what it missed from another replica.
+    pub catching_up: bool,
 }
 
 impl Shard {
@@ -841,6 +847,7 @@ impl Shard {
     /// Hands over every leadership held here and takes none any more (graceful stop); go on stepping until
     /// [`Shard::leads_none`].
     pub fn hand_over(&mut self, now: Now) {
+        self.primaries.values_mut().for_each(|replica| replica.hand_over(now));
         self.next_hand_over = if self.leads_none() { Time::NEVER } else { now.time + HAND_OVER_INTERVAL };
         let peers = &self.peers;
         for (&partition, replica) in &mut self.replicas {
@@ -849,9 +856,10 @@ impl Shard {
         }
     }
 
-    /// Does this node lead nothing (any more)?
+    /// Does this node lead nothing (any more), and have no merged writes left to hand over?
     pub fn leads_none(&self) -> bool {
         self.replicas.values().all(|replica| !replica.is_leader())
+            && self.primaries.values().all(|replica| !replica.is_handing_over())
     }
 
     /// Is nothing on its way to the disk?

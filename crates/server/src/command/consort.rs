@@ -241,7 +241,8 @@ fn status(call: &mut Call<'_>) -> Action {
         ("partitions", Value::Array(partitions.map(|number| partition_entry(number, &state)).collect())),
         ("groups", Value::Array(state.groups.values().map(|status| group_entry(status, &state)).collect())),
         ("catalogue_epoch", integer(state.catalogue.as_ref().map_or(0, |catalogue| catalogue.epoch))),
-        ("moves", state.catalogue.as_ref().map_or(Value::Array(Vec::new()), |catalogue| moving(catalogue))),
+        ("moves", moving(&state).unwrap_or(Value::Array(Vec::new()))),
+        ("moves_known", Value::Boolean(crate::copies::catalogue(&state).is_some())),
         ("keyspaces", Value::Array(crate::keyspaces::reports(&state).iter().map(keyspace_entry).collect())),
         ("counters", counters(context, &state)),
     ])

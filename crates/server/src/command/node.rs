@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use replication::catalogue::{Catalogue, Change, HEARD_LATELY, Member, MemberState, Settings};
+use replication::catalogue::{Catalogue, Change, HEARD_LATELY, Member, MemberState, Move, Settings};
 use replication::{NodeId, PartitionId};
 use resp::Value;
 
@@ -12,6 +12,7 @@ use super::{Action, Call, Made, bulk, error, integer, lossy, map, parse_integer}
 use crate::cluster::ClusterState;
 use crate::config::MOST_WEIGHT;
 use crate::config::units::{parse_bytes, parse_duration};
+use crate::copies;
 use crate::upgrade::Upgrade;
 
 pub(super) const NODE: Container = Container {
@@ -42,15 +43,15 @@ pub(super) const NODE: Container = Container {
             name: "moves",
             arity: 2,
             usage: "MOVES",
-            about: "Return the partitions that are on their way to other nodes.",
+            about: "Return the partitions and groups with a copy that is incomplete or moving.",
             run: moves,
         },
         Subcommand {
             name: "remove",
-            arity: 3,
-            usage: "REMOVE <node>",
-            about: "Move all partitions of a node to others, then take it out of the cluster for good.",
-            run: |call| state_of(call, MemberState::Leaving),
+            arity: -3,
+            usage: "REMOVE <node> [FORCE]",
+            about: "Move a node's copies away, then remove it. FORCE gives up a dead node's last copies.",
+            run: remove,
         },
         Subcommand {
             name: "setting",
@@ -100,6 +101,35 @@ fn state_of(call: &mut Call<'_>, state: MemberState) -> Action {
     match member(call) {
         Ok(node) => Action::Change(Change::State { node, state }),
         Err(error) => error.into(),
+    }
+}
+
+fn remove(call: &mut Call<'_>) -> Action {
+    let force = call.arguments.len() == 4 && call.is(3, "force");
+    if call.arguments.len() > 3 && !force {
+        return error("ERR syntax error; accepted: NODE REMOVE <node> [FORCE]").into();
+    }
+    let node = match member(call) {
+        Ok(node) => node,
+        Err(error) => return error.into(),
+    };
+    let state = call.context.cluster.state();
+    let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
+    // The controller checks again before it drops a copy; this tells the operator at once.
+    let needed = catalogue.blocks_removal_of(node, &|other| state.is_alive(other));
+    match (state.is_alive(node), force, needed) {
+        (true, true, _) => {
+            error("ERR the node is reachable and can hand its copies over: remove it without FORCE").into()
+        }
+        (false, true, _) => Action::Change(Change::Abandon { node }),
+        (false, false, Some(needed)) => error(format!(
+            "ERR the node is unreachable, and without it too few complete copies of {needed} remain. Start \
+             it or the other replicas again, or add FORCE to give up what only it holds"
+        ))
+        .into(),
+        (true, false, _) | (false, false, None) => {
+            Action::Change(Change::State { node, state: MemberState::Leaving })
+        }
     }
 }
 
@@ -342,23 +372,24 @@ fn state_name(state: MemberState) -> &'static str {
 }
 
 fn moves(call: &mut Call<'_>) -> Action {
-    from_catalogue(call, |_, catalogue| moving(catalogue))
+    moving(&call.context.cluster.state()).unwrap_or_else(no_catalogue).into()
 }
 
-/// The partitions that are on their way, as a list of maps.
-pub(super) fn moving(catalogue: &Catalogue) -> Value {
+/// The partitions and groups with an incomplete or moving copy, as a list of maps; `None` if not known yet.
+pub(super) fn moving(state: &ClusterState) -> Option<Value> {
+    let catalogue = copies::catalogue(state)?;
     let name = |id: &NodeId| {
         bulk(catalogue.members.get(id).map_or_else(|| format!("{:016x}", id.0), |member| member.name.clone()))
     };
     let names = |ids: &[NodeId]| Value::Array(ids.iter().map(name).collect());
-    let under_way =
-        (0..).map(PartitionId).zip(&catalogue.partitions).filter(|(_, record)| !record.moving_to.is_empty());
-    let entry = |(partition, record): (PartitionId, &replication::placement::PartitionPlacement)| {
+    let entry = |pending: &Move| {
         map([
-            ("partition", integer(partition.0)),
-            ("from", names(&record.replicas)),
-            ("to", names(&record.moving_to)),
+            ("partition", integer(pending.partition.0)),
+            ("from", names(&pending.from)),
+            ("to", names(&pending.to)),
+            ("of", bulk(catalogue.describe(pending.partition))),
+            ("incomplete", names(&pending.incomplete().collect::<Vec<_>>())),
         ])
     };
-    Value::Array(under_way.map(entry).collect())
+    Some(Value::Array(copies::moves(state, catalogue).iter().map(entry).collect()))
 }

@@ -21,6 +21,7 @@ mod membership;
 mod multi_primary;
 mod order;
 mod primary;
+mod rebuild;
 mod refusals;
 mod scripts;
 mod splits;

@@ -175,6 +175,8 @@ pub enum Focus {
     Splits,
     /// A Redis follows the keys through splits, moves and failovers of all kinds.
     Exports,
+    /// An operator rebuilds all nodes in turn, in any strategy, while links are slow or cut and nodes crash.
+    Rebuilds,
     /// Hours in which clients come for a few seconds now and then, and nodes and links are gone for minutes.
     Hours,
 }
@@ -201,6 +203,7 @@ impl Scenario {
                 scenario.sync_time = (0..scenario.nodes).map(|_| disk_speed(random)).collect();
                 scenario.faults = changes_of_members(scenario.breaks_until, random);
             }
+            Focus::Rebuilds => scenario.rebuild_all(random),
             Focus::Pauses => {
                 scenario.partitions = 1;
                 scenario.faults = often(&[Fault::Pause], (700, 2000), scenario.breaks_until, random);
@@ -403,6 +406,51 @@ impl Scenario {
             }
         }
         scenario
+    }
+
+    /// Draws a strategy whose acknowledged writes survive a graceful stop, and rolling rebuilds among faults.
+    fn rebuild_all(&mut self, random: &mut Random) {
+        const QUORUMS: [(Level, Level); 3] = [
+            (Level::Quorum, Level::Quorum),
+            (Level::Count(1), Level::Quorum),
+            (Level::Count(1), Level::Count(1)),
+        ];
+        const MEANWHILE: [Fault; 6] = [
+            Fault::LinkBad,
+            Fault::LinkBad,
+            Fault::CutRing,
+            Fault::CutIsolated,
+            Fault::Crash,
+            Fault::DiskSlow,
+        ];
+        match random.below(8) {
+            0 => {}
+            1 | 2 => self.acknowledgement = Some(*random.pick(&MODES[1..])),
+            3 | 4 => {
+                let ((read, write), conflict) = (*random.pick(&QUORUMS), Conflict::Lww);
+                self.leaderless = Some(Leaderless { replicas: 0, read, write, conflict, sloppy: false });
+                self.merged = true;
+            }
+            _ => self.merged = true,
+        }
+        if self.merged {
+            self.partitions = 1;
+        }
+        self.snapshot_log_bytes = *random.pick(&[1 << 10, 8 << 10, 256 << 10]);
+        self.faults = often(&MEANWHILE, (200, 2500), self.breaks_until, random);
+        self.faults.retain(|_| random.chance(500));
+        if random.chance(300) {
+            self.faults.extend(
+                changes_of_members(self.breaks_until, random)
+                    .into_iter()
+                    .filter(|planned| planned.fault == Fault::Members),
+            );
+        }
+        let procedure = *random.pick(&[Fault::RollingRebuild, Fault::HastyRebuild]);
+        for at in (3 * SECOND..self.breaks_until).step_by(5 * SECOND as usize) {
+            self.faults.push(planned(procedure, at, 0, random));
+        }
+        self.faults.sort_by_key(|planned| planned.at);
     }
 
     /// What is read at all levels is in a `primary-replica` keyspace of some mode.

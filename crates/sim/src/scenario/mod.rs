@@ -63,6 +63,10 @@ pub enum Fault {
     PeerLostHint,
     /// A node loses its disk and comes back as another node in its place.
     Rebuild,
+    /// An operator rebuilds all nodes in turn, each time waiting until `NODE MOVES` is empty.
+    RollingRebuild,
+    /// The same without waiting.
+    HastyRebuild,
     /// A disk says that it has synced and has not; in the end the machine loses power, and its disk counts as lost.
     LyingSync,
     /// A bit turns over on a disk; the process stops and reads everything again.

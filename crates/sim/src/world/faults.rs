@@ -108,6 +108,8 @@ impl World {
                 }
             }
             Fault::Rebuild => self.rebuild(number, lasts),
+            Fault::RollingRebuild => self.begin_rolling_rebuild(true),
+            Fault::HastyRebuild => self.begin_rolling_rebuild(false),
             Fault::LyingSync => self.lie_about_syncs(number, lasts),
             Fault::BitRot => self.rot(number, lasts),
             Fault::Members => self.want_change(),

@@ -14,6 +14,7 @@ mod hints;
 mod nodes;
 mod operator;
 mod promises;
+mod rolling;
 mod stages;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -136,6 +137,7 @@ pub struct World {
     /// By partition: the index of the newest membership that any replica knew, committed or not.
     proposed_members: BTreeMap<PartitionId, u64>,
     operator: Operator,
+    rolling: rolling::Rolling,
     /// By partition that came about by a split: of which, and with which entry.
     splits: BTreeMap<PartitionId, (PartitionId, u64)>,
     /// The move that a [`Fault::Move`](crate::scenario::Fault::Move) began, or the first split.
@@ -219,6 +221,7 @@ impl World {
             members,
             proposed_members: BTreeMap::new(),
             operator,
+            rolling: rolling::Rolling::default(),
             splits: BTreeMap::new(),
             moved: None,
             alarm: None,

@@ -152,7 +152,10 @@ impl World {
                 let replica = node.process.as_ref().and_then(|process| process.shard.causal(partition));
                 if let Some(replica) = replica {
                     // What a replica had that was removed without having told it to others went with it.
-                    self.merged.check_acknowledged(partition, replica, |origin| !takes_part(origin))?;
+                    // A rolling rebuild alone excuses nothing.
+                    let is_excused =
+                        self.rolling.rebuilt == 0 || self.rolling.rebuilt < catalogue.removed.len();
+                    self.merged.check_acknowledged(partition, replica, |of| is_excused && !takes_part(of))?;
                 }
             }
         }

@@ -35,6 +35,7 @@ impl World {
     pub(super) fn on_tick(&mut self) -> Result<(), Violation> {
         self.queue.push(self.at + TICK, Event::Tick);
         self.look_around()?;
+        self.roll_on()?;
         if (self.at / TICK).is_multiple_of(5) {
             self.ask_for_changes();
         }

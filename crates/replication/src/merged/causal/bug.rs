@@ -63,11 +63,13 @@ pub enum Bug {
     RemovedWithoutContext,
     /// A replica at rest does not answer who asks what it holds.
     QuestionIgnored,
+    /// A new replica reports a complete copy as soon as it is a member.
+    CompleteWhileEmpty,
 }
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Bug; 29] = [
+    pub const ALL: [Bug; 30] = [
         Bug::DependenciesIgnored,
         Bug::ToldBeforeDurable,
         Bug::ClockTakenRaw,
@@ -97,5 +99,6 @@ impl Bug {
         Bug::SeenForgotten,
         Bug::RemovedWithoutContext,
         Bug::QuestionIgnored,
+        Bug::CompleteWhileEmpty,
     ];
 }

@@ -27,6 +27,7 @@ mod asked;
 mod audit;
 #[cfg(any(test, feature = "planted-bugs"))]
 mod bug;
+mod copies;
 mod kept;
 mod message;
 mod pace;

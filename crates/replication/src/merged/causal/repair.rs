@@ -236,6 +236,12 @@ impl Causal {
         asks_at.min(lacks_at).min(self.gives_at()).min(forgets.min().unwrap_or(Time::NEVER))
     }
 
+    /// Is this replica taking what it missed from a member that shows signs of life?
+    pub fn is_catching_up(&self) -> bool {
+        let giver = self.incoming.as_ref().and_then(|incoming| self.peers.get(&incoming.from));
+        giver.is_some_and(|giver| !giver.suspected)
+    }
+
     /// When the list of what was asked for is made.
     fn gives_at(&self) -> Time {
         let wanted = self.outgoing.values().filter_map(|outgoing| outgoing.wanted.as_ref());

@@ -9,6 +9,7 @@
 //!
 //! Invariant: as in `ordered::replica`, a request leaves in exactly one way.
 
+mod complete;
 mod expiry;
 mod quorum;
 mod rights;
@@ -21,6 +22,7 @@ use std::time::Duration;
 
 use data::merged::MergedTable;
 
+use self::complete::Completion;
 use self::expiry::Ended;
 use self::quorum::Rounds;
 use self::rights::Short;
@@ -83,6 +85,9 @@ pub(crate) struct Replica {
     causal: Option<Causal>,
     /// It holds what another one had, or had something itself.
     is_filled: bool,
+    completion: Completion,
+    /// The node is stopping, and other replicas take the requests.
+    stopping: bool,
     answers: Answers,
     rounds: Rounds,
     ended: Ended,
@@ -131,6 +136,8 @@ impl Replica {
             found: Some(recovered),
             causal: None,
             is_filled: false,
+            completion: Completion::default(),
+            stopping: false,
             answers: Answers::default(),
             rounds: Rounds::default(),
             ended: Ended::default(),
@@ -152,6 +159,7 @@ impl Replica {
     pub fn set_primaries(&mut self, primaries: &Primaries, placement: &Placement) {
         let zones = &placement.zones;
         self.sloppy.set_active(&placement.active);
+        self.completion.active.clone_from(&placement.active);
         if self.zones != *zones {
             self.zones.clone_from(zones);
         }
@@ -204,6 +212,7 @@ impl Replica {
     /// Does it take requests?
     pub fn is_serving(&self) -> bool {
         self.is_filled
+            && !self.stopping
             && self.knows_time
             && self.causal.is_some()
             && self.seat().is_some_and(|seat| {
@@ -252,6 +261,13 @@ impl Replica {
         if let Some(causal) = &mut self.causal {
             causal.set_knows_all_members(knows_all);
         }
+        // Strict quorums have their own rule: any `needed_to_join` replicas hold every acknowledged write.
+        let copies = self.primaries.copies as usize;
+        let is_strict = self.primaries.leaderless.is_some_and(|of| of.is_strict(copies) == Some(true));
+        let may_join = !seat.joined && !seat.leaving && (is_strict || self.holds_all_of_others(now));
+        if may_join && self.primaries.leaderless.is_none() {
+            self.ask(Wish::Join, now, outbox);
+        }
         self.ask_about_absence(seat, now, outbox);
         self.tell_what_is_known(seat, now, outbox);
         let Some(causal) = &self.causal else { return };
@@ -269,7 +285,7 @@ impl Replica {
             self.is_filled = true;
         }
         if self.primaries.leaderless.is_some() && !seat.joined && !seat.leaving {
-            if self.is_filled {
+            if self.is_filled && may_join {
                 self.ask(Wish::Join, now, outbox);
             }
             return;
@@ -547,7 +563,11 @@ impl Replica {
     }
 
     fn merged_status(&self, causal: &Causal, applied: u64) -> MergedStatus {
+        let (written, replicated) = causal.own_writes();
         MergedStatus {
+            written,
+            replicated,
+            catching_up: causal.is_catching_up(),
             origin: self.origin.unwrap_or(0),
             others: causal.others() as u64,
             away: self.primaries.seats.values().filter(|seat| seat.away).count() as u64,

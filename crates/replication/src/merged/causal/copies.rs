@@ -1,0 +1,21 @@
+//! What this replica knows of the other members' copies.
+
+use data::merged::VersionVector;
+
+use super::Causal;
+use crate::NodeId;
+
+impl Causal {
+    /// What a member has reported to hold durably; `None` until its first report.
+    pub fn held_by(&self, node: NodeId) -> Option<&VersionVector> {
+        self.peers.get(&node).filter(|peer| peer.heard).map(|peer| &peer.holds)
+    }
+
+    /// How many writes this replica has made, and how many of them another member is known to hold.
+    pub fn own_writes(&self) -> (u64, u64) {
+        let origin = self.options.origin;
+        let written = self.vector.get(origin);
+        let reported = self.peers.values().map(|peer| peer.holds.get(origin));
+        (written, reported.fold(self.kept.base.get(origin), u64::max).min(written))
+    }
+}
