@@ -4,20 +4,25 @@
 //! [`User`] of each text once. A connection holds its user and looks again when [`Users::version`] has risen; it costs a command one look at one
 //! number, and nothing more where the user may do everything.
 //!
-//! The user `default` is there without a record, too: as the configuration's password says. `ACL SETUSER default` makes it one of the catalogue's.
+//! The user `default` is there without a record, too: as the configured [`passwords`] say. `ACL SETUSER default` makes it one of the catalogue's.
 //!
 //! Where to read next: [`user`](user::User) (rules and checks), `command::acl` (what `ACL` answers).
 
 mod absent;
+pub(crate) mod freshness;
+pub(crate) mod passwords;
 mod permissions;
+mod probe;
 mod user;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use bytes::Bytes;
 
+use self::freshness::Stage;
+use self::passwords::Passwords;
 pub use permissions::{Denied, Permissions, categories, commands_of};
 pub use user::{User, hash_of, rules};
 
@@ -26,6 +31,9 @@ pub const DEFAULT: &[u8] = b"default";
 
 /// The user that a node's own tasks are, where they come to it as a client; no record can have this name.
 pub const MYSELF: &[u8] = b"\0myself";
+
+/// How long `ACL SETUSER` and `DELUSER` wait for the other nodes, so that a login there sees the change.
+pub const SPREAD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// The most entries that `ACL LOG` keeps.
 const LOG_ENTRIES: usize = 128;
@@ -39,8 +47,11 @@ pub struct Users {
     all: RwLock<BTreeMap<Bytes, Arc<User>>>,
     /// The `default` of the configuration.
     fallback: RwLock<Arc<User>>,
-    /// Was the catalogue read since the node started?
-    loaded: AtomicU64,
+    /// What `fallback` is made from.
+    passwords: Mutex<Passwords>,
+    /// A [`Stage`].
+    stage: AtomicU8,
+    current: AtomicBool,
     /// Drawn at each start of the process.
     own_password: [u8; 32],
     log: Mutex<Log>,
@@ -100,11 +111,15 @@ pub struct LogEntry {
 impl Users {
     /// The users of a node that starts with this password in its configuration.
     pub fn new(password: Option<&str>) -> Users {
+        let passwords =
+            Passwords { own: password.map(|own| hash_of(own.as_bytes())), ..Passwords::default() };
         Users {
             version: AtomicU64::new(1),
             all: RwLock::default(),
-            fallback: RwLock::new(Arc::new(User::fallback(password))),
-            loaded: AtomicU64::new(0),
+            fallback: RwLock::new(Arc::new(passwords.default_user())),
+            passwords: Mutex::new(passwords),
+            stage: AtomicU8::new(Stage::Serving as u8),
+            current: AtomicBool::new(false),
             own_password: {
                 let mut password = [0; 32];
                 crate::random::fill(&mut password);
@@ -124,10 +139,24 @@ impl Users {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Are these the catalogue's users as they were when the node started, or later ones? Before, there are those that it knew when it stopped, and `default` as
-    /// the configuration says.
+    /// Whether these are the cluster's users: the node has caught up with the catalogue since it started or
+    /// was last cut off.
     pub fn is_current(&self) -> bool {
-        self.loaded.load(Ordering::Acquire) != 0
+        self.current.load(Ordering::Acquire)
+    }
+
+    /// Whether the node knows what the cluster demands of clients, at least as of its last contact.
+    pub fn is_known(&self) -> bool {
+        self.stage.load(Ordering::Acquire) >= Stage::Known as u8
+    }
+
+    /// Whether the node has finished starting, as far as users are concerned.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.stage.load(Ordering::Acquire) == Stage::Serving as u8
+    }
+
+    pub(crate) fn set_stage(&self, stage: Stage) {
+        self.stage.store(stage as u8, Ordering::Release);
     }
 
     /// The user of that name.
@@ -166,11 +195,32 @@ impl Users {
         self.default_user().is_open()
     }
 
-    /// Another password in the configuration of this node.
+    /// Changes the password of this node. Removing it also withdraws it from the cluster.
     pub fn set_password(&self, password: Option<&str>) {
-        *self.fallback.write().unwrap_or_else(|poisoned| poisoned.into_inner()) =
-            Arc::new(User::fallback(password));
-        self.version.fetch_add(1, Ordering::AcqRel);
+        self.change_passwords(|passwords| {
+            passwords.own = password.map(|own| hash_of(own.as_bytes()));
+            passwords.is_withdrawn = password.is_none();
+        });
+    }
+
+    /// The configured passwords.
+    pub(crate) fn passwords(&self) -> Passwords {
+        self.passwords.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
+    }
+
+    fn change_passwords(&self, change: impl FnOnce(&mut Passwords)) {
+        let mut passwords = self.passwords.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let before = passwords.clone();
+        change(&mut passwords);
+        if *passwords == before {
+            return;
+        }
+        let user = passwords.default_user();
+        let mut fallback = self.fallback.write().unwrap_or_else(|poisoned| poisoned.into_inner());
+        if **fallback != user {
+            *fallback = Arc::new(user);
+            self.version.fetch_add(1, Ordering::AcqRel);
+        }
     }
 
     /// The catalogue says these. One whose text this program does not understand may do nothing.
@@ -189,9 +239,9 @@ impl Users {
         }
     }
 
-    /// What was followed last is no older than the node's start, or there is nobody to ask for later ones.
-    pub fn confirm(&self) {
-        if self.loaded.swap(1, Ordering::AcqRel) == 0 {
+    /// Sets [`Users::is_current`].
+    pub fn set_current(&self, is_current: bool) {
+        if self.current.swap(is_current, Ordering::AcqRel) != is_current {
             self.version.fetch_add(1, Ordering::AcqRel);
         }
     }

@@ -241,6 +241,11 @@ impl Client {
         *lock(&self.unconfirmed) = credential;
     }
 
+    /// Whether it was admitted by users that may be out of date.
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        lock(&self.unconfirmed).is_some()
+    }
+
     /// Checks an unconfirmed login against `users`, for the last time if they are current. Returns whether
     /// the connection may stay.
     pub(crate) fn recheck_login(&self, users: &Users) -> bool {

@@ -294,11 +294,7 @@ impl Dispatch {
             return self.fail(unknown_command(&arguments));
         };
         if self.turn_ms.is_none() {
-            let users = &self.worker.node.context.users;
-            if !users.is_current() && self.worker.is_informed() {
-                users.confirm();
-            }
-            self.session.follow(users);
+            self.session.follow(&self.worker.node.context.users);
             self.turn_deadline = self.worker.deadline();
         }
         let now_ms = *self.turn_ms.get_or_insert_with(monotonic_ms);
@@ -548,7 +544,15 @@ impl Dispatch {
                     Ok(change)
                 };
                 let changed = worker.change(&change).await;
+                if let Ok(catalogue) = &changed {
+                    let _ =
+                        tokio::time::timeout(acl::SPREAD_TIMEOUT, worker.wait_until_known(catalogue.epoch))
+                            .await;
+                }
                 changed_reply(changed.map(|_| reply.into_inner()))
+            }),
+            Action::Password => self.answer_with(async move {
+                changed_reply(acl::passwords::announce(&worker).await.map(|()| Value::OK))
             }),
             Action::Functions(edit) => {
                 self.answer_with(async move { changed_reply(scripts::change(&worker, edit).await) });
@@ -579,7 +583,7 @@ impl Dispatch {
         let client = self.session.client.clone();
         client.set_waiting(true);
         tokio::task::spawn_local(async move {
-            let reply = reply.await;
+            let reply = admission::while_admitted(&client, reply).await;
             client.set_waiting(false);
             asker.pipeline.borrow_mut().complete(asker.place, asker.part, reply);
         });
@@ -643,12 +647,15 @@ impl Dispatch {
                 self.closing = true;
                 self.worker.node.request_stop(now);
             }
+            // The rest reaches the cluster.
+            _ if !self.context().users.is_known() => self.reply(command::NO_CATALOGUE),
             Action::Admin { partition, admin } => {
                 self.ask_one(partition, Call::Admin(admin), Finish::Plain, true, COMMAND_BYTES);
             }
             Action::Change(_)
             | Action::Made(_)
             | Action::Users(_)
+            | Action::Password
             | Action::Functions(_)
             | Action::Lost { .. }
             | Action::Force { .. }

@@ -271,7 +271,7 @@ impl Worker {
     /// Waits until it is informed, but not for long.
     pub async fn informed_soon(&self) {
         let patience = Instant::now() + INFORMED_SOON;
-        while !self.is_informed() && Instant::now() < patience {
+        while !(self.is_informed() && self.node.context.users.is_serving()) && Instant::now() < patience {
             tokio::time::sleep(CHANGE_PAUSE).await;
         }
     }

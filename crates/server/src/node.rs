@@ -23,6 +23,7 @@ use storage::FolderLock;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::LocalSet;
 
+use crate::acl::{freshness, passwords};
 use crate::boot;
 use crate::channels::{Said, Told};
 use crate::clock::Clock;
@@ -123,6 +124,11 @@ impl Node {
         let cluster = ClusterView::new(identity.node(), views.collect(), Arc::new(placement.clone()));
         let workers = config.workers.max(1);
         let context = Context::new(Arc::new(config), Arc::new(cluster), random::number());
+        context.users.set_stage(freshness::Stage::Unknown);
+        #[cfg(feature = "planted-bugs")]
+        if crate::planted::has(crate::planted::Mutant::KeysBeforeCatalogue) {
+            context.users.set_stage(freshness::Stage::Serving);
+        }
         let peers = Peers::new(context.faults.clone());
         let node = Node {
             losses,
@@ -222,7 +228,7 @@ impl Node {
             peer: address(&member.peer),
             alive: false,
         };
-        self.context.follow_users(&catalogue.users);
+        self.context.follow_users(catalogue);
         self.context.functions.follow(&catalogue.libraries);
         self.context.telling.set_wanted(Wanted::parse(&catalogue.told).unwrap_or_default());
         let placement = Arc::new(catalogue.placement());
@@ -244,6 +250,19 @@ impl Node {
         let voters = &state.catalogue.as_ref()?.voters;
         let present = voters.iter().filter(|voter| state.is_alive(**voter)).count();
         self.known.epoch().filter(|epoch| read >= *epoch && 2 * present <= voters.len())
+    }
+
+    /// This node's copy of the catalogue, once it is no older than when the node joined or last stopped.
+    pub fn own_catalogue(&self) -> Option<Arc<Catalogue>> {
+        self.context.cluster.state().catalogue.clone().filter(|catalogue| {
+            catalogue.members.contains_key(&self.identity.node())
+                && Some(catalogue.epoch) >= self.known.epoch()
+        })
+    }
+
+    /// Whether this is a founder that had never read a catalogue when it started.
+    pub fn is_founding(&self) -> bool {
+        !self.identity.joined && self.known.epoch().is_none()
     }
 
     /// Says what has happened to keys, in the channels that are for that.
@@ -471,6 +490,8 @@ fn work(index: usize, node: &Arc<Node>, started: oneshot::Sender<Result<LogHandl
         }
         local.spawn_local(driver::or_fail(node.clone(), introduce(worker.clone())));
         local.spawn_local(driver::or_fail(node.clone(), learn_epoch(worker.clone())));
+        local.spawn_local(driver::or_fail(node.clone(), freshness::track(worker.clone())));
+        local.spawn_local(driver::or_fail(node.clone(), passwords::keep_published(worker.clone())));
         local.spawn_local(driver::or_fail(node.clone(), keep_known(node.clone())));
         local.spawn_local(driver::or_fail(node.clone(), forget_unseen(node.clone())));
     }
@@ -554,10 +575,15 @@ async fn introduce(worker: Rc<Worker>) {
     let myself = node.context.config.myself().clone();
     let (client, peer) = (myself.client.to_string(), myself.peer.to_string());
     let (id, format) = (node.identity.node(), node.identity.format);
+    let mut pause = LEARN_PAUSE;
     loop {
-        tokio::time::sleep(INTRODUCE_INTERVAL).await;
+        tokio::time::sleep(std::mem::replace(&mut pause, INTRODUCE_INTERVAL)).await;
         let state = node.context.cluster.state();
-        let Some(member) = state.catalogue.as_ref().and_then(|catalogue| catalogue.members.get(&id)) else {
+        // Founders without a password wait for this introduction, and take it to mean that ours is published.
+        let catalogue =
+            state.catalogue.as_ref().filter(|catalogue| !passwords::is_unpublished(&node, catalogue));
+        let Some(member) = catalogue.and_then(|catalogue| catalogue.members.get(&id)) else {
+            pause = LEARN_PAUSE;
             continue;
         };
         let same = member.client == client && member.peer == peer && member.zone == myself.zone;

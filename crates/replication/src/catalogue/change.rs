@@ -118,6 +118,8 @@ pub enum Change {
     Readers(Vec<(PartitionId, Vec<Reader>)>),
     /// These users have these rules from now on; `None`: they are gone.
     Users(BTreeMap<Bytes, Option<Bytes>>),
+    /// Replaces [`Catalogue::passwords`].
+    Passwords(BTreeMap<NodeId, [u8; 32]>),
     /// These libraries of functions have these texts from now on; `None`: they are gone.
     Libraries(BTreeMap<Bytes, Option<Bytes>>),
     /// What is told in channels of changed keys: see [`Catalogue::told`].
@@ -300,6 +302,11 @@ impl Change {
             }
             Change::Users(changed) => users(catalogue, touched, changed),
             Change::Libraries(changed) => libraries::set(catalogue, touched, changed),
+            Change::Passwords(hashes) => {
+                catalogue.passwords.clone_from(hashes);
+                touched.insert(Record::Passwords);
+                Ok(())
+            }
             Change::Told(letters) => {
                 catalogue.told.clone_from(letters);
                 touched.insert(Record::Told);

@@ -81,6 +81,8 @@ pub struct Catalogue {
     pub reads: BTreeMap<Bytes, Consistency>,
     /// The rules of users, as one line each, by name; what they mean is the server's matter.
     pub users: BTreeMap<Bytes, Bytes>,
+    /// The SHA-256 of each member's configured password. While there is one, every node asks for a password.
+    pub passwords: BTreeMap<NodeId, [u8; 32]>,
     /// The texts of libraries of functions, by name; what they mean is the server's matter.
     pub libraries: BTreeMap<Bytes, Bytes>,
     /// What is told in channels of changed keys, in the letters of `notify-keyspace-events`.

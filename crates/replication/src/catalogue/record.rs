@@ -38,6 +38,8 @@ pub enum Record {
     Read(Bytes),
     /// One of [`Catalogue::users`].
     User(Bytes),
+    /// [`Catalogue::passwords`].
+    Passwords,
     /// One of [`Catalogue::libraries`].
     Library(Bytes),
     /// One of [`Catalogue::partitions`].
@@ -74,6 +76,7 @@ impl Record {
             Epoch | Settings | Voters | Member(_) | Removed(_) | Keyspace(_) | Read(_) | User(_)
             | Library(_) | Partition(_) | PartitionsWanted | Split | Parents | Group(_)
             | KeyspacesNumbered | Told | Primaries(_) | Readers(_) => crate::Version::V1,
+            Passwords => crate::Version::V2,
             Version => crate::Version::V2,
         }
     }
@@ -90,6 +93,7 @@ impl Record {
             Record::Parents => key.put_slice(b"parents"),
             Record::KeyspacesNumbered => key.put_slice(b"keyspaces-numbered"),
             Record::Told => key.put_slice(b"told"),
+            Record::Passwords => key.put_slice(b"passwords"),
             Record::Version => key.put_slice(b"version"),
             Record::Group(PartitionId(number)) => key.put_slice(format!("group/{number:08x}").as_bytes()),
             Record::Primaries(PartitionId(number)) => {
@@ -131,6 +135,7 @@ impl Record {
             b"parents" => Record::Parents,
             b"keyspaces-numbered" => Record::KeyspacesNumbered,
             b"told" => Record::Told,
+            b"passwords" => Record::Passwords,
             b"version" => Record::Version,
             _ => {
                 let (kind, rest) = key.split_at(key.iter().position(|&byte| byte == b'/')? + 1);
@@ -175,6 +180,7 @@ impl Record {
             Record::KeyspacesNumbered => {
                 (catalogue.keyspaces_numbered > 0).then(|| encode(&catalogue.keyspaces_numbered))
             }
+            Record::Passwords => (!catalogue.passwords.is_empty()).then(|| encode(&catalogue.passwords)),
             Record::Told => (!catalogue.told.is_empty()).then(|| encode(&catalogue.told)),
             Record::Version => (catalogue.version > Version::V1).then(|| encode(&catalogue.version)),
             Record::Parents => (!catalogue.parents.is_empty()).then(|| encode(&catalogue.parents)),
@@ -200,6 +206,7 @@ impl Record {
             Record::Parents,
             Record::KeyspacesNumbered,
             Record::Told,
+            Record::Passwords,
             Record::Version,
         ];
         let rare = rare.into_iter().filter(|record| record.value(catalogue).is_some());
@@ -340,6 +347,7 @@ pub fn load(table: &Table) -> Result<Catalogue, Unreadable> {
             Record::Split => catalogue.split = Some(decode(&record, bytes)?),
             Record::Parents => catalogue.parents = decode(&record, bytes)?,
             Record::KeyspacesNumbered => catalogue.keyspaces_numbered = decode(&record, bytes)?,
+            Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
             Record::Told => catalogue.told = decode(&record, bytes)?,
             Record::Version => catalogue.version = decode(&record, bytes)?,
             Record::Group(number) => {

@@ -221,7 +221,7 @@ fn the_registry_follows_the_catalogue() {
     users.follow(&texts);
     assert!(users.version() > version && !users.is_current(), "these may be out of date");
     let version = users.version();
-    users.confirm();
+    users.set_current(true);
     assert!(users.version() > version && users.is_current());
     let version = users.version();
     users.follow(&texts);

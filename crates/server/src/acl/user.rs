@@ -66,11 +66,12 @@ impl User {
         self.made == other.made
     }
 
-    /// The user `default` of a node with that password in its configuration.
-    pub fn fallback(password: Option<&str>) -> User {
-        match password {
-            Some(password) => User::fallback_of(password.as_bytes()),
-            None => User { no_password: true, passwords: BTreeSet::new(), ..User::fallback_of(b"") },
+    /// A user that may do everything, with any of these passwords; `None`: without a password.
+    pub fn unlimited(hashes: Option<BTreeSet<Hash>>) -> User {
+        User {
+            no_password: hashes.is_none(),
+            passwords: hashes.unwrap_or_default(),
+            ..User::fallback_of(b"")
         }
     }
 

@@ -71,7 +71,7 @@ pub(super) fn asking(call: &mut Call<'_>) -> Action {
 
 pub(super) fn auth(call: &mut Call<'_>) -> Action {
     let (user, password) = match call.arguments {
-        [_, _] if call.context.users.default_user().is_open() => {
+        [_, _] if call.context.users.is_known() && call.context.users.is_open() => {
             return error(
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your \
                  configuration is correct?",
@@ -93,6 +93,10 @@ pub(super) fn auth(call: &mut Call<'_>) -> Action {
 
 fn authenticate(call: &mut Call<'_>, name: &Bytes, password: &[u8]) -> Result<Arc<User>, Value> {
     let known = call.context.users.authenticate(name, password);
+    if !call.context.users.is_known() && known.as_ref().is_none_or(|user| user.is_open()) {
+        call.session.fail_login();
+        return Err(super::NO_CATALOGUE);
+    }
     known.ok_or_else(|| {
         super::acl::note(call.context, call.session, "auth", "toplevel", name.clone(), name.clone());
         call.session.fail_login();

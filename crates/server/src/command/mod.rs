@@ -7,7 +7,6 @@
 //! `HELP`, the checks of arity and `COMMAND INFO` follow. Where to read next: `connection` (HELLO, AUTH, ...), `client`,
 //! `cluster` (what cluster clients ask), `info`, `parameters` (CONFIG), `consort` (our own).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -123,13 +122,19 @@ impl Context {
 }
 
 impl Context {
-    /// The catalogue's users are these: connections of those that are gone end.
-    pub fn follow_users(&self, texts: &BTreeMap<Bytes, Bytes>) {
+    /// Takes over the catalogue's users and passwords.
+    pub fn follow_users(&self, catalogue: &Catalogue) {
         let before = self.users.version();
-        self.users.follow(texts);
-        if self.users.version() == before {
-            return;
+        self.users.follow(&catalogue.users);
+        let published = catalogue.passwords.values().copied().collect();
+        crate::acl::passwords::update(self, |passwords| passwords.published = published);
+        if self.users.version() != before {
+            self.recheck_clients();
         }
+    }
+
+    /// Ends the connections that the users no longer allow.
+    pub fn recheck_clients(&self) {
         for client in self.clients.all() {
             let user = self.users.find(&client.names().user);
             let may_hear = |(space, name): channels::Name| {
@@ -180,6 +185,8 @@ pub enum Action {
     Made(Made),
     /// Other users.
     Users(Edit),
+    /// `CONFIG SET requirepass` has changed this node's password; `OK` once the others know.
+    Password,
     /// Other libraries of functions.
     Functions(functions::Edit),
     /// `NODE UPGRADE`: asks every member for its version.
@@ -359,6 +366,11 @@ pub fn needs_authentication(command: &Command) -> bool {
 /// What a connection without authentication is told.
 pub const NO_AUTHENTICATION: Value =
     Value::Error(std::borrow::Cow::Borrowed("NOAUTH Authentication required."));
+
+/// What a node answers that does not know the cluster's keyspaces or users yet.
+pub const NO_CATALOGUE: Value = Value::Error(std::borrow::Cow::Borrowed(
+    "CLUSTERDOWN this node has not read the catalogue since it started, nothing was done",
+));
 
 /// Whether the same command may succeed when it is sent again unchanged.
 pub fn is_temporary(reply: &Value) -> bool {

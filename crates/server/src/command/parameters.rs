@@ -2,7 +2,7 @@
 //! are forgotten when the node stops; what is to stay belongs in the configuration file. But `notify-keyspace-events` is the cluster's, and stays: keys are led by any node.
 
 use data::events::Wanted;
-use replication::catalogue;
+use replication::{Version, catalogue};
 use resp::Value;
 
 use super::subcommand::{Container, Subcommand};
@@ -200,6 +200,16 @@ fn set_checked(call: &Call<'_>) -> Result<Action, Value> {
         let value = std::str::from_utf8(&pair[1]).map_err(|_| failed("argument is not text"))?;
         changes.push((parameter, parameter.check(value, call.context).map_err(|why| failed(&why))?));
     }
+    let sets_password = changes.iter().any(|(_, value)| matches!(value, Checked::Password(_)));
+    let users = &call.context.users;
+    // A client that only outdated users admit must not choose a password for the cluster.
+    let is_doubtful = !users.is_known() || call.session.client.is_unconfirmed();
+    if sets_password && is_doubtful && users.passwords().own.is_none() {
+        return Err(error("CLUSTERDOWN this node cannot reach the catalogue, nothing was done"));
+    }
+    let state = call.context.cluster.state();
+    let is_published = state.catalogue.as_ref().is_some_and(|catalogue| catalogue.version >= Version::V2);
+    let done = if sets_password && is_published { Action::Password } else { Value::OK.into() };
     let mut told = None;
     for (parameter, value) in changes {
         match value {
@@ -207,7 +217,7 @@ fn set_checked(call: &Call<'_>) -> Result<Action, Value> {
             value => parameter.apply(value, call.context),
         }
     }
-    Ok(told.map_or(Value::OK.into(), |letters| Action::Change(catalogue::Change::Told(letters))))
+    Ok(told.map_or(done, |letters| Action::Change(catalogue::Change::Told(letters))))
 }
 
 fn find(name: &[u8]) -> Result<&'static Parameter, Value> {

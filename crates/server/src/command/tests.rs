@@ -30,7 +30,7 @@ impl Bench {
         let flags: Vec<_> = flags.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
         let config = load(Sources { flags: &flags, ..Sources::default() }).expect("valid").config;
         let context = Context::new(Arc::new(config), Arc::new(three_nodes(6)), 0xabcd);
-        context.users.confirm();
+        context.users.set_current(true);
         let session = Bench::connect(&context);
         Bench { context, session }
     }

@@ -117,7 +117,7 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "password",
-        about: "What clients must say in AUTH or HELLO before any other command. Empty: no password, so listen where only friends can reach.",
+        about: "What clients must say in AUTH or HELLO before any other command. Empty: this node accepts the passwords of the other members, and is open only if the cluster has none. Removing the setting does not open the cluster.",
         accepts: "a text, empty for none",
         set: |draft, text| put(&mut draft.config.password, secret(text)?),
         get: |config| quoted(config.password.as_deref().unwrap_or_default()),
@@ -542,7 +542,7 @@ the node is a cluster of one, on ports 7000 and 17000 of the loopback interface.
 ## Changing a running node
 
 `CONFIG SET` changes `maxclients`, `timeout`, `proto-max-bulk-len`, `client-output-buffer-limit`, `requirepass` and
-`request-timeout` until the node stops. Everything else needs a restart; `cluster`, `name` and `workers` are fixed when the
+`request-timeout` until the node stops; a cluster that has had a password keeps asking for one (`docs/operations.md`). Everything else needs a restart; `cluster`, `name` and `workers` are fixed when the
 data folder is made, and `partitions` when the cluster is. `NODE SETTING` changes what holds for the whole cluster, and so does
 `CONFIG SET notify-keyspace-events`, at any node and for good.
 

@@ -20,6 +20,7 @@ mod limits;
 mod membership;
 mod multi_primary;
 mod order;
+mod passwords;
 mod primary;
 mod rebuild;
 mod refusals;
