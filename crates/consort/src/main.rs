@@ -13,6 +13,7 @@ mod ask;
 mod catalogue;
 mod ctl;
 mod dev;
+mod ignored_signals;
 mod judge;
 mod serve;
 mod status;
@@ -60,7 +61,7 @@ fn main() -> ExitCode {
         Command::Check(options) => judge::run(&options),
     };
     result.unwrap_or_else(|failure| {
-        eprintln!("consort: {failure}");
+        server::stderr::Stderr::line(&format!("consort: {failure}"));
         ExitCode::FAILURE
     })
 }

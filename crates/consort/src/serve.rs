@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use clap::Args;
 use server::Start;
 use server::config::{Address, Config, Sources, load};
+use server::stderr::Stderr;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
@@ -94,7 +95,7 @@ fn configuration(from: &From) -> Result<Config, String> {
     let loaded = load(Sources { file, environment: &environment, flags: &flags })
         .map_err(|error| format!("the configuration is wrong\n{error}"))?;
     for warning in &loaded.warnings {
-        eprintln!("consort: warning: {warning}");
+        Stderr::line(&format!("consort: warning: {warning}"));
     }
     Ok(loaded.config)
 }
@@ -107,6 +108,7 @@ pub fn show(options: &Show) -> Result<ExitCode, String> {
 
 /// `consort server`
 pub async fn run(options: Options) -> Result<ExitCode, String> {
+    crate::ignored_signals::install()?;
     let mut config = configuration(&options.from)?;
     start_log(&config.log)?;
     server::descriptors::fit(&mut config.limits.max_clients);
@@ -141,22 +143,25 @@ fn start_log(directives: &str) -> Result<(), String> {
         EnvFilter::try_new(directives).map_err(|error| format!("log is \"{directives}\": {error}"))?;
     tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(|| Stderr)
         .with_ansi(std::io::stderr().is_terminal())
         .init();
     Ok(())
 }
 
-/// Completes at the first SIGINT or SIGTERM, or when standard input ends; a second signal ends the process at once.
+/// Completes at the first SIGINT, SIGTERM or SIGQUIT, or when standard input ends; a second signal ends the
+/// process at once.
 fn stop_signal(with_stdin: bool) -> Result<impl Future<Output = ()>, String> {
     let failed = |error: std::io::Error| format!("cannot listen for signals: {error}");
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    let mut quit = signal(SignalKind::quit()).map_err(failed)?;
     let mut input = with_stdin.then(end_of_input);
     Ok(async move {
         let why = tokio::select! {
             _ = interrupt.recv() => "SIGINT",
             _ = terminate.recv() => "SIGTERM",
+            _ = quit.recv() => "SIGQUIT",
             () = async {
                 match input.take() {
                     Some(ended) => drop(ended.await),
@@ -169,6 +174,7 @@ fn stop_signal(with_stdin: bool) -> Result<impl Future<Output = ()>, String> {
             tokio::select! {
                 _ = interrupt.recv() => {}
                 _ = terminate.recv() => {}
+                _ = quit.recv() => {}
             }
             tracing::warn!("second signal: stopping at once");
             std::process::exit(1);

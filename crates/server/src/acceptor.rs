@@ -48,6 +48,7 @@ fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
 /// Accepts clients and peers for as long as it is awaited.
 pub async fn accept(node: &Arc<Node>, workers: &mut Workers, clients: &TcpListener, peers: &TcpListener) {
     let mut strangers = Strangers::default();
+    let mut was_failing = false;
     loop {
         let accepted = tokio::select! {
             accepted = clients.accept() => accepted.map(|(stream, peer)| take_client(node, workers, stream, peer)),
@@ -59,8 +60,11 @@ pub async fn accept(node: &Arc<Node>, workers: &mut Workers, clients: &TcpListen
                 }
             }),
         };
+        let is_new = !std::mem::replace(&mut was_failing, accepted.is_err());
         if let Err(error) = accepted {
-            tracing::warn!(%error, "cannot accept");
+            if is_new {
+                tracing::warn!(%error, "cannot accept connections; they wait until that is possible again");
+            }
             tokio::time::sleep(PAUSE).await;
         }
     }

@@ -35,6 +35,7 @@ use storage::{AppendError, DirectWriter, Disk, File as _, OpenError, RealDisk, S
 use crate::boot;
 use crate::inbox::Delivery;
 use crate::node::Node;
+use crate::stderr::Stderr;
 
 /// How often a full disk is looked at again.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
@@ -617,7 +618,7 @@ impl<D: Disk> Log<D> {
 
 fn end(folder: &str, error: &dyn std::fmt::Display) -> ! {
     tracing::error!(folder, %error, "the log failed; this process stops");
-    eprintln!("consort: {folder}: {error}: the log failed, so this process stops at once");
+    Stderr::line(&format!("consort: {folder}: {error}: the log failed, so this process stops at once"));
     std::process::exit(EXIT_CODE);
 }
 

@@ -16,7 +16,8 @@ use replication::catalogue::{CATALOGUE, Catalogue};
 use replication::shard::Recovered;
 use serde::{Deserialize, Serialize};
 
-use crate::identity::{hexadecimal, replace_in_place};
+use crate::identity::hexadecimal;
+use crate::small_file::SmallFile;
 
 /// The length of the file, whatever it says.
 const BYTES: usize = 256;
@@ -38,7 +39,6 @@ struct Read {
 /// See the module.
 #[derive(Debug)]
 pub struct Known {
-    file: PathBuf,
     at_start: Read,
     noted: Mutex<Noted>,
 }
@@ -46,6 +46,7 @@ pub struct Known {
 /// What was read since the start.
 #[derive(Debug)]
 struct Noted {
+    file: SmallFile,
     /// The catalogue whose keyspaces the file stands for.
     catalogue: Option<Arc<Catalogue>>,
     /// What the file says.
@@ -73,8 +74,10 @@ impl Known {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Read::default(),
             Err(error) => return Err(format!("cannot read {}: {error}", file.display())),
         };
-        let noted = Noted { catalogue: None, written: at_start, latest: at_start };
-        Ok(Known { file, at_start, noted: Mutex::new(noted) })
+        let text = toml::to_string(&at_start).map_err(|error| error.to_string())?;
+        let file = SmallFile::open(&file, BYTES, &text)?;
+        let noted = Noted { file, catalogue: None, written: at_start, latest: at_start };
+        Ok(Known { at_start, noted: Mutex::new(noted) })
     }
 
     /// The epoch that a copy of the catalogue has to be of, or of a later one, to say all that this node went by before it stopped. `None`: it had
@@ -125,7 +128,7 @@ impl Known {
     fn write(&self, noted: &mut Noted) -> Result<(), String> {
         if noted.latest.epoch > noted.written.epoch {
             let text = toml::to_string(&noted.latest).map_err(|error| error.to_string())?;
-            replace_in_place(&self.file, &text, BYTES)?;
+            noted.file.write(&text)?;
             noted.written = noted.latest;
         }
         Ok(())

@@ -53,7 +53,9 @@ mod seen;
 pub mod session;
 pub mod settings;
 mod slab;
+mod small_file;
 pub mod stats;
+pub mod stderr;
 mod strangers;
 #[cfg(test)]
 mod testing;

@@ -1,16 +1,11 @@
 //! Randomness from the operating system, for identities, incarnations and seeds. Never for anything the core decides.
 
-use std::fs::File;
-use std::io::Read;
-
-/// Fills `bytes` with random ones.
+/// Fills `bytes` with random ones. Needs no file descriptor.
 ///
 /// # Panics
 /// The operating system has no random source: there is nothing to go on with.
 pub fn fill(bytes: &mut [u8]) {
-    File::open("/dev/urandom")
-        .and_then(|mut source| source.read_exact(bytes))
-        .expect("/dev/urandom can be read");
+    getrandom::fill(bytes).expect("the operating system has a random source");
 }
 
 /// A random number other than 0.

@@ -166,9 +166,12 @@ pub(crate) fn read_all<D: Disk>(disk: &D) -> Result<Vec<(u32, Vec<Lost>)>, OpenE
 /// # Errors
 /// The process has to stop.
 pub(crate) fn remove<D: Disk>(disk: &D, partition: u32) -> Result<(), Failure> {
-    for name in disk.list().map_err(Failure::of("list", "folder"))? {
-        if partition_of(&name) == Some(partition) {
-            disk.remove(&name).map_err(Failure::of("remove", &name))?;
+    // By name: listing the folder would need a free file descriptor.
+    for suffix in ["", UNFINISHED] {
+        let name = format!("{PREFIX}{partition:08x}{suffix}");
+        match disk.remove(&name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            removed => removed.map_err(Failure::of("remove", &name))?,
         }
     }
     disk.sync_folder().map_err(Failure::of("sync", "folder"))

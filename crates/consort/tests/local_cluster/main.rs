@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod harness;
+mod signals;
 mod verify;
 
 use harness::{Dev, Folder, Listed, ask, eventually, free_base_port, signal};

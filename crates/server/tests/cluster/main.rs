@@ -10,6 +10,7 @@ mod channels;
 mod collections;
 mod consistency;
 mod damage;
+mod descriptors;
 mod events;
 mod export;
 mod faults;
