@@ -21,6 +21,10 @@ pub(crate) type Handler = fn(&mut Context<'_>, &[Bytes]) -> Result<Value, Value>
 /// command may ask a million times.
 pub(crate) const MOST_BYTES: usize = if cfg!(test) { 4 << 20 } else { MAX_STRING_BYTES as usize };
 
+/// A reply that is built piece by piece is only measured once it holds this much, and built again if it
+/// fits. So a refusal does not take the memory that it refuses.
+pub(crate) const UNMEASURED_BYTES: usize = MOST_BYTES / 32;
+
 /// A key of the applied state, and when it ends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Key<'a> {
@@ -97,6 +101,15 @@ impl<'a> Context<'a> {
     pub fn has_room(&self, bytes: usize) -> bool {
         self.asked.set(self.asked.get().saturating_add(bytes));
         self.asked.get() <= MOST_BYTES
+    }
+
+    /// Counts parts of the reply before any of them is copied.
+    ///
+    /// # Errors
+    /// The reply would be too large.
+    pub fn reserve(&self, sizes: impl IntoIterator<Item = usize>) -> Result<(), Value> {
+        let fits = sizes.into_iter().all(|bytes| self.has_room(bytes));
+        if fits { Ok(()) } else { Err(errors::REPLY_TOO_LARGE) }
     }
 
     /// What `key` holds, whatever its type.
@@ -362,6 +375,20 @@ pub(crate) fn bytes_in(reply: &Value) -> usize {
         }
         _ => 0,
     }
+}
+
+/// The memory that a reply takes: a million empty strings take some, too.
+pub(crate) fn memory_of(reply: &Value) -> usize {
+    let inner = match reply {
+        Value::Bulk(bytes) => bytes.len(),
+        Value::Simple(text) | Value::Error(text) => text.len(),
+        Value::Array(values) | Value::Set(values) => values.iter().map(memory_of).sum(),
+        Value::Map(pairs) | Value::Pairs(pairs) | Value::Keyed(pairs) => {
+            pairs.iter().map(|(one, other)| memory_of(one) + memory_of(other)).sum()
+        }
+        _ => 0,
+    };
+    size_of::<Value>() + inner
 }
 
 /// The deletion of `keys`.

@@ -36,6 +36,9 @@ pub(crate) const COLLECTION_TOO_LARGE: Value =
     text("ERR a collection holds 512MB at the most, nothing was written");
 pub(crate) const REPLY_TOO_LARGE: Value =
     text("ERR the reply would hold more than 512MB, nothing was done: ask for less at once");
+pub(crate) const TOO_MANY_REPEATS: Value =
+    text("ERR the command would go through the same data too many times, nothing was done");
+pub(crate) const INFINITE_INCREMENT: Value = text("ERR value is NaN or Infinity");
 pub(crate) const COMMAND_TOO_LARGE: Value =
     text("ERR the command would change more than 512MB, nothing was done: do less at once");
 pub(crate) const UNSOUND: Value = text(
@@ -203,7 +206,8 @@ pub(crate) fn wrong_options(subcommand: &[u8], container: &str) -> Value {
 
 /// The streams of an `XREAD` and their ids do not match.
 pub(crate) fn unbalanced_streams(command: &str) -> Value {
-    let end = "list of streams: for each stream key an ID or '$' must be specified.";
+    let special = if command == "xreadgroup" { '>' } else { '$' };
+    let end = format!("list of streams: for each stream key an ID or '{special}' must be specified.");
     Value::error(format!("ERR Unbalanced '{command}' {end}"))
 }
 

@@ -1,66 +1,97 @@
 //! Patterns of keys: `*`, `?`, `[abc]`, `[a-c]`, `[^a]` and `\` as Redis reads them.
 
-/// Does `text` match `pattern` as a whole?
+mod pattern;
+
+pub use pattern::Pattern;
+
+/// Does `text` match `pattern` as a whole? For stored patterns, which [`Pattern::parse`] accepted when they
+/// were given. The usual ones are matched without parsing or allocating.
+pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
+    let budget = 4 * (pattern.len() + text.len());
+    backtrack(pattern, text, budget).unwrap_or_else(|| Pattern::unchecked(pattern).matches(text))
+}
+
+/// Gives up with `None` after looking at `budget` bytes of the pattern.
 ///
 /// Where a `*` could match more than one way, only the last one met is tried again: whatever an earlier one matched,
 /// the later one can make up for. So the time is at most the product of the two lengths.
-pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
+fn backtrack(pattern: &[u8], text: &[u8], mut budget: usize) -> Option<bool> {
     let (mut at, mut seen) = (0, 0);
     // After the last star: where the pattern goes on, and the text that it has not swallowed.
     let mut star: Option<(usize, usize)> = None;
     while seen < text.len() {
         if pattern.get(at) == Some(&b'*') {
             at += 1;
+            if at == pattern.len() {
+                return Some(true);
+            }
             star = Some((at, seen));
-        } else if let Some(next) = match_one(pattern, at, text[seen]) {
+            continue;
+        }
+        let (is_match, next) = match_one(pattern, at, text[seen]);
+        steps::add(next - at);
+        budget = budget.checked_sub(next - at)?;
+        if is_match {
             (at, seen) = (next, seen + 1);
         } else if let Some((after, from)) = &mut star {
             *from += 1;
             (at, seen) = (*after, *from);
         } else {
-            return false;
+            return Some(false);
         }
     }
-    pattern[at..].iter().all(|&byte| byte == b'*')
+    Some(pattern[at..].iter().all(|&byte| byte == b'*'))
 }
 
-/// Matches one byte of text; says where the pattern goes on.
-fn match_one(pattern: &[u8], at: usize, byte: u8) -> Option<usize> {
-    match *pattern.get(at)? {
-        b'?' => Some(at + 1),
-        b'[' => match_class(pattern, at + 1, byte),
-        b'\\' if at + 1 < pattern.len() => (pattern[at + 1] == byte).then_some(at + 2),
-        literal => (literal == byte).then_some(at + 1),
+/// Matches one byte of text; also says where the pattern goes on.
+fn match_one(pattern: &[u8], at: usize, byte: u8) -> (bool, usize) {
+    match pattern.get(at) {
+        Some(b'?') => (true, at + 1),
+        Some(b'[') => {
+            let mut found = false;
+            let on_range = |first, last| found |= (first..=last).contains(&byte);
+            let (is_negated, end) = read_class(pattern, at + 1, on_range);
+            (found != is_negated, end)
+        }
+        Some(b'\\') if at + 1 < pattern.len() => (pattern[at + 1] == byte, at + 2),
+        literal => (literal == Some(&byte), at + 1),
     }
 }
 
-/// Matches a class that begins at `at`, after its bracket. One that is not closed goes to the pattern's end.
-fn match_class(pattern: &[u8], mut at: usize, byte: u8) -> Option<usize> {
-    let negated = pattern.get(at) == Some(&b'^');
-    at += usize::from(negated);
-    let mut found = false;
+/// Reads a class that begins at `at`, after its bracket: whether it is negated, and where it ends. One that
+/// is not closed goes to the pattern's end.
+fn read_class(pattern: &[u8], mut at: usize, mut on_range: impl FnMut(u8, u8)) -> (bool, usize) {
+    let is_negated = pattern.get(at) == Some(&b'^');
+    at += usize::from(is_negated);
     loop {
-        match &pattern[at.min(pattern.len())..] {
-            [] => break,
-            [b']', ..] => {
-                at += 1;
-                break;
-            }
-            [b'\\', escaped, ..] => {
-                found |= *escaped == byte;
-                at += 2;
-            }
-            [first, b'-', last, ..] => {
-                found |= (*first.min(last)..=*first.max(last)).contains(&byte);
-                at += 3;
-            }
-            [literal, ..] => {
-                found |= *literal == byte;
-                at += 1;
-            }
-        }
+        let (first, last, length) = match pattern[at..] {
+            [] => return (is_negated, at),
+            [b']', ..] => return (is_negated, at + 1),
+            [b'\\', escaped, ..] => (escaped, escaped, 2),
+            [first, b'-', last, ..] => (first.min(last), first.max(last), 3),
+            [literal, ..] => (literal, literal, 1),
+        };
+        on_range(first, last);
+        at += length;
     }
-    (found != negated).then_some(at)
+}
+
+/// Counts the work of matching, in tests.
+mod steps {
+    #[cfg(test)]
+    thread_local!(static STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) });
+
+    pub fn add(_count: usize) {
+        #[cfg(test)]
+        STEPS.set(STEPS.get() + _count);
+    }
+
+    #[cfg(test)]
+    pub fn of(work: impl FnOnce()) -> usize {
+        STEPS.set(0);
+        work();
+        STEPS.get()
+    }
 }
 
 #[cfg(test)]
@@ -100,6 +131,8 @@ mod tests {
         ];
         for (pattern, text, expected) in table {
             assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), *expected, "{pattern} on {text}");
+            let parsed = Pattern::parse(pattern.as_bytes()).expect("it is short");
+            assert_eq!(parsed.matches(text.as_bytes()), *expected, "{pattern} on {text}");
         }
     }
 

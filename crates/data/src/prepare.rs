@@ -12,7 +12,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::collection::CollectionRef;
 use crate::command::Spread;
-use crate::context::{Context, Handler, MOST_BYTES, bytes_in, delete_all};
+use crate::commands::scan::spread;
+use crate::context::{Context, Handler, MOST_BYTES, UNMEASURED_BYTES, bytes_in, delete_all, memory_of};
 use crate::entry::{Entry, ValueRef};
 use crate::events::{self, Happened};
 use crate::merged::{self, Dot, MergedTable};
@@ -106,9 +107,36 @@ pub fn prepare_transaction(
         return Prepared::nothing(Value::NullArray);
     }
     Together::new(view, stamp).finish(|together| {
-        let replies = commands.iter().map(|(command, arguments)| together.run(command, arguments));
-        replies.collect::<Result<_, _>>().map(Value::Array)
+        let mut replies = run_all(together, commands, UNMEASURED_BYTES)?;
+        if replies.len() < commands.len() {
+            *together = Together::new(view, stamp);
+            replies = run_all(together, commands, usize::MAX)?;
+        }
+        Ok(Value::Array(replies))
     })
+}
+
+/// Runs the commands of a transaction. Once the replies take more than `kept_bytes`, further ones that are not
+/// small are only measured and left out.
+fn run_all(
+    together: &mut Together<'_>,
+    commands: &[(&'static Command, Vec<Bytes>)],
+    kept_bytes: usize,
+) -> Result<Vec<Value>, Value> {
+    const SMALL_BYTES: usize = 256;
+    let (mut replies, mut total) = (Vec::with_capacity(commands.len()), 0);
+    for (command, arguments) in commands {
+        let reply = together.run(command, arguments)?;
+        let bytes = memory_of(&reply);
+        if total <= kept_bytes || bytes <= SMALL_BYTES {
+            replies.push(reply);
+        }
+        total += bytes;
+        if total > 2 * MOST_BYTES {
+            return Err(errors::REPLY_TOO_LARGE);
+        }
+    }
+    Ok(replies)
 }
 
 /// Commands that come to one mutation. Each sees what those before it have done.
@@ -173,6 +201,11 @@ impl<'a> Together<'a> {
     /// Another number for each write of a replica.
     pub fn sequence(&self) -> u64 {
         self.stamp.sequence
+    }
+
+    /// Seeds `math.random`: another number for each stamp, and for each script under it.
+    pub fn script_seed(&self) -> u64 {
+        spread(self.stamp.seed ^ self.scripts << 32)
     }
 
     /// The wall clock for all of them, in milliseconds.

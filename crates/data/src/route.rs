@@ -96,7 +96,8 @@ pub enum Gather {
     Concatenate,
     /// `MGET`: element `i` of the reply is element `order[i].1` of part `order[i].0`.
     Interleave { order: Vec<(u32, u32)> },
-    /// `RANDOMKEY`: one of those that are not null, by the seed.
+    /// `RANDOMKEY`: one of the keys, by the seed. If the `DBSIZE` of each partition follows the keys, in the
+    /// same order, every key of the cluster is equally likely.
     PickOne { seed: u64 },
 }
 
@@ -118,16 +119,27 @@ impl Gather {
                 };
                 Value::Array(order.iter().map(element).collect())
             }
-            Gather::PickOne { seed } => {
-                let mut keys: Vec<Value> =
-                    replies.into_iter().filter(|reply| *reply != Value::Null).collect();
-                match seed.checked_rem(keys.len() as u64) {
-                    Some(index) => keys.swap_remove(index as usize),
-                    None => Value::Null,
-                }
-            }
+            Gather::PickOne { seed } => pick_one(replies, *seed),
         }
     }
+}
+
+fn pick_one(replies: Vec<Value>, seed: u64) -> Value {
+    let (sizes, keys): (Vec<_>, Vec<_>) =
+        replies.into_iter().partition(|reply| matches!(reply, Value::Integer(_)));
+    let weight = |(index, key): (usize, &Value)| match key {
+        Value::Null => 0,
+        _ => sizes.get(index).map_or(1, integer_of).max(1) as u64,
+    };
+    let weights: Vec<u64> = keys.iter().enumerate().map(weight).collect();
+    let Some(mut rank) = scan::spread(seed).checked_rem(weights.iter().sum()) else { return Value::Null };
+    for (key, weight) in keys.into_iter().zip(weights) {
+        match rank.checked_sub(weight) {
+            Some(rest) => rank = rest,
+            None => return key,
+        }
+    }
+    Value::Null
 }
 
 fn integer_of(reply: &Value) -> i64 {

@@ -131,8 +131,13 @@ fn replies_are_joined() {
     let Value::Array(all) = Gather::Concatenate.join(arrays) else { panic!("an array") };
     assert_eq!(all.len(), 4);
     let keys = vec![Value::Null, Value::bulk("a"), Value::bulk("b")];
-    let picked: Vec<_> = (0..4).map(|seed| Gather::PickOne { seed }.join(keys.clone())).collect();
-    assert_eq!(picked, ["a", "b", "a", "b"].map(Value::bulk));
+    let share_of_a = |replies: &[Value]| {
+        // Seeds that are all even must not favour a partition.
+        let picked = (0..1000).map(|seed| Gather::PickOne { seed: 2 * seed }.join(replies.to_vec()));
+        picked.inspect(|key| assert!(keys[1..].contains(key))).filter(|key| *key == keys[1]).count()
+    };
+    assert!((420..580).contains(&share_of_a(&keys)));
+    assert!((50..150).contains(&share_of_a(&[&keys[..], &[0, 1, 9].map(Value::Integer)].concat())));
     assert_eq!(Gather::PickOne { seed: 1 }.join(vec![Value::Null]), Value::Null);
 }
 

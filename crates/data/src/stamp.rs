@@ -14,7 +14,7 @@ pub struct Stamp {
     pub origin: u64,
     /// The origin's sequence number.
     pub sequence: u64,
-    /// Seed for commands that ask for chance (`RANDOMKEY`, later `SPOP`).
+    /// Seed for commands that ask for chance (`SPOP`, `math.random` in scripts).
     pub seed: u64,
     /// What is to be told of it.
     pub tells: Wanted,

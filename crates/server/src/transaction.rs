@@ -245,7 +245,10 @@ impl Transaction {
             let is_still_there = self.watched_home.is_none_or(|fixed| self.is_still_at(fixed, homes));
             return Err(if is_still_there { apart(home, other) } else { MEANWHILE });
         }
-        Ok(Watching { home, keys: keys.to_vec() })
+        // Each key is hashed with its whole value, so one that is named many times is asked for once.
+        let (mut keys, mut seen) = (keys.to_vec(), std::collections::BTreeSet::new());
+        keys.retain(|key| seen.insert(key.clone()));
+        Ok(Watching { home, keys })
     }
 
     /// The partition's answer to `WATCH`: 16 bytes a key, little endian, or an error. `None`: the node was

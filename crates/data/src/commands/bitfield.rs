@@ -250,6 +250,10 @@ pub(crate) fn bitop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Va
         strings.push(context.string(key)?);
     }
     let longest = strings.iter().flatten().map(FoundString::len).max().unwrap_or(0) as usize;
+    let lengths = strings.iter().map(|found| found.as_ref().map_or(0, FoundString::len) as usize);
+    // Joining 16 bytes costs about as much as an element of a collection.
+    super::repeats::check(sources, lengths.clone().map(|length| length / 16))?;
+    let shortest = lengths.min().unwrap_or(0);
     // Many may be long: none is copied but the first.
     let mut strings = strings.into_iter();
     let first = strings.next().flatten();
@@ -260,8 +264,11 @@ pub(crate) fn bitop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Va
     }
     for string in strings {
         let string = string.as_ref().map(FoundString::bytes).unwrap_or_default();
-        let others = string.iter().copied().chain(std::iter::repeat(0));
-        joined.iter_mut().zip(others).for_each(|(byte, other)| *byte = join(*byte, other));
+        joined.iter_mut().zip(string.iter()).for_each(|(byte, other)| *byte = join(*byte, *other));
+    }
+    // Shorter strings count as padded with zeros, which only AND notices.
+    if is_word(operation, "and") {
+        joined[shortest..].fill(0);
     }
     let had = context.find(target).is_some();
     match joined.is_empty() {

@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use resp::Value;
+use smallvec::SmallVec;
 
 use super::edit::Edit;
-use super::random::{Draws, draws};
+use super::random::{Draws, draws_for_reply};
 use super::scan::element_scan;
 use super::{integer, is_word};
 use crate::collection::{Element, Kind};
@@ -52,11 +53,9 @@ pub(crate) fn hget(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
 
 pub(crate) fn hmget(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let found = context.collection(&arguments[1], Kind::Hash)?;
-    let values = arguments[2..].iter().map_while(|name| {
-        let value = found.as_ref().and_then(|found| found.get(name));
-        context.has_room(value.map_or(0, <[u8]>::len)).then(|| value.map_or(Value::Null, bulk))
-    });
-    Ok(Value::Array(values.collect()))
+    let values: SmallVec<[_; 16]> = arguments[2..].iter().map(|name| found.as_ref()?.get(name)).collect();
+    context.reserve(values.iter().flatten().map(|value| value.len()))?;
+    Ok(Value::Array(values.iter().map(|value| value.map_or(Value::Null, bulk)).collect()))
 }
 
 pub(crate) fn hdel(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
@@ -138,6 +137,9 @@ pub(crate) fn hincrby(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
 
 pub(crate) fn hincrbyfloat(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let increment = Decimal::parse(&arguments[3]).ok_or(errors::NOT_FLOAT)?;
+    if increment.near().is_infinite() {
+        return Err(errors::INFINITE_INCREMENT);
+    }
     let mut hash = Edit::open(context, &arguments[1], Kind::Hash)?;
     let number = match hash.get(&arguments[2]) {
         Some(value) => Decimal::parse(value).ok_or(errors::HASH_NOT_FLOAT)?,
@@ -154,8 +156,7 @@ pub(crate) fn hrandfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Resu
     let Some(found) = context.collection(&arguments[1], Kind::Hash)? else { return Ok(count.of_nothing()) };
     let bytes =
         |element: &Element<'_>| element.name.len() + if with_values { element.value.len() } else { 0 };
-    let drawn = draws(&found, count, context.seed).into_iter();
-    let mut drawn = drawn.take_while(|element| context.has_room(bytes(element)));
+    let mut drawn = draws_for_reply(context, &found, count, bytes)?.into_iter();
     Ok(match (count, with_values) {
         (Draws::One, _) => drawn.next().map_or(Value::Null, |element| bulk(element.name)),
         (_, false) => Value::Array(drawn.map(|element| bulk(element.name)).collect()),

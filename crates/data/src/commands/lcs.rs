@@ -3,6 +3,8 @@
 //! Of each beginning of both, how long theirs is differs from the next by one at the most: those differences are the bits of a row, and a row is made of the one before by
 //! arithmetic on whole words (Crochemore et al. 2001; Hyyrö 2004). That takes a sixty-fourth of the time and of the memory of a table of lengths.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use resp::Value;
 
@@ -50,8 +52,8 @@ impl Options {
 
 pub(crate) fn lcs(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let mut string = |key: &Bytes| match context.find(key) {
-        None => Ok(Vec::new()),
-        Some(Found::String(string)) => Ok(string.bytes().into_owned()),
+        None => Ok(Cow::default()),
+        Some(Found::String(string)) => Ok(string.bytes()),
         Some(Found::Collection(_)) => Err(errors::LCS_TYPE),
     };
     let (one, other) = (string(&arguments[1])?, string(&arguments[2])?);

@@ -2,20 +2,18 @@
 
 use bytes::Bytes;
 use resp::Value;
+use smallvec::SmallVec;
 
 use super::bulk_or_null;
 use crate::context::Context;
 use crate::errors;
-use crate::view::FoundString;
 
 pub(crate) fn mget(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     // A key of another type counts as absent here, so it is not an error as in GET.
-    let values = arguments[1..].iter().map_while(|key| {
-        let found = context.string(key).ok().flatten();
-        let bytes = found.as_ref().map_or(0, FoundString::len);
-        context.has_room(bytes as usize).then(|| bulk_or_null(found.as_ref()))
-    });
-    Ok(Value::Array(values.collect()))
+    let found: SmallVec<[_; 16]> =
+        arguments[1..].iter().map(|key| context.string(key).ok().flatten()).collect();
+    context.reserve(found.iter().flatten().map(|string| string.len() as usize))?;
+    Ok(Value::Array(found.iter().map(|string| bulk_or_null(string.as_ref())).collect()))
 }
 
 pub(crate) fn mset(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {

@@ -10,8 +10,8 @@
 //! - A key ends at its expiry, where Redis lets it live for the rest of that millisecond; `SET` with an expiry in the past
 //!   deletes the key at once.
 //! - Error texts repeat at most 128 bytes of what the client sent.
-//! - The glob matcher takes time in proportion to key times pattern, and knows no pattern that makes it slower.
-//! - Cursors of `SCAN` differ, and `RANDOMKEY` picks differently.
+//! - Glob patterns that cannot be matched in linear time are refused (`glob::Pattern`).
+//! - Cursors of `SCAN` differ.
 //! - Scores are written with as few digits as read back the same, as Redis 7.2 does; -0 is 0. An empty bound of a range by score
 //!   (`(`) is an error, where Redis takes it for 0. `ZRANGEBYLEX` over members with different scores is by member alone.
 //! - Hashes, sets and sorted sets give their elements in an order of their own where Redis promises none.
@@ -41,6 +41,7 @@ pub(crate) mod lcs;
 pub(crate) mod list;
 pub(crate) mod many;
 mod random;
+mod repeats;
 pub(crate) mod scan;
 pub(crate) mod set;
 pub(crate) mod sort;

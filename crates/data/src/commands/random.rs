@@ -8,6 +8,7 @@ use resp::Value;
 use super::is_word;
 use super::scan::spread;
 use crate::collection::Element;
+use crate::context::Context;
 use crate::errors;
 use crate::number::parse_integer;
 use crate::view::{FoundCollection, Lots};
@@ -55,18 +56,37 @@ impl Draws {
     }
 }
 
+/// Draws elements for a reply, in which each takes `size` bytes.
+///
+/// # Errors
+/// The reply would be too large. Nothing was copied.
+pub(super) fn draws_for_reply<'a>(
+    context: &Context<'_>,
+    found: &FoundCollection<'a>,
+    count: Draws,
+    size: impl Fn(&Element<'_>) -> usize,
+) -> Result<Vec<Element<'a>>, Value> {
+    if let Draws::Any(count) = count
+        && Lots::of(found).costs_more_than_all(count)
+    {
+        // The draws follow from the seed, so they can be measured first and made again.
+        let all: Vec<_> = found.elements().collect();
+        let rank = |index| (chance(context.seed, index) % all.len().max(1) as u64) as usize;
+        let drawn = || (0..count).filter_map(|index| all.get(rank(index)));
+        context.reserve(drawn().map(size))?;
+        return Ok(drawn().copied().collect());
+    }
+    let drawn = draws(found, count, context.seed);
+    context.reserve(drawn.iter().map(size))?;
+    Ok(drawn)
+}
+
 /// Draws elements of a collection that has some.
 pub(super) fn draws<'a>(found: &FoundCollection<'a>, count: Draws, seed: u64) -> Vec<Element<'a>> {
     let chance = |index| chance(seed, index);
     let lots = Lots::of(found);
     match count {
         Draws::One => lots.draw(chance(0)).into_iter().collect(),
-        Draws::Any(count) if lots.costs_more_than_all(count) => {
-            let all: Vec<_> = found.elements().collect();
-            (0..count)
-                .filter_map(|index| all.get((chance(index) % all.len().max(1) as u64) as usize).copied())
-                .collect()
-        }
         Draws::Any(count) => (0..count).filter_map(|index| lots.draw(chance(index))).collect(),
         Draws::Different(count) if count >= found.len() as u64 => found.elements().collect(),
         Draws::Different(count) if lots.costs_more_than_all(count) => {

@@ -11,7 +11,7 @@ use super::{integer, is_word};
 use crate::collection::{Element, Kind};
 use crate::context::{Context, Key};
 use crate::errors;
-use crate::glob;
+use crate::glob::Pattern;
 use crate::route::Home;
 use crate::slot::SLOTS;
 use crate::table::{HASH_BITS, Position, first_position, slot_of};
@@ -56,7 +56,7 @@ pub(crate) fn parse_cursor(argument: &[u8]) -> Result<(Home, Position), Value> {
 }
 
 struct Options<'a> {
-    pattern: Option<&'a Bytes>,
+    pattern: Option<Pattern>,
     count: usize,
     type_name: Option<&'a Bytes>,
 }
@@ -67,7 +67,7 @@ impl<'a> Options<'a> {
         for pair in arguments.chunks(2) {
             let [word, value] = pair else { return Err(errors::SYNTAX) };
             match () {
-                () if is_word(word, "MATCH") => options.pattern = Some(value),
+                () if is_word(word, "MATCH") => options.pattern = Some(Pattern::parse(value)?),
                 () if is_word(word, "TYPE") => options.type_name = Some(value),
                 () if is_word(word, "COUNT") => {
                     let count = integer(value)?;
@@ -82,7 +82,7 @@ impl<'a> Options<'a> {
 
     fn takes(&self, key: Key<'_>, context: &Context<'_>) -> bool {
         let is_type = |name| context.type_name(key.key).is_some_and(|own| is_word(name, own));
-        self.pattern.is_none_or(|pattern| glob::matches(pattern, key.key))
+        self.pattern.as_ref().is_none_or(|pattern| pattern.matches(key.key))
             && self.type_name.is_none_or(is_type)
     }
 }
@@ -108,9 +108,9 @@ pub(crate) fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Val
 }
 
 pub(crate) fn keys(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    let mut keys = Vec::new();
+    let (pattern, mut keys) = (Pattern::parse(&arguments[1])?, Vec::new());
     for (_, key) in context.keys_from(0) {
-        if glob::matches(&arguments[1], key.key) {
+        if pattern.matches(key.key) {
             give(context, key, &mut keys);
         }
     }
@@ -119,7 +119,7 @@ pub(crate) fn keys(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Val
 
 pub(crate) fn randomkey(context: &mut Context<'_>, _: &[Bytes]) -> Result<Value, Value> {
     for draw in 0..DRAWS {
-        match context.key_at_rank(spread(context.seed.wrapping_add(draw))) {
+        match context.key_at_rank(spread(spread(context.seed).wrapping_add(draw))) {
             Some(key) if !key.is_expired(context.now_ms) => return Ok(Value::Bulk(key.to_bytes())),
             Some(_) => {}
             None => return Ok(Value::Null),
@@ -185,7 +185,7 @@ pub(super) fn element_scan(
     let (elements, next) = found.scan(cursor, options.count);
     let mut out = Vec::new();
     for element in elements {
-        if options.pattern.is_none_or(|pattern| glob::matches(pattern, element.name)) {
+        if options.pattern.as_ref().is_none_or(|pattern| pattern.matches(element.name)) {
             put(element, &mut out);
         }
     }
@@ -193,7 +193,7 @@ pub(super) fn element_scan(
 }
 
 /// Seeds that follow one another give ranks that do not (the mixing function of SplitMix64).
-pub(super) fn spread(seed: u64) -> u64 {
+pub(crate) fn spread(seed: u64) -> u64 {
     let mixed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use resp::Value;
 
 use super::edit::{Edit, keep, store};
-use super::random::{Draws, draws, shuffled};
+use super::random::{Draws, draws, draws_for_reply, shuffled};
+use super::repeats::distinct;
 use super::scan::element_scan;
 use super::{integer, is_word};
 use crate::collection::{Element, Kind};
@@ -95,8 +96,8 @@ pub(crate) fn srandmember(context: &mut Context<'_>, arguments: &[Bytes]) -> Res
     }
     let (count, _) = Draws::parse(&arguments[2..], None)?;
     let Some(found) = context.collection(&arguments[1], Kind::Set)? else { return Ok(count.of_nothing()) };
-    let drawn = draws(&found, count, context.seed).into_iter();
-    let mut members = drawn.take_while(|element| context.has_room(element.name.len())).map(member);
+    let drawn = draws_for_reply(context, &found, count, |element| element.name.len())?;
+    let mut members = drawn.into_iter().map(member);
     Ok(if count == Draws::One {
         members.next().unwrap_or(Value::Null)
     } else {
@@ -191,8 +192,12 @@ fn store_sets(context: &mut Context<'_>, arguments: &[Bytes], algebra: Algebra) 
 /// The members of what is made of the sets in `keys`.
 fn of_sets<'a>(context: &mut Context<'a>, keys: &[Bytes], algebra: Algebra) -> Result<BTreeSet<&'a [u8]>> {
     let mut sets = Vec::with_capacity(keys.len());
-    for key in keys {
-        sets.push(context.collection(key, Kind::Set)?);
+    let (first, others) = keys.split_at(keys.len().min(1));
+    for key in first.iter().chain(distinct(others)) {
+        let set = context.collection(key, Kind::Set)?;
+        if set.is_some() || sets.is_empty() || algebra == Algebra::Intersection {
+            sets.push(set);
+        }
     }
     let members = |set: &Option<FoundCollection<'a>>| -> BTreeSet<&'a [u8]> {
         set.iter().flat_map(FoundCollection::elements).map(|element| element.name).collect()

@@ -3,6 +3,7 @@
 //! `BY` and `GET` name those by a pattern, in which the element takes the place of the star. A command is carried out where its key lives, so they have to
 //! live there, too, whatever the elements are: [`route`](crate::route) asks for their [`beginnings`].
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use resp::Value;
 use super::edit::store;
 use super::{integer, is_word, list};
 use crate::collection::{Element, Kind};
-use crate::context::Context;
+use crate::context::{Context, MOST_BYTES};
 use crate::errors;
 use crate::number::Decimal;
 use crate::view::Found;
@@ -107,7 +108,7 @@ pub(crate) fn sort_ro(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
 struct Entry<'a> {
     element: &'a [u8],
     number: f64,
-    text: Option<Bytes>,
+    text: Option<Cow<'a, [u8]>>,
 }
 
 /// What is given for the elements of a key.
@@ -133,37 +134,42 @@ fn sorted(context: &mut Context<'_>, key: &Bytes, options: &Options<'_>) -> Resu
     }
     let (start, count) = options.limit.unwrap_or((0, -1));
     let count = usize::try_from(count).unwrap_or(usize::MAX);
-    let chosen = elements.into_iter().skip(start.max(0) as usize).take(count);
-    let mut given = Vec::new();
+    let chosen: Vec<_> = elements.into_iter().skip(start.max(0) as usize).take(count).collect();
     let itself = Bytes::from_static(b"#");
     let patterns: &[&Bytes] = if options.get.is_empty() { &[&itself] } else { &options.get };
-    for element in chosen {
-        for pattern in patterns {
-            let value = match &pattern[..] {
-                b"#" => Some(Bytes::copy_from_slice(element)),
-                _ => look_up(context, pattern, element),
-            };
-            // A few patterns may be asked for many elements, and nothing takes room, too.
-            if !context.has_room(size_of::<Value>() + value.as_ref().map_or(0, Bytes::len)) {
-                return Err(errors::REPLY_TOO_LARGE);
-            }
-            given.push(value.map_or(Value::Null, Value::Bulk));
-        }
+    // A few patterns may be asked for many elements, and nothing takes room, too.
+    context.reserve([chosen.len().saturating_mul(patterns.len() * size_of::<Value>())])?;
+    let pairs = || chosen.iter().flat_map(|element| patterns.iter().map(move |pattern| (*pattern, *element)));
+    check_names(pairs().filter(|(pattern, _)| *pattern != "#"))?;
+    for (pattern, element) in pairs() {
+        let length = get(context, pattern, element).map(|value| value.len());
+        context.reserve(length)?;
     }
-    Ok(given)
+    let bulk = |value: Cow<'_, [u8]>| Value::Bulk(Bytes::copy_from_slice(&value));
+    Ok(pairs().map(|(pattern, element)| get(context, pattern, element).map_or(Value::Null, bulk)).collect())
+}
+
+/// Each look-up puts the name of a key together from a pattern and an element, which both may be long.
+fn check_names<'p, 'e>(pairs: impl Iterator<Item = (&'p Bytes, &'e [u8])>) -> Result<()> {
+    let bytes: usize = pairs.map(|(pattern, element)| pattern.len() + element.len()).sum();
+    if bytes > 2 * MOST_BYTES { Err(errors::TOO_MANY_REPEATS) } else { Ok(()) }
+}
+
+/// What `GET pattern` gives for an element.
+fn get<'a>(context: &mut Context<'a>, pattern: &Bytes, element: &'a [u8]) -> Option<Cow<'a, [u8]>> {
+    if pattern == "#" { Some(Cow::Borrowed(element)) } else { look_up(context, pattern, element) }
 }
 
 fn in_order<'a>(
-    context: &mut Context<'_>,
+    context: &mut Context<'a>,
     elements: Vec<&'a [u8]>,
     options: &Options<'_>,
 ) -> Result<Vec<&'a [u8]>> {
+    check_names(options.by.into_iter().flat_map(|by| elements.iter().map(move |element| (by, *element))))?;
     let mut entries = Vec::with_capacity(elements.len());
     for element in elements {
         let by = options.by.map(|pattern| look_up(context, pattern, element));
-        if !context.has_room(by.iter().flatten().map(Bytes::len).sum()) {
-            return Err(errors::REPLY_TOO_LARGE);
-        }
+        context.reserve(by.iter().flatten().map(|text| text.len()))?;
         let number = match &by {
             _ if options.as_texts => 0.0,
             None => number(element)?,
@@ -194,16 +200,16 @@ fn number(text: &[u8]) -> Result<f64> {
 }
 
 /// The string in the key that a pattern names for an element, or the field of a hash (`key_*->field`).
-fn look_up(context: &mut Context<'_>, pattern: &Bytes, element: &[u8]) -> Option<Bytes> {
+fn look_up<'a>(context: &mut Context<'a>, pattern: &Bytes, element: &[u8]) -> Option<Cow<'a, [u8]>> {
     let star = memchr::memchr(STAR, pattern)?;
     let (before, after) = (&pattern[..star], &pattern[star + 1..]);
     let arrow = memmem::find(after, b"->").filter(|arrow| arrow + 2 < after.len());
     let (after, field) = arrow.map_or((after, None), |arrow| (&after[..arrow], Some(&after[arrow + 2..])));
     let key = Bytes::from([before, element, after].concat());
     match (context.find(&key)?, field) {
-        (Found::String(string), None) => Some(string.to_bytes()),
+        (Found::String(string), None) => Some(string.bytes()),
         (Found::Collection(hash), Some(field)) if hash.kind == Kind::Hash => {
-            hash.get(field).map(Bytes::copy_from_slice)
+            hash.get(field).map(Cow::Borrowed)
         }
         _ => None,
     }

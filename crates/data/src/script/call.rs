@@ -10,10 +10,10 @@ use resp::{DOUBLE_BYTES, Value, format_double};
 use super::meter::Meter;
 use super::sent::Sent;
 use super::{MOST_BYTES, convert};
-use crate::Command;
 use crate::command::{Kind, access};
 use crate::prepare::Together;
 use crate::route::{self, Home};
+use crate::{Command, errors};
 
 /// What a command costs, in steps.
 const STEPS: u64 = 50;
@@ -42,6 +42,7 @@ pub struct Caller<'c, 'v> {
     meter: &'c Meter,
     /// What is to be said in channels once all is done.
     said: Vec<Value>,
+    said_bytes: usize,
     /// Why the script cannot go on, whatever it does about errors.
     fatal: Rc<RefCell<Option<Value>>>,
 }
@@ -49,7 +50,7 @@ pub struct Caller<'c, 'v> {
 impl<'c, 'v> Caller<'c, 'v> {
     /// Of a script that was given this.
     pub fn new(together: &'c mut Together<'v>, given: &'c Given<'c>, meter: &'c Meter) -> Caller<'c, 'v> {
-        Caller { together, given, meter, said: Vec::new(), fatal: Rc::default() }
+        Caller { together, given, meter, said: Vec::new(), said_bytes: 0, fatal: Rc::default() }
     }
 
     /// Where it will be said.
@@ -102,6 +103,10 @@ impl<'c, 'v> Caller<'c, 'v> {
             return Ok(self.answer_here(row.name, &arguments));
         }
         if let ("publish" | "spublish", true) = (row.name, self.given.may_say) {
+            self.said_bytes += arguments[1].len() + arguments[2].len();
+            if self.said_bytes > MOST_BYTES {
+                return Err(Value::error("ERR the script publishes more than 64 MB, nothing was done"));
+            }
             let [channel, text] = [1, 2].map(|at| Value::Bulk(arguments[at].clone()));
             self.said.push(Value::Array(vec![
                 Value::Integer((row.name == "spublish").into()),
@@ -168,6 +173,7 @@ impl<'c, 'v> Caller<'c, 'v> {
                 // Those who take it for the name of something want another one each time.
                 Value::bulk((time_ms % 1000 * 1000 + self.together.sequence() % 1000).to_string()),
             ]),
+            ("ping", _) if arguments.len() > 2 => errors::wrong_arity(name),
             (_, Some(text)) => Value::Bulk(text.clone()),
             _ => Value::Simple("PONG".into()),
         }
@@ -182,6 +188,8 @@ fn argument(word: &mlua::Value) -> Option<Bytes> {
     match word {
         mlua::Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
         mlua::Value::Integer(number) => Some(Bytes::from(number.to_string())),
+        // Not "-0", which commands do not take for an integer.
+        mlua::Value::Number(0.0) => Some(Bytes::from_static(b"0")),
         mlua::Value::Number(number) => {
             let mut room = [0; DOUBLE_BYTES];
             Some(Bytes::copy_from_slice(format_double(*number, &mut room).as_bytes()))

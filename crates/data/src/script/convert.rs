@@ -6,6 +6,7 @@ use mlua::Lua;
 use resp::{DOUBLE_BYTES, Value, format_double};
 
 use super::meter::Meter;
+use crate::context::UNMEASURED_BYTES;
 use crate::errors;
 
 /// How deep tables may lie in each other; one may hold itself.
@@ -105,21 +106,54 @@ fn to_lua_of_resp3(lua: &Lua, reply: &Value, meter: &Meter) -> mlua::Result<Opti
 /// # Errors
 /// It is too much, or too deep.
 pub fn to_reply(value: &mlua::Value, meter: &Meter) -> Result<Value, Value> {
-    let mut bytes = 0;
-    reply_within(value, DEEPEST, &mut bytes, meter)
+    let mut strings = Strings { bytes: 0, kept_bytes: UNMEASURED_BYTES, is_complete: true };
+    let reply = reply_within(value, DEEPEST, &mut strings, meter)?;
+    if strings.is_complete {
+        return Ok(reply);
+    }
+    reply_within(value, DEEPEST, &mut Strings { bytes: 0, kept_bytes: usize::MAX, ..strings }, meter)
 }
 
-fn reply_within(value: &mlua::Value, depth: usize, bytes: &mut usize, meter: &Meter) -> Result<Value, Value> {
+/// The strings of a reply so far. One long string may stand in many places of a table.
+struct Strings {
+    bytes: usize,
+    /// Strings beyond this are only measured.
+    kept_bytes: usize,
+    /// None was left out.
+    is_complete: bool,
+}
+
+impl Strings {
+    /// Counts a string, and returns what is to be copied of it.
+    fn take<'t>(&mut self, text: &'t [u8], meter: &Meter) -> Result<&'t [u8], Value> {
+        let is_kept = self.bytes <= self.kept_bytes;
+        self.is_complete &= is_kept;
+        self.bytes += text.len();
+        if self.bytes > MOST_BYTES {
+            return Err(errors::REPLY_TOO_LARGE);
+        }
+        let text = if is_kept { text } else { &[] };
+        meter.spend(text.len() as u64 / 64).map_err(|reason| Value::error(format!("ERR {reason}")))?;
+        Ok(text)
+    }
+
+    /// The same for a string that is sent as one line.
+    fn take_line(&mut self, text: &mlua::LuaString, meter: &Meter) -> Result<String, Value> {
+        Ok(String::from_utf8_lossy(self.take(&text.as_bytes(), meter)?).replace(['\r', '\n'], " "))
+    }
+}
+
+fn reply_within(
+    value: &mlua::Value,
+    depth: usize,
+    strings: &mut Strings,
+    meter: &Meter,
+) -> Result<Value, Value> {
     // A table may stand in many places of another one.
     meter.spend(1).map_err(|reason| Value::error(format!("ERR {reason}")))?;
     let table = match value {
         mlua::Value::String(text) => {
-            let text = text.as_bytes();
-            *bytes += text.len();
-            return match *bytes > MOST_BYTES {
-                true => Err(errors::REPLY_TOO_LARGE),
-                false => Ok(Value::Bulk(Bytes::copy_from_slice(&text))),
-            };
+            return Ok(Value::Bulk(Bytes::copy_from_slice(strings.take(&text.as_bytes(), meter)?)));
         }
         mlua::Value::Integer(number) => return Ok(Value::Integer(*number)),
         mlua::Value::Number(number) => return Ok(Value::Integer(*number as i64)),
@@ -133,22 +167,18 @@ fn reply_within(value: &mlua::Value, depth: usize, bytes: &mut usize, meter: &Me
     };
     for name in ["err", "ok"] {
         let Ok(mlua::Value::String(text)) = table.raw_get::<mlua::Value>(name) else { continue };
-        *bytes += text.as_bytes().len();
-        if *bytes > MOST_BYTES {
-            return Err(errors::REPLY_TOO_LARGE);
-        }
-        let text = text.to_string_lossy().replace(['\r', '\n'], " ");
+        let text = strings.take_line(&text, meter)?;
         return Ok(if name == "err" { Value::error(text) } else { Value::Simple(text.into()) });
     }
     let is_list = !matches!(table.raw_get::<mlua::Value>(1), Ok(mlua::Value::Nil));
-    if !is_list && let Some(reply) = reply_of_resp3(table, depth, bytes, meter)? {
+    if !is_list && let Some(reply) = reply_of_resp3(table, depth, strings, meter)? {
         return Ok(reply);
     }
     let mut values = Vec::new();
     for place in 1.. {
         match table.raw_get::<mlua::Value>(place) {
             Ok(mlua::Value::Nil) | Err(_) => break,
-            Ok(value) => values.push(reply_within(&value, depth, bytes, meter)?),
+            Ok(value) => values.push(reply_within(&value, depth, strings, meter)?),
         }
     }
     Ok(Value::Array(values))
@@ -158,7 +188,7 @@ fn reply_within(value: &mlua::Value, depth: usize, bytes: &mut usize, meter: &Me
 fn reply_of_resp3(
     table: &mlua::Table,
     depth: usize,
-    bytes: &mut usize,
+    strings: &mut Strings,
     meter: &Meter,
 ) -> Result<Option<Value>, Value> {
     let field = |name: &str| table.raw_get::<mlua::Value>(name).unwrap_or(mlua::Value::Nil);
@@ -168,31 +198,34 @@ fn reply_of_resp3(
         _ => {}
     }
     if let mlua::Value::Table(map) = field("map") {
+        // Going through a table takes time even if all its entries were removed.
+        meter.look();
         let mut pairs = Vec::new();
         for pair in map.pairs::<mlua::Value, mlua::Value>() {
             let Ok((name, value)) = pair else { break };
-            let name = reply_within(&name, depth, bytes, meter)?;
-            pairs.push((name, reply_within(&value, depth, bytes, meter)?));
+            let name = reply_within(&name, depth, strings, meter)?;
+            pairs.push((name, reply_within(&value, depth, strings, meter)?));
         }
         return Ok(Some(Value::Map(pairs)));
     }
     if let mlua::Value::Table(set) = field("set") {
+        meter.look();
         let mut members = Vec::new();
         for pair in set.pairs::<mlua::Value, mlua::Value>() {
             let Ok((member, _)) = pair else { break };
-            members.push(reply_within(&member, depth, bytes, meter)?);
+            members.push(reply_within(&member, depth, strings, meter)?);
         }
         return Ok(Some(Value::Set(members)));
     }
     if let mlua::Value::String(digits) = field("big_number") {
-        let digits = digits.to_string_lossy().replace(['\r', '\n'], " ");
+        let digits = strings.take_line(&digits, meter)?;
         return Ok(Some(Value::BigNumber(digits.into())));
     }
     let mlua::Value::Table(verbatim) = field("verbatim_string") else { return Ok(None) };
     let part = |name: &str| verbatim.raw_get::<Option<mlua::LuaString>>(name).ok().flatten();
     let (Some(text), Some(format)) = (part("string"), part("format")) else { return Ok(None) };
     let Ok(format) = <[u8; 3]>::try_from(&*format.as_bytes()) else { return Ok(None) };
-    match reply_within(&mlua::Value::String(text), depth, bytes, meter)? {
+    match reply_within(&mlua::Value::String(text), depth, strings, meter)? {
         Value::Bulk(text) => Ok(Some(Value::Verbatim(format, text))),
         _ => Ok(None),
     }
@@ -204,6 +237,8 @@ pub fn text_of(value: &mlua::Value) -> String {
         mlua::Value::String(text) => text.to_string_lossy(),
         mlua::Value::Integer(number) => number.to_string(),
         mlua::Value::Number(number) => number.to_string(),
+        mlua::Value::Nil => "nil".into(),
+        mlua::Value::Boolean(is_so) => is_so.to_string(),
         mlua::Value::Error(error) => super::told(error),
         other => format!("the script has failed with a {}", other.type_name()),
     }

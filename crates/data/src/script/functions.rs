@@ -60,7 +60,10 @@ impl<'t> FirstLine<'t> {
         let mut words = line.split_ascii_whitespace();
         let engine = words.next().unwrap_or_default();
         if !engine.eq_ignore_ascii_case("lua") {
-            return Err(Value::error(format!("ERR Engine '{engine}' not found: there is lua")));
+            return Err(Value::error(match line.contains("name=") {
+                true => format!("ERR Engine '{engine}' not found: there is lua"),
+                false => format!("ERR Unexpected engine in script shebang: #!{engine}"),
+            }));
         }
         let mut line = FirstLine { is_there: true, ..FirstLine::default() };
         for word in words {

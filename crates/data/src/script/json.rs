@@ -169,7 +169,7 @@ impl<'r> Reader<'r> {
                 self.at = self.text.len();
                 return self.fail("string end");
             };
-            self.meter.spend(end as u64 / 64).map_err(mlua::Error::runtime)?;
+            self.meter.spend_bytes(end)?;
             self.at += end + 1;
             let is_end = rest[end] == b'"';
             if is_end && made.is_empty() {
@@ -227,6 +227,7 @@ impl<'r> Reader<'r> {
     fn number(&mut self) -> mlua::Result<Value> {
         let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.');
         let length = self.text[self.at..].iter().take_while(is_part).count();
+        self.meter.spend_bytes(length)?;
         let text = std::str::from_utf8(&self.text[self.at..self.at + length]).unwrap_or_default();
         match number_of(text, self.settings.reads_invalid) {
             Some(number) => {
@@ -294,13 +295,7 @@ impl Writer<'_> {
                 }
                 Invalid::Null => self.out.extend_from_slice(b"null"),
             },
-            Value::String(text) if self.out.len() + text.as_bytes().len() > MOST_BYTES => {
-                return fail("so much: it would be longer than 32 MB");
-            }
-            Value::String(text) => {
-                self.meter.spend(text.as_bytes().len() as u64 / 4).map_err(mlua::Error::runtime)?;
-                write_text(&text.as_bytes(), &mut self.out);
-            }
+            Value::String(text) => self.write_text(&text.as_bytes())?,
             Value::Table(table) => {
                 let Some(depth) = depth.checked_sub(1) else { return fail("tables that lie so deep") };
                 return match self.length_of(table)? {
@@ -313,6 +308,21 @@ impl Writer<'_> {
         Ok(())
     }
 
+    fn write_text(&mut self, text: &[u8]) -> mlua::Result<()> {
+        let mut left = text.len();
+        self.out.push(b'"');
+        for chunk in text.chunks(4096) {
+            if self.out.len() + left > MOST_BYTES {
+                return fail("so much: it would be longer than 32 MB");
+            }
+            self.meter.spend(chunk.len() as u64 / 4).map_err(mlua::Error::runtime)?;
+            escape(chunk, &mut self.out);
+            left -= chunk.len();
+        }
+        self.out.push(b'"');
+        Ok(())
+    }
+
     fn write_number(&mut self, number: f64) {
         self.out.extend_from_slice(written(number, self.settings.digits).as_bytes());
     }
@@ -320,7 +330,10 @@ impl Writer<'_> {
     /// How long a list it is; `None`: it is none. One that is full of holes is an error, as with the module.
     fn length_of(&self, table: &mlua::Table) -> mlua::Result<Option<usize>> {
         let (mut longest, mut count) = (0, 0usize);
+        // Going through a table takes time even if all its entries were removed.
+        self.meter.look();
         for pair in table.pairs::<Value, Value>() {
+            self.meter.spend(1).map_err(mlua::Error::runtime)?;
             let place = match pair?.0 {
                 Value::Integer(place) if place > 0 => place as usize,
                 _ => return Ok(None),
@@ -356,7 +369,7 @@ impl Writer<'_> {
                 self.out.push(b',');
             }
             match &name {
-                Value::String(text) => write_text(&text.as_bytes(), &mut self.out),
+                Value::String(text) => self.write_text(&text.as_bytes())?,
                 Value::Integer(_) | Value::Number(_) => {
                     self.out.push(b'"');
                     self.write(&name, depth)?;
@@ -388,9 +401,8 @@ fn written(number: f64, digits: usize) -> String {
     format!("{}e{sign}{:02}", without_zeros(mantissa), exponent.abs())
 }
 
-fn write_text(text: &[u8], out: &mut Vec<u8>) {
+fn escape(text: &[u8], out: &mut Vec<u8>) {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    out.push(b'"');
     for byte in text {
         match byte {
             b'"' | b'\\' | b'/' => out.extend_from_slice(&[b'\\', *byte]),
@@ -406,5 +418,4 @@ fn write_text(text: &[u8], out: &mut Vec<u8>) {
             _ => out.push(*byte),
         }
     }
-    out.push(b'"');
 }

@@ -4,17 +4,21 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::rc::Rc;
 
-use mlua::{Either, FromLuaMulti, IntoLua, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value, Variadic};
+use mlua::{Either, FromLuaMulti, IntoLua, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 use sha1::{Digest, Sha1};
 
 use super::json::{Invalid, Settings};
 use super::meter::Meter;
 use super::pattern::{Capture, Matcher};
-use super::{MOST_BYTES, convert, functions, json, msgpack, packed};
+use super::{MOST_BYTES, convert, functions, json, msgpack, packed, random, watch_closely_if_large};
 
 /// As [`Sha1`] names a script.
 pub fn sha1_hex(text: &[u8]) -> String {
-    Sha1::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
+    hexadecimal(&Sha1::digest(text))
+}
+
+fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// What `prelude.lua` is given. `settings` are those of `cjson`.
@@ -28,7 +32,7 @@ pub fn host(lua: &Lua, meter: &Rc<Meter>, settings: &Rc<Cell<Settings>>) -> mlua
     };
     host.set("repeated", lua.create_function(repeated)?)?;
     host.set("redis", redis(lua, meter)?)?;
-    host.set("bit", bits(lua)?)?;
+    host.set("bit", bits(lua, meter)?)?;
     host.set("cjson", json_of(lua, meter, settings)?)?;
     host.set("cmsgpack", cmsgpack(lua, meter)?)?;
     host.set("struct", structs(lua, meter)?)?;
@@ -39,7 +43,10 @@ pub fn host(lua: &Lua, meter: &Rc<Meter>, settings: &Rc<Cell<Settings>>) -> mlua
     let go_on = move |_: &Lua, ()| spent.spend(1).map_err(mlua::Error::runtime);
     host.set("go_on", lua.create_function(go_on)?)?;
     let own = meter.clone();
-    let spend = move |_: &Lua, steps: f64| own.spend(steps as u64).map_err(mlua::Error::runtime);
+    let spend = move |lua: &Lua, steps: f64| {
+        watch_closely_if_large(lua, &own)?;
+        own.spend(steps as u64).map_err(mlua::Error::runtime)
+    };
     host.set("spend", lua.create_function(spend)?)?;
     let own = meter.clone();
     let next = move |lua: &Lua, (text, pattern, place): (LuaString, LuaString, Option<usize>)| {
@@ -47,30 +54,56 @@ pub fn host(lua: &Lua, meter: &Rc<Meter>, settings: &Rc<Cell<Settings>>) -> mlua
     };
     host.set("next_match", lua.create_function(next)?)?;
     let own = meter.clone();
-    let random = move |_: &Lua, (first, last): (Option<f64>, Option<f64>)| draw(&own.chance, first, last);
-    host.set("random", lua.create_function(random)?)?;
+    let draw = move |lua: &Lua, arguments: MultiValue| random::draw(lua, &own, &arguments);
+    host.set("random", lua.create_function(draw)?)?;
     let own = meter.clone();
-    let seed = move |_: &Lua, seed: f64| {
-        own.chance.set(seed as i64 as u64);
-        Ok(())
-    };
+    let seed = move |lua: &Lua, arguments: MultiValue| random::seed(lua, &own, &arguments);
     host.set("randomseed", lua.create_function(seed)?)?;
     Ok(host)
 }
 
-/// `math.random`
-fn draw(state: &Cell<u64>, first: Option<f64>, last: Option<f64>) -> mlua::Result<f64> {
-    state.set(state.get().wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f));
-    let part = (state.get() >> 11) as f64 / (1u64 << 53) as f64;
-    let (first, last) = match (first, last) {
-        (None, _) => return Ok(part),
-        (Some(last), None) => (1.0, last),
-        (Some(first), Some(last)) => (first, last),
+/// An argument of the function `name` as a number. Converting a long string counts as work.
+pub fn number_argument(
+    lua: &Lua,
+    meter: &Meter,
+    arguments: &MultiValue,
+    index: usize,
+    name: &str,
+) -> mlua::Result<f64> {
+    let number = match arguments.get(index) {
+        Some(Value::Integer(number)) => Some(*number as f64),
+        Some(Value::Number(number)) => Some(*number),
+        Some(Value::String(text)) => {
+            meter.spend_bytes(text.as_bytes().len())?;
+            lua.coerce_number(Value::String(text.clone()))?
+        }
+        _ => None,
     };
-    if first > last {
-        return Err(mlua::Error::runtime("bad argument to 'random' (interval is empty)"));
+    number.ok_or_else(|| {
+        let (position, found) = (index + 1, arguments.get(index).map_or("no value", Value::type_name));
+        mlua::Error::runtime(format!("bad argument #{position} to '{name}' (number expected, got {found})"))
+    })
+}
+
+/// `redis.error_reply` and `redis.status_reply`: a table with the one field `name`.
+fn single_field_reply(lua: &Lua, name: &str, arguments: &MultiValue) -> mlua::Result<Table> {
+    let (Some(Value::String(text)), 1) = (arguments.front(), arguments.len()) else {
+        return lua.create_table_from([("err", "ERR wrong number or type of arguments")]);
+    };
+    if name != "err" {
+        return lua.create_table_from([(name, text)]);
     }
-    Ok((part * (last - first + 1.0)).floor() + first)
+    // An error begins with its code; a single word is the message.
+    let text = text.as_bytes();
+    let text = text.strip_prefix(b"-").unwrap_or(&text);
+    let (code, mut message) = match memchr::memchr(b' ', text) {
+        Some(space) => (&text[..space], &text[space + 1..]),
+        None => (&b"ERR"[..], text),
+    };
+    while let [b'\r' | b'\n', rest @ ..] | [rest @ .., b'\r' | b'\n'] = message {
+        message = rest;
+    }
+    lua.create_table_from([(name, lua.create_string([code, b" ", message].concat())?)])
 }
 
 fn redis(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
@@ -83,24 +116,28 @@ fn redis(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     {
         redis.set(name, value)?;
     }
+    // The version that clients are told.
+    redis.set("REDIS_VERSION", "7.4.0")?;
+    redis.set("REDIS_VERSION_NUM", 0x07_04_00)?;
+    // As in Redis outside its debugger.
+    redis.set("breakpoint", lua.create_function(|_, ()| Ok(false))?)?;
+    redis.set("debug", lua.create_function(|_, ()| Ok(()))?)?;
     let single = |name: &'static str| {
-        lua.create_function(move |lua, text: LuaString| {
-            let reply = lua.create_table_with_capacity(0, 1)?;
-            let text = text.as_bytes();
-            let text = if name == "err" { text.strip_prefix(b"-").unwrap_or(&text) } else { &text };
-            reply.raw_set(name, lua.create_string(text)?)?;
-            Ok(reply)
-        })
+        lua.create_function(move |lua, arguments: MultiValue| single_field_reply(lua, name, &arguments))
     };
     redis.set("error_reply", single("err")?)?;
     redis.set("status_reply", single("ok")?)?;
     let own = meter.clone();
     let hash = move |_: &Lua, text: LuaString| {
-        own.spend(text.as_bytes().len() as u64).map_err(mlua::Error::runtime)?;
-        Ok(sha1_hex(&text.as_bytes()))
+        let mut hash = Sha1::new();
+        for chunk in text.as_bytes().chunks(64 << 10) {
+            own.spend(chunk.len() as u64).map_err(mlua::Error::runtime)?;
+            hash.update(chunk);
+        }
+        Ok(hexadecimal(&hash.finalize()))
     };
     redis.set("sha1hex", lua.create_function(hash)?)?;
-    redis.set("log", lua.create_function(|_, _: Variadic<Value>| Ok(()))?)?;
+    redis.set("log", lua.create_function(|_, ()| Ok(()))?)?;
     // What a script changes goes to other replicas, and not the script: nothing is to be chosen.
     redis.set("replicate_commands", lua.create_function(|_, ()| Ok(true))?)?;
     redis.set("set_repl", lua.create_function(|_, _: Value| Ok(()))?)?;
@@ -117,17 +154,18 @@ fn redis(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
 }
 
 /// Numbers of 32 bits with a sign, as those of LuaJIT's module.
-fn bits(lua: &Lua) -> mlua::Result<Table> {
+fn bits(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     fn bits_of(number: f64) -> u32 {
         number.round_ties_even().rem_euclid(4_294_967_296.0) as u32
     }
     let bit = lua.create_table()?;
-    let all = |join: fn(u32, u32) -> u32| {
-        lua.create_function(move |_, numbers: Variadic<f64>| {
-            let joined = numbers.iter().copied().map(bits_of).reduce(join);
-            joined
-                .map(|bits| bits as i32)
-                .ok_or_else(|| mlua::Error::runtime("bad argument #1 (number expected)"))
+    let all = |name: &'static str, join: fn(u32, u32) -> u32| {
+        let meter = meter.clone();
+        lua.create_function(move |lua, arguments: MultiValue| {
+            let bits = |index| number_argument(lua, &meter, &arguments, index, name).map(bits_of);
+            let joined =
+                (1..arguments.len()).try_fold(bits(0)?, |all, index| bits(index).map(|one| join(all, one)));
+            Ok(joined? as i32)
         })
     };
     let moved = |shift: fn(u32, u32) -> u32| {
@@ -135,9 +173,9 @@ fn bits(lua: &Lua) -> mlua::Result<Table> {
             Ok(shift(bits_of(number), bits_of(by) & 31) as i32)
         })
     };
-    bit.set("band", all(|one, other| one & other)?)?;
-    bit.set("bor", all(|one, other| one | other)?)?;
-    bit.set("bxor", all(|one, other| one ^ other)?)?;
+    bit.set("band", all("band", |one, other| one & other)?)?;
+    bit.set("bor", all("bor", |one, other| one | other)?)?;
+    bit.set("bxor", all("bxor", |one, other| one ^ other)?)?;
     bit.set("lshift", moved(|bits, by| bits << by)?)?;
     bit.set("rshift", moved(|bits, by| bits >> by)?)?;
     bit.set("arshift", moved(|bits, by| ((bits as i32) >> by) as u32)?)?;
@@ -322,12 +360,14 @@ fn look(
     gives_places: bool,
 ) -> mlua::Result<MultiValue> {
     let (text, pattern) = (&*text.as_bytes(), &*pattern.as_bytes());
-    let from = match from.unwrap_or(1.0) {
+    let from = match from.map_or(1.0, f64::trunc) {
         from if from < 0.0 => (text.len() as f64 + from).max(0.0),
         from => (from - 1.0).clamp(0.0, text.len() as f64),
     } as usize;
-    let has_special = pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte));
-    if gives_places && (is_plain || !has_special) {
+    meter.spend_bytes(pattern.len())?;
+    let is_special =
+        |byte: &u8| matches!(byte, b'^' | b'$' | b'*' | b'+' | b'?' | b'.' | b'(' | b'[' | b'%' | b'-');
+    if gives_places && (is_plain || !pattern.iter().any(is_special)) {
         let found = memchr::memmem::find(&text[from..], pattern).map(|at| from + at);
         let looked_at = found.unwrap_or(text.len()) - from;
         meter.spend(looked_at as u64 / 64).map_err(mlua::Error::runtime)?;
@@ -346,7 +386,7 @@ fn look(
         values.extend([found.start + 1, found.end].map(number));
     }
     let whole = (!gives_places).then_some(found);
-    values.extend(captured(lua, text, &matcher, whole)?);
+    values.extend(captured(lua, meter, text, &matcher, whole)?);
     Ok(values.into())
 }
 
@@ -357,6 +397,7 @@ fn number(place: usize) -> Value {
 /// What the last match has remembered; if that is nothing, the `whole`.
 fn captured(
     lua: &Lua,
+    meter: &Meter,
     text: &[u8],
     matcher: &Matcher<'_>,
     whole: Option<Range<usize>>,
@@ -366,7 +407,10 @@ fn captured(
         return Ok(vec![lua.create_string(&text[whole])?.into_lua(lua)?]);
     }
     let value = |capture: &Capture| match capture {
-        Capture::Text(start, end) => lua.create_string(&text[*start..*end])?.into_lua(lua),
+        Capture::Text(start, end) => {
+            meter.spend_bytes(end - start)?;
+            lua.create_string(&text[*start..*end])?.into_lua(lua)
+        }
         Capture::Place(place) | Capture::Open(place) => Ok(number(place + 1)),
     };
     captures.iter().map(value).collect()
@@ -387,7 +431,7 @@ fn next_match(
         return Ok(MultiValue::new());
     };
     let next = found.end + usize::from(found.is_empty());
-    let captured = captured(lua, text, &matcher, Some(found))?;
+    let captured = captured(lua, meter, text, &matcher, Some(found))?;
     Ok([number(next)].into_iter().chain(captured).collect())
 }
 
@@ -415,8 +459,8 @@ fn substitute(
         let end = matcher.at(place).map_err(mlua::Error::runtime)?;
         if let Some(end) = end {
             count += 1;
-            let captures = || captured(lua, text, &matcher, Some(place..end));
-            replacement(lua, by, &text[place..end], &captures, &mut out)?;
+            let found = Match { text, whole: place..end, matcher: &matcher };
+            replacement(lua, meter, by, &found, &mut out)?;
         }
         match end.filter(|end| *end > place) {
             Some(end) => place = end,
@@ -437,59 +481,70 @@ fn substitute(
     Ok((lua.create_string(&out)?, count))
 }
 
+/// One match of `string.gsub`.
+struct Match<'m> {
+    text: &'m [u8],
+    whole: Range<usize>,
+    matcher: &'m Matcher<'m>,
+}
+
+/// Appends to the result of `string.gsub`, if the limits on time and memory allow it.
+fn append(meter: &Meter, out: &mut Vec<u8>, bytes: &[u8]) -> mlua::Result<()> {
+    if out.len() + bytes.len() > MOST_BYTES {
+        return Err(mlua::Error::runtime("resulting string too large"));
+    }
+    meter.spend_bytes(bytes.len())?;
+    out.extend_from_slice(bytes);
+    Ok(())
+}
+
 fn replacement(
     lua: &Lua,
+    meter: &Meter,
     by: &Value,
-    whole: &[u8],
-    captures: &dyn Fn() -> mlua::Result<Vec<Value>>,
+    found: &Match<'_>,
     out: &mut Vec<u8>,
 ) -> mlua::Result<()> {
+    let captures = || captured(lua, meter, found.text, found.matcher, Some(found.whole.clone()));
     let value = match by {
         Value::Table(table) => table.get(captures()?[0].clone())?,
         Value::Function(function) => function.call::<Value>(MultiValue::from(captures()?))?,
         other => {
             let by = lua.coerce_string(other.clone())?.ok_or_else(|| mlua::Error::runtime("no string"))?;
-            return fill_in(lua, &by.as_bytes(), whole, captures, out);
+            return fill_in(meter, &by.as_bytes(), found, out);
         }
     };
     match value {
-        Value::Nil | Value::Boolean(false) => out.extend_from_slice(whole),
+        Value::Nil | Value::Boolean(false) => append(meter, out, &found.text[found.whole.clone()]),
         value => match lua.coerce_string(value.clone())? {
-            Some(text) => out.extend_from_slice(&text.as_bytes()),
-            None => {
-                let text = format!("invalid replacement value (a {})", value.type_name());
-                return Err(mlua::Error::runtime(text));
-            }
+            Some(text) => append(meter, out, &text.as_bytes()),
+            None => Err(mlua::Error::runtime(format!("invalid replacement value (a {})", value.type_name()))),
         },
     }
-    Ok(())
 }
 
 /// `%1` is what was remembered first, `%0` is all.
-fn fill_in(
-    lua: &Lua,
-    by: &[u8],
-    whole: &[u8],
-    captures: &dyn Fn() -> mlua::Result<Vec<Value>>,
-    out: &mut Vec<u8>,
-) -> mlua::Result<()> {
-    let mut bytes = by.iter().copied();
-    while let Some(byte) = bytes.next() {
-        let next = if byte == b'%' { bytes.next() } else { None };
-        match next {
-            Some(b'0') => out.extend_from_slice(whole),
-            Some(digit) if digit.is_ascii_digit() => {
-                let capture = captures()?.into_iter().nth(usize::from(digit - b'1'));
-                let capture = capture.ok_or_else(|| mlua::Error::runtime("invalid capture index"))?;
-                let text = lua.coerce_string(capture)?;
-                out.extend_from_slice(&text.map(|text| text.as_bytes().to_vec()).unwrap_or_default());
+fn fill_in(meter: &Meter, mut by: &[u8], found: &Match<'_>, out: &mut Vec<u8>) -> mlua::Result<()> {
+    let whole = &found.text[found.whole.clone()];
+    while let Some(at) = memchr::memchr(b'%', by) {
+        append(meter, out, &by[..at])?;
+        // Lua reads the zero that ends its strings.
+        match by.get(at + 1).copied().unwrap_or(0) {
+            b'0' => append(meter, out, whole)?,
+            digit @ b'1'..=b'9' => {
+                let captures = found.matcher.captures().map_err(mlua::Error::runtime)?;
+                match captures.get(usize::from(digit - b'1')) {
+                    Some(Capture::Text(start, end)) => append(meter, out, &found.text[*start..*end])?,
+                    Some(Capture::Place(place) | Capture::Open(place)) => {
+                        append(meter, out, (place + 1).to_string().as_bytes())?;
+                    }
+                    None if digit == b'1' => append(meter, out, whole)?,
+                    None => return Err(mlua::Error::runtime("invalid capture index")),
+                }
             }
-            Some(other) => out.push(other),
-            None => out.push(byte),
+            other => append(meter, out, &[other])?,
         }
-        if out.len() > MOST_BYTES {
-            return Err(mlua::Error::runtime("resulting string too large"));
-        }
+        by = by.get(at + 2..).unwrap_or_default();
     }
-    Ok(())
+    append(meter, out, by)
 }

@@ -6,6 +6,8 @@ use std::cell::Cell;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use super::random::Random;
+
 /// The most steps of Lua and of its patterns, about a second's.
 const MOST_STEPS: u64 = 100_000_000;
 
@@ -31,8 +33,8 @@ pub struct Meter {
     ends_at: Cell<Option<Duration>>,
     /// It is looked at after each instruction.
     pub is_close: Cell<bool>,
-    /// What it draws from. As in Redis all scripts begin with the same, unless they ask for something else.
-    pub chance: Cell<u64>,
+    /// The state of `math.random`.
+    pub random: Random,
     /// Replies come as RESP3 has them.
     pub speaks_resp3: Cell<bool>,
 }
@@ -60,8 +62,11 @@ impl Meter {
     /// A library begins to register its functions. For one that is known already the clock does not count: what one node could read all others can.
     pub fn begin_library(&self, is_new: bool) {
         self.is_stopped.set(false);
-        self.steps.set(MOST_STEPS - MOST_STEPS_OF_LIBRARY);
-        self.looks_at.set(MOST_STEPS - MOST_STEPS_OF_LIBRARY + LOOK);
+        // A known one may have been accepted by a release that counted fewer steps for the same work.
+        let allowed = MOST_STEPS_OF_LIBRARY * if is_new { 1 } else { 16 };
+        self.steps.set(MOST_STEPS - allowed);
+        self.looks_at.set(MOST_STEPS - allowed + LOOK);
+        self.random.reset(0);
         self.ends_at.set(LENT.get().filter(|_| is_new).map(|(clock, most)| clock() + *most));
     }
 
@@ -77,6 +82,14 @@ impl Meter {
             self.look();
         }
         if self.is_spent() { Err(SPENT) } else { Ok(()) }
+    }
+
+    /// Counts copying or scanning so many bytes, for a function of the library.
+    ///
+    /// # Errors
+    /// It is too much.
+    pub fn spend_bytes(&self, bytes: usize) -> mlua::Result<()> {
+        self.spend(1 + bytes as u64 / 64).map_err(mlua::Error::runtime)
     }
 
     /// Something was done that may have taken long, however few steps it was.

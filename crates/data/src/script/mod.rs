@@ -19,6 +19,7 @@ mod meter;
 mod msgpack;
 mod packed;
 mod pattern;
+mod random;
 mod sent;
 
 use std::borrow::Cow;
@@ -162,17 +163,20 @@ fn run_as(
 }
 
 /// Names the first key that a script asks for which was given none: it has to run where that one lives. `time_ms` is what it is told if it asks for the time before that.
-/// Other commands stay as they are, and so does a script that asks for no key.
-pub fn name_a_key(command: &Command, arguments: &mut Vec<Bytes>, time_ms: u64) {
+/// Other commands stay as they are, and so does a script that asks for no key. `seed` gives a random number.
+pub fn name_a_key(command: &Command, arguments: &mut Vec<Bytes>, time_ms: u64, seed: impl FnOnce() -> u64) {
     let names_none = |count: &Bytes| parse_integer(count) == Some(0);
     if !is_run_by(command) || !arguments.get(2).is_some_and(names_none) {
         return;
     }
     // It ends before it would see anything of this.
-    let (table, stamp) = (crate::Table::new(), Stamp { time_ms, ..Stamp::default() });
+    let (table, stamp) = (crate::Table::new(), Stamp { time_ms, seed: seed(), ..Stamp::default() });
     let view = View::new(&table, None, time_ms);
-    if let Err(Value::Bulk(key)) = run_as(&mut Together::new(&view, &stamp), command, arguments, true) {
-        arguments[1] = Sent { is_keyless: true, ..Sent::of(&arguments[1]) }.bytes();
+    let mut together = Together::new(&view, &stamp);
+    if let Err(Value::Bulk(key)) = run_as(&mut together, command, arguments, true) {
+        let has_drawn = with_engine(|engine| Ok(engine.meter.random.has_drawn())) == Ok(true);
+        let seed = has_drawn.then(|| together.script_seed());
+        arguments[1] = Sent { is_keyless: true, seed, ..Sent::of(&arguments[1]) }.bytes();
         arguments[2] = Bytes::from_static(b"1");
         arguments.insert(3, key);
     }
@@ -237,7 +241,7 @@ impl Engine {
         }
         // What one script has chosen is nothing to the next.
         self.settings.take();
-        self.meter.chance.set(0);
+        self.meter.random.reset(given.sent.seed.unwrap_or_else(|| together.script_seed()));
         self.meter.speaks_resp3.set(false);
         let lua = &self.lua;
         let mut caller = Caller::new(together, &given, &self.meter);
@@ -352,16 +356,24 @@ fn watch(lua: &Lua, meter: &Rc<Meter>, instructions: u32) -> mlua::Result<()> {
     lua.set_hook(HookTriggers::new().every_nth_instruction(instructions), move |lua, _| {
         meter.spend(instructions.into()).map_err(mlua::Error::runtime)?;
         meter.look();
-        if instructions > 1 && lua.used_memory() > LONG_BYTES {
-            meter.is_close.set(true);
-            watch(lua, &meter, 1)?;
-        }
+        watch_closely_if_large(lua, &meter)?;
         Ok(VmState::Continue)
     })
 }
 
+/// Looks at the meter after every instruction from now on, if the script may have long strings.
+fn watch_closely_if_large(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<()> {
+    if !meter.is_close.get() && lua.used_memory() > LONG_BYTES {
+        meter.is_close.set(true);
+        watch(lua, meter, 1)?;
+    }
+    Ok(())
+}
+
 /// As Lua says it, but for what nobody would understand.
 fn error_of(text: &str) -> Value {
+    // A line of the prelude means nothing to the author of a script.
+    let text = text.strip_prefix("prelude:").and_then(|rest| Some(rest.split_once(": ")?.1)).unwrap_or(text);
     match text {
         "not enough memory" => TOO_MUCH_MEMORY,
         _ => Value::error(format!("ERR {text}")),

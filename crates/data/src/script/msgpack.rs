@@ -105,6 +105,8 @@ fn write_length(marks: [u8; 2], length: usize, out: &mut Vec<u8>) {
 
 /// As an array if its places are those from 1 on, all of them.
 fn write_table(table: &mlua::Table, depth: usize, meter: &Meter, out: &mut Vec<u8>) -> mlua::Result<()> {
+    // Going through a table takes time even if all its entries were removed.
+    meter.look();
     let (mut count, mut last, mut is_array) = (0, 0, true);
     for pair in table.pairs::<Value, Value>() {
         meter.spend(1).map_err(mlua::Error::runtime)?;
@@ -220,6 +222,7 @@ impl<'r> Reader<'r> {
 
     fn text(&mut self, length: usize) -> mlua::Result<Value> {
         let text = self.take(length)?;
+        self.meter.spend_bytes(length)?;
         self.lua.create_string(text).map(Value::String)
     }
 

@@ -116,6 +116,7 @@ pub fn pack(lua: &Lua, meter: &Meter, format: &[u8], values: MultiValue) -> mlua
             continue;
         }
         let (value, place) = values.next().unwrap_or((Value::Nil, 0));
+        meter.spend_bytes(value.as_string().map_or(0, |text| text.as_bytes().len()))?;
         let expected = |what| fail(format_args!("bad argument #{place} to '?' ({what} expected)"));
         match item {
             Item::Text | Item::Ended => {
@@ -192,6 +193,7 @@ pub fn unpack(
             }
         }
         at += size;
+        meter.spend_bytes(size)?;
         if values.len() > MOST_VALUES {
             return fail("too many results to unpack");
         }

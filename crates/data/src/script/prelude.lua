@@ -17,17 +17,90 @@ local function counted(text, ...)
     return text, ...
 end
 
-for _, name in pairs({ "format", "lower", "reverse", "sub", "upper" }) do
-    local run = string[name]
-    string[name] = function(...) return counted(run(...)) end
+-- Called as fields, so that an error names the function that the script called.
+local native = {
+    char = string.char, concat = table.concat, format = string.format, insert = table.insert,
+    lower = string.lower, max = math.max, min = math.min, remove = table.remove, rep = string.rep,
+    reverse = string.reverse, sort = table.sort, sub = string.sub, unpack = unpack, upper = string.upper,
+}
+
+-- An argument without its fraction, as Lua's own functions read it.
+local function integer(value, position, name)
+    local number = tonumber(value)
+    if number then return (math.modf(number)) end
+    error(native.format("bad argument #%d to '%s' (number expected, got %s)", position, name, type(value)), 3)
 end
-local joined = table.concat
-function table.concat(...) return counted(joined(...)) end
+
+function string.lower(...) return counted(native.lower(...)) end
+function string.reverse(...) return counted(native.reverse(...)) end
+function string.sub(...) return counted(native.sub(...)) end
+function string.upper(...) return counted(native.upper(...)) end
+
+-- One call may be given a long string thousands of times, and would convert it each time without a pause.
+local function numbers(...)
+    local values, count = { ... }, select("#", ...)
+    for place = 1, count do
+        if type(values[place]) == "string" then values[place] = tonumber(values[place]) or values[place] end
+    end
+    return unpack(values, 1, count)
+end
+
+function math.max(...)
+    if select("#", ...) > 2 then return native.max(numbers(...)) end
+    return native.max(...)
+end
+
+function math.min(...)
+    if select("#", ...) > 2 then return native.min(numbers(...)) end
+    return native.min(...)
+end
+
+function string.char(...)
+    if select("#", ...) > 2 then return native.char(numbers(...)) end
+    return native.char(...)
+end
+
+local function are_few_and_short(...)
+    local count = select("#", ...)
+    if count > 64 then return false end
+    for place = 1, count do
+        local value = select(place, ...)
+        if type(value) == "string" and #value > 16 * LONG then return false end
+    end
+    return true
+end
+
+-- Many or long arguments are formatted one at a time, so that the script can be ended between them.
+function string.format(...)
+    if are_few_and_short(...) or type((...)) ~= "string" then return native.format(...) end
+    local values, place = { ... }, 1
+    local function convert(specifier)
+        if specifier == "%%" then return "%" end
+        place = place + 1
+        return native.format(specifier, values[place])
+    end
+    return (string.gsub(values[1], "%%[-+ #0]*%d*%.?%d*.?", convert))
+end
+
+-- A long list is joined in slices, for the same reason.
+function table.concat(list, separator, first, last)
+    if type(list) ~= "table" then return native.concat(list) end
+    first, last = first and integer(first, 3, "concat") or 1, last and integer(last, 4, "concat") or #list
+    if not (first > -2 ^ 31 and last < 2 ^ 31) then error("position out of bounds", 2) end
+    if first > last then return "" end
+    if last - first < LONG then return counted(native.concat(list, separator, first, last)) end
+    local slices = {}
+    for from = first, last, LONG do
+        slices[#slices + 1] = counted(native.concat(list, separator, from, native.min(from + LONG - 1, last)))
+    end
+    return counted(native.concat(slices, separator))
+end
 
 local repeated = host.repeated
 function string.rep(text, count)
-    local length = #tostring(text)
-    count = count + 0
+    if type(text) ~= "string" then text = native.rep(text, 1) end
+    local length = #text
+    count = integer(count, 2, "rep")
     if length == 0 or not (count >= 1) then return "" end
     if not (length * count <= host.most_bytes) then error("resulting string too large", 2) end
     return counted(repeated(text, count))
@@ -84,32 +157,36 @@ function table.maxn(list)
 end
 
 -- Lua moves one element after the other, from any place that it is told.
-local insert, remove, sort = table.insert, table.remove, table.sort
+-- The longest list that fits the memory of a script. Only one with holes claims to be longer.
+local LONGEST_LIST = host.most_bytes / 32
 local function moved(list, place)
     local count = #list - place
+    if count > LONGEST_LIST then error("too many elements to move", 3) end
     if count > LONG then host.spend(count) end
 end
 
 function table.insert(list, ...)
-    if select("#", ...) > 1 then
-        local place = (...) + 0
+    if select("#", ...) == 2 and type(list) == "table" then
+        local place = integer((...), 2, "insert")
         if not (place >= 1 and place < 2 ^ 31) then error("position out of bounds", 2) end
         moved(list, place)
     end
-    return insert(list, ...)
+    return native.insert(list, ...)
 end
 
 function table.remove(list, place)
-    place = (place or #list) + 0
+    if place == nil or type(list) ~= "table" then return native.remove(list) end
+    place = integer(place, 2, "remove")
     if not (place >= 1 and place <= #list) then return end
     moved(list, place)
-    return remove(list, place)
+    return native.remove(list, place)
 end
 
 -- In a bad order it takes as many steps as there are pairs: those of Lua are counted.
 function table.sort(list, is_before)
-    if is_before == nil then return sort(list, function(one, other) return one < other end) end
-    return sort(list, function(one, other) return is_before(one, other) end)
+    if is_before == nil then return native.sort(list, function(one, other) return one < other end) end
+    if type(is_before) ~= "function" then return native.sort(list, is_before) end
+    return native.sort(list, function(one, other) return is_before(one, other) end)
 end
 
 math.random, math.randomseed = host.random, host.randomseed
@@ -212,7 +289,8 @@ local globals = {
 }
 
 function globals.unpack(list, first, last)
-    first, last = (first or 1) + 0, (last or #list) + 0
+    if type(list) ~= "table" then return native.unpack(list) end
+    first, last = first and integer(first, 2, "unpack") or 1, last and integer(last, 3, "unpack") or #list
     if not (first <= last) then return end
     -- What is no number of C must not come there: it writes past its memory then (CVE-2025-46817).
     if not (last - first < 7000 and first > -1e9 and last < 1e9) then

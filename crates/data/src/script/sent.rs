@@ -13,6 +13,10 @@ const IS_KEYLESS: u8 = 1;
 const HAS_FUNCTION: u8 = 2;
 const HAS_RULES: u8 = 4;
 const ONLY_READS: u8 = 8;
+/// The seed follows the text as a Lua comment, so that a release that does not know this flag skips it.
+const HAS_SEED: u8 = 16;
+const SEED_PREFIX: &str = "\n--";
+const SEED_DIGITS: usize = 16;
 
 /// What may be done with keys whose names match a pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +46,9 @@ pub struct Sent {
     pub only_reads: bool,
     /// What may be done with keys; `None`: anything.
     pub rules: Option<Vec<KeyRule>>,
+    /// Seeds `math.random`, if the script drew numbers while its first key was looked for: it has to draw the
+    /// same ones again, since the name of that key may depend on them.
+    pub seed: Option<u64>,
     /// In Lua.
     pub text: Bytes,
 }
@@ -60,6 +67,7 @@ impl Sent {
             (self.function.is_some(), HAS_FUNCTION),
             (self.rules.is_some(), HAS_RULES),
             (self.only_reads, ONLY_READS),
+            (self.seed.is_some(), HAS_SEED),
         ];
         let flags = flags.iter().filter(|(is_so, _)| *is_so).fold(0, |all, (_, flag)| all | flag);
         if flags == 0 {
@@ -77,6 +85,9 @@ impl Sent {
             }
         }
         out.extend_from_slice(&self.text);
+        if let Some(seed) = self.seed {
+            out.extend_from_slice(format!("{SEED_PREFIX}{seed:0SEED_DIGITS$x}").as_bytes());
+        }
         Bytes::from(out)
     }
 
@@ -107,8 +118,13 @@ fn read(argument: &Bytes) -> Option<Sent> {
             rules.push(KeyRule { reads: what & 1 != 0, writes: what & 2 != 0, pattern });
         }
     }
-    let text = argument.slice_ref(reader.rest());
-    Some(Sent { is_keyless: has(IS_KEYLESS), function, only_reads: has(ONLY_READS), rules, text })
+    let (mut text, mut seed) = (argument.slice_ref(reader.rest()), None);
+    if has(HAS_SEED) {
+        let comment = text.split_off(text.len().checked_sub(SEED_PREFIX.len() + SEED_DIGITS)?);
+        let digits = std::str::from_utf8(&comment).ok()?.strip_prefix(SEED_PREFIX)?;
+        seed = Some(u64::from_str_radix(digits, 16).ok()?);
+    }
+    Some(Sent { is_keyless: has(IS_KEYLESS), function, only_reads: has(ONLY_READS), rules, seed, text })
 }
 
 #[cfg(test)]
@@ -123,7 +139,8 @@ mod tests {
             for function in [None, Some(Bytes::from("f"))] {
                 for rules in [None, Some(Vec::new()), Some(vec![rule.clone(), rule.clone()])] {
                     let (function, text) = (function.clone(), text.clone());
-                    let sent = Sent { is_keyless, function, only_reads: !is_keyless, rules, text };
+                    let seed = is_keyless.then_some(0xabc);
+                    let sent = Sent { is_keyless, function, only_reads: !is_keyless, rules, seed, text };
                     let bytes = sent.bytes();
                     assert_eq!(Sent::of(&bytes), sent);
                     for length in 0..bytes.len() {

@@ -46,8 +46,8 @@ fn a_script_that_fails_has_done_nothing() {
         assert!(prepared.reply.is_error(), "{end}");
         assert_eq!(prepared.mutation, None, "{end}");
     }
-    let answered = "redis.call('SET', KEYS[1], 'x') return redis.error_reply('MINE')";
-    assert_eq!(run(&mut table, &["EVAL", answered, "1", "{k}1"]), Value::error("MINE"));
+    let answered = "redis.call('SET', KEYS[1], 'x') return redis.error_reply('MINE no')";
+    assert_eq!(run(&mut table, &["EVAL", answered, "1", "{k}1"]), Value::error("MINE no"));
     assert_eq!(run(&mut table, &["GET", "{k}1"]), Value::bulk("x"), "it ran to its end");
 }
 
@@ -156,13 +156,29 @@ fn as_many_loops_within_loops_as_a_script_wants() {
     let script =
         "local n = 0 for i = 1, 5000 do for w in string.gmatch('a b', '%w+') do n = n + 1 end end return n";
     assert_eq!(prepare(&table, &["EVAL", script, "0"]).reply, Value::Integer(10_000));
-    let draws = "math.randomseed(ARGV[1]) return math.random(1000000)";
-    assert_eq!(
-        prepare(&table, &["EVAL", draws, "0", "7"]).reply,
-        prepare(&table, &["EVAL", draws, "0", "7"]).reply
-    );
-    let draw = "return math.random(1000000)";
-    assert_eq!(prepare(&table, &["EVAL", draw, "0"]).reply, prepare(&table, &["EVAL", draw, "0"]).reply);
+}
+
+#[test]
+fn random_numbers_follow_from_the_stamp_and_differ_between_scripts() {
+    let command = Command::lookup(b"EVAL").expect("a command");
+    let commands = vec![(command, words(&["EVAL", "return math.random(2000000000)", "1", "k"])); 3];
+    let table = Table::new();
+    let draws = |seed| {
+        let stamp = Stamp { seed, ..Stamp::default() };
+        let prepared = crate::prepare_transaction(&commands, &[], &View::new(&table, None, 0), &stamp);
+        let Value::Array(replies) = prepared.reply else { panic!("an array") };
+        replies.iter().map(|reply| format!("{reply:?}")).collect::<Vec<_>>()
+    };
+    assert_eq!(draws(1), draws(1));
+    assert_eq!((0..10).flat_map(draws).collect::<std::collections::BTreeSet<_>>().len(), 30);
+}
+
+#[test]
+fn a_script_without_keys_may_draw_the_name_of_its_key() {
+    let line = ["EVAL", "local key = 'k' .. math.random(1000000) redis.call('SET', key, 1) return key", "0"];
+    let command = Command::lookup(b"EVAL").expect("a command");
+    let run = |seed| prepare_apart(&line, |arguments| name_a_key(command, arguments, 0, || seed));
+    assert!(matches!([run(1), run(2)], [Value::Bulk(one), Value::Bulk(other)] if one != other));
 }
 
 #[test]
@@ -364,7 +380,7 @@ fn a_script_has_the_keys_that_live_with_those_it_was_given() {
 fn a_script_without_keys_runs_where_the_first_one_lives_that_it_asks_for() {
     let named = |line: &[&str]| {
         let mut arguments = words(line);
-        name_a_key(Command::lookup(&arguments[0]).expect("a command"), &mut arguments, 7000);
+        name_a_key(Command::lookup(&arguments[0]).expect("a command"), &mut arguments, 7000, || 0);
         arguments
     };
     let gets =

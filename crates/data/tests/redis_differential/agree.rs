@@ -3,12 +3,18 @@
 use bytes::{Bytes, BytesMut};
 use resp::{Limits, Value, ValueDecoder};
 
+use super::generator::EVEN;
 use super::ours::command;
 
 /// A reply of ours as it comes from a connection that speaks RESP2, as the one to Redis does.
 pub fn as_sent(value: &Value) -> Value {
+    sent_in(value, resp::Protocol::Resp2)
+}
+
+/// What a client gets of a reply.
+pub fn sent_in(value: &Value, protocol: resp::Protocol) -> Value {
     let mut bytes = BytesMut::new();
-    resp::encode(value, resp::Protocol::Resp2, &mut bytes);
+    resp::encode(value, protocol, &mut bytes);
     let decoded = ValueDecoder::new(Limits::default()).decode(&mut bytes).expect("it was encoded just now");
     decoded.expect("it is whole")
 }
@@ -42,6 +48,16 @@ pub fn same_numbers(one: &Value, other: &Value) -> bool {
     }
 }
 
+/// The reply with each number written in one way.
+fn with_plain_numbers(value: &Value) -> Value {
+    match (value, number(value)) {
+        (Value::Array(values), _) => Value::Array(values.iter().map(with_plain_numbers).collect()),
+        // Adding zero turns -0 into 0.
+        (_, Some(number)) => Value::bulk((number + 0.0).to_string()),
+        _ => value.clone(),
+    }
+}
+
 /// Does it say in which order it wants what it finds?
 fn is_ordered(arguments: &[Bytes]) -> bool {
     let orders = ["asc", "desc", "count"];
@@ -68,8 +84,9 @@ pub fn same_streams(one: &Value, other: &Value) -> bool {
         return one[..2] == other[..2] && one[3] == other[3] && ours.abs_diff(*theirs) < 5000;
     }
     match (one, other) {
+        // Only a wall clock in milliseconds is so large.
         (Value::Integer(one), Value::Integer(other)) => {
-            one == other || one.abs_diff(*other) < 5000 && *one > 20
+            one == other || one.abs_diff(*other) < 5000 && *one > 1 << 40
         }
         _ => match (told(one), told(other)) {
             (Some(one), Some(other)) => {
@@ -87,10 +104,6 @@ pub fn agree(arguments: &[Bytes], ours: &Value, theirs: &Value) -> bool {
     if ours == theirs {
         return true;
     }
-    // The null of arrays may be null as an element.
-    if matches!(ours, Value::NullArray | Value::Null) && matches!(theirs, Value::NullArray | Value::Null) {
-        return ours == theirs;
-    }
     let length = |value: &Value| match value {
         Value::Array(elements) => Some(elements.len()),
         Value::Bulk(_) => Some(1),
@@ -98,20 +111,27 @@ pub fn agree(arguments: &[Bytes], ours: &Value, theirs: &Value) -> bool {
     };
     let starts_with =
         |value: &Value, text: &str| matches!(value, Value::Error(error) if error.starts_with(text));
+    let same_in_any_order = |step| {
+        sorted_reply(&with_plain_numbers(ours), step) == sorted_reply(&with_plain_numbers(theirs), step)
+    };
     match command(arguments).name {
         "hgetall" | "hscan" => return sorted_reply(ours, 2) == sorted_reply(theirs, 2),
         "hkeys" | "hvals" | "smembers" | "spop" | "sunion" | "sinter" | "sdiff" | "sscan" => {
             return sorted_reply(ours, 1) == sorted_reply(theirs, 1);
         }
-        "zscan" => return sorted_reply(ours, 2).len() == sorted_reply(theirs, 2).len(),
+        "zscan" => return same_in_any_order(2),
+        // Which elements they give is compared in `distributions`.
         "hrandfield" | "srandmember" | "zrandmember" => {
             return !ours.is_error() && length(ours) == length(theirs);
         }
         "geosearch" | "georadius" | "georadius_ro" | "georadiusbymember_ro" if !is_ordered(arguments) => {
-            return sorted_reply(ours, 1).len() == sorted_reply(theirs, 1).len();
+            return same_in_any_order(1);
         }
-        // Sets have an order of their own.
-        "sort" if arguments.iter().any(|word| word == "nosort") => {
+        // Sets have an order of their own, and a key that is not one of these sorted sets may hold one.
+        "sort"
+            if arguments.iter().any(|word| word == "nosort")
+                && !EVEN.iter().any(|key| arguments[1] == key) =>
+        {
             return sorted_reply(ours, 1) == sorted_reply(theirs, 1);
         }
         // Redis 7.0 takes any number for one that is out of range if another command had one just before.
@@ -144,13 +164,14 @@ pub fn agree(arguments: &[Bytes], ours: &Value, theirs: &Value) -> bool {
         _ => false,
     };
     match command(arguments).name {
-        // Cut short by the generator they may succeed; only their errors are compared here.
+        // Cut short by the generator they may succeed; only their errors are compared here. Their replies
+        // are in `compare_state` and `examples`.
         "scan" | "memory" | "object" => !ours.is_error() && !theirs.is_error(),
         // The databases that only Redis has.
         "copy" => matches!(ours, Value::Error(text) if text == "ERR DB index is out of range"),
         "ttl" | "expiretime" => within(2),
         "pttl" | "pexpiretime" => within(2000),
-        "incrbyfloat" => match (number(ours), number(theirs)) {
+        "incrbyfloat" | "hincrbyfloat" => match (number(ours), number(theirs)) {
             (Some(one), Some(other)) => (one - other).abs() <= 1e-9 * one.abs().max(1.0),
             _ => false,
         },

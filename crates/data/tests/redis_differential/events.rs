@@ -11,14 +11,27 @@ use crate::{agree::agree, settle, show};
 
 const COMMANDS: usize = 20_000;
 
-/// What changes nothing tells nothing here, and `SET` with an end in the past deletes the key at once.
-fn is_meant(arguments: &[Bytes], ours: &[(Bytes, Bytes)]) -> bool {
+/// The differences that `docs/commands.md` lists.
+fn is_meant(
+    arguments: &[Bytes],
+    has_changed: bool,
+    ours: &[(Bytes, Bytes)],
+    theirs: &[(Bytes, Bytes)],
+) -> bool {
     let name = command(arguments).name;
-    let all = |one: &str| ours.iter().all(|(_, name)| name == one);
-    // An entry that is trimmed at once was never there.
-    ours.is_empty()
-        || (name == "set" && all("del"))
-        || (name == "xadd" && ours.iter().all(|(_, name)| name != "xtrim"))
+    let without = |told: &[(Bytes, Bytes)], event: &str| -> Vec<(Bytes, Bytes)> {
+        told.iter().filter(|(_, name)| name != event).cloned().collect()
+    };
+    match name {
+        _ if !has_changed => ours.is_empty(),
+        // With an expiry in the past it deletes the key at once.
+        "set" => without(ours, "del").is_empty() && !ours.is_empty(),
+        // An entry that is trimmed at once was never there.
+        "xadd" => ours == without(theirs, "xtrim"),
+        // Only XGROUP tells of a new consumer.
+        "xreadgroup" | "xclaim" | "xautoclaim" => ours == without(theirs, "xgroup-createconsumer"),
+        _ => false,
+    }
 }
 
 /// The messages up to the end of a command, as `name key`, by key.
@@ -55,9 +68,10 @@ fn the_same_is_told_of_changed_keys() {
     for _ in 0..COMMANDS {
         let arguments = generate(&mut random);
         // Sums of decimals may differ in the last place.
-        if command(&arguments).name == "incrbyfloat" {
+        if command(&arguments).name.ends_with("incrbyfloat") {
             continue;
         }
+        let position = ours.position;
         let replies = (ours.run(&arguments), redis.ask(&arguments));
         assert!(agree(&arguments, &replies.0, &replies.1), "{}: {replies:?}", show(&arguments));
         redis.ask_words("PUBLISH end x");
@@ -73,7 +87,7 @@ fn the_same_is_told_of_changed_keys() {
         compared += usize::from(mine == theirs && !mine.is_empty());
         untold += usize::from(mine.is_empty() && !theirs.is_empty());
         assert!(
-            mine == theirs || is_meant(&arguments, &mine),
+            mine == theirs || is_meant(&arguments, ours.position > position, &mine, &theirs),
             "{}\n  ours:  {mine:?}\n  Redis: {theirs:?}",
             show(&arguments)
         );

@@ -338,6 +338,7 @@ pub const SHAPES: &[(&str, &[Draw])] = &[
     ("hkeys", &[KeyOf(HASHES)]),
     ("hvals", &[KeyOf(HASHES)]),
     ("hincrby", &[KeyOf(HASHES), Member, Number]),
+    ("hincrbyfloat", &[KeyOf(HASHES), Member, Float]),
     ("hrandfield", &[KeyOf(HASHES)]),
     ("hrandfield", &[KeyOf(HASHES), Index]),
     ("hrandfield", &[KeyOf(HASHES), Index, Maybe(&["WITHVALUES", "what"])]),
@@ -701,6 +702,11 @@ pub fn draw(random: &mut Random, what: Draw, out: &mut Vec<Bytes>) {
         OneOf(words) => push(random.pick(words)),
         Bit => push(random.pick(&["0", "1", "0", "1", "0", "1", "2", "-1", "x"])),
     }
+}
+
+/// The commands that are generated.
+pub fn names() -> impl Iterator<Item = &'static str> {
+    SHAPES.iter().chain(streams::SHAPES).map(|(name, _)| *name)
 }
 
 pub fn name_of(arguments: &[Bytes]) -> &'static str {

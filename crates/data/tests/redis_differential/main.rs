@@ -1,6 +1,6 @@
 //! The commands against a real Redis: thousands of random ones, right and wrong, go to both, and every reply must be the
 //! same, error texts included. Ours run through a view with pending writes that are applied late, and some of them in
-//! transactions. Differences that are meant are listed in `commands/mod.rs`; [`agree`] allows for them and for clocks
+//! transactions. Differences that are meant are listed in `docs/commands.md`; [`agree`] allows for them and for clocks
 //! that run on.
 //!
 //! Without a `redis-server` on the PATH the test says so and passes.
@@ -9,12 +9,17 @@
 #![allow(clippy::disallowed_methods)]
 
 mod agree;
+mod distributions;
 mod dumps;
 mod events;
+mod examples;
 mod generator;
 mod ours;
 mod redis;
+mod resp3;
 mod scripts;
+
+use std::collections::BTreeSet;
 
 use agree::agree;
 use bytes::Bytes;
@@ -29,6 +34,10 @@ const COMMANDS: usize = 6000;
 
 const SEEDS: u64 = 12;
 
+fn words(line: &str) -> Vec<Bytes> {
+    line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
+}
+
 fn show(arguments: &[Bytes]) -> String {
     let short = |argument: &Bytes| format!("{:?}", argument.slice(..argument.len().min(60)));
     arguments.iter().map(short).collect::<Vec<_>>().join(" ")
@@ -39,6 +48,9 @@ fn show(arguments: &[Bytes]) -> String {
 fn settle(redis: &mut Redis, arguments: &[Bytes], ours: &Value, theirs: &Value) {
     if let ("incrbyfloat", Value::Bulk(sum), true) = (command(arguments).name, ours, ours != theirs) {
         redis.ask(&[Bytes::from("SET"), arguments[1].clone(), sum.clone(), Bytes::from("KEEPTTL")]);
+    }
+    if let ("hincrbyfloat", Value::Bulk(sum), true) = (command(arguments).name, ours, ours != theirs) {
+        redis.ask(&[Bytes::from("HSET"), arguments[1].clone(), arguments[2].clone(), sum.clone()]);
     }
     let row = command(arguments);
     if matches!(row.name, "xreadgroup" | "xclaim" | "xautoclaim") && !theirs.is_error() {
@@ -81,7 +93,9 @@ fn compare_transaction(ours: &mut Ours, redis: &mut Redis, random: &mut Random) 
         let row = command(&arguments);
         // What cannot be queued aborts the whole transaction, which is the server's part.
         let queued = row.check_arity(&arguments).is_ok() && data::route::one_slot(row, &arguments).is_ok();
-        if queued && !matches!(row.name, "incrbyfloat" | "scan" | "flushall" | "xgroup" | "xinfo") {
+        if queued
+            && !matches!(row.name, "incrbyfloat" | "hincrbyfloat" | "scan" | "flushall" | "xgroup" | "xinfo")
+        {
             commands.push((row, arguments));
         }
     }
@@ -132,7 +146,6 @@ fn compare_state(ours: &mut Ours, redis: &mut Redis) {
         }
     }
     ours.apply_but(0);
-    let arguments = [Bytes::from("KEYS"), Bytes::from("*")];
     let sorted = |value| match value {
         Value::Array(mut keys) => {
             keys.sort_by_key(|key| format!("{key:?}"));
@@ -140,9 +153,37 @@ fn compare_state(ours: &mut Ours, redis: &mut Redis) {
         }
         other => panic!("KEYS gives an array, not {other:?}"),
     };
-    assert_eq!(sorted(ours.run(&arguments)), sorted(redis.ask(&arguments)));
+    for pattern in ["*", "{?}*", "*[1-3]", "[^{]*", "*c*[hl]*", "\\{c}?"] {
+        let arguments = words(&format!("KEYS {pattern}"));
+        assert_eq!(sorted(ours.run(&arguments)), sorted(redis.ask(&arguments)), "{pattern}");
+    }
+    for options in ["COUNT 3", "MATCH {c}*", "TYPE zset", "TYPE string MATCH ?"] {
+        assert_eq!(
+            scan(options, |words| ours.run(words)),
+            scan(options, |words| redis.ask(words)),
+            "{options}"
+        );
+    }
+    // Where changes merge, a key that has expired is counted until its deletion is settled.
+    if !ours.merges {
+        assert_eq!(ours.run(&words("DBSIZE")), redis.ask_words("DBSIZE"));
+    }
     assert_eq!(ours.table.digest(), ours.table.recompute_digest());
     assert_eq!(ours.merged.digest(), ours.merged.recompute_digest());
+}
+
+/// The keys of a whole `SCAN`.
+fn scan(options: &str, mut run: impl FnMut(&[Bytes]) -> Value) -> BTreeSet<String> {
+    let (mut keys, mut arguments) = (BTreeSet::new(), words(&format!("SCAN 0 {options}")));
+    loop {
+        let Value::Array(reply) = run(&arguments) else { panic!("SCAN gives an array") };
+        let [Value::Bulk(cursor), Value::Array(found)] = &reply[..] else { panic!("a cursor and keys") };
+        keys.extend(found.iter().map(|key| format!("{key:?}")));
+        if cursor == "0" {
+            return keys;
+        }
+        arguments[1] = cursor.clone();
+    }
 }
 
 #[test]

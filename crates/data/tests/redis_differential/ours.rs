@@ -15,7 +15,9 @@ pub struct Ours {
     pub merged: MergedTable,
     pending: Pending,
     log: VecDeque<(u64, Mutation)>,
-    position: u64,
+    /// The number of mutations so far.
+    pub position: u64,
+    seed: u64,
     pub merges: bool,
     /// What is to be told of changed keys, and what was.
     pub tells: Wanted,
@@ -30,6 +32,7 @@ impl Ours {
             pending: Pending::default(),
             log: VecDeque::new(),
             position: 0,
+            seed: 0,
             merges,
             tells: Wanted::default(),
             happened: Vec::new(),
@@ -40,7 +43,8 @@ impl Ours {
     pub fn merge(&mut self, run: impl FnOnce(&MergedTable, Dot, &Stamp) -> data::merged::Prepared) -> Value {
         let now_ms = now_ms();
         let dot = Dot { origin: 1 << 60, counter: self.position + 1 };
-        let stamp = Stamp { time_ms: now_ms, ..Stamp::default() };
+        self.seed += 1 << 16;
+        let stamp = Stamp { time_ms: now_ms, seed: self.seed, ..Stamp::default() };
         let prepared = run(&self.merged, dot, &stamp);
         if !prepared.changes.is_empty() {
             let vector = [(dot.origin, self.position)].into_iter().collect();
@@ -55,7 +59,8 @@ impl Ours {
 
     pub fn prepare(&mut self, run: impl FnOnce(&View<'_>, &Stamp) -> data::Prepared) -> Value {
         let now_ms = now_ms();
-        let stamp = Stamp { time_ms: now_ms, tells: self.tells, ..Stamp::default() };
+        self.seed += 1 << 16;
+        let stamp = Stamp { time_ms: now_ms, seed: self.seed, tells: self.tells, ..Stamp::default() };
         let view = View::new(&self.table, Some(&self.pending), now_ms);
         let prepared = run(&view, &stamp);
         self.happened.extend(prepared.happened);

@@ -1,8 +1,9 @@
 //! Scripts against a real Redis: what they answer, and what they leave.
 
-use bytes::{Bytes, BytesMut};
-use resp::{Limits, Protocol, Value, ValueDecoder};
+use bytes::Bytes;
+use resp::{Protocol, Value};
 
+use crate::agree::sent_in;
 use crate::ours::Ours;
 use crate::redis::Redis;
 
@@ -347,6 +348,65 @@ const SCRIPTS: &[(&str, usize, &[&str])] = &[
     ("redis.call('string.len') string.len = nil", 0, &[]),
     ("redis.call = nil", 0, &[]),
     ("return {redis.sha1hex(''), redis.sha1hex('abc'), redis.LOG_WARNING}", 0, &[]),
+    (
+        "return {redis.error_reply('word'), redis.error_reply('A b\\r\\n'), redis.error_reply('-word')}",
+        0,
+        &[],
+    ),
+    (
+        "return {redis.error_reply(5), redis.error_reply(), redis.status_reply(5), redis.status_reply('a', 'b')}",
+        0,
+        &[],
+    ),
+    ("error()", 0, &[]),
+    ("return redis.call('ping', 'a', 'b')", 0, &[]),
+    (
+        "return {type(redis.REDIS_VERSION), type(redis.REDIS_VERSION_NUM), tostring(redis.breakpoint()), redis.debug('x')}",
+        0,
+        &[],
+    ),
+    // A seeded generator gives the same sequence.
+    (
+        "local r = {} for _, seed in ipairs({0, 7, -1, 2.9, 2^31 - 1, '12'}) do math.randomseed(seed) for i = 1, 5 do r[#r + 1] = {math.random(1000000), math.random(-5, 5), tostring(math.random())} end end return r",
+        0,
+        &[],
+    ),
+    (
+        "math.randomseed(1) return {tostring(math.random(2.5, 2.9)), math.random(1.9), math.random('1')}",
+        0,
+        &[],
+    ),
+    (
+        "local r = {} for i, a in ipairs({{0}, {5, 1}, {1, 2, 3}, {'x'}, {0.5}}) do r[i] = tostring((pcall(math.random, unpack(a)))) end return r",
+        0,
+        &[],
+    ),
+    // Long arguments take another path than short ones.
+    (
+        "local s = ('ab'):rep(40000) return redis.sha1hex(string.format('%5.2f|%%|%s|%q|%-4d|%.3s|%x', 1.5, s, s, '7', s, 255))",
+        0,
+        &[],
+    ),
+    (
+        "local t = {} for i = 1, 9000 do t[i] = i end return {redis.sha1hex(table.concat(t, ',')), #table.concat(t, '', 4096, 8192), table.concat(t, ',', 2, 1), string.format(('%d '):rep(100), unpack(t, 1, 100))}",
+        0,
+        &[],
+    ),
+    (
+        "return {math.max('1', 7, '0x10'), math.min(3, '2', 5), string.char(65, '66', 67), string.rep(12, 2.5)}",
+        0,
+        &[],
+    ),
+    (
+        "return {table.remove({1, 2, 3}, 3.5), string.find('abc', 'b', -2.5), (string.gsub('abc', 'b', '%'))}",
+        0,
+        &[],
+    ),
+    (
+        "return {string.gsub('abc', '(a)()', '%2%1%%%x'), cjson.encode({[('k/'):rep(3000)] = ('\\n'):rep(5000)})}",
+        0,
+        &[],
+    ),
     ("#!lua\nreturn 7", 0, &[]),
     ("#!lua flags=no-writes\nreturn redis.call('set', KEYS[1], 1)", 1, &["{s}a"]),
     ("#!lua name=x\nreturn 7", 0, &[]),
@@ -364,18 +424,6 @@ fn without_place(value: Value) -> Value {
     }
 }
 
-/// What a client gets of a reply.
-fn as_sent(reply: &Value, protocol: Protocol) -> Value {
-    let mut bytes = BytesMut::new();
-    resp::encode(reply, protocol, &mut bytes);
-    ValueDecoder::new(Limits::default()).decode(&mut bytes).expect("it was encoded").expect("all of it")
-}
-
-/// Where ours says something else on purpose, or of itself.
-fn is_meant(script: &str) -> bool {
-    script == "#!lua name=x\nreturn 7" || script == "#!python\nreturn 7"
-}
-
 fn compare(merges: bool) {
     let Some(mut redis) = Redis::start() else {
         println!("skipped: there is no redis-server on the PATH");
@@ -390,13 +438,9 @@ fn compare(merges: bool) {
         for (name, (script, keys, words)) in calls.clone() {
             let mut arguments = vec![Bytes::from(name), Bytes::from(*script), Bytes::from(keys.to_string())];
             arguments.extend(words.iter().map(|word| Bytes::from(*word)));
-            let mine = as_sent(&ours.run(&arguments), protocol);
+            let mine = sent_in(&ours.run(&arguments), protocol);
             let theirs = without_place(redis.ask(&arguments));
-            let agree = match is_meant(script) {
-                true => mine.is_error() && theirs.is_error(),
-                false => mine == theirs,
-            };
-            if !agree {
+            if mine != theirs {
                 different += 1;
                 println!("{name} {script}\n  ours:  {mine:?}\n  Redis: {theirs:?}");
             }

@@ -87,6 +87,7 @@ impl Edit {
                 };
                 for rule in acl::rules(rules)? {
                     let rule = Bytes::from(rule);
+                    check_pattern(&rule)?;
                     user.set(&rule).map_err(|reason| {
                         format!("Error in ACL SETUSER modifier '{}': {reason}", lossy(&hidden(&rule)))
                     })?;
@@ -127,6 +128,19 @@ impl Edit {
             }
             Edit::Delete(_) => Ok(()),
         }
+    }
+}
+
+/// Refuses a new key or channel pattern that is slow to match. Stored users keep the patterns they have.
+fn check_pattern(rule: &[u8]) -> Result<(), String> {
+    let pattern = match rule {
+        [b'~' | b'&', pattern @ ..] => pattern,
+        [b'%', rest @ ..] => rest.splitn(2, |byte| *byte == b'~').nth(1).unwrap_or_default(),
+        _ => return Ok(()),
+    };
+    match data::glob::Pattern::parse(pattern) {
+        Err(Value::Error(reason)) => Err(reason.trim_start_matches("ERR ").to_owned()),
+        _ => Ok(()),
     }
 }
 

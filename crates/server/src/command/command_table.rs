@@ -3,12 +3,15 @@
 use bytes::Bytes;
 use data::Command;
 use data::command::{Argument, Keys, Kind};
-use data::glob::matches;
+use data::glob::Pattern;
 use data::route::get_keys;
 use resp::Value;
 
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, bulk, integer, map, simple, syntax_error};
+
+/// More than there are commands. Each name, however short, is answered with kilobytes.
+const MAX_NAMES: usize = 1024;
 
 pub(super) const COMMAND: Container = Container {
     name: "command",
@@ -62,6 +65,9 @@ pub(super) const COMMAND: Container = Container {
 pub(super) fn command(call: &mut Call<'_>) -> Action {
     match call.arguments.len() {
         1 => list(Command::all(), describe).into(),
+        count if count > 2 + MAX_NAMES && (call.is(1, "info") || call.is(1, "docs")) => {
+            Value::error(format!("ERR at most {MAX_NAMES} commands can be described at once")).into()
+        }
         _ => COMMAND.run(call),
     }
 }
@@ -216,7 +222,10 @@ fn list_names(call: &mut Call<'_>) -> Action {
         5 if call.is(3, "aclcat") => {
             Box::new(move |command| command.category_names().iter().any(|name| name.as_bytes() == wanted))
         }
-        5 if call.is(3, "pattern") => Box::new(move |command| matches(&wanted, command.name.as_bytes())),
+        5 if call.is(3, "pattern") => match Pattern::parse(&wanted) {
+            Ok(pattern) => Box::new(move |command| pattern.matches(command.name.as_bytes())),
+            Err(refusal) => return refusal.into(),
+        },
         _ => return syntax_error().into(),
     };
     let all = Command::all().iter().flat_map(|command| std::iter::once(command).chain(command.subcommands));

@@ -99,7 +99,10 @@ fn list(call: &mut Call<'_>) -> Action {
             let Some(given) = words.next() else {
                 return error("ERR library name argument was not given").into();
             };
-            pattern = Some(given.to_ascii_lowercase());
+            match glob::Pattern::parse(&given.to_ascii_lowercase()) {
+                Ok(parsed) => pattern = Some(parsed),
+                Err(refusal) => return refusal.into(),
+            }
         } else {
             return error(format!("ERR Unknown argument {}", lossy(word))).into();
         }
@@ -107,7 +110,7 @@ fn list(call: &mut Call<'_>) -> Action {
     let known = call.context.functions.known();
     let is_asked = |library: &Library| {
         let name = library.name.to_ascii_lowercase();
-        pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, name.as_bytes()))
+        pattern.as_ref().is_none_or(|pattern: &glob::Pattern| pattern.matches(name.as_bytes()))
     };
     let asked = known.libraries().filter(|(library, _)| is_asked(library));
     Value::Array(asked.map(|(library, text)| described(library, with_code.then_some(text))).collect()).into()

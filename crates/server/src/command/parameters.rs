@@ -11,7 +11,7 @@ use crate::config::{Redirect, units::parse_bytes};
 use crate::descriptors;
 use crate::settings::Settings;
 use crate::stats::Counter;
-use data::glob::matches;
+use data::glob::Pattern;
 
 /// A parameter.
 struct Parameter {
@@ -167,11 +167,18 @@ fn ms(duration: std::time::Duration) -> String {
 }
 
 fn get(call: &mut Call<'_>) -> Action {
-    let patterns: Vec<Vec<u8>> =
-        call.arguments[2..].iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
-    let asked =
-        |parameter: &&Parameter| patterns.iter().any(|pattern| matches(pattern, parameter.name.as_bytes()));
-    let found = PARAMETERS.iter().filter(asked);
+    let mut asked = vec![false; PARAMETERS.len()];
+    for pattern in &call.arguments[2..] {
+        let pattern = match Pattern::parse(&pattern.to_ascii_lowercase()) {
+            Ok(pattern) => pattern,
+            Err(refusal) => return refusal.into(),
+        };
+        for (is_asked, parameter) in asked.iter_mut().zip(PARAMETERS) {
+            *is_asked |= pattern.matches(parameter.name.as_bytes());
+        }
+    }
+    let found =
+        PARAMETERS.iter().zip(asked).filter_map(|(parameter, is_asked)| is_asked.then_some(parameter));
     Value::Map(found.map(|found| (bulk(found.name), bulk((found.get)(call.context)))).collect()).into()
 }
 

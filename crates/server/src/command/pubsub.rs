@@ -1,6 +1,6 @@
 //! `PUBSUB`: who listens at this node.
 
-use data::glob::matches;
+use data::glob::Pattern;
 use resp::Value;
 
 use super::subcommand::{Container, row};
@@ -45,7 +45,11 @@ fn names(call: &mut Call<'_>, space: Space) -> Action {
     if call.arguments.len() > 3 {
         return wrong_arity("pubsub|channels").into();
     }
-    let is_asked = |name: &[u8]| call.arguments.get(2).is_none_or(|pattern| matches(pattern, name));
+    let pattern = match call.arguments.get(2).map(|pattern| Pattern::parse(pattern)).transpose() {
+        Ok(pattern) => pattern,
+        Err(refusal) => return refusal.into(),
+    };
+    let is_asked = |name: &[u8]| pattern.as_ref().is_none_or(|pattern| pattern.matches(name));
     let names = call.context.channels.names(space).into_iter().map(|(name, _)| name);
     Value::Array(names.filter(|name| is_asked(name)).map(Value::Bulk).collect()).into()
 }

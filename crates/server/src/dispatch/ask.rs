@@ -27,6 +27,14 @@ pub(super) struct Asks {
     bytes: usize,
 }
 
+/// Asks each partition for its number of keys as well, by which `RANDOMKEY` weighs their answers.
+fn add_key_counts(calls: &mut Vec<(PartitionId, Call)>) {
+    let command = Command::lookup(b"dbsize").expect("it is in the command table");
+    let count = || Call::Command { command, arguments: vec![Bytes::from_static(b"DBSIZE")], token: None };
+    let counts: Vec<_> = calls.iter().map(|(partition, _)| (*partition, count())).collect();
+    calls.extend(counts);
+}
+
 impl Dispatch {
     /// Does a command have to keep its place among others of this connection? A read that stands alone may be answered
     /// by any replica; nothing more is taken until it is.
@@ -241,7 +249,11 @@ impl Dispatch {
         bytes: usize,
     ) {
         let of = |(partition, arguments)| (partition, Call::Command { command, arguments, token: None });
-        self.ask_parts(calls.into_iter().map(of).collect(), finish, is_write, bytes);
+        let mut calls: Vec<_> = calls.into_iter().map(of).collect();
+        if command.name == "randomkey" && calls.len() > 1 {
+            add_key_counts(&mut calls);
+        }
+        self.ask_parts(calls, finish, is_write, bytes);
     }
 
     fn ask_parts(&mut self, calls: Vec<(PartitionId, Call)>, finish: Finish, is_write: bool, bytes: usize) {

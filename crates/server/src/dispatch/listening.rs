@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use data::Command;
+use data::glob::Pattern;
 use resp::{Protocol, Value};
 
 use super::Dispatch;
@@ -87,7 +88,10 @@ impl Dispatch {
         if self.transaction.is_open() {
             return false;
         }
-        match self.permit(command, arguments) {
+        // Every later message is matched against the patterns, when it is too late to refuse one.
+        let patterns = if command.name == "psubscribe" { &arguments[1..] } else { &[] };
+        let check = |()| patterns.iter().try_for_each(|pattern| Pattern::parse(pattern).map(drop));
+        match self.permit(command, arguments).and_then(check) {
             Ok(()) if begins => self.listen(space, &arguments[1..]),
             Ok(()) => self.listen_no_more(space, &arguments[1..]),
             Err(error) => self.fail(error),

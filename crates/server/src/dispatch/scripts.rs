@@ -43,7 +43,7 @@ impl Dispatch {
             "fcall" | "fcall_ro" => self.context().functions.spell_out(command, arguments)?,
             _ => self.context().scripts.spell_out(command, arguments)?,
         };
-        script::name_a_key(command, arguments, wall_clock_ms());
+        script::name_a_key(command, arguments, wall_clock_ms(), crate::random::number);
         Ok(command)
     }
 

@@ -85,7 +85,7 @@ pub(crate) fn pfmerge(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
 /// What was added to any of the keys.
 fn join(context: &mut Context<'_>, keys: &[Bytes]) -> Result<Sketch, Value> {
     let mut joined = Sketch::new();
-    for key in keys {
+    for key in super::repeats::distinct(keys) {
         if let Some(found) = context.string(key)? {
             joined.join(&read(context, key, &found)?);
         }

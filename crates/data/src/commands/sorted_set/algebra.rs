@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::range::store_members;
 use super::{Result, members, parse_score};
 use crate::collection::{Kind, score};
-use crate::commands::{integer, is_word};
+use crate::commands::{integer, is_word, repeats};
 use crate::context::Context;
 use crate::errors;
 use crate::view::{Found, FoundCollection, Scored};
@@ -75,7 +75,12 @@ impl<'a> Given<'a> {
                 context.name
             )));
         };
-        let (keys, mut rest) = arguments[1..].split_at_checked(count).ok_or(errors::SYNTAX)?;
+        let (mut keys, mut rest) = arguments[1..].split_at_checked(count).ok_or(errors::SYNTAX)?;
+        let deduplicated: Vec<Bytes>;
+        if algebra == Algebra::Difference {
+            deduplicated = keys[..1].iter().chain(repeats::distinct(&keys[1..])).cloned().collect();
+            keys = &deduplicated;
+        }
         let mut sets = Vec::new();
         for key in keys {
             sets.push(match context.find(key) {
@@ -86,6 +91,7 @@ impl<'a> Given<'a> {
                 Some(_) => return Err(errors::WRONG_TYPE),
             });
         }
+        repeats::check(keys, sets.iter().map(|set| set.as_ref().map_or(0, FoundCollection::len)))?;
         let weights = vec![1.0; count];
         let mut given =
             Given { sets, weights, aggregate: Aggregate::Sum, with_scores: false, limit: usize::MAX };
@@ -163,8 +169,9 @@ impl<'a> Given<'a> {
                 }
             }
             Algebra::Difference => {
+                let others: Vec<_> = self.sets[1..].iter().filter(|set| set.is_some()).collect();
                 for (member, score) in scored(&self.sets[0]) {
-                    if !self.sets[1..].iter().any(|set| score_in(set, member).is_some()) {
+                    if !others.iter().any(|set| score_in(set, member).is_some()) {
                         result.push(Scored { member, score });
                     }
                 }

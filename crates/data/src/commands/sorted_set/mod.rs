@@ -9,7 +9,7 @@ use bytes::Bytes;
 use resp::Value;
 
 use super::edit::{Edit, keep};
-use super::random::{Draws, draws};
+use super::random::{Draws, draws_for_reply};
 use super::scan::element_scan;
 use super::{blocking, counted_keys, is_word, pop_count};
 use crate::collection::{Element, End, Kind, score};
@@ -162,7 +162,8 @@ fn rank(context: &mut Context<'_>, arguments: &[Bytes], from_highest: bool) -> R
     let with_score = match &arguments[3..] {
         [] => false,
         [word] if is_word(word, "WITHSCORE") => true,
-        _ => return Err(errors::SYNTAX),
+        [_] => return Err(errors::SYNTAX),
+        _ => return Err(errors::wrong_arity(context.name)),
     };
     let nothing = if with_score { Value::NullArray } else { Value::Null };
     let Some(found) = context.collection(&arguments[1], Kind::SortedSet)? else { return Ok(nothing) };
@@ -294,9 +295,8 @@ pub(crate) fn zrandmember(context: &mut Context<'_>, arguments: &[Bytes]) -> Res
     let Some(found) = context.collection(&arguments[1], Kind::SortedSet)? else {
         return Ok(count.of_nothing());
     };
-    let drawn = draws(&found, count, context.seed);
-    let drawn = drawn.iter().take_while(|element| context.has_room(element.name.len()));
-    let drawn: Vec<_> = drawn.map(Scored::of).collect();
+    let drawn = draws_for_reply(context, &found, count, |element| element.name.len())?;
+    let drawn: Vec<_> = drawn.iter().map(Scored::of).collect();
     Ok(match count {
         Draws::One => drawn.first().map_or(Value::Null, member),
         _ => members(&drawn, with_scores),

@@ -54,10 +54,10 @@ pub(crate) fn xinfo(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         }
         () => Ok(map(match &arguments[3..] {
             [] => short(&stream),
-            [word] if is_word(word, "FULL") => full(context, &stream, TOLD),
+            [word] if is_word(word, "FULL") => full(context, &stream, TOLD)?,
             [word, option, count] if is_word(word, "FULL") && is_word(option, "COUNT") => {
-                let count = integer(count)?.max(0) as usize;
-                full(context, &stream, if count == 0 { usize::MAX } else { count })
+                let count = usize::try_from(integer(count)?).unwrap_or(TOLD);
+                full(context, &stream, if count == 0 { usize::MAX } else { count })?
             }
             _ => return Err(errors::wrong_options(subcommand, "XINFO")),
         })),
@@ -89,7 +89,13 @@ fn short(stream: &Stream<'_>) -> Fields {
     fields
 }
 
-fn full(context: &Context<'_>, stream: &Stream<'_>, most: usize) -> Fields {
+fn full(context: &Context<'_>, stream: &Stream<'_>, most: usize) -> Result<Fields> {
+    // One long name may stand in every row of the pending entries.
+    for (_, group) in stream.groups() {
+        let names = names(stream, &group);
+        let pending = stream.pending(&group, Id::FIRST, Id::LAST).take(most);
+        context.reserve(pending.filter_map(|(_, delivery)| Some(names.get(&delivery.consumer)?.len())))?;
+    }
     let mut fields = stream_fields(stream);
     let entries = stream.entries(Id::FIRST, Id::LAST).take(most);
     fields.push(("entries", Value::Array(entry_values(context, entries))));
@@ -125,7 +131,7 @@ fn full(context: &Context<'_>, stream: &Stream<'_>, most: usize) -> Fields {
         map(fields)
     };
     fields.push(("groups", Value::Array(stream.groups().map(group).collect())));
-    fields
+    Ok(fields)
 }
 
 fn group_fields(stream: &Stream<'_>, name: &[u8], group: &Group) -> Fields {

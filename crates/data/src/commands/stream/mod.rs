@@ -191,7 +191,8 @@ fn entry_value((id, packed): Entry<'_>) -> Value {
 
 /// Entries as clients get them, as far as there is room for them in the reply: else the command fails.
 fn entry_values<'e>(context: &Context<'_>, entries: impl Iterator<Item = Entry<'e>>) -> Vec<Value> {
-    entries.take_while(|(_, packed)| has_room(context, Some(*packed))).map(entry_value).collect()
+    let entries: Vec<_> = entries.take_while(|(_, packed)| has_room(context, Some(*packed))).collect();
+    if context.has_room(0) { entries.into_iter().map(entry_value).collect() } else { Vec::new() }
 }
 
 /// Is there room in the reply for an entry, or for the word that it was deleted? A small one takes far more than its bytes, and can be asked for again and again.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use resp::Value;
 
 use super::group::Reading;
-use super::{Entry, MOST_AT_ONCE, Result, Stream, bulk, entry_value, has_room, id, id_value};
+use super::{Entry, MOST_AT_ONCE, Result, Stream, bulk, entry_values, id, id_value};
 use crate::collection::stream::{Delivery, Group, Id};
 use crate::commands::{integer, is_word};
 use crate::context::Context;
@@ -32,7 +32,7 @@ pub(crate) fn xpending(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
     let (group, stream) = found.ok_or_else(|| errors::no_key_or_group(key, name, ""))?;
     match which {
         None => Ok(summary(&stream, &group)),
-        Some(which) => Ok(which.of(&stream, &group, context.wall_clock_ms())),
+        Some(which) => which.of(context, &stream, &group),
     }
 }
 
@@ -77,7 +77,8 @@ impl<'k> Which<'k> {
         Ok(Which { idle_ms, start: id::start(start)?, end: id::end(end)?, count, consumer })
     }
 
-    fn of(&self, stream: &Stream<'_>, group: &Group, now_ms: u64) -> Value {
+    fn of(&self, context: &Context<'_>, stream: &Stream<'_>, group: &Group) -> Result {
+        let now_ms = context.wall_clock_ms();
         let is_idle = |(_, delivery): &(Id, Delivery)| now_ms.saturating_sub(delivery.at_ms) >= self.idle_ms;
         let found: Vec<(Id, Delivery)> = match self.consumer {
             None => stream.pending(group, self.start, self.end).filter(is_idle).take(self.count).collect(),
@@ -90,15 +91,18 @@ impl<'k> Which<'k> {
             }
         };
         let names = if found.is_empty() { BTreeMap::new() } else { names(stream, group) };
+        let name = |delivery: &Delivery| names.get(&delivery.consumer).copied().unwrap_or_default();
+        // One long name may stand in every row.
+        context.reserve(found.iter().map(|(_, delivery)| name(delivery).len()))?;
         let shown = |(id, delivery): (Id, Delivery)| {
             Value::Array(vec![
                 id_value(id),
-                bulk(names.get(&delivery.consumer).copied().unwrap_or_default()),
+                bulk(name(&delivery)),
                 Value::Integer(now_ms.saturating_sub(delivery.at_ms) as i64),
                 Value::Integer(delivery.times as i64),
             ])
         };
-        Value::Array(found.into_iter().map(shown).collect())
+        Ok(Value::Array(found.into_iter().map(shown).collect()))
     }
 }
 
@@ -128,11 +132,11 @@ impl Claim {
             match () {
                 () if is_word(option, "FORCE") => claim.forces = true,
                 () if is_word(option, "JUSTID") => claim.only_ids = true,
-                // What would lie ahead is now.
+                // What would lie ahead, or before 1970, is now.
                 () if is_word(option, "IDLE") => {
                     let idle_ms = next("IDLE")?;
-                    claim.at_ms =
-                        Some(u64::try_from(idle_ms).map_or(now_ms, |idle_ms| now_ms.saturating_sub(idle_ms)));
+                    let at_ms = u64::try_from(idle_ms).ok().and_then(|idle_ms| now_ms.checked_sub(idle_ms));
+                    claim.at_ms = Some(at_ms.unwrap_or(now_ms));
                 }
                 () if is_word(option, "TIME") => {
                     claim.at_ms =
@@ -197,10 +201,10 @@ impl<'a> Claiming<'a, '_> {
             self.group.consumer(name, self.now_ms, true);
         }
         self.group.finish(context)?;
-        let taken = self.taken.into_iter().take_while(|(_, packed)| has_room(context, Some(*packed)));
+        let taken = self.taken.into_iter();
         Ok(Value::Array(match self.claim.only_ids {
             true => taken.map(|(id, _)| id_value(id)).collect(),
-            false => taken.map(entry_value).collect(),
+            false => entry_values(context, taken),
         }))
     }
 }

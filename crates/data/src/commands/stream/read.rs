@@ -7,7 +7,7 @@ use bytes::Bytes;
 use resp::Value;
 
 use super::group::Reading;
-use super::{Entry, MOST_AT_ONCE, Result, Stream, entry_value, entry_values, has_room, id, id_value};
+use super::{Entry, MOST_AT_ONCE, Result, Stream, entry_value, has_room, id, id_value};
 use crate::collection::Kind;
 use crate::collection::stream::{Delivery, Id};
 use crate::commands::blocking::Blocking;
@@ -99,7 +99,7 @@ pub(crate) fn places(arguments: &[Bytes]) -> Places {
     (first..first + count).collect()
 }
 
-pub(crate) fn xread(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
+pub(crate) fn xread<'a>(context: &mut Context<'a>, arguments: &[Bytes]) -> Result {
     let read = Read::parse(arguments, false)?;
     let mut streams = Vec::new();
     for (key, id) in read.streams() {
@@ -117,10 +117,17 @@ pub(crate) fn xread(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         };
         streams.extend(stream.map(|stream| (key, stream, after)));
     }
+    let entries_after = |stream: &Stream<'a>, after: Id| {
+        after.next().map(|next| stream.entries(next, Id::LAST)).into_iter().flatten().take(read.count)
+    };
+    // A stream may be named many times: all is measured before anything is copied.
+    let mut all = streams.iter().flat_map(|(_, stream, after)| entries_after(stream, *after));
+    if !all.all(|(_, packed)| has_room(context, Some(packed))) {
+        return Err(errors::REPLY_TOO_LARGE);
+    }
     let mut found = Vec::new();
-    for (key, stream, after) in streams {
-        let entries = after.next().map(|next| stream.entries(next, Id::LAST));
-        let entries = entry_values(context, entries.into_iter().flatten().take(read.count));
+    for &(key, ref stream, after) in &streams {
+        let entries: Vec<_> = entries_after(stream, after).map(entry_value).collect();
         if !entries.is_empty() {
             found.push((Value::Bulk(key.clone()), Value::Array(entries)));
         }
@@ -158,25 +165,38 @@ pub(crate) fn xreadgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Resu
             None => new_entries(context, &mut groups[number], consumer, &read),
             Some(after) => Some(former_entries(context, &mut groups[number], consumer, after, read.count)),
         };
-        found.extend(entries.map(|entries| (Value::Bulk(key.clone()), Value::Array(entries))));
+        if !context.has_room(0) {
+            return Err(errors::REPLY_TOO_LARGE);
+        }
+        found.extend(entries.map(|entries| (key, entries)));
     }
     for group in groups {
         group.finish(context)?;
     }
-    Ok(if found.is_empty() { Value::NullArray } else { Value::Keyed(found) })
+    let value = |(id, packed): Delivered<'_>| match packed {
+        Some(packed) => entry_value((id, packed)),
+        None => Value::Array(vec![id_value(id), Value::NullArray]),
+    };
+    let found = found.into_iter().map(|(key, entries)| {
+        (Value::Bulk(key.clone()), Value::Array(entries.into_iter().map(value).collect()))
+    });
+    Ok(if found.len() == 0 { Value::NullArray } else { Value::Keyed(found.collect()) })
 }
 
+/// An entry that a consumer is given; without fields if it was deleted.
+type Delivered<'a> = (Id, Option<&'a [u8]>);
+
 /// What nobody of the group was given so far; none, if there is nothing.
-fn new_entries(
+fn new_entries<'a>(
     context: &Context<'_>,
-    group: &mut Reading<'_, '_>,
+    group: &mut Reading<'a, '_>,
     name: &Bytes,
     read: &Read<'_>,
-) -> Option<Vec<Value>> {
+) -> Option<Vec<Delivered<'a>>> {
     let now_ms = context.wall_clock_ms();
     let entries = group.group.last.next().map(|next| group.stream.entries(next, Id::LAST));
     let entries = entries.into_iter().flatten().take(read.count.min(MOST_AT_ONCE));
-    let entries: Vec<Entry<'_>> =
+    let entries: Vec<Entry<'a>> =
         entries.take_while(|(_, packed)| has_room(context, Some(*packed))).collect();
     let consumer = group.consumer(name, now_ms, !entries.is_empty()).number;
     if entries.is_empty() {
@@ -188,17 +208,17 @@ fn new_entries(
             group.deliver(*id, Delivery { consumer, at_ms: now_ms, times: 1 });
         }
     }
-    Some(entries.into_iter().map(entry_value).collect())
+    Some(entries.into_iter().map(|(id, packed)| (id, Some(packed))).collect())
 }
 
 /// What the consumer was given after an id and has not acknowledged. It has that once more then.
-fn former_entries(
+fn former_entries<'a>(
     context: &Context<'_>,
-    group: &mut Reading<'_, '_>,
+    group: &mut Reading<'a, '_>,
     name: &Bytes,
     after: Id,
     count: usize,
-) -> Vec<Value> {
+) -> Vec<Delivered<'a>> {
     let now_ms = context.wall_clock_ms();
     let consumer = group.consumer(name, now_ms, false);
     let held = after.next().map(|next| group.stream.held(&consumer, next, Id::LAST));
@@ -208,16 +228,11 @@ fn former_entries(
         if !has_room(context, packed) {
             break;
         }
-        let Some(packed) = packed else {
-            // It was deleted.
-            values.push(Value::Array(vec![id_value(id), Value::NullArray]));
-            continue;
-        };
-        if let Some(delivery) = group.delivery(id) {
+        if let Some(delivery) = packed.and_then(|_| group.delivery(id)) {
             group
                 .deliver(id, Delivery { at_ms: now_ms, times: delivery.times.saturating_add(1), ..delivery });
         }
-        values.push(entry_value((id, packed)));
+        values.push((id, packed));
     }
     values
 }

@@ -4,6 +4,7 @@ use std::cell::OnceCell;
 
 use super::FoundCollection;
 use crate::collection::{Content, Element};
+use crate::commands::scan::spread;
 
 /// To draw an element from a tree costs as much as going through so many.
 const PER_DRAW: usize = 8;
@@ -35,12 +36,12 @@ impl<'a, 'f> Lots<'a, 'f> {
         }
         // What the writes name is not taken from below them: draw again, until going through all costs no more.
         for _ in 0..=tree.len() / PER_DRAW {
+            // A fresh number each time: the one that gave `rank` would avoid the first elements of the tree.
+            chance = spread(chance);
             let element = tree.at((chance % tree.len().max(1) as u64) as usize)?;
             if !found.is_hidden(element.name, 0) {
                 return Some(found.shown(element));
             }
-            chance =
-                chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407) >> 1;
         }
         found.elements().nth(rank)
     }

@@ -575,13 +575,12 @@ impl Replica {
         ends.min().unwrap_or_default().saturating_sub(1)
     }
 
-    fn answer(&self, call: &Call, clock_ms: u64, now: Now) -> Answer {
+    fn answer(&mut self, call: &Call, clock_ms: u64, now: Now) -> Answer {
+        let seed = self.next_seed();
         let mut view = View::new(&self.table, None, clock_ms);
         view.ahead_ms = self.clock.ahead_ms(now);
         match call {
-            Call::Command { command, arguments, .. } => {
-                data::answer(command, arguments, &view, self.seed ^ self.applied)
-            }
+            Call::Command { command, arguments, .. } => data::answer(command, arguments, &view, seed),
             Call::Fingerprint { keys } => {
                 let print =
                     |key: &Bytes| data::fingerprint(key, &view) ^ self.watched.mark(key, self.applied);

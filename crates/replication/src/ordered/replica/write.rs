@@ -163,8 +163,13 @@ impl Replica {
         }
     }
 
-    pub(super) fn stamp(&mut self, now: Now) -> Stamp {
+    /// Another seed for each command, reads included.
+    pub(super) fn next_seed(&mut self) -> u64 {
         self.seed = self.seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.seed ^ (self.seed >> 31)
+    }
+
+    pub(super) fn stamp(&mut self, now: Now) -> Stamp {
         let time_ms = self.clock_ms(now);
         let sequence = self.raft.last_index() + 1;
         Stamp {
@@ -172,7 +177,7 @@ impl Replica {
             logical: 0,
             origin: self.options.node.0,
             sequence,
-            seed: self.seed ^ (self.seed >> 31),
+            seed: self.next_seed(),
             tells: self.options.telling.wanted(),
         }
     }
