@@ -1,0 +1,196 @@
+//! Five nodes of a given binary, on fresh or unpacked data folders.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use redis::Value;
+
+pub const NODES: usize = 5;
+
+/// Two workers, and logs so small that the fixture has snapshots as well as a log tail.
+const SETTINGS: &str = r#"
+cluster = "release"
+partitions = 2
+workers = 2
+peer_secret = "the secret of the fixture"
+development.faults = "yes"
+storage.snapshot_log_bytes = "8KiB"
+storage.segment_bytes = "64KiB"
+membership.replace_after = "0"
+"#;
+
+pub struct Cluster {
+    pub binary: PathBuf,
+    pub folder: PathBuf,
+    /// A loopback address of its own, so that fixed ports collide with no other test.
+    host: String,
+    children: [Option<Child>; NODES],
+}
+
+/// Retries until `attempt` succeeds; fails with its last error.
+pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(90);
+    loop {
+        match attempt() {
+            Ok(value) => return value,
+            Err(reason) => assert!(Instant::now() < deadline, "waited in vain for {what}: {reason}"),
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+pub fn name(node: usize) -> String {
+    format!("n{}", node + 1)
+}
+
+pub fn node_named(wanted: &str) -> usize {
+    (0..NODES).find(|node| name(*node) == wanted).unwrap_or_else(|| panic!("no node {wanted}"))
+}
+
+impl Cluster {
+    /// Empty folders; nothing runs yet.
+    pub fn new(binary: &Path) -> Cluster {
+        static COUNT: AtomicU32 = AtomicU32::new(1);
+        let (process, number) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+        let folder = std::env::temp_dir().join(format!("consort-release-{process}-{number}"));
+        let _ = fs::remove_dir_all(&folder);
+        fs::create_dir_all(&folder).unwrap();
+        let host = format!("127.{}.{}.{number}", 1 + process / 256 % 254, process % 256);
+        drop(TcpListener::bind((host.as_str(), 0)).expect("all of 127.0.0.0/8 is loopback"));
+        let cluster = Cluster { binary: binary.to_owned(), folder, host, children: Default::default() };
+        let entry = |node: usize| {
+            let (client, peer) = (cluster.address(6100, node), cluster.address(6200, node));
+            format!("[[nodes]]\nname = \"{}\"\nclient = \"{client}\"\npeer = \"{peer}\"\n", name(node))
+        };
+        let nodes: String = (0..NODES).map(entry).collect();
+        fs::write(cluster.config(), format!("{SETTINGS}{nodes}")).unwrap();
+        cluster
+    }
+
+    /// The folders of an archive; nothing runs yet.
+    pub fn unpack(binary: &Path, archive: &Path) -> Cluster {
+        let cluster = Cluster::new(binary);
+        let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(&cluster.folder).status();
+        assert!(tar.expect("tar is installed").success());
+        cluster
+    }
+
+    pub fn config(&self) -> PathBuf {
+        self.folder.join("consort.toml")
+    }
+
+    fn address(&self, base: usize, node: usize) -> String {
+        format!("{}:{}", self.host, base + node)
+    }
+
+    pub fn client_address(&self, node: usize) -> String {
+        self.address(6100, node)
+    }
+
+    pub fn admin_address(&self, node: usize) -> String {
+        self.address(6300, node)
+    }
+
+    pub fn start(&mut self, node: usize, flags: &[&str]) {
+        let log = self.folder.join(format!("{}.log", name(node)));
+        let log = fs::OpenOptions::new().create(true).append(true).open(log).unwrap();
+        let mut command = Command::new(&self.binary);
+        command.args(["server", "--stop-with-stdin", "--name", &name(node)]).args(flags);
+        command.arg("--config").arg(self.config()).arg("--data").arg(self.folder.join(name(node)));
+        command.args(["--set", &format!("admin.listen={}", self.admin_address(node))]);
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn();
+        self.children[node] = Some(child.expect("the binary starts"));
+    }
+
+    /// Starts the nodes that are not running.
+    pub fn start_all(&mut self) {
+        for node in 0..NODES {
+            if !self.is_running(node) {
+                self.start(node, &[]);
+            }
+        }
+    }
+
+    pub fn is_running(&self, node: usize) -> bool {
+        self.children[node].is_some()
+    }
+
+    /// `kill -9`.
+    pub fn kill(&mut self, node: usize) {
+        if let Some(mut child) = self.children[node].take() {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+
+    pub fn kill_all(&mut self) {
+        (0..NODES).for_each(|node| self.kill(node));
+    }
+
+    pub fn connect(&self, node: usize) -> Result<redis::Connection, String> {
+        let url = format!("redis://{}/?protocol=resp3", self.client_address(node));
+        let connection = redis::Client::open(url).and_then(|client| client.get_connection());
+        let connection = connection.map_err(|error| error.to_string())?;
+        connection.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        Ok(connection)
+    }
+
+    /// Sends one command on a new connection.
+    pub fn ask(&self, node: usize, command: &str) -> Result<Value, String> {
+        ask(&mut self.connect(node)?, command)
+    }
+}
+
+/// Sends a command whose words are separated by spaces. An error reply is `Err`, beginning with its prefix.
+pub fn ask(connection: &mut redis::Connection, command: &str) -> Result<Value, String> {
+    let mut words = command.split(' ').map(|word| if word == "\"\"" { "" } else { word });
+    let mut request = redis::cmd(words.next().unwrap());
+    request.arg(words.collect::<Vec<_>>());
+    request.query(connection).map_err(|error| format!("{} {command}: {error}", error.code().unwrap_or("-")))
+}
+
+/// A reply as one line.
+pub fn text(value: &Value) -> String {
+    let list = |items: Vec<String>| format!("[{}]", items.join(" "));
+    match value {
+        Value::Nil => "nil".into(),
+        Value::Okay => "OK".into(),
+        Value::Int(number) => number.to_string(),
+        Value::Double(number) => number.to_string(),
+        Value::Boolean(flag) => flag.to_string(),
+        Value::BulkString(bytes) => bytes.escape_ascii().to_string(),
+        Value::SimpleString(text) | Value::VerbatimString { text, .. } => text.escape_default().to_string(),
+        Value::Array(items) => list(items.iter().map(text).collect()),
+        Value::Set(items) => list(sorted(items.iter().map(text))),
+        Value::Map(pairs) => {
+            list(sorted(pairs.iter().map(|(key, of)| format!("{}={}", text(key), text(of)))))
+        }
+        other => panic!("unexpected reply {other:?}"),
+    }
+}
+
+fn sorted(items: impl Iterator<Item = String>) -> Vec<String> {
+    let mut items: Vec<String> = items.collect();
+    items.sort();
+    items
+}
+
+/// A field of a map reply.
+pub fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
+    let found = value.as_map_iter().and_then(|mut pairs| pairs.find(|(key, _)| text(key) == name));
+    found.unwrap_or_else(|| panic!("no field {name} in {value:?}")).1
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        self.kill_all();
+        match std::thread::panicking() {
+            true => eprintln!("the logs are in {}", self.folder.display()),
+            false => drop(fs::remove_dir_all(&self.folder)),
+        }
+    }
+}
