@@ -78,6 +78,11 @@ impl Target {
         self.until.store(0, Ordering::Relaxed);
     }
 
+    /// Lets the load go on until `until` at least.
+    pub fn extend(&self, until: u64) {
+        self.until.fetch_max(until, Ordering::Relaxed);
+    }
+
     /// Microseconds since the run began.
     pub fn now(&self) -> u64 {
         self.begin.elapsed().as_micros() as u64

@@ -44,6 +44,8 @@ pub struct Node {
     pub name: String,
     /// Where it takes clients.
     pub client: String,
+    /// It is started with the previous release's binary.
+    pub runs_previous: bool,
     folder: PathBuf,
     faults: FaultFile,
     /// Its machine, if that can lose power.
@@ -59,6 +61,7 @@ pub struct Cluster {
     /// The links between them.
     pub proxies: Proxies,
     binary: PathBuf,
+    previous: Option<PathBuf>,
     folder: PathBuf,
     preload: Option<PathBuf>,
     machines: bool,
@@ -88,6 +91,8 @@ impl Ports {
 pub struct Recipe<'a> {
     /// The program.
     pub binary: PathBuf,
+    /// The previous release, with which the cluster is founded.
+    pub previous: Option<PathBuf>,
     /// Where it lives.
     pub folder: &'a Path,
     /// How many founders.
@@ -114,6 +119,7 @@ impl Cluster {
             nodes: Vec::new(),
             proxies: Proxies::start()?,
             binary: recipe.binary,
+            previous: recipe.previous,
             folder: recipe.folder.to_owned(),
             preload: recipe.preload,
             machines: recipe.machines,
@@ -165,7 +171,18 @@ impl Cluster {
         self.proxies.listen(Backend { name: place.name.clone(), listen: place.proxy, to: place.peer })?;
         let client = format!("127.0.0.1:{}", place.client);
         let Place { name, folder, .. } = place;
-        self.nodes.push(Node { name, client, folder, faults, machine, child: None, paused: false });
+        // A node that joins during an upgrade runs the same binary as the first founder.
+        let runs_previous = self.nodes.first().map_or(self.previous.is_some(), |first| first.runs_previous);
+        self.nodes.push(Node {
+            name,
+            client,
+            runs_previous,
+            folder,
+            faults,
+            machine,
+            child: None,
+            paused: false,
+        });
         Ok(())
     }
 
@@ -200,7 +217,8 @@ impl Cluster {
     pub fn begin(&mut self, index: usize, begin: Begin) -> Result<(), String> {
         // Who comes new asks a founder that is there to let it in.
         let seed = self.proxies.address_of_any_but(&self.nodes[index].name);
-        let (binary, preload) = (self.binary.clone(), self.preload.clone());
+        let previous = self.previous.as_ref().filter(|_| self.nodes[index].runs_previous);
+        let (binary, preload) = (previous.unwrap_or(&self.binary).clone(), self.preload.clone());
         let environment = self.environment.clone();
         let node = &mut self.nodes[index];
         let failed = |error: std::io::Error| format!("cannot start {}: {error}", node.name);
@@ -287,6 +305,16 @@ impl Cluster {
     /// Where a process found something that cannot be, those of nodes that have left among them.
     pub fn panics(&self) -> Vec<String> {
         self.panics_of_gone.iter().cloned().chain(self.nodes.iter().flat_map(Node::panics)).collect()
+    }
+
+    /// The first log line of each node about a peer message that its binary cannot decode.
+    pub fn unreadable_messages(&self) -> Vec<String> {
+        let first = |node: &Node| {
+            let log = fs::read_to_string(node.folder.join("log")).ok()?;
+            let is_unreadable = |line: &&str| line.contains("connection ended") && line.contains("not known");
+            Some(format!("{}: {}", node.name, log.lines().find(is_unreadable)?))
+        };
+        self.nodes.iter().filter_map(first).collect()
     }
 
     /// Forgets the last node, which has ended.

@@ -2,6 +2,7 @@
 
 mod aimed;
 mod passing;
+mod upgrade;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -468,6 +469,8 @@ impl<'a> Director<'a> {
             Fault::Drain { node, other } => self.drain(&[node, other]).await,
             Fault::MoveBack { node, late_ms } => self.move_back(node, late_ms).await,
             Fault::Alter => self.alter(0).await,
+            Fault::Swap { node, upgrades } => self.swap(node, upgrades).await,
+            Fault::Finalize => self.finalize().await,
             Fault::Keyspaces => {
                 let nodes = self.cluster.as_ref().map(|cluster| cluster.clients());
                 self.passing = nodes.map(|nodes| Passing::begin(&nodes, self.happened.len()));
@@ -589,6 +592,8 @@ impl<'a> Director<'a> {
                 self.whole().await
             }
             Fault::Alter => self.alter(1).await,
+            Fault::Swap { .. } => self.after_swap().await,
+            Fault::Finalize => self.whole().await,
             // Waited for when it ends.
             Fault::Keyspaces => Ok(()),
             Fault::User { ref end, .. } => match end {

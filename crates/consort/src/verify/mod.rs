@@ -24,6 +24,7 @@ mod report;
 mod settled;
 mod signals;
 mod staleness;
+mod upgrade;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,6 +68,10 @@ pub struct Options {
     /// The program that the local cluster runs, if it is not this one
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
+    /// Found the local cluster with this earlier binary; upgrade it node by node, roll back, upgrade again and
+    /// finalize, all under load
+    #[arg(long, value_name = "BINARY", conflicts_with = "cluster")]
+    upgrade_from: Option<PathBuf>,
     /// Set a field of every local node's configuration
     #[arg(long = "set", value_name = "FIELD=VALUE")]
     set: Vec<String>,
@@ -116,6 +121,8 @@ pub struct Options {
 
 /// How often the faults are looked at, and how often progress is shown.
 const TICK: Duration = Duration::from_millis(50);
+/// How long the load goes on after a step of an upgrade has begun, at least.
+const UPGRADE_MARGIN: Duration = Duration::from_secs(10);
 /// How long all nodes may take to list what they lost.
 const LISTED: Duration = Duration::from_secs(15);
 
@@ -241,6 +248,7 @@ async fn start_local(
     });
     let recipe = Recipe {
         binary,
+        previous: options.upgrade_from.clone(),
         folder: &folder,
         nodes: options.nodes,
         base_port: options.base_port,
@@ -318,7 +326,7 @@ async fn test(
         spaces.len()
     ));
 
-    let until = length.as_micros() as u64;
+    let mut until = length.as_micros() as u64;
     let target = Arc::new(Target::new(addresses, login, until));
     let mut loads = start_load(options, seed, &target, &spaces, local, is_ours);
     let primaries: Vec<String> =
@@ -330,7 +338,12 @@ async fn test(
     let all = spaces.iter().map(|space| (space.prefix.clone(), space.freshness.is_some())).collect();
     let mut director = Director::new(cluster.as_deref_mut(), target.begin, primaries, all, alter);
     let mut told = Instant::now();
-    while !target.is_over() {
+    while !target.is_over() || upgrade::is_pending(&plan) {
+        // An upgrade is completed under load, however long its steps take.
+        if upgrade::is_pending(&plan) {
+            until = until.max(target.now() + UPGRADE_MARGIN.as_micros() as u64);
+            target.extend(until);
+        }
         director.step(&mut plan, &mut |line| screen.say(&line)).await;
         if told.elapsed() > Duration::from_millis(500) {
             told = Instant::now();
@@ -392,6 +405,9 @@ async fn test(
         Some(Ok(_)) => judge::cluster(&Ok(replicas.clone()), mismatches, &panics),
     };
     verdicts.extend((passed > 0).then(|| judge::passing(&misplaced, passed)));
+    if let Some(cluster) = cluster.filter(|_| options.upgrade_from.is_some()) {
+        verdicts.push(upgrade::verdict(&happened, cluster.unreadable_messages(), &keyspaces));
+    }
     Ok(Run {
         command: again(options, seed),
         seed,
@@ -482,7 +498,11 @@ fn planned(
         machines: cluster.is_some_and(Cluster::has_machines),
         local: cluster.is_some(),
     };
-    plan::draw(seed, length, means, &user, &options.faults)
+    if options.upgrade_from.is_none() {
+        return plan::draw(seed, length, means, &user, &options.faults);
+    }
+    let length = upgrade::time_for_faults(length, means.nodes);
+    Ok(upgrade::interleave(plan::draw(seed, length, means, &user, &options.faults)?, length, means.nodes))
 }
 
 /// A keyspace under load.
@@ -654,6 +674,7 @@ fn again(options: &Options, seed: u64) -> String {
     if !options.keyspaces.is_empty() {
         words.push(format!("--keyspaces {}", options.keyspaces.join(",")));
     }
+    words.extend(options.upgrade_from.iter().map(|binary| format!("--upgrade-from '{}'", binary.display())));
     if options.power_cuts {
         words.push("--power-cuts".to_owned());
     }

@@ -133,6 +133,10 @@ pub enum Fault {
     Alter,
     /// Keyspaces are made, written to, read and dropped, again and again.
     Keyspaces,
+    /// A node is restarted with the new binary (`upgrades`) or the previous one.
+    Swap { node: usize, upgrades: bool },
+    /// The upgrade is finalized.
+    Finalize,
     /// A command of the user's.
     User { name: String, begin: String, end: Option<String> },
 }
@@ -183,6 +187,9 @@ impl Fault {
             Fault::MoveBack { .. } => "move back",
             Fault::Alter => "alter",
             Fault::Keyspaces => "keyspaces",
+            Fault::Swap { upgrades: true, .. } => "upgrade",
+            Fault::Swap { upgrades: false, .. } => "rollback",
+            Fault::Finalize => "finalize",
             Fault::User { name, .. } => name,
         }
     }
@@ -354,6 +361,9 @@ impl fmt::Display for Fault {
             }
             Fault::Alter => f.write_str("a keyspace is altered, and back"),
             Fault::Keyspaces => f.write_str("keyspaces come and go"),
+            Fault::Swap { node, upgrades: true } => write!(f, "{} is upgraded", n(node)),
+            Fault::Swap { node, upgrades: false } => write!(f, "{} is rolled back", n(node)),
+            Fault::Finalize => f.write_str("the upgrade is finalized"),
             Fault::User { name, .. } => f.write_str(name),
         }
     }
