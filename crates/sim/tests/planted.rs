@@ -137,6 +137,7 @@ fn keep_a_scenario() {
         "Rebuilds" => Some(Focus::Rebuilds),
         "Hot" => Some(Focus::Hot),
         "Exports" => Some(Focus::Exports),
+        "Upgrades" => Some(Focus::Upgrades),
         other => panic!("no such focus: {other}"),
     };
     let consensus = Bug::ALL.into_iter().find(|known| format!("{known:?}") == bug);

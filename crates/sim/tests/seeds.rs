@@ -63,3 +63,18 @@ fn seeds_that_failed_once_are_good() {
         assert!(outcome.violation.is_none(), "seed {seed}: {:?}", outcome.violation);
     }
 }
+
+#[test]
+fn rolling_upgrades_roll_back_and_finalize_under_faults() {
+    let mut counters = Counters::default();
+    for seed in 1..=8 {
+        let outcome = sim::run(&Scenario::of_seed_focused(seed, Focus::Upgrades), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    for name in
+        ["upgrade.upgraded", "upgrade.rolled_back", "upgrade.finalization_refused", "upgrade.finalized"]
+    {
+        assert!(counters.get(name) > 0, "{name} never happened");
+    }
+}

@@ -120,6 +120,7 @@ impl Scenario {
             bounded: false,
             alters: false,
             exports: false,
+            upgrades: false,
             hot_reads: 0,
             clients: random.between(4, 9) as usize,
             workload: Workload::draw(random),
@@ -177,6 +178,8 @@ pub enum Focus {
     Exports,
     /// An operator rebuilds all nodes in turn, in any strategy, while links are slow or cut and nodes crash.
     Rebuilds,
+    /// A rolling upgrade with rollbacks, on any strategy and among its usual faults.
+    Upgrades,
     /// Hours in which clients come for a few seconds now and then, and nodes and links are gone for minutes.
     Hours,
 }
@@ -190,6 +193,14 @@ impl Scenario {
                 let beside = *random
                     .pick(&[Splits, Splits, Primary, Primary, Relaxed, Forced, Moves, Pauses, Elections]);
                 scenario = Scenario { exports: true, ..Scenario::draw_focused(beside, random) };
+            }
+            Focus::Upgrades => {
+                use Focus::{Leaderless, Merged, Moves, Primary, Reads, Sloppy, Splits};
+                let beside = *random.pick(&[Moves, Splits, Primary, Merged, Leaderless, Sloppy, Reads]);
+                scenario = Scenario { upgrades: true, ..Scenario::draw_focused(beside, random) };
+                let steps = [Fault::SwapBinary, Fault::Finalize];
+                scenario.faults.extend(often(&steps, (50, 600), scenario.breaks_until, random));
+                scenario.faults.sort_by_key(|planned| planned.at);
             }
             Focus::Members => {
                 scenario.nodes = 5;

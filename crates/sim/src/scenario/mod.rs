@@ -93,6 +93,10 @@ pub enum Fault {
     CrashSender,
     /// An operator appoints a node by force wherever nobody else is left, whatever that node lacks.
     Force,
+    /// A node is restarted with the new binary, or with the previous one.
+    SwapBinary,
+    /// An operator tries to finalize the upgrade.
+    Finalize,
 }
 
 /// A fault with its time.
@@ -200,6 +204,9 @@ pub struct Scenario {
     /// A Redis follows all keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exports: bool,
+    /// The cluster is founded by the previous release.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub upgrades: bool,
     /// Copies for reads alone come about from so many reads a second for each copy on.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub hot_reads: u32,

@@ -133,6 +133,7 @@ impl World {
                 if let Some(process) = &mut self.nodes[node].process {
                     process.placement = Arc::new(catalogue.placement());
                 }
+                self.check_catalogue_version(&catalogue)?;
                 self.on_catalogue(node, catalogue)?;
             }
             Told::Split { partition, child, index } => {

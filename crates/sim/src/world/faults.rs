@@ -114,6 +114,8 @@ impl World {
             Fault::BitRot => self.rot(number, lasts),
             Fault::Members => self.want_change(),
             Fault::Split => self.want_split(),
+            Fault::SwapBinary => self.swap_binary(lasts),
+            Fault::Finalize => self.finalize_upgrade(),
             Fault::Rest => {
                 self.rest_until = self.at + lasts;
                 if lasts > MINUTE {

@@ -16,6 +16,7 @@ mod operator;
 mod promises;
 mod rolling;
 mod stages;
+mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -164,6 +165,7 @@ pub struct World {
     digests: Digests,
     history: History,
     follower: export::Follower,
+    upgrade: upgrade::Upgrade,
     /// What was exercised.
     pub counters: Counters,
     /// What happened.
@@ -239,6 +241,7 @@ impl World {
             digests: Digests::default(),
             history: History::default(),
             follower: export::Follower::default(),
+            upgrade: upgrade::Upgrade::default(),
             counters: Counters::default(),
             story: Story::new(keep_story),
             scenario,

@@ -256,6 +256,7 @@ impl World {
                         }
                     }
                     self.on_hint_sent(&message)?;
+                    self.check_message_version(node, &message)?;
                     if let wire::Message::Causal { message, .. } = &message
                         && matches!(**message, causal::Message::Rights { .. })
                     {

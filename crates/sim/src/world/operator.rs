@@ -103,6 +103,9 @@ impl Operator {
             move_bytes_per_second: [0, 200_000, 1_000_000][(scenario.chance / 16 % 3) as usize],
         };
         let mut founding = Catalogue::genesis(members, scenario.partitions, settings);
+        if scenario.upgrades {
+            founding.version = replication::Version::OLDEST;
+        }
         if let Some(acknowledgement) = scenario.acknowledgement {
             founding = with_groups(founding, acknowledgement, scenario.relaxed);
         }

@@ -88,11 +88,13 @@ pub enum Bug {
     ExportSkipsChanges,
     /// An export is told that keys are not there which were split off.
     ExportOfWhatWasSplitOff,
+    /// An upgrade is finalized although a member did not report its version.
+    FinalizeIgnoresAbsent,
 }
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Bug; 41] = [
+    pub const ALL: [Bug; 42] = [
         Bug::OwnVoteBeforeDurable,
         Bug::OwnLogBeforeDurable,
         Bug::LeaseTooLong,
@@ -134,5 +136,6 @@ impl Bug {
         Bug::ExportKeepsLostWrites,
         Bug::ExportSkipsChanges,
         Bug::ExportOfWhatWasSplitOff,
+        Bug::FinalizeIgnoresAbsent,
     ];
 }
