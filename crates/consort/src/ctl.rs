@@ -266,6 +266,12 @@ impl Report {
             lines.extend(table::table(&headings, &rows));
         }
         lines.push(String::new());
+        let mut statuses = self.nodes.values().filter_map(|node| node.status.as_ref());
+        if statuses
+            .any(|of| of.moves.is_some() && of.counter("binary_version") > of.counter("cluster_version"))
+        {
+            lines.push("an upgrade is not finalized; see NODE UPGRADE STATUS".into());
+        }
         match self.alarms.as_slice() {
             [] => lines.push("no alarm".into()),
             alarms => lines.extend(alarms.iter().map(|alarm| format!("ALARM: {alarm}"))),

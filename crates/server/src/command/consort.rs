@@ -338,6 +338,8 @@ fn counters(context: &Context, state: &ClusterState) -> Value {
         ("peer_drops", integer(stats.peer_drops.get())),
         ("replies_unknown", integer(stats.replies_unknown.get())),
         ("replies_refused", integer(stats.replies_refused.get())),
+        ("cluster_version", integer(state.placement.version.0)),
+        ("binary_version", integer(replication::Version::NEWEST.0)),
         ("writes_lost", integer(stats.lost_writes.get())),
         ("digest_mismatches", integer(state.statuses().map(|status| status.digest_mismatches).sum::<u64>())),
     ])

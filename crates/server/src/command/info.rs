@@ -266,6 +266,8 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("fsync_max_us", stats.fsync_max_us.get());
     lines.add("log_bytes_written", stats.log_bytes.get());
     lines.add("disk_full", u64::from(stats.full_logs.get() != 0));
+    lines.add("cluster_version", state.placement.version);
+    lines.add("binary_version", replication::Version::NEWEST);
     lines.add("goes_by_last_known", stats.goes_by_last_known.get());
     lines.add("snapshots_taken", stats.snapshots_taken.get());
     lines.add("partitions_split", stats.splits.get());
