@@ -117,6 +117,8 @@ pub struct Config {
     pub password: Option<String>,
     /// Which connections are told who leads a slot instead of being served through this node.
     pub redirect: Redirect,
+    /// Which keys `DBSIZE`, `KEYS` and `SCAN` cover.
+    pub scan_scope: ScanScope,
     /// What holds for connections that have selected a database number: all numbers are the one database.
     pub select_profiles: BTreeMap<u32, Profile>,
     /// From so many reads a second for each copy on others are made for reads alone; 0: never.
@@ -166,6 +168,30 @@ impl Redirect {
     /// The name.
     pub fn name(self) -> &'static str {
         Redirect::NAMES.iter().find(|(_, known)| *known == self).map_or("", |(name, _)| name)
+    }
+}
+
+/// Which keys `DBSIZE`, `KEYS` and `SCAN` cover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScanScope {
+    /// All keys, for clients that ask one node.
+    Cluster,
+    /// This node's share, for clients that ask every primary and combine the replies.
+    Node,
+}
+
+impl ScanScope {
+    /// By name.
+    pub fn parse(name: &str) -> Option<ScanScope> {
+        [ScanScope::Cluster, ScanScope::Node].into_iter().find(|scope| scope.name() == name)
+    }
+
+    /// The name in the configuration.
+    pub fn name(self) -> &'static str {
+        match self {
+            ScanScope::Cluster => "cluster",
+            ScanScope::Node => "node",
+        }
     }
 }
 

@@ -259,7 +259,7 @@ impl Connection {
             }
             self.decoder.set_authenticated(self.dispatch.is_authenticated());
             match self.decoder.decode(&mut self.input) {
-                Ok(Some(arguments)) => self.dispatch.run(arguments, !self.input.is_empty()),
+                Ok(Some(arguments)) => self.dispatch.submit(arguments, !self.input.is_empty()),
                 Ok(None) => break,
                 Err(error) => {
                     self.dispatch.context().stats.protocol_errors.add(1);

@@ -6,6 +6,7 @@
 mod admission;
 mod ask;
 mod listening;
+mod scope;
 mod scripts;
 mod waits;
 mod written;
@@ -66,6 +67,8 @@ enum Hold {
     Ask(Asks),
     /// What takes its time can begin: a change of the catalogue says where keys belong that stand behind it, and hides those before it.
     Begin(Action),
+    /// A command whose scripts were being fetched from other nodes can run.
+    Run(Vec<Bytes>),
 }
 
 /// Runs the commands of one connection.
@@ -246,6 +249,7 @@ impl Dispatch {
             Some(Hold::Block(manner, waiting, bytes)) => self.begin_blocking(manner, waiting, bytes),
             Some(Hold::Ask(asks)) => self.ask_later(asks),
             Some(Hold::Begin(action)) => self.begin(action),
+            Some(Hold::Run(arguments)) => self.run(arguments, true),
             None => {}
         }
     }
@@ -557,6 +561,7 @@ impl Dispatch {
             Action::Functions(edit) => {
                 self.answer_with(async move { changed_reply(scripts::change(&worker, edit).await) });
             }
+            Action::Scripts(update, reply) => self.answer_with(scripts::share(worker, update, reply)),
             Action::Lost { keyspace, key, verb } => {
                 self.answer_with(async move { crate::lost::run(&worker, keyspace, key, verb).await });
             }
@@ -657,6 +662,7 @@ impl Dispatch {
             | Action::Users(_)
             | Action::Password
             | Action::Functions(_)
+            | Action::Scripts(..)
             | Action::Lost { .. }
             | Action::Force { .. }
             | Action::Upgrade(_)
@@ -696,7 +702,9 @@ impl Dispatch {
             Route::Home(home) => {
                 let partition = placement.at(home);
                 let finish = match command.name {
-                    "scan" if is_dropped(&placement, partition) => {
+                    "scan"
+                        if is_dropped(&placement, partition) || !self.scan_filter(&placement)(&partition) =>
+                    {
                         let next = home_after(&placement, partition).map_or(0, data::route::scan_cursor);
                         return self.reply(Value::Array(vec![
                             Value::bulk(next.to_string()),
@@ -724,15 +732,7 @@ impl Dispatch {
                 self.ask_many(command, calls, Finish::Gather(gather), is_write, bytes);
             }
             Route::Every { gather } => {
-                // Conflicts there are only where replicas merge, and what keeps them is asked whoever else is cut off.
-                let of_keyspace = |partition: &PartitionId| match arguments.get(2) {
-                    _ if command.name != "conflicts" => true,
-                    Some(prefix) if placement.keyspace_of(prefix) > 0 => {
-                        placement.keyspace_of(prefix) == partition.keyspace()
-                    }
-                    _ => placement.primaries.contains_key(partition),
-                };
-                let asked = placement.all().filter(of_keyspace);
+                let asked = self.partitions_for(command, &arguments, &placement).into_iter();
                 let calls: Vec<_> = asked.map(|partition| (partition, arguments.clone())).collect();
                 if calls.is_empty() {
                     return self.reply(Value::Array(Vec::new()));

@@ -4,6 +4,7 @@
 //!
 //! Where to read next: `command::function` (what `FUNCTION` answers), `data::script::functions` (what a library is).
 
+mod broadcast;
 mod payload;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use resp::Value;
 #[derive(Debug, Default)]
 pub struct Functions {
     known: RwLock<Arc<Known>>,
+    changed_elsewhere: broadcast::ChangedElsewhere,
 }
 
 /// Libraries, and what follows from them.
@@ -90,8 +92,14 @@ impl Functions {
         let known = before.libraries.iter().map(|(name, (_, text))| (name, text));
         if !known.eq(texts) {
             let known = Arc::new(Known::of(texts, &before));
+            self.changed_elsewhere.note(&before, &known);
             *self.known.write().unwrap_or_else(|poisoned| poisoned.into_inner()) = known;
         }
+    }
+
+    /// A client's edit has succeeded through this node, so repeating it here is an error again.
+    pub fn acknowledge(&self, edit: &Edit) {
+        self.changed_elsewhere.acknowledge(edit);
     }
 
     /// `EVAL` for `FCALL`.
@@ -163,11 +171,13 @@ impl Edit {
         let mut answer = Value::OK;
         match self {
             Edit::Load { text, replaces } => {
-                let name = add(&mut texts, text, *replaces)?;
+                let name = add(&mut texts, text, *replaces, functions)?;
                 answer = Value::Bulk(name);
             }
             Edit::Delete(name) => {
-                texts.remove(name).ok_or("ERR Library not found")?;
+                if texts.remove(name).is_none() && !functions.changed_elsewhere.was_deleted(name) {
+                    return Err("ERR Library not found".into());
+                }
             }
             Edit::Flush => texts.clear(),
             Edit::Restore { texts: restored, policy } => {
@@ -175,7 +185,7 @@ impl Edit {
                     texts.clear();
                 }
                 for text in restored {
-                    add(&mut texts, text, *policy == Policy::Replace)?;
+                    add(&mut texts, text, *policy == Policy::Replace, functions)?;
                 }
             }
         }
@@ -189,13 +199,19 @@ impl Edit {
 }
 
 /// Adds a library, and gives its name.
-fn add(texts: &mut BTreeMap<Bytes, Bytes>, text: &Bytes, replaces: bool) -> Result<Bytes, String> {
+fn add(
+    texts: &mut BTreeMap<Bytes, Bytes>,
+    text: &Bytes,
+    replaces: bool,
+    functions: &Functions,
+) -> Result<Bytes, String> {
     let library = library_of(text, true).map_err(|error| match error {
         Value::Error(text) => text.into_owned(),
         other => format!("ERR {other:?}"),
     })?;
     let name = Bytes::from(library.name);
-    if texts.contains_key(&name) && !replaces {
+    let is_repeat = |present| present == text && functions.changed_elsewhere.was_loaded(text);
+    if !replaces && texts.get(&name).is_some_and(|present| !is_repeat(present)) {
         return Err(format!("ERR Library '{}' already exists", String::from_utf8_lossy(&name)));
     }
     // What a client sent stands in a larger buffer.

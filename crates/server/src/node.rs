@@ -493,6 +493,7 @@ fn work(index: usize, node: &Arc<Node>, started: oneshot::Sender<Result<LogHandl
         local.spawn_local(driver::or_fail(node.clone(), freshness::track(worker.clone())));
         local.spawn_local(driver::or_fail(node.clone(), passwords::keep_published(worker.clone())));
         local.spawn_local(driver::or_fail(node.clone(), keep_known(node.clone())));
+        local.spawn_local(crate::scripts::exchange::copy_from_peers(worker.clone()));
         local.spawn_local(driver::or_fail(node.clone(), forget_unseen(node.clone())));
     }
     runtime.block_on(local.run_until(Rc::clone(&worker).drive()));

@@ -37,6 +37,7 @@ use crate::inbox::Delivery;
 use crate::node::Node;
 use crate::random;
 use crate::roster::Content;
+use crate::scripts::exchange;
 use crate::stats::Stats;
 use crate::strangers::Visit;
 
@@ -286,6 +287,17 @@ impl Peers {
         let header = header(&frame[HEADER_BYTES..]);
         frame[..HEADER_BYTES].copy_from_slice(&header);
         for (_, link) in links.iter() {
+            if link.connected.load(Ordering::Acquire) && !link.fault.sends_nothing() {
+                link.push_said(&frame, most);
+            }
+        }
+    }
+
+    /// Queues a frame for these peers behind replication traffic. It is dropped for a peer that is not connected
+    /// or for which more than `most` bytes wait.
+    pub fn send_low_priority(&self, to: impl IntoIterator<Item = NodeId>, body: &[u8], most: usize) {
+        let (frame, links) = ([&header(body)[..], body].concat(), self.lock_read());
+        for (_, link) in to.into_iter().filter_map(|id| links.iter().find(|(known, _)| *known == id)) {
             if link.connected.load(Ordering::Acquire) && !link.fault.sends_nothing() {
                 link.push_said(&frame, most);
             }
@@ -652,6 +664,12 @@ async fn read_frames(worker: &Rc<Worker>, stream: &mut TcpStream, hello: &Rc<Hel
             if frame.first() == Some(&SAID) {
                 if let Some(said) = Said::decode(frame.slice(1..)).filter(|_| !fault.hears_nothing()) {
                     worker.node.hear(&said);
+                }
+                continue;
+            }
+            if frame.first() == Some(&exchange::FRAME_TAG) {
+                if !fault.hears_nothing() {
+                    exchange::on_frame(&worker.node, hello.identity.node(), &frame[1..]);
                 }
                 continue;
             }

@@ -1,9 +1,9 @@
 //! What `CONFIG SET` may change while the node runs.
 
 use std::sync::RwLock;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
-use crate::config::{Config, Redirect};
+use crate::config::{Config, Redirect, ScanScope};
 use crate::stats::Counter;
 
 /// The numbers and the password that may change at run time. They begin as the configuration says and are forgotten
@@ -21,6 +21,7 @@ pub struct Settings {
     /// How long a client's command may take before it is refused or unknown, in milliseconds.
     pub request_timeout_ms: Counter,
     redirect: AtomicU8,
+    scans_by_node: AtomicBool,
     password: RwLock<Option<String>>,
 }
 
@@ -34,6 +35,7 @@ impl Settings {
         settings.idle_timeout_ms.set(config.limits.idle_timeout.as_millis() as u64);
         settings.request_timeout_ms.set(config.timing.request_timeout.as_millis() as u64);
         settings.set_redirect(config.redirect);
+        settings.set_scan_scope(config.scan_scope);
         settings.set_password(config.password.clone());
         settings
     }
@@ -41,6 +43,16 @@ impl Settings {
     /// Which connections are told who leads a slot.
     pub fn redirect(&self) -> Redirect {
         Redirect::NAMES[usize::from(self.redirect.load(Ordering::Relaxed))].1
+    }
+
+    /// Which keys `DBSIZE`, `KEYS` and `SCAN` cover.
+    pub fn scan_scope(&self) -> ScanScope {
+        if self.scans_by_node.load(Ordering::Relaxed) { ScanScope::Node } else { ScanScope::Cluster }
+    }
+
+    /// Sets which keys `DBSIZE`, `KEYS` and `SCAN` cover.
+    pub fn set_scan_scope(&self, scope: ScanScope) {
+        self.scans_by_node.store(scope == ScanScope::Node, Ordering::Relaxed);
     }
 
     /// Sets which connections are told who leads a slot.

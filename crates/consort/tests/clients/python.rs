@@ -45,6 +45,11 @@ fn redis_py_cluster() {
 }
 
 #[test]
+fn redis_py_and_glide_see_all_primaries() {
+    without_faults("redis_py_and_glide_see_all_primaries", "topology.py");
+}
+
+#[test]
 fn redis_py_where_all_replicas_take_writes() {
     without_faults("redis_py_where_all_replicas_take_writes", "strategies.py");
 }

@@ -9,6 +9,7 @@ use super::cluster_texts::{hexadecimal_id, line};
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, bulk, error, integer, lossy, map, not_an_integer, parse_integer, text};
 use crate::cluster::ClusterState;
+use crate::config::ScanScope;
 
 const BY_ITSELF: &str = "slots are placed and leaders elected by the cluster itself; see CONSORT HELP";
 
@@ -129,7 +130,13 @@ pub(super) fn cluster(call: &mut Call<'_>) -> Action {
 
 fn slots(call: &mut Call<'_>) -> Action {
     call.session.cluster_aware = true;
-    call.context.texts.of(&call.context.cluster).slots.clone().into()
+    let texts = call.context.texts.of(&call.context.cluster);
+    // redis-py demotes a primary when one of its slots moves to a listed replica, and then leaves it out of
+    // scans. That loses keys unless every node scans the whole cluster.
+    match call.session.readonly && call.context.settings.scan_scope() == ScanScope::Cluster {
+        true => texts.slots_with_all_replicas.clone().into(),
+        false => texts.slots.clone().into(),
+    }
 }
 
 fn shards(call: &mut Call<'_>) -> Action {

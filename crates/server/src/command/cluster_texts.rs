@@ -1,10 +1,12 @@
 //! The cluster as cluster clients are told of it: `CLUSTER SLOTS`, `SHARDS` and `NODES`, made anew only when the view
 //! changed, however many clients ask.
 //!
-//! Leaders of partitions are spread over the nodes, so every node is a master for the slots that it leads and stands in
-//! `NODES` once, as that; who else holds a slot is said by `SLOTS` and `SHARDS`, where clients that read from replicas
-//! look. A node that is asked for slots it does not lead forwards, or redirects a connection on which slots were asked for.
+//! Leaders of partitions are spread over the nodes, so most nodes lead some slots and replicate others.
+//! Clients keep one role for each address, usually the first that they read. A node that leads any slot is
+//! therefore listed only as a primary, except to connections that have sent `READONLY`
+//! ([`slots_with_all_replicas`]).
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex};
 
@@ -21,6 +23,8 @@ pub(crate) struct Rendered {
     version: u64,
     /// `CLUSTER SLOTS`, encoded: thousands of clients may ask at once after a failover.
     pub slots: Value,
+    /// `CLUSTER SLOTS` for clients that read from replicas.
+    pub slots_with_all_replicas: Value,
     /// `CLUSTER SHARDS`, too.
     pub shards: Value,
     /// `CLUSTER NODES`
@@ -41,10 +45,12 @@ impl ClusterTexts {
         match &*latest {
             Some(rendered) if rendered.version == state.version => rendered.clone(),
             _ => {
-                let ranges = state.ranges();
+                let with_all_replicas = state.ranges();
+                let ranges = with_one_role(&with_all_replicas);
                 let rendered = Arc::new(Rendered {
                     version: state.version,
                     slots: slots(&state, &ranges).encoded(),
+                    slots_with_all_replicas: slots_with_all_replicas(&state, &with_all_replicas).encoded(),
                     shards: shards(&state, &ranges).encoded(),
                     nodes: Bytes::from(nodes(&state, &ranges)),
                 });
@@ -58,6 +64,32 @@ impl ClusterTexts {
 /// A node's identity as clients see it: 40 hexadecimal digits, as in Redis, of which the first 16 are ours.
 pub(crate) fn hexadecimal_id(id: NodeId) -> String {
     format!("{:016x}{:024x}", id.0, 0)
+}
+
+/// The same ranges, with only those replicas that lead no slot.
+fn with_one_role(ranges: &[SlotRange]) -> Vec<SlotRange> {
+    let primaries: BTreeSet<NodeId> = ranges.iter().map(|range| range.owner).collect();
+    let mut ranges = ranges.to_vec();
+    for range in &mut ranges {
+        range.replicas.retain(|node| !primaries.contains(node));
+    }
+    ranges
+}
+
+/// `CLUSTER SLOTS` in which primaries also appear as replicas. It opens with one slot of each primary, listed
+/// without replicas, so that a client has seen every primary in that role before it sees it in the other.
+fn slots_with_all_replicas(state: &ClusterState, ranges: &[SlotRange]) -> Value {
+    let (mut introduced, mut opening, mut rest) = (BTreeSet::new(), Vec::new(), Vec::new());
+    for mut range in ranges.iter().cloned() {
+        if introduced.insert(range.owner) {
+            opening.push(SlotRange { last: range.first, replicas: Vec::new(), ..range });
+            range.first += 1;
+        }
+        if range.first <= range.last {
+            rest.push(range);
+        }
+    }
+    slots(state, &[opening, rest].concat())
 }
 
 /// `CLUSTER SLOTS`: `[first, last, [host, port, id, metadata], replicas...]`. Replicas that are down are left out, unless it is this node that is cut

@@ -132,7 +132,7 @@ fn clients(lines: &mut Lines, context: &Context, state: &ClusterState) {
 }
 
 /// The allocator is not asked: `used_memory` is what the process has in memory.
-fn memory(lines: &mut Lines, _: &Context, state: &ClusterState) {
+fn memory(lines: &mut Lines, context: &Context, state: &ClusterState) {
     let process = process();
     let dataset: u64 = state.statuses().map(|status| status.bytes).sum();
     lines.add_bytes("used_memory", process.resident_bytes);
@@ -140,6 +140,9 @@ fn memory(lines: &mut Lines, _: &Context, state: &ClusterState) {
     lines.add_bytes("used_memory_peak", process.peak_bytes);
     lines.add("used_memory_overhead", process.resident_bytes.saturating_sub(dataset));
     lines.add("used_memory_dataset", dataset);
+    let (scripts, script_bytes) = context.scripts.size();
+    lines.add("number_of_cached_scripts", scripts);
+    lines.add_bytes("used_memory_scripts", script_bytes as u64);
     lines.add_bytes("total_system_memory", total_memory());
     lines.add_bytes("maxmemory", 0);
     lines.add("maxmemory_policy", "noeviction");

@@ -191,6 +191,8 @@ pub enum Action {
     Functions(functions::Edit),
     /// `NODE UPGRADE`: asks every member for its version.
     Upgrade(crate::upgrade::Upgrade),
+    /// Passes a change of the script cache on to the other nodes, then answers this.
+    Scripts(crate::scripts::exchange::Request, Value),
     /// `CLIENT SESSION TOKEN`.
     SessionToken,
     /// `KEYSPACE LOST`: asks every node.

@@ -7,7 +7,7 @@ use resp::Value;
 
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Context, bulk, error, lossy, wrong_arity};
-use crate::config::{Redirect, units::parse_bytes};
+use crate::config::{Redirect, ScanScope, units::parse_bytes};
 use crate::descriptors;
 use crate::settings::Settings;
 use crate::stats::Counter;
@@ -36,6 +36,8 @@ enum Change {
     Password,
     /// Which connections are redirected.
     Redirect,
+    /// Which keys `DBSIZE`, `KEYS` and `SCAN` cover.
+    ScanScope,
     /// What is told of changed keys: that is the catalogue's matter.
     Told,
 }
@@ -73,6 +75,11 @@ const PARAMETERS: &[Parameter] = &[
         change: Change::Redirect,
     },
     fixed("cluster-require-full-coverage", |_| "no".into(), NOT_HERE),
+    Parameter {
+        name: "cluster-scan-scope",
+        get: |context| context.settings.scan_scope().name().into(),
+        change: Change::ScanScope,
+    },
     fixed("databases", |_| "1".into(), ONE),
     fixed("dir", |context| context.config.data.display().to_string(), FILE),
     fixed("io-threads", |context| context.config.workers.to_string(), FILE),
@@ -244,6 +251,7 @@ enum Checked {
     Number(u64),
     Password(Option<String>),
     Redirect(Redirect),
+    ScanScope(ScanScope),
     Told(Wanted),
 }
 
@@ -280,6 +288,9 @@ impl Parameter {
             Change::Told => Ok(Checked::Told(
                 Wanted::parse(value).ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?,
             )),
+            Change::ScanScope => Ok(Checked::ScanScope(
+                ScanScope::parse(value).ok_or("argument(s) must be one of the following: cluster, node")?,
+            )),
             Change::Redirect => Ok(Checked::Redirect(
                 Redirect::parse(value)
                     .ok_or("argument(s) must be one of the following: never, aware, always")?,
@@ -304,6 +315,7 @@ impl Parameter {
                 settings.set_password(password);
             }
             (Checked::Redirect(redirect), _) => settings.set_redirect(redirect),
+            (Checked::ScanScope(scope), _) => settings.set_scan_scope(scope),
             (Checked::Same | Checked::Told(_), _) => {}
         }
     }

@@ -1,25 +1,21 @@
-//! `SCRIPT`: what this node knows of scripts.
+//! `SCRIPT`: the script cache, which the nodes share.
 
 use resp::Value;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, syntax_error};
+use crate::scripts::Origin;
+use crate::scripts::exchange::{self, Request};
 
 pub(super) const SCRIPT: Container = Container {
     name: "script",
     subcommands: &[
-        row(
-            "exists",
-            -3,
-            "EXISTS <sha1> [<sha1> ...]",
-            "Say which of these scripts this node knows.",
-            exists,
-        ),
-        row("flush", -2, "FLUSH [ASYNC|SYNC]", "Forget all scripts.", flush),
+        row("exists", -3, "EXISTS <sha1> [<sha1> ...]", "Say which of these scripts are known.", exists),
+        row("flush", -2, "FLUSH [ASYNC|SYNC]", "Forget all scripts, on all nodes.", flush),
         row("kill", 2, "KILL", "Say that no script is busy: each ends by itself.", |_| {
             error("NOTBUSY No scripts in execution right now.").into()
         }),
-        row("load", 3, "LOAD <script>", "Learn a script without running it.", load),
+        row("load", 3, "LOAD <script>", "Load a script on all nodes without running it.", load),
     ],
     absent: &[("debug", "a script runs where its keys are led")],
 };
@@ -39,11 +35,18 @@ fn flush(call: &mut Call<'_>) -> Action {
         return syntax_error().into();
     }
     call.context.scripts.flush();
-    Value::OK.into()
+    shared(call, Request::Flush, Value::OK)
 }
 
 fn load(call: &mut Call<'_>) -> Action {
     let text = &call.arguments[2];
-    let loaded = data::script::check(text).map(|()| bulk(call.context.scripts.learn(text)));
-    loaded.into()
+    if let Err(error) = data::script::check(text) {
+        return error.into();
+    }
+    let digest = call.context.scripts.learn(text, Origin::Load);
+    shared(call, Request::Load(text.to_vec()), bulk(digest))
+}
+
+fn shared(call: &Call<'_>, update: Request, reply: Value) -> Action {
+    if exchange::is_enabled(call.context) { Action::Scripts(update, reply) } else { reply.into() }
 }

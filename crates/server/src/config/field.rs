@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use replication::catalogue::HEARD_LATELY;
 
 use super::units::{format_bytes, format_duration, parse_bytes, parse_duration};
-use super::{Address, Config, Redirect};
+use super::{Address, Config, Redirect, ScanScope};
 use crate::profile::Profile;
 
 /// One field.
@@ -129,6 +129,17 @@ pub const FIELDS: &[Field] = &[
         accepts: "never, aware or always",
         set: |draft, text| put(&mut draft.config.redirect, Redirect::parse(text)?),
         get: |config| quoted(config.redirect.name()),
+        secret: false,
+    },
+    Field {
+        path: "scan_scope",
+        about: "Which keys DBSIZE, KEYS and SCAN cover. cluster: all keys, for clients that ask one node. \
+                node: the node's share, as in Redis Cluster, for clients that ask every primary and \
+                combine the replies. Use the same value on all nodes. CONFIG SET cluster-scan-scope \
+                changes it.",
+        accepts: "cluster or node",
+        set: |draft, text| put(&mut draft.config.scan_scope, ScanScope::parse(text)?),
+        get: |config| quoted(config.scan_scope.name()),
         secret: false,
     },
     Field {

@@ -89,6 +89,7 @@ fn defaults() -> Config {
         workers: 1,
         password: None,
         redirect: super::Redirect::Aware,
+        scan_scope: super::ScanScope::Cluster,
         select_profiles: BTreeMap::new(),
         hot_reads: 20_000,
         peer_secret: None,

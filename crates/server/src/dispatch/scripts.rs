@@ -1,17 +1,21 @@
 //! Scripts: what goes with one to whoever leads its keys, and knows neither its name nor who has sent it.
 
 use std::cell::Cell;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use data::Command;
 use data::script::{self, Sent};
 use replication::catalogue::Catalogue;
+use replication::contract::Reply;
 use resp::Value;
 
-use super::Dispatch;
+use super::{Dispatch, Hold, size};
 use crate::clock::wall_clock_ms;
 use crate::driver::Worker;
 use crate::functions::Edit;
+use crate::pipeline::{Finish, Manner};
+use crate::scripts::exchange::{self, Request};
 
 /// Changes the libraries of functions. All nodes that can be reached know them when this ends: a client may call a function through any.
 pub(super) async fn change(worker: &Worker, edit: Edit) -> Result<Value, String> {
@@ -23,10 +27,53 @@ pub(super) async fn change(worker: &Worker, edit: Edit) -> Result<Value, String>
     };
     let catalogue = worker.change(&change).await?;
     worker.wait_until_known(catalogue.epoch).await;
+    functions.acknowledge(&edit);
     Ok(reply.into_inner())
 }
 
+/// Passes `SCRIPT LOAD` or `SCRIPT FLUSH` on to all reachable nodes before it is answered.
+pub(super) async fn share(worker: Rc<Worker>, update: Request, reply: Value) -> Reply {
+    exchange::broadcast(&worker, update).await;
+    Reply::Done(reply)
+}
+
+/// The arguments that are SHA1 digests of scripts.
+fn digests_in(arguments: &[Bytes]) -> &[Bytes] {
+    let is = |word: &Bytes, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+    let command = match arguments {
+        [name, _token, command @ ..] if is(name, "idempotent") => command,
+        _ => arguments,
+    };
+    match command {
+        [name, _, ..] if is(name, "evalsha") || is(name, "evalsha_ro") => &command[1..2],
+        [name, verb, digests @ ..] if is(name, "script") && is(verb, "exists") => digests,
+        _ => &[],
+    }
+}
+
 impl Dispatch {
+    /// [Runs](Dispatch::run) a command, after fetching from other nodes the scripts that it names and this node
+    /// lacks. Later commands of the connection wait meanwhile.
+    pub fn submit(&mut self, arguments: Vec<Bytes>, more_behind: bool) {
+        let digests = digests_in(&arguments);
+        let context = self.context();
+        let must_fetch = digests.iter().any(|digest| context.scripts.lacks(digest))
+            && self.session.authenticated
+            && exchange::is_enabled(context);
+        if !must_fetch {
+            return self.run(arguments, more_behind);
+        }
+        // A placeholder without a reply keeps the held command waiting.
+        let silent = Manner { protocol: self.session.protocol, silent: true };
+        let place = self.pipeline.borrow_mut().wait(silent, Finish::Plain, 1, false, size(&arguments));
+        let (worker, pipeline, digests) = (self.worker.clone(), self.pipeline.clone(), digests.to_vec());
+        self.hold.push_back(Hold::Run(arguments));
+        tokio::task::spawn_local(async move {
+            exchange::fetch(&worker, &digests).await;
+            pipeline.borrow_mut().complete(place, 0, Reply::Done(Value::Null));
+        });
+    }
+
     /// `EVAL` in full for what names a script, with a key that says where it runs. Other commands as they are.
     ///
     /// # Errors

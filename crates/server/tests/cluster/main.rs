@@ -6,6 +6,7 @@
 
 mod acl;
 mod basics;
+mod broadcast;
 mod channels;
 mod collections;
 mod consistency;

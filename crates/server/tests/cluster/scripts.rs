@@ -48,16 +48,12 @@ fn a_script_runs_where_its_keys_are_led_in_every_strategy() {
 }
 
 #[test]
-fn a_node_knows_a_script_that_it_was_sent() {
+fn a_script_runs_by_its_digest_in_a_transaction_and_with_a_token() {
     let cluster = Cluster::start(3, "");
     let (mut one, mut other) = (cluster.client(0), cluster.client(1));
     let Value::Bulk(name) = call(&mut one, &["SCRIPT", "LOAD", RELEASE]) else { panic!("a name") };
     let name = String::from_utf8(name.to_vec()).expect("hexadecimal digits");
     assert_eq!(eval(&mut one, "EVALSHA", &name, &["k"], &["x"]), Value::Integer(0));
-    let Value::Error(text) = eval(&mut other, "EVALSHA", &name, &["k"], &["x"]) else {
-        panic!("it cannot know it")
-    };
-    assert!(text.starts_with("NOSCRIPT "), "{text}");
     assert_eq!(eval(&mut other, "EVAL", RELEASE, &["k"], &["x"]), Value::Integer(0));
     assert_eq!(
         other.call(&format!("SCRIPT EXISTS {name} 0123")),

@@ -1,5 +1,7 @@
 //! `CLUSTER`: replies read back by a small parser of what cluster clients rely on.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use replication::NodeId;
 use resp::Value;
@@ -104,8 +106,10 @@ fn slots_shards_and_nodes_agree_and_cover_everything() {
             bench.context.cluster.set_status(statuses.collect(), replication::Time::default());
         }
         let (by_slots, by_shards, by_nodes) = three_views(&mut bench);
+        let primaries: BTreeSet<i64> = by_nodes.iter().copied().collect();
+        let idle: Vec<i64> = (7001..=7003).filter(|port| !primaries.contains(port)).collect();
         for slot in 0..16384 {
-            assert_eq!(by_slots[slot].len(), 3, "leader and two replicas");
+            assert_eq!(by_slots[slot][1..], idle, "only nodes that lead nothing are listed as replicas");
             assert_eq!(by_slots[slot], by_shards[slot]);
             assert_eq!(by_slots[slot][0], by_nodes[slot]);
         }
@@ -113,12 +117,30 @@ fn slots_shards_and_nodes_agree_and_cover_everything() {
 }
 
 #[test]
+fn a_readonly_connection_sees_all_replicas_after_all_primaries() {
+    let mut bench = Bench::new(&[]);
+    let one_role = bench.say("CLUSTER SLOTS");
+    assert_eq!(bench.say("READONLY"), Value::OK);
+    let reply = bench.say("CLUSTER SLOTS");
+    let opening = array(&reply)[..3].iter().map(|row| {
+        let [_, _, primary] = array(row) else { panic!("{row:?} has replicas") };
+        integer(&array(primary)[1])
+    });
+    assert_eq!(opening.collect::<BTreeSet<_>>(), BTreeSet::from([7001, 7002, 7003]));
+    let (with_replicas, without) = (slots(&reply), slots(&one_role));
+    assert!(with_replicas.iter().zip(&without).all(|(with, without)| with[0] == without[0]));
+    assert_eq!(with_replicas.iter().filter(|ports| ports.len() == 3).count(), 16384 - 3);
+    assert_eq!(bench.say("CONFIG SET cluster-scan-scope node"), Value::OK);
+    assert_eq!(bench.say("CLUSTER SLOTS"), one_role);
+}
+
+#[test]
 fn a_node_that_is_down_is_marked_and_serves_nothing() {
     let mut bench = Bench::new(&[]);
     bench.context.cluster.set_alive(NodeId(2), false);
     let (by_slots, by_shards, by_nodes) = three_views(&mut bench);
-    assert!(by_slots.iter().all(|ports| ports.len() == 2 && !ports.contains(&7002)));
-    assert!(by_shards.iter().all(|ports| ports.len() == 3 && ports[0] != 7002), "listed with its health");
+    assert!(by_slots.iter().all(|ports| ports.len() == 1 && ports[0] != 7002));
+    assert!(by_shards.iter().all(|ports| ports[1..] == [7002]), "listed with its health");
     assert!(by_nodes.iter().all(|port| [7001, 7003].contains(port)));
     let text = bench.text("CLUSTER NODES");
     let line = text.lines().find(|line| line.contains(":7002@8002 ")).expect("stays listed");

@@ -1,0 +1,51 @@
+//! Selects the partitions that a command without keys covers.
+//!
+//! With [`ScanScope::Node`], each partition is reported by the node that `CLUSTER SLOTS` names as the primary
+//! of its first slot, so the replies of all primaries add up to the whole cluster.
+
+use bytes::Bytes;
+use data::{Command, Homes};
+use replication::{PartitionId, Placement};
+
+use super::Dispatch;
+use crate::acl;
+use crate::config::ScanScope;
+
+impl Dispatch {
+    /// The partitions to ask for a command that is routed to every partition.
+    pub(super) fn partitions_for(
+        &self,
+        command: &Command,
+        arguments: &[Bytes],
+        placement: &Placement,
+    ) -> Vec<PartitionId> {
+        let all = placement.all();
+        match command.name {
+            "dbsize" | "keys" => all.filter(self.scan_filter(placement)).collect(),
+            // Only merged keyspaces have conflicts, and they answer even while other partitions are down.
+            "conflicts" => match arguments.get(2).map_or(0, |prefix| placement.keyspace_of(prefix)) {
+                0 => all.filter(|partition| placement.primaries.contains_key(partition)).collect(),
+                keyspace => all.filter(|partition| partition.keyspace() == keyspace).collect(),
+            },
+            _ => all.collect(),
+        }
+    }
+
+    /// Accepts the partitions that `DBSIZE`, `KEYS` and `SCAN` cover on this connection.
+    pub(super) fn scan_filter<'p>(
+        &self,
+        placement: &'p Placement,
+    ) -> impl Fn(&PartitionId) -> bool + use<'p> {
+        let state = self.context().cluster.state();
+        let leads = move |partition| state.leader(partition) == Some(state.myself);
+        let covers_all = self.context().settings.scan_scope() == ScanScope::Cluster
+            // An import scans the whole cluster through its own node.
+            || self.session.client.names().user == acl::MYSELF
+            // A node that leads nothing is listed as a replica, which clients may scan instead of a primary.
+            || !placement.in_order().any(|(partition, _)| leads(partition));
+        move |partition| {
+            let first_slot = || placement.slots_of(*partition).map_or(0, |(first, _)| first);
+            covers_all || leads(placement.partition_of(first_slot()))
+        }
+    }
+}

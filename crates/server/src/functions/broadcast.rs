@@ -1,0 +1,69 @@
+//! Lets a client send the same `FUNCTION LOAD`, `DELETE` or `RESTORE` to every primary.
+//!
+//! Redis Cluster keeps libraries per node, so cluster clients broadcast these commands. Here the first one changes
+//! the whole cluster, and the others would fail with "already exists" or "not found". Each node therefore remembers
+//! the changes that it was not asked for, and accepts the matching command once. A second one at the same node
+//! fails, as in Redis.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+
+use super::{Edit, Known, Policy};
+
+/// Enough for a `RESTORE ... FLUSH` that replaces the maximum of 100 libraries by 100 others.
+const REMEMBERED: usize = 200;
+
+/// The latest change of one library.
+#[derive(Debug)]
+struct Changed {
+    name: Bytes,
+    /// `None`: it was deleted.
+    text: Option<Bytes>,
+}
+
+/// Library changes that no client has requested through this node, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct ChangedElsewhere(Mutex<VecDeque<Changed>>);
+
+impl ChangedElsewhere {
+    /// Records the differences between two versions of the libraries.
+    pub fn note(&self, before: &Known, after: &Known) {
+        let text_in = |known: &Known, name| known.libraries.get(name).map(|(_, text)| text.clone());
+        let mut changes = self.lock();
+        for name in before.libraries.keys().chain(after.libraries.keys()) {
+            let text = text_in(after, name);
+            if text != text_in(before, name) {
+                changes.retain(|changed| changed.name != *name);
+                changes.push_back(Changed { name: name.clone(), text });
+            }
+        }
+        let excess = changes.len().saturating_sub(REMEMBERED);
+        changes.drain(..excess);
+    }
+
+    /// Was exactly this library loaded through another node?
+    pub fn was_loaded(&self, text: &Bytes) -> bool {
+        self.lock().iter().any(|changed| changed.text.as_ref() == Some(text))
+    }
+
+    /// Was the library of this name deleted through another node?
+    pub fn was_deleted(&self, name: &Bytes) -> bool {
+        self.lock().iter().any(|changed| changed.name == *name && changed.text.is_none())
+    }
+
+    /// Forgets the changes that a successful edit accounts for.
+    pub fn acknowledge(&self, edit: &Edit) {
+        self.lock().retain(|changed| match edit {
+            Edit::Load { text, .. } => changed.text.as_ref() != Some(text),
+            Edit::Delete(name) => changed.name != *name,
+            Edit::Flush | Edit::Restore { policy: Policy::Flush, .. } => false,
+            Edit::Restore { texts, .. } => changed.text.as_ref().is_none_or(|text| !texts.contains(text)),
+        });
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Changed>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
