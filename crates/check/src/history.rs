@@ -80,6 +80,11 @@ impl<I, O> History<I, O> {
         OperationId(self.operations.len() - 1)
     }
 
+    /// One operation.
+    pub(crate) fn operation(&self, id: OperationId) -> &Operation<I, O> {
+        &self.operations[id.0]
+    }
+
     /// All operations, in the order of their recording.
     pub fn operations(&self) -> &[Operation<I, O>] {
         &self.operations

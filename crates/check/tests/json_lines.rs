@@ -1,7 +1,7 @@
 //! Our own format: a file as documented, every history through text and back, and what is refused.
 
 use check::format::file::{Check, judge};
-use check::format::json_lines::{read, write};
+use check::format::json_lines::{read, truncated_line, write};
 use check::model::{
     Counter, CounterInput, CounterOutput, Register, RegisterInput, RegisterOutput, Strings, StringsInput,
     StringsOutput,
@@ -88,6 +88,12 @@ fn refused() {
             "sums only grow is no check of the model \"register\"",
         ),
         (format!("{HEADER}{{\n"), 2, "EOF"),
+        (format!("{HEADER}{invoke},"), 2, "trailing characters"),
+        (
+            format!("{HEADER}{invoke}\n{}", r#"{"event":"done","id":0,"time":0,"output":{"value":null}}"#),
+            3,
+            "operation 0 ends before it is invoked",
+        ),
         (format!("{HEADER}{}\n", invoke.replace("read", "peek")), 2, "unknown variant `peek`"),
         (format!("{HEADER}{invoke}\n\n{invoke}\n"), 4, "operation 0 is under way already"),
         (
@@ -103,4 +109,60 @@ fn refused() {
     }
     let error = read::<Counter>(HEADER).expect_err("another model");
     assert_eq!(error.to_string(), "line 1: the model is \"register\", expected \"counter\"");
+}
+
+const WRITES: &str = r#"{"history":"consort","version":1,"model":"writes","checks":["durable"]}"#;
+const REPLICAS: &str = r#"{"history":"consort","version":1,"model":"replicas","checks":["convergent"]}"#;
+const WRITE: &str = r#"{"event":"invoke","id":0,"process":1,"time":1,"key":"a","input":{"write":"x"}}"#;
+
+fn verdict_name(text: &str) -> &'static str {
+    judge(text, Budget::default()).unwrap_or_else(|error| panic!("{error}"))[0].1.name()
+}
+
+/// In each file the last line decides the verdict.
+#[test]
+fn line_ends_and_a_byte_order_mark_do_not_change_the_verdict() {
+    let stale_read = [
+        HEADER.trim_end(),
+        WRITE,
+        r#"{"event":"done","id":0,"time":2,"output":"written"}"#,
+        r#"{"event":"invoke","id":1,"process":1,"time":3,"key":"a","input":"read"}"#,
+        r#"{"event":"done","id":1,"time":4,"output":{"value":null}}"#,
+    ];
+    let held = [
+        WRITES,
+        r#"{"write":{"key":"a","value":"1","ended":"acknowledged"}}"#,
+        r#"{"held":{"key":"a","value":"1"}}"#,
+    ];
+    let diverged = [
+        REPLICAS,
+        r#"{"group":"g","replica":"1","digest":"a"}"#,
+        r#"{"group":"g","replica":"2","digest":"b"}"#,
+    ];
+    for (lines, expected) in [(&stale_read[..], "invalid"), (&held, "valid"), (&diverged, "invalid")] {
+        for (mark, between, end) in [("", "\n", ""), ("\u{feff}", "\n", "\n"), ("\u{feff}", "\r\n", " ")] {
+            let text = format!("{mark}{}{end}", lines.join(between));
+            assert_eq!((verdict_name(&text), truncated_line(&text)), (expected, None), "{text}");
+        }
+        let cut_off = format!("{}\n{{\"eve", lines.join("\n"));
+        assert_eq!((verdict_name(&cut_off), truncated_line(&cut_off)), (expected, Some(lines.len() + 1)));
+    }
+}
+
+#[test]
+fn a_history_with_nothing_to_check_is_not_valid() {
+    let models =
+        ["register", "counter", "strings", "transactions"].map(|model| HEADER.replace("register", model));
+    let others = [
+        HEADER.replace("register\"", "expiring\",\"checks\":[{\"expiring\":1}]"),
+        format!("{HEADER}{WRITE}\n{}\n", r#"{"event":"refused","id":0,"time":2}"#),
+        format!("{HEADER}{WRITE}\n"),
+        format!("{WRITES}\n"),
+        format!("{WRITES}\n{}\n", r#"{"write":{"key":"a","value":"1","ended":"unknown"}}"#),
+        format!("{REPLICAS}\n"),
+        format!("{REPLICAS}\n{}\n", r#"{"group":"g","replica":"1","digest":"a"}"#),
+    ];
+    for text in models.iter().chain(&others) {
+        assert_eq!(verdict_name(text), "unknown", "{text}");
+    }
 }

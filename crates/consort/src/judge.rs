@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use check::Budget;
 use check::format::file::judge;
+use check::format::json_lines::truncated_line;
 use clap::Args;
 
 #[derive(Args, Debug)]
@@ -27,6 +28,9 @@ pub fn run(options: &Options) -> Result<ExitCode, String> {
             .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         let began = Instant::now();
         let findings = judge(&text, budget).map_err(|error| format!("{}: {error}", path.display()))?;
+        if let Some(line) = truncated_line(&text) {
+            eprintln!("{}: warning: line {line} is cut off and was left out", path.display());
+        }
         for (check, finding) in findings {
             println!("{}: {check}: {finding}", path.display());
             all_valid &= finding.is_valid();

@@ -670,8 +670,7 @@ impl Dispatch {
                 self.hold_until_answered(Hold::Begin(action));
             }
             Action::Import(import) => {
-                tokio::task::spawn_local(crate::import::run(self.worker.node.clone(), import));
-                self.reply(Value::OK);
+                self.answer_with(crate::import::start(self.worker.node.clone(), import))
             }
             Action::Export(follower) => (self.follower, self.closing) = (Some(follower), true),
             Action::KeysInSlot { slot, limit } => {
@@ -732,7 +731,10 @@ impl Dispatch {
                 self.ask_many(command, calls, Finish::Gather(gather), is_write, bytes);
             }
             Route::Every { gather } => {
-                let asked = self.partitions_for(command, &arguments, &placement).into_iter();
+                let asked = match self.partitions_for(command, &arguments, &placement) {
+                    Ok(partitions) => partitions.into_iter(),
+                    Err(error) => return self.fail(error),
+                };
                 let calls: Vec<_> = asked.map(|partition| (partition, arguments.clone())).collect();
                 if calls.is_empty() {
                     return self.reply(Value::Array(Vec::new()));

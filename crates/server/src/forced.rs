@@ -74,6 +74,7 @@ pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<()
         }
     }
     let order = order(halves);
+    let changes_something = order.apply(&catalogue).is_ok_and(|(_, touched)| !touched.is_empty());
     let made_for = |present: &Catalogue| match present.epoch == catalogue.epoch {
         true => Ok(order.clone()),
         false => Err("TRYAGAIN the catalogue has changed meanwhile, nothing was done".into()),
@@ -94,7 +95,8 @@ pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<()
     }
     match left.is_empty() {
         true => Ok(()),
-        false => Err(format!("ERR {}. All else is done", left.join("; "))),
+        false if changes_something => Err(format!("UNKNOWN {}. All else is done", left.join("; "))),
+        false => Err(format!("ERR {}. Nothing was changed", left.join("; "))),
     }
 }
 

@@ -39,6 +39,7 @@ pub mod lost;
 mod marker;
 mod monitor;
 mod node;
+mod partial;
 mod peers;
 mod pipeline;
 #[cfg(feature = "planted-bugs")]

@@ -14,6 +14,7 @@ use replication::{NodeId, PartitionId};
 use resp::Value;
 
 use crate::driver::Worker;
+use crate::partial;
 
 /// So many that were done again are taken off the list at once: whoever keeps it writes all that are left anew each time.
 const FORGOTTEN_AT_ONCE: usize = 1000;
@@ -65,7 +66,7 @@ pub async fn run(worker: &Rc<Worker>, keyspace: u16, key: Option<Bytes>, verb: V
             Ok(number) => Reply::Done(Value::Integer(number)),
             Err(reply) => reply,
         },
-        Verb::Replay => replay(worker, writes).await,
+        Verb::Replay => replay(worker, writes, &silent).await,
     }
 }
 
@@ -185,10 +186,13 @@ async fn forget(worker: &Rc<Worker>, writes: &[Write]) -> Result<i64, Reply> {
     for write in writes {
         kept.entry((write.partition, write.node)).or_default().push((write.index, write.term));
     }
-    for ((partition, node), entries) in kept {
+    for (lists_changed, ((partition, node), entries)) in kept.into_iter().enumerate() {
         let call = Call::Admin(Admin::ForgetLost { node, entries });
         match worker.ask_and_wait(partition, call, worker.deadline()).await {
             Reply::Done(_) => {}
+            Reply::Refused(text) if lists_changed > 0 => {
+                return Err(Reply::Unknown(partial::failed_after("only some writes were discarded", &text)));
+            }
             other => return Err(other),
         }
     }
@@ -200,7 +204,7 @@ async fn forget(worker: &Rc<Worker>, writes: &[Write]) -> Result<i64, Reply> {
 async fn strike_off(worker: &Rc<Worker>, done: &mut Vec<Write>) -> Option<String> {
     match forget(worker, &std::mem::take(done)).await {
         Err(Reply::Refused(text) | Reply::Unknown(text)) => {
-            Some(format!("done again, but still listed: {text}"))
+            Some(format!("done again, but still listed: {}", partial::cause(&text)))
         }
         _ => None,
     }
@@ -238,7 +242,7 @@ fn together(writes: Vec<Write>) -> Vec<(PartitionId, Together)> {
     groups
 }
 
-async fn replay(worker: &Rc<Worker>, mut writes: Vec<Write>) -> Reply {
+async fn replay(worker: &Rc<Worker>, mut writes: Vec<Write>, silent: &[NodeId]) -> Reply {
     // Their clients were told that they did not happen and never will. They are the last of their term, so nothing else builds upon them.
     let refused = writes.extract_if(.., |write| write.acknowledged == Value::Integer(0));
     let refused: BTreeSet<_> = refused.map(|write| (write.partition, write.term, write.index)).collect();
@@ -304,6 +308,7 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<Write>) -> Reply {
         ("cannot_tell", Value::Integer(unclear)),
         ("refused", Value::Integer(refused.len() as i64)),
         ("failed", Value::Array(failed)),
+        ("unreachable_nodes", Value::Integer(silent.len() as i64)),
     ];
     Reply::Done(Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect()))
 }

@@ -293,8 +293,8 @@ impl Peers {
         }
     }
 
-    /// Queues a frame for these peers behind replication traffic. It is dropped for a peer that is not connected
-    /// or for which more than `most` bytes wait.
+    /// Queues a frame for these peers behind replication traffic. It is dropped for a peer that is not
+    /// connected or for which more than `most` bytes wait.
     pub fn send_low_priority(&self, to: impl IntoIterator<Item = NodeId>, body: &[u8], most: usize) {
         let (frame, links) = ([&header(body)[..], body].concat(), self.lock_read());
         for (_, link) in to.into_iter().filter_map(|id| links.iter().find(|(known, _)| *known == id)) {

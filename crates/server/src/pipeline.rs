@@ -29,6 +29,7 @@ use resp::{Protocol, Value};
 use tokio::io::AsyncWrite;
 use tokio::net::tcp::OwnedWriteHalf;
 
+use crate::partial::join;
 use crate::saying::{Saying, Says, Speaks};
 use crate::stats::Stats;
 
@@ -568,20 +569,6 @@ fn reply_value(reply: Reply) -> (Value, Outcome) {
         Reply::Refused(text) => (Value::error(text), Outcome::Refused),
         Reply::Unknown(text) if text.starts_with("UNKNOWN ") => (Value::error(text), Outcome::Unknown),
         Reply::Unknown(text) => (Value::error(format!("UNKNOWN {text}")), Outcome::Unknown),
-    }
-}
-
-/// One reply of many. A write of which one part is done (or may be) and another is not is neither done nor refused.
-fn join(gather: &Gather, replies: Vec<(Value, Outcome)>, is_write: bool) -> Value {
-    let failed =
-        replies.iter().find(|(_, outcome)| *outcome != Outcome::Done).map(|(value, _)| value.clone());
-    let refused_whole = replies.iter().all(|(_, outcome)| *outcome == Outcome::Refused);
-    match failed {
-        None => gather.join(replies.into_iter().map(|(value, _)| value).collect()),
-        Some(Value::Error(text)) if is_write && !refused_whole && !text.starts_with("UNKNOWN ") => {
-            Value::error(format!("UNKNOWN some keys were written and some not: {text}"))
-        }
-        Some(failure) => failure,
     }
 }
 

@@ -1,7 +1,7 @@
 //! The scripts that this node knows by their SHA1. `EVALSHA` becomes `EVAL` here, so that whoever leads the keys needs to know none.
 //!
-//! The cache is in memory and bounded; the oldest scripts are evicted first, and clients send a script again when
-//! they get `NOSCRIPT`. Nodes share it through [`exchange`].
+//! The cache is in memory and bounded; the oldest scripts are evicted first, and clients send a script
+//! again when they get `NOSCRIPT`. Nodes share it through [`exchange`].
 
 pub mod exchange;
 

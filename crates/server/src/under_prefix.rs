@@ -18,6 +18,7 @@ use resp::Value;
 
 use crate::dispatch::home_after;
 use crate::driver::{Routed, Worker};
+use crate::partial::failed_after;
 
 /// Keys that a step looks at.
 const SCANNED_AT_ONCE: &str = "2000";
@@ -49,8 +50,7 @@ pub async fn change(
     };
     let catalogue = done.map_err(|reason| match deleted {
         0 => reason,
-        // Whether it is dropped, the reason says: that may be unknown.
-        _ => format!("{reason} ({deleted} keys of the keyspace are deleted by now)"),
+        _ => failed_after(&format!("{deleted} keys were deleted, and the keyspace may still exist"), &reason),
     })?;
     #[cfg(feature = "planted-bugs")]
     if crate::planted::has(crate::planted::Mutant::ToldBeforeAllKnow) {
@@ -69,10 +69,13 @@ pub async fn change(
     match hidden {
         Ok(None) => Ok(()),
         Ok(Some(key)) => Err(format!(
-            "ERR the keyspace is made, but keys with this prefix were written meanwhile, such as '{key}', and it hides them: drop it to see them again, and stop writing them before you make it"
+            "UNKNOWN the keyspace is made, but keys with this prefix were written meanwhile, such as \
+             '{key}', and it hides them: drop it to see them again, and stop writing them before you \
+             make it"
         )),
-        Err(reason) => Err(format!(
-            "ERR the keyspace is made, but whether it hides keys that were written meanwhile is not known: {reason}"
+        Err(reason) => Err(failed_after(
+            "the keyspace is made, but whether it hides keys that were written meanwhile is not known",
+            &reason,
         )),
     }
 }

@@ -15,6 +15,7 @@
 //! {"group":"partition 3","replica":"n1","digest":"0badcafe"}
 //! ```
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::de::DeserializeOwned;
@@ -27,6 +28,7 @@ use crate::convergent::{ReplicaState, convergent};
 use crate::durable::{Ended, durable};
 use crate::expiry::{ExpiringInput, expiring};
 use crate::finding::Finding;
+use crate::history::{History, Outcome};
 use crate::linearizable::{Budget, check};
 use crate::model::{Counter, Model, Register, RegisterOutput, Strings, Transactions};
 use crate::{counters, freshness};
@@ -124,7 +126,8 @@ pub fn write_replicas(states: &[ReplicaState]) -> String {
     header_line("replicas", &[Check::Convergent]) + &states.iter().map(json).collect::<String>()
 }
 
-/// Checks what the first line of a file asks for, in that order.
+/// Checks what the first line of a file asks for, in that order. A file that holds nothing to check, such as
+/// one without a completed operation, is [unknown](Finding::Unknown) and never valid.
 ///
 /// # Errors
 /// The first line names another format, version or model, or a check that is not of this model; or a line is not as it
@@ -132,50 +135,66 @@ pub fn write_replicas(states: &[ReplicaState]) -> String {
 pub fn judge(text: &str, budget: Budget) -> Result<Vec<(Check, Finding)>, ReadError> {
     let header = header(text)?;
     let checks = if header.checks.is_empty() { vec![Check::Linearizable] } else { header.checks };
-    let each = |one: &dyn Fn(Check) -> Option<Finding>| {
+    let each = |missing: Option<&str>, one: &dyn Fn(Check) -> Option<Finding>| {
+        let unless_empty = |finding| match (finding, missing) {
+            (Finding::Valid, Some(missing)) => Finding::Unknown(format!("nothing to check: {missing}")),
+            (finding, _) => finding,
+        };
         let judged = |check: Check| {
             let reason = || format!("{check} is no check of the model {:?}", header.model);
-            one(check).map(|finding| (check, finding)).ok_or_else(|| ReadError { line: 1, reason: reason() })
+            one(check)
+                .map(|finding| (check, unless_empty(finding)))
+                .ok_or_else(|| ReadError { line: 1, reason: reason() })
         };
         checks.iter().copied().map(judged).collect::<Result<Vec<_>, _>>()
     };
     match header.model.as_str() {
         Register::NAME => {
             let history = read::<Register>(text)?;
-            each(&|check| of_registers(check, &history, budget))
+            each(missing_in(&history), &|check| of_registers(check, &history, budget))
         }
         Counter::NAME => {
             let history = read::<Counter>(text)?;
-            each(&|check| match check {
+            each(missing_in(&history), &|check| match check {
                 Check::Monotonic => Some(counters::monotonic(&history)),
                 _ => linearizable::<Counter>(check, &history, budget),
             })
         }
         Strings::NAME => {
             let history = read::<Strings>(text)?;
-            each(&|check| linearizable::<Strings>(check, &history, budget))
+            each(missing_in(&history), &|check| linearizable::<Strings>(check, &history, budget))
         }
         Transactions::NAME => {
             let history = read::<Transactions>(text)?;
-            each(&|check| linearizable::<Transactions>(check, &history, budget))
+            each(missing_in(&history), &|check| linearizable::<Transactions>(check, &history, budget))
         }
         EXPIRING => {
             let history = read_as::<ExpiringInput, RegisterOutput>(EXPIRING, text)?;
-            each(&|check| match check {
+            each(missing_in(&history), &|check| match check {
                 Check::Expiring(tolerance) => Some(expiring(&history, tolerance)),
                 _ => None,
             })
         }
         "writes" => {
             let lines: Vec<WriteLine> = lines(text)?;
-            each(&|check| (check == Check::Durable).then(|| of_writes(&lines)))
+            let is_acknowledged = |line| matches!(line, &WriteLine::Write { ended: Ended::Acknowledged, .. });
+            let missing = (!lines.iter().any(is_acknowledged)).then_some("no write was acknowledged");
+            each(missing, &|check| (check == Check::Durable).then(|| of_writes(&lines)))
         }
         "replicas" => {
             let states: Vec<ReplicaState> = lines(text)?;
-            each(&|check| (check == Check::Convergent).then(|| convergent(&states)))
+            let groups: BTreeSet<&str> = states.iter().map(|state| state.group.as_str()).collect();
+            let missing = (groups.len() == states.len()).then_some("no group has two replicas");
+            each(missing, &|check| (check == Check::Convergent).then(|| convergent(&states)))
         }
         other => Err(ReadError { line: 1, reason: format!("unknown model {other:?}") }),
     }
+}
+
+/// Why a history holds nothing to check, if it does not.
+fn missing_in<I, O>(history: &History<I, O>) -> Option<&'static str> {
+    let mut outcomes = history.operations().iter().map(|operation| &operation.outcome);
+    (!outcomes.any(|outcome| matches!(outcome, Outcome::Done { .. }))).then_some("no operation was completed")
 }
 
 /// The model of keys that expire.
@@ -193,7 +212,7 @@ fn lines<T: DeserializeOwned>(text: &str) -> Result<Vec<T>, ReadError> {
 
 fn linearizable<M: Model>(
     asked: Check,
-    history: &crate::History<M::Input, M::Output>,
+    history: &History<M::Input, M::Output>,
     budget: Budget,
 ) -> Option<Finding> {
     (asked == Check::Linearizable).then(|| check::<M>(history, budget).into())

@@ -8,7 +8,8 @@
 //!
 //! Every other line is an event. `id` joins an invocation with its end; it is unique in the file. `time` is in any unit,
 //! the same for all lines; lines may stand in any order, but an invocation before its end. An operation without an end is
-//! of unknown outcome, so a log that was cut off is still a log; a last line without a line end is dropped.
+//! of unknown outcome, so a log that was cut off is still a log; a last line that breaks off in the middle is
+//! dropped ([`truncated_line`]). A byte-order mark is ignored.
 //!
 //! ```json
 //! {"event":"invoke","id":0,"process":3,"time":100,"key":"a","input":{"write":"x"}}
@@ -33,7 +34,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use super::ReadError;
@@ -142,9 +143,22 @@ pub fn read_as<I: DeserializeOwned, O: DeserializeOwned>(
     Ok(history)
 }
 
+/// Splits off a last line that has no line end and is incomplete JSON.
+fn split_truncated(text: &str) -> (&str, Option<&str>) {
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let (before, last) = text.split_at(text.rfind('\n').map_or(0, |end| end + 1));
+    let breaks_off = serde_json::from_str::<IgnoredAny>(last).is_err_and(|error| error.is_eof());
+    if breaks_off && !last.trim().is_empty() { (before, Some(last)) } else { (text, None) }
+}
+
+/// The number of the last line, if the file was cut off within it. Readers leave that line out.
+pub fn truncated_line(text: &str) -> Option<usize> {
+    let (before, truncated) = split_truncated(text);
+    truncated.map(|_| before.lines().count() + 1)
+}
+
 pub(super) fn complete_lines(text: &str) -> impl Iterator<Item = &str> {
-    let end = text.rfind('\n').map_or(0, |last| last + 1);
-    text[..end].lines()
+    split_truncated(text).0.lines()
 }
 
 pub(super) fn header(text: &str) -> Result<Header, ReadError> {
@@ -165,7 +179,13 @@ fn read_event<I, O>(
 ) -> Result<(), String> {
     let mut end = |id: u64| ids.remove(&id).ok_or_else(|| format!("operation {id} is not under way"));
     match event {
-        Event::Done { id, time, output } => history.done(end(id)?, time, output),
+        Event::Done { id, time, output } => {
+            let operation = end(id)?;
+            if time < history.operation(operation).invoked_at {
+                return Err(format!("operation {id} ends before it is invoked"));
+            }
+            history.done(operation, time, output);
+        }
         Event::Refused { id, .. } => history.refused(end(id)?),
         // That is what an operation is until it ends otherwise.
         Event::Unknown { id, .. } => drop(end(id)?),

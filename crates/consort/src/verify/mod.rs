@@ -472,7 +472,7 @@ fn planned(
     if let Some(path) = &options.plan {
         let text = std::fs::read_to_string(path)
             .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        return serde_json::from_str(&text)
+        return serde_json::from_str(text.trim_start_matches('\u{feff}'))
             .map_err(|error| format!("{} is no plan: {error}", path.display()));
     }
     let pair = |text: &String| {

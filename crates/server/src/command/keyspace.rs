@@ -10,6 +10,7 @@ use replication::primaries::{Conflict, Counters, Leaderless, Level, MultiPrimary
 use resp::Value;
 
 use super::node::{from_catalogue, no_catalogue};
+use super::prefix::{check_new, pattern_error};
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Made, bulk, error, integer, lossy};
 use crate::import::Source;
@@ -28,8 +29,10 @@ pub(super) const KEYSPACE: Container = Container {
         Subcommand {
             name: "create",
             arity: -5,
-            usage: "CREATE <prefix> STRATEGY raft|primary-replica|multi-primary|leaderless [<option> ...]",
-            about: "Make a keyspace of all keys with this prefix. A key belongs to the longest prefix that it has.",
+            usage: "CREATE <prefix> STRATEGY raft|primary-replica|multi-primary|leaderless [<option> ...] \
+                    [LITERAL]",
+            about: "Make a keyspace of all keys with this prefix. A key belongs to the longest prefix \
+                    that it has. LITERAL allows a * in the prefix.",
             run: create,
         },
         Subcommand {
@@ -93,7 +96,19 @@ pub(super) const KEYSPACE: Container = Container {
 };
 
 pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
-    KEYSPACE.run(call)
+    match mistaken_pattern(call) {
+        Some(error) => error.into(),
+        None => KEYSPACE.run(call),
+    }
+}
+
+/// The error for a pattern where an existing keyspace is expected, unless one has exactly that prefix.
+fn mistaken_pattern(call: &Call<'_>) -> Option<Value> {
+    let verbs = ["alter", "drop", "explain", "failover", "import", "info", "lost"];
+    let prefix = call.arguments.get(2).filter(|_| verbs.iter().any(|verb| call.is(1, verb)))?;
+    let exists = call.context.cluster.state().catalogue.as_ref()?.keyspaces.contains_key(prefix)
+        || call.is(1, "import") && call.context.imports.get(prefix).is_some();
+    pattern_error(prefix, "; there is no keyspace of the prefix as written").filter(|_| !exists)
 }
 
 /// The options of each strategy, by the word that they begin with.
@@ -368,7 +383,8 @@ pub(crate) fn acknowledgement(words: &[Bytes]) -> Result<(Acknowledgement, usize
 }
 
 fn create(call: &mut Call<'_>) -> Action {
-    let options = read_level(&call.arguments[3..])
+    let options = check_new(&call.arguments[2], &call.arguments[3..])
+        .and_then(|options| read_level(&options))
         .and_then(|(rest, read)| Ok((policy(&rest, None)?, read.unwrap_or_default())));
     match options {
         Ok((policy, read)) => Action::Change(Change::CreateKeyspace { prefix: prefix(call), policy, read }),
@@ -482,7 +498,7 @@ fn import(call: &mut Call<'_>) -> Action {
                 ))
                 .into();
             }
-            let begun = Source::parse(&words[1])
+            let begun = Source::parse(&String::from_utf8_lossy(&call.arguments[4]))
                 .and_then(|source| imports.begin(prefix, keyspace.since, source, words.len() == 3));
             match begun {
                 Ok(import) => Action::Import(import),

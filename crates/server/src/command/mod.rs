@@ -44,6 +44,7 @@ pub(crate) mod info;
 pub(crate) mod keyspace;
 mod node;
 mod parameters;
+pub(crate) mod prefix;
 mod process;
 mod pubsub;
 mod script;

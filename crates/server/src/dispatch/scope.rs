@@ -6,21 +6,32 @@
 use bytes::Bytes;
 use data::{Command, Homes};
 use replication::{PartitionId, Placement};
+use resp::Value;
 
 use super::Dispatch;
 use crate::acl;
+use crate::command::prefix::pattern_error;
 use crate::config::ScanScope;
 
 impl Dispatch {
     /// The partitions to ask for a command that is routed to every partition.
+    ///
+    /// # Errors
+    /// `CONFLICTS LOG` was given a pattern, for which it would list nothing.
     pub(super) fn partitions_for(
         &self,
         command: &Command,
         arguments: &[Bytes],
         placement: &Placement,
-    ) -> Vec<PartitionId> {
+    ) -> Result<Vec<PartitionId>, Value> {
+        let prefix = data::conflicts_prefix(command.resolve(arguments).name, arguments);
+        let pattern =
+            prefix.filter(|prefix| prefix.ends_with(b"*") && !placement.prefixes.contains_key(prefix));
+        if let Some(error) = pattern.and_then(|pattern| pattern_error(&pattern, "")) {
+            return Err(error);
+        }
         let all = placement.all();
-        match command.name {
+        Ok(match command.name {
             "dbsize" | "keys" => all.filter(self.scan_filter(placement)).collect(),
             // Only merged keyspaces have conflicts, and they answer even while other partitions are down.
             "conflicts" => match arguments.get(2).map_or(0, |prefix| placement.keyspace_of(prefix)) {
@@ -28,7 +39,7 @@ impl Dispatch {
                 keyspace => all.filter(|partition| partition.keyspace() == keyspace).collect(),
             },
             _ => all.collect(),
-        }
+        })
     }
 
     /// Accepts the partitions that `DBSIZE`, `KEYS` and `SCAN` cover on this connection.

@@ -52,8 +52,8 @@ fn digests_in(arguments: &[Bytes]) -> &[Bytes] {
 }
 
 impl Dispatch {
-    /// [Runs](Dispatch::run) a command, after fetching from other nodes the scripts that it names and this node
-    /// lacks. Later commands of the connection wait meanwhile.
+    /// [Runs](Dispatch::run) a command, after fetching from other nodes the scripts that it names and this
+    /// node lacks. Later commands of the connection wait meanwhile.
     pub fn submit(&mut self, arguments: Vec<Bytes>, more_behind: bool) {
         let digests = digests_in(&arguments);
         let context = self.context();

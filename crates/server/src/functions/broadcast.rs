@@ -1,9 +1,9 @@
 //! Lets a client send the same `FUNCTION LOAD`, `DELETE` or `RESTORE` to every primary.
 //!
-//! Redis Cluster keeps libraries per node, so cluster clients broadcast these commands. Here the first one changes
-//! the whole cluster, and the others would fail with "already exists" or "not found". Each node therefore remembers
-//! the changes that it was not asked for, and accepts the matching command once. A second one at the same node
-//! fails, as in Redis.
+//! Redis Cluster keeps libraries per node, so cluster clients broadcast these commands. Here the first one
+//! changes the whole cluster, and the others would fail with "already exists" or "not found". Each node
+//! therefore remembers the changes that it was not asked for, and accepts the matching command once. A second
+//! one at the same node fails, as in Redis.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};

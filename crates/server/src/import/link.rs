@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use resp::encode_request;
+use resp::{Limits, Value, ValueDecoder, encode_request};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -17,7 +17,7 @@ pub const TELL_INTERVAL: Duration = Duration::from_secs(1);
 /// A source that says nothing for so long is gone (Redis pings its replicas every 10 s).
 const SILENCE: Duration = Duration::from_secs(60);
 /// How long it may take to say how far it is.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(2);
+pub const ANSWER_PATIENCE: Duration = Duration::from_secs(2);
 /// The longest line of a handshake.
 const LINE_BYTES: u64 = 64 << 10;
 
@@ -64,6 +64,59 @@ impl Link {
         self.writer.write_all(&out).await?;
         line(&mut self.reader).await
     }
+
+    /// The text of an `INFO` command.
+    ///
+    /// # Errors
+    /// The connection broke, or the source refuses the command.
+    async fn info(&mut self, words: &[&str]) -> Result<String, End> {
+        let (mut decoder, mut buffer) = (ValueDecoder::new(Limits::default()), BytesMut::new());
+        encode_request(words, &mut buffer);
+        self.writer.write_all(&buffer.split()).await?;
+        loop {
+            match decoder.decode(&mut buffer).map_err(|error| End::Failed(format!("the source: {error}")))? {
+                Some(Value::Bulk(text)) => return Ok(String::from_utf8_lossy(&text).into_owned()),
+                Some(Value::Error(text)) => {
+                    let is_lasting =
+                        ["NOAUTH", "NOPERM", "ERR unknown"].iter().any(|code| text.starts_with(code));
+                    let reason = format!("the source refuses INFO, which an import needs: {text}");
+                    return Err(if is_lasting { End::Failed(reason) } else { End::Broken(reason) });
+                }
+                Some(_) => return Err(End::Failed("the source does not answer INFO with a text".into())),
+                None if self.reader.read_buf(&mut buffer).await? == 0 => {
+                    return Err(End::Broken("the source closed the connection".into()));
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Is the source a node of a Redis Cluster, which replicates only its own shard? A Consort node also
+    /// reports cluster mode, but exports all keys.
+    ///
+    /// # Errors
+    /// The source does not say.
+    pub async fn is_shard(&mut self) -> Result<bool, End> {
+        let info = self.info(&["INFO"]).await?;
+        Ok(field(&info, "cluster_enabled") == Some("1") && field(&info, "consort_version").is_none())
+    }
+
+    /// The source's current replication offset.
+    ///
+    /// # Errors
+    /// The source does not say, or its replication ID is not `history`.
+    pub async fn offset(&mut self, history: &str) -> Result<u64, End> {
+        let info = self.info(&["INFO", "replication"]).await?;
+        if field(&info, "master_replid").is_some_and(|other| other != history) {
+            return Err(End::Broken("it is another one than the one that is followed".into()));
+        }
+        let offset = field(&info, "master_repl_offset").and_then(|offset| offset.parse().ok());
+        offset.ok_or_else(|| End::Broken("its INFO has no master_repl_offset".into()))
+    }
+}
+
+fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
 /// A line without its end. Empty ones are signs of life.
@@ -112,22 +165,7 @@ pub async fn with_signs<T>(
 /// # Errors
 /// Why it does not say that.
 pub async fn offset_of(source: &Source, history: &str) -> Result<u64, String> {
-    let ask = async {
-        let mut link = Link::open(source).await?;
-        let mut said = link.ask(&["INFO", "replication"]).await?;
-        loop {
-            match said.split_once(':') {
-                Some(("master_replid", other)) if other != history => {
-                    return Err(End::Broken("it is another one than the one that is followed".into()));
-                }
-                Some(("master_repl_offset", offset)) => {
-                    return offset.parse::<u64>().map_err(|_| End::Broken(said));
-                }
-                _ if said.starts_with('-') => return Err(End::Broken(said)),
-                _ => said = line(&mut link.reader).await?,
-            }
-        }
-    };
+    let ask = async { Link::open(source).await?.offset(history).await };
     let reason = match tokio::time::timeout(ANSWER_PATIENCE, ask).await {
         Ok(Ok(offset)) => return Ok(offset),
         Ok(Err(End::Broken(reason) | End::Failed(reason))) => reason,

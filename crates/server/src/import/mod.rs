@@ -7,6 +7,7 @@
 //!
 //! - Only keys with the prefix are taken, of one database. A key of a type that there is not ends the import, unless those
 //!   are to be left out. So does what cannot be followed: the source is flushed, a command has keys with and without the prefix.
+//! - A node of a Redis Cluster is refused as a source, since it would deliver only its own shard.
 //! - `MULTI ... EXEC` is taken apart: the keys may be in several partitions.
 //! - Commands that do not set but change a value carry a token, so that they are done once ([`target`]).
 //! - No key ends while an import runs unless the source says so ([`expiry`]).
@@ -16,6 +17,7 @@
 //!   missed; one that breaks in the middle of the snapshot ends the import, for the same reason.
 
 mod expiry;
+mod lag;
 mod link;
 mod patient;
 mod rdb;
@@ -31,13 +33,14 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use replication::catalogue::Catalogue;
+use replication::contract::Reply;
 use resp::{Limits, RequestDecoder, Value, encode_request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::clock::monotonic_ms;
 use crate::node::Node;
 use crate::random;
-use link::{Input, Link, TELL_INTERVAL, line, offset_of, with_signs};
+use link::{ANSWER_PATIENCE, Input, Link, TELL_INTERVAL, line, offset_of, with_signs};
 use rdb::Item;
 pub use source::Source;
 use target::Target;
@@ -49,6 +52,9 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 /// Room for one read.
 const READ_BYTES: usize = 64 << 10;
+
+const CLUSTER_SOURCE: &str = "the source is a node of a Redis Cluster and would deliver only its own shard: \
+                              importing from a cluster is not supported";
 
 /// How far an import is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -80,6 +86,12 @@ pub struct Progress {
     /// The source's replication offset, as far as it was read, and as far as the cluster has acknowledged it.
     read: u64,
     applied: u64,
+    /// The replication ID of the source, once its snapshot is loaded.
+    history: Option<String>,
+    /// The source's own offset in that history; `None` while it does not answer.
+    source_offset: Option<u64>,
+    /// `STOP` has ended it with everything that the source had written.
+    is_complete: bool,
     heard_ms: u64,
     /// Why it does not get on just now; why it ended.
     waiting: Option<String>,
@@ -221,6 +233,9 @@ impl Import {
         if self.is_to_finish() && !waiting.is_empty() && progress.phase != Phase::Ending {
             waiting += "; STOP NOW ends the import without what is missing";
         }
+        // The stream may have delivered more since the source was last polled.
+        let source_offset = progress.source_offset.map(|offset| offset.max(progress.read));
+        let lag_bytes = source_offset.map(|offset| offset.saturating_sub(progress.applied));
         let fields = [
             ("source", text(&self.source.shown())),
             ("phase", text(phase)),
@@ -234,6 +249,12 @@ impl Import {
             ("silent_ms", number(if progress.heard_ms == 0 { 0 } else { silent_ms })),
             ("waiting_for", text(&waiting)),
             ("error", text(progress.failure.as_deref().unwrap_or_default())),
+            ("offset_source", source_offset.map_or(Value::Null, number)),
+            ("lag_bytes", lag_bytes.map_or(Value::Null, number)),
+            (
+                "complete",
+                text(if progress.is_complete && progress.phase == Phase::Stopped { "yes" } else { "no" }),
+            ),
         ];
         Value::Map(fields.into_iter().map(|(name, value)| (text(name), value)).collect())
     }
@@ -272,8 +293,22 @@ struct Position {
     translator: Translator,
 }
 
+/// Starts an import and gives the reply to its command. A source that does not answer now is checked when the
+/// import connects to it.
+pub async fn start(node: Arc<Node>, import: Arc<Import>) -> Reply {
+    let is_shard = async { Link::open(&import.source).await?.is_shard().await };
+    if let Ok(Ok(true)) = tokio::time::timeout(ANSWER_PATIENCE, is_shard).await {
+        import.update(|progress| {
+            (progress.phase, progress.failure) = (Phase::Failed, Some(CLUSTER_SOURCE.into()))
+        });
+        return Reply::Refused(format!("ERR {CLUSTER_SOURCE}"));
+    }
+    tokio::task::spawn_local(run(node, import));
+    Reply::Done(Value::OK)
+}
+
 /// Runs an import to its end.
-pub async fn run(node: Arc<Node>, import: Arc<Import>) {
+async fn run(node: Arc<Node>, import: Arc<Import>) {
     let mut target = Target::new(node, import.clone());
     let mut position = None;
     loop {
@@ -281,11 +316,12 @@ pub async fn run(node: Arc<Node>, import: Arc<Import>) {
             biased;
             end = follow(&import, &mut target, &mut position) => end.err().unwrap_or(End::Stopped),
             () = stopped_early(&import) => End::Stopped,
+            never = lag::watch(&import) => match never {},
         };
         let (phase, failure) = match end {
             End::Broken(reason) if !import.is_to_stop() => {
                 tracing::warn!(source = import.source.shown(), reason, "an import lost its source for now");
-                import.update(|progress| progress.waiting = Some(reason));
+                import.update(|progress| (progress.waiting, progress.source_offset) = (Some(reason), None));
                 tokio::time::sleep(RECONNECT_PAUSE).await;
                 continue;
             }
@@ -328,6 +364,9 @@ async fn follow(
     import.update(|progress| progress.phase = Phase::Connecting);
     target.check_keyspace()?;
     let mut link = Link::open(&import.source).await?;
+    if link.is_shard().await? {
+        return Err(End::Failed(CLUSTER_SOURCE.into()));
+    }
     // That it can follow a change of the source's history; not that it understands a snapshot without a length.
     link.ask(&["REPLCONF", "capa", "psync2"]).await?;
     let answer = match &position {
@@ -375,6 +414,7 @@ async fn follow(
     import.update(|progress| {
         (progress.phase, progress.read, progress.applied) =
             (Phase::Following, position.offset, position.offset);
+        progress.history = Some(position.history.clone());
         progress.waiting = None;
     });
     keep_up(import, target, link, position).await
@@ -598,7 +638,9 @@ async fn keep_up(
             import.update(|progress| progress.waiting = offset.as_ref().err().cloned());
             goal = offset.ok();
         }
-        if import.is_to_stop() || goal.is_some_and(|goal| position.offset >= goal) {
+        let is_complete = goal.is_some_and(|goal| position.offset >= goal);
+        if import.is_to_stop() || is_complete {
+            import.update(|progress| progress.is_complete = is_complete);
             return Err(End::Stopped);
         }
     }

@@ -3,7 +3,7 @@
 //! | request | sent | to | response |
 //! |---|---|---|---|
 //! | `Load`, `Flush` | before `SCRIPT LOAD` or `SCRIPT FLUSH` is answered | all peers | empty |
-//! | `Fetch` | when a command names a script that the node lacks | all peers | the scripts that the peer has |
+//! | `Fetch` | when a command names a script that the node lacks | all peers | those that it has |
 //! | `Page` | after a start | a few peers | the next loaded scripts |
 //!
 //! A script's name is the hash of its text, so copies cannot disagree and need neither order nor a majority.
@@ -180,8 +180,8 @@ fn respond(scripts: &Scripts, request: Request) -> Response {
     }
 }
 
-/// Sends a request and collects responses until `on_response` returns true, every reachable peer has responded,
-/// or the deadline passes.
+/// Sends a request and collects responses until `on_response` returns true, every reachable peer has
+/// responded, or the deadline passes.
 async fn call(
     node: &Node,
     mut waiting: BTreeSet<NodeId>,

@@ -263,18 +263,26 @@ fn pretend(snapshot: Vec<u8>, missing: usize, stream: &'static [u8]) -> u16 {
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
         for connection in listener.incoming() {
-            let Ok(mut connection) = connection else { return };
-            let mut request = [0; 1000];
-            // The importer waits for each answer.
-            let _ = connection.read(&mut request);
-            let _ = connection.write_all(b"+OK\r\n");
-            let _ = connection.read(&mut request);
-            let history = "0".repeat(40);
-            let length = snapshot.len() + missing;
-            let _ = connection.write_all(format!("+FULLRESYNC {history} 0\r\n${length}\r\n").as_bytes());
-            let _ = connection.write_all(&[&snapshot, stream].concat());
-            // Until it goes, if it is content.
-            while missing == 0 && connection.read(&mut request).is_ok_and(|count| count > 0) {}
+            let (Ok(mut connection), snapshot) = (connection, snapshot.clone()) else { return };
+            std::thread::spawn(move || {
+                let mut request = [0; 1000];
+                // The importer waits for each answer.
+                while let Ok(count @ 1..) = connection.read(&mut request) {
+                    let request = String::from_utf8_lossy(&request[..count]);
+                    if request.contains("INFO") {
+                        let _ = connection.write_all(b"$17\r\ncluster_enabled:0\r\n");
+                    } else if request.contains("capa") {
+                        let _ = connection.write_all(b"+OK\r\n");
+                    } else if request.contains("PSYNC") {
+                        let (history, length) = ("0".repeat(40), snapshot.len() + missing);
+                        let header = format!("+FULLRESYNC {history} 0\r\n${length}\r\n");
+                        let _ = connection.write_all(&[header.as_bytes(), &snapshot, stream].concat());
+                        if missing > 0 {
+                            return;
+                        }
+                    }
+                }
+            });
         }
     });
     port
@@ -359,4 +367,69 @@ fn a_snapshot_makes_no_partition_forget_the_tokens_of_others() {
         (client.call("LRANGE in:99 0 -1") == Value::Array(vec![bulk("a"), bulk("b")])).then_some(())
     });
     assert_eq!(client.call("IDEMPOTENT pay-1 INCR x"), Value::Integer(1), "it was done before");
+}
+
+#[test]
+fn a_redis_cluster_is_refused_as_a_source() {
+    let bus_port = crate::support::process::free_ports(1)[0].to_string();
+    let nodes_file = std::env::temp_dir().join(format!("consort-test-nodes-{bus_port}.conf"));
+    let file = nodes_file.to_str().expect("a path");
+    let options = ["--cluster-enabled", "yes", "--cluster-port", &bus_port, "--cluster-config-file", file];
+    let Some(redis) = Redis::start(&options) else { return };
+    let _ = std::fs::remove_file(&nodes_file);
+    let cluster = Cluster::start(1, "");
+    let (mut client, mut source) = (cluster.client(0), redis.client());
+    let reply = import_all(&mut client, redis.port);
+    assert!(matches!(&reply, Value::Error(text) if text.contains("Redis Cluster")), "{reply:?}");
+
+    // A source that answers too late for the reply, or that hides its mode, fails the import.
+    let fails_with = |client: &mut Client, reason: &str| {
+        let status = eventually("the import fails", || {
+            let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+            (phase(&status) == "failed").then_some(status)
+        });
+        assert!(format!("{:?}", field(&status, "error")).contains(reason), "{status:?}");
+        assert_eq!(field(&status, "complete"), &bulk("no"));
+    };
+    assert_eq!(source.call("ACL SETUSER default -info"), Value::OK);
+    assert_eq!(import_all(&mut client, redis.port), Value::OK);
+    fails_with(&mut client, "refuses INFO");
+    assert_eq!(source.call("ACL SETUSER default +info"), Value::OK);
+    redis.signal("STOP");
+    assert_eq!(import_all(&mut client, redis.port), Value::OK);
+    redis.signal("CONT");
+    fails_with(&mut client, "Redis Cluster");
+}
+
+#[test]
+fn the_lag_is_measured_against_the_offset_of_the_source() {
+    // An address of more than 128 bytes must arrive whole.
+    let password = "p".repeat(150);
+    let Some(redis) = Redis::start(&["--requirepass", &password]) else { return };
+    let mut source = redis.client();
+    assert_eq!(source.call(&format!("AUTH {password}")), Value::OK);
+    let mut cluster = Cluster::start(3, "");
+    let mut client = cluster.client(0);
+    assert_eq!(client.call("KEYSPACE CREATE in: STRATEGY raft"), Value::OK);
+    let import = format!("KEYSPACE IMPORT in: FROM redis://:{password}@127.0.0.1:{}", redis.port);
+    assert_eq!(client.call(&import), Value::OK);
+    let mut wait_for = |what: &str, holds: &dyn Fn(&Value) -> bool| {
+        eventually(what, || holds(&client.call("KEYSPACE IMPORT in:")).then_some(()));
+    };
+    wait_for("no lag", &|status| field(status, "lag_bytes") == &Value::Integer(0));
+
+    // Without a majority the import applies nothing and stops reading.
+    [1, 2].into_iter().for_each(|node| cluster.nodes[node].kill());
+    let writes: Vec<String> = (0..140).map(|key| format!("SET in:{key} {}", "x".repeat(10_000))).collect();
+    assert!(source.pipeline(&writes).iter().all(|reply| *reply == Value::OK));
+    wait_for("a lag of 1.4 MB", &|status| matches!(field(status, "lag_bytes"), Value::Integer(1_400_000..)));
+    redis.signal("STOP");
+    wait_for("an unknown lag", &|status| field(status, "lag_bytes") == &Value::Null);
+    redis.signal("CONT");
+
+    [1, 2].into_iter().for_each(|node| cluster.nodes[node].start(Start::Normal));
+    wait_for("no lag", &|status| field(status, "lag_bytes") == &Value::Integer(0));
+    assert_eq!(cluster.client(0).call("KEYSPACE IMPORT in: STOP"), Value::OK);
+    wait_for("a complete import", &|status| field(status, "complete") == &bulk("yes"));
+    assert_eq!(cluster.client(0).call("DBSIZE"), Value::Integer(140));
 }

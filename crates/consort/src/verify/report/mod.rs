@@ -119,6 +119,10 @@ impl Judged {
 /// They cannot be written.
 pub fn write(run: &Run, folder: &Path) -> Result<(), String> {
     let put = |name: &str, text: &str| {
+        // A header alone means that the workload did not run, which `consort check` calls unknown.
+        if name.ends_with(".jsonl") && text.lines().nth(1).is_none() {
+            return Ok(());
+        }
         let path = folder.join(name);
         if let Some(parent) = path.parent() {
             let _ = fs::create_dir_all(parent);

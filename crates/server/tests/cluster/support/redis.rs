@@ -60,6 +60,12 @@ impl Redis {
         redis
     }
 
+    /// Sends a signal, such as `STOP`, to the process.
+    pub fn signal(&self, name: &str) {
+        let sent = Command::new("sh").args(["-c", &format!("kill -{name} {}", self.process.id())]).status();
+        assert!(sent.expect("a shell").success());
+    }
+
     pub fn client(&self) -> Client {
         Client::connect(self.port).expect("redis-server takes connections")
     }

@@ -1,0 +1,43 @@
+//! Measures how far an import is behind its source.
+//!
+//! What the source has written but not delivered waits in its output buffer, so the replication stream cannot
+//! show the lag. The source's own offset is polled on a second connection.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::link::{ANSWER_PATIENCE, Link};
+use super::{End, Import};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Keeps the source's offset in the import's status up to date, or unset while the source does not answer.
+pub async fn watch(import: &Import) -> Infallible {
+    let mut link = None;
+    loop {
+        let mut pause = POLL_INTERVAL;
+        let history = import.lock().history.clone();
+        if let Some(history) = history {
+            let polled = timeout(ANSWER_PATIENCE, poll(import, link.take(), &history)).await;
+            let offset;
+            (link, offset) = polled.ok().and_then(Result::ok).unzip();
+            import.update(|progress| progress.source_offset = offset);
+            if offset.is_none() {
+                pause = RETRY_INTERVAL;
+            }
+        }
+        sleep(pause).await;
+    }
+}
+
+async fn poll(import: &Import, link: Option<Link>, history: &str) -> Result<(Link, u64), End> {
+    let mut link = match link {
+        Some(link) => link,
+        None => Link::open(&import.source).await?,
+    };
+    let offset = link.offset(history).await?;
+    Ok((link, offset))
+}
