@@ -32,7 +32,7 @@ pub struct Arguments {
     /// Run the scenario in this file instead (such as a failing run prints).
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seeds", "first_seed", "keep_going"])]
     scenario: Option<PathBuf>,
-    /// Scenarios that dwell on something: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, rebuilds, upgrades, hours.
+    /// Scenarios that dwell on something: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, rebuilds, upgrades, hours, clocks.
     #[arg(long, value_parser = focus)]
     focus: Option<Focus>,
     /// Print the scenario of the first seed and run nothing.
@@ -69,7 +69,8 @@ fn focus(text: &str) -> Result<Focus, String> {
         "rebuilds" => Ok(Focus::Rebuilds),
         "upgrades" => Ok(Focus::Upgrades),
         "hours" => Ok(Focus::Hours),
-        _ => Err("accepted: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, rebuilds, upgrades, hours".into()),
+        "clocks" => Ok(Focus::Clocks),
+        _ => Err("accepted: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, rebuilds, upgrades, hours, clocks".into()),
     }
 }
 

@@ -1,5 +1,7 @@
 //! `consort ctl`: what a cluster says of itself, and orders to it. Everything goes over the client port.
 
+mod clocks;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -236,6 +238,7 @@ impl Report {
                 alarms.push(format!("node {name}: the disk is full"));
             }
         }
+        alarms.extend(clocks::alarms(nodes.values().filter_map(|node| node.status.as_ref())));
         Report { cluster: seed.cluster.clone(), asked: asked.to_string(), nodes, partitions, alarms }
     }
 

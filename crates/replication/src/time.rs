@@ -34,10 +34,19 @@ impl Sub<Duration> for Time {
 /// Both clocks of a node at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// The monotonic clock, for deadlines and leases. Only its *rate* is trusted, within a stated bound.
+    /// The monotonic clock, for deadlines and leases. It must count suspend. Only its *rate* is trusted,
+    /// within a stated bound.
     pub time: Time,
-    /// The wall clock in milliseconds since the epoch, for stamps and expiry. It may jump; safety never depends on it.
+    /// Milliseconds since the epoch, for stamps and expiry. The driver passes the local wall clock, which may
+    /// jump; the shard replaces it with [cluster time](crate::cluster_clock).
     pub wall_ms: u64,
+}
+
+impl Now {
+    /// How far the wall clock is ahead of the monotonic one. Constant unless the wall clock is set or slewed.
+    pub fn offset_ms(self) -> i64 {
+        (self.wall_ms as i64).saturating_sub((self.time.0 / 1_000_000) as i64)
+    }
 }
 
 /// Clocks of nodes differ by so much anyway.
@@ -52,14 +61,12 @@ pub(crate) struct CommandClock {
     latest_ms: u64,
     /// What it showed when it was ahead of that the last time, and when that was.
     shown: (u64, Time),
-    /// How far the wall clocks of most nodes are ahead of this node's monotonic one, in milliseconds, once others are heard.
-    most_ahead_ms: Option<i64>,
 }
 
 impl CommandClock {
     /// One that goes on after `latest_ms`.
     pub fn after(latest_ms: u64, now: Time) -> CommandClock {
-        CommandClock { latest_ms, shown: (latest_ms, now), most_ahead_ms: None }
+        CommandClock { latest_ms, shown: (latest_ms, now) }
     }
 
     /// What it shows.
@@ -67,17 +74,10 @@ impl CommandClock {
         now.wall_ms.max(self.least_at(now.time))
     }
 
-    /// Others are heard: how far the wall clocks of most nodes are ahead of this node's monotonic one.
-    pub fn hear_of_most(&mut self, ahead_ms: i64) {
-        self.most_ahead_ms = Some(ahead_ms);
-    }
-
-    /// How far that is ahead of the right time, by which clients say when keys are to end. That is what most nodes have: this one's own may be late, or ahead.
-    /// Not for a moment: what they said is what they are told.
+    /// How far it is ahead of cluster time, in which clients name deadlines. Small differences count as none, so
+    /// that a client reads back exactly the deadline that it set.
     pub fn ahead_ms(&self, now: Now) -> u64 {
-        let since_start_ms = now.time.0 / 1_000_000;
-        let of_most = self.most_ahead_ms.map(|ahead_ms| since_start_ms.saturating_add_signed(ahead_ms));
-        let ahead_ms = self.at(now).saturating_sub(of_most.unwrap_or(now.wall_ms));
+        let ahead_ms = self.at(now) - now.wall_ms;
         if ahead_ms > DIFFER_MS { ahead_ms } else { 0 }
     }
 
@@ -128,18 +128,5 @@ mod tests {
         assert_eq!(again.at(Now { time: Time(2_000_005), wall_ms: 0 }), last + 1);
         let caught_up = at(3 * HOUR, 0);
         assert_eq!(clock.at(caught_up), caught_up.wall_ms);
-    }
-
-    #[test]
-    fn a_wall_clock_that_is_late_is_not_taken_for_the_right_one() {
-        const HOUR: u64 = 3_600_000;
-        let right_ms = 50 * HOUR;
-        let mut clock = CommandClock::after(right_ms, Time(0));
-        let late = Now { time: Time(0), wall_ms: right_ms - HOUR };
-        assert_eq!(clock.ahead_ms(late), HOUR, "alone nobody knows better");
-        clock.hear_of_most(right_ms as i64);
-        assert_eq!(clock.ahead_ms(late), 0);
-        clock.saw(right_ms + HOUR, late.time);
-        assert_eq!(clock.ahead_ms(late), HOUR, "who led before was ahead");
     }
 }

@@ -2,6 +2,8 @@
 //! never stale, refused means that it did not happen, each request is answered once. Strategies with weaker promises
 //! will run the parts that are theirs.
 
+#[path = "behaviour/clocks.rs"]
+mod clocks;
 #[path = "behaviour/expiry.rs"]
 mod expiry;
 #[path = "behaviour/forced.rs"]

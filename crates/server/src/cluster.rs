@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use data::slot::SLOTS;
 use replication::catalogue::Catalogue;
+use replication::cluster_clock::ClockStatus;
 use replication::histogram::Histogram;
 use replication::merged::hints::HintsStatus;
 use replication::ordered::raft::Membership;
@@ -58,6 +59,8 @@ pub struct ClusterState {
     pub hints: BTreeMap<usize, Vec<HintsStatus>>,
     /// By worker: of which nodes nothing is heard, and for how long nothing was, when that was entered last.
     pub silent: BTreeMap<usize, BTreeMap<NodeId, Duration>>,
+    /// By worker: how the wall clock compares with the peers'.
+    pub clocks: BTreeMap<usize, ClockStatus>,
     /// When what replicas say was entered last.
     pub told_at: Time,
     /// Rises when nodes, placement, members or leaders change (not with every applied entry).
@@ -98,6 +101,12 @@ impl ClusterState {
                 self.silent.values().map(|silent| silent.get(node).copied()).collect();
             Some((*node, of_each?.into_iter().min()?))
         })
+    }
+
+    /// How the wall clock compares with the peers'. All workers hear the same heartbeats, but their replicas differ.
+    pub fn clock(&self) -> ClockStatus {
+        let ahead_ms = self.clocks.values().map(|clock| clock.timestamps_ahead_ms).max().unwrap_or(0);
+        ClockStatus { timestamps_ahead_ms: ahead_ms, ..self.clocks.get(&0).copied().unwrap_or_default() }
     }
 
     /// The status of the replica here.
@@ -253,6 +262,7 @@ impl ClusterView {
             groups,
             hints: BTreeMap::new(),
             silent: BTreeMap::new(),
+            clocks: BTreeMap::new(),
             told_at: Time::default(),
             version: 1,
         };
@@ -309,6 +319,23 @@ impl ClusterView {
             state.silent.insert(worker, silent);
             false
         });
+    }
+
+    /// Records a worker's clock status, and logs when the skew alarm starts or ends.
+    pub fn set_clock(&self, worker: usize, clock: ClockStatus) {
+        let mut had_alarm = false;
+        self.change(|state| {
+            had_alarm = state.clocks.insert(worker, clock).is_some_and(|before| before.alarm);
+            false
+        });
+        let ClockStatus { skew_ms, correction_ms, alarm, .. } = clock;
+        match (worker, had_alarm, alarm) {
+            (0, false, true) => {
+                tracing::error!(skew_ms, correction_ms, "clock skew: the nodes' wall clocks disagree")
+            }
+            (0, true, false) => tracing::info!("the nodes' wall clocks agree again"),
+            _ => {}
+        }
     }
 
     /// This node holds the partition no longer.

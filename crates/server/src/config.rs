@@ -123,6 +123,8 @@ pub struct Config {
     pub select_profiles: BTreeMap<u32, Profile>,
     /// From so many reads a second for each copy on others are made for reads alone; 0: never.
     pub hot_reads: u32,
+    /// Whether reads may rely on this node's monotonic clock.
+    pub lease_reads: bool,
     /// What peers must prove to know; `None`: nothing.
     pub peer_secret: Option<String>,
     /// What clients may cost.

@@ -220,6 +220,7 @@ impl Worker {
     pub async fn drive(self: Rc<Self>) {
         // It is only ever set to an earlier time: to set it costs a system call, and most deadlines are gone by the next batch.
         let mut alarm = pin!(tokio::time::sleep(Duration::ZERO));
+        let mut alarm_at = Time::default();
         loop {
             self.scheduled.set(false);
             let wake_at = self.batch();
@@ -230,9 +231,9 @@ impl Worker {
                 // What this batch had to say goes out before the next one, which may take long.
                 Some(instant) if instant <= Instant::now() => tokio::task::yield_now().await,
                 Some(instant) => {
-                    let deadline = tokio::time::Instant::from_std(instant);
-                    if alarm.is_elapsed() || deadline < alarm.deadline() {
-                        alarm.as_mut().reset(deadline);
+                    if alarm.is_elapsed() || wake_at < alarm_at {
+                        alarm.as_mut().reset(tokio::time::Instant::from_std(instant));
+                        alarm_at = wake_at;
                     }
                     tokio::select! {
                         biased;
@@ -753,6 +754,7 @@ impl Worker {
         if state.dirty && due {
             self.node.context.cluster.set_status(state.shard.status(), now);
             self.node.context.cluster.set_hints(self.index, state.shard.hints());
+            self.node.context.cluster.set_clock(self.index, state.shard.clock_status());
             self.node.context.cluster.set_silent(self.index, state.shard.silent(now));
             state.published = now;
             state.dirty = false;
@@ -767,6 +769,7 @@ impl Worker {
             let now = self.node.clock.now().time;
             self.node.context.cluster.set_status(state.shard.status(), now);
             self.node.context.cluster.set_hints(self.index, state.shard.hints());
+            self.node.context.cluster.set_clock(self.index, state.shard.clock_status());
             self.node.context.cluster.set_silent(self.index, state.shard.silent(now));
             state.dirty = false;
             state.roles_changed = false;

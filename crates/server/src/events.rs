@@ -136,11 +136,11 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
 /// What a replica among those that all take writes tells.
 fn causal(PartitionId(group): PartitionId, event: &causal::Event) {
     match event {
-        causal::Event::Skewed { origin, ahead_ms } => tracing::error!(
+        causal::Event::Skewed { origin, ahead_ms } => tracing::warn!(
             group,
             origin,
             ahead_ms,
-            "the clock of another replica is ahead by more than the bound: what it writes waits for the clock of this node"
+            "applied a write with a timestamp in the future: clocks are or were ahead"
         ),
         causal::Event::Malformed { from } => {
             tracing::error!(group, from = format!("{:016x}", from.0), "a replica sent what cannot be read");

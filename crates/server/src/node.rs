@@ -607,6 +607,7 @@ fn make_shard(index: usize, node: &Node, recovered: Vec<Recovered>) -> Shard {
         raft: raft::Options {
             election_timeout: config.timing.election_timeout,
             heartbeat_interval: config.timing.heartbeat,
+            lease_reads: config.lease_reads,
             losses: node.losses,
             #[cfg(feature = "planted-bugs")]
             planted: crate::planted::bug(),

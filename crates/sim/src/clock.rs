@@ -18,6 +18,11 @@ pub const MINUTE: TrueTime = 60 * SECOND;
 /// What all wall clocks agree to show when the simulation begins, if nothing is wrong with them.
 const WALL_START_MS: u64 = 1_800_000_000_000;
 
+/// What a correct wall clock shows.
+pub fn true_wall_ms(at: TrueTime) -> u64 {
+    WALL_START_MS + at / MILLISECOND
+}
+
 /// Both clocks of one node.
 #[derive(Clone, Debug)]
 pub struct Clock {
@@ -35,7 +40,7 @@ impl Clock {
 
     /// What both clocks show.
     pub fn now(&self, at: TrueTime) -> Now {
-        let wall = (WALL_START_MS + at / MILLISECOND).saturating_add_signed(self.wall_offset_ms);
+        let wall = true_wall_ms(at).saturating_add_signed(self.wall_offset_ms);
         Now { time: self.local(at), wall_ms: wall }
     }
 
@@ -67,6 +72,12 @@ impl Clock {
         self.anchor_local = self.local(at).0;
         self.anchor_true = at;
         self.rate_ppm = rate_ppm;
+    }
+
+    /// The monotonic clock stands still from `at` until `until`.
+    pub fn freeze(&mut self, at: TrueTime, until: TrueTime) {
+        self.anchor_local = self.local(at).0;
+        self.anchor_true = self.anchor_true.max(until);
     }
 
     /// A new start of the machine: the monotonic clock begins anew.

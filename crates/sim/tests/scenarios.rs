@@ -25,13 +25,12 @@ const UNSEEN: [Bug; 9] = [
 ];
 
 /// The same of replicas that all take writes; the tests of `replication::merged::causal` see each of them. What is not passed on is asked for once
-/// it is folded; no promise speaks of clocks that are far off; what a replica has that goes others have mostly; after all is healed clients write, and what is new is told without a question; the others take more than a hundred seeds, and another hundred after each change
+/// it is folded; what a replica has that goes others have mostly; after all is healed clients write, and what is new is told without a question; the others take more than a hundred seeds, and another hundred after each change
 /// (`QuorumsAtOnce` is seen in seed 456 of `--focus leaderless`; `RaisedUnknown` was a fault of ours: two seeds in a thousand showed it, with another one that is mended too).
 /// `OldCatalogueTaken` hides since nodes that start wait for the present catalogue; the tests of `shard::primaries` see it.
-const UNSEEN_MERGED: [MergedBug; 11] = [
+const UNSEEN_MERGED: [MergedBug; 10] = [
     MergedBug::OldCatalogueTaken,
     MergedBug::NothingRelayed,
-    MergedBug::SkewIgnored,
     MergedBug::SeenForgotten,
     MergedBug::HoldsBeforeDurable,
     MergedBug::ListsMixed,

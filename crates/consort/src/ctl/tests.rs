@@ -215,3 +215,21 @@ fn an_incomplete_copy_is_an_alarm_whichever_node_reports_it() {
     all[2].moves = None;
     assert_eq!(alarms(&all), ["node n3 has an incomplete copy of the catalogue"]);
 }
+
+#[test]
+fn clock_skew_is_an_alarm_that_names_the_wrong_clock_if_it_is_known() {
+    let node = |number, ahead_ms| {
+        let role = if number == 1 { "leader" } else { "follower" };
+        let counters = [("clock_skew_alarm", 1), ("clock_skew_ms", 300_000), ("clock_ahead_ms", ahead_ms)];
+        let counters = counters.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+        Status { counters, ..status(number, Some(1), replica(role, 4, 9, "aa")) }
+    };
+    assert_eq!(
+        report(vec![node(1, 0), node(2, 300_000), node(3, 0)]).alarms,
+        ["node n2: clock skew: its wall clock is 300000 ms ahead of cluster time"]
+    );
+    assert_eq!(
+        report(vec![node(1, 0), node(2, 0)]).alarms,
+        ["clock skew: the nodes' wall clocks differ by up to 300000 ms"]
+    );
+}

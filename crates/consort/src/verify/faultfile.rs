@@ -66,7 +66,7 @@ impl FaultFile {
             .write(true)
             .open(&path)
             .map_err(failed)?;
-        file.write_all_at(&[0; 40], 0).map_err(failed)?;
+        file.write_all_at(&[0; 56], 0).map_err(failed)?;
         Ok(FaultFile { file, path })
     }
 
@@ -79,7 +79,7 @@ impl FaultFile {
             Wrong::SyncSlow(microseconds) => (3, microseconds),
             Wrong::Full(full) => (4, i64::from(full)),
         };
-        // A file of 40 bytes that is open: it cannot fail but for a full disk, and then the run is of no use anyway.
+        // A file of 56 bytes that is open: it cannot fail but for a full disk, and then the run is of no use anyway.
         let _ = self.file.write_all_at(&value.to_le_bytes(), place * 8);
     }
 }

@@ -23,6 +23,8 @@ struct control {
     volatile int64_t sync_error; /* 1: fsync and fdatasync fail with EIO */
     volatile int64_t sync_us;    /* how much longer they take */
     volatile int64_t full;       /* 1: no room on the disk */
+    volatile int64_t suspended_ns; /* taken from CLOCK_MONOTONIC, which does not count suspend */
+    volatile int64_t paused_ns;    /* taken from that and from CLOCK_BOOTTIME, as in a paused virtual machine */
 };
 
 static struct control none;
@@ -80,6 +82,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     real_clock_gettime(CLOCK_MONOTONIC, &steady);
     int64_t now = steady.tv_sec * 1000000000LL + steady.tv_nsec;
     int64_t changed = time->tv_sec * 1000000000LL + time->tv_nsec + drifted(now) + (wall ? control->wall_ns : 0);
+    if (!wall) changed -= control->paused_ns + (clock == CLOCK_BOOTTIME ? 0 : control->suspended_ns);
     time->tv_sec = changed / 1000000000LL;
     time->tv_nsec = changed % 1000000000LL;
     return 0;

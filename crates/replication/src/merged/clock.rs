@@ -3,29 +3,46 @@
 
 use data::merged::HybridTime;
 
-use crate::time::Now;
+use crate::time::{CommandClock, Now, Time};
 
 /// The clock of one replica.
+///
+/// After it has seen a time from a clock that was ahead, it runs on at half speed until the wall clock catches
+/// up. If it stood still, only the logical counter would order concurrent writes, and the busier replica would
+/// win instead of the later write.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HybridClock {
     /// The latest time that was given or seen.
     latest: HybridTime,
+    floor: Option<CommandClock>,
 }
 
 impl HybridClock {
     /// One that goes on after `latest`.
     pub fn after(latest: HybridTime) -> HybridClock {
-        HybridClock { latest }
+        HybridClock { latest, floor: None }
     }
 
     /// The time of something that happens now: later than all that was given or seen.
-    pub fn tick(&mut self, wall_ms: u64) -> HybridTime {
+    pub fn tick(&mut self, now: Now) -> HybridTime {
+        let wall_ms = self.physical_ms(now);
         self.latest = match self.latest {
             latest if wall_ms > latest.ms => HybridTime { ms: wall_ms, logical: 0 },
             HybridTime { ms, logical: u32::MAX } => HybridTime { ms: ms + 1, logical: 0 },
             HybridTime { ms, logical } => HybridTime { ms, logical: logical + 1 },
         };
         self.latest
+    }
+
+    /// The physical part of the next time.
+    pub fn physical_ms(&self, now: Now) -> u64 {
+        self.floor.map_or(now.wall_ms, |floor| floor.at(now)).max(self.latest.ms)
+    }
+
+    /// Keeps the clock running from the latest time that it has seen. Called once per batch.
+    pub fn advance(&mut self, now: Time) {
+        let latest_ms = self.latest.ms;
+        self.floor.get_or_insert(CommandClock::after(latest_ms, now)).saw(latest_ms, now);
     }
 
     /// Something that happened then was seen.
@@ -54,7 +71,7 @@ impl Default for WallOfMost {
 }
 
 impl WallOfMost {
-    /// `others`: how far the wall clocks of others are [ahead](WallOfMost::ahead_ms).
+    /// `others`: how far the wall clocks of others are [ahead](Now::offset_ms).
     pub fn of(mut others: Vec<i64>) -> WallOfMost {
         others.sort_unstable();
         let middle = others.len() / 2;
@@ -67,15 +84,10 @@ impl WallOfMost {
         self.ahead_ms != WallOfMost::default().ahead_ms
     }
 
-    /// How far a wall clock is ahead of this node's monotonic one.
-    pub fn ahead_ms(now: Now) -> i64 {
-        (now.wall_ms as i64).saturating_sub((now.time.0 / 1_000_000) as i64)
-    }
-
     /// What they show now.
     pub fn at(self, now: Now) -> u64 {
         let (least, most) = self.ahead_ms;
-        let off_ms = WallOfMost::ahead_ms(now).clamp(least, most).saturating_sub(WallOfMost::ahead_ms(now));
+        let off_ms = now.offset_ms().clamp(least, most).saturating_sub(now.offset_ms());
         now.wall_ms.saturating_add_signed(off_ms)
     }
 }
@@ -87,17 +99,18 @@ mod tests {
     #[test]
     fn effects_are_later_than_their_causes() {
         let mut clock = HybridClock::default();
-        let mut last = clock.tick(5);
+        let at = |wall_ms| Now { time: Time(0), wall_ms };
+        let mut last = clock.tick(at(5));
         // The wall clock stands, goes back, and jumps; somebody else's runs ahead.
         for wall_ms in [5, 5, 3, 9, 1, 9] {
-            let time = clock.tick(wall_ms);
+            let time = clock.tick(at(wall_ms));
             assert!(time > last);
             last = time;
         }
         clock.observe(HybridTime { ms: 100, logical: u32::MAX });
-        assert_eq!(clock.tick(50), HybridTime { ms: 101, logical: 0 });
-        assert_eq!(clock.tick(200), HybridTime { ms: 200, logical: 0 });
-        assert!(HybridClock::after(last).tick(0) > last);
+        assert_eq!(clock.tick(at(50)), HybridTime { ms: 101, logical: 0 });
+        assert_eq!(clock.tick(at(200)), HybridTime { ms: 200, logical: 0 });
+        assert!(HybridClock::after(last).tick(at(0)) > last);
     }
 
     #[test]

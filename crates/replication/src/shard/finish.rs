@@ -9,6 +9,8 @@ use crate::time::Now;
 impl Shard {
     /// Ends a batch of inputs: gives out what is to be sent and persisted for all of them.
     pub fn finish(&mut self, now: Now, outputs: &mut Vec<Output>) {
+        let now = self.cluster_time(now);
+        self.refresh_clock_usable();
         self.outbox.writers.drain(..).for_each(|origin| self.gather.on_write(origin));
         for partition in &self.touched {
             self.gather.note(*partition, self.replicas.get(partition));
@@ -50,6 +52,7 @@ impl Shard {
                 }
                 continue;
             };
+            replica.set_clock_usable(self.clock_usable);
             replica.hold(writes, shipments);
             replica.finish(now, &mut self.outbox);
             self.gather.note(partition, Some(replica));

@@ -224,6 +224,7 @@ impl Shard {
         }
         self.outbox.homes = placement.clone();
         self.placement = placement;
+        self.compare_clocks();
         self.releases_at = now.time;
         if governed {
             self.open_and_give_up(now);

@@ -15,6 +15,9 @@ use crate::contract::{Call, RequestId, SnapshotWrite, Write};
 use crate::ordered::raft::Entry;
 use crate::primaries::{Conflict, Counters, Leaderless, Level, Primaries, Quorum, Seat};
 
+#[path = "merged_clock_tests.rs"]
+mod clocks;
+
 const GROUP: PartitionId = PartitionId(1 << 16);
 /// Votes on the catalogue: that is the test.
 const GOVERNOR: NodeId = NodeId(99);
@@ -443,7 +446,6 @@ fn a_write_is_refused_if_who_stands_in_cannot_hold_it() {
     assert_eq!(cluster.told(ONE, "STRLEN b", 50), "100000", "reads go on");
 }
 
-/// Else others would take nothing of it for as long as that was, since all that it writes later comes after what it wrote then.
 #[test]
 fn a_clock_that_jumps_for_a_moment_holds_up_nothing() {
     let mut cluster = Cluster::new(&[0; 3], of_all());
@@ -457,7 +459,6 @@ fn a_clock_that_jumps_for_a_moment_holds_up_nothing() {
     assert_eq!(cluster.told(TWO, "GET k", 50), "w");
 }
 
-/// Else what it writes first would be taken by nobody for as long as that clock was ahead, nor anything after it.
 #[test]
 fn a_replica_that_starts_writes_by_the_clocks_of_most() {
     let mut cluster = Cluster::new(&[0; 3], of_all());
@@ -469,8 +470,9 @@ fn a_replica_that_starts_writes_by_the_clocks_of_most() {
         cluster.ask(ONE, 1, call(&format!("SET k {number}")));
         cluster.run_for(STEP);
     }
-    cluster.run_for(Duration::from_secs(1));
+    cluster.run_for(Duration::from_secs(2));
     cluster.everywhere("GET k", "49");
+    assert_eq!(cluster.nodes[&TWO].0.clock_status().timestamps_ahead_ms, 0);
 }
 
 /// As one does that waits for the catalogue.

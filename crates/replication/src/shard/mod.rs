@@ -10,6 +10,7 @@
 mod anticipation;
 pub(crate) mod balance;
 pub(crate) mod call;
+mod clock;
 mod finish;
 mod forward;
 mod gather;
@@ -35,6 +36,7 @@ use bytes::Bytes;
 use data::Table;
 
 use crate::catalogue::Catalogue;
+use crate::cluster_clock::{ClusterClock, OWN_CLOCK_AFTER};
 use crate::configuration::Group;
 use crate::consistency::{Consistency, Seen};
 use crate::contract::{Input, Lost, Output, Reply, Request, Telling};
@@ -65,8 +67,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) fn sweep_at(deadline: Time, now: Time) -> Time {
     deadline.clamp(now + SWEEP_INTERVAL / 10, now + SWEEP_INTERVAL)
 }
-/// A replica that takes writes by itself goes by this node's own clock after so long, if nobody else's was heard: as long as a node waits for the catalogue.
-const OWN_CLOCK_AFTER: Duration = Duration::from_secs(10);
 /// How often a node that stops tries again to hand over what it leads.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -165,6 +165,8 @@ pub struct Shard {
     primaries: BTreeMap<PartitionId, crate::merged::replica::Replica>,
     /// What is held for members of groups, by the numbers under which it is stored.
     hints: BTreeMap<PartitionId, Hints>,
+    clock: ClusterClock,
+    clock_usable: bool,
     /// What the wall clocks of most nodes show, and when this one's own will do if nothing is known of others.
     wall_of_most: WallOfMost,
     own_clock_at: Time,
@@ -320,6 +322,8 @@ impl Shard {
             replicas,
             primaries: BTreeMap::new(),
             hints: BTreeMap::new(),
+            clock: ClusterClock::new(now),
+            clock_usable: false,
             wall_of_most: WallOfMost::default(),
             own_clock_at: now.time + OWN_CLOCK_AFTER,
             releases_at: now.time,
@@ -347,6 +351,7 @@ impl Shard {
 
     /// Takes one input. What comes of it is given out by [`Shard::finish`], except answers that need nothing more.
     pub fn step(&mut self, now: Now, input: Input, outputs: &mut Vec<Output>) {
+        let now = self.cluster_time(now);
         match input {
             Input::Request(request) => self.on_request(request, now),
             Input::Message { from, incarnation, message } => self.on_message(from, incarnation, message, now),
@@ -516,9 +521,8 @@ impl Shard {
     fn on_message(&mut self, from: NodeId, incarnation: u64, message: Message, now: Now) {
         // What another shard of this node has to tell says nothing of other nodes.
         let is_own = from == self.options.node;
-        if !is_own && self.peers.hear(from, incarnation, now.time) == Heard::Restarted {
-            self.forwards.lost(from, now.time, &mut self.outbox);
-            self.suspect(from, now);
+        if !is_own {
+            self.on_contact(from, incarnation, now);
         }
         match message {
             Message::Raft { partition, message } => {
@@ -531,11 +535,8 @@ impl Shard {
             }
             Message::Alive { stalled_ms, wall_ms } => {
                 self.peers.hear_of_stall(from, stalled_ms, now.time);
-                let of_most = self.peers.hear_of_wall(from, wall_ms, now.time);
-                self.wall_of_most = of_most;
-                self.primaries.values_mut().for_each(|replica| replica.set_wall_of_most(of_most));
-                let ahead_ms = WallOfMost::ahead_ms(Now { wall_ms: of_most.at(now), ..now });
-                self.replicas.values_mut().for_each(|replica| replica.hear_of_most(ahead_ms));
+                self.peers.hear_of_wall(from, wall_ms, now.time);
+                self.compare_clocks();
             }
             Message::Forward {
                 partition,
@@ -577,6 +578,20 @@ impl Shard {
             Message::Ask(ask) if is_own => self.outbox.asks.push(ask),
             Message::Members(report) => self.on_report(report, now),
             Message::Ask(ask) => self.on_ask(ask, now),
+        }
+    }
+
+    fn on_contact(&mut self, from: NodeId, incarnation: u64, now: Now) {
+        self.clock.note_contact();
+        let is_first = !self.peers.has_spoken(from);
+        let has_restarted = self.peers.hear(from, incarnation, now.time) == Heard::Restarted;
+        if has_restarted {
+            self.forwards.lost(from, now.time, &mut self.outbox);
+            self.suspect(from, now);
+        }
+        if is_first || has_restarted {
+            // A starting node serves no keys until it has compared clocks.
+            self.outbox.send(from, Message::Alive { stalled_ms: 0, wall_ms: self.clock.local().wall_ms });
         }
     }
 
@@ -670,7 +685,10 @@ impl Shard {
     }
 
     fn wake(&mut self, now: Now) {
-        let silent = self.peers.wake(now, &mut self.outbox);
+        if self.peers.wake_at() <= now.time {
+            self.compare_clocks();
+        }
+        let silent = self.peers.wake(self.clock.local(), &mut self.outbox);
         if let Some(patience) = self.peers.changed_patience(now.time) {
             self.replicas.values_mut().for_each(|replica| replica.set_patience(patience));
         }

@@ -12,7 +12,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::merged::clock::WallOfMost;
 use crate::shard::outbox::Outbox;
 use crate::time::{Now, Time};
 use crate::wire::Message;
@@ -68,8 +67,8 @@ struct Peer {
     incarnation: Option<u64>,
     heard_at: Time,
     stall: Stall,
-    /// How far its wall clock is ahead of this node's monotonic one.
-    wall_ahead_ms: Option<i64>,
+    /// Its wall clock in its latest heartbeat, and when that arrived.
+    clock: Option<Now>,
     suspected: bool,
     /// It holds a partition together with this node, or both vote on the catalogue.
     near: bool,
@@ -245,13 +244,24 @@ impl Peers {
         }
     }
 
-    /// The wall clock of `node` shows this. Returns what those of most nodes do.
-    pub fn hear_of_wall(&mut self, node: NodeId, wall_ms: u64, now: Time) -> WallOfMost {
+    /// Records the wall clock in a heartbeat from `node`.
+    pub fn hear_of_wall(&mut self, node: NodeId, wall_ms: u64, now: Time) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.wall_ahead_ms = Some(WallOfMost::ahead_ms(Now { time: now, wall_ms }));
+            peer.clock = Some(Now { time: now, wall_ms });
         }
-        let others = self.peers.values().filter(|peer| !peer.gone && !peer.suspected);
-        WallOfMost::of(others.filter_map(|peer| peer.wall_ahead_ms).collect())
+    }
+
+    /// The [offsets](Now::offset_ms) of the wall clocks of reachable peers. Old samples are left out: the clock
+    /// may have been corrected since.
+    pub fn clock_offsets(&self, now: Time) -> Vec<i64> {
+        let reachable = self.peers.values().filter(|peer| !peer.gone && !peer.suspected);
+        let is_recent = |sample: &Now| now.since(sample.time) <= self.alive_interval * FAR * 2;
+        reachable.filter_map(|peer| peer.clock).filter(is_recent).map(Now::offset_ms).collect()
+    }
+
+    /// The number of other members, reachable or not.
+    pub fn members(&self) -> usize {
+        self.peers.values().filter(|peer| !peer.gone).count()
     }
 
     /// For how long whoever is silent is to be waited for.

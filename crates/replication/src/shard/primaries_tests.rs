@@ -243,6 +243,7 @@ fn writes_wait_while_those_before_them_take_much_away() {
     let deletions = |policy: PrimaryReplica| {
         let mut node = Node::new();
         node.policy = policy;
+        node.hear(OTHER, Message::Alive { stalled_ms: 0, wall_ms: 1000 });
         node.appoint(4, HERE, &[HERE]);
         for key in keys {
             let outputs = node.ask(&["SET", key, &"v".repeat(60)]);

@@ -119,8 +119,16 @@ impl Strategy {
         each!(self, replica => replica.set_disk_full(full))
     }
 
-    pub fn hear_of_most(&mut self, ahead_ms: i64) {
-        each!(self, replica => replica.hear_of_most(ahead_ms))
+    pub fn set_clock_usable(&mut self, usable: bool) {
+        each!(self, replica => replica.set_clock_usable(usable))
+    }
+
+    pub fn clock_ms(&self, now: Now) -> u64 {
+        each!(self, replica => replica.clock_ms(now))
+    }
+
+    pub fn newest_stamp_ms(&self) -> u64 {
+        each!(self, replica => replica.newest_stamp_ms())
     }
 
     pub fn set_patience(&mut self, patience: Duration) {

@@ -43,6 +43,8 @@ fn appointed_by_force(old_log: u64, dies: bool, writes: usize, new_log: u64) -> 
     }
     cluster.options.snapshot_log_bytes = new_log;
     cluster.restart(NEW);
+    // It hears no other clock, and waits for one first.
+    cluster.run_for(Duration::from_secs(10));
     cluster.configure(|configuration| {
         configuration.term += 1;
         configuration.primary = NEW;

@@ -45,6 +45,8 @@ struct Node {
     incarnation: u64,
     /// How often it wanted to be woken by the clock.
     wakes: u64,
+    /// The error of its wall clock.
+    wall_error_ms: i64,
 }
 
 /// The cluster.
@@ -98,7 +100,10 @@ impl Cluster {
         placement.members = ids.iter().copied().chain([GOVERNOR]).collect();
         placement.keyspaces_numbered = 1;
         placement.groups.insert(GROUP, group);
-        Cluster::of(GROUP, ids, placement, adjust)
+        let mut cluster = Cluster::of(GROUP, ids, placement, adjust);
+        // The nodes compare clocks: a primary that has never heard a peer waits for one.
+        cluster.run_for(STEP * 3);
+        cluster
     }
 
     fn of(
@@ -133,8 +138,15 @@ impl Cluster {
     /// Adds a node with an empty disk, which knows the placement.
     pub fn add(&mut self, id: NodeId) {
         let disk = Disk::default();
-        let node =
-            Node { shard: None, inputs: VecDeque::new(), disk, stuck: false, incarnation: 0, wakes: 0 };
+        let node = Node {
+            shard: None,
+            inputs: VecDeque::new(),
+            disk,
+            stuck: false,
+            incarnation: 0,
+            wakes: 0,
+            wall_error_ms: 0,
+        };
         self.nodes.insert(id, node);
         self.restart(id);
     }
@@ -161,7 +173,7 @@ impl Cluster {
     /// Starts a node (again) from what is durable.
     pub fn restart(&mut self, id: NodeId) {
         self.kill(id);
-        let (placement, now, mut options) = (self.placement.clone(), self.now, self.options.clone());
+        let (placement, now, mut options) = (self.placement.clone(), self.now_at(id), self.options.clone());
         let partition = self.partition;
         let node = self.node(id);
         node.incarnation += 1;
@@ -239,13 +251,19 @@ impl Cluster {
         self.cut.clear();
     }
 
-    /// Moves every node's wall clock.
+    /// Moves every node's wall clock, and waits until heartbeats have confirmed the step.
     pub fn advance_wall(&mut self, by_ms: i64) {
         self.now.wall_ms = self.now.wall_ms.saturating_add_signed(by_ms);
-        let ids = self.ids();
-        for id in ids {
-            self.node(id).inputs.push_back(Input::Wake);
-        }
+        self.run_for(self.options.raft.heartbeat_interval * 3);
+    }
+
+    /// Sets the wall clock of one node wrong, or right with 0.
+    pub fn set_wall_error(&mut self, id: NodeId, error_ms: i64) {
+        self.node(id).wall_error_ms = error_ms;
+    }
+
+    fn now_at(&self, id: NodeId) -> Now {
+        Now { wall_ms: self.now.wall_ms.saturating_add_signed(self.nodes[&id].wall_error_ms), ..self.now }
     }
 
     /// Sends a request to a node; the answer is looked up with [`Cluster::reply`].
@@ -299,7 +317,7 @@ impl Cluster {
 
     /// Everything that one node has to do at this moment.
     fn turn(&mut self, id: NodeId) {
-        let now = self.now;
+        let now = self.now_at(id);
         let node = self.node(id);
         let Some(mut shard) = node.shard.take() else { return };
         let mut outputs = Vec::new();

@@ -271,6 +271,11 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("disk_full", u64::from(stats.full_logs.get() != 0));
     lines.add("cluster_version", state.placement.version);
     lines.add("binary_version", replication::Version::NEWEST);
+    let clock = state.clock();
+    lines.add("clock_skew_alarm", u64::from(clock.alarm));
+    lines.add("clock_skew_ms", clock.skew_ms);
+    lines.add("clock_correction_ms", clock.correction_ms);
+    lines.add("clock_timestamps_ahead_ms", clock.timestamps_ahead_ms);
     lines.add("goes_by_last_known", stats.goes_by_last_known.get());
     lines.add("snapshots_taken", stats.snapshots_taken.get());
     lines.add("partitions_split", stats.splits.get());

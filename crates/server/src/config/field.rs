@@ -235,6 +235,18 @@ pub const FIELDS: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "reads.leases",
+        about: "Whether this node may answer strong reads under a leader lease, and bounded reads by the age of its copy. Both rely on its monotonic clock, which counts suspend but may stop in a paused or migrating virtual machine. With no, these reads first ask the other replicas, which costs a round trip per batch of reads.",
+        accepts: "yes or no (also true or false)",
+        set: |draft, text| match text {
+            "yes" | "true" => put(&mut draft.config.lease_reads, true),
+            "no" | "false" => put(&mut draft.config.lease_reads, false),
+            _ => None,
+        },
+        get: |config| quoted(if config.lease_reads { "yes" } else { "no" }),
+        secret: false,
+    },
+    Field {
         path: "limits.max_clients",
         about: "Client connections at once; one more is told so and closed. Each takes a file descriptor, and the process needs about 350 more: where the system gives it fewer (ulimit -Hn), fewer clients are let in. Each segment of the log takes one beside these.",
         accepts: "a number from 1 to 1000000",

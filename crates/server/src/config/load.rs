@@ -92,6 +92,7 @@ fn defaults() -> Config {
         scan_scope: super::ScanScope::Cluster,
         select_profiles: BTreeMap::new(),
         hot_reads: 20_000,
+        lease_reads: true,
         peer_secret: None,
         limits: Limits {
             max_clients: 10_000,

@@ -8,6 +8,7 @@ mod acl;
 mod basics;
 mod broadcast;
 mod channels;
+mod clocks;
 mod collections;
 mod consistency;
 mod damage;

@@ -409,7 +409,7 @@ impl Intent {
         }
     }
 
-    /// Writes down what the client saw. `wall_trusted`: clocks are right, so that nothing may expire before its time.
+    /// Writes down what the client saw. `expiry_tolerance_ms`: how early a key may expire, if that is bounded.
     ///
     /// # Errors
     /// The answer is nothing that was ever written, or not of the kind that the command gives.
@@ -418,7 +418,7 @@ impl Intent {
         interval: Interval,
         outcome: Outcome,
         replies: &[Value],
-        wall_trusted: bool,
+        expiry_tolerance_ms: Option<u64>,
         history: &mut History,
     ) -> Result<(), Violation> {
         let sure = outcome == Outcome::Done;
@@ -431,9 +431,11 @@ impl Intent {
         }
         let interval = if sure { interval } else { Interval::open(interval.invoked) };
         let reply = replies.last().unwrap_or(&Value::Null);
-        let lives_until = |ttl_ms: u64| match wall_trusted {
-            true => interval.invoked + ttl_ms.saturating_sub(2) * MILLISECOND,
-            false => 0,
+        let lives_until = |ttl_ms: u64| match expiry_tolerance_ms {
+            Some(early_ms) => {
+                (interval.invoked + ttl_ms * MILLISECOND).saturating_sub(early_ms * MILLISECOND)
+            }
+            None => 0,
         };
         let answer = |sure: bool, truth: &dyn Fn() -> Result<bool, Violation>| {
             if sure { truth().map(Some) } else { Ok(None) }

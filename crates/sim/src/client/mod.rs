@@ -82,8 +82,8 @@ pub enum Next {
 pub struct Shared<'a> {
     /// Now.
     pub at: TrueTime,
-    /// No wall clock is ever wrong in this simulation.
-    pub wall_trusted: bool,
+    /// How early a key may expire, if that is bounded.
+    pub expiry_tolerance_ms: Option<u64>,
     /// Sessions are judged.
     pub sessions: bool,
     /// What was seen.
@@ -292,7 +292,7 @@ impl Client {
     fn record(&self, running: &Running, outcome: Outcome, shared: &mut Shared) -> Result<(), Violation> {
         let interval = Interval::new(running.first_invoked, shared.at);
         let Running { intent, replies, .. } = running;
-        intent.record(interval, outcome, replies, shared.wall_trusted, shared.history)?;
+        intent.record(interval, outcome, replies, shared.expiry_tolerance_ms, shared.history)?;
         if shared.sessions {
             intent.record_session(self.session, interval, outcome, replies, shared.history)?;
         }

@@ -15,7 +15,7 @@ use replication::shard::{Options, Shard};
 use replication::{NodeId, Now, PartitionId, Placement, Time};
 use storage::MemoryDisk;
 
-use crate::clock::{Clock, TrueTime};
+use crate::clock::{Clock, TrueTime, true_wall_ms};
 use crate::random::Random;
 use front::Front;
 use store::Store;
@@ -86,6 +86,8 @@ pub struct Process {
     pub wake_number: u64,
     /// So many wake-ups in a row came as soon as they can.
     pub hurried: u64,
+    /// The error of the wall clock at its latest step.
+    pub wall_error_ms: i64,
     /// The last batch that is durable.
     pub synced: u64,
     /// A sync is under way.
@@ -157,6 +159,7 @@ impl Node {
             wake_planned: TrueTime::MAX,
             wake_number: 0,
             hurried: 0,
+            wall_error_ms: 0,
             synced: 0,
             syncing: false,
             sync_by: Some(TrueTime::MAX),
@@ -184,7 +187,8 @@ impl Process {
     }
 
     /// Steps a batch of what came in, oldest first.
-    pub fn step(&mut self, now: Now) -> Vec<Output> {
+    pub fn step(&mut self, now: Now, at: TrueTime) -> Vec<Output> {
+        self.wall_error_ms = now.wall_ms as i64 - true_wall_ms(at) as i64;
         let mut outputs = Vec::new();
         let count = self.inbox.len().min(BATCH);
         for input in self.inbox.drain(..count) {

@@ -84,7 +84,7 @@ impl Scenario {
         Scenario::draw_focused(focus, &mut Random::new(seed))
     }
 
-    fn draw(random: &mut Random) -> Scenario {
+    pub(super) fn draw(random: &mut Random) -> Scenario {
         let nodes = *random.pick(&[3, 3, 3, 4, 5]);
         let wall_trusted = random.chance(300);
         let breaks_until = random.between(15, 35) * SECOND;
@@ -130,6 +130,8 @@ impl Scenario {
             segment_bytes: *random.pick(&[32 << 10, 128 << 10]),
             sync_time: (0..nodes).map(|_| disk_speed(random)).collect(),
             wall_trusted,
+            most_clocks_right: false,
+            no_leases: false,
             faults: schedule(breaks_until, wall_trusted, random),
             breaks_until,
         };
@@ -182,10 +184,12 @@ pub enum Focus {
     Upgrades,
     /// Hours in which clients come for a few seconds now and then, and nodes and links are gone for minutes.
     Hours,
+    /// Wall clocks are hours off and are corrected, or virtual machines are paused, in any strategy.
+    Clocks,
 }
 
 impl Scenario {
-    fn draw_focused(focus: Focus, random: &mut Random) -> Scenario {
+    pub(super) fn draw_focused(focus: Focus, random: &mut Random) -> Scenario {
         let mut scenario = Scenario::draw(random);
         match focus {
             Focus::Exports => {
@@ -202,6 +206,7 @@ impl Scenario {
                 scenario.faults.extend(often(&steps, (50, 600), scenario.breaks_until, random));
                 scenario.faults.sort_by_key(|planned| planned.at);
             }
+            Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),
             Focus::Members => {
                 scenario.nodes = 5;
                 scenario.replication_factor = 3;
@@ -664,7 +669,7 @@ fn schedule(until: TrueTime, wall_trusted: bool, random: &mut Random) -> Vec<Pla
     faults
 }
 
-fn planned(fault: Fault, at: TrueTime, lasts: TrueTime, random: &mut Random) -> Planned {
+pub(super) fn planned(fault: Fault, at: TrueTime, lasts: TrueTime, random: &mut Random) -> Planned {
     Planned { fault, at, lasts, node: None, chance: chance(random), after_event: None }
 }
 

@@ -6,6 +6,7 @@
 //! from its `chance`, for each node, link, client and fault from a stream of numbers of its own: a fault that is left out
 //! changes for the others only what follows from it.
 
+mod clocks;
 mod draw;
 mod text;
 
@@ -55,6 +56,12 @@ pub enum Fault {
     SyncFails,
     /// A wall clock jumps.
     WallJump,
+    /// One wall clock is minutes or hours off, then corrected.
+    WallStep,
+    /// A majority of the wall clocks is minutes or hours off by the same amount, then corrected.
+    WallStepMajority,
+    /// A virtual machine is paused: the process and its monotonic clock both stand still.
+    Freeze,
     /// A monotonic clock runs at another rate.
     RateChange,
     /// Leadership is handed over by order.
@@ -216,6 +223,12 @@ pub struct Scenario {
     pub segment_bytes: u64,
     /// Wall clocks are right to the millisecond and never jump: then nothing may expire early.
     pub wall_trusted: bool,
+    /// Only a minority of the wall clocks is ever far off: then nothing may expire more than two seconds early.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub most_clocks_right: bool,
+    /// Reads rely on no clock (`reads.leases = "no"`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_leases: bool,
     /// Things break until then; afterwards all is healed.
     #[serde(with = "text::milliseconds")]
     pub breaks_until: TrueTime,
@@ -247,6 +260,15 @@ impl Scenario {
         self.leaderless.is_some_and(|options| options.sloppy)
     }
 
+    /// How early a key may expire; `None` if the clocks are too wrong for any promise.
+    pub(crate) fn expiry_tolerance_ms(&self) -> Option<u64> {
+        match (self.most_clocks_right, self.wall_trusted) {
+            (true, _) => Some(2 * replication::cluster_clock::TOLERANCE_MS),
+            (false, true) => Some(2),
+            (false, false) => None,
+        }
+    }
+
     /// Are primaries appointed by force?
     pub(crate) fn forces(&self) -> bool {
         self.faults.iter().any(|planned| planned.fault == Fault::Force)
@@ -264,6 +286,7 @@ impl Scenario {
             max_inflight_bytes: self.consensus.max_inflight_bytes,
             memory_tail_bytes: self.consensus.memory_tail_bytes,
             max_apply_entries: self.consensus.max_apply_entries,
+            lease_reads: !self.no_leases,
             early_timeouts: if self.consensus.quick_start { 10 } else { 0 },
             quiet_after: std::time::Duration::from_nanos(self.consensus.quiet_after),
             #[cfg(feature = "planted-bugs")]

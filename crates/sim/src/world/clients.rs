@@ -18,7 +18,7 @@ impl World {
     ) -> R {
         let mut shared = Shared {
             at: self.at,
-            wall_trusted: self.scenario.wall_trusted,
+            expiry_tolerance_ms: self.scenario.expiry_tolerance_ms(),
             sessions: !self.scenario.workload.levels.is_empty(),
             history: &mut self.history,
             counters: &mut self.counters,

@@ -291,6 +291,7 @@ impl World {
             }
         }
         self.check_disks()?;
+        self.check_cluster_time()?;
         if self.scenario.merged && (self.at / (100 * MILLISECOND)).is_multiple_of(30) {
             self.look_at_merged()?;
         }

@@ -91,6 +91,12 @@ impl World {
             }
             Fault::SyncFails => self.fail_sync(number, lasts),
             Fault::WallJump => self.jump_wall_clock(number, lasts),
+            Fault::WallStep => self.step_wall_clocks(1, lasts),
+            Fault::WallStepMajority => self.step_wall_clocks(self.nodes.len() / 2 + 1, lasts),
+            Fault::Freeze => {
+                let node = if self.random.chance(700) { self.some_leader() } else { self.some_node() };
+                self.freeze(node, lasts);
+            }
             Fault::RateChange => {
                 let node = self.some_node();
                 let rate = self.random.signed_between(-RATE_ERROR_PPM, RATE_ERROR_PPM);
@@ -138,7 +144,7 @@ impl World {
         Ok(())
     }
 
-    fn plan_undo(&mut self, number: u64, after: TrueTime, undo: Undo) {
+    pub(super) fn plan_undo(&mut self, number: u64, after: TrueTime, undo: Undo) {
         self.undos.insert(number, undo);
         self.queue.push(self.at + after, Event::Undo { number });
     }
@@ -396,8 +402,8 @@ impl World {
         let node = self.some_node();
         let most = *self.random.pick(&[50, 2_000, 60_000]);
         let mut offset = self.random.signed_between(-most, most);
-        // Now and then by up to an hour. What merges is not taken from so far ahead, which would be all that there is to see then.
-        if most == 60_000 && offset % 4 == 0 && !self.scenario.merged {
+        // Now and then by up to an hour.
+        if most == 60_000 && offset % 4 == 0 {
             offset *= 60;
         }
         let id = self.nodes[node].id.0;

@@ -6,6 +6,7 @@
 //! `Converge` (all replicas hold the same), and `Rest` (they fall quiet). The first violation ends the run.
 
 mod clients;
+mod clocks;
 mod effects;
 mod export;
 mod faults;

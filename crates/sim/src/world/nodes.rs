@@ -180,7 +180,7 @@ impl World {
             return Ok(());
         }
         process.step_planned = false;
-        let outputs = process.step(now);
+        let outputs = process.step(now, at);
         let more = !process.is_idle();
         if process.shard.delays_writes() {
             self.counters.add("client.anticipated");

@@ -19,8 +19,8 @@ pub enum Bug {
     GapsIgnored,
     /// What others made is not passed on.
     NothingRelayed,
-    /// However far ahead a time is, it is taken.
-    SkewIgnored,
+    /// A mutation with a timestamp far ahead waits until the wall clock gets there.
+    FutureWritesHeld,
     /// What is durable here is forgotten, whoever else has it.
     ForgottenEarly,
     /// What was made here is not added to a state from elsewhere.
@@ -77,7 +77,7 @@ impl Bug {
         Bug::HoldsBeforeDurable,
         Bug::GapsIgnored,
         Bug::NothingRelayed,
-        Bug::SkewIgnored,
+        Bug::FutureWritesHeld,
         Bug::ForgottenEarly,
         Bug::StateWithoutOwn,
         Bug::ForgottenMeanwhile,

@@ -14,9 +14,8 @@
 //! - What all members hold durably that are not *away* is *stable*: nobody will ask for it again. Of what is not, the last mutations are kept one by one and those
 //!   before as a fold ([`kept`]), which a member that was away takes all together ([`repair`]). One that is too far behind for that,
 //!   or has nothing, takes a state whole ([`state`]), and adds to it what it has made itself.
-//! - A mutation whose time is ahead of this node's clock by more than a bound is not applied, and its origin named, until the clock gets there.
-//!   Without that one clock that is wrong would decide all conflicts. All that comes after such a mutation would wait for it: so a replica whose clock is ahead of
-//!   most others' goes by those ([`write`]).
+//! - Timestamps never delay a mutation, however far ahead they are: all later mutations would wait behind it.
+//!   Wrong clocks are corrected where a write is stamped ([`crate::cluster_clock`], [`write`]).
 //!
 //! No I/O, no clock, no chance: see the crate. What is read here may not be durable yet; [`Causal::is_durable`] says whether an answer about a
 //! key has to wait for that, so that a session never goes back.
@@ -74,7 +73,7 @@ pub struct Options {
     pub origin: u64,
     /// Another number in each life of the replica.
     pub life: u64,
-    /// How far ahead of this node's clock the time of a mutation may be.
+    /// A mutation that moves the hybrid clock forward by more than this is reported.
     pub max_skew: Duration,
     /// How long after something was sent without any progress it is sent again.
     pub resend_after: Duration,
@@ -128,7 +127,7 @@ impl Options {
 /// Something to be noticed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The clock of this origin is ahead by so many milliseconds: what it writes is not applied here.
+    /// A mutation of this origin was applied whose timestamp is this far ahead of cluster time.
     Skewed { origin: u64, ahead_ms: u64 },
     /// A message could not be read.
     Malformed { from: NodeId },
@@ -302,8 +301,6 @@ pub struct Causal {
     held_count: usize,
     /// When what is held is looked at again though nothing has come.
     retry_at: Time,
-    /// When it was told last that the clock of an origin is ahead.
-    skew_told: BTreeMap<u64, Time>,
     peers: BTreeMap<NodeId, Peer>,
     /// Who stands in for members that cannot be reached.
     stand_ins: BTreeMap<NodeId, StandIn>,
@@ -380,7 +377,6 @@ impl Causal {
             held: BTreeMap::new(),
             held_count: 0,
             retry_at: now.time,
-            skew_told: BTreeMap::new(),
             peers: BTreeMap::new(),
             stand_ins: BTreeMap::new(),
             outgoing: BTreeMap::new(),
@@ -712,6 +708,7 @@ impl Causal {
         self.retry_held(now);
         self.retry_at = now.time + self.options.resend_after;
         self.repair(now);
+        self.clock.advance(now.time);
         self.audit(now);
         self.ship(now);
         self.hint(now);
@@ -728,11 +725,12 @@ impl Causal {
         };
         self.table.apply(&merge);
         self.vector.raise(merge.dot.origin, merge.dot.counter);
-        self.clock.observe(merge.time);
         if merge.dot.origin != self.options.origin {
+            self.report_skew(&merge, now);
             let late = Duration::from_millis(now.wall_ms.saturating_sub(merge.time.ms));
             self.staleness.add(late, now.time.0 / 1000);
         }
+        self.clock.observe(merge.time);
         let index = self.note(Known::Mutation(merge.dot), bytes.clone());
         let mut last: Option<&Bytes> = None;
         for key in merge.changes.iter().map(data::merged::Change::key) {

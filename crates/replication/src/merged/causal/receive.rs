@@ -13,9 +13,6 @@ use super::{Causal, Event, Holds, MOST_PATIENCE, Message};
 use crate::NodeId;
 use crate::time::Now;
 
-/// That an origin's clock is ahead is told so often.
-const SKEW_TOLD_EVERY: Duration = Duration::from_secs(1);
-
 impl Causal {
     /// Takes a message.
     pub fn receive(&mut self, from: NodeId, message: Message, now: Now) {
@@ -64,7 +61,7 @@ impl Causal {
         if self.held_count >= self.options.held_limit && !can_be_applied {
             return;
         }
-        if can_be_applied && merge.time.ms <= self.latest_ms(now) {
+        if can_be_applied && !self.waits_for_clock(&merge, now) {
             // A buffer of its own: what it came in is larger, and this may be kept for long.
             self.apply(merge, Bytes::copy_from_slice(&bytes), now);
         } else {
@@ -79,13 +76,23 @@ impl Causal {
         }
     }
 
-    /// What is later waits for this node's clock, or for those of most.
-    pub(super) fn latest_ms(&self, now: Now) -> u64 {
+    /// Only with a planted bug: all later mutations of the origin would wait too, even after its clock is
+    /// corrected.
+    fn waits_for_clock(&self, _merge: &Merge, _now: Now) -> bool {
         #[cfg(any(test, feature = "planted-bugs"))]
-        if self.options.planted == Some(Bug::SkewIgnored) {
-            return u64::MAX;
+        return self.has_bug(Bug::FutureWritesHeld)
+            && _merge.time.ms > _now.wall_ms + self.options.max_skew.as_millis() as u64;
+        #[cfg(not(any(test, feature = "planted-bugs")))]
+        false
+    }
+
+    /// Reports a mutation of another origin that moves the hybrid clock far ahead.
+    pub(super) fn report_skew(&mut self, merge: &Merge, now: Now) {
+        let jump = Duration::from_millis(merge.time.ms.saturating_sub(self.clock.physical_ms(now)));
+        if jump > self.options.max_skew {
+            let (origin, ahead_ms) = (merge.dot.origin, merge.time.ms - now.wall_ms);
+            self.effects.events.push(Event::Skewed { origin, ahead_ms });
         }
-        now.wall_ms.max(self.wall_of_most.at(now)).saturating_add(self.options.max_skew.as_millis() as u64)
     }
 
     /// Applies what is held and has all that it depends on by now.
@@ -99,7 +106,6 @@ impl Causal {
 
     /// Takes a mutation out that can be applied.
     fn next_ready(&mut self, now: Now) -> Option<Merge> {
-        let latest_ms = self.latest_ms(now);
         let origins: Vec<u64> = self.held.keys().copied().collect();
         for origin in origins {
             let of_origin = self.held.get_mut(&origin)?;
@@ -121,17 +127,11 @@ impl Causal {
             if !is_next || !(blind || self.vector.includes(&merge.vector)) {
                 continue;
             }
-            if merge.time.ms > latest_ms {
-                let ahead_ms = merge.time.ms - now.wall_ms;
-                let told = self.skew_told.get(&origin).is_some_and(|at| *at + SKEW_TOLD_EVERY > now.time);
-                if !told {
-                    self.skew_told.insert(origin, now.time);
-                    self.effects.events.push(Event::Skewed { origin, ahead_ms });
-                }
+            if self.waits_for_clock(self.held[&origin].values().next()?, now) {
                 continue;
             }
             self.held_count -= 1;
-            return Some(first.remove());
+            return self.held.get_mut(&origin)?.pop_first().map(|(_, merge)| merge);
         }
         None
     }

@@ -598,22 +598,6 @@ impl Causal {
     fn take_incoming(&mut self, now: Now) {
         let Some(mut incoming) = self.incoming.take() else { return };
         let pieces = std::mem::take(&mut incoming.pieces);
-        // As a mutation by itself would wait for the clock, so do all of these.
-        let limit_ms = self.latest_ms(now);
-        let late = pieces.iter().find(|piece| piece.latest().ms > limit_ms);
-        if let Some(ahead) = late.and_then(|piece| piece.steps().find(|step| step.time().ms > limit_ms)) {
-            let (origin, ahead_ms) = (ahead.dot().origin, ahead.time().ms - now.wall_ms);
-            self.effects.events.push(Event::Skewed { origin, ahead_ms });
-            self.repair_again_at = now.time + ASK_AGAIN;
-            let latest_ms = pieces.iter().map(|piece| piece.latest().ms).max().unwrap_or(0);
-            let wait = Duration::from_millis(latest_ms.saturating_sub(limit_ms));
-            // Another list would end as late, since its writer goes on. This one is whole, and only this clock is lacking.
-            if incoming.state.is_none() && wait <= self.options.max_skew {
-                (incoming.pieces, incoming.stage) = (pieces, Stage::There(now.time + wait));
-                self.incoming = Some(incoming);
-            }
-            return;
-        }
         let Some(mut state) = incoming.state.take() else {
             // The log is written while they are applied.
             if let Some(new) = self.new_in(pieces, now) {
@@ -624,12 +608,6 @@ impl Causal {
             return;
         };
         let vector = std::mem::take(&mut incoming.vector);
-        if state.latest.ms > limit_ms {
-            let origin = self.peers.get(&incoming.from).map_or(0, |peer| peer.origin);
-            let ahead_ms = state.latest.ms - now.wall_ms;
-            self.repair_again_at = now.time + ASK_AGAIN;
-            return self.effects.events.push(Event::Skewed { origin, ahead_ms });
-        }
         // What is not kept here any more has to be in it.
         if !vector.includes(&state.slices.all()) || !vector.includes(&self.kept.base) {
             return;

@@ -25,7 +25,6 @@ pub(super) fn first_of<'a>(entries: impl Iterator<Item = &'a Logged>, most: usiz
 impl Causal {
     /// When [`Causal::finish`] is to be called though nothing has come.
     pub fn wake_at(&self) -> Time {
-        // What is held may wait for this node's clock.
         let has_more = self.held_count > 0 || self.kept.is_shrinking();
         let mut at = if has_more { self.retry_at } else { Time::NEVER };
         for peer in self.peers.values().filter(|peer| !peer.rests) {

@@ -21,12 +21,16 @@ impl Causal {
         Dot { origin, counter: self.vector.get(origin) + 1 }
     }
 
-    /// The time of a write. One that is ahead would seem to come after what others write later; and what is too far ahead others would not take, nor
-    /// anything after it.
+    /// The wall time of a write. One that is ahead would win over what others write later.
     fn wall_ms(&self, now: Now) -> u64 {
         let of_most = self.wall_of_most.at(now);
         let is_ahead = now.wall_ms > of_most.saturating_add(AHEAD.as_millis() as u64);
         if is_ahead { of_most } else { now.wall_ms }
+    }
+
+    /// The physical part of the hybrid clock.
+    pub fn clock_ms(&self, now: Now) -> u64 {
+        self.clock.physical_ms(now)
     }
 
     /// What is written from now on is no earlier than this.
@@ -47,7 +51,7 @@ impl Causal {
         let raw = false;
         let time = match raw {
             true => HybridTime { ms: now.wall_ms, logical: 0 },
-            false => self.clock.tick(self.wall_ms(now)),
+            false => self.clock.tick(Now { wall_ms: self.wall_ms(now), ..now }),
         };
         let merge = Merge { dot, time, vector: self.vector.clone(), changes };
         let bytes = merge.encode();

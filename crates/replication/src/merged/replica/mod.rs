@@ -103,7 +103,7 @@ pub(crate) struct Replica {
     wall_of_most: WallOfMost,
     /// When this node's own clock will do if nothing is known of others.
     own_clock_at: Time,
-    /// Is the time known? What is written by a clock that is far ahead others take only once theirs are there, and nothing that comes after it before.
+    /// Whether the time is known. A wrong clock would expire keys and decide conflicts.
     knows_time: bool,
     seed: u64,
     disk_full: bool,

@@ -290,7 +290,8 @@ impl Replica {
 
     fn is_fresh_enough(&self, level: Consistency, now: Now) -> bool {
         let back = level.reaches_back(self.options.raft.clock_drift_ppm).unwrap_or_default();
-        self.rounds.as_of.is_some_and(|as_of| now.time.since(as_of) <= back)
+        self.options.raft.reads_trust_clock()
+            && self.rounds.as_of.is_some_and(|as_of| now.time.since(as_of) <= back)
     }
 
     /// How many of those that count can be reached, this one among them.

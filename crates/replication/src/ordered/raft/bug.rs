@@ -90,11 +90,15 @@ pub enum Bug {
     ExportOfWhatWasSplitOff,
     /// An upgrade is finalized although a member did not report its version.
     FinalizeIgnoresAbsent,
+    /// Replicas use the local wall clock instead of cluster time.
+    OwnClockTrusted,
+    /// Reads rely on the monotonic clock although `lease_reads` is off.
+    LeaseSettingIgnored,
 }
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Bug; 42] = [
+    pub const ALL: [Bug; 44] = [
         Bug::OwnVoteBeforeDurable,
         Bug::OwnLogBeforeDurable,
         Bug::LeaseTooLong,
@@ -137,5 +141,7 @@ impl Bug {
         Bug::ExportSkipsChanges,
         Bug::ExportOfWhatWasSplitOff,
         Bug::FinalizeIgnoresAbsent,
+        Bug::OwnClockTrusted,
+        Bug::LeaseSettingIgnored,
     ];
 }

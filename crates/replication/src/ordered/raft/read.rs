@@ -10,7 +10,7 @@
 //! committed. Any index at or above the commit index when the read came is right.
 //!
 //! Clocks: a lease relies on the *rates* of two clocks differing by no more than `clock_drift_ppm`, and only reads rely
-//! on the lease.
+//! on the lease. Where a clock may stop, `lease_reads` is turned off and every read takes a round.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -107,7 +107,7 @@ impl Raft {
 
     /// The end of the lease on this node's clock; `Time(0)` if there is none.
     pub fn lease_until(&self) -> Time {
-        if !self.has_committed_in_term() {
+        if !self.has_committed_in_term() || !self.options.reads_trust_clock() {
             return Time(0);
         }
         self.bare_lease_until()

@@ -215,6 +215,9 @@ pub struct Options {
     pub heartbeat_interval: Duration,
     /// How far the rates of two clocks may differ, in parts per million. A lease is shorter than the promise by that.
     pub clock_drift_ppm: u32,
+    /// Whether reads may rely on the monotonic clock: on leases, and on the age of the state for bounded reads.
+    /// Turned off where that clock can stop, as in a paused virtual machine.
+    pub lease_reads: bool,
     /// The most payload bytes in one append message.
     pub max_append_bytes: usize,
     /// The most payload bytes sent to one follower and not yet acknowledged.
@@ -236,12 +239,24 @@ pub struct Options {
     pub planted: Option<super::Bug>,
 }
 
+impl Options {
+    /// See [`Options::lease_reads`].
+    pub(crate) fn reads_trust_clock(&self) -> bool {
+        #[cfg(any(test, feature = "planted-bugs"))]
+        if self.planted == Some(super::Bug::LeaseSettingIgnored) {
+            return true;
+        }
+        self.lease_reads
+    }
+}
+
 impl Default for Options {
     fn default() -> Self {
         Options {
             election_timeout: Duration::from_millis(300),
             heartbeat_interval: Duration::from_millis(60),
             clock_drift_ppm: 50_000,
+            lease_reads: true,
             max_append_bytes: 1 << 20,
             max_inflight_bytes: 8 << 20,
             memory_tail_bytes: 256 << 10,

@@ -81,6 +81,8 @@ pub(crate) struct Replica {
     exact_at: u64,
     /// Stamps never go below the latest time in the log.
     clock: CommandClock,
+    /// Whether cluster time is known. Until then a leader could expire keys by a wrong clock.
+    clock_usable: bool,
     tokens: Tokens,
     digests: Digests,
 
@@ -210,6 +212,7 @@ impl Replica {
             applied_term: start.applied_term,
             exact_at,
             clock: CommandClock::after(start.last_stamp_ms, now.time),
+            clock_usable: true,
             tokens: start.tokens,
             digests: Digests::default(),
             payloads: BytesMut::new(),
@@ -313,9 +316,15 @@ impl Replica {
         self.raft.set_disk_full(full);
     }
 
-    /// How far the wall clocks of most nodes are ahead of this node's monotonic one.
-    pub fn hear_of_most(&mut self, ahead_ms: i64) {
-        self.clock.hear_of_most(ahead_ms);
+    /// Tells whether cluster time is known. The catalogue does not wait for that: its keys never expire, and it
+    /// says which clocks count.
+    pub fn set_clock_usable(&mut self, usable: bool) {
+        self.clock_usable = usable || self.partition == CATALOGUE;
+    }
+
+    /// The newest timestamp in the applied log.
+    pub fn newest_stamp_ms(&self) -> u64 {
+        self.clock.latest_ms()
     }
 
     /// See [`Raft::set_patience`].
@@ -382,6 +391,7 @@ impl Replica {
     /// Is this replica the leader, with everything that former leaders committed applied, and not about to hand over?
     pub fn is_serving(&self) -> bool {
         self.raft.is_leader()
+            && self.clock_usable
             && !self.raft.is_transferring()
             && !self.raft.is_suspended()
             && self.applied_term == self.raft.term()
@@ -389,7 +399,7 @@ impl Replica {
     }
 
     /// The clock of commands: never behind what the log has seen.
-    fn clock_ms(&self, now: Now) -> u64 {
+    pub fn clock_ms(&self, now: Now) -> u64 {
         self.clock.at(now)
     }
 

@@ -258,6 +258,7 @@ impl Replica {
             Consistency::Strong => false,
             Consistency::Eventual => true,
             Consistency::Session => has_seen,
+            Consistency::Bounded(_) if !self.options.raft.reads_trust_clock() => false,
             Consistency::Bounded(_) => {
                 let back = level.reaches_back(self.options.raft.clock_drift_ppm).unwrap_or_default();
                 let age = now.time.since(as_of);

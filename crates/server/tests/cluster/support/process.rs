@@ -59,6 +59,8 @@ pub struct Node {
     folder: PathBuf,
     config: PathBuf,
     child: Option<Child>,
+    /// Added to the environment of its process.
+    pub environment: Vec<(&'static str, PathBuf)>,
 }
 
 impl Node {
@@ -76,6 +78,7 @@ impl Node {
             .args(["--exact", "node_process", "--ignored", "--nocapture", "--test-threads", "1"])
             .env(CONFIG, &self.config)
             .env(START, start)
+            .envs(self.environment.iter().cloned())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
@@ -191,7 +194,15 @@ impl Cluster {
             let data = folder.join("data");
             let head = format!("cluster = \"test\"\nname = \"{name}\"\ndata = \"{}\"\n", data.display());
             fs::write(&config, format!("{head}{extra}\n{list}")).expect("the configuration can be written");
-            Node { name, port: ports[index * 2], peer: ports[index * 2 + 1], folder, config, child: None }
+            Node {
+                name,
+                port: ports[index * 2],
+                peer: ports[index * 2 + 1],
+                folder,
+                config,
+                child: None,
+                environment: Vec::new(),
+            }
         });
         Cluster { nodes: nodes.collect(), folder }
     }
@@ -211,7 +222,15 @@ impl Cluster {
             data.display()
         );
         fs::write(&config, text).expect("the configuration can be written");
-        self.nodes.push(Node { name, port: client, peer, folder, config, child: None });
+        self.nodes.push(Node {
+            name,
+            port: client,
+            peer,
+            folder,
+            config,
+            child: None,
+            environment: Vec::new(),
+        });
         index
     }
 

@@ -63,7 +63,6 @@ planted! {
     finds_question_ignored: QuestionIgnored,
     finds_gaps_ignored: GapsIgnored,
     finds_nothing_relayed: NothingRelayed,
-    finds_skew_ignored: SkewIgnored,
     finds_forgotten_early: ForgottenEarly,
     finds_state_without_own: StateWithoutOwn,
     finds_lists_mixed: ListsMixed,

@@ -164,7 +164,7 @@ impl World {
     }
 
     fn add_node(&mut self) {
-        // Some clocks are a little wrong, some are so much ahead that nobody may follow them.
+        // Some clocks are a little wrong, some are far ahead.
         let skew_ms = match self.random.below(6) {
             0 => 1500,
             1 => -800,
@@ -457,12 +457,6 @@ impl World {
         if let Some((last, _)) = persist.last() {
             let due = self.at + self.random.below(20 * MILLISECOND);
             self.nodes[node].syncs.push((due, *last));
-        }
-        for (_, bytes) in &persist {
-            let Some(merge) = mutation(bytes) else { continue };
-            let ahead_ms = merge.time.ms.saturating_sub(now.wall_ms);
-            let is_own = merge.dot.origin == node as u64 + 1;
-            assert!(is_own || ahead_ms <= 1000, "a time {ahead_ms} ms ahead was taken");
         }
         self.nodes[node].disk.extend(persist);
         for (to, message) in send {

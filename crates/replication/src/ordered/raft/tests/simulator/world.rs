@@ -79,6 +79,7 @@ impl World {
     pub fn new(seed: u64, bug: Option<Bug>) -> World {
         let mut random = Random::new(seed);
         let options = Options {
+            lease_reads: true,
             election_timeout: Duration::from_millis(100),
             heartbeat_interval: Duration::from_millis(20),
             clock_drift_ppm: 50_000,

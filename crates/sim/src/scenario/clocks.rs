@@ -1,0 +1,45 @@
+//! Scenarios of [`Focus::Clocks`]: clock faults on top of the usual faults of some strategy.
+
+use super::draw::planned;
+use super::{Fault, Focus, Planned, Scenario};
+use crate::clock::{MILLISECOND, SECOND};
+use crate::random::Random;
+
+impl Scenario {
+    pub(super) fn draw_with_wrong_clocks(random: &mut Random) -> Scenario {
+        const STRATEGIES: [Option<Focus>; 7] = [
+            None,
+            None,
+            Some(Focus::Primary),
+            Some(Focus::Merged),
+            Some(Focus::Leaderless),
+            Some(Focus::Sloppy),
+            Some(Focus::Reads),
+        ];
+        let fault = *random.pick(&[Fault::WallStep, Fault::WallStep, Fault::WallStepMajority, Fault::Freeze]);
+        let strategy = match fault == Fault::Freeze && random.chance(500) {
+            true => Some(Focus::Reads),
+            false => *random.pick(&STRATEGIES),
+        };
+        let mut scenario = match strategy {
+            Some(strategy) => Scenario::draw_focused(strategy, random),
+            None => Scenario::draw(random),
+        };
+        scenario.wall_trusted = false;
+        scenario.most_clocks_right = fault == Fault::WallStep;
+        scenario.no_leases = fault == Fault::Freeze;
+        // Keys must outlive the tolerance for an early expiry to show.
+        scenario.workload.ttl_factor = 20;
+        scenario.faults.retain(|planned| planned.fault != Fault::WallJump);
+        // Always the same node, so that the wrong clocks stay a minority.
+        let node = scenario.most_clocks_right.then(|| 1 + random.index(scenario.founders()));
+        let mut at = random.between(1, 3) * SECOND;
+        while at < scenario.breaks_until {
+            let lasts = random.between(300, 6000) * MILLISECOND;
+            scenario.faults.push(Planned { node, ..planned(fault, at, lasts, random) });
+            at += lasts + random.between(100, 4000) * MILLISECOND;
+        }
+        scenario.faults.sort_by_key(|planned| planned.at);
+        scenario
+    }
+}
