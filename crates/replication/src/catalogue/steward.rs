@@ -345,9 +345,9 @@ fn next_removal(situation: &Situation<'_>) -> Option<Change> {
     Some(Change::Remove { node })
 }
 
-/// What is not where it ought to be. What need not be moved but only led by another, all at once: half of such a change
-/// would be the beginning of another plan, and they might go on for ever. Else one partition, those first that have lost a
-/// copy, and those last that have lost most of them.
+/// The next step towards the plan: one move, first of partitions that have lost a copy, last of those that have
+/// lost most. Changes of leader alone follow once every move has begun, and all at once. They are balanced
+/// against the planned replicas, so applying only some of them gives another plan, which may undo them.
 fn next_place(situation: &Situation<'_>) -> Option<Change> {
     let Situation { catalogue, .. } = situation;
     let planned = plan::plan(catalogue);
@@ -361,6 +361,7 @@ fn next_place(situation: &Situation<'_>) -> Option<Change> {
         nodes
     };
     let mut led_by_others = Vec::new();
+    let mut has_pending_change = false;
     let mut best = None;
     for (record, (to, partition)) in
         catalogue.partitions.iter().zip(planned.into_iter().zip((0..).map(PartitionId)))
@@ -370,12 +371,14 @@ fn next_place(situation: &Situation<'_>) -> Option<Change> {
         let is_split =
             record.moving_to.is_empty() && catalogue.split.is_some_and(|split| split.parent == partition);
         if record.wanted() == to || is_split {
+            has_pending_change |= record.wanted() != to;
             continue;
         }
         if sorted(record.wanted()) == sorted(&to) {
             led_by_others.push((partition, to));
             continue;
         }
+        has_pending_change = true;
         // One that is on its way already does not count as one more.
         if record.moving_to.is_empty() && moving >= catalogue.settings.moves_at_once as usize {
             continue;
@@ -388,7 +391,7 @@ fn next_place(situation: &Situation<'_>) -> Option<Change> {
             best = Some((urgency, (partition, to)));
         }
     }
-    if !led_by_others.is_empty() {
+    if !led_by_others.is_empty() && !has_pending_change {
         return Some(Change::Place(led_by_others));
     }
     best.map(|(_, place)| Change::Place(vec![place]))

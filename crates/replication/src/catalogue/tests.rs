@@ -242,15 +242,14 @@ fn plans_come_to_rest() {
     come_and_go(5_100_744_900_279_962_913, 30, 3, 5, true);
 }
 
-proptest! {
-    // The same cases each time: one history in some thousands still has no end (seed 9374035110124607624, 44 partitions, 2 copies,
-    // 3 zones, weighted), which is no news about a change.
-    #![proptest_config(ProptestConfig {
-        cases: 96,
-        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
-        ..ProptestConfig::default()
-    })]
+/// Changes of leader were applied before the moves that they were planned with, and undid each other for ever.
+#[test]
+fn leaders_do_not_alternate_while_a_move_is_pending() {
+    come_and_go(9_374_035_110_124_607_624, 44, 2, 3, true);
+}
 
+proptest! {
+    // New cases on each run; PROPTEST_CASES sets how many.
     #[test]
     fn partitions_are_whole_balanced_and_spread_whatever_joins_and_leaves(
         seed in any::<u64>(),
