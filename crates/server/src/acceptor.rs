@@ -109,7 +109,7 @@ pub async fn keep_house(node: &Arc<Node>) {
         let now_ms = monotonic_ms();
         node.context.stats.sample(now_ms);
         if count % SAMPLES_PER_LOOK == 0 {
-            node.context.happened.look(&node.context.cluster.state(), crate::clock::wall_clock_ms());
+            node.context.happened.look(&node.context.cluster.state(), monotonic_ms());
         }
         let timeout_ms = node.context.settings.idle_timeout_ms.get();
         if timeout_ms > 0 && count % SAMPLES_PER_SWEEP == 0 {

@@ -15,14 +15,15 @@ use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use replication::catalogue::{Answer, Answers, Catalogue, Fault, Side, explain};
+use replication::catalogue::{Answer, Answers, Catalogue, Fault, Side};
 use replication::histogram::Histogram;
 use serde_json::{Value, json};
 
 use self::door::Door;
+use crate::clock::{monotonic_ms, wall_clock_ms};
 use crate::cluster::ClusterState;
 use crate::command::Context;
-use crate::command::explain::{here, present};
+use crate::command::explain::{explain, here, present};
 use crate::command::info::section;
 use crate::copies;
 
@@ -136,7 +137,7 @@ fn metrics(context: &Context) -> Response {
         ("group_keys", |status| status.keys as f64),
         ("group_bytes", |status| status.bytes as f64),
         ("group_applied", |status| status.applied as f64),
-        ("group_lag_entries", |status| status.lag.entries as f64),
+        ("group_lag_entries", |status| lag_entries(status) as f64),
         ("group_conflicts", |status| status.merged.map_or(0, |merged| merged.conflicts) as f64),
         ("group_leads", |status| f64::from(status.role == replication::contract::Role::Leader)),
     ];
@@ -175,6 +176,11 @@ fn metrics(context: &Context) -> Response {
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], out).into_response()
 }
 
+/// How many entries the replica lacks that is furthest behind.
+fn lag_entries(status: &replication::shard::PartitionStatus) -> u64 {
+    status.replica_lag.iter().map(|(_, entries)| *entries).max().unwrap_or(0)
+}
+
 /// The quantiles that are told, with their names.
 const QUANTILES: [(&str, f64); 3] = [("0.5", 0.5), ("0.99", 0.99), ("1", 1.0)];
 
@@ -208,7 +214,7 @@ fn state(context: &Context) -> Value {
         .into_iter()
         .map(|(id, member)| {
             let led = (0..state.partitions.len() as u32)
-                .filter(|number| state.leader(replication::PartitionId(*number)) == Some(*id));
+                .filter(|number| state.observed_leader(replication::PartitionId(*number)) == Some(*id));
             json!({
                 "name": member.name, "client": member.client, "zone": member.zone,
                 "state": format!("{:?}", member.state).to_lowercase(),
@@ -227,7 +233,7 @@ fn state(context: &Context) -> Value {
         .map(|(number, placed)| {
             json!({
                 "number": number.0, "first": placed.first_slot, "last": placed.last_slot,
-                "leader": state.known_leader(number).or_else(|| state.leader(number)).as_ref().map(name),
+                "leader": state.observed_leader(number).as_ref().map(name),
                 "replicas": placed.replicas.iter().map(name).collect::<Vec<_>>(),
                 "moving": !placed.moving_to.is_empty(),
                 "readers": state.readers(number).collect::<Vec<_>>().iter().map(name).collect::<Vec<_>>(),
@@ -246,7 +252,10 @@ fn state(context: &Context) -> Value {
         .events()
         .into_iter()
         .take(12)
-        .map(|event| json!({ "at_ms": event.at_ms, "what": event.text }))
+        .map(|event| {
+            let ago_ms = monotonic_ms().saturating_sub(event.at_ms);
+            json!({ "at_ms": wall_clock_ms().saturating_sub(ago_ms), "what": event.text })
+        })
         .collect();
     let hints: u64 = state.hints.values().flatten().map(|held| held.hints).sum();
     json!({
@@ -287,12 +296,14 @@ fn keyspace_of(
     prefix: &bytes::Bytes,
     keyspace: &replication::catalogue::Keyspace,
 ) -> Option<Value> {
-    let explained = explain(catalogue, prefix, fault)?;
+    let explained = explain(catalogue, state, prefix, fault)?;
     let side = explained.sides.first()?;
     let number = keyspace.policy.number();
-    let groups =
-        || state.groups.values().filter(|status| number != 0 && status.partition.keyspace() == number);
-    let lag: u64 = groups().map(|status| status.lag.entries).sum();
+    let groups = || state.statuses().filter(|status| status.partition.keyspace() == number);
+    let lag: u64 = groups().map(lag_entries).sum();
+    // `raft` keyspaces share their partitions, which count keys only in total.
+    let is_shared = catalogue.keyspaces.values().filter(|other| other.policy.number() == number).count() > 1;
+    let keys = (!is_shared).then(|| groups().map(|status| status.keys).sum::<u64>());
     let conflicts: u64 = groups().filter_map(|status| status.merged).map(|merged| merged.conflicts).sum();
     Some(json!({
         "prefix": String::from_utf8_lossy(prefix), "strategy": keyspace.policy.strategy().name(),
@@ -300,7 +311,7 @@ fn keyspace_of(
         "levels": side.levels.iter().map(|(level, answers)| json!([level, answers.text()])).collect::<Vec<_>>(),
         "staleness": times(&state.staleness(number)),
         "why": side.why, "could_be_lost": explained.lost,
-        "keys": groups().map(|status| status.keys).sum::<u64>(), "lag": lag, "conflicts": conflicts,
+        "keys": keys, "lag": lag, "conflicts": conflicts,
     }))
 }
 

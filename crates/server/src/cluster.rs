@@ -132,6 +132,21 @@ impl ClusterState {
         self.known_leader(partition).or_else(likely)
     }
 
+    /// The leader for status output. Where a replica here takes part in elections this is not a guess; elsewhere
+    /// it is the likely one.
+    pub fn observed_leader(&self, partition: PartitionId) -> Option<NodeId> {
+        match self.status(partition) {
+            Some(_) => self.known_leader(partition),
+            None => self.leader(partition).filter(|_| self.has_majority(partition)),
+        }
+    }
+
+    /// How many entries `node` lacks, summed over the groups for which this node knows that.
+    pub fn lag_of(&self, node: NodeId) -> u64 {
+        let all = self.statuses().flat_map(|status| &status.replica_lag);
+        all.filter(|(other, _)| *other == node).map(|(_, entries)| entries).sum()
+    }
+
     /// Can most of a partition's members be reached?
     fn has_majority(&self, partition: PartitionId) -> bool {
         let members = self.members(partition);

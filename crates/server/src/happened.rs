@@ -21,14 +21,14 @@ pub struct Fares {
     pub writes: Answer,
     /// What is said to reads, at the worst.
     pub reads: Answer,
-    /// Since when, in milliseconds of the wall clock.
+    /// Since when, in milliseconds of the monotonic clock.
     pub since_ms: u64,
 }
 
 /// Something that happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// When, in milliseconds of the wall clock.
+    /// When, in milliseconds of the monotonic clock.
     pub at_ms: u64,
     /// What.
     pub text: String,

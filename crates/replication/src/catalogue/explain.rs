@@ -147,8 +147,24 @@ struct Can {
 
 const LEVELS: [&str; 4] = ["strong", "bounded", "session", "eventual"];
 
-/// Explains a keyspace; `None`: there is none of that prefix.
+/// Gives the current leader of a `raft` partition; `None` during an election.
+type Leaders<'a> = &'a dyn Fn(PartitionId) -> Option<NodeId>;
+
+/// Explains a keyspace whose partitions have their preferred leaders; `None`: there is none of that prefix.
 pub fn explain(catalogue: &Catalogue, prefix: &[u8], fault: &Fault) -> Option<Explained> {
+    let preferred =
+        |partition: PartitionId| catalogue.partitions[partition.0 as usize].replicas.first().copied();
+    explain_with_leaders(catalogue, prefix, fault, &preferred)
+}
+
+/// The same for the actual leaders. The catalogue does not record elections, so it cannot tell that a failover
+/// is over.
+pub fn explain_with_leaders(
+    catalogue: &Catalogue,
+    prefix: &[u8],
+    fault: &Fault,
+    leaders: Leaders<'_>,
+) -> Option<Explained> {
     let keyspace = catalogue.keyspaces.get(prefix)?;
     let all: BTreeSet<NodeId> = catalogue.members.keys().copied().collect();
     let sides: Vec<BTreeSet<NodeId>> = match fault {
@@ -163,12 +179,17 @@ pub fn explain(catalogue: &Catalogue, prefix: &[u8], fault: &Fault) -> Option<Ex
     let sides = sides.into_iter().filter(|side| !side.is_empty());
     Some(Explained {
         pacelc: pacelc(catalogue, keyspace),
-        sides: sides.map(|side| on_side(catalogue, (prefix, keyspace), &side)).collect(),
+        sides: sides.map(|side| on_side(catalogue, (prefix, keyspace), &side, leaders)).collect(),
         lost: lost(catalogue, keyspace, fault),
     })
 }
 
-fn on_side(catalogue: &Catalogue, (prefix, keyspace): (&[u8], &Keyspace), side: &BTreeSet<NodeId>) -> Side {
+fn on_side(
+    catalogue: &Catalogue,
+    (prefix, keyspace): (&[u8], &Keyspace),
+    side: &BTreeSet<NodeId>,
+    leaders: Leaders<'_>,
+) -> Side {
     let voters = catalogue.voters.iter().filter(|node| side.contains(node)).count();
     let catalogue_changes = voters >= majority(catalogue.voters.len());
     let mut found =
@@ -189,7 +210,10 @@ fn on_side(catalogue: &Catalogue, (prefix, keyspace): (&[u8], &Keyspace), side: 
             placed.sort_by_key(|(_, record)| record.first_slot);
             for (partition, record) in placed {
                 let is_read = is_read_on(catalogue, partition, side);
-                add((record.first_slot, record.last_slot), raft(&record.replicas, is_read, side));
+                add(
+                    (record.first_slot, record.last_slot),
+                    raft(&record.replicas, leaders(partition), is_read, side),
+                );
             }
         }
         Policy::PrimaryReplica { number, options } => {
@@ -233,11 +257,11 @@ fn is_read_on(catalogue: &Catalogue, partition: PartitionId, side: &BTreeSet<Nod
     readers.any(|reader| reader.ready && side.contains(&reader.node))
 }
 
-fn raft(replicas: &[NodeId], is_read: bool, side: &BTreeSet<NodeId>) -> Can {
+fn raft(replicas: &[NodeId], leader: Option<NodeId>, is_read: bool, side: &BTreeSet<NodeId>) -> Can {
     let here = of_those(replicas, side);
     let needed = majority(replicas.len());
     if here >= needed {
-        let leads = replicas.first().is_some_and(|node| side.contains(node));
+        let leads = leader.is_some_and(|node| side.contains(&node));
         let done = if leads { Answer::Accepted } else { Answer::AcceptedAfterFailover };
         let any = Some(Answer::Accepted);
         return Can { writes: done, reads: done, levels: [Some(done), Some(done), any, any], why: None };

@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 
 pub use change::{Change, Refusal, unchanged};
 pub use copies::Move;
-pub use explain::{Answer, Answers, Explained, Fault, Side, explain};
+pub use explain::{Answer, Answers, Explained, Fault, Side, explain, explain_with_leaders};
 pub use failover::Target;
 pub use keyspace::{Keyspace, Policy, StrategyKind};
 pub use libraries::check_libraries;

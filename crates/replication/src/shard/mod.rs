@@ -237,6 +237,8 @@ pub struct PartitionStatus {
     pub stable: u64,
     /// How far the members in sync are behind, at the primary.
     pub lag: raft::Lag,
+    /// How many entries each other replica lacks, in sync or not. Known to a leader, and to every merged replica.
+    pub replica_lag: Vec<(NodeId, u64)>,
     /// Of a replica among those that all take writes.
     pub merged: Option<MergedStatus>,
     /// How stale what it answers was lately. Where there is a log: how long after it had asked all was here that had been acknowledged then; of

@@ -65,6 +65,7 @@ pub(crate) fn status(partition: u32, leader: Option<u64>) -> PartitionStatus {
         group: None,
         stable: 0,
         lag: Default::default(),
+        replica_lag: Vec::new(),
         merged: None,
         staleness: None,
         caught_up: true,

@@ -11,7 +11,6 @@ use super::{
     syntax_error, wrong_arity,
 };
 use crate::acl::{DEFAULT, User};
-use crate::clock::wall_clock_ms;
 use crate::profile::Profile;
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -200,5 +199,5 @@ pub(super) fn shutdown(call: &mut Call<'_>) -> Action {
 
 /// How long the process has been up, in milliseconds.
 pub(super) fn uptime_ms(context: &super::Context) -> u64 {
-    wall_clock_ms().saturating_sub(context.started_ms)
+    context.started.elapsed().as_millis() as u64
 }

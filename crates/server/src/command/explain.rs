@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use replication::NodeId;
-use replication::catalogue::{Answer, Catalogue, Explained, Fault, Side, explain};
+use replication::catalogue::{Answer, Catalogue, Explained, Fault, Side, explain_with_leaders};
 use resp::Value;
 
 use super::node::no_catalogue;
 use super::{Action, Call, bulk, error, integer, lossy};
-use crate::clock::wall_clock_ms;
+use crate::clock::monotonic_ms;
 use crate::cluster::ClusterState;
 
 const SYNTAX: &str = "ERR syntax error: KEYSPACE EXPLAIN <prefix> [IF NODE <node> [<node> ...] FAILS | IF ZONE <zone> [<zone> ...] FAILS | IF <node or zone> [...] | <node or zone> [...] PARTED], with a | between the two sides";
@@ -20,12 +20,22 @@ pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
     let words: Vec<String> = call.arguments[3..].iter().map(|word| lossy(word)).collect();
     let prefix = &call.arguments[2];
     match fault(&words, catalogue, &state) {
-        Ok((fault, text)) => match explain(catalogue, prefix, &fault) {
+        Ok((fault, text)) => match explain(catalogue, &state, prefix, &fault) {
             Some(explained) => reply(catalogue, prefix, &explained, text).into(),
             None => error(format!("ERR there is no keyspace of the prefix '{}'", lossy(prefix))).into(),
         },
         Err(text) => error(text).into(),
     }
+}
+
+/// Explains a keyspace for the leaders that this node sees.
+pub(crate) fn explain(
+    catalogue: &Catalogue,
+    state: &ClusterState,
+    prefix: &[u8],
+    fault: &Fault,
+) -> Option<Explained> {
+    explain_with_leaders(catalogue, prefix, fault, &|partition| state.observed_leader(partition))
 }
 
 /// The fault that the words speak of, and what it is in words; without any the present one.
@@ -143,7 +153,7 @@ pub(crate) fn here<'a>(
 ) -> impl Iterator<Item = (&'a bytes::Bytes, Side)> {
     let (fault, _) = present(catalogue, state);
     catalogue.keyspaces.keys().filter_map(move |prefix| {
-        let side = explain(catalogue, prefix, &fault)?.sides.into_iter().next()?;
+        let side = explain(catalogue, state, prefix, &fault)?.sides.into_iter().next()?;
         Some((prefix, side))
     })
 }
@@ -192,7 +202,7 @@ pub(super) fn partitions(call: &mut Call<'_>) -> Action {
             _ => "unaffected",
         };
         let fares = call.context.happened.fares(prefix);
-        let since = fares.map(|fares| wall_clock_ms().saturating_sub(fares.since_ms));
+        let since = fares.map(|fares| monotonic_ms().saturating_sub(fares.since_ms));
         keyspaces.push(record(vec![
             ("prefix", Value::Bulk(bytes::Bytes::copy_from_slice(prefix))),
             ("strategy", bulk(keyspace.policy.strategy().name())),
@@ -204,7 +214,7 @@ pub(super) fn partitions(call: &mut Call<'_>) -> Action {
         ]));
     }
     let events = call.context.happened.events().into_iter().map(|event| {
-        let ago = wall_clock_ms().saturating_sub(event.at_ms);
+        let ago = monotonic_ms().saturating_sub(event.at_ms);
         record(vec![("ago_ms", integer(ago)), ("what", bulk(event.text))])
     });
     record(vec![

@@ -193,7 +193,10 @@ fn replication(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("connected_slaves", peers.len());
     for (number, node) in peers.iter().enumerate() {
         let (ip, port) = (&node.client.host, node.client.port);
-        let row = format!("ip={ip},port={port},state=online,offset={offset},lag=0");
+        let offset = offset.saturating_sub(state.lag_of(node.id));
+        let silent = state.unreachable().find(|(other, _)| *other == node.id);
+        let lag = silent.map_or(0, |(_, silent)| silent.as_secs());
+        let row = format!("ip={ip},port={port},state=online,offset={offset},lag={lag}");
         lines.add(&format!("slave{number}"), row);
     }
     lines.add("master_failover_state", "no-failover");
@@ -307,7 +310,8 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("keyspaces_refusing", faring.refusing);
     for node in state.nodes.iter().filter(|node| node.id != state.myself) {
         let alive = u8::from(node.alive);
-        let row = format!("id={:016x},address={},alive={alive}", node.id.0, node.peer);
+        let lag = state.lag_of(node.id);
+        let row = format!("id={:016x},address={},alive={alive},lag_entries={lag}", node.id.0, node.peer);
         lines.add(&format!("peer_{}", node.name), row);
     }
     for number in 0..state.placement.partitions.len() {

@@ -91,6 +91,8 @@ pub struct Context {
     pub functions: Arc<Functions>,
     /// Wall clock milliseconds at the start of the process.
     pub started_ms: u64,
+    /// The same moment on the monotonic clock.
+    pub started: std::time::Instant,
     /// Drawn anew at each start of the process; `INFO` shows it as `run_id`.
     pub incarnation: u64,
     texts: Arc<ClusterTexts>,
@@ -116,6 +118,7 @@ impl Context {
             stats: Arc::default(),
             cluster,
             started_ms: crate::clock::wall_clock_ms(),
+            started: std::time::Instant::now(),
             incarnation,
             texts: Arc::default(),
         }

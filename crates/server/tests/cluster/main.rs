@@ -34,6 +34,7 @@ mod refusals;
 mod scripts;
 mod splits;
 mod start;
+mod status;
 mod streams;
 mod support;
 mod tracking;

@@ -23,6 +23,18 @@ pub(super) fn first_of<'a>(entries: impl Iterator<Item = &'a Logged>, most: usiz
 }
 
 impl Causal {
+    /// How many of the mutations applied here each other member lacks. A member that has not been heard since
+    /// the start is taken to hold what was stable.
+    pub fn replica_lag(&self) -> Vec<(crate::NodeId, u64)> {
+        let lacks = |holds: &data::merged::VersionVector| {
+            self.vector.iter().map(|dot| dot.counter.saturating_sub(holds.get(dot.origin))).sum()
+        };
+        let peers = self.peers.iter();
+        peers
+            .map(|(node, peer)| (*node, lacks(if peer.heard { &peer.holds } else { &self.kept.base })))
+            .collect()
+    }
+
     /// When [`Causal::finish`] is to be called though nothing has come.
     pub fn wake_at(&self) -> Time {
         let has_more = self.held_count > 0 || self.kept.is_shrinking();

@@ -619,6 +619,7 @@ impl Replica {
                 .as_ref()
                 .map_or(0, |causal| causal.stable().iter().map(|dot| dot.counter).sum()),
             lag: Lag::default(),
+            replica_lag: self.causal.as_ref().map(Causal::replica_lag).unwrap_or_default(),
             merged: self.causal.as_ref().map(|causal| self.merged_status(causal, applied)),
             staleness: self.causal.as_ref().and_then(Causal::staleness),
         }

@@ -117,6 +117,19 @@ impl Rounds {
 }
 
 impl Raft {
+    /// How many entries each other member lacks; empty unless this replica leads. For a member that has not
+    /// answered in this term, only the entries of this term are counted.
+    pub fn replica_lag(&self) -> Vec<(NodeId, u64)> {
+        let Some(leading) = &self.leading else { return Vec::new() };
+        let members = leading.progress.iter().filter(|(_, progress)| progress.departs_at.is_none());
+        let lag = |(node, progress): (&NodeId, &Progress)| {
+            let is_unknown = progress.held == 0 && progress.acked_round == 0;
+            let held = if is_unknown { leading.first_index.saturating_sub(1) } else { progress.held };
+            (*node, self.last_index().saturating_sub(held))
+        };
+        members.map(lag).collect()
+    }
+
     pub(super) fn become_leader(&mut self, now: Time) {
         self.set_role(Role::Leader);
         self.set_leader(Some(self.id));

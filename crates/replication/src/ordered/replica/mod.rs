@@ -704,6 +704,7 @@ impl Replica {
             group: self.raft.group().cloned(),
             stable: self.raft.stable(),
             lag: self.raft.lag(),
+            replica_lag: self.raft.replica_lag(),
             merged: None,
             staleness: self.staleness(),
         }
