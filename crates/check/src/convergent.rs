@@ -26,8 +26,10 @@ pub fn convergent(replicas: &[ReplicaState]) -> Finding {
     let different =
         |members: &&Vec<&ReplicaState>| members.iter().any(|state| state.digest != members[0].digest);
     let Some(members) = groups.values().find(different) else { return Finding::Valid };
-    let lines: Vec<String> =
-        members.iter().map(|state| format!("  {} holds {}", state.replica, state.digest)).collect();
-    let text = format!("the replicas of {} differ:\n{}", members[0].group, lines.join("\n"));
+    let lines: Vec<String> = members
+        .iter()
+        .map(|state| format!("  {} holds {}", state.replica.escape_debug(), state.digest.escape_debug()))
+        .collect();
+    let text = format!("the replicas of {} differ:\n{}", members[0].group.escape_debug(), lines.join("\n"));
     Finding::invalid("replicas differ", Vec::new(), text)
 }

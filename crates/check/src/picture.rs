@@ -145,5 +145,11 @@ impl Rows {
 
 /// A text inside of XML.
 pub fn escape(text: &str) -> String {
+    // XML has no spelling for most control characters.
+    let printable = |letter: char| match letter.is_control() && letter != '\n' {
+        true => letter.escape_debug().to_string(),
+        false => letter.to_string(),
+    };
+    let text: String = text.chars().map(printable).collect();
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }

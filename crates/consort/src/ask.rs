@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use resp::{Limits, Value, ValueDecoder, encode_request};
+use server::config::redact;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -32,6 +33,12 @@ impl Connection {
     /// # Errors
     /// Nobody there, no answer within `limit`, or the password is wrong; the text names the address.
     pub async fn open(address: &str, login: &Login, limit: Duration) -> Result<Connection, String> {
+        if address.contains('@') {
+            return Err(format!(
+                "{} is no host:port; a login goes in --user and --password",
+                redact::value(address)
+            ));
+        }
         let connecting = tokio::time::timeout(limit, TcpStream::connect(address));
         let stream = match connecting.await {
             Ok(Ok(stream)) => stream,

@@ -83,7 +83,7 @@ impl Catalogue {
             epoch: number(field(reply, "epoch")?)?,
             members: list(field(reply, "members")?, Member::parse)?,
             keyspaces: list(field(reply, "keyspaces")?, |keyspace| {
-                Some((text(field(keyspace, "prefix")?)?, text(field(keyspace, "strategy")?)?))
+                Some((crate::status::name(field(keyspace, "prefix")?)?, text(field(keyspace, "strategy")?)?))
             })?,
             partitions: list(field(reply, "partitions")?, Partition::parse)?,
             readers: list(field(reply, "readers")?, Reader::parse)?,

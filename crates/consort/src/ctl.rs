@@ -14,6 +14,7 @@ use crate::ask::{Connection, Login};
 use crate::catalogue::Catalogue;
 use crate::status::{Keyspace, Partition, Replica, Status};
 use crate::table;
+use crate::terminal;
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -70,15 +71,15 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
             let report = Report::gather(&address, connection, login).await?;
             match json {
                 true => {
-                    println!("{}", serde_json::to_string_pretty(&report).map_err(|error| error.to_string())?)
+                    terminal::lines(serde_json::to_string_pretty(&report).map_err(|error| error.to_string())?)
                 }
-                false => report.lines().iter().for_each(|line| println!("{line}")),
+                false => report.lines().iter().for_each(terminal::line),
             }
             Ok(if report.alarms.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
         Order::Transfer { partition, node } => transfer(&mut connection, partition, &node).await,
         Order::Catalogue => {
-            Catalogue::ask(&mut connection, LIMIT).await?.lines().iter().for_each(|line| println!("{line}"));
+            Catalogue::ask(&mut connection, LIMIT).await?.lines().iter().for_each(terminal::line);
             Ok(ExitCode::SUCCESS)
         }
         Order::Moves { wait } => moves(&mut connection, wait).await,
@@ -98,12 +99,12 @@ async fn moves(connection: &mut Connection, wait: bool) -> Result<ExitCode, Stri
             (lines, epoch) = ([catalogue.moves(), lines].concat(), catalogue.epoch);
         }
         if lines != said {
-            lines.iter().for_each(|line| println!("{line}"));
+            lines.iter().for_each(terminal::line);
         }
         quiet = if lines.is_empty() { quiet + 1 } else { 0 };
         if quiet >= QUIET || !wait {
             if lines.is_empty() {
-                println!("nothing is under way (epoch {epoch})");
+                terminal::line(format_args!("nothing is under way (epoch {epoch})"));
             }
             return Ok(ExitCode::SUCCESS);
         }
@@ -439,14 +440,14 @@ async fn transfer(connection: &mut Connection, partition: u64, node: &str) -> Re
     let number = partition.to_string();
     match connection.ask(&["CONSORT", "TRANSFER", &number, node], ORDER_LIMIT).await? {
         Value::Error(text) => return Err(text.into_owned()),
-        _ => println!("partition {partition}: asked the leader to hand over to {node}"),
+        _ => terminal::line(format_args!("partition {partition}: asked the leader to hand over to {node}")),
     }
     let begun = Instant::now();
     while begun.elapsed() < LIMIT {
         let status = Status::ask(connection, LIMIT).await?;
         let leader = status.partitions.get(partition as usize).and_then(|partition| partition.leader.clone());
         if leader.is_some_and(|leader| leader == node || status.name_of(&leader) == node) {
-            println!("partition {partition}: {node} leads");
+            terminal::line(format_args!("partition {partition}: {node} leads"));
             return Ok(ExitCode::SUCCESS);
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

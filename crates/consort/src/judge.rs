@@ -8,6 +8,9 @@ use check::Budget;
 use check::format::file::judge;
 use check::format::json_lines::truncated_line;
 use clap::Args;
+use resp::Escaped;
+
+use crate::terminal;
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -29,13 +32,19 @@ pub fn run(options: &Options) -> Result<ExitCode, String> {
         let began = Instant::now();
         let findings = judge(&text, budget).map_err(|error| format!("{}: {error}", path.display()))?;
         if let Some(line) = truncated_line(&text) {
-            eprintln!("{}: warning: line {line} is cut off and was left out", path.display());
+            terminal::error(format_args!(
+                "{}: warning: line {line} is cut off and was left out",
+                path.display()
+            ));
         }
         for (check, finding) in findings {
-            println!("{}: {check}: {finding}", path.display());
+            terminal::lines(format_args!(
+                "{}: {check}: {finding}",
+                Escaped(path.as_os_str().as_encoded_bytes())
+            ));
             all_valid &= finding.is_valid();
         }
-        println!("{}: took {:.2} s", path.display(), began.elapsed().as_secs_f64());
+        terminal::line(format_args!("{}: took {:.2} s", path.display(), began.elapsed().as_secs_f64()));
     }
     Ok(if all_valid { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

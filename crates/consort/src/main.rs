@@ -5,6 +5,7 @@
 //! Where to read next: `dev` (child processes and the live table), `ctl`, `ask` (a small RESP client), `status` (what a node
 //! says of itself).
 #![allow(clippy::disallowed_methods)]
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 #[cfg(all(feature = "planted-bugs", not(debug_assertions)))]
 compile_error!("planted bugs are not for release builds");
@@ -18,6 +19,7 @@ mod judge;
 mod serve;
 mod status;
 mod table;
+mod terminal;
 mod verify;
 
 use std::process::ExitCode;
@@ -52,7 +54,8 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let result = match Arguments::parse().command {
+    let arguments = Arguments::try_parse().unwrap_or_else(|error| terminal::redact_arguments(error).exit());
+    let result = match arguments.command {
         Command::Dev(options) => in_runtime(dev::run(options)),
         Command::Server(options) => in_runtime(serve::run(options)),
         Command::Config(options) => serve::show(&options),
@@ -61,7 +64,7 @@ fn main() -> ExitCode {
         Command::Check(options) => judge::run(&options),
     };
     result.unwrap_or_else(|failure| {
-        server::stderr::Stderr::line(&format!("consort: {failure}"));
+        terminal::error(failure);
         ExitCode::FAILURE
     })
 }

@@ -1,15 +1,15 @@
 //! `consort server` and `consort config`.
 
-use std::io::{IsTerminal, Read};
+use std::io::Read;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
 use server::Start;
 use server::config::{Address, Config, Sources, load};
-use server::stderr::Stderr;
 use tokio::signal::unix::{SignalKind, signal};
-use tracing_subscriber::EnvFilter;
+
+use crate::terminal;
 
 /// Where the configuration comes from.
 #[derive(Args, Debug)]
@@ -95,14 +95,14 @@ fn configuration(from: &From) -> Result<Config, String> {
     let loaded = load(Sources { file, environment: &environment, flags: &flags })
         .map_err(|error| format!("the configuration is wrong\n{error}"))?;
     for warning in &loaded.warnings {
-        Stderr::line(&format!("consort: warning: {warning}"));
+        terminal::error(format_args!("warning: {warning}"));
     }
     Ok(loaded.config)
 }
 
 /// `consort config`
 pub fn show(options: &Show) -> Result<ExitCode, String> {
-    print!("{}", configuration(&options.from)?.to_toml(options.explain, options.secrets));
+    terminal::document(&configuration(&options.from)?.to_toml(options.explain, options.secrets));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -110,7 +110,7 @@ pub fn show(options: &Show) -> Result<ExitCode, String> {
 pub async fn run(options: Options) -> Result<ExitCode, String> {
     crate::ignored_signals::install()?;
     let mut config = configuration(&options.from)?;
-    start_log(&config.log)?;
+    terminal::start_log(&config.log)?;
     server::descriptors::fit(&mut config.limits.max_clients);
     let start = match (options.bootstrap, options.rebuild, options.join) {
         (true, ..) => Start::Bootstrap,
@@ -136,17 +136,6 @@ async fn give_memory_back() {
             libmimalloc_sys::mi_collect(false);
         }
     }
-}
-
-fn start_log(directives: &str) -> Result<(), String> {
-    let filter =
-        EnvFilter::try_new(directives).map_err(|error| format!("log is \"{directives}\": {error}"))?;
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(|| Stderr)
-        .with_ansi(std::io::stderr().is_terminal())
-        .init();
-    Ok(())
 }
 
 /// Completes at the first SIGINT, SIGTERM or SIGQUIT, or when standard input ends; a second signal ends the

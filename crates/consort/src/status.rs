@@ -230,7 +230,7 @@ impl Keyspace {
     fn parse(value: &Value) -> Option<Keyspace> {
         let of = |name: &str| number(field(value, name)?);
         Some(Keyspace {
-            prefix: text(field(value, "prefix")?).unwrap_or_else(|| "(no text)".into()),
+            prefix: name(field(value, "prefix")?)?,
             ack: text(field(value, "ack")?)?,
             groups_led: of("groups_led")?,
             in_sync_at_least: of("in_sync_at_least")?,
@@ -319,6 +319,14 @@ pub fn entries(value: &Value) -> Option<&[(Value, Value)]> {
 pub fn field<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
     let is_it = |key: &Value| text(key).is_some_and(|key| key == name);
     entries(value)?.iter().find(|(key, _)| is_it(key)).map(|(_, value)| value)
+}
+
+/// A name of any bytes: as it is if it is UTF-8, else escaped.
+pub fn name(value: &Value) -> Option<String> {
+    match value {
+        Value::Bulk(bytes) => text(value).or_else(|| Some(resp::Escaped(bytes).to_string())),
+        _ => text(value),
+    }
 }
 
 pub fn text(value: &Value) -> Option<String> {

@@ -2,6 +2,8 @@
 
 /// Rows under headings, columns two spaces apart, no spaces at the ends of lines.
 pub fn table(headings: &[&str], rows: &[Vec<String>]) -> Vec<String> {
+    let escaped = |row: &Vec<String>| row.iter().map(|cell| resp::Printable(cell).to_string()).collect();
+    let rows: &Vec<Vec<String>> = &rows.iter().map(escaped).collect();
     let mut widths: Vec<usize> = headings.iter().map(|heading| heading.len()).collect();
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {

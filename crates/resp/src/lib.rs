@@ -10,6 +10,7 @@
 
 mod double;
 mod encode;
+mod escape;
 mod inline;
 mod limits;
 mod line;
@@ -19,6 +20,7 @@ mod value;
 
 pub use double::{DOUBLE_BYTES, format_double};
 pub use encode::{Protocol, encode, encode_request};
+pub use escape::{Escaped, Printable};
 pub use limits::{Limits, ProtocolError};
 pub use reply::ValueDecoder;
 pub use request::{RequestDecoder, UNAUTHENTICATED_ARGUMENTS, UNAUTHENTICATED_BULK_BYTES};

@@ -4,7 +4,8 @@
 //! [`User`] of each text once. A connection holds its user and looks again when [`Users::version`] has risen; it costs a command one look at one
 //! number, and nothing more where the user may do everything.
 //!
-//! The user `default` is there without a record, too: as the configured [`passwords`] say. `ACL SETUSER default` makes it one of the catalogue's.
+//! The user `default` is there without a record, too: as the configured [`passwords`] say.
+//! `ACL SETUSER default` makes it one of the catalogue's.
 //!
 //! Where to read next: [`user`](user::User) (rules and checks), `command::acl` (what `ACL` answers).
 

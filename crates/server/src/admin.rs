@@ -154,7 +154,6 @@ fn metrics(context: &Context) -> Response {
             let faring = fares(catalogue, &state);
             let row = |(prefix, strategy, writes, reads): (String, &str, Answer, Answer)| {
                 let answer = if kind == "writes" { writes } else { reads };
-                let prefix = label(&prefix);
                 (format!("prefix=\"{prefix}\",strategy=\"{strategy}\""), f64::from(answer as u8))
             };
             faring.into_iter().map(row).collect()
@@ -162,7 +161,7 @@ fn metrics(context: &Context) -> Response {
         let mut staleness = Vec::new();
         for (prefix, keyspace) in &catalogue.keyspaces {
             let measured = state.staleness(keyspace.policy.number());
-            let prefix = label(&String::from_utf8_lossy(prefix));
+            let prefix = label(prefix);
             for (quantile, share) in QUANTILES.into_iter().filter(|_| measured.count() > 0) {
                 let labels = format!("prefix=\"{prefix}\",quantile=\"{quantile}\"");
                 staleness.push((labels, measured.quantile(share).as_secs_f64()));
@@ -184,16 +183,20 @@ fn lag_entries(status: &replication::shard::PartitionStatus) -> u64 {
 /// The quantiles that are told, with their names.
 const QUANTILES: [(&str, f64); 3] = [("0.5", 0.5), ("0.99", 0.99), ("1", 1.0)];
 
-/// As the value of a label is written.
-fn label(text: &str) -> String {
+/// A prefix as the value of a label. The format can carry line feeds and backslashes itself. Other prefixes
+/// are escaped first, and so are those that look escaped: two series with the same labels spoil a scrape.
+fn label(prefix: &[u8]) -> String {
+    let escaped = resp::Escaped(prefix).to_string();
+    let is_plain = !["\\x", "\\u", "\\r", "\\t"].iter().any(|escape| escaped.contains(escape));
+    let text = if is_plain { String::from_utf8_lossy(prefix).into_owned() } else { escaped };
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
-/// Of each keyspace its prefix, its strategy, and what is said on this side to writes and reads at the worst.
+/// Of each keyspace its prefix as a label, its strategy, and what is said on this side to writes and reads at the worst.
 fn fares<'a>(catalogue: &'a Catalogue, state: &ClusterState) -> Vec<(String, &'a str, Answer, Answer)> {
     let of = |(prefix, side): (&bytes::Bytes, Side)| {
         let strategy = catalogue.keyspaces[prefix].policy.strategy().name();
-        let prefix = String::from_utf8_lossy(prefix).into_owned();
+        let prefix = label(prefix);
         Some((prefix, strategy, side.writes.worst()?, side.reads.worst()?))
     };
     here(catalogue, state).filter_map(of).collect()
@@ -306,7 +309,7 @@ fn keyspace_of(
     let keys = (!is_shared).then(|| groups().map(|status| status.keys).sum::<u64>());
     let conflicts: u64 = groups().filter_map(|status| status.merged).map(|merged| merged.conflicts).sum();
     Some(json!({
-        "prefix": String::from_utf8_lossy(prefix), "strategy": keyspace.policy.strategy().name(),
+        "prefix": resp::Escaped(prefix).to_string(), "strategy": keyspace.policy.strategy().name(),
         "pacelc": explained.pacelc, "writes": briefly(&side.writes), "reads": briefly(&side.reads),
         "levels": side.levels.iter().map(|(level, answers)| json!([level, answers.text()])).collect::<Vec<_>>(),
         "staleness": times(&state.staleness(number)),

@@ -308,7 +308,7 @@ impl Client {
             self.flags(queued),
             input + output + size_of::<Client>(),
             command.map_or("NULL", |command| command.name),
-            String::from_utf8_lossy(&names.user),
+            resp::Escaped(&names.user),
             self.redirects.load(Ordering::Relaxed),
             self.protocol.load(Ordering::Relaxed),
             names.library,

@@ -193,7 +193,7 @@ impl ClusterState {
         let keyspace = keyspaces.find(|(_, number)| **number == partition.keyspace() && **number != 0);
         match keyspace {
             Some((prefix, _)) => {
-                format!("slots {first}-{last} of keyspace {}", String::from_utf8_lossy(prefix))
+                format!("slots {first}-{last} of keyspace {}", resp::Escaped(prefix))
             }
             None => format!("slots {first}-{last}"),
         }

@@ -17,6 +17,7 @@ use crate::profile::Profile;
 pub mod field;
 mod load;
 mod nodes;
+pub mod redact;
 pub mod units;
 mod validate;
 

@@ -212,7 +212,7 @@ fn add(
     let name = Bytes::from(library.name);
     let is_repeat = |present| present == text && functions.changed_elsewhere.was_loaded(text);
     if !replaces && texts.get(&name).is_some_and(|present| !is_repeat(present)) {
-        return Err(format!("ERR Library '{}' already exists", String::from_utf8_lossy(&name)));
+        return Err(format!("ERR Library '{}' already exists", resp::Escaped(&name)));
     }
     // What a client sent stands in a larger buffer.
     texts.insert(name.clone(), Bytes::copy_from_slice(text));

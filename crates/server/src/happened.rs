@@ -137,7 +137,7 @@ impl Inner {
             if is_news {
                 let named = match prefix.is_empty() {
                     true => "all other keys".to_owned(),
-                    false => format!("keyspace {}", String::from_utf8_lossy(prefix)),
+                    false => format!("keyspace {}", resp::Escaped(prefix)),
                 };
                 let why = side.why.first().map_or(String::new(), |why| format!(" ({why})"));
                 self.note(now_ms, format!("{named}: writes {}, reads {}{why}", writes.name(), reads.name()));

@@ -3,7 +3,8 @@
 //! A node knows keyspaces from its own copy of the catalogue. After a start that copy ends wherever its log does, as far as is known to be
 //! committed; that may be less than what the node went by before, and a key of a keyspace that is not in it would be read, and written, where nobody
 //! else looks for it. The file `catalogue.toml` in the data folder says up to where the node has read, and is durable before anything goes by a change
-//! of keyspaces, users or passwords. So its copy can be brought up to there without anybody else's help ([`Recovered::note_committed`]), and a node whose copy has
+//! of keyspaces, users or passwords.
+//! So its copy can be brought up to there without anybody else's help ([`Recovered::note_committed`]), and a node whose copy has
 //! come that far knows no less of them than before it stopped: it is where any node is that was cut off meanwhile and did not stop. Other changes,
 //! of which there may be many, are noted now and then: a replica whose part has changed since does not serve until the catalogue is there.
 

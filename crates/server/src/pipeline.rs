@@ -175,10 +175,11 @@ impl Pipeline {
     }
 
     /// Takes the next place, for a command whose reply is known already.
-    pub fn ready(&mut self, manner: Manner, reply: Value) {
+    pub fn ready(&mut self, manner: Manner, mut reply: Value) {
         if manner.silent {
             return;
         }
+        reply.escape_error();
         if self.entries.is_empty() {
             resp::encode(&reply, manner.protocol, &mut self.output);
         } else {
@@ -308,7 +309,8 @@ impl Pipeline {
 
     /// Returns what became of the reply, and whether the line has moved.
     fn take_reply(&mut self, place: Place, part: u32, reply: Reply) -> (Outcome, bool) {
-        let (value, outcome) = reply_value(reply);
+        let (mut value, outcome) = reply_value(reply);
+        value.escape_error();
         if place < self.first {
             return (outcome, false);
         }
@@ -588,6 +590,7 @@ fn finish_one(finish: Finish, reply: Value, fingerprints: &mut Option<Value>) ->
                 replies.insert(place.min(replies.len()), reply);
             }
             let saying = says.map(|says| says.by(&mut replies));
+            replies.iter_mut().for_each(Value::escape_error);
             return (Value::Array(replies), saying);
         }
         (Finish::Script(speaker), reply) => return Saying::of_script(speaker, reply),

@@ -97,7 +97,7 @@ async fn hidden_by(
     let mut hidden = None;
     for_each_page(worker, around, prefix, async |_, keys| {
         let found = keys.iter().find(|key| keyspace_of(key) == keyspace_of(prefix));
-        hidden = found.map(|key| String::from_utf8_lossy(key).into_owned());
+        hidden = found.map(|key| resp::Escaped(key).to_string());
         Ok(hidden.is_none())
     })
     .await?;

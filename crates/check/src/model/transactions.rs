@@ -86,7 +86,7 @@ impl Model for Transactions {
     fn describe_state(&self, state: &Self::State) -> String {
         let one = |(name, value): &(Fingerprint, Fingerprint)| {
             let name = self.names.get(name).map(String::as_str).unwrap_or_default();
-            format!("{name}={}", self.strings.describe_state(&Some(*value)))
+            format!("{}={}", name.escape_debug(), self.strings.describe_state(&Some(*value)))
         };
         let all: Vec<String> = state.iter().map(one).collect();
         if all.is_empty() { "nothing".to_owned() } else { all.join(", ") }
@@ -95,7 +95,7 @@ impl Model for Transactions {
     fn describe(input: &Vec<Step>, output: Option<&Vec<StringsOutput>>) -> String {
         let step = |(at, (name, asked)): (usize, &Step)| {
             let told = Strings::describe(asked, output.and_then(|output| output.get(at)));
-            format!("{} {}", name.as_str(), told.replace(" (outcome unknown)", ""))
+            format!("{} {}", name.as_str().escape_debug(), told.replace(" (outcome unknown)", ""))
         };
         let steps: Vec<String> = input.iter().enumerate().map(step).collect();
         let end = if output.is_none() { " (outcome unknown)" } else { "" };

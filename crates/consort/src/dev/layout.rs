@@ -255,9 +255,12 @@ fn configuration(
     let _ =
         writeln!(text, "development.faults = \"yes\"\ndevelopment.control = \"127.0.0.1:{control_port}\"");
     for setting in settings {
-        let (field, value) = setting
-            .split_once('=')
-            .ok_or_else(|| format!("--set is \"{setting}\"; accepted: field=value, such as partitions=24"))?;
+        let (field, value) = setting.split_once('=').ok_or_else(|| {
+            format!(
+                "--set is \"{}\"; accepted: field=value, such as partitions=24",
+                server::config::redact::value(setting)
+            )
+        })?;
         let _ = writeln!(text, "{} = {}", field.trim(), toml_text(value));
     }
     for other in nodes {

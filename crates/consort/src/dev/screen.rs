@@ -2,6 +2,8 @@
 
 use std::io::Write;
 
+use resp::Printable;
+
 use super::layout::{Layout, NodeLayout};
 use super::watch::{Seen, State, Watch};
 use crate::table;
@@ -27,7 +29,7 @@ impl Screen {
     pub fn print(&mut self, lines: &[String]) {
         let mut out = String::new();
         for line in lines {
-            out.push_str(line);
+            out.push_str(&Printable(line).to_string());
             out.push('\n');
         }
         self.standing = 0;
@@ -54,7 +56,7 @@ impl Screen {
         }
         let shown = lines.len().min(height.saturating_sub(1));
         for line in &lines[..shown] {
-            out.extend(line.chars().take(width.saturating_sub(1)));
+            out.extend(Printable(line).to_string().chars().take(width.saturating_sub(1)));
             out.push_str("\x1b[K\n");
         }
         out.push_str("\x1b[J");
@@ -68,7 +70,7 @@ impl Screen {
         let mut out = String::new();
         for (index, line) in saying.iter().enumerate() {
             if self.said.get(index) != Some(line) {
-                out.push_str(line);
+                out.push_str(&Printable(line).to_string());
                 out.push('\n');
             }
         }

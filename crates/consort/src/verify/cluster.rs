@@ -194,9 +194,9 @@ impl Cluster {
             place.peer
         );
         for setting in &self.settings {
-            let (field, value) = setting
-                .split_once('=')
-                .ok_or_else(|| format!("--set is \"{setting}\"; accepted: field=value"))?;
+            let (field, value) = setting.split_once('=').ok_or_else(|| {
+                format!("--set is \"{}\"; accepted: field=value", server::config::redact::value(setting))
+            })?;
             let _ = writeln!(text, "{:?} = {:?}", field.trim(), value.trim());
         }
         for node in nodes {

@@ -83,8 +83,11 @@ pub struct Keyspace {
 
 impl Keyspace {
     /// For people.
-    pub fn name(&self) -> &str {
-        if self.prefix.is_empty() { "(all other keys)" } else { &self.prefix }
+    pub fn name(&self) -> String {
+        match self.prefix.is_empty() {
+            true => "(all other keys)".into(),
+            false => resp::Escaped(self.prefix.as_bytes()).to_string(),
+        }
     }
 
     /// What a server promises that is no Consort: what the user says, or what everybody hopes for.
@@ -191,9 +194,18 @@ fn read(reply: &Value, user_says: bool) -> Result<Option<Vec<Keyspace>>, String>
         Value::Error(text) => Err(format!(
             "KEYSPACE LIST, which says what is promised, is answered with: {text}. If that is a matter of rights, name a user who has them with --user"
         )),
-        value => list(value, |row| Keyspace::parse(row, user_says))
-            .map(Some)
-            .ok_or_else(|| "KEYSPACE LIST is not understood".into()),
+        value => list(value, |row| match field(row, "prefix")? {
+            Value::Bulk(prefix) if std::str::from_utf8(prefix).is_err() => {
+                let prefix = resp::Escaped(prefix);
+                crate::terminal::error(format_args!(
+                    "keyspace {prefix} is not tested: its prefix is not UTF-8"
+                ));
+                Some(None)
+            }
+            _ => Keyspace::parse(row, user_says).map(Some),
+        })
+        .map(|keyspaces| Some(keyspaces.into_iter().flatten().collect()))
+        .ok_or_else(|| "KEYSPACE LIST is not understood".into()),
     }
 }
 

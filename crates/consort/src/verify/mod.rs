@@ -35,6 +35,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use server::config::redact;
 use tokio::sync::{oneshot, watch};
 
 use client::Target;
@@ -50,6 +51,7 @@ use workload::{Kind, Load, Settled, Shared};
 
 use crate::ask::{Connection, Login};
 use crate::status::Status;
+use crate::terminal;
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -199,14 +201,15 @@ impl Screen {
     fn say(&self, text: &str) {
         let clear = if self.live { "\r\x1b[K" } else { "" };
         // The terminal may be gone, and there is still something to undo.
-        let _ = writeln!(std::io::stderr(), "{clear}{text}");
+        let _ = writeln!(std::io::stderr(), "{clear}{}", resp::Printable(text));
     }
 
     /// A line that the next one replaces; shown only where that can be.
     fn progress(&self, text: &str) {
         if self.live {
             let width = terminal_size::terminal_size().map_or(100, |(width, _)| usize::from(width.0));
-            let text: String = text.chars().take(width.saturating_sub(1)).collect();
+            let text: String =
+                resp::Printable(text).to_string().chars().take(width.saturating_sub(1)).collect();
             let _ = write!(std::io::stderr(), "\r\x1b[K{text}");
         }
     }
@@ -242,8 +245,9 @@ async fn start_local(
     settings.retain(|ours| options.set.iter().all(|theirs| field(theirs) != field(ours)));
     settings.extend(options.set.iter().cloned());
     let pairs = options.environment.iter().map(|pair| {
-        let (name, value) =
-            pair.split_once('=').ok_or_else(|| format!("--env is \"{pair}\"; accepted: NAME=VALUE"))?;
+        let (name, value) = pair
+            .split_once('=')
+            .ok_or_else(|| format!("--env is \"{}\"; accepted: NAME=VALUE", redact::value(pair)))?;
         Ok((name.to_owned(), value.to_owned()))
     });
     let recipe = Recipe {
@@ -692,31 +696,36 @@ fn again(options: &Options, seed: u64) -> String {
         ("undo", &options.user_undos),
     ];
     for (flag, values) in pairs {
-        words.extend(values.iter().map(|value| format!("--{flag} '{value}'")));
+        // The report is passed around.
+        let shown = |value: &String| match redact::mentions_secret(value) {
+            true => format!("--{flag} '{}={}'", redact::name(value), redact::HIDDEN),
+            false => format!("--{flag} '{value}'"),
+        };
+        words.extend(values.iter().map(shown));
     }
     words.join(" ")
 }
 
 fn summarise(run: &Run, out: &Path) {
-    println!(
+    terminal::line(format_args!(
         "{} operations, {} faults of {} kinds, checked in {:.1} s",
         run.operations(),
         run.happened.len(),
         run.kinds().len(),
         run.judged_in as f64 / 1e3
-    );
+    ));
     for (keyspace, verdict) in run.verdicts() {
         let note = verdict.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
-        println!(
+        terminal::line(format_args!(
             "  {:<8} {:<18} {:<13} {}{note}",
             verdict.finding.name(),
             keyspace,
             verdict.workload,
             verdict.check
-        );
+        ));
     }
     for (keyspace, verdict) in run.verdicts().filter(|(_, verdict)| !verdict.finding.is_valid()) {
-        println!("\n{keyspace}, {}: {}", verdict.workload, verdict.finding);
+        terminal::lines(format_args!("\n{keyspace}, {}: {}", verdict.workload, verdict.finding));
     }
-    println!("\n{}; the report is {}", run.says(), out.join("report.html").display());
+    terminal::lines(format_args!("\n{}; the report is {}", run.says(), out.join("report.html").display()));
 }

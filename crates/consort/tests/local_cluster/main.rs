@@ -1,6 +1,7 @@
 //! `consort dev` as a user meets it: real processes, real sockets, kill -9.
 #![allow(clippy::disallowed_methods)]
 
+mod escaping;
 mod harness;
 mod signals;
 mod verify;

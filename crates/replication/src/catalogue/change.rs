@@ -448,7 +448,7 @@ fn users(
 }
 
 fn of_keyspace(prefix: &[u8], Refusal(reason): Refusal) -> Refusal {
-    Refusal(format!("the keyspace '{}': {reason}", String::from_utf8_lossy(prefix)))
+    Refusal(format!("the keyspace '{}': {reason}", resp::Escaped(prefix)))
 }
 
 /// Are there enough nodes for the copies that there are to be? One that is silent cannot take any.
@@ -890,5 +890,5 @@ fn configure(
 }
 
 pub(super) fn no_keyspace(prefix: &Bytes) -> Result<(), Refusal> {
-    refuse(format!("there is no keyspace of the prefix '{}'", String::from_utf8_lossy(prefix)))
+    refuse(format!("there is no keyspace of the prefix '{}'", resp::Escaped(prefix)))
 }

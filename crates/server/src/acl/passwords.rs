@@ -93,7 +93,8 @@ pub async fn announce(worker: &Worker) -> Result<(), String> {
         Ok(epoch) => worker.wait_until_known(epoch).await,
         Err(reason) if passwords.own.is_some() && passwords.published.is_empty() => {
             return Err(format!(
-                "UNKNOWN this node asks for the password now; the others will once it reaches the catalogue ({reason})"
+                "UNKNOWN this node asks for the password now; the others will once it reaches the \
+                 catalogue ({reason})"
             ));
         }
         Err(_) => {}

@@ -323,7 +323,9 @@ fn joined<W: AsRef<[u8]>>(words: &[W], closes: impl Fn(&[u8]) -> bool) -> Result
     match open {
         None => Ok(rules),
         Some(text) => {
-            let begin = String::from_utf8_lossy(&text[..text.len().min(64)]).into_owned();
+            // A password may have been taken for a part of the selector.
+            let end = text.windows(2).position(|pair| matches!(pair, [b' ' | b'(', b'>' | b'<']));
+            let begin = resp::Escaped(&text[..end.unwrap_or(text.len()).min(64)]);
             Err(format!("Unmatched parenthesis in acl selector starting at '{begin}'."))
         }
     }

@@ -146,9 +146,10 @@ fn check_pattern(rule: &[u8]) -> Result<(), String> {
 
 /// A password is nothing for messages.
 fn hidden(rule: &Bytes) -> Bytes {
-    match rule.first() {
-        Some(b'>' | b'<') => Bytes::from([&rule[..1], b"(password)"].concat()),
-        _ => rule.clone(),
+    let begins_word = |at: usize| at == 0 || matches!(rule[at - 1], b' ' | b'(');
+    match (0..rule.len()).find(|at| matches!(rule[*at], b'>' | b'<') && begins_word(*at)) {
+        Some(at) => Bytes::from([&rule[..=at], b"(password)"].concat()),
+        None => rule.clone(),
     }
 }
 

@@ -39,7 +39,7 @@ struct Lines(String);
 
 impl Lines {
     fn add(&mut self, name: &str, value: impl Display) {
-        let _ = write!(self.0, "{name}:{value}\r\n");
+        let _ = write!(self.0, "{name}:{}\r\n", resp::Printable(&value.to_string()));
     }
 
     /// A number of bytes, and the same for people.
@@ -349,7 +349,12 @@ fn hints_held(lines: &mut Lines, state: &ClusterState, held: &HintsStatus) {
 /// The prefix of the keyspace with that number.
 fn prefix_of(state: &ClusterState, number: u16) -> String {
     let prefix = state.placement.prefixes.iter().find(|(_, of)| **of == number).map(|(prefix, _)| prefix);
-    String::from_utf8_lossy(prefix.map_or(&[][..], |prefix| &prefix[..])).escape_debug().to_string()
+    field_value(prefix.map_or(&[][..], |prefix| &prefix[..]))
+}
+
+/// A name as the value in a row of `field=value,...`.
+fn field_value(name: &[u8]) -> String {
+    resp::Escaped(name).to_string().replace(',', "\\x2c").replace('=', "\\x3d")
 }
 
 /// A keyspace whose replicas all take writes, as the replica here sees it.
@@ -390,7 +395,7 @@ fn own_groups(lines: &mut Lines, report: &Report) {
     let row = format!(
         "prefix={},ack={},groups_led={},in_sync_at_least={},lag_records={},lag_bytes={},lag_ms={},\
          worst_loss_records={records},worst_loss_bytes={bytes},worst_loss_ms={ms},zones={}",
-        String::from_utf8_lossy(&report.prefix).escape_debug(),
+        field_value(&report.prefix),
         super::keyspace::spelled(report.acknowledgement).replace(' ', "-"),
         report.groups_led,
         report.in_sync_at_least,

@@ -404,7 +404,7 @@ fn not_an_integer() -> Value {
 
 /// Bytes from a client as text for a message: no line breaks, no control characters, not too long.
 fn lossy(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(&bytes[..bytes.len().min(128)]).replace(|c: char| c.is_control(), " ")
+    resp::Escaped(&bytes[..bytes.len().min(128)]).to_string()
 }
 
 fn parse_integer(bytes: &[u8]) -> Option<i64> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::field::{Draft, FIELDS, Field};
 use super::{
-    Address, Config, Hints, Limits, Membership, NodeConfig, Storage, Timing, Tokens, nodes, validate,
+    Address, Config, Hints, Limits, Membership, NodeConfig, Storage, Timing, Tokens, nodes, redact, validate,
 };
 
 /// Where values come from; each goes over the one before.
@@ -65,7 +65,7 @@ pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigError> {
     }
     read_environment(sources.environment, &mut draft, &mut problems, &mut warnings);
     for (path, value) in sources.flags {
-        set_named(path, value, &format!("--set {path}"), &mut draft, &mut problems);
+        set_named(path, value, &format!("--set {}", redact::name(path)), &mut draft, &mut problems);
     }
     if !problems.is_empty() {
         return Err(ConfigError(problems));
@@ -149,7 +149,7 @@ fn complete(draft: Draft) -> Config {
 fn read_file(text: &str, draft: &mut Draft, problems: &mut Vec<String>) {
     match text.parse::<toml::Table>() {
         Ok(table) => read_table("", &table, draft, problems),
-        Err(error) => problems.push(format!("not TOML: {}", error.to_string().trim_end())),
+        Err(error) => problems.push(format!("not TOML: {}", redact::syntax_error(&error, text))),
     }
 }
 
@@ -158,17 +158,20 @@ fn read_table(prefix: &str, table: &toml::Table, draft: &mut Draft, problems: &m
         let path = if prefix.is_empty() { key.clone() } else { format!("{prefix}.{key}") };
         let is_section =
             FIELDS.iter().any(|field| field.path.split_once('.').is_some_and(|(s, _)| s == path));
+        let is_secret = find(&path).is_some_and(|field| field.secret);
+        let found = if is_secret { redact::HIDDEN.into() } else { redact::toml_value(value) };
+        let shown = redact::name(&path);
         match value {
             _ if path == "nodes" => draft.config.nodes = nodes::parse_table(value, problems),
             toml::Value::Table(inner) if is_section => read_table(&path, inner, draft, problems),
-            _ if is_section => problems.push(format!("{path} is {value}; accepted: a section [{path}]")),
-            toml::Value::String(text) => set_named(&path, text, &path, draft, problems),
+            _ if is_section => problems.push(format!("{path} is {found}; accepted: a section [{path}]")),
+            toml::Value::String(text) => set_named(&path, text, shown, draft, problems),
             toml::Value::Integer(_) | toml::Value::Float(_) | toml::Value::Boolean(_) => {
-                set_named(&path, &value.to_string(), &path, draft, problems);
+                set_named(&path, &value.to_string(), shown, draft, problems);
             }
             _ => match find(&path) {
-                Some(field) => problems.push(format!("{path} is {value}; accepted: {}", field.accepts)),
-                None => problems.push(unknown(&path, &path)),
+                Some(field) => problems.push(format!("{path} is {found}; accepted: {}", field.accepts)),
+                None => problems.push(unknown(&path, shown)),
             },
         }
     }
@@ -200,7 +203,11 @@ fn set_named(path: &str, value: &str, shown: &str, draft: &mut Draft, problems: 
     if path == "nodes" {
         match nodes::parse_line(value) {
             Some(nodes) => draft.config.nodes = nodes,
-            None => problems.push(format!("{shown} is \"{value}\"; accepted: {}", nodes::ACCEPTS)),
+            None => problems.push(format!(
+                "{shown} is \"{}\"; accepted: {}",
+                redact::value(value),
+                nodes::ACCEPTS
+            )),
         }
         return;
     }
@@ -212,6 +219,7 @@ fn set_named(path: &str, value: &str, shown: &str, draft: &mut Draft, problems: 
 
 fn set(field: &Field, value: &str, shown: &str, draft: &mut Draft, problems: &mut Vec<String>) {
     if (field.set)(draft, value).is_none() {
+        let value = if field.secret { redact::HIDDEN.into() } else { redact::value(value) };
         problems.push(format!("{shown} is \"{value}\"; accepted: {}", field.accepts));
     }
 }

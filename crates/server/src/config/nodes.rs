@@ -1,7 +1,7 @@
 //! The list of nodes, in its two spellings: `[[nodes]]` in the file, and one line for the environment and flags
 //! (`n1=10.0.0.1:7000/10.0.0.1:17000, n2=...`: name, client address, peer address).
 
-use super::{Address, NodeConfig};
+use super::{Address, NodeConfig, redact};
 
 /// What is accepted, for messages.
 pub const ACCEPTS: &str = "name=client-address/peer-address for each node, separated by commas, such as \
@@ -31,7 +31,10 @@ pub fn parse_table(value: &toml::Value, problems: &mut Vec<String>) -> Vec<NodeC
     let Some(entries) = value.as_array() else {
         match value.as_str().and_then(parse_line) {
             Some(nodes) => return nodes,
-            None => problems.push(format!("nodes is {value}; accepted: [[nodes]] tables, or {ACCEPTS}")),
+            None => problems.push(format!(
+                "nodes is {}; accepted: [[nodes]] tables, or {ACCEPTS}",
+                redact::toml_value(value)
+            )),
         }
         return Vec::new();
     };
@@ -40,6 +43,7 @@ pub fn parse_table(value: &toml::Value, problems: &mut Vec<String>) -> Vec<NodeC
 
 fn parse_entry(number: usize, entry: &toml::Value, problems: &mut Vec<String>) -> Option<NodeConfig> {
     let Some(table) = entry.as_table() else {
+        let entry = redact::toml_value(entry);
         problems.push(format!(
             "entry {number} of nodes is {entry}; accepted: a table with name, client and peer"
         ));
@@ -47,11 +51,13 @@ fn parse_entry(number: usize, entry: &toml::Value, problems: &mut Vec<String>) -
     };
     for key in table.keys().filter(|key| !KEYS.contains(&key.as_str())) {
         let nearest = super::load::nearest(key, KEYS.into_iter()).unwrap_or("name");
+        let key = redact::name(key);
         problems.push(format!("entry {number} of nodes has an unknown field {key}; did you mean {nearest}?"));
     }
     let mut text = |key: &str, accepts: &str| match table.get(key) {
         Some(toml::Value::String(text)) => Some(text.clone()),
         Some(other) => {
+            let other = redact::toml_value(other);
             problems.push(format!("{key} of entry {number} of nodes is {other}; accepted: {accepts}"));
             None
         }
@@ -67,6 +73,7 @@ fn parse_entry(number: usize, entry: &toml::Value, problems: &mut Vec<String>) -
         let text = text?;
         let parsed = Address::parse(&text);
         if parsed.is_none() {
+            let text = redact::value(&text);
             problems.push(format!("{key} of entry {number} of nodes is \"{text}\"; accepted: {address}"));
         }
         parsed
@@ -76,6 +83,7 @@ fn parse_entry(number: usize, entry: &toml::Value, problems: &mut Vec<String>) -
         None => String::new(),
         Some(toml::Value::String(text)) if is_zone(text) => text.clone(),
         Some(other) => {
+            let other = redact::toml_value(other);
             problems.push(format!("zone of entry {number} of nodes is {other}; accepted: up to 64 letters, digits, '.', '_' or '-'"));
             return None;
         }
@@ -84,6 +92,7 @@ fn parse_entry(number: usize, entry: &toml::Value, problems: &mut Vec<String>) -
         None => 1,
         Some(toml::Value::Integer(weight)) if (0..=MOST_WEIGHT).contains(weight) => *weight as u32,
         Some(other) => {
+            let other = redact::toml_value(other);
             problems.push(format!(
                 "weight of entry {number} of nodes is {other}; accepted: a number from 0 to {MOST_WEIGHT}"
             ));

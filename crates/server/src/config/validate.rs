@@ -1,7 +1,7 @@
 //! Fields that must agree: each message names the fields that do not, with the arithmetic and with what would.
 
 use super::units::{format_bytes, format_duration};
-use super::{Config, load};
+use super::{Config, load, redact};
 
 /// Collects what is wrong and what is probably not meant.
 pub fn validate(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<String>) {
@@ -13,6 +13,18 @@ pub fn validate(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<
 
 fn nodes(config: &Config, problems: &mut Vec<String>) {
     let names: Vec<&str> = config.nodes.iter().map(|node| node.name.as_str()).collect();
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    let is_wrong = |name: &&&str| !(1..=64).contains(&name.len()) || !name.bytes().all(allowed);
+    for name in names.iter().filter(is_wrong) {
+        let name = redact::value(name);
+        problems.push(format!(
+            "name of a node is \"{name}\"; accepted: 1 to 64 letters, digits, '.', '_' or '-'"
+        ));
+    }
+    if names.iter().any(|name| is_wrong(&name)) {
+        // The messages below would repeat it.
+        return;
+    }
     if config.node.is_empty() {
         problems.push(format!(
             "name is not set; accepted: one of the names under [[nodes]]: {}",
@@ -27,12 +39,6 @@ fn nodes(config: &Config, problems: &mut Vec<String>) {
         ));
     }
     for (index, name) in names.iter().enumerate() {
-        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-        if !(1..=64).contains(&name.len()) || !name.bytes().all(allowed) {
-            problems.push(format!(
-                "name of a node is \"{name}\"; accepted: 1 to 64 letters, digits, '.', '_' or '-'"
-            ));
-        }
         if names[..index].contains(name) {
             problems.push(format!("two entries of nodes have the name {name}; each needs its own"));
         }

@@ -43,7 +43,9 @@ impl Link {
         if let Some(login) = source.login() {
             let answer = link.ask(&login).await?;
             if !answer.starts_with('+') {
-                let text = format!("the source does not let this node in: {answer}");
+                // A server without `AUTH` repeats the arguments of the unknown command.
+                let shown = answer.split(", with args").next().unwrap_or_default();
+                let text = format!("the source does not let this node in: {shown}");
                 return Err(if source::is_refused_for_good(&answer) {
                     End::Failed(text)
                 } else {

@@ -6,7 +6,8 @@ use server::Start;
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually};
 
-const FAULTS: &str = "partitions = 2\nstorage.segment_bytes = \"1MiB\"\ndevelopment.faults = \"yes\"\n[timing]\nrequest_timeout = \"1s\"";
+const FAULTS: &str = "partitions = 2\nstorage.segment_bytes = \"1MiB\"\ndevelopment.faults = \"yes\"\n\
+    [timing]\nrequest_timeout = \"1s\"";
 
 #[track_caller]
 fn assert_refused(reply: Value, prefix: &str) {

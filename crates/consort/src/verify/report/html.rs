@@ -75,7 +75,7 @@ fn verdicts(page: &mut String, run: &Run) {
         let _ = write!(
             page,
             "<div class=\"card\"><b>{}</b> <span class=\"muted\">{}</span><br>Promise: {}<table>{HEAD}",
-            escape(judged.name()),
+            escape(&judged.name()),
             escape(&judged.keyspace.kind),
             escape(&judged.keyspace.promise)
         );
@@ -123,7 +123,7 @@ fn counterexamples(page: &mut String, run: &Run) {
         let _ = write!(
             page,
             "<div class=\"card\"><b>{}</b>, {}: {} <span class=\"{}\">{}</span>",
-            escape(keyspace),
+            escape(&keyspace),
             verdict.workload,
             escape(&verdict.check),
             verdict.finding.name(),
@@ -152,7 +152,7 @@ fn availability(page: &mut String, run: &Run) {
         let _ = write!(
             page,
             "<div class=\"card\"><b>{}</b> <span class=\"muted\">{}; {:.2} % answered</span>{}</div>",
-            escape(judged.name()),
+            escape(&judged.name()),
             escape(&judged.keyspace.kind),
             100.0 * availability.share(),
             chart(&availability, &run.happened, run.length)
@@ -230,7 +230,7 @@ fn stale(page: &mut String, run: &Run) {
         let _ = write!(
             page,
             "<div class=\"card\"><b>{}</b> <span class=\"muted\">{}; {} reads</span><br>{}</div>",
-            escape(judged.name()),
+            escape(&judged.name()),
             escape(&judged.keyspace.kind),
             grouped(judged.curve.iter().map(|point| point.reads as u64).sum()),
             picture(&judged.curve)
@@ -253,7 +253,7 @@ fn numbers(page: &mut String, run: &Run) {
             page,
             "<tr><td>{}<td class=\"n\">{}<td class=\"n\">{}<td class=\"n\">{}<td class=\"n\">{}<td class=\"n\">{}<td class=\"n\">{}\
              <td class=\"n\">{} of {}<td class=\"n\">{}<td class=\"n\">{}<td>{}</tr>",
-            escape(judged.name()),
+            escape(&judged.name()),
             grouped(reads.count as u64),
             spell(reads.p50),
             spell(reads.p99),
@@ -280,8 +280,11 @@ fn faults(page: &mut String, run: &Run) {
         .map(|judged| (judged, Availability::new(&judged.recorder.lock().all, run.length)))
         .collect();
     for (judged, _) in &figures {
-        let _ =
-            write!(page, "<th class=\"n\">{}<br>answered, longest<br>without a write", escape(judged.name()));
+        let _ = write!(
+            page,
+            "<th class=\"n\">{}<br>answered, longest<br>without a write",
+            escape(&judged.name())
+        );
     }
     page.push_str("</tr>");
     for fault in &run.happened {

@@ -51,12 +51,12 @@ pub struct Run {
 
 impl Run {
     /// All verdicts, with the keyspace they are about.
-    pub fn verdicts(&self) -> impl Iterator<Item = (&str, &Verdict)> {
+    pub fn verdicts(&self) -> impl Iterator<Item = (String, &Verdict)> {
         let of_keyspaces = self
             .keyspaces
             .iter()
             .flat_map(|judged| judged.verdicts.iter().map(|verdict| (judged.name(), verdict)));
-        of_keyspaces.chain(self.cluster.iter().map(|verdict| ("cluster", verdict)))
+        of_keyspaces.chain(self.cluster.iter().map(|verdict| ("cluster".to_owned(), verdict)))
     }
 
     /// How many verdicts are of each kind: valid, invalid, unknown.
@@ -99,7 +99,7 @@ impl Run {
 
 impl Judged {
     /// The keyspace, for people.
-    pub fn name(&self) -> &str {
+    pub fn name(&self) -> String {
         self.keyspace.name()
     }
 

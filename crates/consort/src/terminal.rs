@@ -1,0 +1,107 @@
+//! Output to the terminal and the log. The crate denies `println!` and its relatives in favour of this.
+//!
+//! Text from a cluster, a file or an argument may hold any character. Everything written here is escaped, so
+//! that it can neither forge a line nor steer the terminal.
+
+use std::fmt::{self, Display};
+use std::io::{IsTerminal, Write};
+
+use clap::error::{ContextKind, ContextValue};
+use resp::Printable;
+use server::config::redact;
+use server::stderr::Stderr;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+
+/// Prints one line.
+pub fn line(text: impl Display) {
+    // The reader may be gone, as with `| head`.
+    let _ = writeln!(std::io::stdout(), "{}", Printable(&text.to_string()));
+}
+
+/// Prints several lines. Names in them must be escaped already, since line feeds are kept.
+pub fn lines(text: impl Display) {
+    text.to_string().lines().for_each(line);
+}
+
+/// Prints a document that has its own escapes and must read back the same, such as TOML.
+pub fn document(text: &str) {
+    let _ = std::io::stdout().write_all(text.as_bytes());
+}
+
+/// Prints a warning or a failure. Lines after the first are indented, so that none passes for another message.
+pub fn error(text: impl Display) {
+    let lines: Vec<String> = text.to_string().lines().map(|line| Printable(line).to_string()).collect();
+    Stderr::line(&format!("consort: {}", lines.join("\n  ")));
+}
+
+/// Removes possible secrets from an error about the command line.
+pub fn redact_arguments(mut error: clap::Error) -> clap::Error {
+    let has_secret = std::env::args_os().any(|argument| redact::mentions_secret(&argument.to_string_lossy()));
+    let is_stray = error.kind() == clap::error::ErrorKind::UnknownArgument;
+    for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
+        let Some(ContextValue::String(text)) = error.get(kind) else { continue };
+        let shown = match kind {
+            // The name of one of our own flags.
+            ContextKind::InvalidArg if !is_stray => continue,
+            ContextKind::InvalidArg if text.starts_with("--") => redact::name(text).to_owned(),
+            ContextKind::InvalidValue => redact::value(text),
+            // It may be the rest of an unquoted password.
+            _ if has_secret => redact::HIDDEN.to_owned(),
+            _ => redact::value(text),
+        };
+        if shown != *text {
+            error.insert(kind, ContextValue::String(shown));
+            error.remove(ContextKind::Suggested);
+        }
+    }
+    error
+}
+
+/// Sends the log to standard error, one line per event.
+///
+/// # Errors
+/// `directives` is not a filter.
+pub fn start_log(directives: &str) -> Result<(), String> {
+    let filter = EnvFilter::try_new(directives)
+        .map_err(|error| format!("log is \"{}\": {error}", redact::value(directives)))?;
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(|| Stderr)
+        .with_ansi(std::io::stderr().is_terminal())
+        .fmt_fields(EscapedFields)
+        .init();
+    Ok(())
+}
+
+/// Formats the message and fields of an event as usual, then escapes them.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        write!(writer, "{}", Printable(&text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn an_event_is_one_line_whatever_it_holds() {
+        let (reader, writer) = std::io::pipe().unwrap();
+        let log = tracing_subscriber::fmt().with_writer(Arc::new(writer)).with_ansi(false);
+        let name = "a\nERROR forged\r\x1b[2J";
+        tracing::subscriber::with_default(log.fmt_fields(EscapedFields).finish(), || {
+            tracing::warn!(shown = %name, quoted = name, "about {name}");
+        });
+        let text = std::io::read_to_string(reader).unwrap();
+        assert!(!text.trim_end().contains(char::is_control), "{text:?}");
+        assert_eq!(text.matches(r"a\nERROR forged\r").count(), 3, "{text}");
+    }
+}
