@@ -116,8 +116,8 @@ pub fn prepare_transaction(
     })
 }
 
-/// Runs the commands of a transaction. Once the replies take more than `kept_bytes`, further ones that are not
-/// small are only measured and left out.
+/// Runs the commands of a transaction. Once the replies take more than `kept_bytes`, further ones that are
+/// not small are only measured and left out.
 fn run_all(
     together: &mut Together<'_>,
     commands: &[(&'static Command, Vec<Bytes>)],

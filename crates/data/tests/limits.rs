@@ -144,6 +144,9 @@ fn naming_a_key_many_times_does_not_multiply_the_work() {
     let members: String = (0..5000).map(|number| format!(" {number}")).collect();
     let long = "x".repeat(MB);
     let mut table = table_of(&[format!("SADD s{members}"), format!("SET k {long}")]);
+    let repeated = call(format!("MGET{}", " k".repeat(400)).split(' '));
+    let (reply, peak) = with_peak(|| run(&mut table, &repeated));
+    assert!(reply == Value::Array(vec![Value::bulk(long.clone()); 400]) && peak < 2 * MB, "{peak} bytes");
     let many = |word: &str| word.repeat(2000);
     for line in [format!("SUNIONSTORE t{}", many(" s")), format!("ZDIFFSTORE t 2001 s{}", many(" none"))] {
         let call = call(line.split(' '));
@@ -204,7 +207,10 @@ fn a_long_call_of_a_library_function_keeps_reading_the_clock() {
         let (without, with) = (clock_reads(""), clock_reads(statement));
         assert!(with >= without + 80, "{statement} reads the clock {} times", with as i64 - without as i64);
     }
-    let huge_list = "local t = {} for i = 0, 21 do t[17 * 2^i] = 1 end t[16] = 1 for i = 1, 8 do t[i] = 1 end \
+    let huge_list = "local t = {} for i = 0, 21 do t[17 * 2^i] = 1 end t[16] = 1 \
+                     for i = 1, 8 do t[i] = 1 end \
                      for i = 1, 64 do t['a' .. i] = 1 end table.remove(t, 1)";
+    let long_number = call(["EVAL", "return cjson.decode(('1'):rep(1e6))", "0"]);
+    assert_refused("cjson.decode", &run(&mut table, &long_number), "Expected the end");
     assert_refused("table.remove", &run(&mut table, &call(["EVAL", huge_list, "0"])), "too many elements");
 }

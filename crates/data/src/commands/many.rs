@@ -1,5 +1,7 @@
 //! `MGET`, `MSET`, `MSETNX`.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use resp::Value;
 use smallvec::SmallVec;
@@ -8,12 +10,24 @@ use super::bulk_or_null;
 use crate::context::Context;
 use crate::errors;
 
+/// Shorter values are cheaper to copy than to look up.
+const SHARED_BYTES: u64 = 4096;
+
 pub(crate) fn mget(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     // A key of another type counts as absent here, so it is not an error as in GET.
     let found: SmallVec<[_; 16]> =
         arguments[1..].iter().map(|key| context.string(key).ok().flatten()).collect();
     context.reserve(found.iter().flatten().map(|string| string.len() as usize))?;
-    Ok(Value::Array(found.iter().map(|string| bulk_or_null(string.as_ref())).collect()))
+    // A long value is copied once, however often it is named: this may be one part of a reply that is refused
+    // only when the parts of all partitions are put together.
+    let mut copies = BTreeMap::new();
+    let values = arguments[1..].iter().zip(&found).map(|(key, string)| match string {
+        Some(string) if string.len() >= SHARED_BYTES => {
+            Value::Bulk(copies.entry(key).or_insert_with(|| string.to_bytes()).clone())
+        }
+        _ => bulk_or_null(string.as_ref()),
+    });
+    Ok(Value::Array(values.collect()))
 }
 
 pub(crate) fn mset(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {

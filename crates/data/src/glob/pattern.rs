@@ -237,7 +237,8 @@ mod tests {
                 20..40 if has_wildcards => vec![b'[', b'^', b'c', b'-', 0xff, byte ^ 3, b']'],
                 _ => vec![byte],
             };
-            let pattern: Vec<u8> = [b'*'].into_iter().chain(parts.iter().flat_map(item)).chain([b'*']).collect();
+            let items = parts.iter().flat_map(item);
+            let pattern: Vec<u8> = [b'*'].into_iter().chain(items).chain([b'*']).collect();
             let mut text: Vec<u8> = b"ab".iter().copied().chain(parts.iter().map(|part| part.0)).collect();
             prop_assert!(Pattern::unchecked(&pattern).matches(&text));
             text.get_mut(changed).into_iter().for_each(|byte| *byte ^= 3);

@@ -8,6 +8,9 @@ const DEEPEST: usize = 100;
 /// The longest text that is written.
 const MOST_BYTES: usize = 32 << 20;
 
+/// The longest number that is read, since converting one cannot be interrupted.
+const LONGEST_NUMBER: usize = 64 << 10;
+
 /// What a script may choose.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
@@ -226,7 +229,7 @@ impl<'r> Reader<'r> {
 
     fn number(&mut self) -> mlua::Result<Value> {
         let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.');
-        let length = self.text[self.at..].iter().take_while(is_part).count();
+        let length = self.text[self.at..].iter().take(LONGEST_NUMBER).take_while(is_part).count();
         self.meter.spend_bytes(length)?;
         let text = std::str::from_utf8(&self.text[self.at..self.at + length]).unwrap_or_default();
         match number_of(text, self.settings.reads_invalid) {

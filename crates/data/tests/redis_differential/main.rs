@@ -1,7 +1,7 @@
 //! The commands against a real Redis: thousands of random ones, right and wrong, go to both, and every reply must be the
 //! same, error texts included. Ours run through a view with pending writes that are applied late, and some of them in
-//! transactions. Differences that are meant are listed in `docs/commands.md`; [`agree`] allows for them and for clocks
-//! that run on.
+//! transactions. Differences that are meant are listed in `docs/commands.md`; [`agree`] allows for them and
+//! for clocks that run on.
 //!
 //! Without a `redis-server` on the PATH the test says so and passes.
 

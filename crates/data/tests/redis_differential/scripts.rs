@@ -354,20 +354,24 @@ const SCRIPTS: &[(&str, usize, &[&str])] = &[
         &[],
     ),
     (
-        "return {redis.error_reply(5), redis.error_reply(), redis.status_reply(5), redis.status_reply('a', 'b')}",
+        "return {redis.error_reply(5), redis.error_reply(), redis.status_reply(5), redis.status_reply('a', \
+         'b')}",
         0,
         &[],
     ),
     ("error()", 0, &[]),
     ("return redis.call('ping', 'a', 'b')", 0, &[]),
     (
-        "return {type(redis.REDIS_VERSION), type(redis.REDIS_VERSION_NUM), tostring(redis.breakpoint()), redis.debug('x')}",
+        "return {type(redis.REDIS_VERSION), type(redis.REDIS_VERSION_NUM), tostring(redis.breakpoint()), \
+         redis.debug('x')}",
         0,
         &[],
     ),
     // A seeded generator gives the same sequence.
     (
-        "local r = {} for _, seed in ipairs({0, 7, -1, 2.9, 2^31 - 1, '12'}) do math.randomseed(seed) for i = 1, 5 do r[#r + 1] = {math.random(1000000), math.random(-5, 5), tostring(math.random())} end end return r",
+        "local r = {} for _, seed in ipairs({0, 7, -1, 2.9, 2^31 - 1, '12'}) do math.randomseed(seed) for \
+         i = 1, 5 do r[#r + 1] = {math.random(1000000), math.random(-5, 5), tostring(math.random())} end \
+         end return r",
         0,
         &[],
     ),
@@ -377,33 +381,40 @@ const SCRIPTS: &[(&str, usize, &[&str])] = &[
         &[],
     ),
     (
-        "local r = {} for i, a in ipairs({{0}, {5, 1}, {1, 2, 3}, {'x'}, {0.5}}) do r[i] = tostring((pcall(math.random, unpack(a)))) end return r",
+        "local r = {} for i, a in ipairs({{0}, {5, 1}, {1, 2, 3}, {'x'}, {0.5}}) do r[i] = \
+         tostring((pcall(math.random, unpack(a)))) end return r",
         0,
         &[],
     ),
     // Long arguments take another path than short ones.
     (
-        "local s = ('ab'):rep(40000) return redis.sha1hex(string.format('%5.2f|%%|%s|%q|%-4d|%.3s|%x', 1.5, s, s, '7', s, 255))",
+        "local s = ('ab'):rep(40000) return redis.sha1hex(string.format('%5.2f|%%|%s|%q|%-4d|%.3s|%x', \
+         1.5, s, s, '7', s, 255))",
         0,
         &[],
     ),
     (
-        "local t = {} for i = 1, 9000 do t[i] = i end return {redis.sha1hex(table.concat(t, ',')), #table.concat(t, '', 4096, 8192), table.concat(t, ',', 2, 1), string.format(('%d '):rep(100), unpack(t, 1, 100))}",
+        "local t = {} for i = 1, 9000 do t[i] = i end return {redis.sha1hex(table.concat(t, ',')), \
+         #table.concat(t, '', 4096, 8192), table.concat(t, ',', 2, 1), string.format(('%d '):rep(100), \
+         unpack(t, 1, 100))}",
         0,
         &[],
     ),
     (
-        "return {math.max('1', 7, '0x10'), math.min(3, '2', 5), string.char(65, '66', 67), string.rep(12, 2.5)}",
+        "return {math.max('1', 7, '0x10'), math.min(3, '2', 5), string.char(65, '66', 67), string.rep(12, \
+         2.5)}",
         0,
         &[],
     ),
     (
-        "return {table.remove({1, 2, 3}, 3.5), string.find('abc', 'b', -2.5), (string.gsub('abc', 'b', '%'))}",
+        "return {table.remove({1, 2, 3}, 3.5), string.find('abc', 'b', -2.5), (string.gsub('abc', 'b', \
+         '%'))}",
         0,
         &[],
     ),
     (
-        "return {string.gsub('abc', '(a)()', '%2%1%%%x'), cjson.encode({[('k/'):rep(3000)] = ('\\n'):rep(5000)})}",
+        "return {string.gsub('abc', '(a)()', '%2%1%%%x'), cjson.encode({[('k/'):rep(3000)] = \
+         ('\\n'):rep(5000)})}",
         0,
         &[],
     ),
