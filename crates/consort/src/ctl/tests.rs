@@ -169,6 +169,24 @@ fn catalogue(is_moving: bool, held: i64) -> Value {
     ])
 }
 
+/// A node's answer to `CONSORT STATUS`, with or without an incomplete copy.
+fn status_reply(is_incomplete: bool) -> Value {
+    let map = |fields: Vec<(&'static str, Value)>| {
+        Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect())
+    };
+    let pending = map(vec![
+        ("partition", Value::Integer(1 << 16)),
+        ("from", Value::Array(Vec::new())),
+        ("to", Value::Array(vec![Value::bulk("n1")])),
+    ]);
+    let mut fields = vec![("moves", Value::Array(Vec::from_iter(is_incomplete.then_some(pending))))];
+    fields.extend(["version", "cluster", "node", "id"].map(|name| (name, Value::bulk("-"))));
+    fields.extend(["pid", "uptime_ms"].map(|name| (name, Value::Integer(1))));
+    fields.extend(["nodes", "partitions"].map(|name| (name, Value::Array(Vec::new()))));
+    fields.push(("counters", map(Vec::new())));
+    map(fields)
+}
+
 #[test]
 fn moves_are_waited_for_over_the_moments_between_them() {
     use std::io::{Read, Write};
@@ -177,9 +195,10 @@ fn moves_are_waited_for_over_the_moments_between_them() {
     let node = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().expect("somebody comes");
         let said = [(true, 0), (false, 0), (true, 0), (false, 0), (false, 2)];
-        let replies = said.iter().map(|(is_moving, held)| catalogue(*is_moving, *held));
-        let mut replies =
-            std::iter::once(Value::Null).chain(replies).chain(std::iter::repeat(catalogue(false, 0)));
+        let moving = said.map(|(is_moving, held)| [status_reply(false), catalogue(is_moving, held)]);
+        let [incomplete, settled] = [true, false].map(|copy| [status_reply(copy), catalogue(false, 0)]);
+        let looks = moving.into_iter().chain([incomplete]).chain(std::iter::repeat(settled));
+        let mut replies = std::iter::once(Value::Null).chain(looks.flatten());
         let mut asked = 0;
         while stream.read(&mut [0; 1000]).is_ok_and(|length| length > 0) {
             let mut reply = bytes::BytesMut::new();
@@ -195,7 +214,7 @@ fn moves_are_waited_for_over_the_moments_between_them() {
         moves(&mut connection, true).await
     });
     ended.expect("the moves end");
-    assert_eq!(node.join().expect("no panic"), 5 + QUIET);
+    assert_eq!(node.join().expect("no panic"), 2 * (6 + QUIET));
 }
 
 #[test]

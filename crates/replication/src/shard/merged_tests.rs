@@ -654,3 +654,35 @@ fn replicas_that_have_nothing_yet_do_not_take_one_another_for_all_there_is() {
     cluster.run_for(Duration::from_secs(2));
     assert_eq!(cluster.primaries.counted().collect::<Vec<_>>(), [ONE, TWO]);
 }
+
+#[test]
+fn a_stopping_node_replicates_its_last_writes_and_passes_new_ones_on() {
+    let mut cluster = Cluster::new(&[0; 3], of_all());
+    cluster.cut.extend([(ONE, TWO), (ONE, THREE)]);
+    assert_eq!(cluster.told(ONE, "SET k last", 5), "OK");
+    let now = cluster.now;
+    cluster.nodes.get_mut(&ONE).expect("it runs").0.hand_over(now);
+    assert!(!cluster.nodes[&ONE].0.leads_none(), "no other replica has the write");
+    cluster.cut.clear();
+    cluster.run_for(Duration::from_secs(1));
+    assert!(cluster.nodes[&ONE].0.leads_none());
+    assert_eq!(cluster.told(TWO, "GET k", 5), "last");
+    assert_eq!(cluster.told(ONE, "SET k later", 50), "OK");
+    assert_eq!(cluster.nodes[&ONE].0.causal(GROUP).expect("it has a replica").own_writes(), (1, 1));
+}
+
+/// A write may be on one other replica only.
+#[test]
+fn a_new_replica_joins_only_when_it_holds_what_every_other_holds() {
+    let mut cluster = Cluster::new(&[0; 4], of_all());
+    cluster.cut.extend([(ONE, TWO), (ONE, THREE), (ONE, FOUR)]);
+    assert_eq!(cluster.told(ONE, "SET k v", 5), "OK");
+    cluster.primaries.follow(&[ONE, TWO, THREE, FOUR]);
+    cluster.place();
+    cluster.run_for(Duration::from_secs(5));
+    assert!(cluster.primaries.seats[&FOUR].origin != 0 && !cluster.primaries.seats[&FOUR].joined);
+    cluster.cut.clear();
+    cluster.run_for(Duration::from_secs(5));
+    assert!(cluster.primaries.seats[&FOUR].joined);
+    assert_eq!(cluster.keys(FOUR), 1);
+}
