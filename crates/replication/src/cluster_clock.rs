@@ -36,6 +36,8 @@ const ALARM_AFTER: Duration = Duration::from_secs(2);
 pub struct ClockStatus {
     /// Whether cluster time has been established since the start.
     pub is_settled: bool,
+    /// Whether a majority has agreed with it since the start.
+    pub is_confirmed: bool,
     /// Cluster time minus the local wall clock.
     pub correction_ms: i64,
     /// The largest difference between the local wall clock and a reachable peer's, or cluster time.
@@ -138,7 +140,11 @@ impl ClusterClock {
         }
         let has_waited = self.first_contact_at.is_some_and(|at| self.local.time >= at + SETTLE_AFTER);
         if self.basis == Basis::Unsettled && has_waited {
-            self.guess(&offsets, newest_stamp_ms());
+            match peers.is_empty() {
+                // The contact was lost again, so the node is as isolated as before.
+                true => self.first_contact_at = None,
+                false => self.guess(&offsets, newest_stamp_ms()),
+            }
         }
         let differences = peers.iter().map(|peer| peer.abs_diff(local));
         self.skew_ms = differences.fold(self.correction_ms.unsigned_abs(), u64::max);
@@ -170,14 +176,13 @@ impl ClusterClock {
         }
     }
 
-    /// Takes the median of the sorted `offsets`, and of two the earlier: a late clock deletes no existing key.
-    /// Clocks that are behind this node's logs are evidently wrong, unless all of them are.
+    /// Takes the median of the sorted `offsets`. A tie goes to the earlier clock, which deletes no existing key,
+    /// unless only the later one is as new as this node's logs.
     fn guess(&mut self, offsets: &[i64], newest_stamp_ms: u64) {
-        let earliest =
-            Now { wall_ms: newest_stamp_ms.saturating_sub(TOLERANCE_MS), ..self.local }.offset_ms();
-        let plausible = &offsets[offsets.partition_point(|offset| *offset < earliest)..];
-        let candidates = if plausible.is_empty() { offsets } else { plausible };
-        let (chosen, local) = (candidates[(candidates.len() - 1) / 2], self.local.offset_ms());
+        let logged = Now { wall_ms: newest_stamp_ms.saturating_sub(TOLERANCE_MS), ..self.local }.offset_ms();
+        let (earlier, later) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
+        let chosen = if earlier < logged && logged <= later { later } else { earlier };
+        let local = self.local.offset_ms();
         self.correction_ms =
             if chosen.abs_diff(local) > TOLERANCE_MS { chosen.saturating_sub(local) } else { 0 };
         self.basis = Basis::Guess;
@@ -186,6 +191,7 @@ impl ClusterClock {
     pub fn status(&self, timestamps_ahead_ms: u64) -> ClockStatus {
         ClockStatus {
             is_settled: self.is_settled(),
+            is_confirmed: self.basis == Basis::Majority,
             correction_ms: self.correction_ms,
             skew_ms: self.skew_ms,
             alarm: self.skewed_since.is_some_and(|since| self.local.time >= since + ALARM_AFTER),

@@ -57,6 +57,9 @@ fn seeds_that_failed_once_are_good() {
         (Focus::Hot, 635_874),
         (Focus::Exports, 77),
         (Focus::Exports, 2068),
+        // A starting node took a fast clock for the right one.
+        (Focus::Clocks, 108),
+        (Focus::Clocks, 209),
     ];
     for (focus, seed) in failed {
         let outcome = sim::run(&Scenario::of_seed_focused(seed, focus), false);

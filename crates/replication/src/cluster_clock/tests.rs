@@ -114,3 +114,19 @@ fn a_tie_at_the_start_goes_to_the_earlier_clock_unless_the_log_is_newer() {
         assert!(node.clock.is_usable());
     }
 }
+
+#[test]
+fn a_contact_that_is_lost_again_settles_nothing() {
+    let mut node = Node::start(3, HOUR);
+    node.run(200, HOUR, &[0]);
+    node.run(5_000, HOUR, &[]);
+    assert!(!node.clock.is_usable());
+    assert_eq!(node.run(1_200, HOUR, &[0]), 0);
+}
+
+#[test]
+fn the_log_only_breaks_ties() {
+    let mut node = Node::start(5, HOUR);
+    node.newest_stamp_ms = (START_MS + HOUR) as u64;
+    assert_eq!(node.run(1_200, HOUR, &[0, 0]), 0);
+}

@@ -1,7 +1,11 @@
 //! Feeds the [cluster clock](crate::cluster_clock) with the peers' heartbeats and passes its time on to replicas.
 
+use std::collections::BTreeMap;
+
 use super::Shard;
 use super::strategy::Strategy;
+use crate::PartitionId;
+use crate::catalogue::CATALOGUE;
 use crate::cluster_clock::{ClockStatus, TOLERANCE_MS};
 use crate::merged::clock::WallOfMost;
 use crate::time::Now;
@@ -17,8 +21,11 @@ impl Shard {
     pub(super) fn compare_clocks(&mut self) {
         let offsets = self.peers.clock_offsets(self.clock.local().time);
         let members = self.cluster_size();
-        let replicas = &self.replicas;
-        let newest_stamp_ms = || replicas.values().map(Strategy::newest_stamp_ms).max().unwrap_or(0);
+        let (replicas, primaries) = (&self.replicas, &self.primaries);
+        let newest_stamp_ms = || {
+            let merged = primaries.values().filter_map(|replica| Some(replica.causal()?.latest().ms));
+            holding_keys(replicas).map(Strategy::newest_stamp_ms).chain(merged).max().unwrap_or(0)
+        };
         self.clock.compare(&offsets, members, newest_stamp_ms);
         if !self.clock.is_settled() || (offsets.is_empty() && members != Some(1)) {
             return;
@@ -52,7 +59,7 @@ impl Shard {
     /// The state of the clock as of the latest input.
     pub fn clock_status(&self) -> ClockStatus {
         let now = self.clock.now();
-        let ordered = self.replicas.values().map(|replica| replica.clock_ms(now));
+        let ordered = holding_keys(&self.replicas).map(|replica| replica.clock_ms(now));
         let merged = self.primaries.values().filter_map(|replica| Some(replica.causal()?.clock_ms(now)));
         self.clock.status(ordered.chain(merged).max().unwrap_or(0).saturating_sub(now.wall_ms))
     }
@@ -63,4 +70,9 @@ impl Shard {
         #[cfg(not(any(test, feature = "planted-bugs")))]
         false
     }
+}
+
+/// All replicas but the catalogue's. That one does not wait for cluster time, so its timestamps may be wrong.
+fn holding_keys(replicas: &BTreeMap<PartitionId, Strategy>) -> impl Iterator<Item = &Strategy> {
+    replicas.iter().filter(|(partition, _)| **partition != CATALOGUE).map(|(_, replica)| replica)
 }

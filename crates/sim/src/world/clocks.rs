@@ -44,7 +44,9 @@ impl World {
             let status = process.shard.clock_status();
             // The correction is that of the node's latest step, which may precede a change of its wall clock.
             let error_ms = process.wall_error_ms + status.correction_ms;
-            if status.is_settled && error_ms.unsigned_abs() > 3 * TOLERANCE_MS {
+            // Without a majority, a starting node may lose a tie to a slow clock, but never to a fast one.
+            let is_promised = status.is_confirmed || (status.is_settled && error_ms > 0);
+            if is_promised && error_ms.unsigned_abs() > 3 * TOLERANCE_MS {
                 let text = format!("the cluster time of node {} is off by {error_ms} ms", node.id.0);
                 return Err(Violation::new("clock", text));
             }
