@@ -32,6 +32,16 @@ struct Boot {
     stopped: bool,
     /// See the module.
     losses: u64,
+    /// The last process kept the marker of [`crate::rebuild`] up to date. The first release does not, and drops
+    /// this field when it starts.
+    #[serde(default)]
+    tracks_writes: bool,
+}
+
+impl Boot {
+    fn new(boot: String, stopped: bool, losses: u64) -> Boot {
+        Boot { boot, stopped, losses, tracks_writes: true }
+    }
 }
 
 /// The file.
@@ -51,6 +61,18 @@ fn distrusted(data: &Path) -> PathBuf {
 
 fn boot_id() -> String {
     fs::read_to_string(BOOT_ID).map(|id| id.trim().to_owned()).unwrap_or_default()
+}
+
+/// If the first release ran last on this folder, calls `migrate` and records that it was done.
+///
+/// # Errors
+/// That of `migrate`, or the file cannot be written.
+pub fn after_first_release(data: &Path, migrate: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+    // A damaged file is reported by `begin`; a rebuild does without it.
+    let before = fs::read_to_string(path(data)).ok().and_then(|text| toml::from_str::<Boot>(&text).ok());
+    let Some(before) = before.filter(|before| !before.tracks_writes) else { return Ok(()) };
+    migrate()?;
+    write(data, &Boot { tracks_writes: true, ..before })
 }
 
 /// At a start: how often this node has lost what was not on its disk. Durable before this returns.
@@ -76,7 +98,7 @@ fn begin_on(data: &Path, now: String) -> Result<u64, String> {
     if !kept {
         tracing::warn!(losses, "the machine died while this node ran: what was not on the disk is gone");
     }
-    write(data, &Boot { boot: now, stopped: false, losses })?;
+    write(data, &Boot::new(now, false, losses))?;
     if let Err(error) = fs::remove_file(&distrusted)
         && error.kind() != io::ErrorKind::NotFound
     {
@@ -91,13 +113,13 @@ fn begin_on(data: &Path, now: String) -> Result<u64, String> {
 /// # Errors
 /// The file cannot be written; the text names it. Nothing is lost by that but the knowledge that nothing was.
 pub fn end(data: &Path, losses: u64) -> Result<(), String> {
-    write(data, &Boot { boot: boot_id(), stopped: true, losses })
+    write(data, &Boot::new(boot_id(), true, losses))
 }
 
 /// A sync failed: what the kernel has of the log is not to be relied on by the next start.
 pub fn distrust(data: &Path, losses: u64) {
     let noted = fs::write(distrusted(data), b"");
-    let boot = Boot { boot: String::new(), stopped: false, losses };
+    let boot = Boot::new(String::new(), false, losses);
     if let (Err(error), Err(_)) = (write(data, &boot), noted) {
         tracing::error!(error, "it could not be noted that the log failed");
     }
@@ -125,9 +147,9 @@ mod tests {
         distrust(folder.path(), 1);
         assert_eq!(begin("three"), 2, "a sync had failed");
         distrust(folder.path(), 2);
-        write(folder.path(), &Boot { boot: "three".into(), stopped: false, losses: 2 }).unwrap();
+        write(folder.path(), &Boot::new("three".into(), false, 2)).unwrap();
         assert_eq!(begin("three"), 3, "the disk did not take that");
-        write(folder.path(), &Boot { boot: "three".into(), stopped: false, losses: 2 }).unwrap();
+        write(folder.path(), &Boot::new("three".into(), false, 2)).unwrap();
         assert_eq!(begin("three"), 2, "it is said once");
         assert_eq!(begin(""), 3, "nobody knows");
         assert_eq!(begin(""), 4);

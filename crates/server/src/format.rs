@@ -58,6 +58,7 @@ pub struct Opened {
 pub async fn open(config: &Config, start: Start) -> Result<Opened, String> {
     let folder = &config.data;
     let lock = FolderLock::take(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    rebuild::mark_untracked(folder)?;
     // Who is rebuilt because of that can do without.
     let overlook = |reason: String| match start {
         Start::Rebuild(_) => {

@@ -23,6 +23,21 @@ const OLD_FILES: &str = "before-rebuild-";
 /// A write that no other replica holds after this long is noted on disk.
 const INTERVAL: Duration = Duration::from_secs(1);
 
+/// Assumes that a folder which the first release ran on has unreplicated writes, until [`watch`] knows better.
+///
+/// # Errors
+/// The folder cannot be written.
+pub fn mark_untracked(data: &Path) -> Result<(), String> {
+    let failed = |error| format!("cannot write {}: {error}", data.join(UNREPLICATED).display());
+    crate::boot::after_first_release(data, || create_marker(data).map_err(failed))
+}
+
+fn create_marker(data: &Path) -> io::Result<()> {
+    // Empty, so that it fits on a full disk.
+    fs::File::create(data.join(UNREPLICATED))?;
+    fs::File::open(data)?.sync_all()
+}
+
 /// Refuses to rebuild a node that holds the only copy of some writes.
 ///
 /// # Errors
@@ -32,7 +47,7 @@ pub fn check_replicated(data: &Path) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "this node has multi-primary or leaderless writes that no other replica is known to hold, and a \
+        "this node may have multi-primary or leaderless writes that no other replica holds, and a \
          rebuild would lose them. Start it without --rebuild until the file {} is gone, and stop it with \
          SIGTERM. If it cannot start, remove that file to give those writes up",
         data.join(UNREPLICATED).display()
@@ -153,8 +168,7 @@ fn has_unreplicated(state: &ClusterState, written: &BTreeMap<PartitionId, u64>) 
 fn note_unreplicated(data: &Path, unreplicated: Option<bool>) {
     let path = data.join(UNREPLICATED);
     let noted = match unreplicated.filter(|unreplicated| *unreplicated != path.exists()) {
-        // Empty, so that it fits on a full disk.
-        Some(true) => fs::File::create(&path).and_then(|_| fs::File::open(data)?.sync_all()),
+        Some(true) => create_marker(data),
         Some(false) => fs::remove_file(&path),
         None => Ok(()),
     };

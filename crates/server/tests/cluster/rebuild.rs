@@ -134,6 +134,29 @@ fn a_node_with_the_only_copy_of_a_write_is_not_rebuilt() {
 }
 
 #[test]
+fn a_folder_that_the_first_release_ran_on_is_not_rebuilt_until_its_writes_are_known_to_be_replicated() {
+    let mut cluster = Cluster::start(3, FAULTS);
+    create(&cluster, "m:", "multi-primary");
+    assert!(!matches!(cluster.client(0).call("CONSORT FAULT CUT n1 n2"), Value::Error(_)));
+    ok(&cluster, 0, "SET m:alone 1");
+    cluster.nodes[0].kill();
+    // The first release writes neither the marker nor this field.
+    let (marker, boot) =
+        (cluster.nodes[0].data().join("unreplicated"), cluster.nodes[0].data().join("boot.toml"));
+    let _ = std::fs::remove_file(&marker);
+    std::fs::write(&boot, std::fs::read_to_string(&boot).unwrap().replace("tracks_writes = true", ""))
+        .unwrap();
+
+    cluster.nodes[0].start(Start::Rebuild(None));
+    assert_eq!(cluster.nodes[0].wait().code(), Some(1));
+    assert!(cluster.nodes[0].log().contains("a rebuild would lose them"), "{}", cluster.nodes[0].log());
+    cluster.nodes[0].start(Start::Normal);
+    eventually("the removal of the marker", || (!marker.exists()).then_some(()));
+    let mut others = [cluster.client(1), cluster.client(2)];
+    assert!(others.iter_mut().any(|other| other.call("GET m:alone") == bulk("1")));
+}
+
+#[test]
 fn a_dead_node_with_the_only_copy_of_a_keyspace_is_removed_only_by_force() {
     let mut cluster = Cluster::start(4, "partitions = 1");
     create(&cluster, "m:", "multi-primary REPLICAS 1");
