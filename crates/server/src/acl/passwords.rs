@@ -38,6 +38,11 @@ pub struct Passwords {
 }
 
 impl Passwords {
+    /// Whether the default user admits nobody, because only other members know the password.
+    pub fn locks_out(&self) -> bool {
+        self.is_locked && self.published.is_empty()
+    }
+
     /// The default user.
     pub fn default_user(&self) -> User {
         User::unlimited(match self.own {

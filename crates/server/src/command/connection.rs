@@ -14,6 +14,8 @@ use crate::acl::{DEFAULT, User};
 use crate::profile::Profile;
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
+const NO_PASSWORD_YET: &str = "WRONGPASS this node does not know the cluster's password yet: set it in this \
+    node's configuration, or run NODE UPGRADE FINALIZE";
 
 pub(super) fn ping(call: &mut Call<'_>) -> Action {
     match call.arguments {
@@ -99,7 +101,8 @@ fn authenticate(call: &mut Call<'_>, name: &Bytes, password: &[u8]) -> Result<Ar
     known.ok_or_else(|| {
         super::acl::note(call.context, call.session, "auth", "toplevel", name.clone(), name.clone());
         call.session.fail_login();
-        error(WRONG_PASSWORD)
+        let is_locked = name == DEFAULT && call.context.users.passwords().locks_out();
+        error(if is_locked { NO_PASSWORD_YET } else { WRONG_PASSWORD })
     })
 }
 

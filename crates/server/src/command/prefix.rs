@@ -5,9 +5,11 @@ use resp::Value;
 
 use super::{error, lossy};
 
-/// The error for a prefix that contains `*`. It names the prefix that was probably meant, then `advice`.
+/// The error for a prefix that contains `*` or a range such as `[a-z]`. It names the prefix that was probably meant, then `advice`.
 pub(crate) fn pattern_error(prefix: &[u8], advice: &str) -> Option<Value> {
-    if !prefix.contains(&b'*') {
+    // `?` and other brackets are common in real keys, such as URLs.
+    let has_range = prefix.windows(5).any(|part| matches!(part, [b'[', _, b'-', _, b']']));
+    if !prefix.contains(&b'*') && !has_range {
         return None;
     }
     let literal = prefix.iter().take_while(|byte| !b"*?[".contains(byte)).count();
@@ -21,11 +23,11 @@ pub(crate) fn pattern_error(prefix: &[u8], advice: &str) -> Option<Value> {
 /// Checks the prefix of `KEYSPACE CREATE`, and returns the options without `LITERAL`.
 ///
 /// # Errors
-/// The prefix contains `*` and the options do not say `LITERAL`.
+/// The prefix looks like a pattern and the options do not say `LITERAL`.
 pub(super) fn check_new(prefix: &[u8], options: &[Bytes]) -> Result<Vec<Bytes>, Value> {
     let rest: Vec<Bytes> =
         options.iter().filter(|word| !word.eq_ignore_ascii_case(b"literal")).cloned().collect();
-    match pattern_error(prefix, "; add LITERAL if the keys really contain the star") {
+    match pattern_error(prefix, "; add LITERAL if the keys really begin like that") {
         Some(error) if rest.len() == options.len() => Err(error),
         _ => Ok(rest),
     }

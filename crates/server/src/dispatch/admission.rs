@@ -32,8 +32,7 @@ impl Dispatch {
                 self.closing |= self.session.login_was_deferred();
                 self.session.require_login();
             }
-            let passwords = self.context().users.passwords();
-            let is_locked = passwords.is_locked && passwords.published.is_empty();
+            let is_locked = self.context().users.passwords().locks_out();
             return Err(if is_locked { Value::error(LOCKED) } else { command::NO_AUTHENTICATION });
         }
         command.check_arity(arguments)?;

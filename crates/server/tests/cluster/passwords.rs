@@ -198,7 +198,7 @@ fn an_upgraded_cluster_is_protected_before_and_after_finalization() {
     cluster.join(joined, 0);
     assert_protected(&cluster, joined);
     assert!(format!("{:?}", cluster.client(joined).call("PING")).contains("NODE UPGRADE FINALIZE"));
-    assert!(is_open(&cluster, 2), "version 1 has no record of passwords");
+    assert!(format!("{:?}", cluster.client(joined).call("AUTH secret")).contains("NODE UPGRADE FINALIZE"));
 
     let mut admin = login(&cluster, 0, "secret");
     eventually("the finalization", || (!admin.call("NODE UPGRADE FINALIZE").is_error()).then_some(()));

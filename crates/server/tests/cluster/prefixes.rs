@@ -14,6 +14,7 @@ fn a_pattern_is_refused_with_the_prefix_that_was_meant() {
         ("KEYSPACE CREATE user:* STRATEGY raft", "'user:'"),
         ("KEYSPACE CREATE user:*:cart STRATEGY raft", "'user:'"),
         ("KEYSPACE CREATE user:[0-9]* STRATEGY raft", "'user:'"),
+        ("KEYSPACE CREATE user:[a-z] STRATEGY raft", "'user:'"),
         ("KEYSPACE CREATE * STRATEGY raft", "the empty prefix"),
         ("KEYSPACE ALTER cart:* READ eventual", "'cart:'"),
         ("KEYSPACE DROP cart:* cart:*", "'cart:'"),
