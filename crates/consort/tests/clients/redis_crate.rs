@@ -165,23 +165,22 @@ fn redis_crate() {
     }
 }
 
-/// Does each of the nodes lead a third of the slots, as `CLUSTER SLOTS` says?
-fn leads_evenly(r: &mut Connection) -> bool {
+/// Do the three nodes lead the partitions in turn, as they do once every leader is the preferred one? Equal shares
+/// alone can come about by chance, before leaders move.
+fn leads_in_turn(r: &mut Connection) -> bool {
     let rows: Vec<Vec<Value>> = redis::cmd("CLUSTER").arg("SLOTS").query(r).unwrap();
     let number = |value: &Value| -> i64 { redis::from_redis_value(value.clone()).unwrap() };
-    let mut led: BTreeMap<i64, i64> = BTreeMap::new();
-    for row in rows {
-        let leader: Vec<Value> = redis::from_redis_value(row[2].clone()).unwrap();
-        *led.entry(number(&leader[1])).or_default() += number(&row[1]) - number(&row[0]) + 1;
-    }
-    led.len() == 3 && led.values().all(|slots| (5400..5500).contains(slots))
+    let port = |row: &[Value]| number(&row[2].as_sequence().unwrap()[1]);
+    let by_slot: BTreeMap<i64, i64> = rows.iter().map(|row| (number(&row[0]), port(row))).collect();
+    let ports: Vec<i64> = by_slot.into_values().collect();
+    ports.len() == 12 && ports.windows(3).all(|of| of[0] != of[1] && of[1] != of[2] && of[0] != of[2])
 }
 
 #[test]
 fn redis_crate_cluster() {
     let cluster = Cluster::start("redis_crate_cluster");
     // A pipeline of this client does not follow a leader that has moved since, as many do when a cluster is new.
-    eventually("all nodes lead as much", || leads_evenly(&mut connect(&cluster, 0, 2)));
+    eventually("the preferred leaders", || leads_in_turn(&mut connect(&cluster, 0, 2)));
     let addresses = cluster.nodes().iter().map(|node| format!("redis://{}", node.client));
     let client = ClusterClient::new(addresses).unwrap();
     let mut r = client.get_connection().unwrap();

@@ -173,11 +173,11 @@ fn what_cannot_be_acknowledged_is_refused_before_it_takes_effect() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(1);
     assert_eq!(client.call("SET a:[*]old 1"), Value::OK);
-    let occupied = client.call("KEYSPACE CREATE a:[*] STRATEGY primary-replica ACK sync");
+    let occupied = client.call("KEYSPACE CREATE a:[*] STRATEGY primary-replica ACK sync LITERAL");
     assert!(error_of(&occupied).contains("such as 'a:[*]old'"), "{occupied:?}");
     assert_eq!(client.call("SET a:xold 1"), Value::OK);
     assert_eq!(client.call("DEL a:[*]old"), Value::Integer(1));
-    assert_eq!(client.call("KEYSPACE CREATE a:[*] STRATEGY primary-replica ACK sync"), Value::OK);
+    assert_eq!(client.call("KEYSPACE CREATE a:[*] STRATEGY primary-replica ACK sync LITERAL"), Value::OK);
     assert_eq!(client.call("DEL a:xold"), Value::Integer(1));
     create(&cluster, "a:", "ACK async");
     create(&cluster, "m:", "ACK sync MIN-IN-SYNC 2");

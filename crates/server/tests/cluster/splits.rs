@@ -145,7 +145,11 @@ fn a_keyspace_is_dropped_whole_beside_splits() {
         assert!(client.pipeline(&commands).iter().all(|reply| *reply == Value::OK));
         let wanted = 2 + 6 * round;
         assert_eq!(client.call(&format!("NODE SETTING partitions {wanted}")), Value::OK);
-        let is_split = |reply: &Value| matches!(reply, Value::Error(text) if text.starts_with("TRYAGAIN"));
+        let is_split = |reply: &Value| {
+            let Value::Error(text) = reply else { return false };
+            assert!(!text.contains("keys were deleted") || text.starts_with("UNKNOWN"), "{text}");
+            text.contains("TRYAGAIN")
+        };
         let dropped = eventually("the end of the keyspace", || {
             Some(client.call("KEYSPACE DROP s: s:")).filter(|reply| !is_split(reply))
         });
