@@ -4,6 +4,9 @@
 //! catalogue admits it; if that takes long, the operator starts it as it was and tries again later. A patient
 //! operator first waits for `NODE MOVES` to be empty, a hasty one waits for nothing.
 //!
+//! As the manual demands, the node is not started as it was while its request may still be granted. If it is,
+//! a late admission retires it together with the writes that it has taken since (docs/limitations.md).
+//!
 //! No acknowledged write may be lost, and a `multi-primary` copy that `NODE MOVES` no longer lists must hold
 //! all that the discarded one held.
 
@@ -32,6 +35,8 @@ pub(super) struct Rolling {
     /// Since when it is stopped.
     stopped_at: Option<TrueTime>,
     retry_at: TrueTime,
+    /// The latest epoch that a request was submitted for. It can be granted until the epoch has passed.
+    asked_in: u64,
     /// What it held when it stopped.
     held: BTreeMap<PartitionId, VersionVector>,
     /// What rebuilt nodes must hold once their copies count as complete.
@@ -58,7 +63,8 @@ impl World {
         if let Some((_, new)) = self.rolling.ids.filter(|(_, new)| newest.members.contains_key(new)) {
             self.discard_disk(node, new);
         } else if let Some(since) = self.rolling.stopped_at {
-            match self.at < since + PATIENCE && self.stage == Stage::Break {
+            let is_undecided = self.rolling.asked_in >= newest.epoch;
+            match (is_undecided || self.at < since + PATIENCE) && self.stage == Stage::Break {
                 true => self.ask_for_admission(node),
                 false => {
                     self.rolling.retry_at = self.at + PATIENCE;
@@ -124,6 +130,7 @@ impl World {
         let Ok(Some(call)) = Change::Join { node: new, member, replaces: Some(old) }.call(&catalogue) else {
             return;
         };
+        self.rolling.asked_in = self.rolling.asked_in.max(catalogue.epoch);
         let Some(process) = self.process(seed, life) else { return };
         let request = process.front.request(CATALOGUE, call, now);
         self.take_in(seed, life, Input::Request(request));
