@@ -57,6 +57,8 @@ fn seeds_that_failed_once_are_good() {
         (Focus::Hot, 635_874),
         (Focus::Exports, 77),
         (Focus::Exports, 2068),
+        // Two replicas that left at the same time asked only to exclude each other.
+        (Focus::Upgrades, 40),
         // A starting node took a fast clock for the right one.
         (Focus::Clocks, 108),
         (Focus::Clocks, 209),

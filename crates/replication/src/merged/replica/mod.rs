@@ -366,7 +366,13 @@ impl Replica {
             return self.ask(Wish::Return, now, outbox);
         }
         let most = (KEPT_FOR_SILENT * self.options.snapshot_log_bytes).max(causal.table().bytes());
-        if let Some(node) = causal.is_kept_for(SILENT, most, now).filter(|_| !seat.away) {
+        // Leaving replicas report no progress. Two of them would spend every request on excluding each
+        // other, and neither would ask to leave.
+        let both_leave =
+            |node: &NodeId| seat.leaving && self.primaries.seats.get(node).is_some_and(|of| of.leaving);
+        if let Some(node) =
+            causal.is_kept_for(SILENT, most, now).filter(|node| !seat.away && !both_leave(node))
+        {
             self.ask(Wish::Eject(node), now, outbox);
         }
     }
