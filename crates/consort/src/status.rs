@@ -192,7 +192,7 @@ impl Status {
         })
     }
 
-    /// What an operator has to wait for, by this node's `NODE MOVES`: a line for each partition or keyspace.
+    /// The pending moves in this node's `NODE MOVES`: a line for each partition or keyspace.
     pub fn pending(&self) -> Vec<String> {
         let Some(moves) = &self.moves else {
             return vec![format!("node {} has not read the catalogue yet", self.node)];

@@ -62,7 +62,7 @@ pub(crate) struct ClusterClock {
     skewed_since: Option<Time>,
 }
 
-/// What cluster time rests on.
+/// The evidence for cluster time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Basis {
     /// Nothing yet: the node has just started.

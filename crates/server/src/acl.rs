@@ -48,7 +48,7 @@ pub struct Users {
     all: RwLock<BTreeMap<Bytes, Arc<User>>>,
     /// The `default` of the configuration.
     fallback: RwLock<Arc<User>>,
-    /// What `fallback` is made from.
+    /// The source of `fallback`.
     passwords: Mutex<Passwords>,
     /// A [`Stage`].
     stage: AtomicU8,

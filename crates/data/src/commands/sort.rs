@@ -155,7 +155,7 @@ fn check_names<'p, 'e>(pairs: impl Iterator<Item = (&'p Bytes, &'e [u8])>) -> Re
     if bytes > 2 * MOST_BYTES { Err(errors::TOO_MANY_REPEATS) } else { Ok(()) }
 }
 
-/// What `GET pattern` gives for an element.
+/// The value of `GET pattern` for an element.
 fn get<'a>(context: &mut Context<'a>, pattern: &Bytes, element: &'a [u8]) -> Option<Cow<'a, [u8]>> {
     if pattern == "#" { Some(Cow::Borrowed(element)) } else { look_up(context, pattern, element) }
 }

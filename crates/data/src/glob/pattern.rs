@@ -153,7 +153,7 @@ impl Segment {
         self.items.iter().all(|item| item.literal().is_some())
     }
 
-    /// What follows the leftmost occurrence in `text`.
+    /// The rest of `text` after the leftmost occurrence.
     fn text_after<'t>(&self, text: &'t [u8]) -> Option<&'t [u8]> {
         let text = text.get(self.margins.0..)?;
         text.get(self.first_end(text)? + self.margins.1..)

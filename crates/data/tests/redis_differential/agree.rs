@@ -11,7 +11,7 @@ pub fn as_sent(value: &Value) -> Value {
     sent_in(value, resp::Protocol::Resp2)
 }
 
-/// What a client gets of a reply.
+/// A reply as a client receives it.
 pub fn sent_in(value: &Value, protocol: resp::Protocol) -> Value {
     let mut bytes = BytesMut::new();
     resp::encode(value, protocol, &mut bytes);

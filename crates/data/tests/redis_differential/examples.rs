@@ -1,4 +1,4 @@
-//! What the generator cannot produce, or [`agree`](crate::agree::agree) would excuse, compared exactly.
+//! Exact comparisons of cases that the generator misses or [`agree`](crate::agree::agree) would excuse.
 
 use std::collections::BTreeSet;
 

@@ -132,7 +132,7 @@ impl Claim {
             match () {
                 () if is_word(option, "FORCE") => claim.forces = true,
                 () if is_word(option, "JUSTID") => claim.only_ids = true,
-                // What would lie ahead, or before 1970, is now.
+                // A delivery time in the future or before 1970 becomes now.
                 () if is_word(option, "IDLE") => {
                     let idle_ms = next("IDLE")?;
                     let at_ms = u64::try_from(idle_ms).ok().and_then(|idle_ms| now_ms.checked_sub(idle_ms));

@@ -1,4 +1,4 @@
-//! What this replica knows of the other members' copies.
+//! The progress that the other members have reported to this replica.
 
 use data::merged::VersionVector;
 
@@ -6,7 +6,7 @@ use super::Causal;
 use crate::NodeId;
 
 impl Causal {
-    /// What a member has reported to hold durably; `None` until its first report.
+    /// A member's reported durable vector; `None` until its first report.
     pub fn held_by(&self, node: NodeId) -> Option<&VersionVector> {
         self.peers.get(&node).filter(|peer| peer.heard).map(|peer| &peer.holds)
     }
