@@ -18,8 +18,8 @@ mod theirs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 
+use consort_raft::Bug;
 use random::Random;
-use replication::ordered::raft::Bug;
 use report::Tally;
 
 type Comparison = fn(&mut Random, &mut Tally) -> Result<(), String>;

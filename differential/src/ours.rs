@@ -3,12 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use replication::contract::Write;
-use replication::ordered::raft::{
-    Bug, Effects, Entry as RaftEntry, EntryKind, HardState, Initial, Membership, Message, Options,
-    PersistToken, Raft, SnapshotMeta,
-};
-use replication::{NodeId, PartitionId, Time};
+use consort_core::{Entry as RaftEntry, EntryKind, NodeId, PartitionId, PersistToken, Time, Write};
+use consort_raft::{Bug, Effects, HardState, Initial, Membership, Message, Options, Raft, SnapshotMeta};
 
 use crate::core::{Answer, Append, Core, Entry, Id, Members, Seen, Snapshot, Start, Vote};
 

@@ -1,11 +1,11 @@
 //! Chance, from a seed: the generator of our core, with what drawing cases takes.
 
-pub struct Random(replication::random::Random);
+pub struct Random(consort_core::Random);
 
 impl Random {
     pub fn new(seed: u64) -> Random {
         // Seeds that follow one another are to have nothing in common.
-        Random(replication::random::Random::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
+        Random(consort_core::Random::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
     }
 
     /// A number in `0..bound`.

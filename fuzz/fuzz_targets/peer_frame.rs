@@ -2,8 +2,8 @@
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
+use consort_replication::contract::wire::{decode, encode};
 use libfuzzer_sys::fuzz_target;
-use replication::wire::{decode, encode};
 
 fuzz_target!(|data: &[u8]| {
     let Ok(message) = decode(Bytes::copy_from_slice(data)) else { return };

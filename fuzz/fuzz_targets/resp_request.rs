@@ -2,8 +2,8 @@
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
+use consort_resp::{Limits, ProtocolError, RequestDecoder, encode_request};
 use libfuzzer_sys::fuzz_target;
-use resp::{Limits, ProtocolError, RequestDecoder, encode_request};
 
 const LIMITS: Limits =
     Limits { bulk_bytes: 1 << 20, arguments: 1 << 10, inline_bytes: 256, request_bytes: 1 << 20, nesting: 8 };

@@ -2,8 +2,8 @@
 #![no_main]
 
 use bytes::BytesMut;
+use consort_resp::{Limits, Protocol, ProtocolError, Value, ValueDecoder, encode};
 use libfuzzer_sys::fuzz_target;
-use resp::{Limits, Protocol, ProtocolError, Value, ValueDecoder, encode};
 
 const LIMITS: Limits =
     Limits { bulk_bytes: 1 << 20, arguments: 1 << 10, inline_bytes: 256, request_bytes: 1 << 20, nesting: 8 };

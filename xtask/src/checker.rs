@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use check::model::{Register, RegisterInput, RegisterOutput};
-use check::{Budget, Registers, check};
 use clap::Args;
+use consort_check::model::{Register, RegisterInput, RegisterOutput};
+use consort_check::{Budget, Registers, check};
 
 use crate::fuzz::Random;
 
@@ -68,10 +68,12 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
         let writes = matches!(operation.input, RegisterInput::Write(_));
         let open = writes && below(arguments.unknown_one_of) == 0;
         let outcome = match (operation.outcome, output) {
-            (check::Outcome::Done { at, .. }, Some(output)) if !open => check::Outcome::Done { at, output },
-            _ => check::Outcome::Unknown,
+            (consort_check::Outcome::Done { at, .. }, Some(output)) if !open => {
+                consort_check::Outcome::Done { at, output }
+            }
+            _ => consort_check::Outcome::Unknown,
         };
-        answered.push(check::Operation { outcome, ..operation });
+        answered.push(consort_check::Operation { outcome, ..operation });
     }
     let began = Instant::now();
     let verdict = check::<Register>(&answered, Budget::default());

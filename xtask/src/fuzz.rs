@@ -8,12 +8,14 @@ use std::cell::Cell;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use data::Cursor;
+use consort_core::{Entry, EntryKind, NodeId, PartitionId};
+use consort_data::Cursor;
+use consort_raft as raft;
+use consort_raft::{Membership, SnapshotMeta};
+use consort_replication::contract::wire;
+use consort_replication::contract::wire::{Message, SnapshotAck, SnapshotChunk};
+use consort_resp::{Limits, RequestDecoder, ValueDecoder};
 use mimalloc::MiMalloc;
-use replication::ordered::raft::{self, Entry, EntryKind, Membership, SnapshotMeta};
-use replication::wire::{self, Message, SnapshotAck, SnapshotChunk};
-use replication::{NodeId, PartitionId};
-use resp::{Limits, RequestDecoder, ValueDecoder};
 
 /// What a decoder may allocate for each byte it was given: an argument of one byte takes a `Bytes`, a value of four bytes
 /// a `Value`, and vectors double.

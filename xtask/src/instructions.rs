@@ -11,9 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use replication::contract::{Call, Input, Output, Request, RequestId};
-use replication::shard::Options;
-use replication::{NodeId, Now, PartitionId, Placement, Shard, Time, wire};
+use consort_core::{NodeId, Now, PartitionId, Time};
+use consort_replication::contract::{Input, Output, wire};
+use consort_replication::model::request::{Call, Request, RequestId};
+use consort_replication::shard::Options;
+use consort_replication::{Placement, Shard};
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// Few enough that nearly all writes are over a value, as they are in a table that has been in use.
@@ -151,8 +153,8 @@ impl Cluster {
         let key = self.requests.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         let words = ["SET".into(), format!("key:{:012}", key % KEYS), "x".repeat(64)];
         let arguments: Vec<Bytes> = words.into_iter().map(Bytes::from).collect();
-        let partition = self.placement.partition_of(data::slot::key_slot(&arguments[1]));
-        let command = data::Command::lookup(&arguments[0]).expect("a command");
+        let partition = self.placement.partition_of(consort_data::slot::key_slot(&arguments[1]));
+        let command = consort_data::Command::lookup(&arguments[0]).expect("a command");
         let leader = self.shards[0].leader(partition).expect("all partitions have leaders by now");
         self.inputs[place(leader)].push(Input::Request(Request {
             id: RequestId(self.requests),

@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use replication::catalogue::{MemberState, Settings};
-use sim::large::{Counts, Large};
+use consort_replication::catalogue::{MemberState, Settings};
+use consort_sim::large::{Counts, Large};
 
 /// How large.
 #[derive(Args, Debug)]
@@ -71,7 +71,7 @@ fn until(large: &mut Large, most: u32, so: impl Fn(&Large) -> bool) -> Result<Pi
 }
 
 fn settled(large: &Large) -> bool {
-    let planned = replication::catalogue::plan::plan(large.catalogue());
+    let planned = consort_replication::catalogue::plan::plan(large.catalogue());
     let records = &large.catalogue().partitions;
     records.iter().zip(&planned).all(|(record, to)| record.moving_to.is_empty() && record.replicas == *to)
 }
@@ -106,7 +106,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     piece.tell("a node joined and has its share", nodes);
     println!("  in {} changes", large.catalogue().epoch - epoch);
 
-    let (epoch, gone) = (large.catalogue().epoch, replication::NodeId(nodes / 2));
+    let (epoch, gone) = (large.catalogue().epoch, consort_core::NodeId(nodes / 2));
     large.kill(gone);
     let is_silent = |large: &Large| {
         large.catalogue().members.get(&gone).is_some_and(|member| member.state == MemberState::Silent)

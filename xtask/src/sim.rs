@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sim::{Counters, Focus, Outcome, Scenario, Shrinking};
+use consort_sim::{Counters, Focus, Outcome, Scenario, Shrinking};
 
 /// Lines of the story that are printed of a failing seed without `--story`.
 const LAST_LINES: usize = 120;
@@ -118,7 +118,7 @@ fn run_seeds(arguments: &Arguments) -> ExitCode {
                         break;
                     }
                     let seed = arguments.first_seed + number;
-                    let outcome = sim::run(&arguments.scenario_of(seed), false);
+                    let outcome = consort_sim::run(&arguments.scenario_of(seed), false);
                     if outcome.violation.is_some() && !arguments.keep_going {
                         stop.store(true, Ordering::Relaxed);
                     }
@@ -185,7 +185,7 @@ fn run_file(path: &Path, arguments: &Arguments) -> ExitCode {
         Ok(scenario) => scenario,
         Err(error) => return refuse(path, &error.to_string()),
     };
-    let outcome = sim::run(&scenario, false);
+    let outcome = consort_sim::run(&scenario, false);
     println!("exercised:\n{}", outcome.counters);
     println!("{:.1} simulated seconds, trace {:016x}", outcome.simulated_ns as f64 / 1e9, outcome.trace);
     match &outcome.violation {
@@ -217,7 +217,7 @@ fn explain(scenario: &Scenario, arguments: &Arguments) {
         return tell(scenario, lines);
     }
     let show = std::io::stderr().is_terminal();
-    let least = sim::shrink(scenario, Shrinking::default(), |runs, faults| {
+    let least = consort_sim::shrink(scenario, Shrinking::default(), |runs, faults| {
         if show {
             eprint!("looking for the least that fails: {runs} runs, {faults} faults left\r");
         }
@@ -235,7 +235,7 @@ fn explain(scenario: &Scenario, arguments: &Arguments) {
 
 /// Runs a scenario again and prints its story: simulations are deterministic, so it is the same one.
 fn tell(scenario: &Scenario, lines: usize) {
-    let outcome = sim::run(scenario, true);
+    let outcome = consort_sim::run(scenario, true);
     let skipped = outcome.story.len().saturating_sub(lines);
     println!("\n---- the story ({skipped} earlier lines left out)");
     for line in outcome.story.iter().skip(skipped) {

@@ -5,11 +5,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::Text;
 use crate::finding::Finding;
 use crate::history::{History, Outcome};
-use crate::model::{RegisterInput, RegisterOutput};
+use crate::linearizable::operation_line;
+use crate::model::{Register, RegisterInput, RegisterOutput};
 use crate::values::Unfit;
-use crate::{Text, linearizable::operation_line, model::Register};
 
 /// What a client asks of a key that expires.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

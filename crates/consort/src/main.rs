@@ -10,21 +10,21 @@
 #[cfg(all(feature = "planted-bugs", not(debug_assertions)))]
 compile_error!("planted bugs are not for release builds");
 
-mod ask;
-mod catalogue;
+mod check;
 mod ctl;
 mod dev;
 mod ignored_signals;
-mod judge;
 mod serve;
-mod status;
-mod table;
 mod terminal;
-mod verify;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+
+const PEER_FRAMING: consort_verify::PeerFraming = consort_verify::PeerFraming {
+    header_bytes: consort_server::PEER_HEADER_BYTES,
+    dialer: consort_server::dialer,
+};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -48,9 +48,9 @@ enum Command {
     /// Ask a running cluster about itself, or give it orders
     Ctl(ctl::Options),
     /// Prove that a cluster keeps its promises: load and faults, and the recorded history checked
-    Verify(verify::Options),
+    Verify(consort_verify::Options),
     /// Check recorded histories
-    Check(judge::Options),
+    Check(check::Options),
 }
 
 fn main() -> ExitCode {
@@ -60,8 +60,8 @@ fn main() -> ExitCode {
         Command::Server(options) => in_runtime(serve::run(options)),
         Command::Config(options) => serve::show(&options),
         Command::Ctl(options) => in_runtime(ctl::run(options)),
-        Command::Verify(options) => in_runtime(verify::run(options)),
-        Command::Check(options) => judge::run(&options),
+        Command::Verify(options) => in_runtime(consort_verify::run(options, PEER_FRAMING)),
+        Command::Check(options) => check::run(&options),
     };
     result.unwrap_or_else(|failure| {
         terminal::error(failure);

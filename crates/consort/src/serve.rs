@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use server::Start;
-use server::config::{Address, Config, Sources, load};
+use consort_server::Start;
+use consort_server::config::{Address, Config, Sources, load};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::terminal;
@@ -111,7 +111,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     crate::ignored_signals::install()?;
     let mut config = configuration(&options.from)?;
     terminal::start_log(&config.log)?;
-    server::descriptors::fit(&mut config.limits.max_clients);
+    consort_server::base::fd_limit::fit(&mut config.limits.max_clients);
     let start = match (options.bootstrap, options.rebuild, options.join) {
         (true, ..) => Start::Bootstrap,
         (_, true, seed) => Start::Rebuild(seed),
@@ -120,7 +120,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     };
     let stop = stop_signal(options.stop_with_stdin)?;
     tokio::spawn(give_memory_back());
-    server::run(config, start, stop).await.map_err(|failure| failure.to_string())?;
+    consort_server::run(config, start, stop).await.map_err(|failure| failure.to_string())?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -4,36 +4,19 @@
 //! that it can neither forge a line nor steer the terminal.
 
 use std::fmt::{self, Display};
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 
 use clap::error::{ContextKind, ContextValue};
-use resp::Printable;
-use server::config::redact;
-use server::stderr::Stderr;
+pub use consort_client::terminal::{document, line, lines};
+use consort_resp::{Printable, redact};
+use consort_server::base::stderr::Stderr;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
-/// Prints one line.
-pub fn line(text: impl Display) {
-    // The reader may be gone, as with `| head`.
-    let _ = writeln!(std::io::stdout(), "{}", Printable(&text.to_string()));
-}
-
-/// Prints several lines. Names in them must be escaped already, since line feeds are kept.
-pub fn lines(text: impl Display) {
-    text.to_string().lines().for_each(line);
-}
-
-/// Prints a document that has its own escapes and must read back the same, such as TOML.
-pub fn document(text: &str) {
-    let _ = std::io::stdout().write_all(text.as_bytes());
-}
-
-/// Prints a warning or a failure. Lines after the first are indented, so that none passes for another message.
+/// Prints a warning or a failure without blocking: a node must not stall on a standard error that nobody reads.
 pub fn error(text: impl Display) {
-    let lines: Vec<String> = text.to_string().lines().map(|line| Printable(line).to_string()).collect();
-    Stderr::line(&format!("consort: {}", lines.join("\n  ")));
+    Stderr::line(&consort_client::terminal::error_text(text));
 }
 
 /// Removes possible secrets from an error about the command line.
@@ -64,7 +47,7 @@ pub fn redact_arguments(mut error: clap::Error) -> clap::Error {
 /// # Errors
 /// `directives` is not a filter.
 pub fn start_log(directives: &str) -> Result<(), String> {
-    let filter = EnvFilter::try_new(directives)
+    let filter = EnvFilter::try_new(with_crate_names(directives))
         .map_err(|error| format!("log is \"{}\": {error}", redact::value(directives)))?;
     tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -73,6 +56,15 @@ pub fn start_log(directives: &str) -> Result<(), String> {
         .fmt_fields(EscapedFields)
         .init();
     Ok(())
+}
+
+/// Accepts the released target `server` as an alias of the crate name `consort_server`.
+fn with_crate_names(directives: &str) -> String {
+    let expand = |directive: &str| match directive.trim().strip_prefix("server") {
+        Some(rest) => format!("consort_server{rest}"),
+        None => directive.to_owned(),
+    };
+    directives.split(',').map(expand).collect::<Vec<_>>().join(",")
 }
 
 /// Formats the message and fields of an event as usual, then escapes them.
@@ -91,6 +83,12 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+
+    #[test]
+    fn the_released_log_target_still_selects_the_server() {
+        assert_eq!(with_crate_names("warn,server=debug"), "warn,consort_server=debug");
+        assert_eq!(with_crate_names("consort_server::peer=trace"), "consort_server::peer=trace");
+    }
 
     #[test]
     fn an_event_is_one_line_whatever_it_holds() {

@@ -3,16 +3,16 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use crate::collection::{Element, End, Kind, score};
-use crate::errors;
-use crate::merged::view::value_of;
-use crate::merged::{self, Dot, Facet, MergedTable};
+use crate::crdt::view::value_of;
+use crate::crdt::{Dot, Facet, MergedTable};
 use crate::mutation::{MAX_STRING_BYTES, Mutation, MutationBuilder, Operation};
 use crate::number::Decimal;
 use crate::table::Position;
 use crate::view::{Found, FoundCollection, FoundString, Pending, View};
+use crate::{crdt, errors};
 
 /// The code of a command: looks at keys and adds changes. An `Err` is the error reply, and undoes the changes.
 pub(crate) type Handler = fn(&mut Context<'_>, &[Bytes]) -> Result<Value, Value>;
@@ -280,9 +280,8 @@ impl<'a> Context<'a> {
             return plus(amount);
         };
         let mut element = table.element(key, Facet::SortedSet, member);
-        let score = |element: &merged::Element| {
-            value_of(Facet::SortedSet, element).map(|score| score::decode(&score))
-        };
+        let score =
+            |element: &crdt::Element| value_of(Facet::SortedSet, element).map(|score| score::decode(&score));
         if score(&element) != before {
             // The transaction has changed it, or the key has ended.
             return plus(Decimal::of_units(units));

@@ -1,6 +1,6 @@
 //! Error replies, word for word as Redis 7 gives them: clients match on them.
 
-use resp::Value;
+use consort_resp::Value;
 
 pub(crate) const WRONG_TYPE: Value =
     text("WRONGTYPE Operation against a key holding the wrong kind of value");

@@ -11,18 +11,18 @@
 //! Where to read next: `command` (the table), `table` (the state), `collection` (values made of elements), `view` (state plus writes under way), `mutation`.
 
 pub mod collection;
-pub mod command;
 pub(crate) mod commands;
 mod context;
-pub mod dump;
+pub mod crdt;
 mod entry;
 pub mod errors;
 pub mod events;
 pub mod glob;
-pub mod merged;
 pub mod mutation;
 mod number;
 pub mod prepare;
+pub mod rdb;
+pub mod registry;
 pub mod route;
 pub mod script;
 pub mod slot;
@@ -32,17 +32,18 @@ mod varint;
 pub mod view;
 
 pub use collection::{CollectionRef, Kind};
-pub use command::Command;
 pub use commands::blocking::{Blocking, blocking};
 pub use commands::conflict::conflicts_prefix;
 pub use commands::sort::beginnings;
 pub use commands::stream::{news, settled};
+pub use consort_core::Watch;
 pub use entry::ValueRef;
 pub use mutation::{Mutation, MutationBuilder, Operation};
 pub use prepare::{
-    Answer, Prepared, Watch, answer, fingerprint, prepare, prepare_merged, prepare_merged_transaction,
+    Answer, Prepared, answer, fingerprint, prepare, prepare_merged, prepare_merged_transaction,
     prepare_transaction,
 };
+pub use registry::Command;
 pub use route::{Home, Homes, Route, route};
 pub use stamp::Stamp;
 pub use table::{Cursor, Digest, Inverse, Position, Table};

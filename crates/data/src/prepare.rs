@@ -7,20 +7,21 @@
 //! Where to read next: `context` (what a command's code works with), `commands` (the code of the commands).
 
 use bytes::Bytes;
-use resp::Value;
+use consort_core::Watch;
+use consort_resp::Value;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::collection::CollectionRef;
-use crate::command::Spread;
 use crate::commands::scan::spread;
 use crate::context::{Context, Handler, MOST_BYTES, UNMEASURED_BYTES, bytes_in, delete_all, memory_of};
+use crate::crdt::{Dot, MergedTable};
 use crate::entry::{Entry, ValueRef};
 use crate::events::{self, Happened};
-use crate::merged::{self, Dot, MergedTable};
 use crate::mutation::MutationBuilder;
+use crate::registry::Spread;
 use crate::route::{self, Home, Homes, Route};
 use crate::view::{Found, Pending};
-use crate::{Command, Mutation, Stamp, View, errors, script};
+use crate::{Command, Mutation, Stamp, View, crdt, errors, script};
 
 /// No log takes a change that is longer, and it is not to be put together first: a few words copy a collection, and a transaction may hold a million of them.
 const NO_LOG_TAKES: usize = 4 * MOST_BYTES;
@@ -66,15 +67,6 @@ impl Answer {
     pub fn expire(&self) -> Option<Mutation> {
         delete_all(&self.expired).finish()
     }
-}
-
-/// A key that a transaction depends on: `EXEC` goes ahead only if its fingerprint is still this one.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Watch {
-    /// The key.
-    pub key: Bytes,
-    /// Hash of its type, value and expiry as [`fingerprint`] gave it; 0 if absent.
-    pub fingerprint: u128,
 }
 
 /// Prepares a write command. `arguments[0]` is the command's name; the arity has been checked by the caller
@@ -277,10 +269,10 @@ pub fn prepare_merged(
     table: &MergedTable,
     dot: Dot,
     stamp: &Stamp,
-) -> merged::Prepared {
+) -> crdt::Prepared {
     let view = View::of_merged(table, dot, stamp.time_ms);
     let prepared = prepare(command, arguments, &view, stamp);
-    merged::Prepared::of(prepared, table, dot, stamp.time_ms)
+    crdt::Prepared::of(prepared, table, dot, stamp.time_ms)
 }
 
 /// The same for `MULTI ... EXEC`: its mutation comes to others as one.
@@ -290,10 +282,10 @@ pub fn prepare_merged_transaction(
     table: &MergedTable,
     dot: Dot,
     stamp: &Stamp,
-) -> merged::Prepared {
+) -> crdt::Prepared {
     let view = View::of_merged(table, dot, stamp.time_ms);
     let prepared = prepare_transaction(commands, watches, &view, stamp);
-    merged::Prepared::of(prepared, table, dot, stamp.time_ms)
+    crdt::Prepared::of(prepared, table, dot, stamp.time_ms)
 }
 
 /// Answers a read command.

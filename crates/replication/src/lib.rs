@@ -5,27 +5,21 @@
 //! Where to read next: `contract` (what goes in and out), `shard` (one worker's partitions), `placement` (which partition
 //! holds a slot, which nodes hold a partition), `catalogue` (who decides that), `ordered::raft` (consensus).
 
+pub mod causal;
+pub mod client;
+pub mod model;
+
 pub mod catalogue;
-pub mod cluster_clock;
-pub mod configuration;
-pub mod consistency;
 pub mod contract;
-pub mod export;
-pub mod histogram;
 pub mod merged;
 pub mod ordered;
-pub mod placement;
-pub mod primaries;
-pub mod quorum;
-pub mod random;
 pub mod shard;
-pub mod time;
-pub mod version;
-pub mod wire;
 
-pub use contract::{Event, Input, Output, Reply, Request};
+pub use consort_core::{NodeId, Now, PartitionId, Time};
+pub use contract::event::Event;
+pub use contract::{Input, Output};
+pub use model::placement::Placement;
+pub use model::request::{Reply, Request};
+pub use model::version::Version;
 pub use ordered::FIRST_OF_CHILD;
-pub use placement::{NodeId, PartitionId, Placement};
 pub use shard::Shard;
-pub use time::{Now, Time};
-pub use version::Version;

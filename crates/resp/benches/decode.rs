@@ -7,7 +7,7 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use bytes::BytesMut;
-use resp::{Limits, RequestDecoder, encode_request};
+use consort_resp::{Limits, RequestDecoder, encode_request};
 
 /// A pipeline of this many commands arrives at once.
 const PIPELINE: usize = 512;

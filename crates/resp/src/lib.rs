@@ -14,6 +14,7 @@ mod escape;
 mod inline;
 mod limits;
 mod line;
+pub mod redact;
 mod reply;
 mod request;
 mod value;

@@ -5,76 +5,28 @@
 //! thread), `peers` (the other nodes), `identity` (the data folder), `command` (commands that touch no key).
 #![allow(clippy::disallowed_methods)]
 
-mod acceptor;
-pub mod acl;
-mod admin;
-mod blocking;
-mod boot;
-pub mod channels;
-pub mod clients;
-pub mod clock;
-pub mod cluster;
+pub mod base;
+pub mod client;
 pub mod command;
 pub mod config;
-mod connection;
-mod copies;
-pub mod descriptors;
-mod disk;
-mod dispatch;
-mod driver;
-mod events;
-mod export;
-pub mod faults;
-mod forced;
-mod format;
-pub mod functions;
-mod handshake;
-pub mod happened;
-pub mod identity;
-mod import;
-mod inbox;
-pub mod keyspaces;
-mod known;
-pub mod lost;
-mod marker;
-mod monitor;
+pub mod datadir;
 mod node;
-mod partial;
-mod peers;
-mod pipeline;
-#[cfg(feature = "planted-bugs")]
-mod planted;
-pub mod profile;
-mod random;
-mod rebuild;
-pub mod roster;
-mod saying;
-pub mod scripts;
-mod seen;
-pub mod session;
-pub mod settings;
-mod slab;
-mod small_file;
-pub mod stats;
-pub mod stderr;
-mod strangers;
+pub mod ops;
+pub mod peer;
+pub mod state;
 #[cfg(test)]
 mod testing;
-pub mod tracking;
-mod transaction;
-mod under_prefix;
-mod upgrade;
+mod worker;
 
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 
-pub use handshake::dialer;
-pub use identity::Start;
-pub use peers::HEADER_BYTES as PEER_HEADER_BYTES;
-pub use storage::FolderLock;
-
+pub use consort_storage::FolderLock;
+pub use datadir::identity::Start;
 use node::{Node, Workers};
+pub use peer::handshake::dialer;
+pub use peer::link::HEADER_BYTES as PEER_HEADER_BYTES;
 
 /// Why a node did not start or could not go on. The text says what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,20 +52,20 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let mut shutdown = std::pin::pin!(shutdown);
     let opened = tokio::select! {
-        opened = format::open(&config, start) => opened.map_err(Failure)?,
+        opened = datadir::format::open(&config, start) => opened.map_err(Failure)?,
         () = &mut shutdown => return Ok(()),
     };
-    let clients = acceptor::listen(&config.listen_client, "listen_client").await.map_err(Failure)?;
-    let peers = acceptor::listen(&config.listen_peer, "listen_peer").await.map_err(Failure)?;
+    let clients = node::acceptor::listen(&config.listen_client, "listen_client").await.map_err(Failure)?;
+    let peers = node::acceptor::listen(&config.listen_peer, "listen_peer").await.map_err(Failure)?;
     let node = Arc::new(Node::new(config, opened));
     let mut workers = Workers::start(&node).await.map_err(Failure)?;
-    admin::start(&node.context).map_err(Failure)?;
+    node::http::start(&node.context).map_err(Failure)?;
     tracing::info!(node = node.identity.name, clients = %node.context.config.listen_client, "ready");
     let serve = async {
         tokio::join!(
-            acceptor::accept(&node, &mut workers, &clients, &peers),
-            acceptor::keep_house(&node),
-            rebuild::watch(&node)
+            node::acceptor::accept(&node, &mut workers, &clients, &peers),
+            node::acceptor::keep_house(&node),
+            datadir::rebuild::watch(&node)
         )
     };
     tokio::select! {

@@ -3,7 +3,7 @@
 //! The monotonic clock runs at a rate that differs from true time by some parts per million; safety may assume a bound
 //! on that difference and nothing else. The wall clock has an offset that may jump to anything.
 
-use replication::{Now, Time};
+use consort_core::{Now, Time};
 
 /// Virtual time: nanoseconds since the simulation began. Only the simulator knows it.
 pub type TrueTime = u64;

@@ -10,12 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use replication::catalogue::{CATALOGUE, Catalogue, Change, Member, MemberState, Settings};
-use replication::contract::{Event, Request, RequestId, SnapshotWrite, Write};
-use replication::ordered::raft::{Entry, HardState};
-use replication::shard::{Options, Recovered};
-use replication::wire::{self, Message};
-use replication::{Input, NodeId, Now, Output, PartitionId, Placement, Shard, Time};
+use consort_core::{CATALOGUE, Entry, NodeId, Now, PartitionId, SnapshotWrite, Time, Write};
+use consort_raft::HardState;
+use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, Settings};
+use consort_replication::contract::event::Event;
+use consort_replication::contract::wire;
+use consort_replication::contract::wire::Message;
+use consort_replication::model::request::{Request, RequestId};
+use consort_replication::shard::{Options, Recovered};
+use consort_replication::{Input, Output, Placement, Shard};
 
 /// How long a message takes.
 const WAY: Duration = Duration::from_micros(500);

@@ -8,10 +8,10 @@
 //! Where to read next: `world` (what happens next), `node` (one process and its disk), `scenario` (what goes wrong when),
 //! `oracle` and `history` (what is judged), `counters` (what was exercised).
 
+mod checks;
 mod client;
 mod clock;
 mod counters;
-mod history;
 pub mod large;
 mod network;
 mod node;
@@ -25,13 +25,13 @@ mod story;
 mod world;
 
 pub use client::workload::Workload;
+#[cfg(feature = "planted-bugs")]
+pub use consort_raft::Bug;
+#[cfg(feature = "planted-bugs")]
+pub use consort_replication::causal::Bug as MergedBug;
 pub use counters::Counters;
 pub use network::Profile;
 pub use oracle::Violation;
-#[cfg(feature = "planted-bugs")]
-pub use replication::merged::causal::Bug as MergedBug;
-#[cfg(feature = "planted-bugs")]
-pub use replication::ordered::raft::Bug;
 pub use run::{Outcome, run};
 pub use scenario::{Consensus, Fault, Focus, Planned, Scenario, Unreadable};
 pub use shrink::{Shrinking, shrink};

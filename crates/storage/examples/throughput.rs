@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use bytes::Bytes;
-use storage::log::{Entry, Options};
-use storage::{Disk, File, Log, RealDisk, Record, Snapshots};
+use consort_storage::log::{Entry, Options};
+use consort_storage::{Disk, File, Log, RealDisk, Record, Snapshots};
 
 const ENTRY_BYTES: usize = 100;
 const PARTITIONS: u32 = 16;

@@ -4,9 +4,8 @@
 //! is a wait for a processor. Here the disk's interrupt does most of that. It takes Linux' `io_submit(2)` with `O_DIRECT` and `RWF_DSYNC`, and a file system that does
 //! not make the caller wait after all: others have no [`DirectWriter`].
 
-use std::fs;
-use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::{fs, io};
 
 use crate::disk::{File, read_exact_at};
 use crate::log::Unwritten;

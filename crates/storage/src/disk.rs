@@ -1,8 +1,7 @@
 //! The few things that storage asks of a disk.
 
-use std::fs;
-use std::io;
 use std::sync::Arc;
+use std::{fs, io};
 
 /// A folder of files. Every call is synchronous; the driver runs it on a thread that may wait.
 pub trait Disk: std::fmt::Debug {

@@ -1,7 +1,6 @@
 //! What can go wrong, split by what the caller can do about it.
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 /// Bytes on disk are not what was written there. Nothing can be done here: the node is rebuilt from its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,19 +13,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use data::Table;
-use replication::PartitionId;
-use replication::contract::{Batch, Input, SnapshotWrite, Write};
-use replication::ordered::raft;
-use replication::shard::{Content, Recovered};
+use consort_core::{
+    Batch, EntryKind, Packed, PartitionId, Payloads, Recovered, Run, SnapshotProgress, SnapshotState,
+    SnapshotWrite, Write,
+};
 
 use crate::disk::Disk;
 use crate::error::{AppendError, Damage, Failure, OpenError, ReadError};
+pub use crate::log::Options;
 use crate::log::{self, Entry, Log, PartitionLog, Record, Unwritten};
 use crate::lost;
 use crate::snapshot::{self, Finished, SnapshotError, Snapshots};
-
-pub use crate::log::Options;
 
 /// While this file is there, [`destroy`] has begun and not ended.
 const DESTROYING: &str = "destroying";
@@ -52,11 +50,11 @@ impl<D: Disk> Journal<D> {
     ///
     /// # Errors
     /// The folder is damaged, of another version, or the disk refused.
-    pub fn open(
+    pub fn open<S: SnapshotState>(
         disk: D,
         options: Options,
-        mut make_table: impl FnMut(PartitionId) -> Table,
-    ) -> Result<(Journal<D>, Vec<Recovered>), OpenError> {
+        mut empty_state: impl FnMut(PartitionId) -> S,
+    ) -> Result<(Journal<D>, Vec<Recovered<S>>), OpenError> {
         let disk = Arc::new(disk);
         let names = disk.list().map_err(Failure::of("list", "folder"))?;
         if names.iter().any(|name| name == DESTROYING) {
@@ -72,13 +70,13 @@ impl<D: Disk> Journal<D> {
         if log.is_new && snapshots.finished().next().is_some() {
             return Err(Damage::new("wal-00000001", 0, "there are snapshots, but the log is missing").into());
         }
-        let mut found: BTreeMap<u32, Recovered> = BTreeMap::new();
+        let mut found: BTreeMap<u32, Recovered<S>> = BTreeMap::new();
         for partition in partitions {
             found.insert(partition.partition, recovered(partition)?);
         }
         for finished in snapshots.finished() {
             let partition = PartitionId(finished.partition);
-            let empty = Content::Table(make_table(partition));
+            let empty = empty_state(partition);
             let (number, meta, content) = load(&disk, finished, empty)?;
             let known = found.entry(finished.partition).or_insert_with(|| Recovered::nothing(partition));
             known.newest_snapshot = number;
@@ -89,7 +87,7 @@ impl<D: Disk> Journal<D> {
         }
         // What was before may be in the log of the partition that this one was split from.
         let is_to_be_born = |child| found.values().any(|other| other.gives_birth_to(child).is_some());
-        let lacks = |found: &&Recovered| {
+        let lacks = |found: &&Recovered<S>| {
             found.log_start > 0 && found.snapshot.is_none() && !is_to_be_born(found.partition)
         };
         if let Some(without) = found.values().find(lacks) {
@@ -269,7 +267,7 @@ impl<D: Disk> Journal<D> {
         from: u64,
         to: u64,
         max_bytes: usize,
-    ) -> Result<Vec<raft::Entry>, ReadError> {
+    ) -> Result<Vec<consort_core::Entry>, ReadError> {
         let entries = self.log.read(partition.0, from, to, max_bytes)?;
         entries.into_iter().map(|entry| raft_entry(partition.0, entry).map_err(ReadError::from)).collect()
     }
@@ -280,7 +278,7 @@ impl<D: Disk> Journal<D> {
     /// # Errors
     /// [`SnapshotError::Full`]: the unfinished file is gone, and further pieces of it are dropped. Otherwise the
     /// process has to stop.
-    pub fn snapshot(&mut self, write: SnapshotWrite) -> Result<Option<Input>, SnapshotError> {
+    pub fn snapshot(&mut self, write: SnapshotWrite) -> Result<Option<SnapshotProgress>, SnapshotError> {
         let written = self.write_snapshot(write);
         if let Err(SnapshotError::Full) = written {
             // The next one may find room.
@@ -289,7 +287,7 @@ impl<D: Disk> Journal<D> {
         written
     }
 
-    fn write_snapshot(&mut self, write: SnapshotWrite) -> Result<Option<Input>, SnapshotError> {
+    fn write_snapshot(&mut self, write: SnapshotWrite) -> Result<Option<SnapshotProgress>, SnapshotError> {
         let (partition, snapshot, sequence, written) = match write {
             SnapshotWrite::Chunk { partition, snapshot, sequence, bytes } => (
                 partition,
@@ -316,7 +314,7 @@ impl<D: Disk> Journal<D> {
                 return Ok(None);
             }
         };
-        Ok(written.then_some(Input::SnapshotWritten { partition, snapshot, sequence }))
+        Ok(written.then_some(SnapshotProgress { partition, snapshot, sequence }))
     }
 
     /// Sees to it that a snapshot of this partition which is finished now is not taken for one from before it was
@@ -409,7 +407,7 @@ fn first_life<P>(records: &[Record<P>]) -> usize {
 fn record(write: &Write) -> Option<Record<&[u8]>> {
     Some(match write {
         Write::Append { partition, entry } => {
-            let raft::Entry { index, term, kind, payload } = entry;
+            let consort_core::Entry { index, term, kind, payload } = entry;
             let entry = Entry { position: *index, epoch: *term, kind: *kind as u8, payload: &payload[..] };
             Record::Append { partition: partition.0, entry }
         }
@@ -421,37 +419,37 @@ fn record(write: &Write) -> Option<Record<&[u8]>> {
     })
 }
 
-fn kind_of<P>(partition: u32, entry: &Entry<P>) -> Result<raft::EntryKind, Damage> {
+fn kind_of<P>(partition: u32, entry: &Entry<P>) -> Result<EntryKind, Damage> {
     let Entry { position, kind, .. } = entry;
-    raft::EntryKind::from_byte(*kind).ok_or_else(|| {
+    EntryKind::from_byte(*kind).ok_or_else(|| {
         let reason = format!("entry {position} of partition {partition} is of the unknown kind {kind}");
         Damage::new("the log", 0, reason)
     })
 }
 
-fn raft_entry(partition: u32, entry: Entry) -> Result<raft::Entry, Damage> {
+fn raft_entry(partition: u32, entry: Entry) -> Result<consort_core::Entry, Damage> {
     let kind = kind_of(partition, &entry)?;
-    Ok(raft::Entry { index: entry.position, term: entry.epoch, kind, payload: entry.payload })
+    Ok(consort_core::Entry { index: entry.position, term: entry.epoch, kind, payload: entry.payload })
 }
 
-fn recovered(found: PartitionLog<raft::Payloads>) -> Result<Recovered, Damage> {
+fn recovered<S: SnapshotState>(found: PartitionLog<Payloads>) -> Result<Recovered<S>, Damage> {
     let PartitionLog { partition, state, start, entries } = found;
     let runs = entries.into_iter().map(|run| {
         let kind = kind_of(partition, &run)?;
-        Ok(raft::Run { first: run.position, term: run.epoch, kind, payloads: run.payload })
+        Ok(Run { first: run.position, term: run.epoch, kind, payloads: run.payload })
     });
-    let entries = raft::Packed::new(runs.collect::<Result<_, Damage>>()?);
+    let entries = Packed::new(runs.collect::<Result<_, Damage>>()?);
     Ok(Recovered { state, log_start: start, entries, ..Recovered::nothing(PartitionId(partition)) })
 }
 
 /// The number, meta and content of a snapshot.
-fn load<D: Disk>(
+fn load<D: Disk, S: SnapshotState>(
     disk: &D,
     finished: Finished,
-    mut content: Content,
-) -> Result<(u64, Bytes, Content), OpenError> {
+    mut content: S,
+) -> Result<(u64, Bytes, S), OpenError> {
     let (number, meta) = snapshot::read(disk, finished, |chunk| {
-        content.load(chunk).map_err(|malformed| format!("the chunk makes no sense: {}", malformed.0))
+        content.load(chunk).map_err(|reason| format!("malformed chunk: {reason}"))
     })?;
     Ok((number, meta, content))
 }

@@ -15,7 +15,6 @@ pub mod journal;
 pub mod log;
 mod lost;
 pub mod memory;
-pub mod random;
 mod real;
 pub mod snapshot;
 

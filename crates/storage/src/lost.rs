@@ -12,8 +12,7 @@
 use std::io;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use data::Watch;
-use replication::contract::Lost;
+use consort_core::{Lost, Watch};
 
 use crate::disk::{Disk, File, read_exact_at};
 use crate::error::{Damage, Failure, OpenError};

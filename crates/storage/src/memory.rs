@@ -14,8 +14,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use consort_core::Random;
+
 use crate::disk::{Disk, File};
-use crate::random::Random;
 
 /// What a disk writes in one piece.
 pub const SECTOR_BYTES: usize = 512;

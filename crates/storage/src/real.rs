@@ -3,15 +3,13 @@
 //! One process at a time: opening takes an exclusive lock on the file `lock` in the folder and holds it as long as
 //! the [`RealDisk`] lives. The kernel lets go of it when the process ends, however it ends.
 
-use std::fs;
-use std::io;
 use std::ops::Deref;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, SyncSender};
 use std::sync::{Arc, OnceLock};
-use std::thread;
+use std::{fs, io, thread};
 
 use crate::disk::{Disk, File};
 

@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use resp::Value;
+use consort_resp::Value;
 
 use super::children::Nursery;
 use super::keys::{key, value};

@@ -1,6 +1,6 @@
 //! The keys that are written and read: 16 bytes each, evenly spread over the slots.
 
-use data::slot::{SLOTS, key_slot};
+use consort_data::slot::{SLOTS, key_slot};
 
 /// Bytes of a key.
 pub const KEY_BYTES: usize = 16;

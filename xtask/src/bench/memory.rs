@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use resp::Value;
+use consort_resp::Value;
 
 use super::children::Nursery;
 use super::keys::{Key, VALUE_BYTES, key_of_every_slot};

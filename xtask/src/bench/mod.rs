@@ -24,23 +24,20 @@ mod systems;
 mod train;
 mod wire;
 
-use std::env;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
 use std::time::Duration;
+use std::{env, fs, thread};
 
 use children::Nursery;
+pub use children::keep;
+pub use limit::{Arguments as LimitArguments, run as run_limit};
 use load::Order;
 use report::{Load, Measurement, Report, Round};
 use share::Shares;
 use systems::{Keyspace, Peer, Route, System};
-use wire::Operation;
-
-pub use children::keep;
-pub use limit::{Arguments as LimitArguments, run as run_limit};
 pub use train::train;
+use wire::Operation;
 
 /// Keys that the loads choose from.
 const KEYS: u32 = 100_000;

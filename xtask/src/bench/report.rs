@@ -1,10 +1,9 @@
 //! What is told: a table for each measurement, and everything as JSON.
 
 use std::fmt::Write as _;
-use std::fs;
 use std::process::Command;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use hdrhistogram::Histogram;
 use serde::Serialize;

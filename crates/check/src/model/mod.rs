@@ -8,11 +8,10 @@ mod transactions;
 use std::fmt::Debug;
 use std::hash::Hash;
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-
 pub use counter::{Counter, CounterInput, CounterOutput};
 pub use register::{Register, RegisterInput, RegisterOutput};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 pub use strings::{Strings, StringsInput, StringsOutput};
 pub use transactions::{Step, Transactions};
 

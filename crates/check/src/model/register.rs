@@ -54,7 +54,8 @@ impl Model for Register {
         input: &RegisterInput,
         output: Option<&RegisterOutput>,
     ) -> Option<Self::State> {
-        use {RegisterInput as In, RegisterOutput as Out};
+        use RegisterInput as In;
+        use RegisterOutput as Out;
         match (input, output) {
             (In::Read, Some(Out::Value(value))) => (value == state).then(|| state.clone()),
             (In::Read, None) => Some(state.clone()),

@@ -78,7 +78,8 @@ impl Model for Strings {
         input: &StringsInput,
         output: Option<&StringsOutput>,
     ) -> Option<Self::State> {
-        use {StringsInput as In, StringsOutput as Out};
+        use StringsInput as In;
+        use StringsOutput as Out;
         match (input, output) {
             (In::Get, Some(Out::Value(value))) => {
                 (value.as_ref().map(Text::fingerprint) == *state).then_some(*state)

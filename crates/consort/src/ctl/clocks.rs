@@ -1,6 +1,6 @@
 //! The clock skew alarms of `consort ctl status`.
 
-use crate::status::Status;
+use consort_client::status::Status;
 
 /// Names the nodes whose wall clocks are off. If the nodes cannot tell which those are, reports the skew alone.
 pub(super) fn alarms<'a>(statuses: impl Iterator<Item = &'a Status>) -> Vec<String> {

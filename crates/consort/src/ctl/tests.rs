@@ -1,7 +1,8 @@
 //! What `ctl status` makes of the nodes' answers.
 
+use consort_client::status::Node;
+
 use super::*;
-use crate::status::Node;
 
 fn replica(role: &str, term: u64, applied: u64, digest: &str) -> Replica {
     Replica {
@@ -202,7 +203,11 @@ fn moves_are_waited_for_over_the_moments_between_them() {
         let mut asked = 0;
         while stream.read(&mut [0; 1000]).is_ok_and(|length| length > 0) {
             let mut reply = bytes::BytesMut::new();
-            resp::encode(&replies.next().expect("there are more"), resp::Protocol::Resp3, &mut reply);
+            consort_resp::encode(
+                &replies.next().expect("there are more"),
+                consort_resp::Protocol::Resp3,
+                &mut reply,
+            );
             stream.write_all(&reply).expect("it listens");
             asked += 1;
         }
@@ -228,7 +233,8 @@ fn an_incomplete_copy_is_an_alarm_whichever_node_reports_it() {
         Report::put_together("n1", &all[0], answers).alarms
     };
     assert_eq!(alarms(&all), [""; 0]);
-    let pending = crate::status::Move { of: "the keyspace 'm:'".into(), incomplete: vec!["n3".into()] };
+    let pending =
+        consort_client::status::Move { of: "the keyspace 'm:'".into(), incomplete: vec!["n3".into()] };
     all[2].moves = Some(vec![pending]);
     assert_eq!(alarms(&all), ["node n3 has an incomplete copy of the keyspace 'm:'"]);
     all[2].moves = None;

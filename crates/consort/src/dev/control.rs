@@ -14,14 +14,14 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use resp::Value;
+use consort_client::connection::{Connection, Login};
+use consort_resp::Value;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
 use super::layout::Layout;
 use super::watch::{State, Watch};
-use crate::ask::{Connection, Login};
 
 /// How long a node may take to obey.
 const LIMIT: Duration = Duration::from_millis(1000);

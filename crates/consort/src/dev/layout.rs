@@ -14,12 +14,12 @@ use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
+use consort_client::connection::Login;
+use consort_server::FolderLock;
+use consort_server::config::{Sources, load};
 use serde::Serialize;
-use server::FolderLock;
-use server::config::{Sources, load};
 
 use super::watch::Watch;
-use crate::ask::Login;
 
 /// A node of the local cluster.
 #[derive(Clone, Debug)]
@@ -258,7 +258,7 @@ fn configuration(
         let (field, value) = setting.split_once('=').ok_or_else(|| {
             format!(
                 "--set is \"{}\"; accepted: field=value, such as partitions=24",
-                server::config::redact::value(setting)
+                consort_resp::redact::value(setting)
             )
         })?;
         let _ = writeln!(text, "{} = {}", field.trim(), toml_text(value));

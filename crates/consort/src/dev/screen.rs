@@ -2,11 +2,11 @@
 
 use std::io::Write;
 
-use resp::Printable;
+use consort_resp::Printable;
 
 use super::layout::{Layout, NodeLayout};
 use super::watch::{Seen, State, Watch};
-use crate::table;
+use crate::ctl::table;
 
 /// Standard output.
 #[derive(Debug)]

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use resp::Value;
+use consort_client::connection::{Connection, Login};
+use consort_client::status::Status;
+use consort_resp::Value;
 
 use super::children::{Children, Fate};
 use super::layout::Layout;
-use crate::ask::{Connection, Login};
-use crate::status::Status;
 
 /// How long a node may take to answer before it counts as silent.
 const LIMIT: Duration = Duration::from_millis(1000);

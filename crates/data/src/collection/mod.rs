@@ -27,10 +27,9 @@ pub(crate) mod score;
 pub mod stream;
 mod tree;
 
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
-
 pub(crate) use block::Element;
 pub(crate) use tree::{Order, Tree};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::table::{Digest, Malformed};
 

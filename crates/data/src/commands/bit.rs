@@ -1,7 +1,7 @@
 //! Strings as arrays of bits, the highest bit of a byte first: `SETBIT`, `GETBIT`, `BITCOUNT`, `BITPOS`.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{clamp_range, integer, is_upside_down, is_word};
 use crate::context::Context;

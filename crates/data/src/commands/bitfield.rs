@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{integer, is_word};
 use crate::context::Context;
@@ -252,7 +252,7 @@ pub(crate) fn bitop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Va
     let longest = strings.iter().flatten().map(FoundString::len).max().unwrap_or(0) as usize;
     let lengths = strings.iter().map(|found| found.as_ref().map_or(0, FoundString::len) as usize);
     // Joining 16 bytes costs about as much as an element of a collection.
-    super::repeats::check(sources, lengths.clone().map(|length| length / 16))?;
+    super::repeated_keys::check(sources, lengths.clone().map(|length| length / 16))?;
     let shortest = lengths.min().unwrap_or(0);
     // Many may be long: none is copied but the first.
     let mut strings = strings.into_iter();

@@ -2,7 +2,7 @@
 //! tries again when one of the keys has changed, until the time is over.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use crate::collection::Kind;
 use crate::number::Decimal;

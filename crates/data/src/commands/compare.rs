@@ -1,7 +1,7 @@
 //! Strings that are looked at before something is done, so that no script is needed: the conditions of `SET`, and `DELEX`, `DELIFEQ`, `DIGEST`.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::is_word;

@@ -1,14 +1,14 @@
 //! `SIBLINGS`, `RESOLVE`, `CONFLICTS`: values that were written at the same time. `RIGHTS`: who may take from a counter.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{integer, is_word};
 use crate::collection::{Element as CollectionElement, Kind, score};
 use crate::context::Context;
+use crate::crdt::view::value_of;
+use crate::crdt::{Conflict, Dot, Element, Facet, HybridTime, MergedTable, Version, bounded};
 use crate::errors;
-use crate::merged::view::value_of;
-use crate::merged::{Conflict, Dot, Element, Facet, HybridTime, MergedTable, Version, bounded};
 use crate::view::Found;
 
 const NONE: Value = Value::Error(std::borrow::Cow::Borrowed(

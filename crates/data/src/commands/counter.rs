@@ -1,7 +1,7 @@
 //! `INCR`, `DECR`, `INCRBY`, `DECRBY`, `INCRBYFLOAT`. The mutation holds the sum, so that it may be applied again.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::integer;
 use crate::context::{Context, Increased};

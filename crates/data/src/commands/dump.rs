@@ -1,19 +1,19 @@
 //! `DUMP` and `RESTORE`: a key as bytes that Redis and Valkey understand, and back.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{hyperloglog, integer, is_word, list};
 use crate::context::Context;
-use crate::dump::{self, Restored};
-use crate::errors;
+use crate::rdb::Restored;
 use crate::view::{Found, FoundString};
+use crate::{errors, rdb};
 
 pub(crate) fn dump(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let Some(found) = context.find(&arguments[1]) else { return Ok(Value::Null) };
     let joined = hyperloglog::joined(context, &arguments[1], &found);
     let found = joined.as_ref().map_or(found, |joined| Found::String(FoundString::new(joined, None)));
-    Ok(Value::bulk(dump::write(&found)))
+    Ok(Value::bulk(rdb::write(&found)))
 }
 
 pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
@@ -27,7 +27,7 @@ pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
     if ttl_ms < 0 {
         return Err(errors::NEGATIVE_TTL);
     }
-    let restored = dump::read(bytes, &mut list::positions(context))?;
+    let restored = rdb::read(bytes, &mut list::positions(context))?;
     let start_ms = if options.is_absolute { context.ahead_ms } else { context.now_ms };
     let end_ms =
         ttl_ms.checked_add(start_ms as i64).ok_or_else(|| errors::invalid_expire_time(context.name))?;

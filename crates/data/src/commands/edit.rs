@@ -2,8 +2,8 @@
 //! [`Context`](crate::context::Context): a field that is given twice is new only once.
 
 use bytes::Bytes;
+use consort_resp::Value;
 use hashbrown::HashTable;
-use resp::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::collection::{Element, End, Kind, Order};

@@ -1,7 +1,7 @@
 //! When keys end: the `EXPIRE` and `TTL` families, and `PERSIST`.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{integer, is_word};
 use crate::context::Context;

@@ -1,7 +1,7 @@
 //! `SET`, `SETEX`, `PSETEX`, `GETEX`, `MSETEX`: strings with an expiry.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::compare::Comparison;
 use super::{bulk_or_null, integer, is_word};

@@ -1,7 +1,7 @@
 //! Hashes: `HSET` and its family.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 use smallvec::SmallVec;
 
 use super::edit::Edit;

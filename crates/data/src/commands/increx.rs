@@ -1,7 +1,7 @@
 //! `INCREX`: adds to a number within bounds, and says when its key ends, at once: what limits of requests are made of.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::expiring::{Expiry, Of};
 use super::{counter, is_word};

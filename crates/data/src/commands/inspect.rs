@@ -1,7 +1,7 @@
 //! How a key is held: `OBJECT` and `MEMORY`.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{integer, is_word};
 use crate::collection::Kind;

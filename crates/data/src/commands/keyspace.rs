@@ -1,7 +1,7 @@
 //! Keys whatever they hold: `DEL`, `EXISTS`, `TYPE`, `RENAME`, `COPY`, `DBSIZE`, `FLUSHALL`.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{hyperloglog, integer, is_word};
 use crate::context::Context;

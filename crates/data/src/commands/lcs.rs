@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{integer, is_word};
 use crate::context::Context;

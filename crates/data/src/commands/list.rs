@@ -2,7 +2,7 @@
 //! single try; the server tries again (see `blocking`).
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::edit::{Edit, keep};
 use super::{element_range, hexadecimal, integer, is_word};

@@ -39,9 +39,9 @@ pub(crate) mod inspect;
 pub(crate) mod keyspace;
 pub(crate) mod lcs;
 pub(crate) mod list;
-pub(crate) mod many;
+pub(crate) mod multi_key;
 mod random;
-mod repeats;
+mod repeated_keys;
 pub(crate) mod scan;
 pub(crate) mod set;
 pub(crate) mod sort;
@@ -50,7 +50,7 @@ pub(crate) mod stream;
 pub(crate) mod string;
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use crate::errors;
 use crate::number::parse_integer;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::is_word;
 use super::scan::spread;

@@ -5,7 +5,7 @@
 //! what holds for positions holds for cursors: everything before a cursor has been given out.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{integer, is_word};
 use crate::collection::{Element, Kind};

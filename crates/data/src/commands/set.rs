@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::edit::{Edit, keep, store};
 use super::random::{Draws, draws, draws_for_reply, shuffled};
-use super::repeats::distinct;
+use super::repeated_keys::distinct;
 use super::scan::element_scan;
 use super::{integer, is_word};
 use crate::collection::{Element, Kind};

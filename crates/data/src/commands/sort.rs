@@ -7,8 +7,8 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use bytes::Bytes;
+use consort_resp::Value;
 use memchr::memmem;
-use resp::Value;
 
 use super::edit::store;
 use super::{integer, is_word, list};

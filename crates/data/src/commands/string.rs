@@ -1,7 +1,7 @@
 //! `GET`, `SETNX`, `GETSET`, `GETDEL`, `APPEND`, `STRLEN`, `GETRANGE`, `SETRANGE`.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{bulk_or_null, clamp_range, integer, is_upside_down};
 use crate::context::Context;

@@ -1,7 +1,7 @@
 //! What the Redis that the other tests compare with does not know: by the documentation of later ones, and of Valkey.
 
 use bytes::{Bytes, BytesMut};
-use resp::Protocol;
+use consort_resp::Protocol;
 
 use crate::{Command, Mutation, Pending, Stamp, Table, View, prepare};
 
@@ -19,7 +19,7 @@ fn expect(lines: &[(&str, &str)]) {
         let apply = |mutation: &Mutation| table.apply(mutation).expect("well formed");
         prepared.mutation.iter().for_each(apply);
         let mut sent = BytesMut::new();
-        resp::encode(&prepared.reply, Protocol::Resp2, &mut sent);
+        consort_resp::encode(&prepared.reply, Protocol::Resp2, &mut sent);
         let reply = String::from_utf8_lossy(&sent).trim_end().replace("\r\n", " ");
         assert_eq!(reply, *expected, "{line}");
     }

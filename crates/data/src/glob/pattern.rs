@@ -5,8 +5,8 @@
 
 use std::cell::OnceCell;
 
+use consort_resp::Value;
 use memchr::memmem::Finder;
-use resp::Value;
 
 use super::{read_class, steps};
 

@@ -4,14 +4,14 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use consort_resp::{DOUBLE_BYTES, Value, format_double};
 use mlua::{Lua, Variadic};
-use resp::{DOUBLE_BYTES, Value, format_double};
 
+use super::envelope::Sent;
 use super::meter::Meter;
-use super::sent::Sent;
 use super::{MOST_BYTES, convert};
-use crate::command::{Kind, access};
 use crate::prepare::Together;
+use crate::registry::{Kind, access};
 use crate::route::{self, Home};
 use crate::{Command, errors};
 

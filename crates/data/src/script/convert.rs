@@ -2,8 +2,8 @@
 //! and may answer in any case.
 
 use bytes::Bytes;
+use consort_resp::{DOUBLE_BYTES, Value, format_double};
 use mlua::Lua;
-use resp::{DOUBLE_BYTES, Value, format_double};
 
 use super::meter::Meter;
 use crate::context::UNMEASURED_BYTES;

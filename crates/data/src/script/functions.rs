@@ -3,8 +3,8 @@
 //! A library is a text, and that is all that is kept of it. It is read anew for each call: what a function leaves in the library's variables is gone with it, since
 //! no other replica would know it.
 
+use consort_resp::Value;
 use mlua::{LuaString, Table};
-use resp::Value;
 
 use super::{Engine, Failure, LONGEST, convert, failure_of, with_engine};
 

@@ -1,7 +1,8 @@
 //! `cjson`: JSON as the module of that name reads and writes it.
 
-use super::meter::Meter;
 use mlua::{Lua, Value};
+
+use super::meter::Meter;
 
 /// How deep arrays and objects may lie in each other, whatever a script asks for.
 const DEEPEST: usize = 100;

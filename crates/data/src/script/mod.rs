@@ -12,6 +12,7 @@
 
 mod call;
 mod convert;
+mod envelope;
 pub mod functions;
 mod json;
 mod library;
@@ -20,7 +21,6 @@ mod msgpack;
 mod packed;
 mod pattern;
 mod random;
-mod sent;
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -28,22 +28,20 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use call::{Caller, Given};
+use consort_resp::Value;
+pub use envelope::{KeyRule, Sent};
+use functions::FirstLine;
+pub use library::sha1_hex;
+use meter::Meter;
+pub use meter::lend;
 use mlua::chunk::ChunkMode;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Table, VmState};
-use resp::Value;
 use xxhash_rust::xxh3::xxh3_128;
 
-pub use library::sha1_hex;
-pub use meter::lend;
-pub use sent::{KeyRule, Sent};
-
-use crate::errors;
 use crate::number::parse_integer;
 use crate::prepare::Together;
-use crate::{Command, Stamp, View};
-use call::{Caller, Given};
-use functions::FirstLine;
-use meter::Meter;
+use crate::{Command, Stamp, View, errors};
 
 /// The most memory that scripts may take, with all that is kept from one to the next, and so the longest string.
 const MOST_BYTES: usize = 64 << 20;

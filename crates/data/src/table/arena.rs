@@ -3,10 +3,10 @@
 //! Chunks of one size leave no gaps in the allocator, whatever leaves grow and shrink, and growing copies nothing. A
 //! piece never crosses from one chunk to the next.
 
-use crate::table::touch::prefetch;
+use crate::table::prefetch::prefetch;
 
 /// The size of the pieces of memory in which a table holds its short entries: small beside a leaf, since the last one is half empty on average.
-pub const CHUNK_BYTES: usize = 4096;
+pub const CHUNK_BYTES: usize = consort_core::CHUNK_BYTES;
 
 #[derive(Debug, Default)]
 pub(super) struct Arena {

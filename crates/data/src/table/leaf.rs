@@ -10,7 +10,8 @@ use bytes::BufMut;
 
 use crate::entry::{APART, Entry, ValueRef};
 use crate::table::arena::Arena;
-use crate::table::{Position, Weight, apart::Apart};
+use crate::table::out_of_line::Apart;
+use crate::table::{Position, Weight};
 use crate::varint::{self, Reader};
 
 /// A leaf with more entries is split.

@@ -9,29 +9,29 @@
 //!
 //! Where to read next: `apply` (changes), `undo` (and back), `slice` (snapshots), `leaf`, and `entry` for the encoding of an entry.
 
-mod apart;
 mod apply;
 mod arena;
+mod batch_apply;
 mod directory;
 mod leaf;
+mod out_of_line;
+mod prefetch;
 mod slice;
-mod together;
-mod touch;
 mod undo;
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+pub use arena::CHUNK_BYTES;
 use bytes::Bytes;
+use directory::Directory;
+pub use prefetch::Hint;
+pub use slice::Cursor;
+pub use undo::Inverse;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use crate::entry::{Entry, ValueRef};
 use crate::slot::{SLOTS, key_slot};
-pub use arena::CHUNK_BYTES;
-use directory::Directory;
-pub use slice::Cursor;
-pub use touch::Hint;
-pub use undo::Inverse;
 
 /// Where a key stands in the order of its table: 14 bits of slot, then 50 bits of hash. One number serves as cursor for
 /// `SCAN`, for snapshots and for range comparisons, and stays valid whatever is inserted or removed meanwhile.

@@ -15,18 +15,18 @@ mod found;
 mod overlay;
 mod pending;
 
-use crate::entry::ValueRef;
-use crate::merged::view::{Scratch, facet_of, shown};
-use crate::merged::{Dot, Facet, MergedTable};
-use crate::route::Homes;
-use crate::slot::SLOTS;
-use crate::table::Table;
-
 pub use collection::FoundCollection;
 pub(crate) use collection::{Lots, Scored};
 pub use found::{Found, FoundString};
 use pending::Layer;
 pub use pending::Pending;
+
+use crate::crdt::view::{Scratch, facet_of, shown};
+use crate::crdt::{Dot, Facet, MergedTable};
+use crate::entry::ValueRef;
+use crate::route::Homes;
+use crate::slot::SLOTS;
+use crate::table::Table;
 
 /// All keys live in one keyspace, if nobody says otherwise.
 const ONE_KEYSPACE: &dyn Homes = &|_: u16| 0;
@@ -136,7 +136,5 @@ fn find_in<'v>(
     }
 }
 
-#[cfg(test)]
-mod effort_tests;
 #[cfg(test)]
 mod tests;

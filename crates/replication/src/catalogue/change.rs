@@ -3,19 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use data::{Command, MutationBuilder, Operation, Table, View, Watch};
+use consort_core::{NodeId, PartitionId, Watch};
+use consort_data::{Command, MutationBuilder, Operation, Table, View};
+use consort_raft::group::{Acknowledgement, Configuration, PrimaryReplica};
 
 use super::failover::{Target, failover};
 use super::{
-    Catalogue, Keyspace, Member, MemberState, Policy, Record, Report, Settings, libraries, readers, rebuilt,
-    upgrade,
+    Catalogue, Member, MemberState, Record, Report, Settings, libraries, read_replicas, rebuild, upgrade,
 };
-use crate::configuration::{Acknowledgement, Configuration, PrimaryReplica};
-use crate::consistency::Consistency;
-use crate::contract::Call;
-use crate::placement::{PartitionPlacement, Placement, Reader, Split};
-use crate::primaries::{Leaderless, Level, MultiPrimary, Primaries, Replicas};
-use crate::{NodeId, PartitionId, Version};
+use crate::model::consistency::Consistency;
+use crate::model::placement::{PartitionPlacement, Placement, Reader, Split};
+use crate::model::policy::{Keyspace, Policy};
+use crate::model::replica_set::{Leaderless, Level, MultiPrimary, Primaries, Replicas};
+use crate::model::request::Call;
+use crate::model::version::Version;
 
 /// A change of the catalogue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -158,7 +159,7 @@ const LONGEST_NAME: usize = 256;
 /// The most members.
 const MOST_MEMBERS: usize = 10_000;
 /// The most partitions: one for each slot.
-const MOST_PARTITIONS: u32 = data::slot::SLOTS as u32;
+const MOST_PARTITIONS: u32 = consort_data::slot::SLOTS as u32;
 
 impl Change {
     /// The catalogue that `before` becomes, and which of its records differ. Nothing differs: it is so already.
@@ -313,7 +314,7 @@ impl Change {
                 Ok(())
             }
             Change::Finalize { to, supported } => upgrade::finalize(catalogue, touched, *to, supported),
-            Change::Readers(decided) => readers::set(catalogue, touched, decided),
+            Change::Readers(decided) => read_replicas::set(catalogue, touched, decided),
             Change::CreateKeyspace { prefix, policy, read } => {
                 create_keyspace(catalogue, touched, prefix, policy)?;
                 set_read(catalogue, touched, prefix, policy, *read)
@@ -407,7 +408,7 @@ fn fingerprint_of_epoch(catalogue: &Catalogue) -> u128 {
             table.apply(&mutation).expect("an own mutation is well formed");
         }
     }
-    data::fingerprint(&key, &View::new(&table, None, 0))
+    consort_data::fingerprint(&key, &View::new(&table, None, 0))
 }
 
 fn edit_member<'a>(
@@ -448,7 +449,7 @@ fn users(
 }
 
 fn of_keyspace(prefix: &[u8], Refusal(reason): Refusal) -> Refusal {
-    Refusal(format!("the keyspace '{}': {reason}", resp::Escaped(prefix)))
+    Refusal(format!("the keyspace '{}': {reason}", consort_resp::Escaped(prefix)))
 }
 
 /// Are there enough nodes for the copies that there are to be? One that is silent cannot take any.
@@ -496,7 +497,7 @@ fn join(
     }
     let mut member = member.clone();
     if let Some(old) = replaces {
-        rebuilt::take_place_of(catalogue, touched, old, (node, &mut member))?;
+        rebuild::take_place_of(catalogue, touched, old, (node, &mut member))?;
     }
     if let Some((other, _)) = catalogue.member_named(&member.name) {
         return refuse(format!("the name '{}' is that of node {:016x}", member.name, other.0));
@@ -890,5 +891,5 @@ fn configure(
 }
 
 pub(super) fn no_keyspace(prefix: &Bytes) -> Result<(), Refusal> {
-    refuse(format!("there is no keyspace of the prefix '{}'", resp::Escaped(prefix)))
+    refuse(format!("there is no keyspace of the prefix '{}'", consort_resp::Escaped(prefix)))
 }

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use consort_core::{NodeId, PartitionId};
+use consort_raft::group::Configuration;
 
 use super::change::{no_keyspace, refuse};
 use super::{Catalogue, Record, Refusal};
-use crate::configuration::Configuration;
-use crate::{NodeId, PartitionId};
 
 /// Who is to be primary of the groups of a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,9 +118,11 @@ fn appoint_by_force(group: &mut Configuration, node: NodeId, lives: impl Fn(&Nod
 
 #[cfg(test)]
 mod tests {
+    use consort_raft::group::{Acknowledgement, PrimaryReplica};
+
     use super::*;
-    use crate::catalogue::{Change, Member, MemberState, Policy, Settings};
-    use crate::configuration::{Acknowledgement, PrimaryReplica};
+    use crate::catalogue::{Change, Member, MemberState, Settings};
+    use crate::model::policy::Policy;
 
     const GROUP: PartitionId = PartitionId(1 << 16);
     const ONE: NodeId = NodeId(1);

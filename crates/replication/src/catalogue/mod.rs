@@ -19,16 +19,15 @@
 //! [`plan`] says where partitions ought to be, [`steward`] what is to be changed next.
 
 mod change;
+mod controller;
 mod copies;
 mod explain;
 mod failover;
-mod keyspace;
 mod libraries;
 pub mod plan;
-mod readers;
-mod rebuilt;
+mod read_replicas;
+mod rebuild;
 mod record;
-mod steward;
 #[cfg(test)]
 mod tests;
 mod upgrade;
@@ -36,26 +35,23 @@ mod upgrade;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use data::slot::SLOTS;
-use serde::{Deserialize, Serialize};
-
 pub use change::{Change, Refusal, unchanged};
+use consort_core::{NodeId, PartitionId};
+use consort_data::slot::SLOTS;
+use consort_raft::group::{Configuration, Group};
+pub use controller::{HEARD_LATELY, Situation, next_change};
 pub use copies::Move;
 pub use explain::{Answer, Answers, Explained, Fault, Side, explain, explain_with_leaders};
 pub use failover::Target;
-pub use keyspace::{Keyspace, Policy, StrategyKind};
 pub use libraries::check_libraries;
 pub use record::{Record, Unreadable, epoch_of, load, read_epoch};
-pub use steward::{HEARD_LATELY, Situation, next_change};
+use serde::{Deserialize, Serialize};
 
-use crate::configuration::{Configuration, Group};
-use crate::consistency::Consistency;
-use crate::placement::{PartitionPlacement, Reader, Split};
-use crate::primaries::Primaries;
-use crate::{NodeId, PartitionId, Placement, Version};
-
-/// The partition that holds the catalogue.
-pub const CATALOGUE: PartitionId = PartitionId(u32::MAX);
+use crate::model::consistency::Consistency;
+use crate::model::placement::{PartitionPlacement, Placement, Reader, Split};
+pub use crate::model::policy::{Keyspace, Policy, StrategyKind};
+use crate::model::replica_set::Primaries;
+use crate::model::version::Version;
 
 /// The most nodes that vote on the catalogue.
 pub const CATALOGUE_VOTERS: usize = 5;
@@ -302,6 +298,6 @@ impl Catalogue {
 
     /// The keyspace of a key: that of the longest prefix. The empty prefix is always there in a catalogue that is.
     pub fn keyspace_of(&self, key: &[u8]) -> Option<(&Bytes, &Keyspace)> {
-        crate::placement::longest_prefix(&self.keyspaces, key)
+        crate::model::placement::longest_prefix(&self.keyspaces, key)
     }
 }

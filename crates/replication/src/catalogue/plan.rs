@@ -10,9 +10,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use consort_core::NodeId;
+
 use super::{CATALOGUE_VOTERS, Catalogue, Member, MemberState};
-use crate::NodeId;
-use crate::primaries::Replicas;
+use crate::model::replica_set::Replicas;
 
 /// For each partition, in order: the nodes that ought to hold it, the preferred leader first.
 pub fn plan(catalogue: &Catalogue) -> Vec<Vec<NodeId>> {

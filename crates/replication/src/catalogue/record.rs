@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use data::{Table, ValueRef};
+use consort_core::{NodeId, PartitionId};
+use consort_data::{Table, ValueRef};
+use consort_raft::group::Configuration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Catalogue, Keyspace, Member, PartitionPlacement, Policy};
-use crate::configuration::Configuration;
-use crate::consistency::Consistency;
-use crate::{NodeId, PartitionId, Version};
+use super::{Catalogue, Member};
+use crate::model::consistency::Consistency;
+use crate::model::placement::PartitionPlacement;
+use crate::model::policy::{Keyspace, Policy};
+use crate::model::version::Version;
 
 /// The version byte of all values.
 const VERSION: u8 = 1;
@@ -75,9 +78,9 @@ impl Record {
         match self {
             Epoch | Settings | Voters | Member(_) | Removed(_) | Keyspace(_) | Read(_) | User(_)
             | Library(_) | Partition(_) | PartitionsWanted | Split | Parents | Group(_)
-            | KeyspacesNumbered | Told | Primaries(_) | Readers(_) => crate::Version::V1,
-            Passwords => crate::Version::V2,
-            Version => crate::Version::V2,
+            | KeyspacesNumbered | Told | Primaries(_) | Readers(_) => crate::model::version::Version::V1,
+            Passwords => crate::model::version::Version::V2,
+            Version => crate::model::version::Version::V2,
         }
     }
 

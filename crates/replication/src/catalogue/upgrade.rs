@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use consort_core::NodeId;
+
 use super::change::refuse;
 use super::{Catalogue, Record, Refusal};
-use crate::{NodeId, Version};
+use crate::model::version::Version;
 
 /// Activates `to`, given the newest version that each member has reported.
 ///

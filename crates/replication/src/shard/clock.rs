@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use consort_core::{CATALOGUE, Now, PartitionId};
+
 use super::Shard;
-use super::strategy::Strategy;
-use crate::PartitionId;
-use crate::catalogue::CATALOGUE;
-use crate::cluster_clock::{ClockStatus, TOLERANCE_MS};
-use crate::merged::clock::WallOfMost;
-use crate::time::Now;
+use super::replica::Strategy;
+use crate::causal::hlc::WallOfMost;
+use crate::model::cluster_clock::{ClockStatus, TOLERANCE_MS};
 
 impl Shard {
     /// Replaces the local wall clock with cluster time. Replicas see no other.
@@ -66,7 +65,7 @@ impl Shard {
 
     fn trusts_own_clock(&self) -> bool {
         #[cfg(any(test, feature = "planted-bugs"))]
-        return self.options.raft.planted == Some(crate::ordered::raft::Bug::OwnClockTrusted);
+        return self.options.raft.planted == Some(consort_raft::Bug::OwnClockTrusted);
         #[cfg(not(any(test, feature = "planted-bugs")))]
         false
     }

@@ -1,10 +1,10 @@
 //! The end of a batch of inputs: each replica that it has touched says what came of it, and all of that goes out together.
 
+use consort_core::{CATALOGUE, Now};
+use consort_raft::Hold;
+
 use super::Shard;
-use crate::catalogue::CATALOGUE;
 use crate::contract::Output;
-use crate::ordered::raft::Hold;
-use crate::time::Now;
 
 impl Shard {
     /// Ends a batch of inputs: gives out what is to be sent and persisted for all of them.

@@ -3,14 +3,15 @@
 
 use std::time::Duration;
 
+use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time};
+use consort_raft::group::{Ask, Wish};
+
 use super::{Recovered, Shard};
-use crate::catalogue::CATALOGUE;
-use crate::configuration::{Ask, Wish};
-use crate::merged::causal::Message;
-use crate::merged::hints::{self, Hints};
-use crate::primaries::Primaries;
-use crate::time::{Now, Time};
-use crate::{NodeId, PartitionId, Placement};
+use crate::causal::Message;
+use crate::merged::leaderless::hints;
+use crate::merged::leaderless::hints::Hints;
+use crate::model::placement::Placement;
+use crate::model::replica_set::Primaries;
 
 /// How often a node that is to go says that it holds nothing for others.
 const RELEASE_EVERY: Duration = Duration::from_millis(500);

@@ -7,58 +7,55 @@
 //!
 //! A strategy is a variant of [`Strategy`], chosen in one place ([`Shard::new`]); nothing else here asks which one it is.
 
-mod anticipation;
-pub(crate) mod balance;
-pub(crate) mod call;
 mod clock;
+mod commit_delay;
 mod finish;
 mod forward;
-mod gather;
-mod governed;
-mod heat;
+mod group_commit;
 mod hints;
-pub mod lost;
-#[cfg(test)]
-mod merged_tests;
-pub(crate) mod outbox;
-mod peers;
-mod primaries;
+mod liveness;
+pub mod lost_writes;
+pub(crate) mod read_balancer;
+mod read_load;
 mod reads;
-mod recovered;
+mod reconcile;
+mod replica;
+mod replica_sets;
 mod splits;
-mod strategy;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use data::Table;
-
-use crate::catalogue::Catalogue;
-use crate::cluster_clock::{ClusterClock, OWN_CLOCK_AFTER};
-use crate::configuration::Group;
-use crate::consistency::{Consistency, Seen};
-use crate::contract::{Input, Lost, Output, Reply, Request, Telling};
-use crate::histogram::Histogram;
-use crate::ordered::raft;
-use crate::time::{Now, Time};
-use crate::wire::Message;
-use crate::{NodeId, PartitionId, Placement};
+use consort_core::histogram::Histogram;
+use consort_core::{Lost, NodeId, Now, PartitionId, Time};
+use consort_data::Table;
+use consort_raft as raft;
+use consort_raft::group::Group;
 
 use self::forward::Forwards;
-use self::gather::Gather;
-use self::governed::{Governed, nodes_of, place_of};
-use self::heat::Heat;
-use self::lost::LostWrites;
-use self::outbox::{Gate, Outbox, Requester, Wishes, Work, is_read};
-use self::peers::{Heard, Peers};
+use self::group_commit::Gather;
+use self::liveness::{Heard, Peers};
+use self::lost_writes::LostWrites;
+use self::read_load::Heat;
+use self::reconcile::{Governed, nodes_of, place_of};
+use self::replica::Strategy;
 use self::splits::Nursery;
-use self::strategy::Strategy;
-use crate::merged::clock::WallOfMost;
-use crate::merged::hints::{Hints, HintsStatus};
-
-pub use self::recovered::{Content, Recovered};
+use crate::catalogue::Catalogue;
+use crate::causal::hlc::WallOfMost;
+use crate::contract::event::Telling;
+use crate::contract::outbox::{Gate, Outbox, Requester, Wishes, Work, is_read};
+pub use crate::contract::recovered::{Content, Recovered};
+use crate::contract::wire::Message;
+use crate::contract::{Input, Output};
+use crate::merged::leaderless::hints::{Hints, HintsStatus};
+use crate::model::cluster_clock::{ClusterClock, OWN_CLOCK_AFTER};
+use crate::model::consistency::{Consistency, Seen};
+use crate::model::placement::Placement;
+use crate::model::request::{Reply, Request};
 
 /// How often requests that wait for other nodes are looked through for those past their deadline.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
@@ -115,7 +112,7 @@ pub struct Options {
     pub announce_applied: bool,
     /// A fault built in on purpose in replicas of `multi-primary` keyspaces.
     #[cfg(any(test, feature = "planted-bugs"))]
-    pub planted: Option<crate::merged::causal::Bug>,
+    pub planted: Option<crate::causal::Bug>,
     /// The catalogue that the cluster begins with, if this node is one of its founders.
     pub founding: Option<Arc<Catalogue>>,
 }
@@ -162,7 +159,7 @@ pub struct Shard {
     placement: Arc<Placement>,
     replicas: BTreeMap<PartitionId, Strategy>,
     /// Those of keyspaces that take writes on all of them.
-    primaries: BTreeMap<PartitionId, crate::merged::replica::Replica>,
+    primaries: BTreeMap<PartitionId, crate::merged::Replica>,
     /// What is held for members of groups, by the numbers under which it is stored.
     hints: BTreeMap<PartitionId, Hints>,
     clock: ClusterClock,
@@ -200,7 +197,7 @@ pub struct PartitionStatus {
     /// The partition.
     pub partition: PartitionId,
     /// The part this node plays in it.
-    pub role: crate::contract::Role,
+    pub role: consort_core::Role,
     /// The term.
     pub term: u64,
     /// The leader, as far as known.
@@ -810,7 +807,7 @@ impl Shard {
 
     /// The state of each partition.
     pub fn status(&self) -> Vec<PartitionStatus> {
-        let primaries = self.primaries.values().map(crate::merged::replica::Replica::status);
+        let primaries = self.primaries.values().map(crate::merged::Replica::status);
         self.replicas.values().map(Strategy::status).chain(primaries).collect()
     }
 
@@ -825,7 +822,7 @@ impl Shard {
     }
 
     /// The mutations that are held durably for members of a group.
-    pub fn hinted(&self, group: PartitionId) -> Vec<data::merged::Dot> {
+    pub fn hinted(&self, group: PartitionId) -> Vec<consort_data::crdt::Dot> {
         self.hints.get(&group.of_hints()).map(|hints| hints.dots().collect()).unwrap_or_default()
     }
 
@@ -850,7 +847,7 @@ impl Shard {
     }
 
     /// The replica here of a keyspace that takes writes on all of them.
-    pub fn causal(&self, partition: PartitionId) -> Option<&crate::merged::causal::Causal> {
+    pub fn causal(&self, partition: PartitionId) -> Option<&crate::causal::Causal> {
         self.primaries.get(&partition)?.causal()
     }
 

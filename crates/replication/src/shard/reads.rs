@@ -4,14 +4,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::balance::{Loads, keep_near};
+use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time};
+
+use super::read_balancer::{Loads, keep_near};
 use super::{SWEEP_INTERVAL, Shard, Strategy, nodes_of};
-use crate::catalogue::{CATALOGUE, HEARD_LATELY};
-use crate::consistency::Seen;
-use crate::contract::Call;
-use crate::shard::outbox::{Wishes, has_reads};
-use crate::time::{Now, Time};
-use crate::{NodeId, PartitionId, Placement};
+use crate::catalogue::HEARD_LATELY;
+use crate::contract::outbox::{Wishes, has_reads};
+use crate::model::consistency::Seen;
+use crate::model::placement::Placement;
+use crate::model::request::Call;
 
 /// Where those that could serve have been silent for longer than this, nothing is waited for but a moment.
 const HOPELESS_AFTER: Duration = Duration::from_secs(3);
@@ -120,7 +121,7 @@ impl Shard {
         let slots = match (self.placement.groups.get(&partition), self.placement.get(partition)) {
             (Some(group), _) => (group.configuration.first_slot, group.configuration.last_slot),
             (None, Some(placed)) => (placed.first_slot, placed.last_slot),
-            (None, None) => (0, data::slot::SLOTS - 1),
+            (None, None) => (0, consort_data::slot::SLOTS - 1),
         };
         let is_gone = |node: &NodeId| silent.contains_key(node);
         let what = match (self.placement.groups.get(&partition), gone.len() * 2 >= replicas.len().max(1)) {

@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use data::Command;
-use replication::catalogue::{Catalogue, Change};
-use resp::Value;
+use consort_data::Command;
+use consort_replication::catalogue::{Catalogue, Change};
+use consort_resp::Value;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, Context, bulk, error, integer, lossy, map, parse_integer, simple, wrong_arity};
-use crate::acl::{self, DEFAULT, Denied, LogEntry, User, Users};
-use crate::clock::{monotonic_ms, wall_clock_ms};
-use crate::session::Session;
+use crate::base::clock::{monotonic_ms, wall_clock_ms};
+use crate::state::acl;
+use crate::state::acl::{DEFAULT, Denied, LogEntry, User, Users};
+use crate::state::session::Session;
 
 pub(super) const ACL: Container = Container {
     name: "acl",
@@ -138,7 +139,7 @@ fn check_pattern(rule: &[u8]) -> Result<(), String> {
         [b'%', rest @ ..] => rest.splitn(2, |byte| *byte == b'~').nth(1).unwrap_or_default(),
         _ => return Ok(()),
     };
-    match data::glob::Pattern::parse(pattern) {
+    match consort_data::glob::Pattern::parse(pattern) {
         Err(Value::Error(reason)) => Err(reason.trim_start_matches("ERR ").to_owned()),
         _ => Ok(()),
     }
@@ -276,7 +277,7 @@ fn generate(call: &mut Call<'_>) -> Action {
     };
     let digits = bits.div_ceil(4);
     let mut bytes = vec![0; digits.div_ceil(2)];
-    crate::random::fill(&mut bytes);
+    crate::base::random::fill(&mut bytes);
     let mut password: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     password.truncate(digits);
     bulk(password).into()

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use replication::consistency::{Consistency, LONGEST_BOUND_MS};
-use replication::primaries::{Level, Quorum};
-use resp::Value;
+use consort_replication::model::consistency::{Consistency, LONGEST_BOUND_MS};
+use consort_replication::model::replica_set::{Level, Quorum};
+use consort_resp::Value;
 
 use super::subcommand::{Container, row};
 use super::{
     Action, Call, bulk, error, integer, lossy, not_an_integer, parse_integer, syntax_error, text, tracking,
 };
-use crate::clients::{Client, Unblock};
-use crate::clock::monotonic_ms;
-use crate::session::ReplyMode;
+use crate::base::clock::monotonic_ms;
+use crate::state::clients::{Client, Unblock};
+use crate::state::session::ReplyMode;
 
 pub(super) const CLIENT: Container = Container {
     name: "client",
@@ -191,7 +191,10 @@ fn session(call: &mut Call<'_>) -> Action {
     match words {
         [word] if word.eq_ignore_ascii_case(b"token") => Action::SessionToken,
         [word, token] if word.eq_ignore_ascii_case(b"resume") => {
-            let Some(token) = crate::seen::parse(token, &crate::seen::key(&call.context.config)) else {
+            let Some(token) = crate::ops::session_token::parse(
+                token,
+                &crate::ops::session_token::key(&call.context.config),
+            ) else {
                 return error("ERR that is no token of CLIENT SESSION TOKEN in this cluster").into();
             };
             // Accepted even if this node lags: commands on keys are then refused until it has caught up.

@@ -1,15 +1,15 @@
 //! `CLUSTER`: what cluster clients ask to route commands by themselves. Slots are placed by Consort, so the orders by
 //! which Redis' operators place them are refused.
 
-use data::slot::{SLOTS, key_slot};
-use replication::{NodeId, PartitionId};
-use resp::Value;
+use consort_core::{NodeId, PartitionId};
+use consort_data::slot::{SLOTS, key_slot};
+use consort_resp::Value;
 
-use super::cluster_texts::{hexadecimal_id, line};
+use super::cluster_replies::{hexadecimal_id, line};
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, bulk, error, integer, lossy, map, not_an_integer, parse_integer, text};
-use crate::cluster::ClusterState;
 use crate::config::ScanScope;
+use crate::state::cluster_view::ClusterState;
 
 const BY_ITSELF: &str = "slots are placed and leaders elected by the cluster itself; see CONSORT HELP";
 
@@ -197,7 +197,7 @@ fn replicas(call: &mut Call<'_>) -> Action {
 fn links(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
     let peers = state.nodes.iter().filter(|node| node.alive && node.id != state.myself);
-    let link = |node: &crate::cluster::NodeView| {
+    let link = |node: &crate::state::cluster_view::NodeView| {
         map([
             ("direction", bulk("to")),
             ("node", bulk(hexadecimal_id(node.id))),

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use resp::{Protocol, Value};
+use consort_resp::{Protocol, Value};
 
 use super::{
     Action, Call, REDIS_VERSION, bulk, error, integer, map, not_an_integer, parse_integer, simple,
     syntax_error, wrong_arity,
 };
-use crate::acl::{DEFAULT, User};
-use crate::profile::Profile;
+use crate::config::profile::Profile;
+use crate::state::acl::{DEFAULT, User};
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 const NO_PASSWORD_YET: &str = "WRONGPASS this node does not know the cluster's password yet: set it in this \

@@ -1,11 +1,11 @@
 //! `CONSORT`: our own orders and questions. `consort ctl` and `consort dev` speak to nodes through it.
 
-use replication::catalogue::Catalogue;
-use replication::contract::{Admin, Role};
-use replication::placement::{PartitionPlacement, Reader, Split};
-use replication::shard::PartitionStatus;
-use replication::{NodeId, PartitionId};
-use resp::Value;
+use consort_core::{NodeId, PartitionId, Role};
+use consort_replication::catalogue::Catalogue;
+use consort_replication::model::placement::{PartitionPlacement, Reader, Split};
+use consort_replication::model::request::Admin;
+use consort_replication::shard::PartitionStatus;
+use consort_resp::Value;
 
 use super::connection::uptime_ms;
 use super::keyspace::keyspaces;
@@ -13,8 +13,8 @@ use super::node::{members, moving, no_catalogue, partitions_wanted};
 use super::process::process;
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Context, bulk, error, integer, lossy, map};
-use crate::cluster::{ClusterState, NodeView};
-use crate::keyspaces::Report;
+use crate::state::cluster_view::{ClusterState, NodeView};
+use crate::state::replication_lag::Report;
 
 pub(super) const CONSORT: Container = Container {
     name: "consort",
@@ -110,7 +110,7 @@ fn fault(call: &mut Call<'_>) -> Action {
         Err(error) => error.into(),
         Ok(_) if end > 2 => Value::OK.into(),
         Ok(_) => {
-            let row = |peer: NodeId, fault: &crate::faults::Fault| {
+            let row = |peer: NodeId, fault: &crate::state::link_faults::Fault| {
                 let name =
                     state.node(peer).map_or_else(|| format!("{:016x}", peer.0), |node| node.name.clone());
                 map([
@@ -242,8 +242,11 @@ fn status(call: &mut Call<'_>) -> Action {
         ("groups", Value::Array(state.groups.values().map(|status| group_entry(status, &state)).collect())),
         ("catalogue_epoch", integer(state.catalogue.as_ref().map_or(0, |catalogue| catalogue.epoch))),
         ("moves", moving(&state).unwrap_or(Value::Array(Vec::new()))),
-        ("moves_known", Value::Boolean(crate::copies::catalogue(&state).is_some())),
-        ("keyspaces", Value::Array(crate::keyspaces::reports(&state).iter().map(keyspace_entry).collect())),
+        ("moves_known", Value::Boolean(crate::state::copies::catalogue(&state).is_some())),
+        (
+            "keyspaces",
+            Value::Array(crate::state::replication_lag::reports(&state).iter().map(keyspace_entry).collect()),
+        ),
         ("counters", counters(context, &state)),
     ])
     .into()
@@ -343,7 +346,7 @@ fn counters(context: &Context, state: &ClusterState) -> Value {
         ("replies_unknown", integer(stats.replies_unknown.get())),
         ("replies_refused", integer(stats.replies_refused.get())),
         ("cluster_version", integer(state.placement.version.0)),
-        ("binary_version", integer(replication::Version::NEWEST.0)),
+        ("binary_version", integer(consort_replication::Version::NEWEST.0)),
         ("writes_lost", integer(stats.lost_writes.get())),
         ("digest_mismatches", integer(state.statuses().map(|status| status.digest_mismatches).sum::<u64>())),
     ])

@@ -1,7 +1,7 @@
 //! `MEMORY`, `SLOWLOG` and `LATENCY`, as far as there is something to say. Nothing is recorded for the latter two yet, so
 //! their lists are empty, as those of a Redis that records nothing.
 
-use resp::Value;
+use consort_resp::Value;
 
 use super::process::process;
 use super::subcommand::{Container, Subcommand};

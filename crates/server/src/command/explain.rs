@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use replication::NodeId;
-use replication::catalogue::{Answer, Catalogue, Explained, Fault, Side, explain_with_leaders};
-use resp::Value;
+use consort_core::NodeId;
+use consort_replication::catalogue::{Answer, Catalogue, Explained, Fault, Side, explain_with_leaders};
+use consort_resp::Value;
 
 use super::node::no_catalogue;
 use super::{Action, Call, bulk, error, integer, lossy};
-use crate::clock::monotonic_ms;
-use crate::cluster::ClusterState;
+use crate::base::clock::monotonic_ms;
+use crate::state::cluster_view::ClusterState;
 
 const SYNTAX: &str = "ERR syntax error: KEYSPACE EXPLAIN <prefix> [IF NODE <node> [<node> ...] FAILS | IF ZONE <zone> [<zone> ...] FAILS | IF <node or zone> [...] | <node or zone> [...] PARTED], with a | between the two sides";
 

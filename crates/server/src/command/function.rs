@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use data::glob;
-use data::script::functions::{Function, Library};
-use resp::Value;
+use consort_data::glob;
+use consort_data::script::functions::{Function, Library};
+use consort_resp::Value;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, integer, lossy, map, simple, wrong_arity};
-use crate::functions::{Edit, Policy};
+use crate::state::functions::{Edit, Policy};
 
 pub(super) const FUNCTION: Container = Container {
     name: "function",

@@ -3,18 +3,18 @@
 
 use std::fmt::{Display, Write as _};
 
-use replication::PartitionId;
-use replication::merged::hints::HintsStatus;
-use replication::shard::{MergedStatus, PartitionStatus};
+use consort_core::PartitionId;
+use consort_replication::merged::leaderless::hints::HintsStatus;
+use consort_replication::shard::{MergedStatus, PartitionStatus};
 
-use super::cluster_texts::hexadecimal_id;
+use super::cluster_replies::hexadecimal_id;
 use super::connection::uptime_ms;
 use super::process::{operating_system, process, total_memory};
 use super::{Action, Call, Context, REDIS_VERSION, text};
-use crate::channels::Space;
-use crate::cluster::ClusterState;
-use crate::export::Progress;
-use crate::keyspaces::Report;
+use crate::ops::export::Progress;
+use crate::state::cluster_view::ClusterState;
+use crate::state::pubsub::Space;
+use crate::state::replication_lag::Report;
 
 /// A section: its name in lower case, its title, and what writes its lines.
 type Section = (&'static str, &'static str, fn(&mut Lines, &Context, &ClusterState));
@@ -39,7 +39,7 @@ struct Lines(String);
 
 impl Lines {
     fn add(&mut self, name: &str, value: impl Display) {
-        let _ = write!(self.0, "{name}:{}\r\n", resp::Printable(&value.to_string()));
+        let _ = write!(self.0, "{name}:{}\r\n", consort_resp::Printable(&value.to_string()));
     }
 
     /// A number of bytes, and the same for people.
@@ -105,7 +105,7 @@ fn server(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("process_supervised", "no");
     lines.add("run_id", format!("{:016x}{:024x}", context.incarnation, state.myself.0));
     lines.add("tcp_port", context.config.listen_client.port);
-    lines.add("server_time_usec", crate::clock::wall_clock_ms() * 1000);
+    lines.add("server_time_usec", crate::base::clock::wall_clock_ms() * 1000);
     lines.add("uptime_in_seconds", seconds);
     lines.add("uptime_in_days", seconds / 86_400);
     lines.add("hz", 10);
@@ -118,7 +118,7 @@ fn server(lines: &mut Lines, context: &Context, state: &ClusterState) {
 
 fn clients(lines: &mut Lines, context: &Context, state: &ClusterState) {
     let all = context.clients.all();
-    let most = |bytes: &dyn Fn(&crate::clients::Client) -> usize| {
+    let most = |bytes: &dyn Fn(&crate::state::clients::Client) -> usize| {
         all.iter().map(|client| bytes(client)).max().unwrap_or(0)
     };
     lines.add("connected_clients", all.len());
@@ -273,7 +273,7 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("log_bytes_written", stats.log_bytes.get());
     lines.add("disk_full", u64::from(stats.full_logs.get() != 0));
     lines.add("cluster_version", state.placement.version);
-    lines.add("binary_version", replication::Version::NEWEST);
+    lines.add("binary_version", consort_replication::Version::NEWEST);
     let clock = state.clock();
     lines.add("clock_skew_alarm", u64::from(clock.alarm));
     lines.add("clock_skew_ms", clock.skew_ms);
@@ -317,7 +317,7 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     for number in 0..state.placement.partitions.len() {
         partition(lines, state, PartitionId(number as u32));
     }
-    for report in crate::keyspaces::reports(state) {
+    for report in crate::state::replication_lag::reports(state) {
         own_groups(lines, &report);
     }
     for status in state.groups.values() {
@@ -354,7 +354,7 @@ fn prefix_of(state: &ClusterState, number: u16) -> String {
 
 /// A name as the value in a row of `field=value,...`.
 fn field_value(name: &[u8]) -> String {
-    resp::Escaped(name).to_string().replace(',', "\\x2c").replace('=', "\\x3d")
+    consort_resp::Escaped(name).to_string().replace(',', "\\x2c").replace('=', "\\x3d")
 }
 
 /// A keyspace whose replicas all take writes, as the replica here sees it.

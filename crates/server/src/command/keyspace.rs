@@ -1,20 +1,23 @@
 //! `KEYSPACE`: how the keys of a prefix are replicated.
 
 use bytes::Bytes;
-use replication::PartitionId;
-use replication::catalogue::{Catalogue, Change, Keyspace, Policy, StrategyKind, Target};
-use replication::configuration::{Acknowledgement, PrimaryReplica};
-use replication::consistency::{Consistency, LONGEST_BOUND_MS};
-use replication::histogram::Histogram;
-use replication::primaries::{Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas};
-use resp::Value;
+use consort_core::PartitionId;
+use consort_core::histogram::Histogram;
+use consort_raft::group::{Acknowledgement, PrimaryReplica};
+use consort_replication::catalogue::{Catalogue, Change, Target};
+use consort_replication::model::consistency::{Consistency, LONGEST_BOUND_MS};
+use consort_replication::model::policy::{Keyspace, Policy, StrategyKind};
+use consort_replication::model::replica_set::{
+    Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas,
+};
+use consort_resp::Value;
 
 use super::node::{from_catalogue, no_catalogue};
 use super::prefix::{check_new, pattern_error};
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Made, bulk, error, integer, lossy};
-use crate::import::Source;
-use crate::lost::Verb;
+use crate::ops::import::Source;
+use crate::ops::lost_writes::Verb;
 
 pub(super) const KEYSPACE: Container = Container {
     name: "keyspace",

@@ -10,40 +10,42 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use data::Command;
-use replication::catalogue::{Catalogue, Change};
-use replication::contract::{Admin, Telling};
-use replication::{NodeId, PartitionId};
-use resp::Value;
+use consort_core::{NodeId, PartitionId};
+use consort_data::Command;
+use consort_replication::catalogue::{Catalogue, Change};
+use consort_replication::contract::event::Telling;
+use consort_replication::model::request::Admin;
+use consort_resp::Value;
 
-use crate::acl::{Denied, Users};
-use crate::channels::{self, Channels, Space};
-use crate::clients::Clients;
-use crate::cluster::ClusterView;
+use crate::base::stats::Stats;
 use crate::config::Config;
-use crate::faults::Faults;
-use crate::functions::{self, Functions};
-use crate::happened::Happened;
-use crate::scripts::Scripts;
-use crate::session::Session;
-use crate::settings::Settings;
-use crate::stats::Stats;
-use crate::tracking::Tracking;
+use crate::config::runtime::Settings;
+use crate::state::acl::{Denied, Users};
+use crate::state::availability::Happened;
+use crate::state::clients::Clients;
+use crate::state::cluster_view::ClusterView;
+use crate::state::functions;
+use crate::state::functions::Functions;
+use crate::state::link_faults::Faults;
+use crate::state::pubsub::{Channels, Space};
+use crate::state::scripts::Scripts;
+use crate::state::session::Session;
+use crate::state::tracking::Tracking;
 
 mod acl;
 mod client;
 mod cluster;
-mod cluster_texts;
-mod command_table;
+mod cluster_replies;
+mod config;
 mod connection;
 mod consort;
 mod diagnostics;
 pub(crate) mod explain;
 mod function;
 pub(crate) mod info;
+mod introspection;
 pub(crate) mod keyspace;
 mod node;
-mod parameters;
 pub(crate) mod prefix;
 mod process;
 mod pubsub;
@@ -52,7 +54,7 @@ mod subcommand;
 mod tracking;
 
 pub use acl::Edit;
-use cluster_texts::ClusterTexts;
+use cluster_replies::ClusterTexts;
 
 /// The version of Redis whose commands and texts these are, about: clients test it to know what they may use. redis-py and Jedis keep what they have
 /// read from 7.4 on.
@@ -78,7 +80,7 @@ pub struct Context {
     /// What became of keyspaces on this side.
     pub happened: Arc<Happened>,
     /// What this node takes over from elsewhere.
-    pub imports: Arc<crate::import::Imports>,
+    pub imports: Arc<crate::ops::import::Imports>,
     /// Who listens to what.
     pub channels: Arc<Channels>,
     /// What shards tell of keys.
@@ -117,7 +119,7 @@ impl Context {
             functions: Arc::default(),
             stats: Arc::default(),
             cluster,
-            started_ms: crate::clock::wall_clock_ms(),
+            started_ms: crate::base::clock::wall_clock_ms(),
             started: std::time::Instant::now(),
             incarnation,
             texts: Arc::default(),
@@ -131,7 +133,7 @@ impl Context {
         let before = self.users.version();
         self.users.follow(&catalogue.users);
         let published = catalogue.passwords.values().copied().collect();
-        crate::acl::passwords::update(self, |passwords| passwords.published = published);
+        crate::state::acl::passwords::update(self, |passwords| passwords.published = published);
         if self.users.version() != before {
             self.recheck_clients();
         }
@@ -141,7 +143,7 @@ impl Context {
     pub fn recheck_clients(&self) {
         for client in self.clients.all() {
             let user = self.users.find(&client.names().user);
-            let may_hear = |(space, name): channels::Name| {
+            let may_hear = |(space, name): crate::state::pubsub::Name| {
                 let arguments = [Bytes::from_static(space.words()[0].as_bytes()), name];
                 let command = Command::lookup(&arguments[0]).expect("it is a command");
                 match user.as_ref().map(|user| user.permits(command, &arguments)) {
@@ -194,9 +196,9 @@ pub enum Action {
     /// Other libraries of functions.
     Functions(functions::Edit),
     /// `NODE UPGRADE`: asks every member for its version.
-    Upgrade(crate::upgrade::Upgrade),
+    Upgrade(crate::ops::upgrade::Upgrade),
     /// Passes a change of the script cache on to the other nodes, then answers this.
-    Scripts(crate::scripts::exchange::Request, Value),
+    Scripts(crate::state::scripts::exchange::Request, Value),
     /// `CLIENT SESSION TOKEN`.
     SessionToken,
     /// `KEYSPACE LOST`: asks every node.
@@ -206,7 +208,7 @@ pub enum Action {
         /// Only what wrote this key.
         key: Option<bytes::Bytes>,
         /// What to do with it.
-        verb: crate::lost::Verb,
+        verb: crate::ops::lost_writes::Verb,
     },
     /// `KEYSPACE FAILOVER ... FORCE`: asks the node what its copies are worth.
     Force {
@@ -216,9 +218,9 @@ pub enum Action {
         node: NodeId,
     },
     /// `KEYSPACE IMPORT ... FROM`: the import is to be run.
-    Import(Arc<crate::import::Import>),
+    Import(Arc<crate::ops::import::Import>),
     /// `PSYNC`: the connection takes no more commands, and is given keys and their changes.
-    Export(crate::export::Follower),
+    Export(crate::ops::export::Follower),
     /// `CLUSTER COUNTKEYSINSLOT` (`limit` is `None`: answer the number) and `GETKEYSINSLOT` (answer up to so many keys),
     /// from this node's own replica; 0 or none if it has no replica of the slot.
     KeysInSlot {
@@ -303,8 +305,8 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("auth", connection::auth),
     ("client", client::client),
     ("cluster", cluster::cluster),
-    ("command", command_table::command),
-    ("config", parameters::config),
+    ("command", introspection::command),
+    ("config", config::config),
     ("consort", consort::consort),
     ("echo", connection::echo),
     ("function", function::function),
@@ -315,19 +317,19 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("memory", diagnostics::memory),
     ("node", node::node),
     ("ping", connection::ping),
-    ("psync", crate::export::psync),
+    ("psync", crate::ops::export::psync),
     ("pubsub", pubsub::pubsub),
     ("quit", connection::quit),
     ("readonly", connection::readonly),
     ("readwrite", connection::readwrite),
-    ("replconf", crate::export::replconf),
+    ("replconf", crate::ops::export::replconf),
     ("reset", connection::reset),
     ("role", connection::role),
     ("script", script::script),
     ("select", connection::select),
     ("shutdown", connection::shutdown),
     ("slowlog", diagnostics::slowlog),
-    ("sync", crate::export::psync),
+    ("sync", crate::ops::export::psync),
     ("time", connection::time),
 ];
 
@@ -337,7 +339,7 @@ const CONTAINERS: &[&subcommand::Container] = &[
     &acl::ACL,
     &client::CLIENT,
     &cluster::CLUSTER,
-    &command_table::COMMAND,
+    &introspection::COMMAND,
     &consort::CONSORT,
     &diagnostics::LATENCY,
     &diagnostics::MEMORY,
@@ -345,7 +347,7 @@ const CONTAINERS: &[&subcommand::Container] = &[
     &function::FUNCTION,
     &keyspace::KEYSPACE,
     &node::NODE,
-    &parameters::CONFIG,
+    &config::CONFIG,
     &pubsub::PUBSUB,
     &script::SCRIPT,
 ];
@@ -404,7 +406,7 @@ fn not_an_integer() -> Value {
 
 /// Bytes from a client as text for a message: no line breaks, no control characters, not too long.
 fn lossy(bytes: &[u8]) -> String {
-    resp::Escaped(&bytes[..bytes.len().min(128)]).to_string()
+    consort_resp::Escaped(&bytes[..bytes.len().min(128)]).to_string()
 }
 
 fn parse_integer(bytes: &[u8]) -> Option<i64> {

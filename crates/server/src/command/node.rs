@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use replication::catalogue::{Catalogue, Change, HEARD_LATELY, Member, MemberState, Move, Settings};
-use replication::{NodeId, PartitionId};
-use resp::Value;
+use consort_core::{NodeId, PartitionId};
+use consort_replication::catalogue::{Catalogue, Change, HEARD_LATELY, Member, MemberState, Move, Settings};
+use consort_resp::Value;
 
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Made, bulk, error, integer, lossy, map, parse_integer};
-use crate::cluster::ClusterState;
 use crate::config::MOST_WEIGHT;
 use crate::config::units::{parse_bytes, parse_duration};
-use crate::copies;
-use crate::upgrade::Upgrade;
+use crate::ops::upgrade::Upgrade;
+use crate::state::cluster_view::ClusterState;
+use crate::state::copies;
 
 pub(super) const NODE: Container = Container {
     name: "node",
@@ -332,7 +332,7 @@ pub(super) fn members(state: &ClusterState, catalogue: &Catalogue) -> Value {
 }
 
 fn entry(id: NodeId, member: &Member, state: &ClusterState, catalogue: &Catalogue) -> Value {
-    let of = |place: &dyn Fn(&&replication::placement::PartitionPlacement) -> bool| {
+    let of = |place: &dyn Fn(&&consort_replication::model::placement::PartitionPlacement) -> bool| {
         catalogue.partitions.iter().filter(|record| place(record)).count()
     };
     let holds = of(&|record| record.replicas.contains(&id));

@@ -1,7 +1,7 @@
 //! Catches glob patterns such as `user:*` where a command takes a literal key prefix.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{error, lossy};
 

@@ -1,11 +1,11 @@
 //! `PUBSUB`: who listens at this node.
 
-use data::glob::Pattern;
-use resp::Value;
+use consort_data::glob::Pattern;
+use consort_resp::Value;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, integer, wrong_arity};
-use crate::channels::Space;
+use crate::state::pubsub::Space;
 
 pub(super) const PUBSUB: Container = Container {
     name: "pubsub",

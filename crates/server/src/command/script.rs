@@ -1,11 +1,11 @@
 //! `SCRIPT`: the script cache, which the nodes share.
 
-use resp::Value;
+use consort_resp::Value;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, syntax_error};
-use crate::scripts::Origin;
-use crate::scripts::exchange::{self, Request};
+use crate::state::scripts::exchange::Request;
+use crate::state::scripts::{Origin, exchange};
 
 pub(super) const SCRIPT: Container = Container {
     name: "script",
@@ -40,7 +40,7 @@ fn flush(call: &mut Call<'_>) -> Action {
 
 fn load(call: &mut Call<'_>) -> Action {
     let text = &call.arguments[2];
-    if let Err(error) = data::script::check(text) {
+    if let Err(error) = consort_data::script::check(text) {
         return error.into();
     }
     let digest = call.context.scripts.learn(text, Origin::Load);

@@ -1,7 +1,7 @@
 //! Commands with subcommands: a table of rows, from which the choice, the check of arity, `HELP` and the list in
 //! `COMMAND INFO` follow.
 
-use resp::Value;
+use consort_resp::Value;
 
 use super::{Action, Call, error, lossy, simple, wrong_arity};
 

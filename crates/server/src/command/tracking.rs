@@ -1,10 +1,10 @@
 //! `CLIENT TRACKING` and what belongs to it: what a connection keeps of what it has read. Who is told of changes is [`crate::tracking`]'s matter.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{Action, Call, bulk, error, lossy, map, not_an_integer, parse_integer, syntax_error};
-use crate::tracking::{Keeps, Mode};
+use crate::state::tracking::{Keeps, Mode};
 
 /// Each write is compared with all prefixes of all clients.
 const MOST_PREFIXES: usize = 100;

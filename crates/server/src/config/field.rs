@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use replication::catalogue::HEARD_LATELY;
+use consort_replication::catalogue::HEARD_LATELY;
 
 use super::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 use super::{Address, Config, Redirect, ScanScope};
-use crate::profile::Profile;
+use crate::config::profile::Profile;
 
 /// One field.
 #[derive(Debug)]

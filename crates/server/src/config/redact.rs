@@ -3,31 +3,8 @@
 //! A secret may stand anywhere in a wrong configuration: unquoted, in a table or an array, in a URL given as
 //! an address, or in a string that lacks its closing quote.
 
-use resp::Printable;
-
-/// Stands in for text that is not shown.
-pub const HIDDEN: &str = "(not shown)";
-
-/// Whether a text mentions a setting that holds a secret.
-pub fn mentions_secret(text: &str) -> bool {
-    let text = text.to_ascii_lowercase();
-    ["passw", "requirepass", "secret"].iter().any(|word| text.contains(word))
-}
-
-/// A rejected value, without the credentials of a URL.
-pub fn value(text: &str) -> String {
-    match text.rsplit_once('@') {
-        _ if mentions_secret(text) => HIDDEN.into(),
-        Some((_, host)) => format!("{HIDDEN}@{}", Printable(host)),
-        None => Printable(text).to_string(),
-    }
-}
-
-/// A rejected name, up to where a value may begin.
-pub fn name(text: &str) -> &str {
-    let is_of_name = |character: char| character.is_alphanumeric() || "._-".contains(character);
-    text.split(|character| !is_of_name(character)).next().unwrap_or_default()
-}
+use consort_resp::Printable;
+pub(crate) use consort_resp::redact::{HIDDEN, name, value};
 
 /// A rejected TOML value. What could hold a secret is only named.
 pub(super) fn toml_value(found: &toml::Value) -> String {

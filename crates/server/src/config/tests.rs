@@ -1,6 +1,7 @@
 //! Messages of configuration errors, and that a printed configuration is read back to the same.
 
-use crate::config::{Address, Config, ConfigError, Loaded, Sources, field::FIELDS, load};
+use crate::config::field::FIELDS;
+use crate::config::{Address, Config, ConfigError, Loaded, Sources, load};
 
 const THREE: &str = r#"
 name = "n2"

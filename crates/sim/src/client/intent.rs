@@ -1,12 +1,12 @@
 //! What a client wants: the commands it sends for it and what it makes of the answers.
 
 use bytes::{Bytes, BytesMut};
-use replication::consistency::Consistency;
-use resp::Value;
+use consort_replication::model::consistency::Consistency;
+use consort_resp::Value;
 
+use crate::checks::register::Operation;
+use crate::checks::{History, Interval, counter, list, session};
 use crate::clock::MILLISECOND;
-use crate::history::register::Operation;
-use crate::history::{History, Interval, counter, list, session};
 use crate::oracle::Violation;
 
 /// One thing that a client wants done.

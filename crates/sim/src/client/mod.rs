@@ -8,16 +8,16 @@ pub mod intent;
 pub mod workload;
 
 use bytes::{Bytes, BytesMut};
-use replication::NodeId;
-use resp::{Limits, Value, ValueDecoder};
+use consort_core::NodeId;
+use consort_resp::{Limits, Value, ValueDecoder};
+use intent::{Intent, Outcome, Step, encode_request};
 
+use crate::checks::{History, Interval};
 use crate::clock::{MINUTE, SECOND, TrueTime};
 use crate::counters::Counters;
-use crate::history::{History, Interval};
 use crate::node::front::Memory;
 use crate::oracle::Violation;
 use crate::random::Random;
-use intent::{Intent, Outcome, Step, encode_request};
 
 /// After this long without a definite answer to a token, the client leaves it at unknown.
 const TOKEN_PATIENCE: TrueTime = 20 * SECOND;

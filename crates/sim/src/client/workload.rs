@@ -1,7 +1,7 @@
 //! What the clients of one simulation want, drawn at random: few keys at a time, so that clients collide, and new keys
 //! every few seconds, so that histories stay short and old keys have to survive what comes after.
 
-use replication::consistency::Consistency;
+use consort_replication::model::consistency::Consistency;
 use serde::{Deserialize, Serialize};
 
 use super::intent::{Intent, Step};
@@ -105,7 +105,7 @@ impl Workload {
             }
             3 => {
                 let key = name("l", random);
-                let element = format!("{unique}{}", crate::history::list::SEPARATOR);
+                let element = format!("{unique}{}", crate::checks::list::SEPARATOR);
                 if random.chance(700) {
                     Intent::Append { key, element, token }
                 } else {

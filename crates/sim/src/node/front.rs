@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use data::route::Gather;
-use data::{Command, Home, Homes, Route, Watch};
-use replication::configuration::Acknowledgement;
-use replication::consistency::{Consistency, Seen};
-use replication::contract::{Call, RequestId};
-use replication::{NodeId, Now, PartitionId, Placement, Reply, Request, Time};
-use resp::{Limits, Protocol, RequestDecoder, Value};
+use consort_core::{NodeId, Now, PartitionId, Time, Watch};
+use consort_data::route::Gather;
+use consort_data::{Command, Home, Homes, Route};
+use consort_raft::group::Acknowledgement;
+use consort_replication::model::consistency::{Consistency, Seen};
+use consort_replication::model::request::{Call, RequestId};
+use consort_replication::{Placement, Reply, Request};
+use consort_resp::{Limits, Protocol, RequestDecoder, Value};
 
 use crate::oracle::Violation;
 
@@ -383,7 +384,7 @@ impl Front {
         let Some(open) = self.connections.get_mut(&connection) else { return };
         let mut out = BytesMut::new();
         while let Some(answer) = open.slots.front_mut().and_then(|slot| slot.answer.take()) {
-            resp::encode(&answer, Protocol::Resp2, &mut out);
+            consort_resp::encode(&answer, Protocol::Resp2, &mut out);
             open.slots.pop_front();
             open.first += 1;
         }
@@ -531,7 +532,7 @@ fn routed(
 ) -> (Slot, Vec<Part>) {
     let writes = !command.is_read();
     let call = |arguments| Call::Command { command, arguments, token: token.clone() };
-    match data::route(command, &arguments, placement, 0) {
+    match consort_data::route(command, &arguments, placement, 0) {
         Err(error) => Slot::answered(error),
         Ok(Route::Server) => Slot::answered(Value::error("ERR not in a simulation")),
         Ok(Route::Home(home)) => {
@@ -574,7 +575,7 @@ fn transaction(
 ) -> (Slot, Vec<Part>) {
     let mut homes: Vec<Home> = Vec::new();
     for (command, arguments) in &commands {
-        match data::route(command, arguments, &PerSlot(placement), 0) {
+        match consort_data::route(command, arguments, &PerSlot(placement), 0) {
             Ok(Route::Home(home)) => homes.push(home),
             Ok(Route::Scatter { parts, .. }) => homes.extend(parts.iter().map(|part| part.home)),
             Ok(_) => return Slot::answered(Value::error("EXECABORT not in a transaction")),

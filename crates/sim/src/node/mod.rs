@@ -8,17 +8,17 @@ pub mod store;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use replication::catalogue::CATALOGUE;
-use replication::contract::{Batch, Input, Output, Write};
-use replication::ordered::raft::HardState;
-use replication::shard::{Options, Shard};
-use replication::{NodeId, Now, PartitionId, Placement, Time};
-use storage::MemoryDisk;
+use consort_core::{Batch, CATALOGUE, NodeId, Now, PartitionId, Time, Write};
+use consort_raft::HardState;
+use consort_replication::Placement;
+use consort_replication::contract::{Input, Output};
+use consort_replication::shard::{Options, Shard};
+use consort_storage::MemoryDisk;
+use front::Front;
+use store::Store;
 
 use crate::clock::{Clock, TrueTime, true_wall_ms};
 use crate::random::Random;
-use front::Front;
-use store::Store;
 
 /// How many inputs one batch takes at the most.
 const BATCH: usize = 32;
@@ -107,7 +107,7 @@ pub struct Start {
     /// The placement that it knows.
     pub placement: Arc<Placement>,
     /// How the log is kept.
-    pub journal: storage::journal::Options,
+    pub journal: consort_storage::journal::Options,
 }
 
 impl Node {
@@ -134,7 +134,9 @@ impl Node {
             (store, recovered, _) = open()?;
             self.format = None;
         }
-        let held = recovered.iter().filter(|found| !found.is_given_up() || found.partition == CATALOGUE);
+        let held = recovered.iter().filter(|found| {
+            !consort_replication::contract::recovered::is_given_up(found) || found.partition == CATALOGUE
+        });
         self.partitions = held.map(|found| found.partition).collect();
         self.clock.restart(at, Time(self.random.below(1 << 40)));
         let mut options = Options {

@@ -6,14 +6,15 @@
 use std::collections::VecDeque;
 use std::io::ErrorKind;
 
-use data::Table;
-use replication::contract::{Batch, Input, SnapshotWrite};
-use replication::ordered::raft::Entry;
-use replication::shard::Recovered;
-use replication::{PartitionId, Placement};
-use storage::journal::{Journal, Options};
-use storage::memory::MemoryFile;
-use storage::{AppendError, File, MemoryDisk, SnapshotError};
+use consort_core::{Batch, Entry, PartitionId, SnapshotWrite};
+use consort_data::Table;
+use consort_replication::Placement;
+use consort_replication::contract::Input;
+use consort_replication::contract::recovered::Content;
+use consort_replication::shard::Recovered;
+use consort_storage::journal::{Journal, Options};
+use consort_storage::memory::MemoryFile;
+use consort_storage::{AppendError, File, MemoryDisk, SnapshotError};
 
 /// The process cannot go on: in words.
 #[derive(Debug)]
@@ -65,7 +66,8 @@ impl Store {
             Some(place) => Table::with_slots(place.first_slot, place.last_slot),
             None => Table::new(),
         };
-        let (journal, recovered) = Journal::open(disk.clone(), options, make_table)?;
+        let (journal, recovered) =
+            Journal::open(disk.clone(), options, |partition| Content::Table(make_table(partition)))?;
         let found = Found {
             entries: recovered.iter().map(|found| found.entries.count()).sum(),
             snapshots: recovered.iter().filter(|found| found.snapshot.is_some()).count() as u64,
@@ -194,7 +196,7 @@ impl Store {
                 self.snapshot_failed = true;
                 Ok(Some(Input::SnapshotFailed { partition, snapshot }))
             }
-            result => Ok(result?),
+            result => Ok(result?.map(Input::from)),
         }
     }
 }

@@ -3,10 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use replication::catalogue::Catalogue;
-use replication::ordered::raft::Entry;
-use replication::shard::Recovered;
-use replication::{NodeId, PartitionId};
+use consort_core::{Entry, NodeId, PartitionId};
+use consort_replication::catalogue::Catalogue;
+use consort_replication::shard::Recovered;
 
 /// An entry, by its group, index and term.
 pub type Name = (PartitionId, u64, u64);
@@ -36,7 +35,7 @@ impl Copies {
             return;
         }
         let copied = self.entries.entry((partition, entry.index, entry.term)).or_insert_with(|| {
-            let keys = replication::ordered::keys_written(&entry.payload);
+            let keys = consort_replication::ordered::keys_written(&entry.payload);
             let keys = keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
             Copied { keys, ..Copied::default() }
         });
@@ -116,7 +115,7 @@ impl Found {
 
 #[cfg(test)]
 mod tests {
-    use replication::configuration::{Acknowledgement, Configuration};
+    use consort_raft::group::{Acknowledgement, Configuration};
 
     use super::*;
 
@@ -124,12 +123,8 @@ mod tests {
     fn an_entry_is_gone_once_nobody_has_it() {
         let group = PartitionId::of_keyspace(1, 0);
         let (name, mut copies) = ((group, 7, 2), Copies::default());
-        let entry = Entry {
-            index: 7,
-            term: 2,
-            kind: replication::ordered::raft::EntryKind::Normal,
-            payload: Default::default(),
-        };
+        let entry =
+            Entry { index: 7, term: 2, kind: consort_core::EntryKind::Normal, payload: Default::default() };
         copies.on_written(NodeId(1), group, &entry);
         copies.on_written(NodeId(2), group, &entry);
         copies.on_written(NodeId(3), group, &entry);

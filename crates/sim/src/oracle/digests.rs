@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use replication::{NodeId, PartitionId};
+use consort_core::{NodeId, PartitionId};
 
 use super::Violation;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use replication::{NodeId, PartitionId, Time};
+use consort_core::{NodeId, PartitionId, Time};
 
 use super::Violation;
 use crate::clock::TrueTime;

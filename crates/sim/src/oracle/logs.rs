@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use replication::{FIRST_OF_CHILD, NodeId, PartitionId};
+use consort_core::{NodeId, PartitionId};
+use consort_replication::FIRST_OF_CHILD;
 
 use super::Violation;
 

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use data::merged::{Change, Dot, Facet, Merge, MergedTable, VersionVector};
-use data::table::Digest;
-use replication::merged::causal::Causal;
-use replication::{NodeId, PartitionId};
+use consort_core::{NodeId, PartitionId};
+use consort_data::crdt::{Change, Dot, Facet, Merge, MergedTable, VersionVector};
+use consort_data::table::Digest;
+use consort_replication::causal::Causal;
 
 use super::Violation;
 use crate::clock::{SECOND, TrueTime};
@@ -258,7 +258,7 @@ impl Merged {
         }
         // No state that is closed under causes has less than no rights to a counter, and so none has a counter below zero.
         for (_, key) in replica.table().keys_from(0).filter(|_| bounded) {
-            let rights = data::merged::bounded::rights(key, replica.table());
+            let rights = consort_data::crdt::bounded::rights(key, replica.table());
             if rights.iter().any(|(_, rights)| *rights < 0) {
                 let key = String::from_utf8_lossy(key);
                 let text = format!("node {}: the rights to {key} are {rights:?}", node.0);

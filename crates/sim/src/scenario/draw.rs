@@ -1,8 +1,8 @@
 //! Scenarios from seeds.
 
-use replication::configuration::Acknowledgement;
-use replication::consistency::Consistency;
-use replication::primaries::{Conflict, Leaderless, Level};
+use consort_raft::group::Acknowledgement;
+use consort_replication::model::consistency::Consistency;
+use consort_replication::model::replica_set::{Conflict, Leaderless, Level};
 
 use super::{Consensus, Fault, Planned, Scenario};
 use crate::client::workload::Workload;

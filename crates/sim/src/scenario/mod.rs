@@ -10,18 +10,16 @@ mod clocks;
 mod draw;
 mod text;
 
+use consort_raft::group::Acknowledgement;
+use consort_replication::model::replica_set::Leaderless;
+pub use draw::Focus;
 use serde::{Deserialize, Serialize};
-
-use replication::configuration::Acknowledgement;
-use replication::primaries::Leaderless;
+pub use text::Unreadable;
+pub(crate) use text::milliseconds;
 
 use crate::client::workload::Workload;
 use crate::clock::TrueTime;
 use crate::network::Profile;
-
-pub use draw::Focus;
-pub use text::Unreadable;
-pub(crate) use text::milliseconds;
 
 /// Something that goes wrong, or an operator's doing. Who is hit is drawn when it happens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,11 +167,11 @@ pub struct Scenario {
     /// A fault built in on purpose.
     #[cfg(feature = "planted-bugs")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub planted: Option<replication::ordered::raft::Bug>,
+    pub planted: Option<consort_raft::Bug>,
     /// A fault built in on purpose in replicas of a `multi-primary` keyspace.
     #[cfg(feature = "planted-bugs")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub planted_merged: Option<replication::merged::causal::Bug>,
+    pub planted_merged: Option<consort_replication::causal::Bug>,
     /// All syncs of all disks do nothing, which no promise survives.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub syncs_lie: bool,
@@ -263,7 +261,7 @@ impl Scenario {
     /// How early a key may expire; `None` if the clocks are too wrong for any promise.
     pub(crate) fn expiry_tolerance_ms(&self) -> Option<u64> {
         match (self.most_clocks_right, self.wall_trusted) {
-            (true, _) => Some(2 * replication::cluster_clock::TOLERANCE_MS),
+            (true, _) => Some(2 * consort_replication::model::cluster_clock::TOLERANCE_MS),
             (false, true) => Some(2),
             (false, false) => None,
         }
@@ -280,8 +278,8 @@ impl Scenario {
     }
 
     /// The consensus' options.
-    pub(crate) fn raft(&self) -> replication::ordered::raft::Options {
-        replication::ordered::raft::Options {
+    pub(crate) fn raft(&self) -> consort_raft::Options {
+        consort_raft::Options {
             max_append_bytes: self.consensus.max_append_bytes,
             max_inflight_bytes: self.consensus.max_inflight_bytes,
             memory_tail_bytes: self.consensus.memory_tail_bytes,
@@ -291,7 +289,7 @@ impl Scenario {
             quiet_after: std::time::Duration::from_nanos(self.consensus.quiet_after),
             #[cfg(feature = "planted-bugs")]
             planted: self.planted,
-            ..replication::ordered::raft::Options::default()
+            ..consort_raft::Options::default()
         }
     }
 }

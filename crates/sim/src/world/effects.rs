@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use replication::contract::{Batch, Event as Told, Role, Write};
-use replication::merged::causal;
-use replication::{PartitionId, wire};
+use consort_core::{Batch, PartitionId, Role, Write};
+use consort_replication::causal;
+use consort_replication::contract::event::Event as Told;
+use consort_replication::contract::wire;
 
 use super::operator::Members;
 use super::{Event, World};
@@ -144,7 +145,7 @@ impl World {
                 self.counters.add("split.born");
                 self.note_move();
                 self.logs.on_born(id, partition);
-                touched.push((partition, replication::FIRST_OF_CHILD));
+                touched.push((partition, consort_replication::FIRST_OF_CHILD));
             }
             Told::Steered(_) => self.counters.add("catalogue.steered"),
             // Nobody asks for either here.
@@ -238,7 +239,7 @@ impl World {
             }
         }
         for request in produced.requests {
-            self.take_in(node, life, replication::Input::Request(request));
+            self.take_in(node, life, consort_replication::Input::Request(request));
         }
     }
 

@@ -6,11 +6,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use data::Homes;
-use data::dump::Dumped;
-use replication::contract::{Input, RequestId};
-use replication::export::{Answer, End, Export, Step};
-use replication::{PartitionId, Reply, Time};
+use consort_core::{PartitionId, Time};
+use consort_data::Homes;
+use consort_data::rdb::Dumped;
+use consort_replication::Reply;
+use consort_replication::client::export::{Answer, End, Export, Step};
+use consort_replication::contract::Input;
+use consort_replication::model::request::RequestId;
 
 use super::stages::Stage;
 use super::{Event, World};

@@ -1,8 +1,8 @@
 //! What goes wrong, and how it is put right again.
 
-use replication::catalogue::CATALOGUE;
-use replication::contract::{Admin, Call, Input};
-use replication::{NodeId, PartitionId};
+use consort_core::{CATALOGUE, NodeId, PartitionId};
+use consort_replication::contract::Input;
+use consort_replication::model::request::{Admin, Call};
 
 use super::{Event, World};
 use crate::clock::{MILLISECOND, MINUTE, SECOND, TrueTime};
@@ -478,7 +478,7 @@ impl World {
         self.index_of.insert(new, node);
         let victim = &mut self.nodes[node];
         victim.id = new;
-        victim.disk = storage::MemoryDisk::new();
+        victim.disk = consort_storage::MemoryDisk::new();
         self.merged.on_loss(old, self.operator.newest().removed.len());
         let victim = &mut self.nodes[node];
         (victim.lying, victim.rotten, victim.lost) = (false, false, false);

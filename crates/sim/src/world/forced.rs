@@ -1,8 +1,8 @@
 //! An operator who appoints primaries by force, and what the judges make of that: whatever the appointed one lacks is lost, in every mode.
 
-use replication::catalogue::{Catalogue, Change, Target};
-use replication::contract::Input;
-use replication::{NodeId, PartitionId};
+use consort_core::{NodeId, PartitionId};
+use consort_replication::catalogue::{Catalogue, Change, Target};
+use consort_replication::contract::Input;
 
 use super::World;
 use crate::oracle::Violation;
@@ -35,7 +35,7 @@ impl World {
         let (life, now) = (self.nodes[asked].life, self.nodes[asked].now(self.at));
         let Some(process) = self.process(asked, life) else { return };
         if let Ok(Some(call)) = order.call(&known) {
-            let request = process.front.request(replication::catalogue::CATALOGUE, call, now);
+            let request = process.front.request(consort_core::CATALOGUE, call, now);
             self.take_in(asked, life, Input::Request(request));
         }
     }

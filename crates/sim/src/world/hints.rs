@@ -1,7 +1,8 @@
 //! What nodes hold for replicas that cannot be reached (`SLOPPY yes`).
 
-use replication::merged::causal::{Causal, Message};
-use replication::{PartitionId, wire};
+use consort_core::PartitionId;
+use consort_replication::causal::{Causal, Message};
+use consort_replication::contract::wire;
 
 use super::World;
 use crate::oracle::Violation;
@@ -83,7 +84,7 @@ impl World {
     }
 
     /// A write was acknowledged: with how many of the replicas, and with whom else?
-    pub(super) fn count_hinted(&mut self, partition: PartitionId, dot: data::merged::Dot) {
+    pub(super) fn count_hinted(&mut self, partition: PartitionId, dot: consort_data::crdt::Dot) {
         if !self.scenario.is_sloppy() {
             return;
         }

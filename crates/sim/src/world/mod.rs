@@ -23,15 +23,19 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use replication::configuration::Acknowledgement;
-use replication::contract::Input;
-use replication::{NodeId, PartitionId, Placement};
+use consort_core::{NodeId, PartitionId};
+use consort_raft::group::Acknowledgement;
+use consort_replication::Placement;
+use consort_replication::contract::Input;
 
+use self::faults::Undo;
+use self::operator::{Members, Operator};
+use self::stages::Stage;
+use crate::checks::History;
 use crate::client::Client;
 use crate::client::intent::Intent;
 use crate::clock::{Clock, MILLISECOND, SECOND, TrueTime};
 use crate::counters::Counters;
-use crate::history::History;
 use crate::network::Network;
 use crate::node::Node;
 use crate::oracle::Violation;
@@ -45,10 +49,6 @@ use crate::queue::Queue;
 use crate::random::Random;
 use crate::scenario::{RATE_ERROR_PPM, Scenario};
 use crate::story::Story;
-
-use self::faults::Undo;
-use self::operator::{Members, Operator};
-use self::stages::Stage;
 
 /// Something that happens. `life`: only to that process of the node.
 #[derive(Debug)]
@@ -365,8 +365,8 @@ fn new_node(id: NodeId, scenario: &Scenario, mut random: Random) -> Node {
         partitions: Vec::new(),
         format: None,
         outside: false,
-        disk: storage::MemoryDisk::new(),
-        clock: Clock::new(0, replication::Time(random.below(1 << 40)), rate, skew),
+        disk: consort_storage::MemoryDisk::new(),
+        clock: Clock::new(0, consort_core::Time(random.below(1 << 40)), rate, skew),
         random,
         life: 0,
         process: None,

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use replication::configuration::{Ask, Wish};
-use replication::contract::{Batch, Input, Output, SnapshotWrite, Urgency};
-use replication::merged::causal;
-use replication::ordered::raft;
-use replication::{NodeId, wire};
+use consort_core::{Batch, NodeId, SnapshotWrite, Urgency};
+use consort_raft as raft;
+use consort_raft::group::{Ask, Wish};
+use consort_replication::causal;
+use consort_replication::contract::{Input, Output, wire};
 
 use super::{Event, World};
 use crate::clock::{MILLISECOND, TrueTime};
@@ -34,7 +34,7 @@ impl World {
         if self.nodes[node].lost {
             self.lose_disk(node);
         }
-        let mut options = replication::shard::Options::new(self.nodes[node].id, 0, 0);
+        let mut options = consort_replication::shard::Options::new(self.nodes[node].id, 0, 0);
         options.raft = self.scenario.raft();
         #[cfg(feature = "planted-bugs")]
         {
@@ -51,10 +51,10 @@ impl World {
             options.hint_bytes = [64 << 20, 64 << 20, 4 << 10][(chance / 5 % 3) as usize];
             options.hint_window = Duration::from_secs([3600, 3600, 4][(chance / 15 % 3) as usize]);
         }
-        let journal = storage::journal::Options {
+        let journal = consort_storage::journal::Options {
             segment_bytes: self.scenario.segment_bytes,
             maintain_bytes: self.scenario.segment_bytes / 4,
-            ..storage::journal::Options::default()
+            ..consort_storage::journal::Options::default()
         };
         if self.operator.is_founder(options.node) {
             options.founding = Some(self.operator.founding.clone());

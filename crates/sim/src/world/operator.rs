@@ -5,14 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use replication::catalogue::{
-    CATALOGUE, Catalogue, Change, Member, MemberState, Policy, Settings, Target, plan,
+use consort_core::{CATALOGUE, NodeId, PartitionId};
+use consort_raft::HardState;
+use consort_raft::group::{Acknowledgement, PrimaryReplica};
+use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, Settings, Target, plan};
+use consort_replication::contract::Input;
+use consort_replication::model::policy::Policy;
+use consort_replication::model::replica_set::{
+    Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas, Seat,
 };
-use replication::configuration::{Acknowledgement, PrimaryReplica};
-use replication::contract::Input;
-use replication::ordered::raft::HardState;
-use replication::primaries::{Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas, Seat};
-use replication::{NodeId, PartitionId};
 
 use super::{Move, World};
 use crate::node::Node;
@@ -104,7 +105,7 @@ impl Operator {
         };
         let mut founding = Catalogue::genesis(members, scenario.partitions, settings);
         if scenario.upgrades {
-            founding.version = replication::Version::OLDEST;
+            founding.version = consort_replication::Version::OLDEST;
         }
         if let Some(acknowledgement) = scenario.acknowledgement {
             founding = with_groups(founding, acknowledgement, scenario.relaxed);

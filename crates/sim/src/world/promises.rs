@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use data::merged::Dot;
-use replication::PartitionId;
-use replication::configuration::Acknowledgement;
-use replication::contract::Role;
+use consort_core::{PartitionId, Role};
+use consort_data::crdt::Dot;
+use consort_raft::group::Acknowledgement;
 
 use super::World;
 use crate::oracle::Violation;
@@ -50,7 +49,7 @@ impl World {
             let statuses = process.shard.status();
             let found = statuses.iter().find(|status| status.partition == partition);
             let holders = self.copies.holders(&(partition, index, term));
-            let all_hold = |group: &replication::configuration::Group| {
+            let all_hold = |group: &consort_raft::group::Group| {
                 group.configuration.in_sync.iter().all(|node| holders.contains(node))
             };
             found.is_some_and(|status| {
@@ -171,7 +170,7 @@ impl World {
         let listed = self.listed.entry(self.nodes[node].id).or_default();
         for (partition, lost) in process.shard.lost() {
             for lost in lost {
-                let keys = replication::ordered::keys_written(&lost.payload);
+                let keys = consort_replication::ordered::keys_written(&lost.payload);
                 let keys = keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
                 listed.insert((partition, lost.index, lost.term), keys);
             }
@@ -195,7 +194,7 @@ impl World {
                         return Err(Violation::new("lost writes", text));
                     }
                     listed.insert(name);
-                    let written = replication::ordered::keys_written(&lost.payload);
+                    let written = consort_replication::ordered::keys_written(&lost.payload);
                     keys.extend(written.iter().map(|key| String::from_utf8_lossy(key).into_owned()));
                 }
             }

@@ -12,10 +12,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use data::merged::VersionVector;
-use replication::catalogue::{CATALOGUE, Change};
-use replication::contract::Input;
-use replication::{NodeId, PartitionId};
+use consort_core::{CATALOGUE, NodeId, PartitionId};
+use consort_data::crdt::VersionVector;
+use consort_replication::catalogue::Change;
+use consort_replication::contract::Input;
 
 use super::{Stage, World};
 use crate::clock::{SECOND, TrueTime};
@@ -145,7 +145,7 @@ impl World {
         self.index_of.insert(new, node);
         self.merged.on_loss(old, self.operator.newest().removed.len());
         let rebuilt = &mut self.nodes[node];
-        (rebuilt.id, rebuilt.disk) = (new, storage::MemoryDisk::new());
+        (rebuilt.id, rebuilt.disk) = (new, consort_storage::MemoryDisk::new());
         self.operator.format(rebuilt);
         rebuilt.outside = false;
         let rolling = &mut self.rolling;

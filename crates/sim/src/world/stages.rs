@@ -1,6 +1,6 @@
 //! The stages of a run, and what each must reach in time.
 
-use replication::PartitionId;
+use consort_core::PartitionId;
 
 use super::{Event, PROGRESS_BOUND, World};
 use crate::client::intent::Intent;
@@ -119,7 +119,7 @@ impl World {
         let placement = self.operator.newest().placement();
         // A partition may have very few slots.
         let mut keys = (0..1_000_000).map(|number| format!("{name}.{number}"));
-        keys.find(|key| placement.partition_of(data::slot::key_slot(key.as_bytes())) == partition)
+        keys.find(|key| placement.partition_of(consort_data::slot::key_slot(key.as_bytes())) == partition)
             .unwrap_or_default()
     }
 

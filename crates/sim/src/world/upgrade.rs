@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use replication::catalogue::{CATALOGUE, Catalogue, Change, Record};
-use replication::contract::Input;
-use replication::{NodeId, Version, wire};
+use consort_core::{CATALOGUE, NodeId};
+use consort_replication::Version;
+use consort_replication::catalogue::{Catalogue, Change, Record};
+use consort_replication::contract::{Input, wire};
 
 use super::World;
 use crate::clock::TrueTime;
@@ -66,7 +67,7 @@ impl World {
         let mut supported: BTreeMap<NodeId, Version> =
             (0..self.nodes.len()).filter(answers).map(reported).collect();
         #[cfg(feature = "planted-bugs")]
-        if self.scenario.planted == Some(crate::Bug::FinalizeIgnoresAbsent) {
+        if self.scenario.planted == Some(consort_raft::Bug::FinalizeIgnoresAbsent) {
             self.nodes.iter().for_each(|node| _ = supported.entry(node.id).or_insert(Version::NEWEST));
         }
         let (life, now) = (self.nodes[asked].life, self.nodes[asked].now(self.at));

@@ -40,21 +40,20 @@ mod replay;
 mod rewrite;
 mod segments;
 
-pub use format::{Entry, Record, VERSION};
-pub(crate) use segments::is_log_file;
-pub use segments::is_segment;
-
 use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use replication::ordered::raft::Payloads;
+use consort_core::Payloads;
+pub use format::{Entry, Record, VERSION};
+use format::{GROUP_HEADER_BYTES, Group, GroupHeader, Kind, Location, RecordHeader};
+use index::Index;
+pub(crate) use segments::is_log_file;
+pub use segments::is_segment;
+use segments::{Segment, Segments};
 
 use crate::disk::{Disk, File, read_exact_at};
 use crate::error::{AppendError, Failure};
-use format::{GROUP_HEADER_BYTES, Group, GroupHeader, Kind, Location, RecordHeader};
-use index::Index;
-use segments::{Segment, Segments};
 
 /// A group is written in parts of about so many bytes: memory for more would have to be had, cleared and given back for each.
 const PART_BYTES: usize = 1 << 20;

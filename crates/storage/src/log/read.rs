@@ -1,10 +1,11 @@
 //! Reading entries back.
 
+use bytes::Bytes;
+
 use super::format::{self, Location, RECORD_HEADER_BYTES};
 use super::{Entry, Log, is_entry, segments};
 use crate::disk::{Disk, read_exact_at};
 use crate::error::{Damage, Failure, ReadError};
-use bytes::Bytes;
 
 /// Read at once, since what follows a record is often wanted next.
 const WINDOW_BYTES: u64 = 32 << 10;

@@ -4,12 +4,12 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use replication::ordered::raft::Payloads;
+use consort_core::Payloads;
 
 use super::format::{
-    self, ALIGNMENT, FIRST_GROUP, GROUP_HEADER_BYTES, GROUP_MAGIC, GroupHeader, HeaderError,
+    self, ALIGNMENT, FIRST_GROUP, GROUP_HEADER_BYTES, GROUP_MAGIC, GroupHeader, HeaderError, MARK_MAGIC,
+    SEGMENT_HEADER_BYTES,
 };
-use super::format::{MARK_MAGIC, SEGMENT_HEADER_BYTES};
 use super::index::Index;
 use super::replay::Replay;
 use super::rewrite::Cursor;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
-use replication::ordered::raft::{Packer, Payloads};
+use consort_core::{Packer, Payloads};
 
 use super::PartitionLog;
 use super::format::{Entry, Kind, Location, RecordHeader};
@@ -15,7 +15,7 @@ use super::index::{Index, Partition};
 
 /// Short payloads of a partition share pieces of memory of this size. Tables are made of such pieces, too, so the allocator gives them the ones that are
 /// free again; memory of another size would be left unused, and fresh memory costs a page fault for each piece.
-const ROOM_BYTES: usize = data::table::CHUNK_BYTES;
+const ROOM_BYTES: usize = consort_core::CHUNK_BYTES;
 /// The longest payload that does, and the longest that is copied at all.
 const SHORT_BYTES: usize = ROOM_BYTES / 4;
 const COPIED_BYTES: usize = 64 << 10;

@@ -13,16 +13,15 @@
 mod format;
 mod read;
 
-pub use format::VERSION;
-pub use read::read;
-
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
+use std::{fmt, io};
+
+pub use format::VERSION;
+use format::{HEADER_BYTES, Kind};
+pub use read::read;
 
 use crate::disk::{Disk, File};
 use crate::error::Failure;
-use format::{HEADER_BYTES, Kind};
 
 const PREFIX: &str = "snap-";
 const UNFINISHED: &str = ".tmp";

@@ -8,10 +8,10 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use consort_resp::{Limits, RequestDecoder};
 use hashbrown::HashMap;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
-use resp::{Limits, RequestDecoder};
 use xxhash_rust::xxh3::Xxh3DefaultBuilder;
 
 use super::Log;

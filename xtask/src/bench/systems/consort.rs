@@ -7,8 +7,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
-use data::slot::SLOTS;
-use resp::Value;
+use consort_data::slot::SLOTS;
+use consort_resp::Value;
 
 use super::super::children::{Nursery, Server, free_ports, wait_until};
 use super::super::keys::keys_of;

@@ -32,7 +32,7 @@ pub fn start(
     let primary = loopback(ports[0]);
     wait_until(name, &mut servers, || {
         let reply = Client::connect(primary)?.call(&["WAIT", &replicas.to_string(), "100"])?;
-        let following = resp::Value::Integer(replicas as i64);
+        let following = consort_resp::Value::Integer(replicas as i64);
         if reply == following { Ok(()) } else { Err(format!("{reply:?} replicas of {replicas}")) }
     })?;
     Ok(System {

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use resp::{Limits, Value, ValueDecoder, encode_request};
+use consort_resp::{Limits, Value, ValueDecoder, encode_request};
 
 use super::{Answer, Operation, Wire};
 use crate::bench::keys::{Key, VALUE_BYTES};

@@ -6,7 +6,7 @@ mod point;
 mod search;
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use self::point::Point;
 use self::search::{Area, Hit, Shape};

@@ -8,7 +8,7 @@
 mod sketch;
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use self::sketch::{COUNT_IS_OLD, HEAD_BYTES, Mark, Sketch};
 use crate::context::Context;
@@ -85,7 +85,7 @@ pub(crate) fn pfmerge(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
 /// What was added to any of the keys.
 fn join(context: &mut Context<'_>, keys: &[Bytes]) -> Result<Sketch, Value> {
     let mut joined = Sketch::new();
-    for key in super::repeats::distinct(keys) {
+    for key in super::repeated_keys::distinct(keys) {
         if let Some(found) = context.string(key)? {
             joined.join(&read(context, key, &found)?);
         }

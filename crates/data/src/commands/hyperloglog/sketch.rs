@@ -12,7 +12,7 @@
 //!          1vvvvvnn           n + 1 registers that are v + 1
 //! ```
 
-use resp::Value;
+use consort_resp::Value;
 
 use crate::errors;
 

@@ -1,7 +1,7 @@
 //! HyperLogLogs in keys, also where changes merge.
 
 use super::*;
-use crate::merged::{Dot, HybridTime, Merge, MergedTable};
+use crate::crdt::{Dot, HybridTime, Merge, MergedTable};
 use crate::{Command, Pending, Stamp, Table, View, answer, prepare, prepare_merged};
 
 fn words(line: &str) -> Vec<Bytes> {
@@ -87,6 +87,6 @@ fn what_two_replicas_add_at_the_same_time_is_counted() {
     assert_eq!(reply, Value::Integer(1));
     other.apply(&third.expect("a change"));
     assert_eq!(other.run("PFCOUNT k").0, Value::Integer(4));
-    assert_eq!(other.table.element(b"k", crate::merged::Facet::String, b"").versions().len(), 1, "one again");
+    assert_eq!(other.table.element(b"k", crate::crdt::Facet::String, b"").versions().len(), 1, "one again");
     assert_eq!(other.table.digest(), one.table.digest());
 }

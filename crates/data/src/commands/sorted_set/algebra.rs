@@ -1,14 +1,14 @@
 //! What is made of several sorted sets (or sets, whose members have the score 1): `ZUNION`, `ZINTER`, `ZDIFF`.
 
 use bytes::Bytes;
+use consort_resp::Value;
 use hashbrown::HashTable;
-use resp::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::range::store_members;
 use super::{Result, members, parse_score};
 use crate::collection::{Kind, score};
-use crate::commands::{integer, is_word, repeats};
+use crate::commands::{integer, is_word, repeated_keys};
 use crate::context::Context;
 use crate::errors;
 use crate::view::{Found, FoundCollection, Scored};
@@ -78,7 +78,7 @@ impl<'a> Given<'a> {
         let (mut keys, mut rest) = arguments[1..].split_at_checked(count).ok_or(errors::SYNTAX)?;
         let deduplicated: Vec<Bytes>;
         if algebra == Algebra::Difference {
-            deduplicated = keys[..1].iter().chain(repeats::distinct(&keys[1..])).cloned().collect();
+            deduplicated = keys[..1].iter().chain(repeated_keys::distinct(&keys[1..])).cloned().collect();
             keys = &deduplicated;
         }
         let mut sets = Vec::new();
@@ -91,7 +91,7 @@ impl<'a> Given<'a> {
                 Some(_) => return Err(errors::WRONG_TYPE),
             });
         }
-        repeats::check(keys, sets.iter().map(|set| set.as_ref().map_or(0, FoundCollection::len)))?;
+        repeated_keys::check(keys, sets.iter().map(|set| set.as_ref().map_or(0, FoundCollection::len)))?;
         let weights = vec![1.0; count];
         let mut given =
             Given { sets, weights, aggregate: Aggregate::Sum, with_scores: false, limit: usize::MAX };

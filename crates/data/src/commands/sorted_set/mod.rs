@@ -5,8 +5,14 @@
 mod algebra;
 mod range;
 
+pub(crate) use algebra::{zdiff, zdiffstore, zinter, zintercard, zinterstore, zunion, zunionstore};
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
+pub(super) use range::store_members;
+pub(crate) use range::{
+    zcount, zlexcount, zrange, zrangebylex, zrangebyscore, zrangestore, zremrangebylex, zremrangebyrank,
+    zremrangebyscore, zrevrange, zrevrangebylex, zrevrangebyscore,
+};
 
 use super::edit::{Edit, keep};
 use super::random::{Draws, draws_for_reply};
@@ -17,13 +23,6 @@ use crate::context::Context;
 use crate::errors;
 use crate::number::{Decimal, parse_integer};
 use crate::view::Scored;
-
-pub(crate) use algebra::{zdiff, zdiffstore, zinter, zintercard, zinterstore, zunion, zunionstore};
-pub(super) use range::store_members;
-pub(crate) use range::{
-    zcount, zlexcount, zrange, zrangebylex, zrangebyscore, zrangestore, zremrangebylex, zremrangebyrank,
-    zremrangebyscore, zrevrange, zrevrangebylex, zrevrangebyscore,
-};
 
 type Result<T = Value> = std::result::Result<T, Value>;
 
@@ -306,9 +305,9 @@ pub(crate) fn zrandmember(context: &mut Context<'_>, arguments: &[Bytes]) -> Res
 pub(crate) fn zscan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     element_scan(context, arguments, Kind::SortedSet, |element, out| {
         let scored = Scored::of(&element);
-        let mut text = [0; resp::DOUBLE_BYTES];
+        let mut text = [0; consort_resp::DOUBLE_BYTES];
         out.push(member(&scored));
-        out.push(Value::bulk(resp::format_double(scored.score, &mut text).to_owned()));
+        out.push(Value::bulk(consort_resp::format_double(scored.score, &mut text).to_owned()));
     })
 }
 

@@ -1,7 +1,7 @@
 //! Parts of a sorted set, by rank, score or member: `ZRANGE`, `ZCOUNT`, `ZREMRANGEBYRANK` and their like.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{Result, members, parse_score, remove_members};
 use crate::collection::{Element, End, Kind, score};

@@ -1,7 +1,7 @@
 //! What a stream holds: `XADD`, `XRANGE`, `XDEL`, `XTRIM` and their like.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::id::{self, Wanted};
 use super::{Entry, Result, Stream, entry_values, id_value};

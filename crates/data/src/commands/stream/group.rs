@@ -1,7 +1,7 @@
 //! Groups of consumers: `XGROUP` and `XACK`, and what the commands have in common that give entries to consumers.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::{Result, Stream, id};
 use crate::collection::Kind;

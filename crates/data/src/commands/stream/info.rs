@@ -1,7 +1,7 @@
 //! `XINFO`.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::pending::names;
 use super::{Result, Stream, bulk, entry_value, entry_values, id_value};

@@ -21,13 +21,7 @@ mod read;
 mod references;
 
 use bytes::Bytes;
-use resp::Value;
-
-use crate::collection::stream::{self, Consumer, Delivery, Facts, Group, Id, Numbers};
-use crate::collection::{Element, Kind, block};
-use crate::context::Context;
-use crate::view::FoundCollection;
-
+use consort_resp::Value;
 pub(crate) use entries::{xadd, xdel, xlast, xlen, xput, xrange, xrevrange, xsetid, xtake, xtrim};
 pub(crate) use group::{xack, xgroup};
 pub(crate) use info::xinfo;
@@ -35,6 +29,11 @@ pub(crate) use pending::{xautoclaim, xclaim, xpending};
 pub use read::{news, settled};
 pub(crate) use read::{places, waiting, xread, xreadgroup};
 pub(crate) use references::{xackdel, xdelex};
+
+use crate::collection::stream::{self, Consumer, Delivery, Facts, Group, Id, Numbers};
+use crate::collection::{Element, Kind, block};
+use crate::context::Context;
+use crate::view::FoundCollection;
 
 type Result<T = Value> = std::result::Result<T, Value>;
 

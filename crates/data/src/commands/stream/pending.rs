@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::group::Reading;
 use super::{Entry, MOST_AT_ONCE, Result, Stream, bulk, entry_values, id, id_value};

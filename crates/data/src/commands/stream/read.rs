@@ -4,7 +4,7 @@
 //! entries. `$` is what the stream had when the command came: the server has it [settled](settled) before the first try.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::group::Reading;
 use super::{Entry, MOST_AT_ONCE, Result, Stream, entry_value, has_room, id, id_value};
@@ -13,11 +13,10 @@ use crate::collection::stream::{Delivery, Id};
 use crate::commands::blocking::Blocking;
 use crate::commands::{integer, is_word};
 use crate::context::Context;
-use crate::errors;
 use crate::number::parse_integer;
 use crate::route::Places;
 use crate::view::{Found, View};
-use crate::{Command, Table};
+use crate::{Command, Table, errors};
 
 /// What such a command says.
 pub(crate) struct Read<'k> {

@@ -1,7 +1,7 @@
 //! Entries that are deleted with regard to who has them: `XDELEX` and `XACKDEL`.
 
 use bytes::Bytes;
-use resp::Value;
+use consort_resp::Value;
 
 use super::group::release;
 use super::{Result, Stream, id};

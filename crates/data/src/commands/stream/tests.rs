@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::*;
-use crate::merged::{Dot, MergedTable};
+use crate::crdt::{Dot, MergedTable};
 use crate::{Command, Mutation, Pending, Stamp, Table, View, answer, errors, prepare, prepare_merged};
 
 /// A table, and writes that are under way to it.

@@ -7,8 +7,8 @@
 //!
 //! Where to read next: `ranks` (how many stand before an element), `lots` (elements by chance).
 
-mod lots;
 mod ranks;
+mod sampling;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::iter::Peekable;
@@ -20,12 +20,11 @@ use hashbrown::hash_table::Entry;
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::ranks::Ranks;
+pub(crate) use self::sampling::Lots;
 use super::found::LAYERS;
 use crate::collection::{CollectionRef, Content, Element, End, Kind, Order, Tree, block, score};
-use crate::merged::Facet;
-use crate::merged::view::{Scratch, shown};
-
-pub(crate) use self::lots::Lots;
+use crate::crdt::Facet;
+use crate::crdt::view::{Scratch, shown};
 
 /// A member of a sorted set.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use consort_raft::group::{Acknowledgement, Ask, PrimaryReplica, Wish};
+
 use super::*;
 use crate::catalogue::{Member, Report, Settings, Situation, next_change};
-use crate::configuration::{Acknowledgement, Ask, PrimaryReplica, Wish};
-use crate::primaries::{Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas};
+use crate::model::replica_set::{Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas};
 
 const GROUP: PartitionId = PartitionId(1 << 16);
 

@@ -1,6 +1,6 @@
 //! Options of `primary-replica` keyspaces.
 
-use data::Homes;
+use consort_data::Homes;
 
 use super::*;
 
@@ -25,7 +25,7 @@ fn options_that_cannot_be_kept_are_refused() {
     refused(&catalogue, &Change::AlterKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None });
     // The next keyspace inside of the first is one of its own.
     let inner = with_keyspace(&catalogue, "p:q:", sync);
-    let home = |key: &[u8]| data::Homes::home_of(&inner.placement(), key).keyspace;
+    let home = |key: &[u8]| consort_data::Homes::home_of(&inner.placement(), key).keyspace;
     assert_eq!((home(b"p:q:x"), home(b"p:q"), home(b"p:x")), (2, 1, 1));
 }
 

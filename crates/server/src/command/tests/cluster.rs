@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use replication::NodeId;
-use resp::Value;
+use consort_core::NodeId;
+use consort_resp::Value;
 
 use super::{Bench, field};
-use crate::cluster::tests::status;
-use crate::command::{Action, cluster_texts::hexadecimal_id};
+use crate::command::Action;
+use crate::command::cluster_replies::hexadecimal_id;
+use crate::state::cluster_view::tests::status;
 
 fn array(value: &Value) -> &[Value] {
     match value {
@@ -103,7 +104,7 @@ fn slots_shards_and_nodes_agree_and_cover_everything() {
     for leaders in leaders {
         if let Some(leaders) = leaders {
             let statuses = leaders.iter().enumerate().map(|(at, leader)| status(at as u32, Some(*leader)));
-            bench.context.cluster.set_status(statuses.collect(), replication::Time::default());
+            bench.context.cluster.set_status(statuses.collect(), consort_core::Time::default());
         }
         let (by_slots, by_shards, by_nodes) = three_views(&mut bench);
         let primaries: BTreeSet<i64> = by_nodes.iter().copied().collect();
@@ -162,7 +163,7 @@ fn names_stand_as_host_names() {
     let mut nodes = bench.context.cluster.state().nodes.clone();
     let third = nodes.iter_mut().find(|node| node.id == NodeId(3)).expect("is known");
     third.client.host = "node3.example".into();
-    crate::cluster::tests::read(&bench.context.cluster, nodes);
+    crate::state::cluster_view::tests::read(&bench.context.cluster, nodes);
     let text = bench.text("CLUSTER NODES");
     assert!(text.contains(" node3.example:7003@8003,node3.example master - "), "{text}");
 }
@@ -172,10 +173,10 @@ fn texts_are_made_once_for_each_version() {
     let bench = Bench::new(&[]);
     let texts = |bench: &Bench| bench.context.texts.of(&bench.context.cluster);
     let first = texts(&bench);
-    bench.context.cluster.set_status(vec![status(0, Some(1))], replication::Time::default());
+    bench.context.cluster.set_status(vec![status(0, Some(1))], consort_core::Time::default());
     let second = texts(&bench);
     assert!(!std::sync::Arc::ptr_eq(&first, &second));
-    bench.context.cluster.set_status(vec![status(0, Some(1))], replication::Time::default());
+    bench.context.cluster.set_status(vec![status(0, Some(1))], consort_core::Time::default());
     assert!(std::sync::Arc::ptr_eq(&second, &texts(&bench)));
 }
 
@@ -188,14 +189,14 @@ fn cluster_info_counts_slots_without_a_leader() {
     };
     bench.context.cluster.set_status(
         (0..6).map(|partition| status(partition, Some(1))).collect(),
-        replication::Time::default(),
+        consort_core::Time::default(),
     );
     let text = bench.text("CLUSTER INFO");
     assert_eq!(value(&text, "cluster_state"), "ok");
     assert_eq!(value(&text, "cluster_slots_assigned"), "16384");
     assert_eq!(value(&text, "cluster_known_nodes"), "3");
     assert_eq!(value(&text, "cluster_size"), "1");
-    bench.context.cluster.set_status(vec![status(0, None)], replication::Time::default());
+    bench.context.cluster.set_status(vec![status(0, None)], consort_core::Time::default());
     let text = bench.text("CLUSTER INFO");
     assert_eq!(value(&text, "cluster_state"), "fail");
     assert_eq!(value(&text, "cluster_slots_fail"), "2730");

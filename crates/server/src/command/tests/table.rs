@@ -1,8 +1,8 @@
 //! `COMMAND`, and that the command table and what runs agree.
 
-use data::Command;
-use data::command::Kind;
-use resp::Value;
+use consort_data::Command;
+use consort_data::registry::Kind;
+use consort_resp::Value;
 
 use super::{Bench, field};
 use crate::command::{COMMANDS, CONTAINERS};

@@ -1,0 +1,7 @@
+//! A small RESP client and the parsed node status, shared by the command line and `consort verify`.
+#![allow(clippy::disallowed_methods)]
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
+pub mod connection;
+pub mod status;
+pub mod terminal;

@@ -1,0 +1,97 @@
+//! redis-py: plain connections, the cluster client, users, and leaders that are killed under load; RQ and Celery, which use it; and the page in a browser.
+
+use std::fs;
+use std::process::Command;
+
+use consort_check::format::file::judge;
+use consort_check::linearizable::Budget;
+
+use crate::clients::cluster::Cluster;
+use crate::clients::tools;
+
+fn without_faults(test: &str, script: &str) {
+    with_python(test, script, Cluster::start, |_, _| {});
+}
+
+fn with_python(
+    test: &str,
+    script: &str,
+    start: fn(&str) -> Cluster,
+    prepare: impl FnOnce(&mut Command, &Cluster),
+) -> Option<Cluster> {
+    let python = match tools::python() {
+        Ok(python) => python,
+        Err(missing) => {
+            tools::skip(test, &missing);
+            return None;
+        }
+    };
+    let cluster = start(test);
+    let mut command = Command::new(python);
+    command.env("PYTHONDONTWRITEBYTECODE", "1").arg(tools::scripts("python").join(script));
+    prepare(&mut command, &cluster);
+    tools::run(&mut command, &cluster);
+    Some(cluster)
+}
+
+#[test]
+fn redis_py() {
+    without_faults("redis_py", "plain.py");
+}
+
+#[test]
+fn redis_py_cluster() {
+    without_faults("redis_py_cluster", "cluster.py");
+}
+
+#[test]
+fn redis_py_and_glide_see_all_primaries() {
+    without_faults("redis_py_and_glide_see_all_primaries", "topology.py");
+}
+
+#[test]
+fn redis_py_where_all_replicas_take_writes() {
+    without_faults("redis_py_where_all_replicas_take_writes", "strategies.py");
+}
+
+#[test]
+fn redis_py_users_and_levels() {
+    without_faults("redis_py_users_and_levels", "users.py");
+}
+
+#[test]
+fn redis_py_pipeline_across_a_temporary_refusal() {
+    let test = "redis_py_pipeline_across_a_temporary_refusal";
+    with_python(test, "interrupted.py", Cluster::start_for_faults, |_, _| {});
+}
+
+#[test]
+fn rq_and_celery() {
+    without_faults("rq_and_celery", "queues.py");
+}
+
+#[test]
+fn the_page_in_a_browser() {
+    let test = "the_page_in_a_browser";
+    let browser = match tools::browser() {
+        Ok(browser) => browser,
+        Err(missing) => return tools::skip(test, &missing),
+    };
+    with_python(test, "page.py", Cluster::start_for_faults, |command, cluster| {
+        command.env("CLIENT_TEST_BROWSER", browser).env("CLIENT_TEST_PAGES", cluster.pages());
+    });
+}
+
+#[test]
+fn leaders_killed_under_load_lose_nothing() {
+    let history = |cluster: &Cluster| cluster.folder().join("history.jsonl");
+    let test = "leaders_killed_under_load_lose_nothing";
+    let cluster = with_python(test, "failover.py", Cluster::start_for_faults, |command, cluster| {
+        command.env("CLIENT_TEST_HISTORY", history(cluster));
+    });
+    let Some(cluster) = cluster else { return };
+    let text = fs::read_to_string(history(&cluster)).unwrap();
+    for (check, finding) in judge(&text, Budget::default()).unwrap() {
+        assert!(finding.is_valid(), "{check}: {finding}");
+    }
+}

@@ -1,0 +1,96 @@
+//! `consort server` under stray signals, and with a log that nobody reads.
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
+use std::process::{Child, Command, Stdio};
+
+use crate::local_cluster::harness::{Folder, ask, eventually, signal};
+use crate::local_cluster::insist;
+
+/// A cluster of one node; killed when dropped.
+struct Server {
+    child: Child,
+    port: u16,
+}
+
+impl Server {
+    fn start(folder: &Folder, stderr: Stdio) -> Server {
+        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port is free"));
+        let [client, peer] = listeners.map(|listener| listener.local_addr().expect("it is bound"));
+        let config = folder.path().join("consort.toml");
+        let node = format!("[[nodes]]\nname = \"n\"\nclient = \"{client}\"\npeer = \"{peer}\"\n");
+        fs::write(&config, format!("cluster = \"test\"\nname = \"n\"\n{node}")).expect("it is writable");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
+        command.args(["server", "--bootstrap", "--config"]).arg(config);
+        command.arg("--data").arg(folder.path().join("data")).stdin(Stdio::null()).stderr(stderr);
+        let server = Server { child: command.spawn().expect("it starts"), port: client.port() };
+        insist(server.port, &["SET", "k", "v"], "+OK");
+        server
+    }
+
+    /// Makes a worker thread log a line.
+    fn create_keyspace(&self, prefix: &str) {
+        let reply = ask(self.port, &["KEYSPACE", "CREATE", prefix, "STRATEGY", "raft"]);
+        assert_eq!(reply.as_deref(), Some("+OK"));
+    }
+
+    fn stop(&mut self, name: &str) -> Option<i32> {
+        signal(name, self.child.id());
+        self.child.wait().expect("it can be waited for").code()
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+#[test]
+fn stray_signals_are_logged_and_ignored() {
+    let folder = Folder::new("signals");
+    let log = folder.path().join("log");
+    let mut server = Server::start(&folder, File::create(&log).expect("it is writable").into());
+    let has_logged = |text: &str| fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
+    signal("-PIPE", server.child.id());
+    for name in ["HUP", "USR1", "USR2", "ALRM", "IO", "XCPU", "XFSZ"] {
+        signal(&format!("-{name}"), server.child.id());
+        eventually(&format!("SIG{name} is logged"), || {
+            assert_eq!(ask(server.port, &["GET", "k"]).as_deref(), Some("$v"), "after SIG{name}");
+            has_logged(&format!("SIG{name}"))
+        });
+    }
+    assert_eq!(server.stop("-QUIT"), Some(0));
+    assert!(has_logged("SIGQUIT"));
+}
+
+#[test]
+fn a_closed_log_does_not_end_the_node() {
+    let folder = Folder::new("closed-log");
+    let mut server = Server::start(&folder, Stdio::piped());
+    drop(server.child.stderr.take());
+    server.create_keyspace("a:");
+    insist(server.port, &["SET", "a:k", "v"], "+OK");
+    assert_eq!(server.stop("-TERM"), Some(0));
+}
+
+#[test]
+fn a_log_that_is_not_read_does_not_stall_the_node() {
+    let folder = Folder::new("full-log");
+    let (reader, writer) = std::io::pipe().expect("a pipe");
+    let mut filler = writer.try_clone().expect("a descriptor is free");
+    // Blocks once the pipe is full, which is long before the node has started.
+    std::thread::spawn(move || std::io::Write::write_all(&mut filler, &vec![b'\n'; 1 << 20]));
+    let server = Server::start(&folder, writer.into());
+    server.create_keyspace("a:");
+    let is_notice = |line: &String| line.contains("log lines were dropped");
+    let reading =
+        std::thread::spawn(move || BufReader::new(reader).lines().map_while(Result::ok).find(is_notice));
+    eventually("the dropped lines are reported", || {
+        signal("-HUP", server.child.id());
+        reading.is_finished()
+    });
+    assert!(reading.join().expect("it does not panic").is_some());
+}

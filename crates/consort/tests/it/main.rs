@@ -1,0 +1,6 @@
+//! Integration tests, in one binary so that they link once.
+
+mod clients;
+mod local_cluster;
+mod releases;
+mod verify;

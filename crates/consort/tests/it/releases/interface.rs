@@ -1,0 +1,239 @@
+//! Lists what a running cluster and its binary offer to programs, one name a line.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::process::Command;
+
+use redis::Value;
+
+use crate::releases::cluster::{Cluster, NODES, ask, eventually, text};
+use crate::releases::contents::{KEYSPACES, leave_a_hint};
+
+/// Commands whose replies have named fields.
+const REPLIES: &[&str] = &[
+    "ACL GETUSER shop",
+    "CLIENT TRACKINGINFO",
+    "CLUSTER LINKS",
+    "CLUSTER PARTITIONS",
+    "CLUSTER SHARDS",
+    "CONFIG GET *",
+    "CONFLICTS LOG siblings:",
+    "SIBLINGS siblings:conflict",
+    "CONSORT CATALOGUE",
+    "CONSORT STATUS",
+    "FUNCTION LIST",
+    "FUNCTION STATS",
+    "HELLO 3",
+    "KEYSPACE IMPORT raft:",
+    "KEYSPACE LIST",
+    "KEYSPACE LOST async:",
+    "MEMORY STATS",
+    "NODE LIST",
+    "NODE MOVES",
+    "NODE SETTING",
+    "RIGHTS bounded:counter",
+    "XINFO STREAM sync:tail:stream",
+    "XINFO GROUPS sync:tail:stream",
+    "XINFO CONSUMERS sync:tail:stream g",
+];
+
+/// Commands that are refused; their error prefix is part of the interface.
+const ERRORS: &[&str] = &[
+    "AUTH shop wrong",
+    "EVALSHA 0000000000000000000000000000000000000000 0",
+    "HELLO 9",
+    "LPUSH sync:counter a",
+    "NODE DRAIN nobody",
+    "RENAME a b",
+    "RESTORE sync:counter 0 x",
+    "XADD multi:stream * f v",
+    "XGROUP CREATE sync:tail:stream g 0",
+    "XREADGROUP GROUP none c STREAMS sync:tail:stream >",
+    "DECRBY bounded:counter 1000",
+];
+
+const SUBCOMMANDS: &[&str] = &[
+    "dev",
+    "server",
+    "config",
+    "verify",
+    "check",
+    "ctl",
+    "ctl status",
+    "ctl transfer",
+    "ctl catalogue",
+    "ctl moves",
+];
+
+/// Lists the interface in several states of the cluster, and expects `released` to be part of it.
+pub fn survey(cluster: &mut Cluster, released: &BTreeSet<String>) -> BTreeSet<String> {
+    leave_a_hint(cluster);
+    let mut found = eventually("the status of a hint", || {
+        let found = list(cluster);
+        let has_hints = found.iter().any(|line| line.contains("hints_keyspace"));
+        if has_hints { Ok(found) } else { Err("INFO has no line about hints".into()) }
+    });
+    cluster.start_all();
+    start_import_and_move(cluster);
+    // Some fields appear only once a group has a leader or a move has begun.
+    eventually("the released interface", || {
+        found.extend(list(cluster));
+        let missing: Vec<&String> = released.difference(&found).collect();
+        let has_move = found.contains("reply NODE MOVES: to");
+        if missing.is_empty() && has_move { Ok(()) } else { Err(format!("missing: {missing:#?}")) }
+    });
+    found
+}
+
+fn start_import_and_move(cluster: &Cluster) {
+    // The source is a port of this cluster's own address on which nothing listens.
+    let import = format!("KEYSPACE IMPORT raft: FROM redis://{}", cluster.client_address(NODES));
+    for command in [&import, "NODE SETTING move-bytes-per-second 1", "NODE SETTING replication-factor 4"] {
+        eventually(command, || cluster.ask(0, command));
+    }
+}
+
+/// Everything that any running node offers.
+fn list(cluster: &Cluster) -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    for node in (0..NODES).filter(|node| cluster.is_running(*node)) {
+        let mut connection = eventually("a connection", || cluster.connect(node));
+        commands(&ask(&mut connection, "COMMAND").unwrap(), &mut found);
+        replies(&mut connection, &mut found);
+        info(&mut connection, &mut found);
+        http(&cluster.admin_address(node), &mut found);
+    }
+    command_line(cluster, &mut found);
+    found
+}
+
+fn commands(table: &Value, found: &mut BTreeSet<String>) {
+    for row in table.as_sequence().unwrap() {
+        let row = row.as_sequence().unwrap();
+        found.insert(format!("command {}", text(&row[0])));
+        commands(&row[9], found);
+    }
+}
+
+fn replies(connection: &mut redis::Connection, found: &mut BTreeSet<String>) {
+    let of_keyspaces = KEYSPACES.iter().flat_map(|(prefix, _)| {
+        ["INFO @", "OF @key", "EXPLAIN @", "EXPLAIN @ IF NODE n1 FAILS"]
+            .map(|words| format!("KEYSPACE {}", words.replace('@', prefix)))
+    });
+    for command in REPLIES.iter().map(|command| command.to_string()).chain(of_keyspaces) {
+        if let Ok(reply) = ask(connection, &command) {
+            fields(&format!("reply {command}:"), &reply, found);
+        }
+    }
+    for command in ERRORS {
+        let error = ask(connection, command).err().unwrap_or_default();
+        found.insert(format!("error {command}: {}", error.split(' ').next().unwrap()));
+    }
+}
+
+/// The paths of the map fields in a reply.
+fn fields(path: &str, value: &Value, found: &mut BTreeSet<String>) {
+    match value {
+        Value::Map(pairs) => {
+            for (key, value) in pairs {
+                let path = format!("{path} {}", text(key));
+                fields(&path, value, found);
+                found.insert(path);
+            }
+        }
+        Value::Array(items) | Value::Set(items) => items.iter().for_each(|item| fields(path, item, found)),
+        _ => {}
+    }
+}
+
+fn json_fields(path: &str, value: &serde_json::Value, found: &mut BTreeSet<String>) {
+    for (key, value) in value.as_object().into_iter().flatten() {
+        let path = format!("{path} {}", numberless(key));
+        json_fields(&path, value, found);
+        found.insert(path);
+    }
+    value.as_array().into_iter().flatten().for_each(|item| json_fields(path, item, found));
+}
+
+/// `keyspace3_group1` becomes `keyspace#_group#`.
+fn numberless(name: &str) -> String {
+    let mut characters: Vec<char> = name.chars().map(|c| if c.is_ascii_digit() { '#' } else { c }).collect();
+    characters.dedup_by(|next, previous| *next == '#' && *previous == '#');
+    characters.into_iter().collect()
+}
+
+fn info(connection: &mut redis::Connection, found: &mut BTreeSet<String>) {
+    let mut lines = |command: &str| -> Vec<String> {
+        let reply: String = redis::from_redis_value(ask(connection, command).unwrap()).unwrap();
+        reply.lines().map(str::to_owned).collect()
+    };
+    for command in ["INFO everything", "CLUSTER INFO"] {
+        for line in lines(command) {
+            let Some((name, value)) = line.split_once(':') else { continue };
+            // These count only what has happened to occur.
+            if name.starts_with("errorstat_") {
+                continue;
+            }
+            let parts = value.split(',').filter_map(|part| part.split_once('='));
+            found.extend(parts.map(|(part, _)| format!("field {command}: {} {part}", numberless(name))));
+            let name = if value.contains('=') { numberless(name) } else { name.to_owned() };
+            found.insert(format!("field {command}: {name}"));
+        }
+    }
+    let client = lines("CLIENT INFO").join(" ");
+    let names = client.split(' ').filter_map(|part| part.split_once('='));
+    found.extend(names.map(|(name, _)| format!("field CLIENT INFO: {name}")));
+}
+
+fn http(address: &str, found: &mut BTreeSet<String>) {
+    for route in ["/", "/api/state", "/metrics", "/health/live", "/health/ready"] {
+        let mut stream = TcpStream::connect(address).unwrap();
+        write!(stream, "GET {route} HTTP/1.0\r\nHost: {address}\r\n\r\n").unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        // A node that is receiving a copy is not ready.
+        if !matches!(head.split(' ').nth(1), Some("200" | "503")) {
+            continue;
+        }
+        found.insert(format!("route {route}"));
+        match route {
+            "/api/state" => json_fields("json /api/state:", &serde_json::from_str(body).unwrap(), found),
+            "/metrics" => {
+                body.lines().filter(|line| !line.starts_with('#')).for_each(|line| metric(line, found))
+            }
+            _ => {}
+        }
+    }
+}
+
+fn metric(line: &str, found: &mut BTreeSet<String>) {
+    let name = line.split(['{', ' ']).next().unwrap();
+    found.insert(format!("metric {name}"));
+    let labels = line[name.len()..].split(['{', ',']).filter_map(|label| label.split_once("=\""));
+    found.extend(labels.map(|(label, _)| format!("metric {name} {label}")));
+}
+
+fn command_line(cluster: &Cluster, found: &mut BTreeSet<String>) {
+    let output = |command: &mut Command| String::from_utf8(command.output().unwrap().stdout).unwrap();
+    for subcommand in SUBCOMMANDS {
+        let help = output(Command::new(&cluster.binary).args(subcommand.split(' ')).arg("-h"));
+        for line in help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --")) {
+            let flags = line.split([' ', ',']).filter(|word| !word.is_empty());
+            let flags = flags.take_while(|word| word.starts_with('-'));
+            found.extend(flags.map(|flag| format!("flag {subcommand} {flag}")));
+        }
+    }
+    let mut config = Command::new(&cluster.binary);
+    config.args(["config", "--name", "n1", "--data", "unused", "--config"]).arg(cluster.config());
+    let mut table = String::new();
+    for line in output(&mut config).lines() {
+        let secret = line.strip_prefix("# ").and_then(|rest| rest.strip_suffix(" is not shown"));
+        if let Some(name) = line.split_once(" = ").map(|(name, _)| name).or(secret) {
+            found.insert(format!("setting {table}{name}"));
+        } else if line.starts_with('[') {
+            table = format!("{}.", line.trim_matches(['[', ']']));
+        }
+    }
+}

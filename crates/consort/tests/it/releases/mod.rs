@@ -1,0 +1,60 @@
+//! Compatibility with earlier releases: their data folders open whole, and their interface still exists.
+//!
+//! Each folder under `fixtures/` was recorded with a release's own binary; see `fixtures/README.md`.
+#![allow(clippy::disallowed_methods)]
+
+mod cluster;
+mod contents;
+mod interface;
+mod record;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use cluster::{Cluster, eventually};
+
+fn fixtures() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")
+}
+
+fn releases() -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(fixtures()).unwrap().map(|entry| entry.unwrap().path());
+    let releases: Vec<PathBuf> = entries.filter(|path| path.is_dir()).collect();
+    assert!(!releases.is_empty());
+    releases
+}
+
+fn this_binary() -> &'static Path {
+    Path::new(env!("CARGO_BIN_EXE_consort"))
+}
+
+fn lines(path: &Path) -> Vec<String> {
+    std::fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn released_data_opens_whole_before_and_after_finalization() {
+    for release in releases() {
+        let expected = lines(&release.join("contents.txt"));
+        let mut cluster = Cluster::unpack(this_binary(), &release.join("data.tar.gz"));
+        contents::start_and_expect_hints(&mut cluster);
+        contents::expect(&cluster, &expected);
+
+        eventually("finalization", || cluster.ask(0, "NODE UPGRADE FINALIZE"));
+        cluster.kill_all();
+        cluster.start_all();
+        contents::expect(&cluster, &expected);
+        contents::expect_writable(&cluster);
+    }
+}
+
+#[test]
+fn the_released_interface_still_exists() {
+    for release in releases() {
+        let released: BTreeSet<String> = lines(&release.join("interface.txt")).into_iter().collect();
+        let mut cluster = Cluster::unpack(this_binary(), &release.join("data.tar.gz"));
+        cluster.start_all();
+        contents::expect(&cluster, &lines(&release.join("contents.txt")));
+        interface::survey(&mut cluster, &released);
+    }
+}

@@ -1,0 +1,23 @@
+//! Types that the other Consort crates share: ids, time, seeded randomness, histograms and log records.
+
+mod entry;
+pub mod histogram;
+mod ids;
+mod packed;
+mod random;
+mod record;
+mod recovered;
+mod role;
+mod time;
+
+pub use entry::{Entry, EntryKind, PersistToken};
+pub use ids::{CATALOGUE, NodeId, PartitionId};
+pub use packed::{Packed, Packer, Payloads, Run};
+pub use random::Random;
+pub use record::{Batch, Lost, RELAXED_SYNC, SnapshotProgress, SnapshotWrite, Urgency, Watch, Write};
+pub use recovered::{Recovered, SnapshotState};
+pub use role::Role;
+pub use time::{CommandClock, Now, Time};
+
+/// The allocation size that tables and log replay share, so that one reuses the memory that the other frees.
+pub const CHUNK_BYTES: usize = 4096;

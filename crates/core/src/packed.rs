@@ -1,0 +1,276 @@
+//! A log as it is found at a start: a million entries, of which nearly all are applied at once and never looked at again.
+//!
+//! An [`Entry`] takes more than half as much memory again as a short write, and a count of references to be kept. So entries of one term and kind stand
+//! together in a [`Run`], where each costs two bytes, and become [`Entry`]s only if they are to stay in memory.
+
+use std::ops::Range;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use crate::entry::{Entry, EntryKind};
+
+/// The payloads of consecutive entries.
+#[derive(Clone, Debug)]
+pub struct Payloads(Form);
+
+#[derive(Clone, Debug)]
+enum Form {
+    One(Bytes),
+    /// So many, each behind its length.
+    Several(u64, Bytes),
+}
+
+/// Makes [`Payloads`] of short ones, in memory that it is given.
+#[derive(Debug, Default)]
+pub struct Packer {
+    room: BytesMut,
+    count: u64,
+}
+
+impl Packer {
+    /// One that fills so many bytes.
+    pub fn with_capacity(bytes: usize) -> Packer {
+        Packer { room: BytesMut::with_capacity(bytes), count: 0 }
+    }
+
+    /// Adds a payload, if there is room for it and it is shorter than 64 KiB.
+    pub fn try_push(&mut self, payload: &[u8]) -> bool {
+        let fits = self.room.capacity() - self.room.len() >= size_of::<u16>() + payload.len();
+        let (true, Ok(length)) = (fits, u16::try_from(payload.len())) else { return false };
+        self.room.put_u16_le(length);
+        self.room.extend_from_slice(payload);
+        self.count += 1;
+        true
+    }
+
+    /// How many were added since the last [`Packer::take`].
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Those, if there are any. The rest of the room is for the next.
+    pub fn take(&mut self) -> Option<Payloads> {
+        let count = std::mem::take(&mut self.count);
+        (count > 0).then(|| Payloads(Form::Several(count, self.room.split().freeze())))
+    }
+}
+
+impl From<Bytes> for Payloads {
+    fn from(payload: Bytes) -> Payloads {
+        Payloads(Form::One(payload))
+    }
+}
+
+impl Payloads {
+    /// How many they are: one at least.
+    pub fn count(&self) -> u64 {
+        match self.0 {
+            Form::One(_) => 1,
+            Form::Several(count, _) => count,
+        }
+    }
+
+    fn bytes(&self) -> &Bytes {
+        let (Form::One(bytes) | Form::Several(_, bytes)) = &self.0;
+        bytes
+    }
+
+    /// Each in turn.
+    pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
+        let (is_one, mut rest) = (matches!(self.0, Form::One(_)), &self.bytes()[..]);
+        (0..self.count()).map(move |_| {
+            let length = if is_one { rest.len() } else { usize::from(rest.get_u16_le()) };
+            let payload;
+            (payload, rest) = rest.split_at(length);
+            payload
+        })
+    }
+
+    /// The same, each keeping the memory of all alive.
+    pub fn shared(&self) -> impl Iterator<Item = Bytes> {
+        self.slices().map(|payload| self.bytes().slice_ref(payload))
+    }
+
+    /// Keeps the first `kept` and returns the others.
+    ///
+    /// # Panics
+    /// Either would be none.
+    pub fn split_off(&mut self, kept: u64) -> Payloads {
+        assert!(0 < kept && kept < self.count(), "{kept} of {}", self.count());
+        let length: usize =
+            self.slices().take(kept as usize).map(|payload| size_of::<u16>() + payload.len()).sum();
+        let others = Form::Several(self.count() - kept, self.bytes().slice(length..));
+        self.0 = Form::Several(kept, self.bytes().slice(..length));
+        Payloads(others)
+    }
+}
+
+/// Consecutive entries of one term and kind.
+#[derive(Clone, Debug)]
+pub struct Run {
+    /// The index of the first.
+    pub first: u64,
+    /// Of the leader that made them.
+    pub term: u64,
+    /// What they are for.
+    pub kind: EntryKind,
+    /// Their contents.
+    pub payloads: Payloads,
+}
+
+impl Run {
+    /// The index of the last.
+    pub fn last(&self) -> u64 {
+        self.first + self.payloads.count() - 1
+    }
+
+    /// About what they take in memory.
+    pub fn bytes(&self) -> usize {
+        self.payloads.bytes().len()
+    }
+
+    /// Each in turn.
+    pub fn entries(&self) -> impl Iterator<Item = Entry> {
+        let (term, kind) = (self.term, self.kind);
+        self.payloads.shared().zip(self.first..).map(move |(payload, index)| Entry {
+            index,
+            term,
+            kind,
+            payload,
+        })
+    }
+}
+
+/// Consecutive entries.
+#[derive(Clone, Debug, Default)]
+pub struct Packed {
+    runs: Vec<Run>,
+}
+
+impl Packed {
+    /// Of runs that follow one another.
+    pub fn new(runs: Vec<Run>) -> Packed {
+        Packed { runs }
+    }
+
+    /// In their order.
+    pub fn runs(&self) -> &[Run] {
+        &self.runs
+    }
+
+    /// How many entries there are.
+    pub fn count(&self) -> u64 {
+        self.runs.iter().map(|run| run.payloads.count()).sum()
+    }
+
+    /// Are there none?
+    pub fn is_empty(&self) -> bool {
+        self.runs.is_empty()
+    }
+
+    /// Each entry in turn.
+    pub fn iter(&self) -> impl Iterator<Item = Entry> {
+        self.runs.iter().flat_map(Run::entries)
+    }
+
+    /// The same, letting go of each run once it is given out.
+    pub fn into_entries(self) -> impl Iterator<Item = Entry> {
+        self.runs.into_iter().flat_map(|run| run.entries().collect::<Vec<_>>())
+    }
+
+    /// The index of the last entry.
+    pub fn last(&self) -> Option<u64> {
+        self.runs.last().map(Run::last)
+    }
+
+    /// The payloads of those with these indexes, each with its run.
+    pub fn slices(&self, indexes: Range<u64>) -> impl Iterator<Item = (&Run, &[u8])> {
+        let runs = &self.runs[self.runs.partition_point(|run| run.last() < indexes.start)..];
+        let before = runs.first().map_or(0, |run| indexes.start.saturating_sub(run.first));
+        let all = runs.iter().flat_map(|run| run.payloads.slices().map(move |payload| (run, payload)));
+        all.skip(before as usize).take(indexes.count())
+    }
+
+    /// The term of the entry at `index`, if that is among them.
+    pub fn term_at(&self, index: u64) -> Option<u64> {
+        let run = self.runs.get(self.runs.partition_point(|run| run.last() < index))?;
+        (run.first <= index).then_some(run.term)
+    }
+
+    /// Drops the entries up to `index`.
+    pub fn trim(&mut self, index: u64) {
+        self.runs.drain(..self.runs.partition_point(|run| run.last() <= index));
+        if let Some(run) = self.runs.first_mut().filter(|run| run.first <= index) {
+            run.payloads = run.payloads.split_off(index + 1 - run.first);
+            run.first = index + 1;
+        }
+    }
+}
+
+impl Extend<Entry> for Packed {
+    fn extend<I: IntoIterator<Item = Entry>>(&mut self, entries: I) {
+        let run =
+            |Entry { index, term, kind, payload }| Run { first: index, term, kind, payloads: payload.into() };
+        self.runs.extend(entries.into_iter().map(run));
+    }
+}
+
+impl FromIterator<Entry> for Packed {
+    fn from_iter<I: IntoIterator<Item = Entry>>(entries: I) -> Packed {
+        let mut packed = Packed::default();
+        packed.extend(entries);
+        packed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Entries 5 to 13: four packed, one by itself, four packed in the rest of the same room.
+    fn packed() -> (Packed, Vec<Entry>) {
+        let entry = |index: u64| {
+            let payload = Bytes::from(vec![index as u8; index as usize % 3]);
+            Entry { index, term: index.div_ceil(9), kind: EntryKind::Normal, payload }
+        };
+        let entries: Vec<Entry> = (5..=13).map(entry).collect();
+        let mut packer = Packer::with_capacity(64);
+        let runs = [&entries[..4], &entries[4..5], &entries[5..]].map(|some| {
+            let payloads = match some {
+                [one] => one.payload.clone().into(),
+                _ => {
+                    some.iter().for_each(|entry| assert!(packer.try_push(&entry.payload)));
+                    packer.take().expect("there are some")
+                }
+            };
+            Run { first: some[0].index, term: some[0].term, kind: EntryKind::Normal, payloads }
+        });
+        (Packed::new(runs.into()), entries)
+    }
+
+    #[test]
+    fn wherever_they_are_cut_the_rest_is_as_it_was() {
+        for index in 0..16 {
+            let (mut packed, mut entries) = packed();
+            let term = entries.iter().find(|entry| entry.index == index).map(|entry| entry.term);
+            assert_eq!(packed.term_at(index), term);
+            entries.retain(|entry| entry.index > index);
+            let first = (index + 1).max(5);
+            let three = packed.slices(first..first + 3).map(|(run, payload)| (run.term, payload));
+            assert!(three.eq(entries.iter().take(3).map(|entry| (entry.term, &entry.payload[..]))));
+            packed.trim(index);
+            assert_eq!((packed.count(), packed.is_empty()), (entries.len() as u64, entries.is_empty()));
+            assert_eq!(packed.iter().collect::<Vec<_>>(), entries, "up to {index}");
+        }
+    }
+
+    #[test]
+    fn a_packer_takes_what_fits_and_whose_length_it_can_write() {
+        let mut packer = Packer::with_capacity(10);
+        assert!(packer.take().is_none());
+        assert!(!packer.try_push(&[0; 9]) && packer.try_push(&[0; 8]) && !packer.try_push(&[]));
+        assert_eq!(packer.take().map(|payloads| payloads.count()), Some(1));
+        let mut packer = Packer::with_capacity(1 << 20);
+        assert!(!packer.try_push(&[0; 1 << 16]) && packer.try_push(&[0; (1 << 16) - 1]));
+    }
+}

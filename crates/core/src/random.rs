@@ -1,0 +1,38 @@
+//! Chance from a seed: a splitmix64 generator (Steele, Lea, Flood 2014). Good enough to spread timeouts; not for secrets.
+
+use std::time::Duration;
+
+/// A generator whose every draw follows from its seed.
+#[derive(Clone, Debug)]
+pub struct Random(u64);
+
+impl Random {
+    /// A generator from a seed.
+    pub fn new(seed: u64) -> Random {
+        Random(seed)
+    }
+
+    /// Any number.
+    pub fn draw(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.0;
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        z ^ (z >> 31)
+    }
+
+    /// A number below `bound`, which must not be 0. Not exactly even for huge bounds, which does not matter here.
+    pub fn below(&mut self, bound: u64) -> u64 {
+        if bound == 0 { 0 } else { self.draw() % bound }
+    }
+
+    /// Returns true with a probability of 1 in `n`.
+    pub fn one_in(&mut self, n: u64) -> bool {
+        self.below(n) == 0
+    }
+
+    /// A duration in `[0, bound)`; zero if `bound` is.
+    pub fn duration_below(&mut self, bound: Duration) -> Duration {
+        Duration::from_nanos(self.below((bound.as_nanos() as u64).max(1)))
+    }
+}

@@ -1,0 +1,250 @@
+//! Keys of whatever type.
+
+use crate::commands::{dump, expire, inspect, keyspace, scan, sort};
+use crate::registry::argument::*;
+use crate::registry::{Argument as A, ArgumentKind, Command, Join, Spread};
+
+const CONDITION: A = A::one_of(
+    "condition",
+    &[A::word("nx", "NX"), A::word("xx", "XX"), A::word("gt", "GT"), A::word("lt", "LT")],
+)
+.optional();
+
+const PATTERN: A = A::new("pattern", ArgumentKind::Pattern);
+const SORT: &[A] = &[
+    KEY,
+    PATTERN.token("BY").optional(),
+    A::block("limit", &[A::new("offset", ArgumentKind::Integer), A::new("count", ArgumentKind::Integer)])
+        .token("LIMIT")
+        .optional(),
+    PATTERN.token("GET").optional().multiple(),
+    A::one_of("order", &[A::word("asc", "ASC"), A::word("desc", "DESC")]).optional(),
+    A::word("sorting", "ALPHA").optional(),
+    A::new("destination", ArgumentKind::Key).token("STORE").optional(),
+];
+const SORT_READS: &[A] = SORT.split_at(SORT.len() - 1).0;
+const SORT_COST: &str = "O(N+M*log(M)) with N elements and M given";
+
+const NEW_KEY: A = A::new("newkey", ArgumentKind::Key);
+const PER_KEY: &str = "O(N) with N keys";
+
+pub(crate) const ROWS: &[Command] = &[
+    Command::write("del", -2, keyspace::del)
+        .flags("write", "keyspace")
+        .keys(1, -1, 1)
+        .spread(Spread::Parts(Join::Sum))
+        .docs("generic", "1.0.0", PER_KEY, "Deletes keys and gives the number of those that existed.")
+        .arguments(&[KEY.multiple()]),
+    Command::write("unlink", -2, keyspace::del)
+        .flags("write fast", "keyspace")
+        .keys(1, -1, 1)
+        .spread(Spread::Parts(Join::Sum))
+        .docs("generic", "4.0.0", PER_KEY, "The same as DEL.")
+        .arguments(&[KEY.multiple()]),
+    Command::read("exists", -2, keyspace::exists)
+        .flags("readonly fast", "keyspace")
+        .keys(1, -1, 1)
+        .spread(Spread::Parts(Join::Sum))
+        .docs("generic", "1.0.0", PER_KEY, "Counts those of the keys that exist.")
+        .arguments(&[KEY.multiple()]),
+    Command::read("touch", -2, keyspace::exists)
+        .flags("readonly fast", "keyspace")
+        .keys(1, -1, 1)
+        .spread(Spread::Parts(Join::Sum))
+        .docs(
+            "generic",
+            "3.2.1",
+            PER_KEY,
+            "Counts those of the keys that exist; times of access are not kept.",
+        )
+        .arguments(&[KEY.multiple()]),
+    Command::read("type", 2, keyspace::type_of)
+        .flags("readonly fast", "keyspace")
+        .key()
+        .docs("generic", "1.0.0", "O(1)", "Gives the type of what a key holds.")
+        .arguments(&[KEY]),
+    Command::write("expire", -3, expire::expire)
+        .flags("write fast", "keyspace")
+        .key()
+        .docs("generic", "1.0.0", "O(1)", "Lets a key end after so many seconds.")
+        .arguments(&[KEY, SECONDS, CONDITION]),
+    Command::write("pexpire", -3, expire::pexpire)
+        .flags("write fast", "keyspace")
+        .key()
+        .docs("generic", "2.6.0", "O(1)", "Lets a key end after so many milliseconds.")
+        .arguments(&[KEY, MILLISECONDS, CONDITION]),
+    Command::write("expireat", -3, expire::expireat)
+        .flags("write fast", "keyspace")
+        .key()
+        .docs("generic", "1.2.0", "O(1)", "Lets a key end at a time, in seconds since 1970.")
+        .arguments(&[KEY, AT_SECONDS, CONDITION]),
+    Command::write("pexpireat", -3, expire::pexpireat)
+        .flags("write fast", "keyspace")
+        .key()
+        .docs("generic", "2.6.0", "O(1)", "Lets a key end at a time, in milliseconds since 1970.")
+        .arguments(&[KEY, AT_MILLISECONDS, CONDITION]),
+    Command::read("ttl", 2, expire::ttl)
+        .flags("readonly fast", "keyspace")
+        .key()
+        .docs("generic", "1.0.0", "O(1)", "Gives the seconds until a key ends.")
+        .arguments(&[KEY]),
+    Command::read("pttl", 2, expire::pttl)
+        .flags("readonly fast", "keyspace")
+        .key()
+        .docs("generic", "2.6.0", "O(1)", "Gives the milliseconds until a key ends.")
+        .arguments(&[KEY]),
+    Command::read("expiretime", 2, expire::expiretime)
+        .flags("readonly fast", "keyspace")
+        .key()
+        .docs("generic", "7.0.0", "O(1)", "Gives the time when a key ends, in seconds since 1970.")
+        .arguments(&[KEY]),
+    Command::read("pexpiretime", 2, expire::pexpiretime)
+        .flags("readonly fast", "keyspace")
+        .key()
+        .docs("generic", "7.0.0", "O(1)", "Gives the time when a key ends, in milliseconds since 1970.")
+        .arguments(&[KEY]),
+    Command::write("persist", 2, expire::persist)
+        .flags("write fast", "keyspace")
+        .key()
+        .docs("generic", "2.2.0", "O(1)", "Removes the expiry of a key.")
+        .arguments(&[KEY]),
+    Command::write("rename", 3, keyspace::rename)
+        .flags("write", "keyspace")
+        .keys(1, 2, 1)
+        .docs(
+            "generic",
+            "1.0.0",
+            "O(N) with N bytes of value",
+            "Gives what a key holds to another, whatever that held.",
+        )
+        .arguments(&[KEY, NEW_KEY]),
+    Command::write("renamenx", 3, keyspace::renamenx)
+        .flags("write fast", "keyspace")
+        .keys(1, 2, 1)
+        .docs(
+            "generic",
+            "1.0.0",
+            "O(N) with N bytes of value",
+            "Gives what a key holds to another that does not exist.",
+        )
+        .arguments(&[KEY, NEW_KEY]),
+    Command::write("copy", -3, keyspace::copy)
+        .flags("write denyoom", "keyspace")
+        .keys(1, 2, 1)
+        .docs("generic", "6.2.0", "O(N) with N bytes of value", "Copies what a key holds to another.")
+        .arguments(&[
+            A::new("source", ArgumentKind::Key),
+            A::new("destination", ArgumentKind::Key),
+            A::new("destination-db", ArgumentKind::Integer).token("DB").optional(),
+            A::word("replace", "REPLACE").optional(),
+        ]),
+    Command::read("dump", 2, dump::dump)
+        .flags("readonly", "keyspace")
+        .key()
+        .docs("generic", "2.6.0", "O(N) with N bytes of value", "Gives what a key holds as bytes for RESTORE.")
+        .arguments(&[KEY]),
+    Command::write("restore", -4, dump::restore)
+        .flags("write denyoom", "keyspace dangerous")
+        .key()
+        .docs(
+            "generic",
+            "2.6.0",
+            "O(N*log(N)) with N elements",
+            "Puts into a key what DUMP gave, here or in Redis or Valkey.",
+        )
+        .arguments(&[
+            KEY,
+            A::new("ttl", ArgumentKind::Integer),
+            A::new("serialized-value", ArgumentKind::String),
+            A::word("replace", "REPLACE").optional(),
+            A::word("absttl", "ABSTTL").optional(),
+            SECONDS.token("IDLETIME").optional(),
+            A::new("frequency", ArgumentKind::Integer).token("FREQ").optional(),
+        ]),
+    Command::write("sort", -2, sort::sort)
+        .flags("write denyoom movablekeys", "set sortedset list dangerous")
+        .key()
+        .stores(2)
+        .docs(
+            "generic",
+            "1.0.0",
+            SORT_COST,
+            "Gives the elements of a list, a set or a sorted set in an order, or keeps them so.",
+        )
+        .arguments(SORT),
+    Command::read("sort_ro", -2, sort::sort_ro)
+        .flags("readonly movablekeys", "set sortedset list dangerous")
+        .key()
+        .docs(
+            "generic",
+            "7.0.0",
+            SORT_COST,
+            "Gives the elements of a list, a set or a sorted set in an order.",
+        )
+        .arguments(SORT_READS),
+    Command::read("randomkey", 1, scan::randomkey)
+        .flags("readonly", "keyspace")
+        .spread(Spread::Everywhere(Join::PickOne))
+        .docs("generic", "1.0.0", "O(N) with N hundreds of keys", "Gives a key by chance."),
+    Command::read("scan", -2, scan::scan)
+        .flags("readonly", "keyspace")
+        .spread(Spread::Cursor)
+        .docs("generic", "2.8.0", "O(COUNT) for each call", "Goes through the keys piece by piece.")
+        .arguments(&[
+            A::new("cursor", ArgumentKind::Integer),
+            A::new("pattern", ArgumentKind::Pattern).token("MATCH").optional(),
+            A::new("count", ArgumentKind::Integer).token("COUNT").optional(),
+            A::new("type", ArgumentKind::String).token("TYPE").optional(),
+        ]),
+    Command::read("keys", 2, scan::keys)
+        .flags("readonly", "keyspace dangerous")
+        .spread(Spread::Everywhere(Join::Concatenate))
+        .docs("generic", "1.0.0", "O(N) with N keys in all", "Gives the keys that match a pattern.")
+        .arguments(&[A::new("pattern", ArgumentKind::Pattern)]),
+    Command::server("wait", 3)
+        .flags("noscript", "connection")
+        .docs(
+            "generic",
+            "3.0.0",
+            "O(1)",
+            "Waits until the writes of this connection are on so many replicas.",
+        )
+        .arguments(&[A::new("numreplicas", ArgumentKind::Integer), A::new("timeout", ArgumentKind::Integer)]),
+    Command::server("waitaof", 4)
+        .flags("noscript", "connection")
+        .docs(
+            "generic",
+            "7.2.0",
+            "O(1)",
+            "Waits until the writes of this connection are on the disks of the primary and of so many replicas.",
+        )
+        .arguments(&[
+            A::new("numlocal", ArgumentKind::Integer),
+            A::new("numreplicas", ArgumentKind::Integer),
+            A::new("timeout", ArgumentKind::Integer),
+        ]),
+    Command::read("object", -2, inspect::object)
+        .docs("generic", "2.2.3", "O(1)", "Questions about how a key is held.")
+        .subcommands(OBJECT),
+];
+
+const OBJECT: &[Command] = &[
+    object_row("object|encoding", "Gives the name that Redis has for how the value would be held."),
+    object_row("object|freq", "Gives how often a key was asked for, which is not counted here."),
+    object_row("object|idletime", "Gives the seconds since a key was asked for, which are not counted here."),
+    object_row("object|refcount", "Gives the number of references to the value, which is 1."),
+    Command::read("object|help", 2, inspect::object).flags("loading stale", "keyspace").docs(
+        "generic",
+        "6.2.0",
+        "O(1)",
+        "Lists the subcommands.",
+    ),
+];
+
+const fn object_row(name: &'static str, summary: &'static str) -> Command {
+    Command::read(name, 3, inspect::object)
+        .flags("readonly", "keyspace")
+        .keys(2, 2, 1)
+        .docs("generic", "2.2.3", "O(1)", summary)
+        .arguments(&[KEY])
+}

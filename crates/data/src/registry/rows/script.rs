@@ -1,0 +1,124 @@
+//! Scripts. `EVALSHA` and `FCALL` are ways to say `EVAL`: the node that is asked knows the text.
+
+use crate::registry::argument::KEY;
+use crate::registry::{Argument as A, ArgumentKind, Command, Kind};
+
+const SCRIPT_TEXT: A = A::new("script", ArgumentKind::String);
+const SHA1: A = A::new("sha1", ArgumentKind::String);
+const FUNCTION: A = A::new("function", ArgumentKind::String);
+const NUMKEYS: A = A::new("numkeys", ArgumentKind::Integer);
+const KEYS: A = KEY.optional().multiple();
+const ARGUMENTS: A = A::new("arg", ArgumentKind::String).optional().multiple();
+const COST: &str = "Depends on the script that is executed.";
+
+const fn evaluates(
+    name: &'static str,
+    since: &'static str,
+    flags: &'static str,
+    summary: &'static str,
+) -> Command {
+    Command::new(name, -3, Kind::Write, None).flags(flags, "scripting").numkeys(2).docs(
+        "scripting",
+        since,
+        COST,
+        summary,
+    )
+}
+
+const CHANGES: &str = "noscript stale skip_monitor no_mandatory_keys movablekeys";
+const READS: &str = "readonly noscript stale skip_monitor no_mandatory_keys movablekeys";
+
+pub(crate) const ROWS: &[Command] = &[
+    evaluates("eval", "2.6.0", CHANGES, "Runs a Lua script: all of it, or nothing.").arguments(&[
+        SCRIPT_TEXT,
+        NUMKEYS,
+        KEYS,
+        ARGUMENTS,
+    ]),
+    evaluates("eval_ro", "7.0.0", READS, "Runs a Lua script that only reads.").arguments(&[
+        SCRIPT_TEXT,
+        NUMKEYS,
+        KEYS,
+        ARGUMENTS,
+    ]),
+    evaluates("evalsha", "2.6.0", CHANGES, "Runs a Lua script that this node knows, by its SHA1.")
+        .arguments(&[SHA1, NUMKEYS, KEYS, ARGUMENTS]),
+    evaluates("evalsha_ro", "7.0.0", READS, "Runs a Lua script that only reads, by its SHA1.")
+        .arguments(&[SHA1, NUMKEYS, KEYS, ARGUMENTS]),
+    evaluates("fcall", "7.0.0", CHANGES, "Calls a function of a library.")
+        .arguments(&[FUNCTION, NUMKEYS, KEYS, ARGUMENTS]),
+    evaluates("fcall_ro", "7.0.0", READS, "Calls a function of a library that only reads.")
+        .arguments(&[FUNCTION, NUMKEYS, KEYS, ARGUMENTS]),
+    Command::server("function", -2)
+        .docs(
+            "scripting",
+            "7.0.0",
+            "Depends on subcommand.",
+            "The libraries of functions, which all nodes know.",
+        )
+        .subcommands(LIBRARIES),
+    Command::server("script", -2)
+        .docs("scripting", "2.6.0", "Depends on subcommand.", "The scripts that this node knows.")
+        .subcommands(SCRIPT),
+];
+
+const fn row(
+    name: &'static str,
+    arity: i32,
+    flags: &'static str,
+    since: &'static str,
+    summary: &'static str,
+) -> Command {
+    Command::server(name, arity).flags(flags, "scripting").docs(
+        "scripting",
+        since,
+        "O(N) with N scripts",
+        summary,
+    )
+}
+
+const SCRIPT: &[Command] = &[
+    row("script|exists", -3, "noscript", "2.6.0", "Says which of these scripts are known.")
+        .arguments(&[SHA1.multiple()]),
+    row("script|flush", -2, "noscript", "2.6.0", "Forgets all scripts."),
+    row("script|help", 2, "loading stale", "5.0.0", "Lists the subcommands."),
+    row("script|kill", 2, "noscript allow_busy", "2.6.0", "Says that none is busy: each ends by itself."),
+    row("script|load", 3, "noscript stale", "2.6.0", "Learns a script and gives its SHA1.")
+        .arguments(&[SCRIPT_TEXT]),
+];
+
+const LIBRARY: A = A::new("library-name", ArgumentKind::String);
+const FLUSH_TYPE: A =
+    A::one_of("flush-type", &[A::word("async", "ASYNC"), A::word("sync", "SYNC")]).optional();
+const POLICY: A = A::one_of(
+    "policy",
+    &[A::word("flush", "FLUSH"), A::word("append", "APPEND"), A::word("replace", "REPLACE")],
+)
+.optional();
+const LISTED: &[A] = &[
+    A::new("library-name-pattern", ArgumentKind::String).token("LIBRARYNAME").optional(),
+    A::word("withcode", "WITHCODE").optional(),
+];
+
+const LIBRARIES: &[Command] = &[
+    row("function|delete", 3, "write noscript", "7.0.0", "Deletes a library.").arguments(&[LIBRARY]),
+    row("function|dump", 2, "noscript", "7.0.0", "Gives all libraries as FUNCTION RESTORE takes them."),
+    row("function|flush", -2, "write noscript", "7.0.0", "Deletes all libraries.").arguments(&[FLUSH_TYPE]),
+    row("function|help", 2, "loading stale", "7.0.0", "Lists the subcommands."),
+    row("function|kill", 2, "noscript allow_busy", "7.0.0", "Says that none is busy: each ends by itself."),
+    row("function|list", -2, "noscript", "7.0.0", "Lists the libraries and their functions.")
+        .arguments(LISTED),
+    row("function|load", -3, "write denyoom noscript", "7.0.0", "Makes a library.").arguments(&[
+        A::word("replace", "REPLACE").optional(),
+        A::new("function-code", ArgumentKind::String),
+    ]),
+    row("function|restore", -3, "write denyoom noscript", "7.0.0", "Makes the libraries of a dump.")
+        .arguments(&[A::new("serialized-value", ArgumentKind::String), POLICY]),
+    row(
+        "function|stats",
+        2,
+        "noscript allow_busy",
+        "7.0.0",
+        "Says how many libraries and functions there are.",
+    ),
+];

@@ -1,0 +1,296 @@
+//! Streams.
+
+use crate::commands::stream;
+use crate::registry::argument::*;
+use crate::registry::{Argument as A, ArgumentKind, Command};
+
+const GROUP: A = A::new("group", ArgumentKind::String);
+const CONSUMER: A = A::new("consumer", ArgumentKind::String);
+const ID: A = A::new("id", ArgumentKind::String);
+const IDS: A = ID.multiple();
+const START_ID: A = A::new("start", ArgumentKind::String);
+const END_ID: A = A::new("end", ArgumentKind::String);
+const COUNT: A = A::new("count", ArgumentKind::Integer);
+const COUNT_OPTION: A = COUNT.token("COUNT").optional();
+const LEAST_IDLE: A = A::new("min-idle-time", ArgumentKind::String);
+const JUSTID: A = A::word("justid", "JUSTID").optional();
+const NEW_ID: A = A::one_of("id-selector", &[ID, A::word("new-id", "$")]);
+const ENTRIESREAD: A = A::new("entries-read", ArgumentKind::Integer).token("ENTRIESREAD").optional();
+const BLOCK: A = MILLISECONDS.token("BLOCK").optional();
+const STREAMS: A = A::block("streams", &[KEY.multiple(), IDS]).token("STREAMS");
+const POLICY: A = A::one_of(
+    "condition",
+    &[A::word("keepref", "KEEPREF"), A::word("delref", "DELREF"), A::word("acked", "ACKED")],
+)
+.optional();
+const IDS_BLOCK: A = A::block("ids", &[A::new("numids", ArgumentKind::Integer), IDS]).token("IDS");
+const TRIM: A = A::block(
+    "trim",
+    &[
+        A::one_of("strategy", &[A::word("maxlen", "MAXLEN"), A::word("minid", "MINID")]),
+        A::one_of("operator", &[A::word("equal", "="), A::word("approximately", "~")]).optional(),
+        A::new("threshold", ArgumentKind::String),
+        COUNT.token("LIMIT").optional(),
+    ],
+);
+
+pub(crate) const ROWS: &[Command] = &[
+    Command::write("xadd", -5, stream::xadd)
+        .flags("write denyoom fast", "stream")
+        .key()
+        .docs(
+            "stream",
+            "5.0.0",
+            "O(log(N)) with N entries",
+            "Adds an entry to a stream, which is made if there is none.",
+        )
+        .arguments(&[
+            KEY,
+            A::word("nomkstream", "NOMKSTREAM").optional(),
+            TRIM.optional(),
+            A::one_of("id-selector", &[A::word("auto-id", "*"), ID]),
+            A::block("data", &[A::new("field", ArgumentKind::String), VALUE]).multiple(),
+        ]),
+    Command::read("xlen", 2, stream::xlen)
+        .flags("readonly fast", "stream")
+        .key()
+        .docs("stream", "5.0.0", "O(1)", "Gives the number of entries of a stream.")
+        .arguments(&[KEY]),
+    Command::read("xrange", -4, stream::xrange)
+        .flags("readonly", "stream")
+        .key()
+        .docs(
+            "stream",
+            "5.0.0",
+            "O(log(N)+M) with M entries given",
+            "Gives the entries from one id to another.",
+        )
+        .arguments(&[KEY, START_ID, END_ID, COUNT_OPTION]),
+    Command::read("xrevrange", -4, stream::xrevrange)
+        .flags("readonly", "stream")
+        .key()
+        .docs(
+            "stream",
+            "5.0.0",
+            "O(log(N)+M) with M entries given",
+            "Gives the entries from one id down to another.",
+        )
+        .arguments(&[KEY, END_ID, START_ID, COUNT_OPTION]),
+    Command::write("xdel", -3, stream::xdel)
+        .flags("write fast", "stream")
+        .key()
+        .docs(
+            "stream",
+            "5.0.0",
+            "O(log(N)) for each",
+            "Deletes entries and gives the number of those that were there.",
+        )
+        .arguments(&[KEY, IDS]),
+    Command::write("xdelex", -5, stream::xdelex)
+        .flags("write fast", "stream")
+        .key()
+        .docs(
+            "stream",
+            "8.2.0",
+            "O(log(N)) for each",
+            "Deletes entries with regard to the groups that have them.",
+        )
+        .arguments(&[KEY, POLICY, IDS_BLOCK]),
+    Command::write("xtrim", -4, stream::xtrim)
+        .flags("write", "stream")
+        .key()
+        .docs("stream", "5.0.0", "O(N) with N entries that go", "Deletes the first entries of a stream.")
+        .arguments(&[KEY, TRIM]),
+    Command::write("xsetid", -3, stream::xsetid)
+        .flags("write denyoom fast", "stream")
+        .key()
+        .docs("stream", "5.0.0", "O(1)", "Sets the last id of a stream, behind which new ones come.")
+        .arguments(&[
+            KEY,
+            A::new("last-id", ArgumentKind::String),
+            A::new("entries-added", ArgumentKind::Integer).token("ENTRIESADDED").optional(),
+            A::new("max-deleted-id", ArgumentKind::String).token("MAXDELETEDID").optional(),
+        ]),
+    Command::read("xread", -4, stream::xread)
+        .flags("readonly blocking movablekeys", "stream blocking")
+        .streams()
+        .docs(
+            "stream",
+            "5.0.0",
+            "O(M) with M entries given",
+            "Gives the entries after an id, of several streams; waits for some.",
+        )
+        .arguments(&[COUNT_OPTION, BLOCK, STREAMS]),
+    Command::write("xreadgroup", -7, stream::xreadgroup)
+        .flags("write blocking movablekeys", "stream blocking")
+        .streams()
+        .docs(
+            "stream",
+            "5.0.0",
+            "O(M) with M entries given",
+            "Gives a consumer entries that nobody of its group had, or those that it has; waits for some.",
+        )
+        .arguments(&[
+            A::block("group-block", &[GROUP, CONSUMER]).token("GROUP"),
+            COUNT_OPTION,
+            BLOCK,
+            A::word("noack", "NOACK").optional(),
+            STREAMS,
+        ]),
+    Command::write("xack", -4, stream::xack)
+        .flags("write fast", "stream")
+        .key()
+        .docs(
+            "stream",
+            "5.0.0",
+            "O(log(N)) for each",
+            "Says that a group is done with entries; gives how many it had.",
+        )
+        .arguments(&[KEY, GROUP, IDS]),
+    Command::write("xackdel", -6, stream::xackdel)
+        .flags("write fast", "stream")
+        .key()
+        .docs(
+            "stream",
+            "8.2.0",
+            "O(log(N)) for each",
+            "Says that a group is done with entries, and deletes them.",
+        )
+        .arguments(&[KEY, GROUP, POLICY, IDS_BLOCK]),
+    Command::read("xpending", -3, stream::xpending)
+        .flags("readonly", "stream")
+        .key()
+        .docs(
+            "stream",
+            "5.0.0",
+            "O(M) with M consumers or entries told of",
+            "Tells what consumers have and have not acknowledged.",
+        )
+        .arguments(&[
+            KEY,
+            GROUP,
+            A::block(
+                "filters",
+                &[LEAST_IDLE.token("IDLE").optional(), START_ID, END_ID, COUNT, CONSUMER.optional()],
+            )
+            .optional(),
+        ]),
+    Command::write("xclaim", -6, stream::xclaim)
+        .flags("write fast", "stream")
+        .key()
+        .docs("stream", "5.0.0", "O(log(N)) for each", "Has a consumer take over entries that others have.")
+        .arguments(&[
+            KEY,
+            GROUP,
+            CONSUMER,
+            LEAST_IDLE,
+            IDS,
+            A::new("ms", ArgumentKind::Integer).token("IDLE").optional(),
+            AT_MILLISECONDS.token("TIME").optional(),
+            COUNT.token("RETRYCOUNT").optional(),
+            A::word("force", "FORCE").optional(),
+            JUSTID,
+            A::new("lastid", ArgumentKind::String).token("LASTID").optional(),
+        ]),
+    Command::write("xautoclaim", -6, stream::xautoclaim)
+        .flags("write fast", "stream")
+        .key()
+        .docs(
+            "stream",
+            "6.2.0",
+            "O(1) with a small COUNT",
+            "Has a consumer take over what others have had for too long.",
+        )
+        .arguments(&[KEY, GROUP, CONSUMER, LEAST_IDLE, START_ID, COUNT_OPTION, JUSTID]),
+    Command::write("xgroup", -2, stream::xgroup)
+        .docs("stream", "5.0.0", "Depends on subcommand.", "The groups of a stream.")
+        .subcommands(XGROUP),
+    Command::read("xinfo", -2, stream::xinfo)
+        .docs("stream", "5.0.0", "Depends on subcommand.", "Tells of streams, groups and consumers.")
+        .subcommands(XINFO),
+    Command::read("xlast", -2, stream::xlast)
+        .flags("readonly fast", "stream")
+        .keys(1, -1, 1)
+        .docs("stream", "0.1.0", "O(N) with N streams", "Gives the ids for which $ stands in XREAD.")
+        .arguments(&[KEY.multiple()]),
+    Command::write("xput", -4, stream::xput)
+        .flags("write denyoom", "stream")
+        .key()
+        .docs(
+            "stream",
+            "0.1.0",
+            "O(N) with N elements",
+            "Puts elements of a stream, to do again what KEYSPACE LOST lists.",
+        )
+        .arguments(&[KEY, A::block("data", &[A::new("element", ArgumentKind::String), VALUE]).multiple()]),
+    Command::write("xtake", -3, stream::xtake)
+        .flags("write", "stream")
+        .key()
+        .docs(
+            "stream",
+            "0.1.0",
+            "O(N) with N elements",
+            "Takes elements of a stream, to do again what KEYSPACE LOST lists.",
+        )
+        .arguments(&[KEY, A::new("element", ArgumentKind::String).multiple()]),
+];
+
+const XGROUP: &[Command] =
+    &[
+        of_group("xgroup|create", -5, "write denyoom", "5.0.0", "Makes a group.").arguments(&[
+            KEY,
+            GROUP,
+            NEW_ID,
+            A::word("mkstream", "MKSTREAM").optional(),
+            ENTRIESREAD,
+        ]),
+        of_group("xgroup|createconsumer", 5, "write denyoom", "6.2.0", "Makes a consumer.")
+            .arguments(&[KEY, GROUP, CONSUMER]),
+        of_group(
+            "xgroup|delconsumer",
+            5,
+            "write",
+            "5.0.0",
+            "Removes a consumer with what it has; gives how much that was.",
+        )
+        .arguments(&[KEY, GROUP, CONSUMER]),
+        of_group("xgroup|destroy", 4, "write", "5.0.0", "Removes a group.").arguments(&[KEY, GROUP]),
+        Command::read("xgroup|help", 2, stream::xgroup).flags("loading stale", "stream").docs(
+            "stream",
+            "5.0.0",
+            "O(1)",
+            "Lists the subcommands.",
+        ),
+        of_group("xgroup|setid", -5, "write", "5.0.0", "Sets the id after which a group reads on.")
+            .arguments(&[KEY, GROUP, NEW_ID, ENTRIESREAD]),
+    ];
+
+const fn of_group(
+    name: &'static str,
+    arity: i32,
+    flags: &'static str,
+    since: &'static str,
+    summary: &'static str,
+) -> Command {
+    let row = Command::write(name, arity, stream::xgroup).flags(flags, "stream").keys(2, 2, 1);
+    row.docs("stream", since, "O(1), or O(N) with N entries that go", summary)
+}
+
+const XINFO: &[Command] = &[
+    about("xinfo|consumers", 4, "O(N) with N consumers", "Tells of the consumers of a group.")
+        .arguments(&[KEY, GROUP]),
+    about("xinfo|groups", 3, "O(N) with N groups", "Tells of the groups of a stream.").arguments(&[KEY]),
+    Command::read("xinfo|help", 2, stream::xinfo).flags("loading stale", "stream").docs(
+        "stream",
+        "5.0.0",
+        "O(1)",
+        "Lists the subcommands.",
+    ),
+    about("xinfo|stream", -3, "O(1), or O(N) with FULL", "Tells of a stream.")
+        .arguments(&[KEY, A::block("full-block", &[A::word("full", "FULL"), COUNT_OPTION]).optional()]),
+];
+
+const fn about(name: &'static str, arity: i32, complexity: &'static str, summary: &'static str) -> Command {
+    let row = Command::read(name, arity, stream::xinfo).flags("readonly", "stream").keys(2, 2, 1);
+    row.docs("stream", "5.0.0", complexity, summary)
+}

@@ -1,0 +1,114 @@
+//! What one dumps the other restores.
+
+use bytes::Bytes;
+use consort_resp::Value;
+
+use crate::redis_differential::compare_state;
+use crate::redis_differential::generator::{ALL_KEYS, Random, generate};
+use crate::redis_differential::ours::Ours;
+use crate::redis_differential::redis::Redis;
+
+const COMMANDS: usize = 3000;
+
+#[test]
+fn keys_go_to_redis_and_come_back() {
+    let Some(mut redis) = Redis::start() else {
+        println!("skipped: there is no redis-server on the PATH");
+        return;
+    };
+    for (seed, merges) in [(1, false), (2, false), (3, true)] {
+        redis.ask_words("FLUSHALL");
+        let (mut random, mut ours) = (Random::new(seed), Ours::new(merges));
+        for _ in 0..COMMANDS {
+            redis.ask(&generate(&mut random));
+        }
+        for key in all_keys(&mut redis) {
+            // Streams are not restored here.
+            if redis.ask(&[Bytes::from("TYPE"), key.clone()]) == Value::Simple("stream".into()) {
+                redis.ask(&[Bytes::from("DEL"), key]);
+            }
+        }
+        let mut taken = 0;
+        for key in all_keys(&mut redis) {
+            let dumped = redis.ask(&[Bytes::from("DUMP"), key.clone()]);
+            let ends_at = redis.ask(&[Bytes::from("PEXPIRETIME"), key.clone()]);
+            assert_eq!(ours.run(&restore(&key, &ends_at, dumped)), Value::OK, "{key:?}");
+            taken += 1;
+        }
+        assert!(taken > ALL_KEYS.len(), "{taken} keys");
+        compare_state(&mut ours, &mut redis);
+        for key in all_keys(&mut redis) {
+            let dumped = ours.run(&[Bytes::from("DUMP"), key.clone()]);
+            let ends_at = ours.run(&[Bytes::from("PEXPIRETIME"), key.clone()]);
+            assert_eq!(redis.ask(&restore(&key, &ends_at, dumped)), Value::OK, "{key:?}");
+        }
+        compare_state(&mut ours, &mut redis);
+    }
+}
+
+#[test]
+fn streams_go_to_redis() {
+    let Some(mut redis) = Redis::start() else {
+        println!("skipped: there is no redis-server on the PATH");
+        return;
+    };
+    // Then it looks at every byte of what it restores.
+    assert_eq!(redis.ask_words("CONFIG SET sanitize-dump-payload yes"), Value::OK);
+    let words = |text: &str| -> Vec<Bytes> { text.split(' ').map(|word| word.to_owned().into()).collect() };
+    let mut streams = 0;
+    for seed in 1..=20 {
+        redis.ask_words("FLUSHALL");
+        let (mut random, mut ours) = (Random::new(seed), Ours::new(false));
+        for _ in 0..COMMANDS / 3 {
+            ours.run(&generate(&mut random));
+        }
+        ours.apply_but(0);
+        let Value::Array(keys) = ours.run(&words("KEYS *")) else { panic!("KEYS gives an array") };
+        for key in keys {
+            let Value::Bulk(key) = key else { panic!("a key") };
+            let [dumped, ends_at, kind] =
+                ["DUMP", "PEXPIRETIME", "TYPE"].map(|name| ours.run(&[Bytes::from(name), key.clone()]));
+            streams += usize::from(kind == Value::Simple("stream".into()));
+            assert_eq!(redis.ask(&restore(&key, &ends_at, dumped)), Value::OK, "{key:?}");
+        }
+        compare_state(&mut ours, &mut redis);
+    }
+    assert!(streams > 10, "{streams} streams");
+
+    // Many nodes, fields that differ, ids that are far apart, and texts on both sides of each bound of an encoding.
+    let mut ours = Ours::new(false);
+    let lengths = [0, 63, 64, 125, 126, 4095, 4096, 16_377, 16_379, 2_097_145, 2_097_147];
+    for number in 1..500_u64 {
+        let length = lengths.get(number as usize).copied().unwrap_or(3);
+        let id = format!("{}-{}", number * number * number, if number % 2 == 0 { u64::MAX } else { number });
+        let added = ours.run(&words(&format!(
+            "XADD long {id} f{} {} g {number}",
+            number % 50 / 49,
+            "x".repeat(length)
+        )));
+        assert_eq!(added, Value::bulk(id));
+    }
+    let key = Bytes::from("long");
+    assert_eq!(redis.ask(&restore(&key, &Value::Null, ours.run(&words("DUMP long")))), Value::OK);
+    for asked in [
+        "XRANGE long - +",
+        "XREVRANGE long + -",
+        "XADD long 9999999999-1 f0 v g w",
+        "XREVRANGE long + - COUNT 2",
+    ] {
+        assert!(ours.run(&words(asked)) == redis.ask_words(asked), "{asked}");
+    }
+}
+
+fn all_keys(redis: &mut Redis) -> Vec<Bytes> {
+    let Value::Array(keys) = redis.ask_words("KEYS *") else { panic!("KEYS gives an array") };
+    let key = |key| if let Value::Bulk(key) = key { key } else { panic!("a key") };
+    keys.into_iter().map(key).collect()
+}
+
+fn restore(key: &Bytes, ends_at: &Value, dumped: Value) -> Vec<Bytes> {
+    let Value::Bulk(dumped) = dumped else { panic!("{key:?} is there, so it is dumped") };
+    let ends_at = if let Value::Integer(at) = ends_at { (*at).max(0) } else { 0 };
+    let [name, replace, absolute] = ["RESTORE", "REPLACE", "ABSTTL"].map(Bytes::from);
+    vec![name, key.clone(), ends_at.to_string().into(), dumped, replace, absolute]
+}

@@ -1,0 +1,147 @@
+//! Nodes that are rebuilt: they come back empty, each under another id, which takes the place of the former one.
+//!
+//! Whoever is rebuilt throws away what it had, so others have to hold enough by then; and while one that was rebuilt before it is still being given its
+//! copies they do not ([`Catalogue::blocks_rebuild_of`]).
+
+use std::collections::BTreeSet;
+
+use consort_core::NodeId;
+
+use super::change::refuse;
+use super::{Catalogue, Member, MemberState, Record, Refusal};
+
+/// Gives the place of the member `old` to a node that is to be one.
+pub(super) fn take_place_of(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    old: NodeId,
+    (node, member): (NodeId, &mut Member),
+) -> Result<(), Refusal> {
+    let Some(former) = catalogue.members.remove(&old) else {
+        return refuse(format!("node {:016x}, which is to be replaced, is no member", old.0));
+    };
+    // What operators have decided of it still holds. That it was silent is over.
+    member.weight = former.weight;
+    if matches!(former.state, MemberState::Draining | MemberState::Leaving) {
+        member.state = former.state;
+    }
+    touched.insert(Record::Member(old));
+    catalogue.removed.insert(old, former.name);
+    touched.insert(Record::Removed(old));
+    for (record, number) in catalogue.partitions.iter_mut().zip(0..) {
+        if record.wanted().contains(&old) {
+            let replaced = record.wanted().iter().map(|&id| if id == old { node } else { id });
+            record.moving_to = replaced.collect();
+            touched.insert(Record::Partition(number));
+        }
+    }
+    if catalogue.voters.contains(&old) {
+        catalogue.voters.iter_mut().filter(|voter| **voter == old).for_each(|voter| *voter = node);
+        catalogue.voters.sort_unstable();
+        touched.insert(Record::Voters);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use consort_core::PartitionId;
+    use consort_raft::group::{Acknowledgement, PrimaryReplica};
+
+    use super::super::{Change, Report, Settings};
+    use super::*;
+    use crate::model::policy::Policy;
+    use crate::model::replica_set::{Conflict, Leaderless, Level};
+
+    fn member(number: u64) -> Member {
+        Member {
+            name: format!("n{number}"),
+            client: format!("10.0.0.{number}:7000"),
+            peer: format!("10.0.0.{number}:17000"),
+            zone: String::new(),
+            weight: 1,
+            state: MemberState::Active,
+            format: number,
+        }
+    }
+
+    fn founded(members: u64, replication_factor: u32) -> Catalogue {
+        let settings =
+            Settings { replication_factor, replace_after_ms: 0, moves_at_once: 1, move_bytes_per_second: 0 };
+        let members = (1..=members).map(|number| (NodeId(number), member(number)));
+        Catalogue::genesis(members.collect(), 2, settings)
+    }
+
+    fn after(catalogue: &Catalogue, change: Change) -> Catalogue {
+        change.apply(catalogue).expect("it can be").0
+    }
+
+    /// The node of that number comes back under another id.
+    fn rebuilt(catalogue: &Catalogue, number: u64) -> Catalogue {
+        let (node, member) = (NodeId(10 + number), Member { format: 10 + number, ..member(number) });
+        after(catalogue, Change::Join { node, member, replaces: Some(NodeId(number)) })
+    }
+
+    fn needs(catalogue: &Catalogue, node: u64) -> Option<String> {
+        catalogue.needs_copies_of(NodeId(node), &|_| true)
+    }
+
+    #[test]
+    fn a_second_node_is_needed_until_the_first_one_that_is_rebuilt_has_its_copies() {
+        let whole = founded(3, 3);
+        assert_eq!(needs(&whole, 2), None, "the two others are a majority");
+        let is_there = |node| node != NodeId(1);
+        assert!(whole.needs_copies_of(NodeId(2), &is_there).is_some(), "one of them is away");
+        let mut catalogue = rebuilt(&whole, 3);
+        assert_eq!(needs(&catalogue, 2).as_deref(), Some("partition 0"));
+        for partition in [0, 1].map(PartitionId) {
+            assert!(needs(&catalogue, 2).is_some(), "{partition:?} is still on its way");
+            let voters = vec![NodeId(1), NodeId(2), NodeId(13)];
+            catalogue = after(&catalogue, Change::Settle(Report { partition, index: 5, voters }));
+        }
+        assert_eq!(needs(&catalogue, 2), None);
+        assert!(needs(&founded(2, 2), 1).is_some(), "one of two is no majority");
+    }
+
+    #[test]
+    fn what_operators_have_decided_of_a_node_holds_when_it_is_rebuilt() {
+        use crate::catalogue::MemberState::{Active, Draining, Leaving, Silent};
+        for (before, expected) in
+            [(Active, Active), (Silent, Active), (Draining, Draining), (Leaving, Leaving)]
+        {
+            let mut catalogue = after(&founded(5, 3), Change::Weight { node: NodeId(2), weight: 7 });
+            catalogue = after(&catalogue, Change::State { node: NodeId(2), state: before });
+            let member = &rebuilt(&catalogue, 2).members[&NodeId(12)];
+            assert_eq!((member.weight, member.state), (7, expected));
+        }
+    }
+
+    #[test]
+    fn who_holds_what_others_lack_of_a_keyspace_is_needed() {
+        let create = |policy| Change::CreateKeyspace { prefix: "p:".into(), policy, read: None };
+        let options = PrimaryReplica::new(Acknowledgement::SemiSync(1));
+        let founded = founded(5, 3);
+        let mut catalogue = after(&founded, create(Policy::PrimaryReplica { number: 0, options }));
+        let group = catalogue.groups.values_mut().next().expect("it has one");
+        let replicas = group.in_sync.clone();
+        let needs_first = |catalogue: &Catalogue| needs(catalogue, replicas[0].0);
+        assert_eq!(needs_first(&catalogue), None);
+        catalogue.groups.values_mut().for_each(|group| group.in_sync = vec![replicas[0]]);
+        assert_eq!(needs_first(&catalogue).as_deref(), Some("the keyspace 'p:'"), "the others are behind");
+
+        let (read, write) = (Level::Quorum, Level::Quorum);
+        let options = Leaderless { replicas: 3, read, write, conflict: Conflict::Lww, sloppy: false };
+        let mut catalogue = after(&founded, create(Policy::Leaderless { number: 0, options }));
+        for seat in catalogue.primaries.values_mut().flat_map(|group| group.seats.values_mut()) {
+            (seat.origin, seat.joined) = (1, true);
+        }
+        let group = catalogue.primaries.values().next().expect("it has one");
+        let nodes: Vec<NodeId> = group.seats.keys().copied().collect();
+        assert_eq!(needs(&catalogue, nodes[0].0), None);
+        let last = |group: &mut crate::model::replica_set::Primaries| {
+            group.seats.get_mut(&nodes[2]).into_iter().for_each(|seat| seat.joined = false);
+        };
+        catalogue.primaries.values_mut().for_each(last);
+        assert!(needs(&catalogue, nodes[0].0).is_some(), "one of the others has not caught up");
+    }
+}

@@ -1,0 +1,21 @@
+//! The progress that the other members have reported to this replica.
+
+use consort_core::NodeId;
+use consort_data::crdt::VersionVector;
+
+use super::Causal;
+
+impl Causal {
+    /// A member's reported durable vector; `None` until its first report.
+    pub fn held_by(&self, node: NodeId) -> Option<&VersionVector> {
+        self.peers.get(&node).filter(|peer| peer.heard).map(|peer| &peer.holds)
+    }
+
+    /// How many writes this replica has made, and how many of them another member is known to hold.
+    pub fn own_writes(&self) -> (u64, u64) {
+        let origin = self.options.origin;
+        let written = self.vector.get(origin);
+        let reported = self.peers.values().map(|peer| peer.holds.get(origin));
+        (written, reported.fold(self.kept.base.get(origin), u64::max).min(written))
+    }
+}

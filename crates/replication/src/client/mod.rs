@@ -1,0 +1,3 @@
+//! Pure client-side logic that the server and the simulator share.
+
+pub mod export;

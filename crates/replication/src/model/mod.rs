@@ -1,0 +1,9 @@
+//! The plain data that every layer uses: placement, policies, consistency levels and requests.
+
+pub mod cluster_clock;
+pub mod consistency;
+pub mod placement;
+pub mod policy;
+pub mod replica_set;
+pub mod request;
+pub mod version;

@@ -1,0 +1,41 @@
+//! Keys whose time has come.
+
+use std::time::Duration;
+
+use consort_core::NodeId;
+use consort_replication::Reply;
+use consort_resp::Value;
+
+use crate::support::{Cluster, bulk, ok};
+
+#[test]
+fn a_key_goes_everywhere_at_once_when_its_time_has_come() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.leader();
+    assert_eq!(cluster.ask(leader, &["SET", "key", "value", "PX", "5000"]), ok());
+    assert_eq!(cluster.ask(leader, &["SET", "other", "value"]), ok());
+    assert_eq!(cluster.ask(NodeId(3), &["GET", "key"]), bulk("value"));
+    cluster.advance_wall(5_000);
+    for id in cluster.ids() {
+        assert_eq!(cluster.ask(id, &["GET", "key"]), Reply::Done(Value::Null));
+    }
+    cluster.converge();
+    for id in cluster.ids() {
+        assert_eq!(cluster.shard(id).status()[0].keys, 1, "deleted, not hidden");
+    }
+}
+
+#[test]
+fn keys_expire_without_anyone_asking() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.leader();
+    for number in 0..300 {
+        assert_eq!(cluster.ask(leader, &["SET", &format!("key-{number}"), "value", "PX", "20"]), ok());
+    }
+    cluster.advance_wall(1_000);
+    cluster.run_for(Duration::from_secs(2));
+    cluster.converge();
+    for id in cluster.ids() {
+        assert_eq!(cluster.shard(id).status()[0].keys, 0);
+    }
+}

@@ -1,0 +1,85 @@
+//! The node's clocks.
+
+use std::sync::OnceLock;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use consort_core::{Now, Time};
+
+/// Reads both clocks. The monotonic one counts from the start of the node, plus an hour (so that a point a little before
+/// the start has a number too).
+///
+/// Unlike [`Instant`], it keeps counting while the machine is suspended. Otherwise a leader would resume with a
+/// lease that its followers have long seen expire.
+#[derive(Clone, Copy, Debug)]
+pub struct Clock {
+    start: Duration,
+}
+
+const OFFSET: Duration = Duration::from_secs(3600);
+
+impl Clock {
+    /// Starts now.
+    pub fn start() -> Clock {
+        Clock { start: since_boot() }
+    }
+
+    /// Both clocks.
+    pub fn now(&self) -> Now {
+        let wall_ms = wall_clock_ms();
+        Now { time: self.time(), wall_ms }
+    }
+
+    fn time(&self) -> Time {
+        Time(0) + (since_boot().saturating_sub(self.start) + OFFSET)
+    }
+
+    /// The core's name for a moment, provided that no suspend lies between it and now.
+    pub fn time_of(&self, instant: Instant) -> Time {
+        let (now, time) = (Instant::now(), self.time());
+        time + instant.saturating_duration_since(now) - now.saturating_duration_since(instant)
+    }
+
+    /// The moment that the core means, on the same condition; `None`: never.
+    pub fn instant_of(&self, time: Time) -> Option<Instant> {
+        if time == Time::NEVER {
+            return None;
+        }
+        let (present, now) = (self.time(), Instant::now());
+        match time >= present {
+            true => now.checked_add(time.since(present)),
+            false => Some(now.checked_sub(present.since(time)).unwrap_or(now)),
+        }
+    }
+}
+
+/// The time since the machine booted, including suspend. It is read through libc, where `consort verify` can
+/// intercept it.
+fn since_boot() -> Duration {
+    #[cfg(target_os = "linux")]
+    const CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
+    // On macOS this one counts sleep.
+    #[cfg(not(target_os = "linux"))]
+    const CLOCK: libc::clockid_t = libc::CLOCK_MONOTONIC;
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the call only writes to `time`, which is valid for that.
+    #[allow(unsafe_code)]
+    let result = unsafe { libc::clock_gettime(CLOCK, &raw mut time) };
+    assert_eq!(result, 0, "cannot read the boot clock: {}", std::io::Error::last_os_error());
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+/// Time since the process first asked: for durations, which no change of the wall clock may bend.
+pub fn monotonic() -> Duration {
+    static START: OnceLock<Instant> = OnceLock::new();
+    START.get_or_init(Instant::now).elapsed()
+}
+
+/// The same in milliseconds.
+pub fn monotonic_ms() -> u64 {
+    monotonic().as_millis() as u64
+}
+
+/// Milliseconds since the epoch; 0 if the clock stands before it.
+pub fn wall_clock_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_millis() as u64)
+}

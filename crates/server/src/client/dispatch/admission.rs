@@ -1,0 +1,147 @@
+//! Checks that a command passes before it runs, and what a refusal leaves behind.
+//!
+//! A client sends a pipeline before it reads any reply, and a temporary refusal may end in the middle of it.
+//! The commands behind a refused change of the connection's state must not then run without that change.
+//! So such a change is either never refused for a temporary reason (`MULTI`, `SELECT`, `CLIENT ...`), or its
+//! refusal stops what depends on it (`WATCH`, `AUTH`), or the connection closes.
+
+use std::pin::pin;
+use std::task::Poll;
+
+use bytes::Bytes;
+use consort_data::Command;
+use consort_data::registry::Kind;
+use consort_replication::model::request::Reply;
+use consort_resp::Value;
+
+use super::Dispatch;
+use crate::command::{self, NO_CATALOGUE, is_temporary};
+use crate::state::clients::Client;
+
+const LOCKED: &str = "NOAUTH other members ask for a password and this node has none: set it in this node's \
+    configuration, or run NODE UPGRADE FINALIZE";
+const BEHIND_SESSION: &str =
+    "TRYAGAIN this node does not know yet where all keys belong that the session has seen, nothing was done";
+
+impl Dispatch {
+    /// Checks authentication, arity and permissions.
+    pub(super) fn admit(&mut self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Value> {
+        if !self.session.authenticated && command::needs_authentication(command) {
+            if changes_state(command, arguments) {
+                // A retried `AUTH` further down the pipeline would go on without this change.
+                self.closing |= self.session.login_was_deferred();
+                self.session.require_login();
+            }
+            let is_locked = self.context().users.passwords().locks_out();
+            return Err(if is_locked { Value::error(LOCKED) } else { command::NO_AUTHENTICATION });
+        }
+        command.check_arity(arguments)?;
+        if !self.session.user.is_unlimited()
+            && let Err(error) = self.permit(command, arguments)
+        {
+            if changes_state(command, arguments) {
+                self.session.note_denied_change();
+            }
+            return Err(error);
+        }
+        if command::needs_authentication(command) {
+            if !self.context().users.is_known() && !self.is_safe_without_users(command, arguments) {
+                return Err(NO_CATALOGUE);
+            }
+            self.session.note_served();
+        }
+        Ok(())
+    }
+
+    /// Whether a command may run while the node cannot tell what the cluster demands of clients.
+    fn is_safe_without_users(&self, command: &Command, arguments: &[Bytes]) -> bool {
+        const ABOUT_NODE: [&str; 11] = [
+            "client", "cluster", "command", "config", "consort", "echo", "info", "ping", "role", "shutdown",
+            "time",
+        ];
+        let is_about_connection = matches!(command.name, "exec" | "discard" | "unwatch" | "asking")
+            || is_client(command, arguments, &["getname", "id", "setinfo", "setname"])
+            || (changes_state(command, arguments) && !subscribes(command) && command.name != "watch");
+        // The client has given a password, or the node has not been part of a cluster yet.
+        let is_operator = !self.session.user.is_open() || self.worker.node.is_founding();
+        is_about_connection || (is_operator && ABOUT_NODE.contains(&command.name))
+    }
+
+    /// Checks the user's rules.
+    pub(super) fn permit(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Value> {
+        let in_transaction = self.transaction.is_open();
+        command::permit(command, arguments, &self.session, &self.worker.node.context, in_transaction)
+    }
+
+    /// Checks that this node can route the command, if it concerns keys.
+    pub(super) fn check_routable(&self, command: &Command) -> Result<(), Value> {
+        let routes = match command.name {
+            _ if command.kind != Kind::Server => true,
+            "watch" | "idempotent" => true,
+            "exec" => self.transaction.has_keys(),
+            _ => false,
+        };
+        if !routes {
+            return Ok(());
+        }
+        if !self.worker.is_informed() {
+            return Err(NO_CATALOGUE);
+        }
+        match self.session.resumed_at {
+            Some(resumed) if !resumed.is_covered_by(&self.worker.placement()) => {
+                Err(Value::error(BEHIND_SESSION))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses a command that has not run.
+    pub(super) fn refuse(&mut self, command: &Command, arguments: &[Bytes], error: Value) {
+        match (command.name, &error) {
+            // As in Redis. Left open, the transaction would queue the commands behind it.
+            ("exec", Value::Error(reason)) if self.transaction.is_open() => {
+                self.closing |= is_temporary(&error) && self.transaction.selects();
+                let _ = self.transaction.discard();
+                self.show_queue();
+                let reason = reason.strip_prefix("ERR ").unwrap_or(reason);
+                return self
+                    .reply(Value::error(format!("EXECABORT Transaction discarded because of: {reason}")));
+            }
+            ("watch", _) if !self.transaction.is_open() && is_temporary(&error) => {
+                self.transaction.miss(arguments[1..].iter().cloned());
+            }
+            // Subscribers reconnect and subscribe again; on this connection they would miss messages.
+            _ if subscribes(command) && is_temporary(&error) => self.closing = true,
+            _ => {}
+        }
+        self.fail(error);
+    }
+}
+
+/// Runs a command that may wait for the catalogue, unless the catalogue turns out not to admit its client.
+pub(super) async fn while_admitted(client: &Client, reply: impl Future<Output = Reply>) -> Reply {
+    let mut reply = pin!(reply);
+    std::future::poll_fn(|cx| match client.is_killed() && client.is_unconfirmed() {
+        true => Poll::Ready(Reply::Unknown("the connection was closed".into())),
+        false => reply.as_mut().poll(cx),
+    })
+    .await
+}
+
+/// Whether the command changes how later commands of its connection run or are answered.
+fn changes_state(command: &Command, arguments: &[Bytes]) -> bool {
+    const OF_CLIENT: [&str; 7] = ["ack", "caching", "consistency", "quorum", "reply", "session", "tracking"];
+    matches!(command.name, "multi" | "watch" | "select" | "readonly" | "readwrite")
+        || subscribes(command)
+        || is_client(command, arguments, &OF_CLIENT)
+}
+
+fn subscribes(command: &Command) -> bool {
+    matches!(command.name, "subscribe" | "psubscribe" | "ssubscribe" | "monitor")
+}
+
+/// Whether the command is one of these subcommands of `CLIENT`.
+fn is_client(command: &Command, arguments: &[Bytes], subcommands: &[&str]) -> bool {
+    let is_listed = |verb: &Bytes| subcommands.iter().any(|name| verb.eq_ignore_ascii_case(name.as_bytes()));
+    command.name == "client" && arguments.get(1).is_some_and(is_listed)
+}

@@ -1,0 +1,120 @@
+//! Takes connections in and hands them out evenly.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+
+use crate::base::clock::monotonic_ms;
+use crate::base::preauth::Strangers;
+use crate::config::Address;
+use crate::node::{Node, Workers};
+
+/// Connections that may wait to be accepted.
+const BACKLOG: u32 = 1024;
+/// How long accepting pauses when the system has no more file descriptors.
+const PAUSE: Duration = Duration::from_millis(50);
+/// How often the counters are sampled.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// Samples between two looks for idle connections.
+const SAMPLES_PER_SWEEP: u32 = 10;
+
+/// Listens at an address.
+///
+/// # Errors
+/// The address cannot be had; the text names it and the setting that it comes from.
+pub async fn listen(address: &Address, setting: &str) -> Result<TcpListener, String> {
+    let problem = |error: io::Error| format!("cannot listen at {address} ({setting}): {error}");
+    let resolved = tokio::net::lookup_host((address.host.as_str(), address.port)).await.map_err(problem)?;
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    for address in resolved {
+        match listen_at(address) {
+            Ok(listener) => return Ok(listener),
+            Err(error) => last = error,
+        }
+    }
+    Err(problem(last))
+}
+
+fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Accepts clients and peers for as long as it is awaited.
+pub async fn accept(node: &Arc<Node>, workers: &mut Workers, clients: &TcpListener, peers: &TcpListener) {
+    let mut strangers = Strangers::default();
+    let mut was_failing = false;
+    loop {
+        let accepted = tokio::select! {
+            accepted = clients.accept() => accepted.map(|(stream, peer)| take_client(node, workers, stream, peer)),
+            accepted = peers.accept() => accepted.map(|(stream, _)| {
+                let Some(visit) = strangers.let_in() else { return };
+                match stream.into_std() {
+                    Ok(stream) => workers.give_peer(stream, visit),
+                    Err(error) => tracing::warn!(%error, "a peer's connection was lost"),
+                }
+            }),
+        };
+        let is_new = !std::mem::replace(&mut was_failing, accepted.is_err());
+        if let Err(error) = accepted {
+            if is_new {
+                tracing::warn!(%error, "cannot accept connections; they wait until that is possible again");
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+/// A client that says nothing for so long is asked whether it is there, as Redis does it (`tcp-keepalive`): one whose machine went away would wait for
+/// elements for ever, and be given them.
+pub const KEEPALIVE: Duration = Duration::from_secs(300);
+
+fn take_client(node: &Node, workers: &mut Workers, stream: TcpStream, peer: SocketAddr) {
+    let context = &node.context;
+    context.stats.connections_received.add(1);
+    if context.clients.len() as u64 >= context.settings.max_clients.get() {
+        context.stats.connections_rejected.add(1);
+        let _ = stream.try_write(b"-ERR max number of clients reached\r\n");
+        return;
+    }
+    let keepalive =
+        socket2::TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 3).with_retries(3);
+    let prepared = stream
+        .set_nodelay(true)
+        .and_then(|()| socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive))
+        .and_then(|()| stream.local_addr());
+    match prepared.and_then(|local| stream.into_std().map(|stream| (local, stream))) {
+        Ok((local, stream)) => {
+            let session = context.clients.register(peer, local, &context.users);
+            workers.give_client(stream, session);
+        }
+        Err(error) => tracing::debug!(%error, "a client was gone before it was served"),
+    }
+}
+
+/// How many samples are taken before it is looked again how keyspaces fare.
+const SAMPLES_PER_LOOK: u32 = 5;
+
+/// Samples the counters and closes idle connections, for as long as it is awaited.
+pub async fn keep_house(node: &Arc<Node>) {
+    let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    for count in 0u32.. {
+        ticks.tick().await;
+        let now_ms = monotonic_ms();
+        node.context.stats.sample(now_ms);
+        if count % SAMPLES_PER_LOOK == 0 {
+            node.context.happened.look(&node.context.cluster.state(), monotonic_ms());
+        }
+        let timeout_ms = node.context.settings.idle_timeout_ms.get();
+        if timeout_ms > 0 && count % SAMPLES_PER_SWEEP == 0 {
+            let all = node.context.clients.all();
+            all.iter().filter(|client| client.is_idle(now_ms, timeout_ms)).for_each(|client| client.kill());
+        }
+    }
+}

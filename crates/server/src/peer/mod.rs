@@ -1,0 +1,4 @@
+//! Links to other nodes.
+
+pub(crate) mod handshake;
+pub(crate) mod link;

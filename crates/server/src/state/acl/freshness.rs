@@ -1,0 +1,100 @@
+//! Tracks how far a node can trust its users.
+//!
+//! A starting node serves almost nothing until it knows what the cluster demands of clients. From then on its
+//! users are either current, or those of its last contact with the catalogue. Logins that the latter admit
+//! are checked again when the node has caught up.
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use consort_replication::Version;
+use consort_replication::catalogue::Catalogue;
+
+use super::probe;
+use crate::node::Node;
+use crate::state::cluster_view::ClusterState;
+use crate::worker::Worker;
+
+const STARTING_INTERVAL: Duration = Duration::from_millis(5);
+const SERVING_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a founder without a password waits for the other live founders to publish theirs.
+const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How far a node has started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// It cannot tell whether clients need a password.
+    Unknown,
+    /// It knows as much as when it stopped or joined.
+    Known,
+    /// It has caught up with the catalogue, or has given up waiting for it.
+    Serving,
+}
+
+/// Runs for the life of the node.
+pub async fn track(worker: Rc<Worker>) {
+    let (node, users) = (&worker.node, &worker.node.context.users);
+    let catalogue = wait_for(|| node.own_catalogue()).await;
+    // Holds beyond the finalization, since members publish their passwords only after it.
+    let began_at_v1 = catalogue.version == Version::V1;
+    if began_at_v1 {
+        let prober = probe::Prober::default();
+        // A missing password is most likely on a node that joined. Founders do not wait, since at a restart
+        // of the whole cluster they would wait for each other.
+        let prober = if node.identity.joined { prober.round(node).await } else { prober };
+        tokio::task::spawn_local(prober.run(node.clone()));
+    }
+    let deadline = Instant::now() + FOUNDERS_TIMEOUT;
+    let is_decided = || !users.is_open() || !awaits_founder(&node.context.cluster.state());
+    wait_for(|| (is_decided() || Instant::now() >= deadline).then_some(())).await;
+    users.set_stage(Stage::Known);
+
+    wait_for(|| worker.is_informed().then_some(())).await;
+    if node.context.stats.goes_by_last_known.get() == 0 {
+        confirm(node, began_at_v1);
+    }
+    users.set_stage(Stage::Serving);
+    loop {
+        tokio::time::sleep(SERVING_INTERVAL).await;
+        if !has_majority(&node.context.cluster.state()) {
+            users.set_current(false);
+        } else if users.is_current() || worker.confirmed().await.is_ok() {
+            confirm(node, began_at_v1);
+        }
+    }
+}
+
+async fn wait_for<T>(condition: impl Fn() -> Option<T>) -> T {
+    loop {
+        if let Some(value) = condition() {
+            return value;
+        }
+        tokio::time::sleep(STARTING_INTERVAL).await;
+    }
+}
+
+/// Marks the users as current, and ends connections that only outdated ones admitted.
+fn confirm(node: &Node, began_at_v1: bool) {
+    let (context, state) = (&node.context, node.context.cluster.state());
+    let lacks_founder = |catalogue: &Catalogue| catalogue.members.values().any(|member| member.format == 0);
+    let may_be_incomplete = began_at_v1 || state.catalogue.as_deref().is_some_and(lacks_founder);
+    context.users.change_passwords(|passwords| passwords.may_be_incomplete = may_be_incomplete);
+    if !context.users.is_current() {
+        context.users.set_current(true);
+        context.recheck_clients();
+    }
+}
+
+/// Whether a live founder has not introduced itself yet. It publishes its password before it does.
+fn awaits_founder(state: &ClusterState) -> bool {
+    let catalogue = state.catalogue.iter().filter(|catalogue| catalogue.version >= Version::V2);
+    let mut members = catalogue.flat_map(|catalogue| &catalogue.members);
+    members.any(|(id, member)| member.format == 0 && *id != state.myself && state.is_alive(*id))
+}
+
+fn has_majority(state: &ClusterState) -> bool {
+    let is_heard = |id| state.is_alive(id) && state.unreachable().all(|(silent, _)| silent != id);
+    state.catalogue.as_ref().is_some_and(|catalogue| {
+        2 * catalogue.voters.iter().filter(|voter| is_heard(**voter)).count() > catalogue.voters.len()
+    })
+}

@@ -1,0 +1,238 @@
+//! Shares the script cache between nodes, from cluster version 2 on.
+//!
+//! | request | sent | to | response |
+//! |---|---|---|---|
+//! | `Load`, `Flush` | before `SCRIPT LOAD` or `SCRIPT FLUSH` is answered | all peers | empty |
+//! | `Fetch` | when a command names a script that the node lacks | all peers | those that it has |
+//! | `Page` | after a start | a few peers | the next loaded scripts |
+//!
+//! A script's name is the hash of its text, so copies cannot disagree and need neither order nor a majority.
+//! The worst outcome of a lost message is `NOSCRIPT`, or a script that outlives a flush.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use consort_core::NodeId;
+use consort_data::script::sha1_hex;
+use consort_replication::Version;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{Name, Origin, Scripts};
+use crate::command::Context;
+use crate::node::Node;
+use crate::worker::Worker;
+
+/// The first byte of a peer frame that holds a [`Message`].
+pub const FRAME_TAG: u8 = 0xcb;
+/// A request that has no response after this time is sent again.
+const RESEND_INTERVAL: Duration = Duration::from_millis(250);
+/// Names in one `Fetch`. With 64 KB for a script, this bounds the response to 1 MB.
+const FETCH_NAMES: usize = 16;
+/// The size of a response to `Page`.
+const PAGE_BYTES: usize = 256 << 10;
+/// A starting node copies from this many peers, since some may have just started too.
+const COPY_PEERS: usize = 3;
+/// Messages are dropped while this much is queued for a peer.
+const QUEUED_BYTES: usize = 8 << 20;
+
+/// See the module. Postcard numbers the variants, so new ones go last.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
+    /// Cache this script.
+    Load(Vec<u8>),
+    /// Empty the cache.
+    Flush,
+    /// Send these scripts.
+    Fetch(Vec<Name>),
+    /// Send the loaded scripts whose names follow this one.
+    Page(Name),
+}
+
+type Response = Vec<(Vec<u8>, Origin)>;
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Message {
+    Request { id: u64, request: Request },
+    Response { id: u64, scripts: Response },
+}
+
+type Waiters = BTreeMap<u64, UnboundedSender<(NodeId, Response)>>;
+
+/// This node's requests that wait for responses.
+#[derive(Debug, Default)]
+pub(super) struct Pending {
+    count: AtomicU64,
+    waiters: Mutex<Waiters>,
+}
+
+impl Pending {
+    fn lock(&self) -> MutexGuard<'_, Waiters> {
+        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Are there peers, and do all of them understand these messages?
+pub fn is_enabled(context: &Context) -> bool {
+    let state = context.cluster.state();
+    state.placement.version >= Version::V2 && state.nodes.len() > 1
+}
+
+/// Sends `Load` or `Flush` to all peers and waits for those that are reachable.
+pub async fn broadcast(worker: &Worker, update: Request) {
+    let context = &worker.node.context;
+    call(&worker.node, peers(context), update, deadline(context), |_| false).await;
+}
+
+/// Copies the scripts that this node lacks from any peer that has them.
+pub async fn fetch(worker: &Worker, names: &[Bytes]) {
+    let context = &worker.node.context;
+    let (scripts, deadline) = (&context.scripts, deadline(context));
+    for names in names.chunks(FETCH_NAMES).take_while(|_| Instant::now() < deadline) {
+        let missing = || names.iter().filter(|name| scripts.lacks(name));
+        if missing().next().is_some() {
+            let request = Request::Fetch(missing().map(|name| name.to_vec()).collect());
+            let on_response = |response: Response| {
+                learn_all(scripts, &response);
+                missing().next().is_none()
+            };
+            call(&worker.node, peers(context), request, deadline, on_response).await;
+        }
+    }
+}
+
+/// Copies the loaded scripts of peers after a start, so that they survive a rolling restart even if unused.
+pub async fn copy_from_peers(worker: Rc<Worker>) {
+    let context = &worker.node.context;
+    let mut copied = BTreeSet::new();
+    loop {
+        if worker.is_informed() && is_enabled(context) {
+            let peers = peers(context);
+            for &peer in &peers {
+                if !copied.contains(&peer) && copy_from(&worker.node, peer).await {
+                    copied.insert(peer);
+                }
+                if copied.len() >= peers.len().min(COPY_PEERS) {
+                    return;
+                }
+            }
+        }
+        sleep(RESEND_INTERVAL).await;
+    }
+}
+
+/// Returns whether the peer has sent all its loaded scripts.
+async fn copy_from(node: &Node, peer: NodeId) -> bool {
+    let mut after = Name::new();
+    loop {
+        let mut page = None;
+        let on_response = |response| {
+            page = Some(response);
+            true
+        };
+        call(node, BTreeSet::from([peer]), Request::Page(after), deadline(&node.context), on_response).await;
+        let Some(page) = page else { return false };
+        learn_all(&node.context.scripts, &page);
+        let Some((last, _)) = page.last() else { return true };
+        after = sha1_hex(last).into_bytes();
+    }
+}
+
+/// Handles a frame from a peer, without its tag.
+pub fn on_frame(node: &Node, from: NodeId, frame: &[u8]) {
+    let scripts = &node.context.scripts;
+    match postcard::from_bytes(frame) {
+        Ok(Message::Request { id, request }) => {
+            send(node, [from], &Message::Response { id, scripts: respond(scripts, request) });
+        }
+        Ok(Message::Response { id, scripts: response }) => {
+            if let Some(waiter) = scripts.requests.lock().get(&id) {
+                let _ = waiter.send((from, response));
+            }
+        }
+        Err(error) => tracing::warn!(peer = from.0, %error, "dropped a malformed script message"),
+    }
+}
+
+fn respond(scripts: &Scripts, request: Request) -> Response {
+    match request {
+        Request::Load(text) => {
+            scripts.learn(&text, Origin::Load);
+            Response::new()
+        }
+        Request::Flush => {
+            scripts.flush();
+            Response::new()
+        }
+        Request::Fetch(names) => {
+            let found = names.iter().take(FETCH_NAMES).filter_map(|name| scripts.get(name));
+            found.map(|(text, origin)| (text.to_vec(), origin)).collect()
+        }
+        Request::Page(after) => scripts
+            .loaded_after(&after, PAGE_BYTES)
+            .iter()
+            .map(|text| (text.to_vec(), Origin::Load))
+            .collect(),
+    }
+}
+
+/// Sends a request and collects responses until `on_response` returns true, every reachable peer has
+/// responded, or the deadline passes.
+async fn call(
+    node: &Node,
+    mut waiting: BTreeSet<NodeId>,
+    request: Request,
+    deadline: Instant,
+    mut on_response: impl FnMut(Response) -> bool,
+) {
+    let pending = &node.context.scripts.requests;
+    // The incarnation keeps a response to an earlier process from matching.
+    let id = node.context.incarnation.wrapping_add(pending.count.fetch_add(1, Ordering::Relaxed));
+    let (sender, mut responses) = unbounded_channel();
+    pending.lock().insert(id, sender);
+    let message = Message::Request { id, request };
+    let mut send_at = Instant::now();
+    while Instant::now() < deadline {
+        if Instant::now() >= send_at {
+            send(node, waiting.iter().copied(), &message);
+            send_at = Instant::now() + RESEND_INTERVAL;
+        }
+        let state = node.context.cluster.state();
+        let silent: BTreeSet<NodeId> = state.unreachable().map(|(peer, _)| peer).collect();
+        if !waiting.iter().any(|peer| state.is_alive(*peer) && !silent.contains(peer)) {
+            break;
+        }
+        if let Ok(Some((peer, response))) = timeout_at(send_at.min(deadline), responses.recv()).await
+            && waiting.remove(&peer)
+            && on_response(response)
+        {
+            break;
+        }
+    }
+    pending.lock().remove(&id);
+}
+
+fn send(node: &Node, to: impl IntoIterator<Item = NodeId>, message: &Message) {
+    let body = postcard::to_extend(message, vec![FRAME_TAG]).expect("numbers and bytes always encode");
+    node.peers.send_low_priority(to, &body, QUEUED_BYTES);
+}
+
+fn learn_all(scripts: &Scripts, response: &Response) {
+    for (text, origin) in response {
+        scripts.learn(text, *origin);
+    }
+}
+
+fn peers(context: &Context) -> BTreeSet<NodeId> {
+    let state = context.cluster.state();
+    state.nodes.iter().map(|node| node.id).filter(|id| *id != state.myself).collect()
+}
+
+fn deadline(context: &Context) -> Instant {
+    Instant::now() + Duration::from_millis(context.settings.request_timeout_ms.get())
+}

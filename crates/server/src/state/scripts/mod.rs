@@ -1,0 +1,224 @@
+//! The scripts that this node knows by their SHA1. `EVALSHA` becomes `EVAL` here, so that whoever leads the keys needs to know none.
+//!
+//! The cache is in memory and bounded; the oldest scripts are evicted first, and clients send a script
+//! again when they get `NOSCRIPT`. Nodes share it through [`exchange`].
+
+pub mod exchange;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+use std::sync::{Mutex, MutexGuard};
+
+use bytes::Bytes;
+use consort_data::Command;
+use consort_data::script::sha1_hex;
+use consort_resp::Value;
+use serde::{Deserialize, Serialize};
+
+/// Memory for scripts from `SCRIPT LOAD`.
+const LOADED_BYTES: usize = 32 << 20;
+/// Memory for scripts from `EVAL`. It is separate so that one-off scripts cannot evict loaded ones.
+const EVALUATED_BYTES: usize = 16 << 20;
+/// The memory of a cache entry apart from its text.
+const ENTRY_BYTES: usize = 256;
+
+/// The name of a script: its SHA1 in hexadecimal digits, lower case.
+type Name = Vec<u8>;
+
+/// The command that brought a script into the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    /// `SCRIPT LOAD`
+    Load,
+    /// `EVAL`
+    Eval,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Scripts {
+    known: Mutex<Known>,
+    requests: exchange::Pending,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    loaded: Pool,
+    evaluated: Pool,
+}
+
+/// Scripts that share a memory limit.
+#[derive(Debug, Default)]
+struct Pool {
+    texts: BTreeMap<Name, Bytes>,
+    oldest_first: VecDeque<Name>,
+    bytes: usize,
+}
+
+impl Pool {
+    fn insert(&mut self, name: &[u8], text: &[u8], limit: usize) {
+        if self.texts.contains_key(name) {
+            return;
+        }
+        // A copy, because the text is a slice of a larger read buffer.
+        self.texts.insert(name.to_vec(), Bytes::copy_from_slice(text));
+        self.oldest_first.push_back(name.to_vec());
+        self.bytes += text.len() + ENTRY_BYTES;
+        while self.bytes > limit
+            && let Some(evicted) = self.oldest_first.pop_front().and_then(|name| self.texts.remove(&name))
+        {
+            self.bytes -= evicted.len() + ENTRY_BYTES;
+        }
+    }
+}
+
+impl Scripts {
+    /// Learns a script and gives its name.
+    pub fn learn(&self, text: &[u8], origin: Origin) -> String {
+        let name = sha1_hex(text);
+        let mut known = self.lock();
+        match origin {
+            Origin::Load => known.loaded.insert(name.as_bytes(), text, LOADED_BYTES),
+            Origin::Eval if known.loaded.texts.contains_key(name.as_bytes()) => {}
+            Origin::Eval => known.evaluated.insert(name.as_bytes(), text, EVALUATED_BYTES),
+        }
+        name
+    }
+
+    /// The script of that name, in any case.
+    fn get(&self, name: &[u8]) -> Option<(Bytes, Origin)> {
+        let (name, known) = (name.to_ascii_lowercase(), self.lock());
+        let find = |pool: &Pool, origin| Some((pool.texts.get(&name)?.clone(), origin));
+        find(&known.loaded, Origin::Load).or_else(|| find(&known.evaluated, Origin::Eval))
+    }
+
+    /// Is it known? The name in any case.
+    pub fn knows(&self, name: &[u8]) -> bool {
+        self.get(name).is_some()
+    }
+
+    /// Is this a well-formed name that is not in the cache?
+    pub fn lacks(&self, name: &[u8]) -> bool {
+        name.len() == 40 && !self.knows(name) && name.iter().all(u8::is_ascii_hexdigit)
+    }
+
+    /// The loaded scripts whose names follow `name`, in order, until they exceed `bytes`.
+    fn loaded_after(&self, name: &[u8], bytes: usize) -> Vec<Bytes> {
+        let (known, mut taken) = (self.lock(), 0);
+        let following = known.loaded.texts.range::<[u8], _>((Bound::Excluded(name), Bound::Unbounded));
+        let page = following.map(|(_, text)| text.clone()).take_while(|text| {
+            let has_room = taken < bytes;
+            taken += text.len() + ENTRY_BYTES;
+            has_room
+        });
+        page.collect()
+    }
+
+    /// How many there are, and their bytes.
+    pub fn size(&self) -> (usize, usize) {
+        let Known { loaded, evaluated } = &*self.lock();
+        (loaded.texts.len() + evaluated.texts.len(), loaded.bytes + evaluated.bytes)
+    }
+
+    /// Forgets all.
+    pub fn flush(&self) {
+        *self.lock() = Known::default();
+    }
+
+    /// `EVAL` as it is, and what `EVALSHA` stands for; other commands as they are.
+    ///
+    /// # Errors
+    /// `NOSCRIPT`
+    pub fn spell_out(
+        &self,
+        command: &'static Command,
+        arguments: &mut [Bytes],
+    ) -> Result<&'static Command, Value> {
+        let full = match command.name {
+            "evalsha" => "eval",
+            "evalsha_ro" => "eval_ro",
+            "eval" | "eval_ro" => {
+                if arguments[1].len() <= consort_data::script::LONGEST {
+                    self.learn(&arguments[1], Origin::Eval);
+                }
+                return Ok(command);
+            }
+            _ => return Ok(command),
+        };
+        let text = self.get(&arguments[1]).map(|(text, _)| text);
+        arguments[1] = text.ok_or(Value::error("NOSCRIPT No matching script. Please use EVAL."))?;
+        arguments[0] = Bytes::from_static(full.as_bytes());
+        Ok(Command::lookup(full.as_bytes()).expect("it is a command"))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spelt_out(scripts: &Scripts, name: &str, script: &str) -> Result<Vec<Bytes>, Value> {
+        let mut arguments = [name, script, "0"].map(|word| Bytes::from(word.to_owned())).to_vec();
+        let command = Command::lookup(name.as_bytes()).expect("a command");
+        scripts.spell_out(command, &mut arguments).map(|_| arguments)
+    }
+
+    #[test]
+    fn a_script_that_was_run_is_known_by_its_name() {
+        let scripts = Scripts::default();
+        let name = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+        assert!(spelt_out(&scripts, "EVALSHA", name).is_err_and(|error| error.is_error()));
+        spelt_out(&scripts, "EVAL", "return 1").expect("it needs no name");
+        for name in [name.to_owned(), name.to_uppercase()] {
+            let full = ["eval", "return 1", "0"].map(Bytes::from);
+            assert_eq!(spelt_out(&scripts, "EVALSHA", &name), Ok(full.to_vec()));
+            assert!(scripts.knows(name.as_bytes()));
+        }
+        scripts.flush();
+        assert!(!scripts.knows(name.as_bytes()));
+    }
+
+    #[test]
+    fn a_text_that_is_too_long_for_a_script_makes_none_forgotten() {
+        let scripts = Scripts::default();
+        let name = scripts.learn(b"return 1", Origin::Eval);
+        spelt_out(&scripts, "EVAL", &"x".repeat(EVALUATED_BYTES)).expect("whoever runs it refuses it");
+        assert!(scripts.knows(name.as_bytes()));
+    }
+
+    #[test]
+    fn the_oldest_scripts_are_evicted_and_eval_evicts_no_loaded_one() {
+        let scripts = Scripts::default();
+        let loaded = scripts.learn(b"return 1", Origin::Load);
+        for (origin, limit) in
+            [(Origin::Eval, EVALUATED_BYTES), (Origin::Load, EVALUATED_BYTES + LOADED_BYTES)]
+        {
+            let learn = |number: u8| scripts.learn(&vec![number + 64 * origin as u8; 1 << 20], origin);
+            let names: Vec<String> = (0..40).map(learn).collect();
+            assert!(scripts.size().1 <= limit);
+            assert!(!scripts.knows(names[0].as_bytes()));
+            assert!(names[25..].iter().all(|name| scripts.knows(name.as_bytes())));
+            assert_eq!(scripts.knows(loaded.as_bytes()), origin == Origin::Eval);
+        }
+    }
+
+    #[test]
+    fn pages_list_every_loaded_script_once() {
+        let scripts = Scripts::default();
+        scripts.learn(b"return 'evaluated'", Origin::Eval);
+        let load = |number| scripts.learn(format!("return {number}").as_bytes(), Origin::Load);
+        let mut names: Vec<String> = (0..10).map(load).collect();
+        names.sort();
+        let mut listed: Vec<String> = Vec::new();
+        for expected in [4, 4, 2, 0] {
+            let after = listed.last().cloned().unwrap_or_default();
+            let page = scripts.loaded_after(after.as_bytes(), 4 * ENTRY_BYTES);
+            assert_eq!(page.len(), expected);
+            listed.extend(page.iter().map(|text| sha1_hex(text)));
+        }
+        assert_eq!(listed, names);
+    }
+}

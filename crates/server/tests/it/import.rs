@@ -1,0 +1,435 @@
+//! `KEYSPACE IMPORT` from a real Redis, while it is written to, nodes die and the connection breaks.
+
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use consort_resp::Value;
+use consort_server::Start;
+
+use crate::support::client::{bulk, field};
+use crate::support::redis::{Redis, content};
+use crate::support::{Client, Cluster, eventually};
+
+fn status(cluster: &Cluster, node: usize, prefix: &str) -> Value {
+    cluster.client(node).call(&format!("KEYSPACE IMPORT {prefix}"))
+}
+
+fn phase(status: &Value) -> String {
+    match field(status, "phase") {
+        Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        other => panic!("{other:?} is no phase"),
+    }
+}
+
+#[test]
+fn a_running_redis_is_taken_over_and_nothing_is_missing_or_twice() {
+    let Some(redis) = Redis::start(&[]) else { return };
+    let mut source = redis.client();
+    let commands: Vec<String> = (0..3000)
+        .map(|number| match number % 5 {
+            0 => format!("SET in:{number} {}", "abc".repeat(200)),
+            1 => format!("SET in:{number} {number} PX 600000"),
+            2 => format!("SET in:{number} -{number}"),
+            3 => format!("SET out:{number} x"),
+            _ => format!("SET in:{number} short"),
+        })
+        .collect();
+    assert!(source.pipeline(&commands).iter().all(|reply| *reply == Value::OK));
+    for other in
+        ["RPUSH out:l a b c", "SADD out:s 1 2 x", "ZADD out:z 1.5 a", "HSET out:h f v", "XADD out:x * f v"]
+    {
+        assert!(!source.call(other).is_error(), "{other}");
+    }
+    // Short and long ones: each has a form of its own in the snapshot.
+    let many = |count: usize, each: &dyn Fn(usize) -> String| -> String {
+        (0..count).map(|number| format!(" {}", each(number))).collect()
+    };
+    for collection in [
+        "RPUSH in:l a 5 -1 300000 abc".to_owned(),
+        format!("RPUSH in:ll{} {}", many(4000, &|number| format!("value{number}")), "x".repeat(9000)),
+        "SADD in:s 1 2 -70000".to_owned(),
+        format!("SADD in:sl{}", many(3000, &|number| format!("m{number}"))),
+        "ZADD in:z 1.5 a -inf b inf c 0.1 d 7 e".to_owned(),
+        format!("ZADD in:zl{}", many(700, &|number| format!("{}.25 m{number}", number % 40))),
+        "HSET in:h f v g 12 h -3".to_owned(),
+        format!("HSET in:hl{}", many(900, &|number| format!("f{number} v{number}"))),
+        "XADD in:x 1-1 f v g 12".to_owned(),
+        "XADD in:x 1-2 f v2 g -5".to_owned(),
+        format!("XADD in:x 5-0 other{} v", many(60, &|number| format!("v{number} f{number}"))),
+        "XDEL in:x 1-2".to_owned(),
+        "XGROUP CREATE in:x g 0".to_owned(),
+        "XGROUP CREATE in:x late $".to_owned(),
+        "XREADGROUP GROUP g one COUNT 1 STREAMS in:x >".to_owned(),
+    ] {
+        assert!(!source.call(&collection).is_error(), "{collection}");
+    }
+    assert_eq!(source.call("EXPIRE in:zl 1000"), Value::Integer(1));
+    assert_eq!(source.call("XGROUP CREATE out:x g 0"), Value::OK);
+    assert!(!source.call("XREADGROUP GROUP g c STREAMS out:x >").is_error());
+    assert_eq!(source.call("SELECT 1"), Value::OK);
+    assert_eq!(source.call("SET in:elsewhere 1"), Value::OK);
+    assert_eq!(source.call("SELECT 0"), Value::OK);
+
+    let mut cluster = Cluster::start(3, "");
+    let from = format!("FROM redis://127.0.0.1:{}", redis.port);
+    let none = cluster.client(0).call(&format!("KEYSPACE IMPORT in: {from}"));
+    assert!(none.is_error(), "there is no such keyspace: {none:?}");
+    assert_eq!(
+        cluster.client(0).call("KEYSPACE CREATE in: STRATEGY primary-replica ACK semi-sync 1"),
+        Value::OK
+    );
+    assert!(status(&cluster, 0, "in:").is_error(), "nothing is imported");
+    assert_eq!(cluster.client(0).call(&format!("KEYSPACE IMPORT in: {from}")), Value::OK);
+    assert!(cluster.client(0).call(&format!("KEYSPACE IMPORT in: {from}")).is_error(), "one at a time");
+
+    // The source is written to all the time, the other two nodes die, and the source breaks the connection.
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            let mut client = redis.client();
+            let mut number = 0;
+            while !stop.load(Ordering::Relaxed) {
+                number += 1;
+                let key = number % 50;
+                let commands = [
+                    format!("INCR in:counter{key}"),
+                    format!("APPEND in:list{key} {number};"),
+                    format!("SET in:set{key} {number} EX 1000"),
+                    format!("DEL in:{} out:{number}", number % 700),
+                    format!("MSET in:m{key} {number} out:m {number} in:n{key} {number}"),
+                    format!("SETRANGE in:r{key} {} x", number % 20),
+                    "RPUSH out:l more".to_owned(),
+                    format!("RPUSH in:q{key} {number}"),
+                    format!("LPUSH in:q{key} {number} {number}"),
+                    format!("LPOP in:q{}", number % 70),
+                    format!("LINSERT in:q{key} AFTER {number} x"),
+                    format!("HINCRBY in:hc{key} f{} 1", number % 7),
+                    format!("HINCRBYFLOAT in:hc{key} g 0.5"),
+                    format!("ZINCRBY in:zc{key} 0.25 m{}", number % 9),
+                    "ZPOPMIN in:zl".to_owned(),
+                    format!("SADD in:sc{key} {number} a{number}"),
+                    "SPOP in:sl 2".to_owned(),
+                    format!("XADD in:x MAXLEN ~ 300 * n {number}"),
+                    "XREADGROUP GROUP g two COUNT 2 STREAMS in:x >".to_owned(),
+                    "XAUTOCLAIM in:x g one 0 1 COUNT 1".to_owned(),
+                    format!("LMOVE in:q{key} in:q{key} LEFT RIGHT"),
+                ];
+                assert!(client.pipeline(&commands).iter().all(|reply| !reply.is_error()));
+                // Changes of one key are taken over one after another, each with a round to the disks.
+                std::thread::sleep(Duration::from_millis(25));
+            }
+        });
+        eventually("the snapshot is here", || {
+            (phase(&status(&cluster, 0, "in:")) == "following").then_some(())
+        });
+        for victim in [1, 2] {
+            cluster.nodes[victim].kill();
+            std::thread::sleep(Duration::from_millis(300));
+            let killed = redis.client().call("CLIENT KILL TYPE replica");
+            assert!(!killed.is_error(), "{killed:?}");
+            std::thread::sleep(Duration::from_millis(300));
+            cluster.nodes[victim].start(Start::Normal);
+            cluster.wait_until_serving(victim);
+            eventually("all are in sync", || {
+                let info = cluster.client(0).call("KEYSPACE INFO in:");
+                (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
+            });
+        }
+        stop.store(true, Ordering::Relaxed);
+        writer.join().expect("the writer is well");
+    });
+
+    // Cut-over: what was written there before is here, though one key after another takes its time.
+    let last: Vec<String> = (0..500).map(|number| format!("RPUSH in:last {number}")).collect();
+    assert!(redis.client().pipeline(&last).iter().all(|reply| !reply.is_error()));
+    assert_eq!(cluster.client(0).call("KEYSPACE IMPORT in: STOP"), Value::OK);
+    eventually("it has ended", || (phase(&status(&cluster, 0, "in:")) == "stopped").then_some(()));
+    let (there, here) = (content(&mut source, "in:"), content(&mut cluster.client(2), "in:"));
+    assert!(there.len() > 1000, "{}", there.len());
+    for (key, expected) in &there {
+        assert_eq!(here.get(key), Some(expected), "{}", key.escape_ascii());
+    }
+    assert_eq!(here.len(), there.len());
+    assert_eq!(cluster.client(0).call("GET in:elsewhere"), Value::Null, "of another database");
+    assert_eq!(cluster.client(1).call("DBSIZE"), Value::Integer(here.len() as i64), "nothing else was taken");
+}
+
+#[test]
+fn an_import_ends_with_its_keyspace_at_whichever_node_that_is_dropped() {
+    let Some(redis) = Redis::start(&[]) else { return };
+    let mut source = redis.client();
+    assert_eq!(source.call("SET d:n 41"), Value::OK);
+    let cluster = Cluster::start(3, "");
+    let mut client = cluster.client(0);
+    let create = "KEYSPACE CREATE d: STRATEGY primary-replica ACK semi-sync 1";
+    let import = format!("KEYSPACE IMPORT d: FROM redis://127.0.0.1:{}", redis.port);
+    assert_eq!(client.call(create), Value::OK);
+    assert_eq!(client.call(&import), Value::OK);
+    eventually("it follows", || (phase(&status(&cluster, 0, "d:")) == "following").then_some(()));
+    assert_eq!(client.call("GET d:n"), bulk("41"));
+    assert_eq!(cluster.client(1).call("KEYSPACE DROP d: d:"), Value::OK);
+    assert_eq!(source.call("INCR d:n"), Value::Integer(42));
+    let ended = eventually("it ends", || {
+        let status = status(&cluster, 0, "d:");
+        (phase(&status) == "failed").then_some(status)
+    });
+    let Value::Bulk(error) = field(&ended, "error") else { panic!("{ended:?}") };
+    assert!(error.starts_with(b"the keyspace was dropped"), "{error:?}");
+    assert_eq!(client.call("GET d:n"), Value::Null, "it would be in the keyspace around it");
+    // Another one of the same prefix can be imported into.
+    assert_eq!(client.call(create), Value::OK);
+    assert_eq!(client.call(&import), Value::OK);
+    eventually("it is here again", || (client.call("GET d:n") == bulk("42")).then_some(()));
+}
+
+#[test]
+fn what_cannot_be_taken_over_ends_an_import_with_the_reason() {
+    let Some(redis) = Redis::start(&["--requirepass", "secret"]) else { return };
+    let mut source = redis.client();
+    assert_eq!(source.call("AUTH secret"), Value::OK);
+    assert_eq!(source.call("SET k:s 1"), Value::OK);
+    let cluster = Cluster::start(1, "");
+    let mut client = cluster.client(0);
+    let mut ends = |from: &str, with: &str| {
+        eventually("it begins", || {
+            let begun = client.call_of(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", from.as_bytes()]);
+            (begun == Value::OK).then_some(())
+        });
+        let status = eventually("it fails", || {
+            let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+            (phase(&status) == "failed").then_some(status)
+        });
+        let Value::Bulk(error) = field(&status, "error") else { panic!("{status:?}") };
+        assert!(String::from_utf8_lossy(error).contains(with), "{error:?}");
+    };
+    ends(&format!("redis://:wrong@127.0.0.1:{}", redis.port), "does not let this node in");
+    ends(&format!("redis://127.0.0.1:{}", redis.port), "NOAUTH");
+    // What newer sources than this one have: a hash with a field that ends.
+    let hash = b"\xfe\x00\x19\x03k:h\0\x20\x4a\xa9\xd1\x01\0\0\x07\x07\0\0\0\0\0\xff";
+    let other = format!("redis://127.0.0.1:{}", pretend(snapshot(hash, &[]), 0, b""));
+    ends(&other, "the key 'k:h' holds a hash with fields that end");
+    let flushed = pretend(snapshot(hash, &["k:s".into()]), 0, b"SELECT 0\r\nFLUSHALL\r\n");
+    let other = format!("redis://127.0.0.1:{flushed}");
+    let skipping = [b"KEYSPACE".as_slice(), b"IMPORT", b"", b"FROM", other.as_bytes(), b"SKIP-OTHER-TYPES"];
+    assert_eq!(client.call_of(&skipping), Value::OK);
+    eventually("the string is here", || (client.call("GET k:s") == bulk("x")).then_some(()));
+    let status = eventually("it fails", || {
+        let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+        (phase(&status) == "failed").then_some(status)
+    });
+    assert_eq!(field(&status, "keys_left_out"), &Value::Integer(1));
+    assert_eq!(field(&status, "error"), &bulk("the source was told to FLUSHALL, which cannot be followed"));
+    // Nobody there: it goes on trying, until it is stopped.
+    drop(redis);
+    assert_eq!(client.call_of(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", b"redis://127.0.0.1:1"]), Value::OK);
+    eventually("it says what it waits for", || {
+        let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+        (field(&status, "waiting_for") != &bulk("")).then_some(())
+    });
+    assert_eq!(client.call_of(&[b"KEYSPACE", b"IMPORT", b"", b"STOP"]), Value::OK);
+    eventually("it says how to end it without its source", || {
+        let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+        assert_eq!(phase(&status), "connecting");
+        let Value::Bulk(reason) = field(&status, "waiting_for") else { panic!("{status:?}") };
+        String::from_utf8_lossy(reason).contains("STOP NOW").then_some(())
+    });
+    assert_eq!(client.call_of(&[b"KEYSPACE", b"IMPORT", b"", b"STOP", b"NOW"]), Value::OK);
+    eventually("it has ended", || {
+        (phase(&client.call_of(&[b"KEYSPACE", b"IMPORT", b""])) == "stopped").then_some(())
+    });
+    assert!(client.call("KEYSPACE IMPORT [] FROM http://x").is_error());
+}
+
+fn import_all(client: &mut Client, port: u16) -> Value {
+    let source = format!("redis://127.0.0.1:{port}");
+    client.call_of(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", source.as_bytes()])
+}
+
+/// A snapshot of one database: what stands before its keys, and strings.
+fn snapshot(before: &[u8], keys: &[String]) -> Vec<u8> {
+    let mut bytes = [b"REDIS0011", before, b"\xfe\x00"].concat();
+    for key in keys {
+        bytes.extend([&[0, key.len() as u8], key.as_bytes(), b"\x01x"].concat());
+    }
+    bytes.extend(b"\xff\0\0\0\0\0\0\0\0");
+    bytes
+}
+
+/// A source that sends `snapshot`, of which it has `missing` bytes more, and then `stream`. Returns its port.
+fn pretend(snapshot: Vec<u8>, missing: usize, stream: &'static [u8]) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        for connection in listener.incoming() {
+            let (Ok(mut connection), snapshot) = (connection, snapshot.clone()) else { return };
+            std::thread::spawn(move || {
+                let mut request = [0; 1000];
+                // The importer waits for each answer.
+                while let Ok(count @ 1..) = connection.read(&mut request) {
+                    let request = String::from_utf8_lossy(&request[..count]);
+                    if request.contains("INFO") {
+                        let _ = connection.write_all(b"$17\r\ncluster_enabled:0\r\n");
+                    } else if request.contains("capa") {
+                        let _ = connection.write_all(b"+OK\r\n");
+                    } else if request.contains("PSYNC") {
+                        let (history, length) = ("0".repeat(40), snapshot.len() + missing);
+                        let header = format!("+FULLRESYNC {history} 0\r\n${length}\r\n");
+                        let _ = connection.write_all(&[header.as_bytes(), &snapshot, stream].concat());
+                        if missing > 0 {
+                            return;
+                        }
+                    }
+                }
+            });
+        }
+    });
+    port
+}
+
+#[test]
+fn a_source_that_is_lost_in_the_middle_of_its_snapshot_is_not_asked_for_another() {
+    let cluster = Cluster::start(1, "");
+    let mut client = cluster.client(0);
+    let keys: Vec<String> = (0..100).map(|number| format!("in:{number}")).collect();
+    let mut cut = snapshot(b"", &keys);
+    cut.truncate(cut.len() - 9);
+    for (port, fails) in [(pretend(cut, 9, b""), true), (pretend(b"REDIS0011".to_vec(), 9, b""), false)] {
+        eventually("it begins", || (import_all(&mut client, port) == Value::OK).then_some(()));
+        let status = eventually("it says what is wrong", || {
+            let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+            let says = if fails { "error" } else { "waiting_for" };
+            (field(&status, says) != &bulk("")).then_some(status)
+        });
+        let Value::Bulk(error) = field(&status, "error") else { panic!("{status:?}") };
+        assert_eq!(String::from_utf8_lossy(error).contains("empty the keyspace"), fails, "{status:?}");
+    }
+}
+
+#[test]
+fn a_source_that_is_a_replica_need_not_say_its_database_and_no_redirection_is_in_the_way() {
+    let cluster = Cluster::start(3, "");
+    let mut client = cluster.client(0);
+    for node in 0..3 {
+        assert_eq!(cluster.client(node).call("CONFIG SET cluster-redirect always"), Value::OK);
+    }
+    let keys: Vec<String> = (0..40).map(|number| format!("in:{number}")).collect();
+    let stream = b"*3\r\n$3\r\nSET\r\n$7\r\nin:last\r\n$1\r\nx\r\n";
+    let port = pretend(snapshot(b"\xfa\x0erepl-stream-db\xc0\x00", &keys), 0, stream);
+    assert_eq!(import_all(&mut client, port), Value::OK);
+    eventually("what came after the snapshot is done", || {
+        let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+        assert_ne!(phase(&status), "failed", "{status:?}");
+        (field(&status, "commands_done") == &Value::Integer(1)).then_some(())
+    });
+    assert_eq!(client.call("CONFIG SET cluster-redirect never"), Value::OK);
+    assert_eq!((client.call("GET in:last"), client.call("DBSIZE")), (bulk("x"), Value::Integer(41)));
+}
+
+#[test]
+fn a_key_that_its_source_prolongs_is_kept_though_it_had_ended_when_it_came() {
+    let cluster = Cluster::start(1, "");
+    let mut client = cluster.client(0);
+    let ended = b"\xfe\x00\xfc\x01\0\0\0\0\0\0\0\x00\x06in:old\x01x";
+    let stream = b"SELECT 0\r\nSET in:new x PXAT 1\r\nSET in:gone x PXAT 1\r\n\
+                   PEXPIREAT in:old 4000000000000\r\nPEXPIREAT in:new 4000000000000\r\n";
+    assert_eq!(import_all(&mut client, pretend(snapshot(ended, &[]), 0, stream)), Value::OK);
+    eventually("all is done that the source did", || {
+        let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+        (field(&status, "commands_done") == &Value::Integer(4)).then_some(())
+    });
+    assert_eq!(client.call("EXISTS in:old in:new in:gone"), Value::Integer(3), "the source has deleted none");
+    assert_eq!(client.call_of(&[b"KEYSPACE", b"IMPORT", b"", b"STOP", b"NOW"]), Value::OK);
+    eventually("it has ended", || {
+        (phase(&client.call_of(&[b"KEYSPACE", b"IMPORT", b""])) == "stopped").then_some(())
+    });
+    for key in ["in:old", "in:new"] {
+        assert_eq!(client.call(&format!("PEXPIRETIME {key}")), Value::Integer(4_000_000_000_000), "{key}");
+    }
+    assert_eq!(client.call("EXISTS in:gone"), Value::Integer(0));
+}
+
+#[test]
+fn a_snapshot_makes_no_partition_forget_the_tokens_of_others() {
+    let cluster = Cluster::start(1, "partitions = 1\n[tokens]\nlimit = 20");
+    let mut client = cluster.client(0);
+    assert_eq!(client.call("IDEMPOTENT pay-1 INCR x"), Value::Integer(1));
+    let list = |number: usize| {
+        let key = format!("in:{number}");
+        [&[1, key.len() as u8], key.as_bytes(), b"\x02\x01a\x01b"].concat()
+    };
+    let lists: Vec<u8> = (0..100).flat_map(list).collect();
+    let before = [b"\xfe\x00", &lists[..]].concat();
+    assert_eq!(import_all(&mut client, pretend(snapshot(&before, &[]), 0, b"")), Value::OK);
+    eventually("the snapshot is here", || (client.call("DBSIZE") == Value::Integer(101)).then_some(()));
+    eventually("the last list, too", || {
+        (client.call("LRANGE in:99 0 -1") == Value::Array(vec![bulk("a"), bulk("b")])).then_some(())
+    });
+    assert_eq!(client.call("IDEMPOTENT pay-1 INCR x"), Value::Integer(1), "it was done before");
+}
+
+#[test]
+fn a_redis_cluster_is_refused_as_a_source() {
+    let bus_port = crate::support::process::free_ports(1)[0].to_string();
+    let nodes_file = std::env::temp_dir().join(format!("consort-test-nodes-{bus_port}.conf"));
+    let file = nodes_file.to_str().expect("a path");
+    let options = ["--cluster-enabled", "yes", "--cluster-port", &bus_port, "--cluster-config-file", file];
+    let Some(redis) = Redis::start(&options) else { return };
+    let _ = std::fs::remove_file(&nodes_file);
+    let cluster = Cluster::start(1, "");
+    let (mut client, mut source) = (cluster.client(0), redis.client());
+    let reply = import_all(&mut client, redis.port);
+    assert!(matches!(&reply, Value::Error(text) if text.contains("Redis Cluster")), "{reply:?}");
+
+    // A source that answers too late for the reply, or that hides its mode, fails the import.
+    let fails_with = |client: &mut Client, reason: &str| {
+        let status = eventually("the import fails", || {
+            let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+            (phase(&status) == "failed").then_some(status)
+        });
+        assert!(format!("{:?}", field(&status, "error")).contains(reason), "{status:?}");
+        assert_eq!(field(&status, "complete"), &bulk("no"));
+    };
+    assert_eq!(source.call("ACL SETUSER default -info"), Value::OK);
+    assert_eq!(import_all(&mut client, redis.port), Value::OK);
+    fails_with(&mut client, "refuses INFO");
+    assert_eq!(source.call("ACL SETUSER default +info"), Value::OK);
+    redis.signal("STOP");
+    assert_eq!(import_all(&mut client, redis.port), Value::OK);
+    redis.signal("CONT");
+    fails_with(&mut client, "Redis Cluster");
+}
+
+#[test]
+fn the_lag_is_measured_against_the_offset_of_the_source() {
+    // An address of more than 128 bytes must arrive whole.
+    let password = "p".repeat(150);
+    let Some(redis) = Redis::start(&["--requirepass", &password]) else { return };
+    let mut source = redis.client();
+    assert_eq!(source.call(&format!("AUTH {password}")), Value::OK);
+    let mut cluster = Cluster::start(3, "");
+    let mut client = cluster.client(0);
+    assert_eq!(client.call("KEYSPACE CREATE in: STRATEGY raft"), Value::OK);
+    let import = format!("KEYSPACE IMPORT in: FROM redis://:{password}@127.0.0.1:{}", redis.port);
+    assert_eq!(client.call(&import), Value::OK);
+    let mut wait_for = |what: &str, holds: &dyn Fn(&Value) -> bool| {
+        eventually(what, || holds(&client.call("KEYSPACE IMPORT in:")).then_some(()));
+    };
+    wait_for("no lag", &|status| field(status, "lag_bytes") == &Value::Integer(0));
+
+    // Without a majority the import applies nothing and stops reading.
+    [1, 2].into_iter().for_each(|node| cluster.nodes[node].kill());
+    let writes: Vec<String> = (0..140).map(|key| format!("SET in:{key} {}", "x".repeat(10_000))).collect();
+    assert!(source.pipeline(&writes).iter().all(|reply| *reply == Value::OK));
+    wait_for("a lag of 1.4 MB", &|status| matches!(field(status, "lag_bytes"), Value::Integer(1_400_000..)));
+    redis.signal("STOP");
+    wait_for("an unknown lag", &|status| field(status, "lag_bytes") == &Value::Null);
+    redis.signal("CONT");
+
+    [1, 2].into_iter().for_each(|node| cluster.nodes[node].start(Start::Normal));
+    wait_for("no lag", &|status| field(status, "lag_bytes") == &Value::Integer(0));
+    assert_eq!(cluster.client(0).call("KEYSPACE IMPORT in: STOP"), Value::OK);
+    wait_for("a complete import", &|status| field(status, "complete") == &bulk("yes"));
+    assert_eq!(cluster.client(0).call("DBSIZE"), Value::Integer(140));
+}

@@ -1,0 +1,125 @@
+//! Messages about changed keys, and `MONITOR`.
+
+use consort_resp::Value;
+
+use crate::pubsub::heard_from_everywhere;
+use crate::support::client::bulk;
+use crate::support::{Client, Cluster, eventually};
+
+/// The next message, as channel and text.
+fn next(listener: &mut Client) -> (String, String) {
+    let Ok(Value::Array(words)) = listener.read() else { panic!("a message") };
+    let text = |word: &Value| match word {
+        Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        other => panic!("{other:?} is no text"),
+    };
+    (text(&words[2]), text(&words[3]))
+}
+
+/// A connection that hears what is told of keys, wherever they are led.
+fn listener(cluster: &Cluster, node: usize, letters: &str) -> Client {
+    let set = format!("CONFIG SET notify-keyspace-events {letters}");
+    assert_eq!(cluster.client((node + 1) % cluster.nodes.len()).call(&set), Value::OK);
+    let mut listener = cluster.client(node);
+    listener.call("PSUBSCRIBE __key*__:*");
+    listener
+}
+
+#[test]
+fn what_any_node_changes_is_told_at_any_other_once_and_in_order() {
+    let cluster = Cluster::start(3, "");
+    let mut listener = listener(&cluster, 0, "KEA");
+    heard_from_everywhere(&cluster, &mut listener, "__key__:x");
+    let names = |name: &str, key: &str| {
+        [
+            (format!("__keyspace@0__:{key}"), name.to_owned()),
+            (format!("__keyevent@0__:{name}"), key.to_owned()),
+        ]
+    };
+    for number in 0..60 {
+        let (mut client, key) = (cluster.client(number % 3), format!("k{number}"));
+        for command in [format!("SET {key} x"), format!("APPEND {key} y"), format!("DEL {key}")] {
+            assert!(!client.call(&command).is_error(), "{command}");
+        }
+        for name in ["set", "append", "del"] {
+            for message in names(name, &key) {
+                assert_eq!(next(&mut listener), message);
+            }
+        }
+    }
+    assert_eq!(cluster.client(2).call("SET gone x PX 50"), Value::OK);
+    for name in ["set", "expire", "expired"] {
+        for message in names(name, "gone") {
+            assert_eq!(next(&mut listener), message);
+        }
+    }
+    let get = "CONFIG GET notify-keyspace-events";
+    let is = |letters| Value::Array(vec![bulk("notify-keyspace-events"), bulk(letters)]);
+    assert_eq!(cluster.client(2).call(get), is("AKE"), "it holds for all nodes");
+    assert_eq!(cluster.client(2).call_of(&[b"CONFIG", b"SET", b"notify-keyspace-events", b""]), Value::OK);
+    assert_eq!(cluster.client(0).call(get), is(""));
+    assert_eq!(cluster.client(1).call("SET k x"), Value::OK);
+    assert!(!listener.has_more(), "nothing more is to be told");
+}
+
+#[test]
+fn where_all_replicas_take_writes_the_one_that_made_it_tells_it() {
+    let cluster = Cluster::start(3, "");
+    let mut admin = cluster.client(0);
+    for (prefix, strategy) in
+        [("m:", "multi-primary"), ("l:", "leaderless"), ("p:", "primary-replica ACK sync")]
+    {
+        let made = admin.call(&format!("KEYSPACE CREATE {prefix} STRATEGY {strategy}"));
+        assert_eq!(made, Value::OK, "{strategy}");
+    }
+    let mut listener = listener(&cluster, 1, "Eg$x");
+    heard_from_everywhere(&cluster, &mut listener, "__key__:x");
+    for prefix in ["m:", "l:", "p:"] {
+        for node in 0..3 {
+            let (mut client, key) = (cluster.client(node), format!("{prefix}{node}"));
+            eventually("a write", || (client.call(&format!("SET {key} x")) == Value::OK).then_some(()));
+            assert_eq!(client.call(&format!("SET {key} y PX 100")), Value::OK);
+            for name in ["set", "set", "expire", "expired"] {
+                assert_eq!(next(&mut listener), (format!("__keyevent@0__:{name}"), key.clone()));
+            }
+        }
+    }
+    assert!(!listener.has_more(), "each is told once");
+}
+
+#[test]
+fn who_may_see_what_others_ask_for_sees_no_password() {
+    let cluster = Cluster::start(1, "");
+    let (mut monitor, mut client) = (cluster.client(0), cluster.client(0));
+    eventually("a user", || {
+        (client.call("ACL SETUSER bob on >secret ~* &* +@all -monitor") == Value::OK).then_some(())
+    });
+    assert_eq!(monitor.call("MONITOR"), Value::OK);
+    let mut line = || match monitor.read() {
+        Ok(Value::Simple(line)) => line.into_owned(),
+        other => panic!("{other:?} is no line"),
+    };
+    client.call("SET k v");
+    assert!(line().ends_with("] \"SET\" \"k\" \"v\""));
+    assert_eq!(client.call("AUTH bob secret"), Value::OK);
+    assert!(line().ends_with("\"AUTH\" \"(redacted)\" \"(redacted)\""));
+    assert!(matches!(client.call("MONITOR"), Value::Error(text) if text.starts_with("NOPERM")));
+    client.call("ECHO last");
+    assert!(line().ends_with("\"ECHO\" \"last\""));
+    assert_eq!(monitor.call("RESET"), Value::Simple("RESET".into()));
+    client.call("ECHO unseen");
+    assert!(!monitor.has_more());
+}
+
+#[test]
+fn who_does_not_read_what_others_ask_for_is_cut_off() {
+    let cluster = Cluster::start(1, "[limits]\noutput_buffer_bytes = \"16MiB\"");
+    let (mut monitor, mut client) = (cluster.client(0), cluster.client(0));
+    assert_eq!(monitor.call("MONITOR"), Value::OK);
+    let echoes = vec![format!("ECHO {}", "x".repeat(10_000)); 100];
+    let connected = |client: &mut Client| matches!(client.call("CLIENT LIST"), Value::Bulk(all) if all.split(|byte| *byte == b'\n').count() > 2);
+    eventually("it is cut off", || {
+        client.pipeline(&echoes);
+        (!connected(&mut client)).then_some(())
+    });
+}

@@ -1,0 +1,24 @@
+//! Commands of which only some parts can be applied.
+
+use consort_resp::Value;
+
+use crate::support::client::bulk;
+use crate::support::{Cluster, eventually};
+
+#[test]
+fn a_write_that_is_applied_in_part_does_not_say_that_nothing_was_done() {
+    let mut cluster = Cluster::start(3, "timing.request_timeout = \"1s\"");
+    let mut client = cluster.client(0);
+    eventually("the keyspace", || {
+        client.call("KEYSPACE CREATE m: STRATEGY multi-primary");
+        let is_there = !client.call("KEYSPACE INFO m:").is_error();
+        (is_there && client.call("SET m:k before") == Value::OK).then_some(())
+    });
+    [1, 2].into_iter().for_each(|node| cluster.nodes[node].kill());
+    let text = eventually("the raft key is refused", || match client.call("MSET m:k after k after") {
+        Value::Error(text) if text.contains("1 applied, 1 refused") => Some(text),
+        _ => None,
+    });
+    assert!(text.starts_with("UNKNOWN some keys were written") && !text.contains("nothing was"), "{text}");
+    assert_eq!(client.call("GET m:k"), bulk("after"));
+}

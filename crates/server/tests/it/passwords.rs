@@ -1,0 +1,210 @@
+//! A password protects the cluster, not only the nodes whose configuration has it.
+
+use consort_resp::Value;
+use consort_server::Start;
+
+use crate::support::client::bulk;
+use crate::support::{Client, Cluster, eventually};
+
+const PASSWORD: &str = "password = \"secret\"";
+const SMALL: &str =
+    "partitions = 1\nstorage.segment_bytes = \"1MiB\"\npeer_secret = \"peers\"\ndevelopment.faults = \"yes\"";
+
+/// One command of each way into a cluster.
+const PROTECTED: [&str; 9] = [
+    "GET k",
+    "SET k stranger",
+    "ACL SETUSER stranger on nopass ~* +@all",
+    "CONFIG SET requirepass stranger",
+    "KEYSPACE CREATE s: STRATEGY raft",
+    "PUBLISH channel text",
+    "SUBSCRIBE channel",
+    "MONITOR",
+    "PSYNC ? -1",
+];
+
+fn starts_with(reply: &Value, prefix: &str) -> bool {
+    matches!(reply, Value::Error(text) if text.starts_with(prefix))
+}
+
+fn done(client: &mut Client, command: &str) {
+    eventually(command, || (client.call(command) == Value::OK).then_some(()));
+}
+
+/// Waits until the node accepts the password and serves keys.
+fn login(cluster: &Cluster, node: usize, password: &str) -> Client {
+    eventually("a login", || {
+        let mut client = cluster.client(node);
+        let is_in = client.try_call(&format!("AUTH {password}")).ok()? == Value::OK;
+        (is_in && !client.try_call("GET k").ok()?.is_error()).then_some(client)
+    })
+}
+
+/// Sends every protected command at once, each on a connection without a password.
+#[track_caller]
+fn assert_serves_no_stranger(cluster: &Cluster, node: usize) {
+    let mut clients = PROTECTED.map(|_| cluster.client(node));
+    for (client, command) in clients.iter_mut().zip(PROTECTED) {
+        let _ = client.send(&crate::support::request(command));
+    }
+    for (client, command) in clients.iter_mut().zip(PROTECTED) {
+        let Ok(reply) = client.read() else { continue };
+        assert!(starts_with(&reply, "NOAUTH") || starts_with(&reply, "CLUSTERDOWN"), "{command}: {reply:?}");
+    }
+}
+
+/// The node is closed from its first answer on, and ends up asking for the password.
+#[track_caller]
+fn assert_protected(cluster: &Cluster, node: usize) {
+    assert_serves_no_stranger(cluster, node);
+    eventually("NOAUTH", || {
+        starts_with(&cluster.client(node).try_call("GET k").ok()?, "NOAUTH").then_some(())
+    });
+    assert_serves_no_stranger(cluster, node);
+}
+
+fn is_open(cluster: &Cluster, node: usize) -> bool {
+    cluster.client(node).try_call("GET k").is_ok_and(|reply| !reply.is_error())
+}
+
+fn start_protected() -> Cluster {
+    let mut cluster = Cluster::prepare(3, &format!("{PASSWORD}\n{SMALL}"));
+    cluster.nodes.iter_mut().for_each(|node| node.start(Start::Bootstrap));
+    for node in 0..3 {
+        // Answered once the catalogue has this node's password.
+        done(&mut login(&cluster, node, "secret"), "CONFIG SET requirepass secret");
+    }
+    cluster
+}
+
+fn restart_without_password(cluster: &mut Cluster, node: usize, start: Start) {
+    cluster.nodes[node].kill();
+    cluster.nodes[node].reconfigure(PASSWORD, "");
+    cluster.nodes[node].start(start);
+}
+
+#[test]
+fn a_node_that_joins_or_is_rebuilt_without_the_password_asks_for_it() {
+    let mut cluster = start_protected();
+    done(&mut login(&cluster, 0, "secret"), "SET k v");
+    restart_without_password(&mut cluster, 2, Start::Rebuild(None));
+    assert_protected(&cluster, 2);
+    let joined = cluster.add(SMALL);
+    cluster.join(joined, 0);
+    assert_protected(&cluster, joined);
+    assert_eq!(login(&cluster, joined, "secret").call("GET k"), bulk("v"));
+    assert!(starts_with(&cluster.client(joined).call("AUTH wrong"), "WRONGPASS"));
+}
+
+#[test]
+fn a_joined_node_serves_nobody_before_it_has_read_the_catalogue() {
+    let mut cluster = start_protected();
+    let joined = cluster.add(SMALL);
+    // With its client port taken, the node is admitted and then fails to start.
+    let taken = std::net::TcpListener::bind(("127.0.0.1", cluster.nodes[joined].port)).unwrap();
+    cluster.join(joined, 0);
+    assert_eq!(cluster.nodes[joined].wait().code(), Some(1));
+    drop(taken);
+    (0..3).for_each(|node| cluster.nodes[node].pause());
+    cluster.nodes[joined].start(Start::Normal);
+    assert_serves_no_stranger(&cluster, joined);
+    let [mut early, mut guesser] = [joined; 2].map(|node| cluster.client(node));
+    for command in ["INFO", "CONFIG GET *", "SHUTDOWN", "CLIENT LIST", "ACL LIST"] {
+        assert!(starts_with(&early.call(command), "CLUSTERDOWN"), "{command}");
+    }
+    assert!(starts_with(&guesser.call("AUTH default wrong"), "CLUSTERDOWN"));
+    assert_eq!(early.call("CLIENT TRACKING ON BCAST"), Value::OK);
+
+    (0..3).for_each(|node| cluster.nodes[node].go_on());
+    login(&cluster, joined, "secret");
+    assert!(early.try_call("GET k").is_err());
+    assert!(starts_with(&guesser.call("GET k"), "NOAUTH"));
+}
+
+#[test]
+fn losing_the_setting_opens_nothing_but_a_command_does() {
+    let mut cluster = start_protected();
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    for node in 0..3 {
+        restart_without_password(&mut cluster, node, Start::Normal);
+        // The first one is alone.
+        assert_protected(&cluster, node);
+    }
+    let mut admins = [0, 1, 2].map(|node| login(&cluster, node, "secret"));
+    admins.iter_mut().for_each(|admin| done(admin, "CONFIG SET requirepass "));
+    (0..3).for_each(|node| eventually("an open node", || is_open(&cluster, node).then_some(())));
+}
+
+#[test]
+fn one_founder_with_a_password_protects_all() {
+    let mut cluster = Cluster::prepare(3, SMALL);
+    cluster.nodes[0].reconfigure("partitions", &format!("{PASSWORD}\npartitions"));
+    cluster.nodes.iter_mut().for_each(|node| node.start(Start::Bootstrap));
+    (0..3).for_each(|node| assert_protected(&cluster, node));
+    login(&cluster, 2, "secret");
+}
+
+#[test]
+fn a_password_is_rotated_node_by_node() {
+    let mut cluster = start_protected();
+    restart_without_password(&mut cluster, 2, Start::Normal);
+    let mut old = login(&cluster, 2, "secret");
+    done(&mut login(&cluster, 0, "secret"), "CONFIG SET requirepass next");
+    assert!(starts_with(&cluster.client(0).call("AUTH secret"), "WRONGPASS"));
+    login(&cluster, 1, "secret");
+    login(&cluster, 2, "secret");
+    login(&cluster, 2, "next");
+
+    cluster.nodes[1].kill();
+    cluster.nodes[1].reconfigure(PASSWORD, "password = \"next\"");
+    cluster.nodes[1].start(Start::Normal);
+    login(&cluster, 1, "next");
+    eventually("the end of the old password", || {
+        starts_with(&cluster.client(2).call("AUTH secret"), "WRONGPASS").then_some(())
+    });
+    assert!(old.try_call("PING").is_ok_and(|reply| !reply.is_error()), "as in Redis, connections stay");
+}
+
+#[test]
+fn clients_that_a_cut_off_node_admitted_are_checked_when_it_returns() {
+    let cluster = Cluster::start(3, SMALL);
+    let mut admins = [0, 1].map(|node| cluster.client(node));
+    admins.iter_mut().for_each(|admin| done(admin, "CONSORT FAULT CUT n2"));
+    done(&mut admins[0], "CONFIG SET requirepass secret");
+    assert_protected(&cluster, 1);
+
+    eventually("n2 noticing", || {
+        starts_with(&cluster.client(2).call("CONFIG SET requirepass "), "CLUSTERDOWN").then_some(())
+    });
+    let [mut idle, mut subscriber, mut intruder] = [2; 3].map(|node| cluster.client(node));
+    assert!(!idle.call("PING").is_error() && !subscriber.call("SUBSCRIBE channel").is_error());
+    intruder.send(&crate::support::request(PROTECTED[2])).unwrap();
+    admins.iter_mut().for_each(|admin| done(admin, "CONSORT FAULT HEAL"));
+
+    let mut admin = login(&cluster, 2, "secret");
+    assert!(idle.try_call("GET k").is_err() && subscriber.read().is_err());
+    assert_eq!(admin.call("ACL GETUSER stranger"), Value::Null);
+}
+
+#[test]
+fn an_upgraded_cluster_is_protected_before_and_after_finalization() {
+    let mut cluster = Cluster::start_unfinalized(3, SMALL);
+    let mut stranger = cluster.client(2);
+    assert!(!stranger.call("PING").is_error());
+    for node in 0..2 {
+        done(&mut cluster.client(node), "CONFIG SET requirepass secret");
+    }
+    let joined = cluster.add(SMALL);
+    cluster.join(joined, 0);
+    assert_protected(&cluster, joined);
+    assert!(format!("{:?}", cluster.client(joined).call("PING")).contains("NODE UPGRADE FINALIZE"));
+    assert!(format!("{:?}", cluster.client(joined).call("AUTH secret")).contains("NODE UPGRADE FINALIZE"));
+
+    let mut admin = login(&cluster, 0, "secret");
+    eventually("the finalization", || (!admin.call("NODE UPGRADE FINALIZE").is_error()).then_some(()));
+    for node in [2, joined] {
+        login(&cluster, node, "secret");
+        assert_protected(&cluster, node);
+    }
+    assert!(stranger.try_call("PING").is_err());
+}

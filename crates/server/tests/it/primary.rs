@@ -1,0 +1,612 @@
+//! `primary-replica` keyspaces: acknowledgement, failover by accident and by order, and what is refused.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use consort_resp::Value;
+use consort_server::Start;
+
+use crate::support::client::{bulk, elements, field};
+use crate::support::{Client, Cluster, eventually};
+
+fn create(cluster: &Cluster, prefix: &str, options: &str) {
+    let made =
+        cluster.client(0).call(&format!("KEYSPACE CREATE {prefix} STRATEGY primary-replica {options}"));
+    assert_eq!(made, Value::OK, "{prefix} {options}");
+    for node in 0..cluster.nodes.len() {
+        eventually("the keyspace takes writes through each node", || {
+            let mut client = cluster.client(node);
+            let all = (0..24).all(|key| client.call(&format!("SET {prefix}first{key} 1")) == Value::OK);
+            all.then_some(())
+        });
+    }
+}
+
+/// Writers stop also if the test fails.
+struct Stop<'a>(&'a AtomicBool);
+
+impl Drop for Stop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+fn error_of(value: &Value) -> &str {
+    match value {
+        Value::Error(text) => text,
+        other => panic!("{other:?} is no error"),
+    }
+}
+
+/// Goes through a writer's keys, one number after the other in each, until it is told to stop. Returns the last number that
+/// was acknowledged and the last that was asked for, by key.
+fn write_until(stop: &AtomicBool, ports: &[u16], prefix: &str) -> BTreeMap<String, (u64, u64)> {
+    let mut known: BTreeMap<String, (u64, u64)> = BTreeMap::new();
+    let mut client: Option<Client> = None;
+    let mut number = 0u64;
+    while !stop.load(Ordering::Relaxed) {
+        number += 1;
+        let Some(connected) = client.as_mut() else {
+            client = Client::connect(ports[number as usize % ports.len()]).ok();
+            continue;
+        };
+        let key = format!("{prefix}{}", number % 40);
+        let entry = known.entry(key.clone()).or_default();
+        entry.1 = number;
+        match connected.try_call(&format!("SET {key} {number}")) {
+            Ok(Value::Simple(_)) => entry.0 = number,
+            Ok(reply) => assert!(reply.is_error(), "{reply:?}"),
+            Err(_) => client = None,
+        }
+    }
+    known
+}
+
+#[test]
+fn nothing_acknowledged_is_lost_when_primaries_are_killed_under_load() {
+    let mut cluster = Cluster::start(3, "");
+    create(&cluster, "s:", "ACK sync");
+    create(&cluster, "h:", "ACK semi-sync 1");
+    let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
+    let stop = AtomicBool::new(false);
+    let known = std::thread::scope(|scope| {
+        let writers: Vec<_> = ["s:x", "s:y", "h:x", "h:y"]
+            .into_iter()
+            .map(|prefix| {
+                let (stop, ports) = (&stop, &ports);
+                scope.spawn(move || write_until(stop, ports, prefix))
+            })
+            .collect();
+        for victim in 0..3 {
+            std::thread::sleep(Duration::from_millis(300));
+            cluster.nodes[victim].kill();
+            let mut client = cluster.client((victim + 1) % 3);
+            for prefix in ["s:", "h:"] {
+                eventually("a write in every group without the dead node", || {
+                    let mut writes = (0..24).map(|key| client.call(&format!("SET {prefix}z{key} {victim}")));
+                    writes.all(|reply| reply == Value::OK).then_some(())
+                });
+            }
+            cluster.nodes[victim].start(Start::Normal);
+            cluster.wait_until_serving(victim);
+            eventually("the node is in sync again", || {
+                let info = cluster.client(victim).call("KEYSPACE INFO s:");
+                (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
+            });
+        }
+        stop.store(true, Ordering::Relaxed);
+        let writers = writers.into_iter().map(|writer| writer.join().expect("the writer is well"));
+        writers.flatten().collect::<BTreeMap<_, _>>()
+    });
+    assert!(known.len() > 100, "all writers wrote");
+    for node in 0..3 {
+        let mut client = cluster.client(node);
+        for (key, (acknowledged, asked)) in &known {
+            let reply = client.call(&format!("GET {key}"));
+            let Value::Bulk(bytes) = &reply else {
+                panic!("{key} holds {reply:?}, {acknowledged} was acknowledged")
+            };
+            let held: u64 = std::str::from_utf8(bytes).unwrap().parse().unwrap();
+            assert!((*acknowledged..=*asked).contains(&held), "{key}: {held}, not {acknowledged} to {asked}");
+        }
+        // What a killed primary had on its disk and nobody else is kept, and nobody was told that it is there.
+        let Value::Array(lost) = client.call("KEYSPACE LOST s:") else { panic!("a list") };
+        for write in lost {
+            assert_ne!(field(&write, "acknowledged"), &Value::Bulk("yes".into()), "{write:?}");
+        }
+    }
+}
+
+/// Does the node lead all groups of `a:`, the first keyspace that was made?
+fn leads_all(cluster: &Cluster, node: usize) -> bool {
+    let info = cluster.client(node).call("INFO consort");
+    let Value::Bulk(text) = info else { panic!("a text") };
+    let text = String::from_utf8_lossy(&text).into_owned();
+    let row = text.lines().find(|line| line.starts_with("keyspace1:")).expect("a row").to_owned();
+    let groups = field(&cluster.client(node).call("KEYSPACE INFO a:"), "groups").clone();
+    let Value::Integer(groups) = groups else { panic!("a number") };
+    row.contains(&format!(",groups_led={groups},"))
+}
+
+#[test]
+fn a_failover_by_order_refuses_and_loses_nothing() {
+    let cluster = Cluster::start(3, "");
+    create(&cluster, "a:", "ACK async");
+    let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        // Whatever happens here, the writer ends.
+        let stopping = Stop(&stop);
+        let writer = scope.spawn(|| {
+            let mut client = Client::connect(ports[0]).expect("it connects");
+            let mut number = 0u64;
+            while !stop.load(Ordering::Relaxed) {
+                number += 1;
+                let reply = client.call(&format!("SET a:{} {number}", number % 40));
+                assert_eq!(reply, Value::OK, "nothing is refused, nothing unknown");
+            }
+            let last: BTreeMap<u64, u64> =
+                (number.saturating_sub(39).max(1)..=number).map(|number| (number % 40, number)).collect();
+            for (key, number) in last {
+                assert_eq!(client.call(&format!("GET a:{key}")), bulk(&number.to_string()));
+            }
+        });
+        for (node, name) in [(1, "n1"), (2, "n2"), (0, "n0")] {
+            assert_eq!(cluster.client(0).call(&format!("KEYSPACE FAILOVER a: TO {name}")), Value::OK);
+            eventually("the node leads all groups", || leads_all(&cluster, node).then_some(()));
+        }
+        assert_eq!(cluster.client(0).call("KEYSPACE FAILOVER a: BACK"), Value::OK);
+        drop(stopping);
+        writer.join().expect("the writer is well");
+    });
+    assert_eq!(cluster.client(1).call("KEYSPACE LOST a:"), Value::Array(Vec::new()));
+    let refused = cluster.client(0).call("KEYSPACE FAILOVER a: TO n9");
+    assert!(error_of(&refused).starts_with("ERR no member 'n9'"), "{refused:?}");
+    assert_eq!(cluster.client(0).call("KEYSPACE CREATE r: STRATEGY raft"), Value::OK);
+    let refused = cluster.client(0).call("KEYSPACE FAILOVER r:");
+    assert!(error_of(&refused).starts_with("ERR a keyspace of raft has no primaries"), "{refused:?}");
+}
+
+#[test]
+fn what_cannot_be_acknowledged_is_refused_before_it_takes_effect() {
+    let mut cluster = Cluster::start(3, "");
+    let mut client = cluster.client(1);
+    assert_eq!(client.call("SET a:[*]old 1"), Value::OK);
+    let occupied = client.call("KEYSPACE CREATE a:[*] STRATEGY primary-replica ACK sync LITERAL");
+    assert!(error_of(&occupied).contains("such as 'a:[*]old'"), "{occupied:?}");
+    assert_eq!(client.call("SET a:xold 1"), Value::OK);
+    assert_eq!(client.call("DEL a:[*]old"), Value::Integer(1));
+    assert_eq!(client.call("KEYSPACE CREATE a:[*] STRATEGY primary-replica ACK sync LITERAL"), Value::OK);
+    assert_eq!(client.call("DEL a:xold"), Value::Integer(1));
+    create(&cluster, "a:", "ACK async");
+    create(&cluster, "m:", "ACK sync MIN-IN-SYNC 2");
+    let mut client = cluster.client(0);
+    // All three in sync.
+    assert_eq!(client.call("SET a:w 1"), Value::OK);
+    assert_eq!(client.call("WAIT 2 5000"), Value::Integer(2));
+    assert_eq!(client.call("WAITAOF 1 2 5000"), Value::Array(vec![Value::Integer(1), Value::Integer(2)]));
+    assert_eq!(client.call("CLIENT ACK SYNC"), Value::OK);
+    assert_eq!(client.call("SET a:w 2"), Value::OK);
+    assert_eq!(client.call("WAIT 2 1"), Value::Integer(2), "it was acknowledged by both");
+    assert_eq!(client.call("CLIENT ACK ASYNC"), Value::OK);
+    let weaker = client.call("SET m:w 1");
+    assert!(error_of(&weaker).contains("cannot be weakened; nothing was written"), "{weaker:?}");
+    assert_eq!(client.call("CLIENT ACK SEMI-SYNC 3"), Value::OK);
+    let too_many = client.call("SET a:w 3");
+    assert!(error_of(&too_many).starts_with("NOREPLICAS 2 replicas are in sync"), "{too_many:?}");
+    assert_eq!(client.call("GET a:w"), bulk("2"), "it had no effect");
+    assert_eq!(client.call("CLIENT ACK DEFAULT"), Value::OK);
+    // Keys of keyspaces that are replicated apart are not written together.
+    let apart = client.call("MSETNX {k}1 1 a:{k} 2");
+    assert!(error_of(&apart).starts_with("CROSSSLOT Keys in request are in keyspaces"), "{apart:?}");
+    assert_eq!(client.call("MSET a:{k} 1 m:{k} 2 {k} 3"), Value::OK, "MSET is split");
+    assert_eq!(client.call("MGET a:{k} m:{k} {k}"), Value::Array(vec![bulk("1"), bulk("2"), bulk("3")]));
+    let mut cursor = "0".to_owned();
+    let mut found = std::collections::BTreeSet::new();
+    loop {
+        let reply = client.call(&format!("SCAN {cursor} MATCH *{{k}}*"));
+        let [Value::Bulk(next), keys] = elements(&reply) else { panic!("{reply:?}") };
+        cursor = String::from_utf8_lossy(next).into_owned();
+        found.extend(elements(keys).iter().map(|key| format!("{key:?}")));
+        if cursor == "0" {
+            break;
+        }
+    }
+    assert_eq!(found.len(), 3, "SCAN goes through all keyspaces: {found:?}");
+    // One node left: what asks for two is refused, what does not goes on, as far as this node can be sure to be primary.
+    let led = |cluster: &Cluster| {
+        eventually("n0 leads all groups", || {
+            let mut client = cluster.client(0);
+            let moved = ["a:", "m:"].map(|prefix| client.call(&format!("KEYSPACE FAILOVER {prefix} TO n0")));
+            assert_eq!(moved, [Value::OK, Value::OK]);
+            let Value::Bulk(text) = client.call("INFO consort") else { panic!("a text") };
+            let text = String::from_utf8_lossy(&text).into_owned();
+            let is_asked = |line: &&str| line.contains("prefix=a:,") || line.contains("prefix=m:,");
+            let rows: Vec<&str> = text.lines().filter(is_asked).collect();
+            let groups = field(&client.call("KEYSPACE INFO a:"), "groups").clone();
+            let Value::Integer(groups) = groups else { panic!("a number") };
+            rows.iter().all(|row| row.contains(&format!(",groups_led={groups},"))).then_some(())
+        });
+    };
+    led(&cluster);
+    cluster.nodes[2].kill();
+    eventually("two are in sync", || {
+        let info = cluster.client(0).call("KEYSPACE INFO a:");
+        (field(&info, "in_sync_at_least") == &Value::Integer(2)).then_some(())
+    });
+    eventually("writes go on", || {
+        let mut client = cluster.client(0);
+        (client.call("SET a:w 4") == Value::OK && client.call("SET m:w 4") == Value::OK).then_some(())
+    });
+    assert_eq!(cluster.client(0).call("KEYSPACE ALTER m: MIN-IN-SYNC 3"), Value::OK);
+    let refused = eventually("the primary has read that", || {
+        let reply = cluster.client(0).call("SET m:w 5");
+        reply.is_error().then_some(reply)
+    });
+    assert!(error_of(&refused).starts_with("NOREPLICAS 2 replicas are in sync"), "{refused:?}");
+    assert_eq!(cluster.client(0).call("GET m:w"), bulk("4"));
+    cluster.nodes[2].start(Start::Normal);
+    eventually("all are in sync again, and it is taken", || {
+        (cluster.client(0).call("SET m:w 6") == Value::OK).then_some(())
+    });
+    assert_eq!(cluster.client(1).call("GET m:w"), bulk("6"));
+    // Its keys go with the keyspace.
+    assert_eq!(cluster.client(1).call("KEYSPACE DROP a: a:"), Value::OK);
+    eventually("the keys are gone", || (cluster.client(2).call("GET a:w") == Value::Null).then_some(()));
+}
+
+/// Writes numbers to a keyspace and returns how many were taken.
+fn write_all(client: &mut Client, prefix: &str, value: &str) -> usize {
+    let commands: Vec<String> = (0..300).map(|key| format!("SET {prefix}{key} {value}{key}")).collect();
+    client.pipeline(&commands).iter().filter(|reply| **reply == Value::OK).count()
+}
+
+/// Which replies of a keyspace's keys are not what was written.
+fn wrong(client: &mut Client, prefix: &str, value: &str) -> usize {
+    let commands: Vec<String> = (0..300).map(|key| format!("GET {prefix}{key}")).collect();
+    let replies = client.pipeline(&commands);
+    let is_right = |(key, reply): (usize, &Value)| *reply == bulk(&format!("{value}{key}"));
+    replies.iter().enumerate().filter(|(key, reply)| !is_right((*key, reply))).count()
+}
+
+#[test]
+fn copies_that_are_not_yet_on_disks_survive_processes_and_the_death_of_a_machine() {
+    let mut cluster = Cluster::start(3, "");
+    create(&cluster, "r:", "ACK sync DURABILITY relaxed");
+    let info = cluster.client(0).call("KEYSPACE INFO r:");
+    assert_eq!(field(&info, "durability"), &bulk("relaxed"));
+    let mut client = cluster.client(0);
+    assert_eq!(write_all(&mut client, "r:", "a"), 300);
+    assert_eq!(client.call("WAIT 2 5000"), Value::Integer(2));
+    assert_eq!(client.call("WAITAOF 1 2 5000"), Value::Array(vec![Value::Integer(1), Value::Integer(2)]));
+    // All processes at once: the kernel has what they had written.
+    assert_eq!(write_all(&mut client, "r:", "b"), 300);
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    cluster.nodes.iter_mut().for_each(|node| node.start(Start::Normal));
+    (0..3).for_each(|node| cluster.wait_until_serving(node));
+    eventually("everything is there again", || (wrong(&mut cluster.client(1), "r:", "b") == 0).then_some(()));
+    // One that its file says to have run on a machine that has died since: it does not vouch for anything, and the others do.
+    eventually("all are in sync", || {
+        let info = cluster.client(0).call("KEYSPACE INFO r:");
+        (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
+    });
+    assert_eq!(write_all(&mut cluster.client(0), "r:", "c"), 300);
+    for victims in [&[0][..], &[0, 1, 2]] {
+        victims.iter().for_each(|&node| cluster.nodes[node].kill());
+        for &node in victims {
+            let file = cluster.nodes[node].data().join("boot.toml");
+            let text = std::fs::read_to_string(&file).expect("it is there");
+            assert!(text.contains("stopped = false"), "{text}");
+            let other =
+                text.lines().map(|line| if line.starts_with("boot") { "boot = \"other\"" } else { line });
+            std::fs::write(&file, other.collect::<Vec<_>>().join("\n")).unwrap();
+            cluster.nodes[node].start(Start::Normal);
+        }
+        victims.iter().for_each(|&node| cluster.wait_until_serving(node));
+        eventually("everything is there again", || {
+            (wrong(&mut cluster.client(2), "r:", "c") == 0).then_some(())
+        });
+    }
+    let text = std::fs::read_to_string(cluster.nodes[0].data().join("boot.toml")).unwrap();
+    assert!(text.contains("losses = 2"), "{text}");
+    // The other way is a change of the keyspace like any other.
+    assert_eq!(cluster.client(1).call("KEYSPACE ALTER r: DURABILITY durable"), Value::OK);
+    eventually("it takes writes", || (write_all(&mut cluster.client(2), "r:", "d") == 300).then_some(()));
+    assert_eq!(wrong(&mut cluster.client(0), "r:", "d"), 0);
+    let wrong = cluster.client(1).call("KEYSPACE ALTER r: DURABILITY none");
+    assert_eq!(error_of(&wrong), "ERR DURABILITY is one of durable, relaxed");
+    let raft = cluster.client(1).call("KEYSPACE CREATE c: STRATEGY raft DURABILITY relaxed");
+    assert!(error_of(&raft).contains("makes no sense for raft"), "{raft:?}");
+}
+
+#[test]
+fn the_number_of_copies_can_be_changed_while_clients_write() {
+    let cluster = Cluster::start(3, "");
+    create(&cluster, "c:", "ACK semi-sync 1");
+    let in_sync = |wanted: i64| {
+        eventually("so many are in sync", || {
+            let info = cluster.client(1).call("KEYSPACE INFO c:");
+            (field(&info, "in_sync_at_least") == &Value::Integer(wanted)).then_some(())
+        });
+    };
+    in_sync(3);
+    let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
+    let stop = AtomicBool::new(false);
+    let known = std::thread::scope(|scope| {
+        let writer = scope.spawn(|| write_until(&stop, &ports, "c:x"));
+        for copies in [2, 3] {
+            let altered = cluster.client(0).call(&format!("KEYSPACE ALTER c: REPLICAS {copies}"));
+            assert_eq!(altered, Value::OK);
+            in_sync(copies);
+            let info = cluster.client(1).call("KEYSPACE INFO c:");
+            assert_eq!(field(&info, "replicas"), &Value::Integer(copies));
+        }
+        stop.store(true, Ordering::Relaxed);
+        writer.join().expect("the writer is well")
+    });
+    let mut client = cluster.client(2);
+    for (key, (acknowledged, asked)) in &known {
+        let held = client.call(&format!("GET {key}"));
+        let may_be = (*acknowledged..=*asked).any(|number| held == bulk(&number.to_string()));
+        assert!(may_be, "{key}: {held:?}, not {acknowledged} to {asked}");
+    }
+    let few = client.call("KEYSPACE ALTER c: REPLICAS 1");
+    assert!(error_of(&few).contains("ACK semi-sync 1 makes no sense with 1 copies"), "{few:?}");
+    let many = client.call("KEYSPACE ALTER c: REPLICAS 4");
+    assert!(error_of(&many).contains("more than the 3 copies"), "{many:?}");
+}
+
+/// Until it has read the catalogue a node that starts knows of no keyspace: it must not look for keys, or put them, where they
+/// would be without one.
+#[test]
+fn a_node_that_has_just_started_knows_where_keys_are_before_it_serves_them() {
+    let mut cluster = Cluster::start(3, "");
+    create(&cluster, "s:", "ACK sync");
+    for round in 0..6 {
+        let victim = round % 3;
+        cluster.nodes[victim].kill();
+        cluster.nodes[victim].start(Start::Normal);
+        let mut client = cluster.nodes[victim].client();
+        assert_eq!(client.call("READONLY"), Value::OK);
+        eventually("a read through the node", || {
+            let answers: Vec<Value> = (0..24).map(|key| client.call(&format!("GET s:first{key}"))).collect();
+            let wrong = answers.iter().find(|answer| !answer.is_error() && **answer != Value::bulk("1"));
+            assert_eq!(wrong, None, "round {round}");
+            answers.iter().all(|answer| !answer.is_error()).then_some(())
+        });
+    }
+}
+
+#[test]
+fn what_was_written_to_a_dropped_keyspace_is_not_waited_for() {
+    let cluster = Cluster::start(1, "");
+    create(&cluster, "a:", "ACK async");
+    let mut client = cluster.client(0);
+    assert_eq!(client.call("SET a:1 x"), Value::OK);
+    assert_eq!(client.call("KEYSPACE DROP a: a:"), Value::OK);
+    for _ in 0..10 {
+        assert_eq!(client.call("WAIT 1 50"), Value::Integer(0));
+        std::thread::sleep(std::time::Duration::from_millis(50));
+    }
+}
+
+#[test]
+fn a_write_that_is_sent_again_is_held_by_as_many_as_are_asked_for_now() {
+    let mut cluster = Cluster::start(3, "");
+    create(&cluster, "a:", "ACK async");
+    cluster.nodes[2].kill();
+    let mut client = cluster.client(0);
+    let write = "IDEMPOTENT t SET a:k 1";
+    eventually("the others go on", || (client.call(write) == Value::OK).then_some(()));
+    assert_eq!(client.call(write), Value::OK, "it is known");
+    assert_eq!(client.call("CLIENT ACK semi-sync 2"), Value::OK);
+    let unknown = client.call(write);
+    assert!(error_of(&unknown).starts_with("UNKNOWN"), "two hold it: {unknown:?}");
+    cluster.nodes[2].start(Start::Normal);
+    eventually("all three hold it", || (client.call(write) == Value::OK).then_some(()));
+}
+
+#[test]
+fn a_new_copy_arrives_while_writes_never_cease() {
+    let mut cluster = Cluster::start(3, "");
+    create(&cluster, "a:", "ACK async");
+    // All in one group, and more than is kept of its log in memory.
+    let long = "x".repeat(2000);
+    let commands: Vec<String> = (0..1000).map(|key| format!("SET a:{{x}}{key} {long}")).collect();
+    assert!(cluster.client(0).pipeline(&commands).iter().all(|reply| *reply == Value::OK));
+    cluster.nodes[2].kill();
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for node in [0, 1] {
+            let (mut client, stop) = (cluster.client(node), &stop);
+            scope.spawn(move || {
+                while !stop.load(Ordering::Relaxed) {
+                    client.pipeline(&(0..50).map(|key| format!("SET a:{{x}}{key} 1")).collect::<Vec<_>>());
+                }
+            });
+        }
+        let stopping = Stop(&stop);
+        cluster.nodes[2].start(Start::Rebuild(None));
+        eventually("the new node is in sync", || {
+            let info = cluster.client(0).call("KEYSPACE INFO a:");
+            (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
+        });
+        drop(stopping);
+    });
+}
+
+#[test]
+fn a_new_primary_answers_reads_though_it_may_take_no_writes() {
+    let mut cluster = Cluster::start(3, "");
+    create(&cluster, "s:", "ACK semi-sync 2");
+    let mut client = cluster.client(1);
+    for key in 0..24 {
+        assert_eq!(client.call(&format!("SET s:short{key} 1 PX 3000")), Value::OK);
+    }
+    cluster.nodes[0].kill();
+    for key in 0..24 {
+        let read = format!("GET s:first{key}");
+        eventually("an answer", || (client.call(&read) == bulk("1")).then_some(()));
+        // What has ended cannot be deleted now. Whatever is said of it, it is no refusal.
+        let ended = format!("GET s:short{key}");
+        eventually("an answer", || (!client.call(&ended).is_error()).then_some(()));
+    }
+    let refused = client.call("SET s:first0 2");
+    assert!(error_of(&refused).starts_with("NOREPLICAS"), "{refused:?}");
+}
+
+#[test]
+fn a_wait_ends_with_the_term_it_asks_about_and_with_its_client() {
+    let cluster = Cluster::start(3, "");
+    create(&cluster, "a:", "ACK async");
+    let (mut client, mut other) = (cluster.client(0), cluster.client(1));
+    assert_eq!(client.call("SET a:k 1"), Value::OK);
+    let waiting = |other: &mut Client| {
+        let Value::Bulk(list) = other.call("CLIENT LIST") else { panic!("a text") };
+        String::from_utf8_lossy(&list).matches("cmd=wait").count()
+    };
+    // More than there are: it waits for ever.
+    let mut gone = cluster.client(1);
+    assert_eq!(gone.call("SET a:k 2"), Value::OK);
+    gone.send(&crate::support::request("WAIT 9 0")).unwrap();
+    eventually("it waits", || (waiting(&mut other) == 1).then_some(()));
+    drop(gone);
+    eventually("the node to let it go", || (waiting(&mut other) == 0).then_some(()));
+    assert_eq!(other.call("KEYSPACE FAILOVER a:"), Value::OK);
+    eventually("another primary", || (client.call("WAIT 1 0") == Value::Integer(0)).then_some(()));
+}
+
+/// For less time than after which others take its place. Writes that come right afterwards are not refused for want of members.
+#[test]
+fn a_primary_that_stood_still_keeps_its_members_in_sync() {
+    let cluster = Cluster::start(3, "");
+    create(&cluster, "s:", "ACK sync MIN-IN-SYNC 2");
+    let mut client = cluster.client(0);
+    for still in [350, 400, 450, 350, 400, 450] {
+        cluster.nodes[0].pause();
+        std::thread::sleep(Duration::from_millis(still));
+        cluster.nodes[0].go_on();
+        for key in 0..24 {
+            let reply = client.call(&format!("SET s:first{key} {still}"));
+            let refused = matches!(&reply, Value::Error(text) if text.starts_with("NOREPLICAS"));
+            assert!(!refused, "after {still} ms: {reply:?}");
+        }
+        std::thread::sleep(Duration::from_millis(500));
+    }
+}
+
+#[test]
+fn a_failover_by_force_lists_what_it_lost_once_the_old_primary_is_back() {
+    let mut cluster = Cluster::start(3, "");
+    create(&cluster, "f:", "ACK sync REPLICAS 2");
+    let write = |client: &mut Client, value: &str| {
+        let all = (0..24).all(|key| client.call(&format!("SET f:first{key} {value}")) == Value::OK);
+        all.then_some(())
+    };
+    cluster.nodes[1].kill();
+    eventually("the others go on", || write(&mut cluster.client(0), "old"));
+    eventually("a dead node is not to lead", || {
+        let refused = cluster.client(2).call("KEYSPACE FAILOVER f: TO n1 FORCE");
+        error_of(&refused).starts_with("ERR n1 does not answer").then_some(())
+    });
+    cluster.nodes[0].kill();
+    cluster.nodes[1].start(Start::Normal);
+    eventually("writes in groups whose only member in sync is gone", || {
+        let mut client = cluster.nodes[1].client();
+        // Until the dead node is missed by both that is refused.
+        (client.call("KEYSPACE FAILOVER f: TO n1 FORCE") == Value::OK).then(|| write(&mut client, "new"))?
+    });
+    cluster.nodes[0].start(Start::Normal);
+    eventually("the old primary is in sync", || {
+        let info = cluster.nodes[0].client().call("KEYSPACE INFO f:");
+        (!info.is_error() && field(&info, "in_sync_at_least") == &Value::Integer(2)).then_some(())
+    });
+    let Value::Array(lost) = cluster.client(2).call("KEYSPACE LOST f:") else { panic!("a list") };
+    assert!(!lost.is_empty(), "some groups are on just these two nodes");
+    for write in &lost {
+        let commands = elements(field(write, "commands"));
+        assert!(commands.iter().any(|command| elements(command).last() == Some(&bulk("old"))), "{write:?}");
+    }
+    for node in 0..3 {
+        let mut client = cluster.client(node);
+        for key in 0..24 {
+            assert_eq!(client.call(&format!("GET f:first{key}")), bulk("new"), "at node {node}");
+        }
+    }
+    let mut client = cluster.client(2);
+    assert_eq!(client.call("KEYSPACE LOST f: DISCARD"), Value::Integer(lost.len() as i64));
+    assert_eq!(client.call("KEYSPACE LOST f:"), Value::Array(Vec::new()));
+}
+
+/// Whoever hears both says so.
+#[test]
+fn a_primary_that_only_one_node_does_not_hear_is_not_forced_out() {
+    let cluster = Cluster::start(3, "development.faults = \"yes\"\n");
+    create(&cluster, "f:", "ACK sync REPLICAS 2");
+    let Value::Array(mut nodes) = cluster.client(0).call("NODE LIST") else { panic!("a list") };
+    // The first one leads the catalogue, so both others can have it changed.
+    nodes.sort_by_key(|node| format!("{:?}", field(node, "id")));
+    let number = |node: &Value| (0..3).find(|number| *field(node, "name") == bulk(&format!("n{number}")));
+    let [between, one, other] = [0, 1, 2].map(|at| number(&nodes[at]).expect("one of the three"));
+    assert_eq!(cluster.client(one).call(&format!("CONSORT FAULT CUT n{other}")), Value::OK);
+    let mut client = cluster.client(between);
+    eventually("primaries go on without whom they do not hear", || {
+        let mut all = (0..24).map(|key| client.call(&format!("SET f:first{key} since")));
+        all.all(|reply| reply == Value::OK).then_some(())
+    });
+    // Until they are sure not to hear each other.
+    std::thread::sleep(Duration::from_millis(3500));
+    // There are groups of which one of them is primary and the other one was in sync.
+    let order = |node| cluster.client(node).call(&format!("KEYSPACE FAILOVER f: TO n{node} FORCE"));
+    let replies = [one, other].map(order);
+    let names_the_living = |reply: &Value| matches!(reply, Value::Error(text) if text.contains("with which others go on that live"));
+    assert!(replies.iter().any(names_the_living), "{replies:?}");
+    for key in 0..24 {
+        assert_eq!(client.call(&format!("GET f:first{key}")), bulk("since"));
+    }
+}
+
+#[test]
+fn writes_that_a_failover_lost_are_done_again_where_nobody_has_written_since() {
+    let cluster = Cluster::start(3, "development.faults = \"yes\"\n");
+    create(&cluster, "a:", "ACK async");
+    let (mut old, mut new) = (cluster.client(0), cluster.client(1));
+    assert_eq!(old.call("KEYSPACE FAILOVER a: TO n0"), Value::OK);
+    eventually("n0 leads all groups", || leads_all(&cluster, 0).then_some(()));
+    let set =
+        |value: &str| -> Vec<String> { (0..24).map(|key| format!("SET a:first{key} {value}")).collect() };
+    assert!(old.pipeline(&set("before")).iter().all(|reply| *reply == Value::OK));
+    assert_eq!(old.call("WAIT 2 5000"), Value::Integer(2));
+    // It has just heard the others, so it acknowledges alone for a moment.
+    let mut commands = set("lost");
+    commands.insert(0, "CONSORT FAULT CUT n1 n2".into());
+    let replies = old.pipeline(&commands).split_off(1);
+    let lost: Vec<usize> = (0..24).filter(|key| replies[*key] == Value::OK).collect();
+    assert!(lost.len() > 1, "{replies:?}");
+    eventually("others lead", || {
+        let before = |key: &usize| new.call(&format!("GET a:first{key}")) == bulk("before");
+        lost.iter().all(before).then_some(())
+    });
+    let changed = lost[0];
+    assert_eq!(new.call(&format!("SET a:first{changed} since")), Value::OK);
+    assert_eq!(old.call("CONSORT FAULT HEAL"), Value::OK);
+    eventually("n0 follows them", || {
+        let info = new.call("KEYSPACE INFO a:");
+        (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
+    });
+    let done = new.call("KEYSPACE LOST a: REPLAY");
+    assert_eq!(field(&done, "replayed"), &Value::Integer(lost.len() as i64 - 1), "{done:?}");
+    assert_eq!(field(&done, "changed_since"), &Value::Integer(1), "{done:?}");
+    assert_eq!(field(&done, "failed"), &Value::Array(Vec::new()), "{done:?}");
+    for key in lost {
+        let value = if key == changed { "since" } else { "lost" };
+        assert_eq!(new.call(&format!("GET a:first{key}")), bulk(value));
+    }
+    let again = new.call("KEYSPACE LOST a: REPLAY");
+    assert_eq!(
+        field(&again, "replayed"),
+        &Value::Integer(0),
+        "what is done again is off the list: {again:?}"
+    );
+}

@@ -1,0 +1,163 @@
+//! `SUBSCRIBE` at one node, `PUBLISH` at another.
+
+use consort_resp::Value;
+
+use crate::support::client::bulk;
+use crate::support::{Client, Cluster, eventually};
+
+fn array(words: &[&str]) -> Value {
+    Value::Array(words.iter().map(|word| bulk(word)).collect())
+}
+
+fn next(client: &mut Client) -> Value {
+    client.read().expect("a message")
+}
+
+/// Nodes find each other a moment after they answer.
+pub fn heard_from_everywhere(cluster: &Cluster, listener: &mut Client, channel: &str) {
+    for node in 0..3 {
+        let mut other = cluster.client(node);
+        let text = format!("from-{node}");
+        eventually(&text, || {
+            other.call(&format!("PUBLISH {channel} {text}"));
+            listener.has_more().then_some(())
+        });
+        while listener.has_more() {
+            next(listener);
+        }
+    }
+}
+
+#[test]
+fn what_is_said_at_any_node_is_heard_at_all_in_order() {
+    let cluster = Cluster::start(3, "");
+    let mut listener = cluster.client(0);
+    assert_eq!(
+        listener.call("SUBSCRIBE news"),
+        Value::Array(vec![bulk("subscribe"), bulk("news"), Value::Integer(1)])
+    );
+    heard_from_everywhere(&cluster, &mut listener, "news");
+    listener.send(b"PSUBSCRIBE n*\r\n").expect("it takes it");
+    assert_eq!(next(&mut listener), Value::Array(vec![bulk("psubscribe"), bulk("n*"), Value::Integer(2)]));
+    let refused = listener.call("GET k");
+    assert!(
+        matches!(&refused, Value::Error(text) if text.starts_with("ERR Can't execute 'get'")),
+        "{refused:?}"
+    );
+    assert_eq!(listener.call("PING"), array(&["pong", ""]));
+
+    let mut other = cluster.client(2);
+    let said: Vec<String> = (0..500).map(|number| format!("PUBLISH news {number}")).collect();
+    assert!(other.pipeline(&said).iter().all(|heard| *heard == Value::Integer(0)), "nobody listens there");
+    for number in 0..500 {
+        let number = number.to_string();
+        assert_eq!(next(&mut listener), array(&["message", "news", &number]));
+        assert_eq!(next(&mut listener), array(&["pmessage", "n*", "news", &number]));
+    }
+    assert_eq!(
+        cluster.client(0).call("PUBSUB NUMSUB news none"),
+        Value::Array(vec![bulk("news"), Value::Integer(1), bulk("none"), Value::Integer(0)])
+    );
+    drop(listener);
+    eventually("nobody listens", || {
+        (cluster.client(0).call("PUBSUB CHANNELS") == Value::Array(Vec::new())).then_some(())
+    });
+}
+
+#[test]
+fn a_transaction_that_was_not_done_says_nothing() {
+    let cluster = Cluster::start(1, "");
+    let (mut listener, mut client) = (cluster.client(0), cluster.client(0));
+    listener.call("SUBSCRIBE news");
+    for changed in [true, false] {
+        eventually("a leader", || (client.call("SET k 1") == Value::OK).then_some(()));
+        assert_eq!(client.call("WATCH k"), Value::OK);
+        if changed {
+            assert_eq!(cluster.client(0).call("SET k 2"), Value::OK);
+        }
+        for command in ["MULTI", "PUBLISH news done", "SET k 3", "PUBLISH none x", "GET k"] {
+            assert!(!client.call(command).is_error(), "{command}");
+        }
+        let replies = vec![Value::Integer(1), Value::OK, Value::Integer(0), bulk("3")];
+        assert_eq!(client.call("EXEC"), if changed { Value::NullArray } else { Value::Array(replies) });
+    }
+    assert_eq!(next(&mut listener), array(&["message", "news", "done"]));
+    assert!(!listener.has_more(), "the first one said nothing");
+}
+
+#[test]
+fn who_does_not_read_what_it_listens_for_is_cut_off() {
+    let cluster = Cluster::start(1, "[limits]\nbulk_bytes = \"1MiB\"\noutput_buffer_bytes = \"4MiB\"");
+    let (mut listener, mut client) = (cluster.client(0), cluster.client(0));
+    listener.call("SUBSCRIBE news");
+    let text = "x".repeat(100_000);
+    eventually("it is cut off", || {
+        (client.call(&format!("PUBLISH news {text}")) == Value::Integer(0)).then_some(())
+    });
+    while listener.read().is_ok() {}
+}
+
+/// A client of RESP2 takes what comes for the reply to its next command.
+#[test]
+fn who_listens_no_more_is_told_nothing() {
+    let cluster = Cluster::start(1, "");
+    let mut client = cluster.client(0);
+    let stop = std::sync::atomic::AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut other = cluster.client(0);
+            let said = vec!["PUBLISH news hello".to_owned(); 50];
+            while !stop.load(std::sync::atomic::Ordering::Relaxed) {
+                other.pipeline(&said);
+            }
+        });
+        for round in 0..200 {
+            client.call("SUBSCRIBE news");
+            client
+                .send(if round % 2 == 0 { b"UNSUBSCRIBE news\r\n" } else { b"RESET\r\n" })
+                .expect("it takes it");
+            let end = if round % 2 == 0 { bulk("unsubscribe") } else { Value::Simple("RESET".into()) };
+            loop {
+                match next(&mut client) {
+                    Value::Array(words) if words[0] == bulk("message") => {}
+                    Value::Array(words) if words[0] == end => break,
+                    reply if reply == end => break,
+                    other => panic!("{other:?}"),
+                }
+            }
+            assert_eq!(client.call("ECHO mine"), bulk("mine"), "round {round}");
+        }
+        stop.store(true, std::sync::atomic::Ordering::Relaxed);
+    });
+}
+
+#[test]
+fn users_hear_and_say_what_they_may() {
+    let cluster = Cluster::start(1, "");
+    let mut admin = cluster.client(0);
+    let rules = "ACL SETUSER alice on >pw ~* &news:* +@all";
+    eventually("a user", || (admin.call(rules) == Value::OK).then_some(()));
+    let mut alice = cluster.client(0);
+    assert_eq!(alice.call("AUTH alice pw"), Value::OK);
+    let denied = Value::error("NOPERM No permissions to access a channel");
+    assert_eq!(alice.call("PUBLISH news:1 x"), Value::Integer(0));
+    for command in [
+        "PUBLISH other x",
+        "SUBSCRIBE news:1 other",
+        "PSUBSCRIBE *",
+        "PSUBSCRIBE news:1*",
+        "SPUBLISH other x",
+    ] {
+        assert_eq!(alice.call(command), denied, "{command}");
+    }
+    for script in
+        ["return redis.call('PUBLISH', 'other', 'x')", "return redis.call('publish', 'news:1', 'x')"]
+    {
+        let reply = alice.call_of(&[b"EVAL", script.as_bytes(), b"0"]);
+        assert!(matches!(&reply, Value::Error(text) if text.starts_with("NOPERM ")), "{reply:?}");
+        assert_eq!(admin.call_of(&[b"EVAL", script.as_bytes(), b"0"]), Value::Integer(0));
+    }
+    assert!(!alice.call("PSUBSCRIBE news:*").is_error());
+    assert_eq!(admin.call("ACL SETUSER alice resetchannels"), Value::OK);
+    assert!(alice.read().is_err(), "who may hear it no more is cut off");
+}

@@ -1,0 +1,178 @@
+//! Rebuilding and removing nodes never discards a copy that is needed, and incomplete copies are visible.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::PathBuf;
+
+use consort_resp::Value;
+use consort_server::Start;
+
+use crate::support::client::{bulk, elements, field};
+use crate::support::process::free_ports;
+use crate::support::{Cluster, eventually};
+
+const KEYS: usize = 40;
+const FAULTS: &str = "partitions = 1\ndevelopment.faults = \"yes\"";
+const STRATEGIES: [(&str, &str); 4] =
+    [("r:", "raft"), ("p:", "primary-replica ACK sync"), ("m:", "multi-primary"), ("l:", "leaderless")];
+
+fn ok(cluster: &Cluster, node: usize, command: &str) {
+    eventually(command, || (cluster.client(node).call(command) == Value::OK).then_some(()));
+}
+
+fn wait_for_moves(cluster: &Cluster, node: usize) {
+    let none = Value::Array(Vec::new());
+    eventually("the end of all moves", || (cluster.client(node).call("NODE MOVES") == none).then_some(()));
+}
+
+fn create(cluster: &Cluster, prefix: &str, strategy: &str) {
+    ok(cluster, 0, &format!("KEYSPACE CREATE {prefix} STRATEGY {strategy}"));
+    (0..KEYS).for_each(|key| ok(cluster, 0, &format!("SET {prefix}{key} {key}")));
+    (0..cluster.nodes.len()).for_each(|node| wait_for_moves(cluster, node));
+}
+
+fn expect_keys(cluster: &Cluster, node: usize, prefix: &str) {
+    let mut client = cluster.client(node);
+    for key in 0..KEYS {
+        let (command, value) = (format!("GET {prefix}{key}"), bulk(&key.to_string()));
+        eventually(&command, || (client.call(&command) == value).then_some(()));
+    }
+}
+
+fn stop(cluster: &mut Cluster, node: usize) {
+    cluster.nodes[node].terminate();
+    assert!(cluster.nodes[node].wait().success());
+}
+
+fn old_files(cluster: &Cluster, node: usize) -> Option<PathBuf> {
+    let entries = std::fs::read_dir(cluster.nodes[node].data()).unwrap().map(|entry| entry.unwrap());
+    let mut old = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("before-rebuild-"));
+    old.next().map(|entry| entry.path())
+}
+
+fn http_get(port: u16, path: &str) -> String {
+    let mut stream = eventually("the HTTP port", || TcpStream::connect(("127.0.0.1", port)).ok());
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
+#[test]
+fn rebuilding_all_nodes_in_turn_keeps_the_keys_of_every_strategy() {
+    let mut cluster = Cluster::start(3, FAULTS);
+    STRATEGIES.iter().for_each(|(prefix, strategy)| create(&cluster, prefix, strategy));
+    for node in 0..3 {
+        // The stop has to deliver this write.
+        ok(&cluster, node, &format!("SET m:last{node} 1"));
+        stop(&mut cluster, node);
+        cluster.nodes[node].start(Start::Rebuild(None));
+        wait_for_moves(&cluster, node);
+    }
+    STRATEGIES.iter().for_each(|(prefix, _)| expect_keys(&cluster, 2, prefix));
+    assert_eq!(cluster.client(2).call("EXISTS m:last0 m:last1 m:last2"), Value::Integer(3));
+}
+
+/// The new replica cannot reach one member, so its copy stays incomplete while everything else settles.
+#[test]
+fn an_incomplete_multi_primary_copy_is_visible_and_blocks_the_next_rebuild() {
+    let mut cluster = Cluster::start(5, &format!("replication_factor = 5\n{FAULTS}"));
+    create(&cluster, "m:", "multi-primary");
+    let port = free_ports(1)[0];
+    cluster.nodes[0].reconfigure(FAULTS, &format!("{FAULTS}\nadmin.listen = \"127.0.0.1:{port}\""));
+    stop(&mut cluster, 4);
+    stop(&mut cluster, 0);
+    cluster.nodes[0].start(Start::Rebuild(None));
+    for node in [0, 1] {
+        eventually("the keyspace alone in NODE MOVES", || {
+            let Value::Array(moves) = cluster.client(node).call("NODE MOVES") else { return None };
+            let [only] = &moves[..] else { return None };
+            let is_listed = *field(only, "of") == bulk("the keyspace 'm:'");
+            (is_listed && elements(field(only, "incomplete")) == [bulk("n0")]).then_some(())
+        });
+    }
+    eventually("serving", || http_get(port, "/health/serving").contains("200 OK").then_some(()));
+    eventually("the reason for not being ready", || {
+        let ready = http_get(port, "/health/ready");
+        assert!(ready.starts_with("HTTP/1.1 503"), "{ready}");
+        ready.contains("incomplete copies: the keyspace 'm:'").then_some(())
+    });
+    let old = old_files(&cluster, 0).expect("the old files are kept");
+    assert!(old.join("node.toml").exists() && old.join("shard-0/shard.toml").exists());
+
+    stop(&mut cluster, 1);
+    cluster.nodes[1].start(Start::Rebuild(None));
+    let refused = |cluster: &Cluster| cluster.nodes[1].log().contains("too few nodes hold the keyspace 'm:'");
+    eventually("the refusal", || refused(&cluster).then_some(()));
+    cluster.nodes[1].kill();
+    cluster.nodes[4].start(Start::Normal);
+    cluster.nodes[1].start(Start::Normal);
+    eventually("readiness", || http_get(port, "/health/ready").contains("200 OK").then_some(()));
+    eventually("the deletion of the old files", || old_files(&cluster, 0).is_none().then_some(()));
+    expect_keys(&cluster, 0, "m:");
+}
+
+#[test]
+fn a_node_with_the_only_copy_of_a_write_is_not_rebuilt() {
+    let mut cluster = Cluster::start(3, FAULTS);
+    create(&cluster, "m:", "multi-primary");
+    assert!(!matches!(cluster.client(0).call("CONSORT FAULT CUT n1 n2"), Value::Error(_)));
+    ok(&cluster, 0, "SET m:alone 1");
+    let marker = cluster.nodes[0].data().join("unreplicated");
+    eventually("the marker", || marker.exists().then_some(()));
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start(Start::Rebuild(None));
+    assert_eq!(cluster.nodes[0].wait().code(), Some(1));
+    assert!(cluster.nodes[0].log().contains("a rebuild would lose them"), "{}", cluster.nodes[0].log());
+
+    cluster.nodes[0].start(Start::Normal);
+    eventually("the removal of the marker", || (!marker.exists()).then_some(()));
+    stop(&mut cluster, 0);
+    cluster.nodes[0].start(Start::Rebuild(None));
+    wait_for_moves(&cluster, 0);
+    eventually("the write", || (cluster.client(0).call("GET m:alone") == bulk("1")).then_some(()));
+}
+
+#[test]
+fn a_folder_that_the_first_release_ran_on_is_not_rebuilt_until_its_writes_are_known_to_be_replicated() {
+    let mut cluster = Cluster::start(3, FAULTS);
+    create(&cluster, "m:", "multi-primary");
+    assert!(!matches!(cluster.client(0).call("CONSORT FAULT CUT n1 n2"), Value::Error(_)));
+    ok(&cluster, 0, "SET m:alone 1");
+    cluster.nodes[0].kill();
+    // The first release writes neither the marker nor this field.
+    let (marker, boot) =
+        (cluster.nodes[0].data().join("unreplicated"), cluster.nodes[0].data().join("boot.toml"));
+    let _ = std::fs::remove_file(&marker);
+    std::fs::write(&boot, std::fs::read_to_string(&boot).unwrap().replace("tracks_writes = true", ""))
+        .unwrap();
+
+    cluster.nodes[0].start(Start::Rebuild(None));
+    assert_eq!(cluster.nodes[0].wait().code(), Some(1));
+    assert!(cluster.nodes[0].log().contains("a rebuild would lose them"), "{}", cluster.nodes[0].log());
+    cluster.nodes[0].start(Start::Normal);
+    eventually("the removal of the marker", || (!marker.exists()).then_some(()));
+    let mut others = [cluster.client(1), cluster.client(2)];
+    assert!(others.iter_mut().any(|other| other.call("GET m:alone") == bulk("1")));
+}
+
+#[test]
+fn a_dead_node_with_the_only_copy_of_a_keyspace_is_removed_only_by_force() {
+    let mut cluster = Cluster::start(4, "partitions = 1");
+    create(&cluster, "m:", "multi-primary REPLICAS 1");
+    let refusal = |cluster: &Cluster, command: &str| match cluster.client(1).call(command) {
+        Value::Error(text) => text.into_owned(),
+        other => panic!("{command}: {other:?}"),
+    };
+    assert!(refusal(&cluster, "NODE REMOVE n0 FORCE").contains("the node is reachable"));
+    assert!(refusal(&cluster, "NODE REMOVE n0 NOW").contains("syntax error"));
+    cluster.nodes[0].kill();
+    eventually("the death being noticed", || {
+        let members = cluster.client(1).call("NODE LIST");
+        let dead = elements(&members).iter().find(|member| *field(member, "name") == bulk("n0"))?;
+        matches!(field(dead, "alive"), Value::Boolean(false) | Value::Integer(0)).then_some(())
+    });
+    assert!(refusal(&cluster, "NODE REMOVE n0").contains("too few complete copies of the keyspace 'm:'"));
+    ok(&cluster, 1, "NODE REMOVE n0 FORCE");
+    ok(&cluster, 1, "SET m:new 1");
+}

@@ -1,0 +1,171 @@
+//! `EVAL` on any node, in every strategy.
+
+use consort_resp::Value;
+use consort_server::Start;
+
+use crate::support::client::bulk;
+use crate::support::{Client, Cluster, eventually};
+
+fn call(client: &mut Client, words: &[&str]) -> Value {
+    client.call_of(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>())
+}
+
+fn eval(client: &mut Client, name: &str, script: &str, keys: &[&str], arguments: &[&str]) -> Value {
+    let count = keys.len().to_string();
+    let words =
+        [name, script, &count].into_iter().chain(keys.iter().copied()).chain(arguments.iter().copied());
+    call(client, &words.collect::<Vec<_>>())
+}
+
+/// What locks of well-known clients are released with.
+const RELEASE: &str =
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) else return 0 end";
+
+#[test]
+fn a_script_runs_where_its_keys_are_led_in_every_strategy() {
+    let cluster = Cluster::start(3, "");
+    let mut first = cluster.client(0);
+    let made = [
+        "p: STRATEGY primary-replica ACK semi-sync 1",
+        "m: STRATEGY multi-primary",
+        "l: STRATEGY leaderless",
+    ];
+    for keyspace in made {
+        assert_eq!(first.call(&format!("KEYSPACE CREATE {keyspace}")), Value::OK);
+    }
+    for prefix in ["", "p:", "m:", "l:"] {
+        let key = format!("{prefix}lock");
+        for node in 0..3 {
+            let mut client = cluster.client(node);
+            eventually(&key, || (client.call(&format!("SET {key} mine")) == Value::OK).then_some(()));
+            assert_eq!(eval(&mut client, "EVAL", RELEASE, &[&key], &["other"]), Value::Integer(0), "{key}");
+            assert_eq!(eval(&mut client, "EVAL", RELEASE, &[&key], &["mine"]), Value::Integer(1), "{key}");
+            assert_eq!(client.call(&format!("EXISTS {key}")), Value::Integer(0));
+        }
+    }
+    let refused = eval(&mut first, "EVAL", "return 1", &["{x}a", "p:{x}b"], &[]);
+    assert!(refused.is_error(), "keys of keyspaces that are replicated apart: {refused:?}");
+}
+
+#[test]
+fn a_script_runs_by_its_digest_in_a_transaction_and_with_a_token() {
+    let cluster = Cluster::start(3, "");
+    let (mut one, mut other) = (cluster.client(0), cluster.client(1));
+    let Value::Bulk(name) = call(&mut one, &["SCRIPT", "LOAD", RELEASE]) else { panic!("a name") };
+    let name = String::from_utf8(name.to_vec()).expect("hexadecimal digits");
+    assert_eq!(eval(&mut one, "EVALSHA", &name, &["k"], &["x"]), Value::Integer(0));
+    assert_eq!(eval(&mut other, "EVAL", RELEASE, &["k"], &["x"]), Value::Integer(0));
+    assert_eq!(
+        other.call(&format!("SCRIPT EXISTS {name} 0123")),
+        Value::Array(vec![Value::Integer(1), Value::Integer(0)])
+    );
+
+    // In a transaction, and once though it is sent twice.
+    let sets = "return redis.call('APPEND', KEYS[1], ARGV[1])";
+    assert_eq!(one.call("MULTI"), Value::OK);
+    for _ in 0..2 {
+        assert_eq!(eval(&mut one, "EVAL", sets, &["text"], &["ab"]), Value::Simple("QUEUED".into()));
+    }
+    assert_eq!(one.call("EXEC"), Value::Array(vec![Value::Integer(2), Value::Integer(4)]));
+    for client in [&mut one, &mut other] {
+        let words = ["IDEMPOTENT", "token", "EVAL", sets, "1", "text", "c"];
+        assert_eq!(call(client, &words), Value::Integer(5));
+    }
+    assert_eq!(other.call("GET text"), bulk("ababc"));
+}
+
+/// As Redisson does it.
+#[test]
+fn what_a_script_says_is_heard_once_it_was_done() {
+    let cluster = Cluster::start(3, "");
+    let (mut listener, mut client) = (cluster.client(0), cluster.client(1));
+    listener.call("SUBSCRIBE {lock}:channel");
+    let unlock = "if redis.call('hexists', KEYS[1], ARGV[2]) == 0 then return nil end \
+                  redis.call('del', KEYS[1]) redis.call(ARGV[3], KEYS[2], ARGV[1]) return 1";
+    let keys = ["{lock}", "{lock}:channel"];
+    eventually("it is heard", || {
+        client.call("HSET {lock} me 1");
+        assert_eq!(eval(&mut client, "EVAL", unlock, &keys, &["0", "me", "publish"]), Value::Integer(1));
+        assert_eq!(eval(&mut client, "EVAL", unlock, &keys, &["0", "me", "publish"]), Value::Null);
+        listener.has_more().then_some(())
+    });
+    let message = ["message", "{lock}:channel", "0"].map(bulk);
+    assert_eq!(listener.read().expect("a message"), Value::Array(message.to_vec()));
+    client.call("HSET {lock} me 1");
+    assert_eq!(client.call("MULTI"), Value::OK);
+    eval(&mut client, "EVAL", unlock, &keys, &["1", "me", "publish"]);
+    assert_eq!(client.call("EXEC"), Value::Array(vec![Value::Integer(1)]));
+    let message = ["message", "{lock}:channel", "1"].map(bulk);
+    assert_eq!(listener.read().expect("a message"), Value::Array(message.to_vec()));
+}
+
+/// Nobody else waits for it for longer than that, and no leadership goes.
+#[test]
+fn a_script_without_an_end_is_ended() {
+    let cluster = Cluster::start(3, "");
+    let mut client = cluster.client(0);
+    eventually("a leader", || (client.call("SET k before") == Value::OK).then_some(()));
+    for _ in 0..5 {
+        let reply =
+            eval(&mut client, "EVAL", "redis.call('SET', KEYS[1], 'x') while true do end", &["k"], &[]);
+        assert!(matches!(&reply, Value::Error(text) if text.contains("takes too long")), "{reply:?}");
+        assert_eq!(client.call("GET k"), bulk("before"));
+    }
+}
+
+/// As queues do it that make the names of their jobs of a prefix.
+#[test]
+fn a_script_makes_up_names_of_keys_where_its_own_live() {
+    let cluster = Cluster::start(3, "");
+    let mut first = cluster.client(0);
+    for keyspace in
+        ["p: STRATEGY primary-replica ACK semi-sync 1", "m: STRATEGY multi-primary", "l: STRATEGY leaderless"]
+    {
+        assert_eq!(first.call(&format!("KEYSPACE CREATE {keyspace}")), Value::OK);
+    }
+    let adds = "local id = redis.call('INCR', KEYS[1] .. ':id') redis.call('HSET', KEYS[1] .. ':' .. id, 'x', ARGV[1]) return id";
+    let looks = "return redis.call('HGET', ARGV[1], 'x')";
+    for prefix in ["", "p:", "m:", "l:"] {
+        let key = format!("{prefix}{{queue}}");
+        for node in 0..3 {
+            let mut client = cluster.client(node);
+            let id = eventually(&key, || match eval(&mut client, "EVAL", adds, &[&key], &["job"]) {
+                Value::Integer(id) => Some(id),
+                _ => None,
+            });
+            // Without a key that says where it runs.
+            assert_eq!(
+                eval(&mut client, "EVAL", looks, &[], &[&format!("{key}:{id}")]),
+                bulk("job"),
+                "{key}"
+            );
+        }
+    }
+    let elsewhere = "return redis.call('SET', 'p:' .. KEYS[1], 'x')";
+    let Value::Error(text) = eval(&mut first, "EVAL", elsewhere, &["{queue}"], &[]) else {
+        panic!("an error")
+    };
+    assert!(text.contains("not replicated together"), "{text}");
+}
+
+#[test]
+fn all_nodes_know_a_function_that_one_was_told() {
+    let mut cluster = Cluster::start(3, "");
+    let library = "#!lua name=lib\nredis.register_function('add', function(keys, args) return redis.call('INCRBY', keys[1], args[1]) end)\n\
+                   redis.register_function{function_name = 'look', callback = function(keys) return redis.call('GET', keys[1]) end, flags = {'no-writes'}}";
+    assert_eq!(call(&mut cluster.client(0), &["FUNCTION", "LOAD", library]), bulk("lib"));
+    for node in 0..3 {
+        let mut client = cluster.client(node);
+        assert_eq!(client.call("FCALL add 1 sum 2"), Value::Integer(2 * (node as i64 + 1)));
+        assert_eq!(client.call("FCALL_RO look 1 sum"), bulk(&(2 * (node + 1)).to_string()));
+        assert!(client.call("FCALL_RO add 1 sum 2").is_error());
+    }
+    cluster.nodes[1].kill();
+    cluster.nodes[1].start(Start::Normal);
+    let mut client = eventually("the node is there", || Client::connect(cluster.nodes[1].port).ok());
+    eventually("it has read the catalogue", || {
+        (client.try_call("FCALL look 1 sum").ok()? == bulk("6")).then_some(())
+    });
+    assert_eq!(client.call("FUNCTION FLUSH"), Value::OK);
+    assert!(cluster.client(2).call("FCALL add 1 sum 2").is_error());
+}

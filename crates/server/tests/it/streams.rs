@@ -1,0 +1,97 @@
+//! Streams over nodes: clients that wait for entries, and workers whose nodes die.
+
+use consort_resp::Value;
+
+use crate::collections::until_blocked;
+use crate::support::client::{Client, bulk, elements};
+use crate::support::{Cluster, eventually, request};
+
+/// What a read gives of one stream.
+fn given(key: &str, entries: &[(&str, &str)]) -> Value {
+    let entry =
+        |(id, value): &(&str, &str)| Value::Array(vec![bulk(id), Value::Array(vec![bulk("f"), bulk(value)])]);
+    Value::Array(vec![Value::Array(vec![bulk(key), Value::Array(entries.iter().map(entry).collect())])])
+}
+
+fn wait(cluster: &Cluster, node: usize, command: &str) -> Client {
+    let mut client = cluster.client(node);
+    client.send(&request(command)).unwrap();
+    until_blocked(cluster, node, 1);
+    client
+}
+
+#[test]
+fn all_who_wait_for_a_stream_are_told_and_of_a_group_one_for_each_entry() {
+    let cluster = Cluster::start(3, "");
+    let mut writer = cluster.client(0);
+    eventually("it serves", || (writer.call("XADD s 1 f old") == bulk("1-0")).then_some(()));
+    let mut readers: Vec<Client> =
+        (0..3).map(|node| wait(&cluster, node, "XREAD BLOCK 0 STREAMS other{s} s $ $")).collect();
+    // A wait is renewed after a second, and `$` is still what it was.
+    std::thread::sleep(std::time::Duration::from_millis(1500));
+    assert_eq!(writer.call("XADD s 2 f new"), bulk("2-0"));
+    for reader in &mut readers {
+        assert_eq!(reader.read().unwrap(), given("s", &[("2-0", "new")]));
+    }
+
+    assert_eq!(writer.call("XGROUP CREATE s g $"), Value::OK);
+    let ask = |consumer: usize| format!("XREADGROUP GROUP g c{consumer} COUNT 1 BLOCK 0 STREAMS s >");
+    let mut workers: Vec<Client> = (0..3).map(|node| wait(&cluster, node, &ask(node))).collect();
+    for id in 3..6 {
+        assert_eq!(writer.call(&format!("XADD s {id} f v{id}")), bulk(&format!("{id}-0")));
+    }
+    let mut ids: Vec<String> = workers
+        .iter_mut()
+        .map(|worker| {
+            let reply = worker.read().unwrap();
+            format!("{:?}", elements(&elements(&elements(&elements(&reply)[0])[1])[0])[0])
+        })
+        .collect();
+    ids.sort();
+    assert_eq!(ids, ["3-0", "4-0", "5-0"].map(|id| format!("{:?}", bulk(id))));
+
+    let mut worker = wait(&cluster, 1, &ask(1));
+    assert_eq!(writer.call("XGROUP DESTROY s g"), Value::Integer(1));
+    let Value::Error(reason) = worker.read().unwrap() else { panic!("the group is gone") };
+    assert!(reason.starts_with("NOGROUP"), "{reason}");
+
+    // RESP3 has a map.
+    writer.call("HELLO 3");
+    let Value::Map(streams) = writer.call("XREAD COUNT 1 STREAMS s 0") else { panic!("a map") };
+    assert_eq!(streams[0].0, bulk("s"));
+
+    assert_eq!(writer.call("KEYSPACE CREATE m: STRATEGY multi-primary"), Value::OK);
+    for command in ["XADD m:s * f v", "XREAD BLOCK 0 STREAMS m:s $", "XLEN m:s"] {
+        let refused = eventually(command, || match writer.call(command) {
+            Value::Error(reason) if reason.starts_with("ERR") => Some(reason),
+            _ => None,
+        });
+        assert!(refused.contains("there are no streams in multi-primary"), "{command}: {refused}");
+    }
+}
+
+#[test]
+fn what_a_worker_had_is_known_after_nodes_died() {
+    let mut cluster = Cluster::start(3, "");
+    let mut client = cluster.client(0);
+    eventually("it serves", || (client.call("XGROUP CREATE s g $ MKSTREAM") == Value::OK).then_some(()));
+    for id in 1..=300 {
+        client.call(&format!("XADD s {id} f v{id}"));
+    }
+    assert_eq!(client.call("XREADGROUP GROUP g one COUNT 1 STREAMS s >"), given("s", &[("1-0", "v1")]));
+    for node in [1, 2] {
+        cluster.nodes[node].kill();
+        let pending = eventually("the others go on", || match client.call("XPENDING s g") {
+            Value::Array(summary) => Some(summary),
+            _ => None,
+        });
+        assert_eq!(pending[..2], [Value::Integer(1), bulk("1-0")]);
+        cluster.nodes[node].start(consort_server::Start::Normal);
+        cluster.wait_until_serving(node);
+    }
+    let mut client = cluster.client(1);
+    let claimed = client.call("XAUTOCLAIM s g two 0 0 JUSTID");
+    assert_eq!(elements(&claimed)[1], Value::Array(vec![bulk("1-0")]));
+    assert_eq!(client.call("XREADGROUP GROUP g two COUNT 1 STREAMS s >"), given("s", &[("2-0", "v2")]));
+    assert_eq!(client.call("XLEN s"), Value::Integer(300));
+}

@@ -1,0 +1,129 @@
+//! A real Redis beside the cluster, and what both hold in a form that can be compared. Without a `redis-server` on the PATH a test says so and passes,
+//! unless `CONSORT_REQUIRE_CLIENTS` is set.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use consort_resp::Value;
+
+use super::{Client, eventually};
+
+pub struct Redis {
+    process: Child,
+    pub port: u16,
+}
+
+impl Redis {
+    /// `None`: there is none, and the test is to be skipped.
+    pub fn start(arguments: &[&str]) -> Option<Redis> {
+        // A port that was free a moment ago may be another test's by now: then Redis ends, and the next is tried.
+        let redis = (0..20).find_map(|_| {
+            let port = super::process::free_ports(1)[0];
+            let spawned = Command::new("redis-server")
+                .args([
+                    "--port",
+                    &port.to_string(),
+                    "--bind",
+                    "127.0.0.1",
+                    "--save",
+                    "",
+                    "--appendonly",
+                    "no",
+                ])
+                .args(["--repl-diskless-sync-delay", "0", "--dir"])
+                .arg(std::env::temp_dir())
+                .args(["--dbfilename", &format!("consort-test-{port}.rdb")])
+                .args(arguments)
+                .stdout(Stdio::null())
+                .spawn();
+            let mut redis = match spawned {
+                Ok(process) => Redis { process, port },
+                Err(error) if error.kind() == ErrorKind::NotFound => return Some(None),
+                Err(error) => panic!("redis-server does not start: {error}"),
+            };
+            let is_up = eventually("redis-server listens or ends", || match redis.process.try_wait() {
+                Ok(None) => Client::connect(port).ok().map(|_| true),
+                _ => Some(false),
+            });
+            std::thread::sleep(Duration::from_millis(100));
+            let lives = is_up && matches!(redis.process.try_wait(), Ok(None));
+            lives.then_some(Some(redis))
+        });
+        let redis = redis.expect("a port for redis-server");
+        if redis.is_none() {
+            let is_required = std::env::var("CONSORT_REQUIRE_CLIENTS").is_ok();
+            assert!(!is_required, "there is no redis-server on the PATH");
+            println!("skipped: there is no redis-server on the PATH");
+        }
+        redis
+    }
+
+    /// Sends a signal, such as `STOP`, to the process.
+    pub fn signal(&self, name: &str) {
+        let sent = Command::new("sh").args(["-c", &format!("kill -{name} {}", self.process.id())]).status();
+        assert!(sent.expect("a shell").success());
+    }
+
+    pub fn client(&self) -> Client {
+        Client::connect(self.port).expect("redis-server takes connections")
+    }
+}
+
+impl Drop for Redis {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+        let file = format!("consort-test-{}.rdb", self.port);
+        let _ = std::fs::remove_file(std::env::temp_dir().join(file));
+    }
+}
+
+/// What all keys of the prefix hold, and whether they expire. An error stands in the place of what it was the answer for.
+pub fn content(client: &mut Client, prefix: &str) -> BTreeMap<Vec<u8>, (Value, bool)> {
+    let keys = match client.call(&format!("KEYS {prefix}*")) {
+        Value::Array(keys) => keys,
+        error => return BTreeMap::from([(Vec::new(), (error, false))]),
+    };
+    let entry = |key: Value| {
+        let Value::Bulk(key) = key else { panic!("a key") };
+        let kind = client.call_of(&[b"TYPE", &key]);
+        let is = |name: &str| kind == Value::Simple(name.to_owned().into());
+        let value = match () {
+            () if is("list") => client.call_of(&[b"LRANGE", &key, b"0", b"-1"]),
+            () if is("zset") => scores(client.call_of(&[b"ZRANGE", &key, b"0", b"-1", b"WITHSCORES"])),
+            () if is("set") => sorted(client.call_of(&[b"SMEMBERS", &key]), 1),
+            () if is("hash") => sorted(client.call_of(&[b"HGETALL", &key]), 2),
+            () if is("stream") => Value::Array(vec![
+                client.call_of(&[b"XRANGE", &key, b"-", b"+"]),
+                client.call_of(&[b"XPENDING", &key, b"g"]),
+            ]),
+            () => client.call_of(&[b"GET", &key]),
+        };
+        let expires = client.call_of(&[b"PTTL", &key]) != Value::Integer(-1);
+        (key.to_vec(), (value, expires))
+    };
+    keys.into_iter().map(entry).collect()
+}
+
+/// What has no order in an order.
+fn sorted(reply: Value, step: usize) -> Value {
+    let Value::Array(elements) = reply else { return reply };
+    let mut parts: Vec<Vec<Value>> = elements.chunks(step).map(<[Value]>::to_vec).collect();
+    parts.sort_by_key(|part| format!("{part:?}"));
+    Value::Array(parts.concat())
+}
+
+/// Scores are written with other digits by other versions.
+fn scores(reply: Value) -> Value {
+    let Value::Array(elements) = reply else { return reply };
+    let number = |value: Value| match value {
+        Value::Bulk(text) => Value::Double(
+            std::str::from_utf8(&text).ok().and_then(|text| text.parse().ok()).expect("a score"),
+        ),
+        other => panic!("{other:?} is no score"),
+    };
+    let each = elements.into_iter().enumerate();
+    Value::Array(each.map(|(place, value)| if place % 2 == 1 { number(value) } else { value }).collect())
+}

@@ -1,0 +1,57 @@
+//! `NODE UPGRADE` on a cluster that is still at the first cluster version.
+
+use std::fs;
+
+use consort_resp::Value;
+use consort_server::Start;
+
+use crate::support::client::{bulk, elements, field};
+use crate::support::process::Node;
+use crate::support::{Cluster, eventually};
+
+fn folder_version(node: &Node) -> i64 {
+    let identity = fs::read_to_string(node.data().join("node.toml")).unwrap();
+    identity.parse::<toml::Table>().unwrap()["version"].as_integer().unwrap()
+}
+
+#[test]
+fn finalization_waits_for_every_member_and_then_marks_every_folder() {
+    let mut cluster = Cluster::start_unfinalized(3, "partitions = 2");
+    let status = cluster.client(0).call("NODE UPGRADE STATUS");
+    assert_eq!(field(&status, "state"), &bulk("ready"));
+    assert_eq!(field(&status, "active_version"), &Value::Integer(1));
+
+    cluster.nodes[2].kill();
+    let mut client = cluster.client(0);
+    let status = client.call("NODE UPGRADE STATUS");
+    assert_eq!(field(&status, "state"), &bulk("waiting"));
+    let versions: Vec<&Value> =
+        elements(field(&status, "members")).iter().map(|of| field(of, "version")).collect();
+    assert_eq!(versions, [&Value::Integer(2), &Value::Integer(2), &Value::Null]);
+    let refusal = client.call("NODE UPGRADE FINALIZE");
+    assert!(matches!(&refusal, Value::Error(text) if text.contains("n2 does not answer")), "{refusal:?}");
+    assert!(cluster.nodes.iter().all(|node| folder_version(node) == 2), "the old binary can still return");
+
+    cluster.nodes[2].start(Start::Normal);
+    eventually("finalization", || (client.call("NODE UPGRADE FINALIZE") == Value::OK).then_some(()));
+    eventually("marked folders", || cluster.nodes.iter().all(|node| folder_version(node) == 3).then_some(()));
+
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes.iter_mut().for_each(|node| node.start(Start::Normal));
+    cluster.wait_until_serving(1);
+    let mut client = cluster.client(1);
+    assert_eq!(field(&client.call("NODE UPGRADE STATUS"), "state"), &bulk("finalized"));
+    assert_eq!(client.call("NODE UPGRADE FINALIZE"), Value::OK, "finalizing twice is harmless");
+}
+
+#[test]
+fn a_new_cluster_starts_at_the_newest_version_and_a_joining_node_follows_it() {
+    let mut cluster = Cluster::start(1, "partitions = 1\nreplication_factor = 1");
+    let status = cluster.client(0).call("NODE UPGRADE STATUS");
+    assert_eq!(field(&status, "state"), &bulk("finalized"));
+    assert_eq!(field(&status, "active_version"), field(&status, "binary_version"));
+    let joiner = cluster.add("");
+    cluster.join(joiner, 0);
+    cluster.wait_until_serving(joiner);
+    assert!(cluster.nodes.iter().all(|node| folder_version(node) == 3));
+}

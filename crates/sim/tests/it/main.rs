@@ -1,0 +1,6 @@
+//! Integration tests, in one binary so that they link once.
+
+mod moves;
+mod planted;
+mod scenarios;
+mod seeds;
