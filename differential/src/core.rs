@@ -1,9 +1,9 @@
-//! What both cores are asked to do, and what of them is compared.
+//! The common interface of both cores, and the state that is compared.
 
-/// A node, from 1.
+/// A node id, starting at 1.
 pub type Id = u64;
 
-/// Who votes. While `outgoing` is not empty both majorities are needed.
+/// A membership. While `outgoing` is not empty, decisions need both majorities.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     pub voters: Vec<Id>,
@@ -12,7 +12,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// All voters, each once.
+    /// All voters, without duplicates.
     pub fn everyone(&self) -> Vec<Id> {
         let mut all: Vec<Id> = self.voters.iter().chain(&self.outgoing).copied().collect();
         all.sort_unstable();
@@ -21,14 +21,14 @@ impl Members {
     }
 }
 
-/// An entry. Two of one index and term have the same content, as Raft has it.
+/// A log entry. As in Raft, entries with the same index and term have the same content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub term: u64,
     pub content: Vec<u8>,
 }
 
-/// What a replica has on its disk when it starts. The log begins at index 1.
+/// A replica's durable state at startup. The log begins at index 1.
 #[derive(Clone, Debug)]
 pub struct Start {
     pub id: Id,
@@ -39,7 +39,7 @@ pub struct Start {
     pub commit: u64,
 }
 
-/// Entries of a leader, which follow the one at `prev_index`.
+/// An append request with the entries that follow `prev_index`.
 #[derive(Clone, Debug)]
 pub struct Append {
     pub from: Id,
@@ -50,7 +50,7 @@ pub struct Append {
     pub entries: Vec<Entry>,
 }
 
-/// A candidate asks for a vote.
+/// A vote request.
 #[derive(Clone, Debug)]
 pub struct Vote {
     pub from: Id,
@@ -59,7 +59,7 @@ pub struct Vote {
     pub last_term: u64,
 }
 
-/// A snapshot of everything up to `index`, from a leader.
+/// A leader's snapshot of everything up to `index`.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     pub from: Id,
@@ -68,64 +68,64 @@ pub struct Snapshot {
     pub index_term: u64,
 }
 
-/// What a replica says to a message.
+/// A replica's response to a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Its log equals the leader's up to here.
+    /// The log matches the leader's up to this index.
     Accepted(u64),
-    /// The entries do not fit.
+    /// The entries do not match the log.
     Rejected,
-    /// It votes for the candidate.
+    /// The vote is granted.
     Granted,
-    /// Nothing, or that the sender's term is over, or that there is no vote.
+    /// No response, a response that only reports a newer term, or a denied vote.
     Nothing,
 }
 
-/// What can be seen of a replica.
+/// The observable state of a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// The log begins after this index,
+    /// The log begins after this index.
     pub start: u64,
-    /// and these are its terms from there on.
+    /// The terms of the entries after `start`.
     pub terms: Vec<u64>,
     pub commit: u64,
     pub term: u64,
     pub vote: Option<Id>,
     pub leads: bool,
-    /// Term and vote as its disk has them.
+    /// The term and vote on disk.
     pub durable: (u64, Option<Id>),
 }
 
-/// A core with its disk. Whatever it wants made durable is at once, unless `hold` was called.
+/// A consensus core with its disk. Writes become durable immediately, unless `hold` was called.
 pub trait Core {
-    /// What replicas say to one another.
+    /// The messages between replicas.
     type Message: Clone;
 
     fn start(start: &Start) -> Self;
-    /// Stops and starts again: it has what was durable.
+    /// Restarts from the durable state.
     fn restart(&mut self);
     fn append(&mut self, append: &Append) -> Answer;
     fn vote(&mut self, vote: &Vote) -> Answer;
     fn snapshot(&mut self, snapshot: &Snapshot, members: &Members);
-    /// So much time passes that no promise to an earlier leader holds.
+    /// Advances time until any lease granted to an earlier leader has expired.
     fn wait(&mut self);
-    /// Asks for votes (and for pre-votes, if it does that); what it sends is in the outbox.
+    /// Starts an election, with a pre-vote if the core uses one. The requests go to the outbox.
     fn campaign(&mut self);
-    /// `campaign`, and these voters grant whatever it asks them for.
+    /// Runs `campaign`, with the voters in `granting` granting every request.
     fn lead_with(&mut self, granting: &[Id]);
-    /// Proposes, if it leads.
+    /// Proposes an entry. Returns false if this node is not the leader.
     fn propose(&mut self, content: &[u8]) -> bool;
-    /// A follower holds the leader's log up to `index`, durably.
+    /// Reports that follower `from` durably holds the log up to `index`.
     fn acknowledge(&mut self, from: Id, index: u64);
-    /// From now on nothing becomes durable until `release`.
+    /// Keeps writes from becoming durable until `release`.
     fn hold(&mut self);
     fn release(&mut self);
-    /// If it leads: heartbeats go out.
+    /// Sends heartbeats, if this node is the leader.
     fn beat(&mut self);
     fn deliver(&mut self, from: Id, message: Self::Message);
-    /// What it has sent since.
+    /// Takes the messages sent since the last call.
     fn outbox(&mut self) -> Vec<(Id, Self::Message)>;
     fn seen(&self) -> Seen;
-    /// The log, from index 1 (of a core that never took a snapshot).
+    /// The log from index 1. Valid only if the core never installed a snapshot.
     fn log(&self) -> Vec<Entry>;
 }

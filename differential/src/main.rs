@@ -1,11 +1,9 @@
-//! The differential oracle: our consensus core and that of TiKV (the crate `raft`, 0.7.0) through the same seeded cases. Where Raft
-//! says what has to happen, both must do the same; where we differ on purpose, the code says so and counts it
-//! (`docs/decisions/0007-differential-oracle.md`).
+//! Differential testing: runs Consort's consensus core and TiKV's (the `raft` crate, 0.7.0) through the same
+//! seeded cases. Wherever Raft prescribes the behaviour, both must agree. Deliberate differences are marked
+//! in the code and counted (`docs/decisions/0007-differential-oracle.md`).
 //!
-//! `cargo run --release -- [--seeds N] [--first-seed S] [--bug NAME]`. With a bug planted in our core, success means that the
-//! difference was seen.
-//!
-//! Where to read next: `core` (what a core is asked to do), `tables` (single decisions), `schedules` (whole clusters).
+//! Usage: `cargo run --release -- [--seeds N] [--first-seed S] [--bug NAME]`. With a bug planted in Consort's
+//! core, the run succeeds if a difference is detected.
 
 mod core;
 mod ours;
@@ -24,7 +22,7 @@ use report::Tally;
 
 type Comparison = fn(&mut Random, &mut Tally) -> Result<(), String>;
 
-/// How often each is drawn for a seed.
+/// Each comparison, with its number of cases per seed.
 const COMPARISONS: [(&str, Comparison, u32); 5] = [
     ("append", tables::append, 40),
     ("vote", tables::vote, 40),
@@ -33,7 +31,7 @@ const COMPARISONS: [(&str, Comparison, u32); 5] = [
     ("schedule", schedules::run, 2),
 ];
 
-/// Compares; the first difference ends it.
+/// Runs the comparisons, stopping at the first difference.
 fn compare(first_seed: u64, seeds: u64, tally: &mut Tally) -> Result<(), String> {
     for seed in first_seed..first_seed + seeds {
         for (name, comparison, times) in COMPARISONS {
@@ -115,7 +113,7 @@ fn main() -> ExitCode {
 mod tests {
     use super::*;
 
-    /// What the comparison can see. Each bug is planted on a thread of its own.
+    /// The bugs that the comparison can detect. Each is planted on its own thread.
     const SEEN: [Bug; 7] = [
         Bug::VoteWithoutLogCheck,
         Bug::AppendWithoutCheck,
@@ -127,14 +125,14 @@ mod tests {
     ];
 
     #[test]
-    fn the_cores_agree() {
+    fn cores_agree() {
         let mut tally = Tally::default();
         assert_eq!(compare(1, 60, &mut tally), Ok(()));
         assert_eq!(tally.one_sided(), [""; 0]);
     }
 
     #[test]
-    fn a_bug_in_ours_is_seen() {
+    fn planted_bugs_are_detected() {
         for bug in SEEN {
             let search = move || {
                 ours::PLANTED.set(Some(bug));

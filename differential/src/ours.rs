@@ -1,4 +1,4 @@
-//! Our core.
+//! The adapter for Consort's consensus core.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use consort_raft::{Bug, Effects, HardState, Initial, Membership, Message, Option
 use crate::core::{Answer, Append, Core, Entry, Id, Members, Seen, Snapshot, Start, Vote};
 
 thread_local! {
-    /// What is planted in cores that start on this thread.
+    /// The bug planted in cores that start on this thread.
     pub static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
 }
 
@@ -22,12 +22,12 @@ pub struct Ours {
     held: bool,
     waiting: Vec<Waiting>,
     out: Vec<(Id, Message)>,
-    /// The disk.
+    /// The simulated disk.
     state: HardState,
     log: Vec<RaftEntry>,
 }
 
-/// What waits for the disk.
+/// Writes that are not yet durable, and the messages that wait for them.
 struct Waiting {
     token: Option<PersistToken>,
     writes: Vec<Write>,
@@ -48,7 +48,7 @@ fn entry(index: u64, entry: &Entry) -> RaftEntry {
     RaftEntry { index, term: entry.term, kind, payload: Bytes::copy_from_slice(&entry.content) }
 }
 
-/// Longer than any promise to a leader holds.
+/// Longer than any leader lease.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 impl Ours {

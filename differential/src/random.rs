@@ -1,10 +1,10 @@
-//! Chance, from a seed: the generator of our core, with what drawing cases takes.
+//! Helpers for generating cases, built on the core's seeded generator.
 
 pub struct Random(consort_core::Random);
 
 impl Random {
     pub fn new(seed: u64) -> Random {
-        // Seeds that follow one another are to have nothing in common.
+        // Decorrelate consecutive seeds.
         Random(consort_core::Random::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
     }
 

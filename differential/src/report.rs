@@ -1,8 +1,8 @@
-//! What was compared.
+//! Statistics on the comparisons made.
 
 use std::collections::BTreeMap;
 
-/// Counts by what was compared: how often, and how often with the outcome that changes something.
+/// For each kind of comparison: how often it ran, and how often it had an effect.
 #[derive(Default)]
 pub struct Tally {
     counts: BTreeMap<&'static str, (u64, u64)>,
@@ -10,19 +10,20 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Something was compared; `happened`: an append was taken, a vote given, an entry committed.
+    /// Records a comparison. `happened` means that it had an effect: an append was accepted, a vote granted
+    /// or an entry committed.
     pub fn count(&mut self, what: &'static str, happened: bool) {
         let (all, yes) = self.counts.entry(what).or_default();
         *all += 1;
         *yes += u64::from(happened);
     }
 
-    /// The cores differ here on purpose.
+    /// Records a deliberate difference between the cores.
     pub fn allow(&mut self, what: &'static str) {
         *self.allowed.entry(what).or_default() += 1;
     }
 
-    /// What was compared and always ended in one way: then the comparison says little.
+    /// The comparisons that always had the same outcome, and so prove little.
     pub fn one_sided(&self) -> Vec<&'static str> {
         let always = ["healed", "joint commit"];
         let sides = self

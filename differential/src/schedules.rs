@@ -1,9 +1,9 @@
-//! Whole clusters of either core through one schedule: partitions, crashes, elections, proposals. The schedule leaves nothing to
-//! chance or time - messages pass at once unless their link is cut, and who campaigns when is said - so everything that Raft
-//! decides is determined: who wins, which entries stand in which log, what is committed.
+//! Runs a cluster of each core through the same schedule of network partitions, crashes, elections and
+//! proposals. Nothing depends on chance or timing: messages arrive immediately unless their link is cut, and
+//! the schedule picks the candidates. Raft therefore determines the winners, the logs and the commit indexes.
 //!
-//! Allowed difference: a live leader of ours is not deposed by another's campaign, and resigns without a majority. So a schedule
-//! stops every leader before another node campaigns.
+//! Allowed difference: a live Consort leader is not deposed by another node's campaign, and steps down
+//! without a majority. A schedule therefore restarts every leader before another node campaigns.
 
 use std::collections::VecDeque;
 
@@ -15,7 +15,7 @@ use crate::theirs::Theirs;
 
 struct Cluster<C: Core> {
     nodes: Vec<C>,
-    /// By node: its side of the present cut.
+    /// Each node's side of the current network partition.
     side: Vec<u64>,
 }
 
@@ -31,7 +31,7 @@ impl<C: Core> Cluster<C> {
         &mut self.nodes[id as usize - 1]
     }
 
-    /// Passes messages until there are none.
+    /// Delivers messages until none remain.
     fn settle(&mut self) {
         let mut queue = VecDeque::new();
         loop {
@@ -47,7 +47,7 @@ impl<C: Core> Cluster<C> {
         }
     }
 
-    /// Leaders speak to those that they can reach.
+    /// Runs several heartbeat rounds.
     fn beat(&mut self) {
         for _ in 0..6 {
             self.nodes.iter_mut().for_each(Core::beat);
@@ -76,7 +76,7 @@ impl<C: Core> Cluster<C> {
         self.node(id).restart();
     }
 
-    /// What is compared: each node's log, its commit index, whether it leads.
+    /// The state that is compared: each node's log, commit index and whether it leads.
     fn seen(&self) -> Vec<(Vec<Entry>, u64, bool)> {
         self.nodes.iter().map(|node| (node.log(), node.seen().commit, node.seen().leads)).collect()
     }
@@ -118,7 +118,7 @@ pub fn run(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
                 return Err(format!("a proposal: {accepted:?}\n  {story}"));
             }
         }
-        // Heartbeats; not where a leader of ours would notice that it has no majority.
+        // Send heartbeats only on a connected network, where a Consort leader cannot notice a lost majority.
         if whole(&ours.side) {
             ours.beat();
             theirs.beat();
@@ -132,7 +132,7 @@ fn whole(side: &[u64]) -> bool {
     side.iter().all(|&one| one == side[0])
 }
 
-/// All links work; somebody must come to lead, and all must come to hold the same.
+/// Heals all links. A leader must then be elected, and all logs must converge.
 fn heal(
     ours: &mut Cluster<Ours>,
     theirs: &mut Cluster<Theirs>,
@@ -172,7 +172,7 @@ fn compare(
 ) -> Result<(), String> {
     let (ours, theirs) = (ours.seen(), theirs.seen());
     for (id, (one, other)) in ours.iter().zip(&theirs).enumerate() {
-        // A follower learns what is committed with the next heartbeat, sooner or later: it counts at the end.
+        // A follower's commit index may lag until a later heartbeat, so compare it only at the end.
         let same = one.0 == other.0 && one.2 == other.2 && (one.1 == other.1 || !(converged || one.2));
         if !same {
             return Err(format!("node {}\n  ours   {one:?}\n  theirs {other:?}\n  {story}", id + 1));

@@ -1,7 +1,8 @@
-//! One replica in a state drawn at random, and one message or a few acknowledgements: both cores must decide alike.
+//! Gives one replica in a random state a single message or a few acknowledgements. Both cores must decide the
+//! same way.
 //!
-//! States and messages are such that a cluster can come to them: two logs share what is committed and then go on in terms
-//! of their own, so that entries of one index and term are always the same entry.
+//! States and messages are reachable in a real cluster: two logs share the committed prefix and then continue
+//! in disjoint terms, so an index and term always identify the same entry.
 
 use crate::core::{Answer, Append, Core, Entry, Id, Members, Seen, Snapshot, Start, Vote};
 use crate::ours::Ours;
@@ -9,16 +10,16 @@ use crate::random::Random;
 use crate::report::Tally;
 use crate::theirs::Theirs;
 
-/// The replica that is looked at.
+/// The replica under test.
 const SELF: Id = 1;
-/// The one that leads or wants to.
+/// The leader or candidate.
 const OTHER: Id = 2;
 
 fn entry(term: u64, index: u64) -> Entry {
     Entry { term, content: format!("{index}/{term}").into_bytes() }
 }
 
-/// Goes on with a log: `count` entries in terms that rise in twos from above the last one, even or odd.
+/// Appends `count` entries with non-decreasing terms above the last one, all even or all odd.
 fn extend(log: &mut Vec<Entry>, count: u64, odd: u64, random: &mut Random) {
     let mut term = log.last().map_or(0, |last| last.term) / 2 + 1;
     for _ in 0..count {
@@ -27,7 +28,7 @@ fn extend(log: &mut Vec<Entry>, count: u64, odd: u64, random: &mut Random) {
     }
 }
 
-/// The replica, and the log of another that holds all that is committed here.
+/// Generates the replica's state, and another node's log that contains all its committed entries.
 fn draw(random: &mut Random) -> (Start, Vec<Entry>) {
     let mut shared = Vec::new();
     extend(&mut shared, random.below(5), 0, random);
@@ -46,7 +47,8 @@ fn term_at(log: &[Entry], index: u64) -> u64 {
     index.checked_sub(1).map_or(0, |before| log[before as usize].term)
 }
 
-/// A term in which the holder of `log` may lead, and in which this replica has no entries of another leader.
+/// Picks a term in which the holder of `log` could lead, and in which this replica has no entries from
+/// another leader.
 fn leading_term(start: &Start, log: &[Entry], random: &mut Random) -> Option<u64> {
     let least = term_at(log, log.len() as u64).max(1);
     let term =
@@ -71,7 +73,7 @@ fn compare(ours: &Ours, theirs: &Theirs, case: impl Fn() -> String) -> Result<()
     if ours == theirs { Ok(()) } else { differ("another state", &ours, &theirs, case()) }
 }
 
-/// A leader's entries.
+/// Compares the handling of an append request.
 pub fn append(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let (start, leader) = draw(random);
     let Some(term) = leading_term(&start, &leader, random) else { return Ok(()) };
@@ -92,8 +94,9 @@ pub fn append(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     compare(&ours, &theirs, case)
 }
 
-/// Allowed difference: a message that begins before the commit index is ignored by TiKV's core, but for the answer that all up
-/// to there is known. Ours takes what comes after it. So theirs is given that part.
+/// Allowed difference: TiKV's core ignores an append that begins before the commit index, and only
+/// acknowledges that index. Consort's accepts the entries after it. TiKV's core is therefore given only those
+/// entries.
 fn after_commit(message: &Append, start: &Start, tally: &mut Tally) -> Append {
     let known = start.commit.saturating_sub(message.prev_index) as usize;
     if known == 0 || message.term < start.term {
@@ -105,7 +108,7 @@ fn after_commit(message: &Append, start: &Start, tally: &mut Tally) -> Append {
     Append { prev_index: start.commit, prev_term, entries, ..message.clone() }
 }
 
-/// A candidate.
+/// Compares the handling of a vote request.
 pub fn vote(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let (start, candidate) = draw(random);
     let term = (start.term + random.below(4)).saturating_sub(1).max(1);
@@ -122,7 +125,7 @@ pub fn vote(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
         return differ("another answer to a candidate", &answer, &their_answer, case());
     }
     compare(&ours, &theirs, case)?;
-    // Nor may a restart change whom it voted for.
+    // The vote must survive a restart.
     ours.restart();
     theirs.restart();
     let again = Vote { from: 3, last_index: 99, last_term: term, ..message };
@@ -139,7 +142,7 @@ pub fn vote(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     Ok(())
 }
 
-/// A leader's snapshot.
+/// Compares the handling of a snapshot.
 pub fn snapshot(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let (start, leader) = draw(random);
     let Some(term) = leading_term(&start, &leader, random) else { return Ok(()) };
@@ -152,7 +155,7 @@ pub fn snapshot(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     ours.snapshot(&message, &start.members);
     theirs.snapshot(&message, &start.members);
     tally.count("snapshot", ours.seen().start > 0);
-    // What is on the disk of a replica that took a snapshot is its driver's doing.
+    // After a snapshot, the durable state is up to the code around the core, so it is not compared.
     let state = |seen: Seen| Seen { durable: (0, None), ..seen };
     let (ours, theirs) = (state(ours.seen()), state(theirs.seen()));
     match ours == theirs {
@@ -171,7 +174,7 @@ const SETS: [(&[Id], &[Id]); 5] = [
     (&[2, 3, 4], &[1, 2, 5]),
 ];
 
-/// Who is elected by which votes, and what a leader commits by which acknowledgements.
+/// Compares which votes elect a leader, and which acknowledgements commit an entry.
 pub fn lead(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let (mut start, _) = draw(random);
     let (voters, outgoing) = *random.pick(&SETS);
@@ -217,8 +220,8 @@ pub fn lead(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
             }
         }
         let (seen, theirs) = (ours.seen(), theirs.seen());
-        // Allowed difference: ours leaves a joint membership by an entry of its own as soon as it may, and goes on under the new
-        // one; theirs waits to be told. So the first commit is what is compared.
+        // Allowed difference: Consort's core leaves joint membership on its own as soon as it can, whereas
+        // TiKV's waits for the application. Only the first commit is therefore compared.
         if joint && theirs.commit > start.commit && seen.commit >= theirs.commit {
             tally.count("joint commit", true);
             return Ok(());

@@ -1,4 +1,4 @@
-//! The core of TiKV: the crate `raft` 0.7.0, with leases and quorum checks off.
+//! The adapter for TiKV's core: the `raft` crate 0.7.0, with leases and quorum checks disabled.
 
 use bytes::Bytes;
 use raft::eraftpb::{
@@ -50,12 +50,12 @@ impl Theirs {
     }
 
     fn step(&mut self, message: Message) {
-        // What it does not want to hear is no fault of either side.
+        // A rejected message is not a failure of either core.
         let _ = self.raft.step(message);
         self.finish();
     }
 
-    /// What `RawNode` does with what is ready: first the disk, then the messages.
+    /// Processes ready state as `RawNode` does: first the disk writes, then the messages.
     fn finish(&mut self) {
         if !self.held {
             self.write_all();
@@ -88,7 +88,8 @@ impl Theirs {
         }
     }
 
-    /// What it said to a message of `term`. To one whose term is over it says something that only carries the new term.
+    /// The response to a message of `term`. The response to a stale message only carries the new term, and is
+    /// ignored.
     fn answer(&mut self, to: Id, term: u64) -> Answer {
         let answers = self.out.drain(..).filter(|(node, message)| *node == to && message.term == term);
         answers.fold(Answer::Nothing, |known, (_, message)| match message.get_msg_type() {
@@ -185,7 +186,7 @@ impl Core for Theirs {
                     continue;
                 }
                 let granted = self.message(kind, to, asked.term);
-                // What it writes as a leader is held back.
+                // Keep the new leader's writes from becoming durable.
                 self.held = true;
                 self.step(granted);
                 self.held = self.raft.state == StateRole::Leader;

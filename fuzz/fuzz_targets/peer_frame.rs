@@ -1,4 +1,4 @@
-//! What another node sends: no panic, and what is understood survives being encoded again.
+//! Fuzzes the peer frame decoder: it must not panic, and decoded messages must round-trip.
 #![no_main]
 
 use bytes::{Bytes, BytesMut};

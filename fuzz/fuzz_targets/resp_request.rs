@@ -1,4 +1,4 @@
-//! What a client sends: no panic, and pieces make no difference.
+//! Fuzzes the request decoder: it must not panic, and chunking must not affect the result.
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
@@ -33,7 +33,7 @@ fuzz_target!(|data: &[u8]| {
     for command in &whole.0 {
         encode_request(command, &mut again);
     }
-    // An argument of the longest length may exceed the limit of a request once its header is in front of it again.
+    // A maximum-length argument may exceed the request limit once it is re-encoded with its header.
     if again.len() <= LIMITS.request_bytes {
         assert_eq!(decode(&again, usize::MAX), (whole.0, None));
     }

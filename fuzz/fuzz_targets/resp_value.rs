@@ -1,4 +1,4 @@
-//! What a server answers: no panic, and pieces make no difference.
+//! Fuzzes the reply decoder: it must not panic, and chunking must not affect the result.
 #![no_main]
 
 use bytes::BytesMut;
@@ -25,7 +25,7 @@ fn decode(limits: Limits, input: &[u8], piece: usize) -> (Vec<Value>, Option<Pro
     (values, None)
 }
 
-/// Values may hold a NaN, which is not equal to itself: they are compared as RESP3.
+/// Values are compared by their RESP3 encoding, because a NaN is not equal to itself.
 fn wire(values: &[Value]) -> BytesMut {
     let mut out = BytesMut::new();
     for value in values {
@@ -41,7 +41,7 @@ fuzz_target!(|data: &[u8]| {
     let wire_of_values = wire(&values);
     assert_eq!(wire(&pieces), wire_of_values);
     assert_eq!(piecewise_error, error);
-    // Text that is not UTF-8 grows when it is read, so the second reading has the default limits.
+    // Invalid UTF-8 grows when it is decoded, so the second pass uses the default limits.
     let (again, error) = decode(Limits::default(), &wire_of_values, usize::MAX);
     assert_eq!(error, None);
     assert_eq!(wire(&again), wire_of_values);

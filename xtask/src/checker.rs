@@ -1,4 +1,5 @@
-//! `cargo xtask checker`: how long a check of linearizability takes, on a history made up by a perfect register per key.
+//! `cargo xtask checker`: times the linearizability checker on a history generated from one atomic register
+//! per key.
 
 use std::time::Instant;
 
@@ -10,16 +11,16 @@ use crate::fuzz::Random;
 
 #[derive(Args, Debug)]
 pub struct Arguments {
-    /// Operations
+    /// Number of operations
     #[arg(long, default_value_t = 100_000)]
     operations: u64,
-    /// Keys
+    /// Number of keys
     #[arg(long, default_value_t = 100)]
     keys: u64,
-    /// Clients, which have an operation under way all the time
+    /// Number of clients, each of which always has an operation in flight
     #[arg(long, default_value_t = 16)]
     clients: u64,
-    /// Of so many writes one ends with nobody knowing
+    /// One in this many writes has an unknown outcome
     #[arg(long, default_value_t = 200)]
     unknown_one_of: u64,
 }
@@ -29,7 +30,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     let mut below = |bound: u64| random.below(bound.max(1) as usize) as u64;
     let mut history = Registers::new();
     let mut values = vec![None; arguments.keys as usize];
-    // Each client's operation takes effect at a moment within it; clients take turns in a random order.
+    // Each operation takes effect at a random instant between its start and end.
     let mut free_at = vec![0; arguments.clients as usize];
     let mut effects: Vec<(u64, u64)> = Vec::new();
     for number in 0..arguments.operations {
@@ -51,7 +52,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     }
     effects.sort_unstable();
     let operations = history.operations().to_vec();
-    let mut answered = Registers::new();
+    let mut completed = Registers::new();
     let mut outcomes = vec![None; operations.len()];
     for (_, number) in effects {
         let operation = &operations[number as usize];
@@ -66,18 +67,18 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     }
     for (operation, output) in operations.into_iter().zip(outcomes) {
         let writes = matches!(operation.input, RegisterInput::Write(_));
-        let open = writes && below(arguments.unknown_one_of) == 0;
+        let is_unknown = writes && below(arguments.unknown_one_of) == 0;
         let outcome = match (operation.outcome, output) {
-            (consort_check::Outcome::Done { at, .. }, Some(output)) if !open => {
+            (consort_check::Outcome::Done { at, .. }, Some(output)) if !is_unknown => {
                 consort_check::Outcome::Done { at, output }
             }
             _ => consort_check::Outcome::Unknown,
         };
-        answered.push(consort_check::Operation { outcome, ..operation });
+        completed.push(consort_check::Operation { outcome, ..operation });
     }
-    let began = Instant::now();
-    let verdict = check::<Register>(&answered, Budget::default());
-    let seconds = began.elapsed().as_secs_f64();
+    let started = Instant::now();
+    let verdict = check::<Register>(&completed, Budget::default());
+    let seconds = started.elapsed().as_secs_f64();
     println!(
         "{} operations on {} keys by {} clients: {verdict} in {seconds:.2} s",
         arguments.operations, arguments.keys, arguments.clients

@@ -1,7 +1,7 @@
-//! `cargo xtask fuzz`: bad input for the decoders that face the network, with the stable compiler and without coverage:
-//! valid requests and peer frames are damaged (bits, lengths, cuts, splices) and fed in pieces. A decoder must not panic,
-//! and what it allocates must be in proportion to what it was given, whatever lengths the bytes claim. The targets in
-//! `fuzz/` look deeper, with a compiler and a library that this needs not.
+//! `cargo xtask fuzz`: fuzzes the network decoders on stable Rust, without coverage guidance. Valid requests
+//! and peer frames are mutated (bit flips, length changes, truncation, splicing) and fed in chunks. A decoder
+//! must not panic, and its allocations must be proportional to its input, whatever lengths the input claims.
+//! The targets in `fuzz/` search more deeply, but need a nightly compiler and libFuzzer.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
@@ -17,24 +17,25 @@ use consort_replication::contract::wire::{Message, SnapshotAck, SnapshotChunk};
 use consort_resp::{Limits, RequestDecoder, ValueDecoder};
 use mimalloc::MiMalloc;
 
-/// What a decoder may allocate for each byte it was given: an argument of one byte takes a `Bytes`, a value of four bytes
-/// a `Value`, and vectors double.
-const BYTES_EACH: usize = 64;
-/// And at any rate, for input that comes in pieces: the buffers.
-const BUFFERS: usize = 256 << 10;
-/// And at any rate, for a frame: much less, so that a count that is trusted a little shows, too.
-const FRAME: usize = 16 << 10;
+/// The allocation allowed per input byte. A one-byte argument takes a `Bytes`, a four-byte value takes a
+/// `Value`, and vectors grow by doubling.
+const ALLOC_PER_INPUT_BYTE: usize = 64;
+/// The fixed allowance for the buffers of a streaming decoder.
+const STREAM_ALLOWANCE: usize = 256 << 10;
+/// The fixed allowance for a frame. It is small, so that even a partly trusted count is detected.
+const FRAME_ALLOWANCE: usize = 16 << 10;
 
-/// Counts the bytes that a thread allocates, freed or not, while it is asked to ([`allocated_by`]). Otherwise it is the
-/// server's allocator and the look at one thread-local: this program also measures, and is the machine's limit.
-pub struct Counting;
+/// An allocator that counts the bytes a thread allocates, ignoring frees, during [`allocated_by`]. Otherwise
+/// it adds only a thread-local read to the server's allocator, which matters because this program also runs
+/// the benchmarks and the limit server.
+pub struct CountingAllocator;
 
 thread_local! {
     static ALLOCATED: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
 fn count(bytes: usize) {
-    // A thread that ends may have none any more.
+    // The thread-local may already be destroyed while a thread exits.
     let _ = ALLOCATED.try_with(|allocated| {
         if let Some(before) = allocated.get() {
             allocated.set(Some(before + bytes));
@@ -42,92 +43,91 @@ fn count(bytes: usize) {
     });
 }
 
-/// What `act` gives, and the bytes that it allocated on this thread.
+/// Returns the result of `act` and the bytes that it allocated on this thread.
 fn allocated_by<T>(act: impl FnOnce() -> T) -> (T, usize) {
     ALLOCATED.set(Some(0));
     let result = act();
     (result, ALLOCATED.take().unwrap_or_default())
 }
 
-// SAFETY: every call goes to the allocator below unchanged; counting allocates nothing.
+// SAFETY: every call is forwarded unchanged to `MiMalloc`, and counting does not allocate.
 #[allow(unsafe_code)]
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size());
-        // SAFETY: as the caller promises.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { MiMalloc.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         count(layout.size());
-        // SAFETY: as the caller promises.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { MiMalloc.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         count(size);
-        // SAFETY: as the caller promises.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { MiMalloc.realloc(pointer, layout, size) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: as the caller promises.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { MiMalloc.dealloc(pointer, layout) }
     }
 }
 
-/// How much, and from where.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Bytes for each decoder
+    /// Bytes of input for each decoder
     #[arg(long, default_value_t = 50_000_000)]
     bytes: u64,
-    /// Other bytes
+    /// Seed for the generated input
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
 
-/// What a decoder made of its input.
+/// The statistics of one decoder.
 #[derive(Default)]
 struct Tally {
     bytes: u64,
     inputs: u64,
-    understood: u64,
-    refused: u64,
-    /// The most that was allocated for an input, and the length of that.
-    most: (usize, usize),
+    decoded: u64,
+    rejected: u64,
+    /// The largest allocation for any input, and that input's length.
+    max_allocated: (usize, usize),
 }
 
-/// Feeds the decoders.
+/// Fuzzes each decoder. A panic ends the process.
 ///
 /// # Errors
-/// A decoder allocated more than its input allows, with the input. A panic ends the process.
+/// A decoder allocated more than its input allows. The message includes the input.
 pub fn run(arguments: &Arguments) -> Result<(), String> {
     let mut random = Random(arguments.seed.wrapping_mul(2) | 1);
     let requests = requests();
     let frames: Vec<Vec<u8>> = messages().iter().map(encoded).collect();
     type Decoder = fn(&[u8], &mut Random) -> (u64, bool);
     let targets: [(&str, &[Vec<u8>], Decoder, usize); 3] = [
-        ("requests of clients", &requests, decode_requests, BUFFERS),
-        ("values", &requests, decode_values, BUFFERS),
-        ("frames of peers", &frames, decode_frame, FRAME),
+        ("requests of clients", &requests, decode_requests, STREAM_ALLOWANCE),
+        ("values", &requests, decode_values, STREAM_ALLOWANCE),
+        ("frames of peers", &frames, decode_frame, FRAME_ALLOWANCE),
     ];
-    for (name, samples, decoder, always) in targets {
-        let begun = Instant::now();
+    for (name, samples, decoder, allowance) in targets {
+        let started = Instant::now();
         let mut tally = Tally::default();
         while tally.bytes < arguments.bytes {
-            let input = damaged(samples, &mut random);
-            feed(&input, decoder, always, &mut random, &mut tally)?;
+            let input = mutate(samples, &mut random);
+            feed(&input, decoder, allowance, &mut random, &mut tally)?;
         }
         println!(
             "{name}: {} bytes in {} inputs, {} understood, {} refused, at most {} bytes allocated (for {}), {:.0} s",
             tally.bytes,
             tally.inputs,
-            tally.understood,
-            tally.refused,
-            tally.most.0,
-            tally.most.1,
-            begun.elapsed().as_secs_f64()
+            tally.decoded,
+            tally.rejected,
+            tally.max_allocated.0,
+            tally.max_allocated.1,
+            started.elapsed().as_secs_f64()
         );
     }
     Ok(())
@@ -136,53 +136,53 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
 fn feed(
     input: &[u8],
     decoder: impl Fn(&[u8], &mut Random) -> (u64, bool),
-    always: usize,
+    allowance: usize,
     random: &mut Random,
     tally: &mut Tally,
 ) -> Result<(), String> {
-    let ((understood, refused), allocated) = allocated_by(|| decoder(input, random));
+    let ((decoded, rejected), allocated) = allocated_by(|| decoder(input, random));
     tally.bytes += input.len() as u64;
     tally.inputs += 1;
-    tally.understood += understood;
-    tally.refused += u64::from(refused);
-    tally.most = tally.most.max((allocated, input.len()));
-    if allocated > always + BYTES_EACH * input.len() {
+    tally.decoded += decoded;
+    tally.rejected += u64::from(rejected);
+    tally.max_allocated = tally.max_allocated.max((allocated, input.len()));
+    if allocated > allowance + ALLOC_PER_INPUT_BYTE * input.len() {
         let text = input.escape_ascii();
         return Err(format!("{allocated} bytes were allocated for these {}: {text}", input.len()));
     }
     Ok(())
 }
 
-/// In pieces, as the network gives them.
+/// Feeds the input in chunks, as the network would.
 fn decode_requests(input: &[u8], random: &mut Random) -> (u64, bool) {
     let mut decoder = RequestDecoder::new(Limits::default());
     decoder.set_authenticated(random.below(2) == 0);
-    in_pieces(input, random, |buffer| decoder.decode(buffer).map(|found| found.is_some()).ok())
+    decode_in_chunks(input, random, |buffer| decoder.decode(buffer).map(|found| found.is_some()).ok())
 }
 
 fn decode_values(input: &[u8], random: &mut Random) -> (u64, bool) {
     let mut decoder = ValueDecoder::new(Limits::default());
-    in_pieces(input, random, |buffer| decoder.decode(buffer).map(|found| found.is_some()).ok())
+    decode_in_chunks(input, random, |buffer| decoder.decode(buffer).map(|found| found.is_some()).ok())
 }
 
-fn in_pieces(
+fn decode_in_chunks(
     input: &[u8],
     random: &mut Random,
     mut next: impl FnMut(&mut BytesMut) -> Option<bool>,
 ) -> (u64, bool) {
     let mut buffer = BytesMut::new();
-    let mut understood = 0;
-    for piece in input.chunks(1 + random.below(200)) {
-        buffer.extend_from_slice(piece);
+    let mut decoded = 0;
+    for chunk in input.chunks(1 + random.below(200)) {
+        buffer.extend_from_slice(chunk);
         loop {
             match next(&mut buffer) {
-                Some(true) => understood += 1,
+                Some(true) => decoded += 1,
                 Some(false) => break,
-                None => return (understood, true),
+                None => return (decoded, true),
             }
         }
     }
-    (understood, false)
+    (decoded, false)
 }
 
 fn decode_frame(input: &[u8], _: &mut Random) -> (u64, bool) {
@@ -192,8 +192,8 @@ fn decode_frame(input: &[u8], _: &mut Random) -> (u64, bool) {
     }
 }
 
-/// A sample, or several one after the other, with something wrong in most.
-fn damaged(samples: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
+/// Picks a sample and applies up to four random mutations.
+fn mutate(samples: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     const LARGE: [u64; 6] = [0x7f, 0xff, 0xffff, 0x7fff_ffff, 0xffff_ffff, u64::MAX];
     let mut input = samples[random.below(samples.len())].clone();
     for _ in 0..random.below(5) {
@@ -265,7 +265,7 @@ fn messages() -> Vec<Message> {
         admitted: 3,
         entries: (5..9).map(entry).collect(),
     };
-    let heartbeat = raft::Message::Heartbeat { term: 2, round: 3, commit: 4, quiet: false };
+    let heartbeat = raft::Message::Heartbeat { term: 2, round: 3, commit: 4, quiesced: false };
     let vote = raft::Message::Vote { term: 3, last_index: 8, last_term: 2, transfer: true };
     let membership = Membership {
         voters: vec![NodeId(1), NodeId(2)],
@@ -278,14 +278,14 @@ fn messages() -> Vec<Message> {
         Message::Raft { partition, message: append },
         Message::Raft { partition, message: vote },
         Message::Many(vec![(partition, heartbeat.clone()), (PartitionId(4), heartbeat)]),
-        Message::Alive { stalled_ms: 300, wall_ms: 5000 },
+        Message::NodeHeartbeat { stalled_ms: 300, wall_ms: 5000 },
         Message::Forward {
             partition,
             receiver_incarnation: 77,
             sequence: 256,
             generation: 1,
-            origin: 5,
-            layout: 0,
+            connection: 5,
+            routing_counts: 0,
             deadline_ms: 2000,
             call: Bytes::from_static(b"\0\x02\0\0\0\x03\0\0\0GET\x01\0\0\0k"),
         },
@@ -294,7 +294,7 @@ fn messages() -> Vec<Message> {
             sender_incarnation: 9,
             outcome: 0,
             value: slice.clone(),
-            seen: slice.clone(),
+            position: slice.clone(),
         },
         Message::SnapshotChunk(Box::new(SnapshotChunk {
             partition,
@@ -312,7 +312,7 @@ fn messages() -> Vec<Message> {
     ]
 }
 
-/// A small generator (splitmix64): the same seed, the same bytes.
+/// A small deterministic generator (splitmix64).
 pub struct Random(pub u64);
 
 impl Random {
@@ -335,19 +335,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_decoder_that_trusts_a_length_is_caught() {
+    fn decoder_that_trusts_a_length_is_caught() {
         let trusting = |input: &[u8], _: &mut Random| {
             let claimed = input.iter().fold(0usize, |sum, digit| sum * 10 + usize::from(digit - b'0'));
             drop(Vec::<u8>::with_capacity(claimed));
             (1, false)
         };
         let mut tally = Tally::default();
-        assert!(feed(b"1000", trusting, FRAME, &mut Random(1), &mut tally).is_ok());
-        assert!(feed(b"90000", trusting, FRAME, &mut Random(1), &mut tally).is_err());
+        assert!(feed(b"1000", trusting, FRAME_ALLOWANCE, &mut Random(1), &mut tally).is_ok());
+        assert!(feed(b"90000", trusting, FRAME_ALLOWANCE, &mut Random(1), &mut tally).is_err());
     }
 
     #[test]
-    fn the_samples_are_understood() {
+    fn unmutated_samples_decode() {
         for message in messages() {
             assert_eq!(wire::decode(encoded(&message).into()), Ok(message));
         }

@@ -1,9 +1,10 @@
-//! `cargo xtask instructions`: how much work the shards of three nodes have with a write.
+//! `cargo xtask instructions`: counts the instructions that the shards of three nodes execute per write.
 //!
-//! Times say little on a noisy machine, but the number of instructions is the same in every run. The shards of three nodes are driven in one thread, in rounds:
-//! what one round sends and writes arrives in the next. Valgrind counts what that takes, messages encoded and decoded included; connections, the log and the
-//! network are left out. With `--cache` it says how often that misses a first-level cache of 32 KiB, too: code that has just been woken up runs as fast as it is
-//! small.
+//! Timings are unreliable on a noisy machine, but instruction counts are reproducible. The three shards run
+//! on one thread in rounds, and the messages and log writes of one round complete in the next. Valgrind
+//! counts the instructions, including message encoding and decoding but excluding connections, the log and
+//! the network. `--cache` also counts misses in a 32 KiB first-level cache, since code that has just been
+//! woken up is limited by its size.
 
 use std::env;
 use std::process::Command;
@@ -18,32 +19,31 @@ use consort_replication::shard::Options;
 use consort_replication::{Placement, Shard};
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-/// Few enough that nearly all writes are over a value, as they are in a table that has been in use.
+/// Few enough that nearly all writes are overwrites, as in a table that has been in use.
 const KEYS: u64 = 3000;
-/// Rounds until all partitions have the leaders that they are to have.
-const SETTLING: u32 = 2000;
+/// The number of rounds until all partitions have their preferred leaders.
+const SETTLE_ROUNDS: u32 = 2000;
 
-/// What is counted.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Writes that are under way at once, on all nodes together.
+    /// Concurrent writes, across all nodes.
     #[arg(long, value_delimiter = ',', default_values_t = [48, 768])]
     writes: Vec<u64>,
-    /// Into how many partitions the keys are cut.
+    /// Number of partitions.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 12])]
     partitions: Vec<u32>,
-    /// Counts misses of the caches for code and for data as well, which takes longer.
+    /// Also count instruction and data cache misses, which takes longer.
     #[arg(long)]
     cache: bool,
-    /// Does what is counted.
+    /// Run the measured workload (used under valgrind).
     #[arg(long, hide = true)]
     counted: bool,
 }
 
-/// Counts, and prints a table.
+/// Counts instructions and prints a table.
 ///
 /// # Errors
-/// Valgrind is not installed, or did not say what we expect.
+/// Valgrind is not installed, or its output cannot be parsed.
 pub fn run(arguments: &Arguments) -> Result<(), String> {
     let events = if arguments.cache { "instructions, misses for code, for data" } else { "instructions" };
     if !arguments.counted {
@@ -64,7 +64,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     Ok(())
 }
 
-/// Has valgrind run this program, and divides what it counts by the writes that were done.
+/// Runs this program under valgrind, and divides the counts by the number of completed writes.
 fn count(partitions: u32, writes: u64, cache: bool) -> Result<Vec<String>, String> {
     let program = env::current_exe().map_err(|error| format!("the path of this program: {error}"))?;
     let mut valgrind = Command::new("valgrind");
@@ -75,27 +75,27 @@ fn count(partitions: u32, writes: u64, cache: bool) -> Result<Vec<String>, Strin
     valgrind.arg(program).args(["instructions", "--counted"]);
     valgrind.args([format!("--partitions={partitions}"), format!("--writes={writes}")]);
     let output = valgrind.output().map_err(|error| format!("valgrind (apt install valgrind): {error}"))?;
-    let said =
+    let text =
         String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     let number = |before: &str| {
-        let line = said.lines().find_map(|line| line.split_once(before))?.1;
+        let line = text.lines().find_map(|line| line.split_once(before))?.1;
         let digits: String =
             line.trim_start().chars().take_while(|c| c.is_ascii_digit() || *c == ',').collect();
         digits.replace(',', "").parse::<u64>().ok()
     };
     let done =
-        number("done ").filter(|done| *done > 0).ok_or_else(|| format!("no write was done:\n{said}"))?;
+        number("done ").filter(|done| *done > 0).ok_or_else(|| format!("no write was done:\n{text}"))?;
     let names: &[&str] = if cache { &["I   refs:", "I1  misses:", "D1  misses:"] } else { &["I   refs:"] };
     let counts = names.iter().map(|name| Some((number(name)? / done).to_string()));
-    counts.collect::<Option<_>>().ok_or_else(|| format!("valgrind did not say what it counted:\n{said}"))
+    counts.collect::<Option<_>>().ok_or_else(|| format!("valgrind did not say what it counted:\n{text}"))
 }
 
-/// Three nodes, and clients that each write again as soon as they are answered.
+/// Three nodes, and closed-loop clients that write again as soon as they get a reply.
 struct Cluster {
     now: Now,
     placement: Arc<Placement>,
     shards: Vec<Shard>,
-    /// What arrives at each node with the next round.
+    /// Each node's inputs for the next round.
     inputs: [Vec<Input>; 3],
     outputs: Vec<Output>,
     frame: BytesMut,
@@ -126,41 +126,42 @@ impl Cluster {
         }
     }
 
-    /// Every partition is led by the node that is to lead it, and has been written to.
+    /// Runs until every partition has its preferred leader and has been written to.
     fn settled(mut self) -> Cluster {
-        for _ in 0..SETTLING {
+        for _ in 0..SETTLE_ROUNDS {
             self.round(Duration::from_millis(1));
         }
         self.write_for(200);
         self
     }
 
-    /// So many rounds with clients: what is counted, whoever calls it.
+    /// Runs `rounds` rounds with clients. Valgrind counts every call of this function, which it selects by
+    /// name.
     #[inline(never)]
     fn write_for(&mut self, rounds: u32) {
         for _ in 0..rounds {
             for _ in 0..std::mem::take(&mut self.idle_clients) {
-                self.ask();
+                self.submit_write();
             }
             self.round(Duration::from_micros(200));
         }
     }
 
-    /// A client asks the leader of a key to write it.
-    fn ask(&mut self) {
+    /// Submits one write to its key's leader.
+    fn submit_write(&mut self) {
         self.requests += 1;
-        // Any order without a pattern (Knuth's multiplicative hash).
+        // Scramble the key order (Knuth's multiplicative hash).
         let key = self.requests.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         let words = ["SET".into(), format!("key:{:012}", key % KEYS), "x".repeat(64)];
         let arguments: Vec<Bytes> = words.into_iter().map(Bytes::from).collect();
         let partition = self.placement.partition_of(consort_data::slot::key_slot(&arguments[1]));
         let command = consort_data::Command::lookup(&arguments[0]).expect("a command");
         let leader = self.shards[0].leader(partition).expect("all partitions have leaders by now");
-        self.inputs[place(leader)].push(Input::Request(Request {
+        self.inputs[node_index(leader)].push(Input::Request(Request {
             id: RequestId(self.requests),
-            origin: self.requests,
+            connection: self.requests,
             partition,
-            layout: 0,
+            partition_count: 0,
             keyspaces: 0,
             call: Call::Command { command, arguments, token: None },
             deadline: Time::NEVER,
@@ -168,9 +169,9 @@ impl Cluster {
         }));
     }
 
-    /// Each node takes what has arrived, as one batch.
-    fn round(&mut self, lasts: Duration) {
-        self.now.time = self.now.time + lasts;
+    /// Each node processes its pending inputs as one batch.
+    fn round(&mut self, duration: Duration) {
+        self.now.time = self.now.time + duration;
         for (index, shard) in self.shards.iter_mut().enumerate() {
             let mut inputs = std::mem::take(&mut self.inputs[index]);
             if shard.wake_at() <= self.now.time {
@@ -189,7 +190,7 @@ impl Cluster {
                         self.frame.clear();
                         wire::encode(&message, &mut self.frame);
                         let message = wire::decode(Bytes::copy_from_slice(&self.frame));
-                        self.inputs[place(to)].push(Input::Message {
+                        self.inputs[node_index(to)].push(Input::Message {
                             from: NODES[index],
                             incarnation: NODES[index].0,
                             message: message.expect("it was encoded just now"),
@@ -209,6 +210,6 @@ impl Cluster {
     }
 }
 
-fn place(node: NodeId) -> usize {
+fn node_index(node: NodeId) -> usize {
     node.0 as usize - 1
 }

@@ -1,7 +1,7 @@
-//! Development tasks: `cargo xtask sim|large|bench|instructions|fuzz|checker|mutants|pgo`. Each is a module of its own. The rules that the repository keeps about
-//! itself are ordinary tests, in `tests/tidy.rs`.
+//! Development tasks: `cargo xtask sim|large|bench|instructions|fuzz|checker|mutants|pgo`, one module each.
+//! The repository's style rules are ordinary tests, in `tests/tidy.rs`.
 
-// Measuring needs a clock.
+// Benchmarks need a real clock.
 #![allow(clippy::disallowed_methods)]
 
 mod bench;
@@ -18,9 +18,9 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 #[global_allocator]
-static ALLOCATOR: fuzz::Counting = fuzz::Counting;
+static ALLOCATOR: fuzz::CountingAllocator = fuzz::CountingAllocator;
 
-/// Development tasks of Consort.
+/// Development tasks for Consort.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 struct Arguments {
@@ -30,26 +30,28 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Task {
-    /// Runs whole simulated clusters, one per seed, and judges them.
+    /// Runs one simulated cluster per seed and checks it.
     Sim(sim::Arguments),
-    /// Simulates the catalogue of a large cluster, and tells what it costs.
+    /// Simulates the catalogue of a large cluster and reports its cost.
     Large(large::Arguments),
-    /// Measures Consort beside etcd, Redis and the machine's limit, all on this machine.
+    /// Benchmarks Consort against etcd, Redis and a bare server that shows the hardware limit, all on this
+    /// machine.
     Bench(bench::Arguments),
-    /// Counts the instructions that a write takes, which are the same however busy the machine is (needs valgrind).
+    /// Counts the instructions per write, which do not depend on machine load (needs valgrind).
     Instructions(instructions::Arguments),
-    /// Feeds damaged input to the decoders that face the network.
+    /// Fuzzes the decoders that read network input.
     Fuzz(fuzz::Arguments),
-    /// Measures the check of linearizability.
+    /// Benchmarks the linearizability checker.
     Checker(checker::Arguments),
-    /// Runs `consort verify` on builds with planted bugs, and sees each found.
+    /// Runs `consort verify` on builds with planted bugs, and checks that each bug is found.
     Mutants(mutants::Arguments),
-    /// Builds the binary with profile-guided optimisation: it takes a quarter of an hour, and a tenth to a fifth less processor time after that.
+    /// Builds the binary with profile-guided optimisation. Takes about 15 minutes and saves 10-20% of CPU
+    /// time.
     Pgo,
-    /// Ends the processes of a measurement when it ends; started by `bench`.
+    /// Kills a benchmark's processes when it exits; started by `bench`.
     #[command(hide = true)]
     BenchKeeper,
-    /// A process of the machine's limit; started by `bench`.
+    /// One process of the hardware-limit server; started by `bench`.
     #[command(hide = true)]
     BenchLimit(bench::LimitArguments),
 }
@@ -57,19 +59,19 @@ enum Task {
 fn main() -> ExitCode {
     match Arguments::parse().task {
         Task::Sim(arguments) => sim::run(&arguments),
-        Task::Large(arguments) => told(large::run(&arguments)),
-        Task::Bench(arguments) => told(bench::run(&arguments)),
-        Task::Instructions(arguments) => told(instructions::run(&arguments)),
-        Task::Fuzz(arguments) => told(fuzz::run(&arguments)),
-        Task::Checker(arguments) => told(checker::run(&arguments)),
-        Task::Mutants(arguments) => told(mutants::run(&arguments)),
-        Task::Pgo => told(pgo::run()),
-        Task::BenchKeeper => told(bench::keep()),
-        Task::BenchLimit(arguments) => told(bench::run_limit(&arguments)),
+        Task::Large(arguments) => exit_code(large::run(&arguments)),
+        Task::Bench(arguments) => exit_code(bench::run(&arguments)),
+        Task::Instructions(arguments) => exit_code(instructions::run(&arguments)),
+        Task::Fuzz(arguments) => exit_code(fuzz::run(&arguments)),
+        Task::Checker(arguments) => exit_code(checker::run(&arguments)),
+        Task::Mutants(arguments) => exit_code(mutants::run(&arguments)),
+        Task::Pgo => exit_code(pgo::run()),
+        Task::BenchKeeper => exit_code(bench::run_reaper()),
+        Task::BenchLimit(arguments) => exit_code(bench::run_limit(&arguments)),
     }
 }
 
-fn told(outcome: Result<(), String>) -> ExitCode {
+fn exit_code(outcome: Result<(), String>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => {

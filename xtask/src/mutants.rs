@@ -1,7 +1,7 @@
-//! `cargo xtask mutants`: does `consort verify` see the faults that are built in on purpose?
+//! `cargo xtask mutants`: checks that `consort verify` detects the planted bugs.
 //!
-//! A build with the feature `planted-bugs` (which a release build cannot have) is run under `consort verify`, one fault after
-//! the other, each with the kinds of trouble that it needs, until a check says that a promise was broken or the time is up.
+//! A build with the `planted-bugs` feature, which release builds cannot have, is run under `consort verify`
+//! with one bug at a time and the faults that expose it, until a check reports a violation or the time is up.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,49 +12,50 @@ use serde_json::Value as Json;
 
 #[derive(Args, Debug)]
 pub struct Arguments {
-    /// Only these
+    /// Test only these bugs
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// For how many minutes each is looked for at the most
+    /// Maximum minutes to search for each bug
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
-    /// The seed of the first run
+    /// Seed of the first run
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Where the reports go
+    /// Directory for the reports
     #[arg(long, default_value = "target/mutants/reports")]
     out: PathBuf,
 }
 
-/// A fault, and the trouble in which it shows.
+/// A planted bug, and the faults and keyspaces that expose it.
 struct Mutant {
     name: &'static str,
     faults: &'static str,
     keyspaces: &'static str,
-    /// What else `consort verify` is told.
-    more: &'static [&'static str],
+    /// Extra arguments for `consort verify`.
+    extra_args: &'static [&'static str],
 }
 
 const fn mutant(name: &'static str, faults: &'static str, keyspaces: &'static str) -> Mutant {
-    Mutant { name, faults, keyspaces, more: &[] }
+    Mutant { name, faults, keyspaces, extra_args: &[] }
 }
 
 impl Mutant {
-    const fn with(self, more: &'static [&'static str]) -> Mutant {
-        Mutant { more, ..self }
+    const fn with(self, extra_args: &'static [&'static str]) -> Mutant {
+        Mutant { extra_args, ..self }
     }
 }
 
 const CUTS: &str = "isolate,mute,deaf,halves,cut pair,pause";
-/// There are many snapshots then, and one of them is taken at the right moment.
+/// Frequent snapshots, so that one is taken at the critical moment.
 const SMALL_SNAPSHOTS: &[&str] = &["--set", "storage.snapshot_log_bytes=16KiB"];
-/// What a replica has missed comes in many pieces: they are as small as snapshots, and each write is one of a key of its own.
-const MANY_PIECES: &[&str] = &["--set", "storage.snapshot_log_bytes=16KiB", "--workloads", "writes"];
+/// Makes catch-up transfers span many chunks: chunks are as small as snapshots, and every write has its own
+/// key.
+const MANY_CHUNKS: &[&str] = &["--set", "storage.snapshot_log_bytes=16KiB", "--workloads", "writes"];
 const FOUR_NODES: &[&str] = &["--nodes", "4"];
 const FIVE_NODES: &[&str] = &["--nodes", "5"];
-/// Partitions move, and snapshots are taken before and after.
+/// Partitions move, with snapshots before and after.
 const MANY_MOVES: &[&str] = &["--nodes", "5", "--set", "storage.snapshot_log_bytes=16KiB"];
-/// These need root: see `--power-cuts` of `consort verify`.
+/// These faults need root; see `consort verify --power-cuts`.
 const POWER: &str = "power cut,power cut all,fsync slow,fsync slow all";
 const OVERLAP: &str = "power cut overlap";
 
@@ -103,7 +104,7 @@ const MUTANTS: &[Mutant] = &[
     mutant("AppliedTwice", "isolate,mute,deaf,drop connections", "multi"),
     mutant("GapsIgnored", "isolate,mute,deaf,drop connections", "multi"),
     mutant("ForgottenEarly", "isolate,halves,kill", "multi"),
-    mutant("ListsMixed", "kill giver", "multi").with(MANY_PIECES),
+    mutant("ListsMixed", "kill giver", "multi").with(MANY_CHUNKS),
     mutant("ToldBeforeDurable", OVERLAP, "multi"),
     mutant("HoldsBeforeDurable", OVERLAP, "peers"),
     mutant("AnsweredBeforeDurable", POWER, "multi"),
@@ -114,21 +115,22 @@ const MUTANTS: &[Mutant] = &[
     mutant("SnapshotDropsSuffix", "isolate,kill,pause", "default").with(SMALL_SNAPSHOTS),
 ];
 
-/// One run lasts so long; more of them make the time.
-const CHUNK: f64 = 1.5;
+/// The length of one run in minutes. Runs repeat until the time is up.
+const RUN_MINUTES: f64 = 1.5;
 
 pub fn run(arguments: &Arguments) -> Result<(), String> {
     let binary = build()?;
     let names = || MUTANTS.iter().map(|mutant| mutant.name).collect::<Vec<_>>().join(", ");
-    if let Some(wrong) = arguments.only.iter().find(|name| MUTANTS.iter().all(|mutant| mutant.name != **name))
+    if let Some(unknown) =
+        arguments.only.iter().find(|name| MUTANTS.iter().all(|mutant| mutant.name != **name))
     {
-        return Err(format!("--only is {wrong}; accepted: {}", names()));
+        return Err(format!("--only is {unknown}; accepted: {}", names()));
     }
     let mut missed = Vec::new();
     let chosen =
         |mutant: &&Mutant| arguments.only.is_empty() || arguments.only.iter().any(|name| name == mutant.name);
     for mutant in MUTANTS.iter().filter(chosen) {
-        let found = look_for(mutant, &binary, arguments).unwrap_or_else(|reason| {
+        let found = search(mutant, &binary, arguments).unwrap_or_else(|reason| {
             println!("{:<28} {reason}", mutant.name);
             None
         });
@@ -168,11 +170,11 @@ fn build() -> Result<PathBuf, String> {
     }
 }
 
-/// Runs until it is found. How long that took, and which checks saw it.
-fn look_for(mutant: &Mutant, binary: &Path, arguments: &Arguments) -> Result<Option<(f64, String)>, String> {
-    let began = Instant::now();
+/// Runs until the bug is found. Returns the time taken and the checks that detected it.
+fn search(mutant: &Mutant, binary: &Path, arguments: &Arguments) -> Result<Option<(f64, String)>, String> {
+    let started = Instant::now();
     for attempt in 0.. {
-        let left = arguments.minutes - began.elapsed().as_secs_f64() / 60.0;
+        let left = arguments.minutes - started.elapsed().as_secs_f64() / 60.0;
         if left < 0.5 {
             return Ok(None);
         }
@@ -180,12 +182,12 @@ fn look_for(mutant: &Mutant, binary: &Path, arguments: &Arguments) -> Result<Opt
         let _ = std::fs::remove_dir_all(&out);
         let mut command = Command::new(binary);
         command
-            .args(["verify", "--local", "--minutes", &left.min(CHUNK).to_string()])
+            .args(["verify", "--local", "--minutes", &left.min(RUN_MINUTES).to_string()])
             .args(["--seed", &(arguments.seed + attempt).to_string(), "--rate", "2000"])
             .args(["--faults", mutant.faults, "--env", &format!("CONSORT_PLANTED={}", mutant.name)])
             .arg("--out")
             .arg(&out)
-            .args(mutant.more);
+            .args(mutant.extra_args);
         if mutant.faults.contains("power cut") {
             command.arg("--power-cuts");
         }
@@ -197,20 +199,20 @@ fn look_for(mutant: &Mutant, binary: &Path, arguments: &Arguments) -> Result<Opt
         let report: Json = match text.ok().and_then(|text| serde_json::from_str(&text).ok()) {
             Some(report) => report,
             None => {
-                let said = String::from_utf8_lossy(&ran.stderr);
-                return Err(format!("no report: {}", said.lines().last().unwrap_or_default()));
+                let stderr = String::from_utf8_lossy(&ran.stderr);
+                return Err(format!("no report: {}", stderr.lines().last().unwrap_or_default()));
             }
         };
-        let checks = broken(&report);
+        let checks = failed_checks(&report);
         if !checks.is_empty() {
-            return Ok(Some((began.elapsed().as_secs_f64(), checks.join("; "))));
+            return Ok(Some((started.elapsed().as_secs_f64(), checks.join("; "))));
         }
     }
     Ok(None)
 }
 
-/// The checks that said that a promise was broken.
-fn broken(report: &Json) -> Vec<String> {
+/// The checks that reported a violation.
+fn failed_checks(report: &Json) -> Vec<String> {
     let list = |value: &Json| value.as_array().cloned().unwrap_or_default();
     let text = |value: &Json, name: &str| value[name].as_str().unwrap_or_default().to_owned();
     let keyspaces = list(&report["keyspaces"]).into_iter().map(|keyspace| {
@@ -222,9 +224,9 @@ fn broken(report: &Json) -> Vec<String> {
         .chain(cluster)
         .flat_map(|(name, verdicts)| {
             let invalid = verdicts.into_iter().filter(|verdict| verdict["verdict"] == "invalid");
-            let told =
+            let describe =
                 |verdict: Json| format!("{name} {}: {}", text(&verdict, "workload"), text(&verdict, "check"));
-            invalid.map(told).collect::<Vec<_>>()
+            invalid.map(describe).collect::<Vec<_>>()
         })
         .collect()
 }

@@ -1,5 +1,5 @@
-//! `cargo xtask sim`: many seeds on all cores; of the first that fails, the least scenario that still fails and its story. Or
-//! one scenario from a file.
+//! `cargo xtask sim`: runs many seeds on all cores, then shrinks the first failing scenario and prints its
+//! event log. It can also run one scenario from a file.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
@@ -10,41 +10,41 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use consort_sim::{Counters, Focus, Outcome, Scenario, Shrinking};
+use consort_sim::{Counters, Focus, Outcome, Scenario, ShrinkBudget};
 
-/// Lines of the story that are printed of a failing seed without `--story`.
+/// The number of event log lines printed for a failing seed without `--story`.
 const LAST_LINES: usize = 120;
-/// Fewer seeds than this may well leave something untried.
+/// With fewer seeds, gaps in coverage are expected and not reported.
 const ENOUGH_SEEDS: u64 = 50;
 
-/// What to simulate.
 #[derive(Args, Debug)]
 pub struct Arguments {
-    /// How many seeds.
+    /// Number of seeds.
     #[arg(long, default_value_t = 100)]
     seeds: u64,
-    /// The first one.
+    /// The first seed.
     #[arg(long, default_value_t = 1)]
     first_seed: u64,
-    /// Print all that happens (of one seed: with --seeds 1; else of the first that fails).
+    /// Print the full event log: of the only seed with --seeds 1, otherwise of the first failing seed.
     #[arg(long)]
     story: bool,
-    /// Run the scenario in this file instead (such as a failing run prints).
+    /// Run the scenario in this file instead, such as one printed by a failing run.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seeds", "first_seed", "keep_going"])]
     scenario: Option<PathBuf>,
-    /// Scenarios that dwell on something: members, pauses, elections, moves, splits, primary, forced, relaxed, merged, bounded, leaderless, sloppy, reads, hot, exports, rebuilds, upgrades, hours, clocks.
+    /// Focus the scenarios on one area: members, pauses, elections, moves, splits, primary, forced, relaxed,
+    /// merged, bounded, leaderless, sloppy, reads, hot, exports, rebuilds, upgrades, hours, clocks.
     #[arg(long, value_parser = focus)]
     focus: Option<Focus>,
-    /// Print the scenario of the first seed and run nothing.
+    /// Print the first seed's scenario without running it.
     #[arg(long, conflicts_with = "scenario")]
     print: bool,
-    /// Do not look for the least scenario that still fails.
+    /// Do not shrink a failing scenario.
     #[arg(long)]
     no_shrink: bool,
-    /// Go on after a failure and list every failing seed.
+    /// Continue after a failure and list every failing seed.
     #[arg(long)]
     keep_going: bool,
-    /// Threads, each running whole simulations.
+    /// Number of threads, each running whole simulations.
     #[arg(long, default_value_t = std::thread::available_parallelism().map_or(1, usize::from))]
     threads: usize,
 }
@@ -77,13 +77,13 @@ fn focus(text: &str) -> Result<Focus, String> {
 impl Arguments {
     fn scenario_of(&self, seed: u64) -> Scenario {
         match self.focus {
-            Some(focus) => Scenario::of_seed_focused(seed, focus),
-            None => Scenario::of_seed(seed),
+            Some(focus) => Scenario::from_seed_focused(seed, focus),
+            None => Scenario::from_seed(seed),
         }
     }
 }
 
-/// What all threads add to.
+/// The results accumulated by all threads.
 #[derive(Default)]
 struct Total {
     counters: Counters,
@@ -92,7 +92,7 @@ struct Total {
     done: u64,
 }
 
-/// Runs the seeds. The exit code says whether all were good.
+/// Runs the seeds. The exit code is 0 if all of them pass.
 pub fn run(arguments: &Arguments) -> ExitCode {
     if arguments.print {
         print!("{}", arguments.scenario_of(arguments.first_seed).to_text());
@@ -105,7 +105,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
 }
 
 fn run_seeds(arguments: &Arguments) -> ExitCode {
-    let began = Instant::now();
+    let started = Instant::now();
     let total = Mutex::new(Total::default());
     let next = AtomicU64::new(0);
     let stop = AtomicBool::new(false);
@@ -122,16 +122,16 @@ fn run_seeds(arguments: &Arguments) -> ExitCode {
                     if outcome.violation.is_some() && !arguments.keep_going {
                         stop.store(true, Ordering::Relaxed);
                     }
-                    add(&total, seed, outcome, arguments, began);
+                    add(&total, seed, outcome, arguments, started);
                 }
             });
         }
     });
     let total = total.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner());
-    report(&total, arguments, began.elapsed())
+    report(&total, arguments, started.elapsed())
 }
 
-fn add(total: &Mutex<Total>, seed: u64, outcome: Outcome, arguments: &Arguments, began: Instant) {
+fn add(total: &Mutex<Total>, seed: u64, outcome: Outcome, arguments: &Arguments, started: Instant) {
     let mut total = total.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
     total.counters.merge(&outcome.counters);
     total.simulated += Duration::from_nanos(outcome.simulated_ns);
@@ -141,14 +141,14 @@ fn add(total: &Mutex<Total>, seed: u64, outcome: Outcome, arguments: &Arguments,
     }
     if std::io::stderr().is_terminal() || total.done.is_multiple_of(50) {
         let end = if std::io::stderr().is_terminal() { "\r" } else { "\n" };
-        let seconds = began.elapsed().as_secs();
+        let seconds = started.elapsed().as_secs();
         let (done, failed) = (total.done, total.failures.len());
         eprint!("{done}/{} seeds, {failed} failed, {seconds} s{end}", arguments.seeds);
         let _ = std::io::stderr().flush();
     }
 }
 
-fn report(total: &Total, arguments: &Arguments, took: Duration) -> ExitCode {
+fn report(total: &Total, arguments: &Arguments, elapsed: Duration) -> ExitCode {
     println!("\nexercised:\n{}", total.counters);
     let missing = total.counters.missing();
     if !missing.is_empty() && total.done >= ENOUGH_SEEDS {
@@ -159,31 +159,31 @@ fn report(total: &Total, arguments: &Arguments, took: Duration) -> ExitCode {
         total.done,
         arguments.first_seed,
         total.simulated.as_secs_f64() / 3600.0,
-        took.as_secs_f64(),
+        elapsed.as_secs_f64(),
         total.failures.len()
     );
-    let speed = total.simulated.as_secs_f64() / took.as_secs_f64().max(1e-9);
+    let speed = total.simulated.as_secs_f64() / elapsed.as_secs_f64().max(1e-9);
     println!("{speed:.0} times as fast as time: {:.1} simulated years a day", speed / 365.25);
     let mut failures: Vec<&(u64, Outcome)> = total.failures.iter().collect();
     failures.sort_by_key(|(seed, _)| *seed);
     if arguments.story && arguments.seeds == 1 {
-        tell(&arguments.scenario_of(arguments.first_seed), usize::MAX);
+        print_events(&arguments.scenario_of(arguments.first_seed), usize::MAX);
     } else if let Some((seed, _)) = failures.first() {
         explain(&arguments.scenario_of(*seed), arguments);
     }
-    list(&failures, arguments);
+    list_failures(&failures, arguments);
     if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs the scenario in a file. It is good if the alarm that the file expects is raised, or none.
+/// Runs the scenario in a file. It passes if it raises exactly the alarm that the file expects, if any.
 fn run_file(path: &Path, arguments: &Arguments) -> ExitCode {
     let text = match std::fs::read_to_string(path) {
         Ok(text) => text,
-        Err(error) => return refuse(path, &error.to_string()),
+        Err(error) => return file_error(path, &error.to_string()),
     };
     let scenario = match Scenario::from_text(&text) {
         Ok(scenario) => scenario,
-        Err(error) => return refuse(path, &error.to_string()),
+        Err(error) => return file_error(path, &error.to_string()),
     };
     let outcome = consort_sim::run(&scenario, false);
     println!("exercised:\n{}", outcome.counters);
@@ -193,7 +193,7 @@ fn run_file(path: &Path, arguments: &Arguments) -> ExitCode {
         None => println!("no alarm"),
     }
     if arguments.story {
-        tell(&scenario, usize::MAX);
+        print_events(&scenario, usize::MAX);
     }
     if outcome.violation.as_ref().map(|violation| violation.oracle) == scenario.alarm.as_deref() {
         return ExitCode::SUCCESS;
@@ -205,36 +205,36 @@ fn run_file(path: &Path, arguments: &Arguments) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn refuse(path: &Path, reason: &str) -> ExitCode {
+fn file_error(path: &Path, reason: &str) -> ExitCode {
     eprintln!("{}: {reason}", path.display());
     ExitCode::FAILURE
 }
 
-/// Prints the least scenario that fails as this one does, and its story.
+/// Shrinks a failing scenario, and prints the result with its event log.
 fn explain(scenario: &Scenario, arguments: &Arguments) {
     let lines = if arguments.story { usize::MAX } else { LAST_LINES };
     if arguments.no_shrink {
-        return tell(scenario, lines);
+        return print_events(scenario, lines);
     }
     let show = std::io::stderr().is_terminal();
-    let least = consort_sim::shrink(scenario, Shrinking::default(), |runs, faults| {
+    let smallest = consort_sim::shrink(scenario, ShrinkBudget::default(), |runs, faults| {
         if show {
             eprint!("looking for the least that fails: {runs} runs, {faults} faults left\r");
         }
     });
-    let Some(least) = least else { return tell(scenario, lines) };
+    let Some(smallest) = smallest else { return print_events(scenario, lines) };
     println!(
         "\n---- the least scenario found that fails in this way; keep it in crates/sim/scenarios/NAME.toml,"
     );
     println!(
         "---- without its line `alarm` once it is mended; again: cargo xtask sim --scenario FILE --story"
     );
-    print!("{}", least.to_text());
-    tell(&least, lines);
+    print!("{}", smallest.to_text());
+    print_events(&smallest, lines);
 }
 
-/// Runs a scenario again and prints its story: simulations are deterministic, so it is the same one.
-fn tell(scenario: &Scenario, lines: usize) {
+/// Reruns a scenario and prints its event log. Simulations are deterministic, so the run is identical.
+fn print_events(scenario: &Scenario, lines: usize) {
     let outcome = consort_sim::run(scenario, true);
     let skipped = outcome.story.len().saturating_sub(lines);
     println!("\n---- the story ({skipped} earlier lines left out)");
@@ -246,12 +246,12 @@ fn tell(scenario: &Scenario, lines: usize) {
     }
 }
 
-fn list(failures: &[&(u64, Outcome)], arguments: &Arguments) {
+fn list_failures(failures: &[&(u64, Outcome)], arguments: &Arguments) {
     let mut seen = BTreeSet::new();
     for (seed, outcome) in failures {
         let Some(violation) = &outcome.violation else { continue };
         let text = violation.to_string();
-        // All of the first of a kind, one line of the others.
+        // Print the first failure of each kind in full, and one line of the others.
         let first = seen.insert(violation.oracle);
         let text = if first { text.as_str() } else { text.lines().next().unwrap_or_default() };
         println!("\nFAILED seed {seed}: {text}");

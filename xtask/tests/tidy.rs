@@ -1,17 +1,17 @@
-//! The repository checks its own manners: files that can be read in one sitting, modules that open with their story,
-//! nothing left to be done, nothing that names the machine it was written on, links that lead somewhere.
+//! Repository style checks: file length, module headers, no unfinished-work markers, no machine-specific
+//! paths or hosts, and no broken links.
 //!
-//! What is looked at: every file that git tracks or would track.
+//! They cover every file that git tracks or would track.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The longest Rust file, in lines. Aim below half of it.
-const LONGEST_FILE: usize = 900;
+/// The maximum length of a Rust file, in lines. Aim for less than half of it.
+const MAX_FILE_LINES: usize = 900;
 
 struct File {
-    /// Relative to the root, with `/`.
+    /// Relative to the repository root, with `/` separators.
     path: String,
     text: String,
 }
@@ -31,7 +31,7 @@ fn files() -> Vec<File> {
     let paths = String::from_utf8(output.stdout).unwrap();
     let files: Vec<File> = paths
         .split_terminator('\0')
-        // A file that was removed and not yet committed is listed and not there; fixtures may be no text.
+        // Skip files that are deleted but still in the index, and binary fixtures.
         .filter_map(|path| {
             Some(File { path: path.into(), text: fs::read_to_string(root().join(path)).ok()? })
         })
@@ -53,21 +53,21 @@ fn expect_none(rule: &str, violations: Vec<String>) {
 }
 
 #[test]
-fn files_can_be_read_in_one_sitting() {
+fn files_are_not_too_long() {
     let long = rust_files().map(|file| (file.text.lines().count(), file.path));
-    let long = long.filter(|(lines, _)| *lines > LONGEST_FILE);
+    let long = long.filter(|(lines, _)| *lines > MAX_FILE_LINES);
     expect_none("split by theme", long.map(|(lines, path)| format!("{path}: {lines} lines")).collect());
 }
 
 #[test]
-fn modules_open_with_their_story() {
-    let silent = rust_files().filter(|file| !file.text.starts_with("//!"));
-    expect_none("the first line of a module begins with //!", silent.map(|file| file.path).collect());
+fn modules_start_with_a_doc_comment() {
+    let undocumented = rust_files().filter(|file| !file.text.starts_with("//!"));
+    expect_none("the first line of a module begins with //!", undocumented.map(|file| file.path).collect());
 }
 
 #[test]
-fn nothing_is_left_to_be_done() {
-    // In pieces, so that this file does not find itself.
+fn no_unfinished_work_markers() {
+    // The markers are split so that this file does not match itself.
     let marks = [["TO", "DO"], ["FIX", "ME"], ["XX", "X:"], ["to", "do!("], ["unimplem", "ented!("]];
     expect_none(
         "do it, or say what is deliberately absent",
@@ -76,7 +76,7 @@ fn nothing_is_left_to_be_done() {
 }
 
 #[test]
-fn nothing_names_where_it_was_written() {
+fn no_machine_specific_paths_or_hosts() {
     let paths = [["/wo", "rk/"], ["/ro", "ot/"], ["/home", "/"]];
     expect_none("a path of one machine", lines_with(&paths, |_| true));
     let hosts = [
@@ -96,11 +96,11 @@ fn nothing_names_where_it_was_written() {
     );
 }
 
-/// The lines that contain one of the marks, each given in two pieces.
-fn lines_with(marks: &[[&str; 2]], looked_at: impl Fn(&str) -> bool) -> Vec<String> {
+/// The lines that contain any of the markers, each of which is given in two halves.
+fn lines_with(marks: &[[&str; 2]], include: impl Fn(&str) -> bool) -> Vec<String> {
     let marks: Vec<String> = marks.iter().map(|pieces| pieces.concat()).collect();
     let mut found = Vec::new();
-    for file in files().into_iter().filter(|file| looked_at(&file.path)) {
+    for file in files().into_iter().filter(|file| include(&file.path)) {
         for (number, line) in file.text.lines().enumerate() {
             if marks.iter().any(|mark| line.contains(mark)) {
                 found.push(format!("{}:{}: {}", file.path, number + 1, line.trim()));
@@ -111,7 +111,7 @@ fn lines_with(marks: &[[&str; 2]], looked_at: impl Fn(&str) -> bool) -> Vec<Stri
 }
 
 #[test]
-fn links_in_documents_lead_somewhere() {
+fn documentation_links_resolve() {
     let mut broken = Vec::new();
     for file in files().into_iter().filter(|file| file.path.ends_with(".md")) {
         let folder = root().join(&file.path).parent().unwrap().to_path_buf();
@@ -131,7 +131,7 @@ fn links_in_documents_lead_somewhere() {
     expect_none("a link to nothing", broken);
 }
 
-/// Targets of links to files of the repository, outside of code.
+/// The targets of links to repository files, excluding code blocks.
 fn links(text: &str) -> Vec<&str> {
     let mut links = Vec::new();
     let mut in_code = false;
@@ -153,7 +153,7 @@ fn links(text: &str) -> Vec<&str> {
     links
 }
 
-/// Headings as links spell them: lower case, hyphens for spaces, no punctuation.
+/// The anchors of the headings: lower case, with hyphens for spaces and no punctuation.
 fn headings(text: &str) -> impl Iterator<Item = String> {
     text.lines().filter(|line| line.starts_with('#')).map(|line| {
         let words = line.trim_start_matches('#').trim().to_lowercase();
@@ -167,4 +167,88 @@ fn links_and_headings_are_recognized() {
     let text = "# One: two `three`\n[a](b.md#c) and [d](https://e) [f](#g)\n```\n[not](this)\n```\n";
     assert_eq!(links(text), ["b.md#c", "#g"]);
     assert_eq!(headings(text).collect::<Vec<_>>(), ["one-two-three"]);
+}
+
+/// The folders of each layered crate, lowest first. Folders in one entry may not import each other.
+const LAYERS: [(&str, &[&str]); 2] = [
+    ("replication", &["causal", "model", "catalogue", "contract", "ordered merged", "shard", "client"]),
+    ("server", &["base", "config", "datadir", "state", "peer", "worker", "ops", "command", "client", "node"]),
+];
+
+/// The first segment of every path in `line` that starts at the crate root. `depth` is the module's depth.
+fn root_imports(line: &str, depth: usize) -> Vec<&str> {
+    let code = line.split("//").next().unwrap_or_default();
+    let mut names = Vec::new();
+    for root in ["crate::".to_owned(), "super::".repeat(depth)] {
+        for (at, _) in code.match_indices(&root) {
+            let rest = &code[at + root.len()..];
+            names.push(rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default());
+        }
+    }
+    names
+}
+
+#[test]
+fn folders_import_only_lower_layers() {
+    let mut violations = Vec::new();
+    for file in rust_files() {
+        for (name, layers) in LAYERS {
+            let Some(path) = file.path.strip_prefix(&format!("crates/{name}/src/")) else { continue };
+            if ["lib.rs", "testing.rs"].contains(&path)
+                || path.ends_with("tests.rs")
+                || path.contains("tests/")
+            {
+                continue;
+            }
+            let rank = |folder: &str| layers.iter().position(|layer| layer.split(' ').any(|f| f == folder));
+            let folder = path.split('/').next().unwrap();
+            let own = rank(folder).unwrap_or_else(|| panic!("{} is in no layer", file.path));
+            let depth = path.split('/').count() - usize::from(path.ends_with("mod.rs"));
+            let source = file.text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+            for (number, line) in source.lines().enumerate() {
+                // A re-export at the crate root has no rank: it would hide the layer that it comes from.
+                let upward = |import: &&str| *import != folder && rank(import).is_none_or(|rank| rank >= own);
+                if root_imports(line, depth).iter().any(upward) {
+                    violations.push(format!("{}:{}: {}", file.path, number + 1, line.trim()));
+                }
+            }
+        }
+    }
+    expect_none("a folder may import only lower layers (see ARCHITECTURE.md)", violations);
+}
+
+#[test]
+fn imports_from_the_crate_root_are_recognized() {
+    assert_eq!(root_imports("use crate::node::Node; // crate::peer", 2), ["node"]);
+    assert_eq!(root_imports("use super::super::shard::Shard;", 2), ["shard"]);
+    assert_eq!(root_imports("use crate::{Shard, model};", 2), [""]);
+    assert!(root_imports("use super::Replica;", 2).is_empty());
+}
+
+#[test]
+fn comments_fit_the_formatter_width() {
+    let mut wide = Vec::new();
+    for file in rust_files() {
+        for (number, line) in file.text.lines().enumerate() {
+            // Table rows cannot be wrapped.
+            if line.trim_start().starts_with("//") && line.chars().count() > 110 && !line.ends_with('|') {
+                wide.push(format!("{}:{}", file.path, number + 1));
+            }
+        }
+    }
+    expect_none("wrap comments at 110 columns", wide);
+}
+
+#[test]
+fn modules_and_tests_follow_one_convention() {
+    let paths: Vec<String> = rust_files().map(|file| file.path).collect();
+    let misplaced = paths.iter().filter(|path| {
+        let children = format!("{}/", path.trim_end_matches(".rs"));
+        let in_tests = path.starts_with("crates/") && path.split('/').nth(2) == Some("tests");
+        path.ends_with("_tests.rs")
+            || paths.iter().any(|other| other.starts_with(&children))
+            || in_tests && path.split('/').nth(3) != Some("it")
+    });
+    expect_none("use name/mod.rs, a child module `tests`, and tests/it", misplaced.cloned().collect());
+    expect_none("a path attribute", lines_with(&[["#[pa", "th ="]], |path| path.ends_with(".rs")));
 }

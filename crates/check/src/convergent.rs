@@ -1,4 +1,4 @@
-//! Convergence: when all is quiet, do the replicas of a group hold the same?
+//! Checks that the replicas of each group have the same state once writes have stopped.
 
 use std::collections::BTreeMap;
 
@@ -6,18 +6,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::finding::Finding;
 
-/// What a replica said of itself when all was quiet.
+/// A replica's reported state after writes have stopped.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReplicaState {
-    /// What it is a replica of.
+    /// The replica's group.
     pub group: String,
-    /// Who holds it.
+    /// The node that holds the replica.
     pub replica: String,
-    /// What identifies what it holds.
+    /// A digest of the replica's data.
     pub digest: String,
 }
 
-/// Do all replicas of each group hold the same?
+/// Checks that all replicas of each group have the same digest.
 pub fn convergent(replicas: &[ReplicaState]) -> Finding {
     let mut groups: BTreeMap<&str, Vec<&ReplicaState>> = BTreeMap::new();
     for state in replicas {

@@ -1,30 +1,30 @@
-//! Acknowledged writes: what clients were promised must be in the final state, and what was refused must not.
+//! Durability check: acknowledged writes must be in the final state, and refused writes must not.
 //!
-//! For workloads in which every write adds a value of its own and none is taken away: a set, a list, appends to a string,
-//! or a key per write. (Where later writes replace earlier ones, read at the end and check
-//! [`linearizable`](mod@crate::linearizable).) It needs no search, so it takes histories of any length.
+//! It applies to workloads in which every write adds a unique value and nothing is removed: a set, a list,
+//! string appends, or one key per write. If writes overwrite each other, read at the end and check
+//! [`linearizable`](mod@crate::linearizable) instead. No search is needed, so histories can be of any length.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// How a write ended; see [`Outcome`](crate::Outcome).
+/// The outcome of a write; see [`Outcome`](crate::Outcome).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ended {
-    /// It must be there.
+pub enum WriteOutcome {
+    /// The value must be present.
     Acknowledged,
-    /// It must not be there.
+    /// The value must be absent.
     Refused,
-    /// It may be there.
+    /// The value may be present.
     Unknown,
 }
 
-/// What is wrong with a final state. Every list is sorted by key, then value.
+/// The result of a durability check. Every list is sorted by key, then value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// How many acknowledged writes were looked for.
+    /// Number of acknowledged writes checked.
     pub acknowledged: usize,
     /// Acknowledged and absent, but listed as lost.
     pub listed: Vec<(String, String)>,
@@ -35,13 +35,13 @@ pub struct Report {
     /// Present more than once: a retry was applied twice.
     pub repeated: Vec<(String, String)>,
     /// Present, but never written.
-    pub unheard_of: Vec<(String, String)>,
+    pub never_written: Vec<(String, String)>,
 }
 
 impl Report {
-    /// Is nothing wrong?
+    /// Whether there are no violations.
     pub fn is_valid(&self) -> bool {
-        [&self.missing, &self.refused_present, &self.repeated, &self.unheard_of]
+        [&self.missing, &self.refused_present, &self.repeated, &self.never_written]
             .iter()
             .all(|list| list.is_empty())
     }
@@ -53,10 +53,10 @@ impl fmt::Display for Report {
             return match self.listed.len() {
                 0 => write!(f, "durable: all {} acknowledged writes are there", self.acknowledged),
                 lost => {
-                    let there = self.acknowledged - lost;
+                    let present = self.acknowledged - lost;
                     write!(
                         f,
-                        "accounted for: of {} acknowledged writes {there} are there, {lost} are listed as lost",
+                        "accounted for: of {} acknowledged writes {present} are there, {lost} are listed as lost",
                         self.acknowledged
                     )
                 }
@@ -66,11 +66,11 @@ impl fmt::Display for Report {
             ("acknowledged but missing", &self.missing),
             ("refused but present", &self.refused_present),
             ("present more than once", &self.repeated),
-            ("present but never written", &self.unheard_of),
+            ("present but never written", &self.never_written),
         ];
         write!(f, "not durable, of {} acknowledged writes:", self.acknowledged)?;
-        for (what, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
-            write!(f, "\n{what}: {}", list.len())?;
+        for (label, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
+            write!(f, "\n{label}: {}", list.len())?;
             for (key, value) in list.iter().take(20) {
                 write!(f, "\n  key {key:?} value {value:?}")?;
             }
@@ -79,48 +79,49 @@ impl fmt::Display for Report {
     }
 }
 
-/// Compares the writes that clients sent (key, value, how it ended; no value twice on one key) with the values that each
-/// key holds at the end, and with those that the system itself lists as lost. A value that was sent twice counts as acknowledged if either was, and as unknown if either was.
+/// Compares the writes that clients sent (key, value and outcome, with values unique per key) with the final
+/// values in `final_values` and with those that the system lists as lost. A value sent twice counts as
+/// acknowledged if either attempt was, and otherwise as unknown if either attempt was.
 pub fn durable<'a>(
-    writes: impl IntoIterator<Item = (&'a str, &'a str, Ended)>,
-    held: impl IntoIterator<Item = (&'a str, &'a str)>,
+    writes: impl IntoIterator<Item = (&'a str, &'a str, WriteOutcome)>,
+    final_values: impl IntoIterator<Item = (&'a str, &'a str)>,
     listed: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> Report {
-    let mut sent: BTreeMap<(&str, &str), Ended> = BTreeMap::new();
-    for (key, value, ended) in writes {
-        let known = sent.entry((key, value)).or_insert(ended);
-        *known = surest(*known, ended);
+    let mut sent: BTreeMap<(&str, &str), WriteOutcome> = BTreeMap::new();
+    for (key, value, outcome) in writes {
+        let known = sent.entry((key, value)).or_insert(outcome);
+        *known = strongest(*known, outcome);
     }
     let mut found: BTreeMap<(&str, &str), usize> = BTreeMap::new();
-    for place in held {
-        *found.entry(place).or_default() += 1;
+    for pair in final_values {
+        *found.entry(pair).or_default() += 1;
     }
     let owned = |(key, value): &(&str, &str)| (key.to_string(), value.to_string());
-    let sent_and = |ended: Ended, present: bool| {
-        let chosen = |&(place, known): &(&(&str, &str), &Ended)| {
-            *known == ended && found.contains_key(place) == present
+    let select = |outcome: WriteOutcome, present: bool| {
+        let chosen = |&(pair, known): &(&(&str, &str), &WriteOutcome)| {
+            *known == outcome && found.contains_key(pair) == present
         };
-        sent.iter().filter(chosen).map(|(place, _)| owned(place)).collect::<Vec<_>>()
+        sent.iter().filter(chosen).map(|(pair, _)| owned(pair)).collect::<Vec<_>>()
     };
     let known_lost: BTreeSet<(&str, &str)> = listed.into_iter().collect();
-    let (listed, missing) = sent_and(Ended::Acknowledged, false)
+    let (listed, missing) = select(WriteOutcome::Acknowledged, false)
         .into_iter()
         .partition(|(key, value)| known_lost.contains(&(key.as_str(), value.as_str())));
     Report {
-        acknowledged: sent.values().filter(|ended| **ended == Ended::Acknowledged).count(),
+        acknowledged: sent.values().filter(|outcome| **outcome == WriteOutcome::Acknowledged).count(),
         listed,
         missing,
-        refused_present: sent_and(Ended::Refused, true),
-        repeated: found.iter().filter(|(_, count)| **count > 1).map(|(place, _)| owned(place)).collect(),
-        unheard_of: found.keys().filter(|place| !sent.contains_key(*place)).map(owned).collect(),
+        refused_present: select(WriteOutcome::Refused, true),
+        repeated: found.iter().filter(|(_, count)| **count > 1).map(|(pair, _)| owned(pair)).collect(),
+        never_written: found.keys().filter(|pair| !sent.contains_key(*pair)).map(owned).collect(),
     }
 }
 
-fn surest(a: Ended, b: Ended) -> Ended {
+fn strongest(a: WriteOutcome, b: WriteOutcome) -> WriteOutcome {
     match (a, b) {
-        (Ended::Acknowledged, _) | (_, Ended::Acknowledged) => Ended::Acknowledged,
-        (Ended::Refused, Ended::Refused) => Ended::Refused,
-        _ => Ended::Unknown,
+        (WriteOutcome::Acknowledged, _) | (_, WriteOutcome::Acknowledged) => WriteOutcome::Acknowledged,
+        (WriteOutcome::Refused, WriteOutcome::Refused) => WriteOutcome::Refused,
+        _ => WriteOutcome::Unknown,
     }
 }
 
@@ -129,18 +130,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn each_violation_is_reported() {
         let writes = [
-            ("a", "1", Ended::Acknowledged),
-            ("a", "2", Ended::Acknowledged),
-            ("a", "3", Ended::Unknown),
-            ("a", "4", Ended::Unknown),
-            ("a", "5", Ended::Refused),
-            ("b", "1", Ended::Refused),
-            ("c", "1", Ended::Refused),
-            ("c", "1", Ended::Acknowledged),
-            ("d", "1", Ended::Refused),
-            ("d", "1", Ended::Unknown),
+            ("a", "1", WriteOutcome::Acknowledged),
+            ("a", "2", WriteOutcome::Acknowledged),
+            ("a", "3", WriteOutcome::Unknown),
+            ("a", "4", WriteOutcome::Unknown),
+            ("a", "5", WriteOutcome::Refused),
+            ("b", "1", WriteOutcome::Refused),
+            ("c", "1", WriteOutcome::Refused),
+            ("c", "1", WriteOutcome::Acknowledged),
+            ("d", "1", WriteOutcome::Refused),
+            ("d", "1", WriteOutcome::Unknown),
         ];
         let good = [("a", "1"), ("a", "2"), ("a", "3"), ("c", "1"), ("d", "1")];
         let report = durable(writes, good, []);
@@ -149,11 +150,11 @@ mod tests {
 
         let bad = [("a", "1"), ("a", "1"), ("a", "3"), ("b", "1"), ("c", "1"), ("a", "9")];
         let report = durable(writes, bad, []);
-        let place = |key: &str, value: &str| vec![(key.to_owned(), value.to_owned())];
-        assert_eq!(report.missing, place("a", "2"));
-        assert_eq!(report.refused_present, place("b", "1"));
-        assert_eq!(report.repeated, place("a", "1"));
-        assert_eq!(report.unheard_of, place("a", "9"));
+        let pair = |key: &str, value: &str| vec![(key.to_owned(), value.to_owned())];
+        assert_eq!(report.missing, pair("a", "2"));
+        assert_eq!(report.refused_present, pair("b", "1"));
+        assert_eq!(report.repeated, pair("a", "1"));
+        assert_eq!(report.never_written, pair("a", "9"));
         assert!(report.to_string().contains("acknowledged but missing: 1\n  key \"a\" value \"2\""));
     }
 }

@@ -1,7 +1,8 @@
-//! Keys that expire: not too early, not too late, and never back.
+//! Checks that keys expire neither too early nor too late, and never reappear.
 //!
-//! Each key is set once, to live for some time, and read. Whoever decides that its time has come goes by a clock, which may
-//! be wrong by a `tolerance`, and by more where a key says so. But whatever the clocks do, a key that was seen to be gone stays gone.
+//! Each key is set once with a time to live, and then read. The clock that decides expiry may be off by
+//! `tolerance`, or by more for keys that specify it. Regardless of clocks, a key that was observed as expired
+//! must stay expired.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,63 +11,66 @@ use crate::finding::Finding;
 use crate::history::{History, Outcome};
 use crate::linearizable::operation_line;
 use crate::model::{Register, RegisterInput, RegisterOutput};
-use crate::values::Unfit;
+use crate::values::InvalidHistory;
 
-/// What a client asks of a key that expires.
+/// An operation on an expiring key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExpiringInput {
-    /// Answers the value, if it is there.
+    /// Returns the value, if present.
     Get,
-    /// Sets the value, for a time.
+    /// Sets the value with a time to live.
     Set {
         /// The value.
         value: Text,
-        /// For how long, in the history's unit of time.
+        /// The time to live, in the history's time unit.
         lives: u64,
-        /// What went wrong meanwhile that it may end otherwise for.
-        #[serde(default, skip_serializing_if = "Leeway::is_none")]
-        leeway: Leeway,
+        /// Extra tolerance for faults injected during the key's lifetime.
+        #[serde(default, skip_serializing_if = "Tolerance::is_none")]
+        leeway: Tolerance,
     },
 }
 
-/// By how much a key may end at another time than it should, beyond what is tolerated of every key.
+/// Extra tolerance for one key's expiry time, on top of the global tolerance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Leeway {
-    /// So much too early.
+pub struct Tolerance {
+    /// How much earlier the key may expire.
     pub early: u64,
-    /// So much too late.
+    /// How much later the key may expire.
     pub late: u64,
 }
 
-impl Leeway {
-    /// Does it have to end when it should?
+impl Tolerance {
+    /// Whether there is no extra tolerance.
     pub fn is_none(&self) -> bool {
-        *self == Leeway::default()
+        *self == Tolerance::default()
     }
 }
 
-/// Did every key live as long as it was to?
+/// Checks that every key expired on time.
 pub fn expiring(history: &History<ExpiringInput, RegisterOutput>, tolerance: u64) -> Finding {
-    match judge(history, tolerance) {
+    match check_expiry(history, tolerance) {
         Ok(finding) => finding,
-        Err(Unfit { reason }) => Finding::Unknown(reason),
+        Err(InvalidHistory { reason }) => Finding::Unknown(reason),
     }
 }
 
-/// The one time that a key was set.
+/// The single write of a key.
 struct Set {
     index: usize,
     value: Text,
     invoked_at: u64,
     lives: u64,
-    leeway: Leeway,
+    leeway: Tolerance,
     acknowledged_at: Option<u64>,
-    /// The earliest end of a read that found it gone after it was there for sure.
+    /// Earliest completion time and index of a read that found the key absent after it was acknowledged.
     gone: Option<(u64, usize)>,
 }
 
-fn judge(history: &History<ExpiringInput, RegisterOutput>, tolerance: u64) -> Result<Finding, Unfit> {
+fn check_expiry(
+    history: &History<ExpiringInput, RegisterOutput>,
+    tolerance: u64,
+) -> Result<Finding, InvalidHistory> {
     let operations = history.operations();
     let mut sets: std::collections::BTreeMap<&str, Set> = std::collections::BTreeMap::new();
     for (index, operation) in operations.iter().enumerate() {
@@ -82,7 +86,7 @@ fn judge(history: &History<ExpiringInput, RegisterOutput>, tolerance: u64) -> Re
         let (lives, leeway) = (*lives, *leeway);
         let set = Set { index, value, invoked_at, lives, leeway, acknowledged_at, gone: None };
         if sets.insert(&operation.key, set).is_some() {
-            return Err(Unfit { reason: format!("key {:?} is set twice", operation.key) });
+            return Err(InvalidHistory { reason: format!("key {:?} is set twice", operation.key) });
         }
     }
     let mut reads: Vec<usize> = (0..operations.len())
@@ -96,16 +100,18 @@ fn judge(history: &History<ExpiringInput, RegisterOutput>, tolerance: u64) -> Re
         let Some(set) = sets.get_mut(operation.key.as_str()) else {
             match found {
                 None => continue,
-                Some(_) => return Ok(told(history, "thin air read", vec![read], "nobody set that")),
+                Some(_) => return Ok(violation(history, "thin air read", vec![read], "nobody set that")),
             }
         };
-        let there = set.acknowledged_at.is_some_and(|acknowledged| acknowledged < operation.invoked_at);
+        let was_acknowledged =
+            set.acknowledged_at.is_some_and(|acknowledged| acknowledged < operation.invoked_at);
         match found {
-            None if there => {
+            None if was_acknowledged => {
                 let allowed = tolerance + set.leeway.early;
                 if at.saturating_add(allowed) < set.invoked_at + set.lives {
-                    let why = format!("gone before the {} that it was to live, {allowed} allowed", set.lives);
-                    return Ok(told(history, "gone too early", vec![set.index, read], &why));
+                    let reason =
+                        format!("gone before the {} that it was to live, {allowed} allowed", set.lives);
+                    return Ok(violation(history, "gone too early", vec![set.index, read], &reason));
                 }
                 let end = set.gone.map_or(*at, |(end, _)| end.min(*at));
                 if end == *at {
@@ -114,18 +120,24 @@ fn judge(history: &History<ExpiringInput, RegisterOutput>, tolerance: u64) -> Re
             }
             None => {}
             Some(value) if *value != set.value => {
-                return Ok(told(history, "thin air read", vec![set.index, read], "that is not what was set"));
+                return Ok(violation(
+                    history,
+                    "thin air read",
+                    vec![set.index, read],
+                    "that is not what was set",
+                ));
             }
             Some(_) => {
                 let allowed = tolerance + set.leeway.late;
                 let late = |acknowledged| operation.invoked_at > acknowledged + set.lives + allowed;
                 if set.acknowledged_at.is_some_and(late) {
-                    let why = format!("there after the {} that it was to live, {allowed} allowed", set.lives);
-                    return Ok(told(history, "outlived", vec![set.index, read], &why));
+                    let reason =
+                        format!("there after the {} that it was to live, {allowed} allowed", set.lives);
+                    return Ok(violation(history, "outlived", vec![set.index, read], &reason));
                 }
                 if let Some((_, gone)) = set.gone.filter(|(end, _)| *end < operation.invoked_at) {
-                    let why = "it had been seen to be gone";
-                    return Ok(told(history, "came back", vec![set.index, gone, read], why));
+                    let reason = "it had been seen to be gone";
+                    return Ok(violation(history, "came back", vec![set.index, gone, read], reason));
                 }
             }
         }
@@ -133,15 +145,15 @@ fn judge(history: &History<ExpiringInput, RegisterOutput>, tolerance: u64) -> Re
     Ok(Finding::Valid)
 }
 
-fn told(
+fn violation(
     history: &History<ExpiringInput, RegisterOutput>,
     pattern: &'static str,
     involved: Vec<usize>,
-    why: &str,
+    reason: &str,
 ) -> Finding {
     let line = |index: &usize| {
         let operation = &history.operations()[*index];
-        // As operations on a register: it is shown in the same words.
+        // Format these as register operations.
         let input = match &operation.input {
             ExpiringInput::Get => RegisterInput::Read,
             ExpiringInput::Set { value, .. } => RegisterInput::Write(Some(value.clone())),
@@ -156,5 +168,5 @@ fn told(
         format!("  {}", operation_line::<Register>(&operation, true))
     };
     let lines: Vec<String> = involved.iter().map(line).collect();
-    Finding::invalid(pattern, involved, format!("{why}:\n{}", lines.join("\n")))
+    Finding::invalid(pattern, involved, format!("{reason}:\n{}", lines.join("\n")))
 }

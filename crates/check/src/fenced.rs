@@ -1,10 +1,15 @@
-//! Fencing: once its successor has acknowledged a write, a deposed primary acknowledges none.
+//! Fencing check: a deposed primary acknowledges no write after its successor has acknowledged one.
 //!
-//! For asynchronous replication, which may lose what a deposed primary had acknowledged, if it says so: that alone would allow a primary that
-//! is cut off to go on for as long as it likes. Three acknowledged writes to one log tell. *First* is lost, with the rest of its reign. *Kept* was
-//! sent after that had been answered, and is there: so it does not stand behind *first*, it was taken by a successor. *Late* was sent
-//! after *kept* had been answered, and is lost with the same reign as *first*: the deposed primary acknowledged it when there was another
-//! one. Times are those of whoever recorded the history, before a write was sent and after it was answered, so no delay can feign this.
+//! Asynchronous replication may lose a deposed primary's acknowledged writes if it lists them. That rule
+//! alone would let an isolated primary continue indefinitely. Three acknowledged writes to one log prove a
+//! violation:
+//! - *First* is lost, along with the rest of its term.
+//! - *Kept* was sent after *first* was acknowledged, and survives. It cannot follow *first* in the log, so a
+//!   successor accepted it.
+//! - *Late* was sent after *kept* was acknowledged, and is lost with the same term as *first*. The deposed
+//!   primary therefore acknowledged it while a successor existed.
+//!
+//! The recorder takes times before sending and after the reply, so delays cannot cause a false positive.
 
 use std::collections::BTreeMap;
 
@@ -13,46 +18,50 @@ use crate::finding::Finding;
 /// An acknowledged write.
 #[derive(Clone, Copy, Debug)]
 pub struct Write<'a> {
-    /// What shares a log with it has the same: a partition, or less.
+    /// Identifies the write's log: a partition, or a subset of one.
     pub log: &'a str,
-    /// Its key, for people.
+    /// The key, for messages.
     pub key: &'a str,
-    /// When it was sent.
-    pub from: u64,
-    /// When it was answered.
-    pub to: u64,
-    /// The reign with which it was lost; `None`: it is there.
+    /// Time at which the write was sent.
+    pub sent_at: u64,
+    /// Time at which the write was acknowledged.
+    pub acknowledged_at: u64,
+    /// The term with which the write was lost, or `None` if it survived.
     pub lost: Option<&'a str>,
 }
 
-/// Did every deposed primary stop before its successor acknowledged anything?
+/// Checks that every deposed primary stopped before its successor acknowledged a write.
 pub fn fenced(writes: &[Write<'_>]) -> Finding {
-    // Of each log and reign the lost write that was answered first, and the one that was sent last.
-    let mut reigns: BTreeMap<(&str, &str), (usize, usize)> = BTreeMap::new();
+    // For each log and term: the lost write acknowledged first, and the one sent last.
+    let mut terms: BTreeMap<(&str, &str), (usize, usize)> = BTreeMap::new();
     let mut kept: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-    for (place, write) in writes.iter().enumerate() {
+    for (index, write) in writes.iter().enumerate() {
         match write.lost {
-            None => kept.entry(write.log).or_default().push(place),
-            Some(reign) => {
-                let (first, last) = reigns.entry((write.log, reign)).or_insert((place, place));
-                if write.to < writes[*first].to {
-                    *first = place;
+            None => kept.entry(write.log).or_default().push(index),
+            Some(term) => {
+                let (first, last) = terms.entry((write.log, term)).or_insert((index, index));
+                if write.acknowledged_at < writes[*first].acknowledged_at {
+                    *first = index;
                 }
-                if write.from > writes[*last].from {
-                    *last = place;
+                if write.sent_at > writes[*last].sent_at {
+                    *last = index;
                 }
             }
         }
     }
-    for ((log, reign), (first, late)) in reigns {
-        let later = kept.get(log).into_iter().flatten().filter(|kept| writes[**kept].from > writes[first].to);
-        let earliest = later.min_by_key(|kept| writes[**kept].to);
-        if let Some(&kept) = earliest.filter(|kept| writes[**kept].to < writes[late].from) {
-            let [first_key, kept_key, late_key] = [first, kept, late].map(|place| writes[place].key);
+    for ((log, term), (first, late)) in terms {
+        let later = kept
+            .get(log)
+            .into_iter()
+            .flatten()
+            .filter(|kept| writes[**kept].sent_at > writes[first].acknowledged_at);
+        let earliest = later.min_by_key(|kept| writes[**kept].acknowledged_at);
+        if let Some(&kept) = earliest.filter(|kept| writes[**kept].acknowledged_at < writes[late].sent_at) {
+            let [first_key, kept_key, late_key] = [first, kept, late].map(|index| writes[index].key);
             let text = format!(
-                "{first_key:?} was acknowledged, and lost with reign {reign} of its log; {kept_key:?} was sent after that, is there, and so was \
-                 acknowledged by a successor; {late_key:?} was sent {} us after this was answered, acknowledged, and lost with reign {reign}",
-                writes[late].from - writes[kept].to
+                "{first_key:?} was acknowledged, and lost with reign {term} of its log; {kept_key:?} was sent after that, is there, and so was \
+                 acknowledged by a successor; {late_key:?} was sent {} us after this was answered, acknowledged, and lost with reign {term}",
+                writes[late].sent_at - writes[kept].acknowledged_at
             );
             return Finding::invalid("acknowledged after fencing", vec![first, kept, late], text);
         }
@@ -65,11 +74,11 @@ mod tests {
     use super::*;
 
     fn write(log: &'static str, from: u64, to: u64, lost: Option<&'static str>) -> Write<'static> {
-        Write { log, key: log, from, to, lost }
+        Write { log, key: log, sent_at: from, acknowledged_at: to, lost }
     }
 
     #[test]
-    fn a_primary_that_goes_on_beside_its_successor_is_found() {
+    fn deposed_primary_that_keeps_acknowledging_is_detected() {
         let (first, kept, late) =
             (write("a", 1, 2, Some("7")), write("a", 3, 4, None), write("a", 5, 6, Some("7")));
         for writes in [[first, kept, late], [late, first, kept], [kept, late, first]] {
@@ -82,17 +91,17 @@ mod tests {
     }
 
     #[test]
-    fn what_may_have_been_before_the_failover_is_not() {
+    fn writes_that_may_precede_the_failover_are_valid() {
         let (first, late) = (write("a", 1, 2, Some("7")), write("a", 5, 6, Some("7")));
-        // It may stand before what was lost.
+        // The surviving write may precede the lost ones in the log.
         assert!(fenced(&[first, write("a", 2, 4, None), late]).is_valid());
-        // The late one may have been taken before it.
+        // The late write may have been accepted before the surviving one.
         assert!(fenced(&[first, write("a", 3, 5, None), late]).is_valid());
-        // Two reigns, each with a failover of its own.
+        // Two terms, each with its own failover.
         assert!(fenced(&[first, write("a", 3, 4, None), write("a", 5, 6, Some("8"))]).is_valid());
-        // Another log.
+        // A different log.
         assert!(fenced(&[first, write("b", 3, 4, None), late]).is_valid());
-        // Nothing was lost before, so it may stand before all that was.
+        // Nothing was lost earlier, so the surviving writes may precede all lost ones.
         assert!(fenced(&[write("a", 1, 2, None), write("a", 3, 4, None), late]).is_valid());
         assert!(fenced(&[]).is_valid());
     }

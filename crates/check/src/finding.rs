@@ -1,29 +1,29 @@
-//! What a check found.
+//! The result of a check.
 
 use std::fmt;
 
 use crate::linearizable::Verdict;
 
-/// Operations that together break a promise.
+/// Operations that together violate a guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counterexample {
-    /// The pattern, in the field's words: "stale read", "write co read", "monotonic reads".
+    /// The anomaly's standard name, such as "stale read", "write co read" or "monotonic reads".
     pub pattern: &'static str,
-    /// Their places in [`History::operations`](crate::History::operations), in an order that tells the story; empty where
-    /// the check is not about operations.
+    /// Indexes into [`History::operations`](crate::History::operations), in explanatory order. Empty if the
+    /// check is not about operations.
     pub operations: Vec<usize>,
-    /// What is wrong, for people.
+    /// A human-readable explanation.
     pub text: String,
 }
 
 /// The verdict of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
-    /// The promise held.
+    /// The guarantee held.
     Valid,
-    /// It did not.
+    /// The guarantee was violated.
     Invalid(Box<Counterexample>),
-    /// It cannot be said, and why.
+    /// The check was inconclusive, for the given reason.
     Unknown(String),
 }
 
@@ -32,12 +32,12 @@ impl Finding {
         Finding::Invalid(Box::new(Counterexample { pattern, operations, text }))
     }
 
-    /// Did the promise hold?
+    /// Whether the guarantee held.
     pub fn is_valid(&self) -> bool {
         matches!(self, Finding::Valid)
     }
 
-    /// Was it broken?
+    /// Whether the guarantee was violated.
     pub fn is_invalid(&self) -> bool {
         matches!(self, Finding::Invalid(_))
     }
@@ -68,7 +68,7 @@ impl From<Verdict> for Finding {
             Verdict::Valid => Finding::Valid,
             Verdict::Unknown { .. } => Finding::Unknown(verdict.to_string()),
             Verdict::Invalid(failure) => {
-                // The one that cannot be placed comes last.
+                // The operation that cannot be linearized comes last.
                 let mut operations = failure.window;
                 operations.retain(|index| *index != failure.blocked);
                 operations.push(failure.blocked);

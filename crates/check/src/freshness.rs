@@ -1,54 +1,54 @@
-//! How old were the values that were read? Bounded staleness, and regularity.
+//! Measures the staleness of reads, and checks bounded staleness and regularity.
 //!
-//! One write is known to be newer than another where it was invoked after the other was acknowledged. A read is stale by
-//! the time between its invocation and the acknowledgement of the first write that is newer than the value it returned. That
-//! is the least that can be said: a system may have been staler, but no clock other than that of the clients is needed, and a
-//! system whose versions respect real time is never blamed wrongly.
+//! A write is newer than another if it was invoked after the other was acknowledged. A read's staleness is
+//! the time from the first acknowledgement of a write newer than the returned value to the read's invocation.
+//! This is a lower bound on the real staleness, but it needs only the clients' clock and never wrongly flags
+//! a system whose versions respect real time.
 //!
-//! *Regular* is stale by nothing: a read returns the last write that was acknowledged before it, or one under way at the
-//! same time (multi-writer regularity, the weak form; Shao, Pierce, Welch: Multi-writer consistency conditions for shared
-//! memory objects, DISC 2003). Two reads may still disagree about which of concurrent writes won: that is what
-//! linearizability adds.
+//! *Regular* means zero staleness: a read returns the last write acknowledged before it, or a concurrent one
+//! (weak multi-writer regularity; Shao, Pierce, Welch: Multi-writer consistency conditions for shared memory
+//! objects, DISC 2003). Unlike under linearizability, two reads may still disagree about the winner of
+//! concurrent writes.
 
 use crate::finding::Finding;
 use crate::history::Outcome;
 use crate::linearizable::operation_line;
 use crate::model::Register;
-use crate::values::{Registers, Source, Unfit, Values, ended_at};
+use crate::values::{InvalidHistory, Registers, Source, Values, ended_at};
 
-/// The ages of the values that were read, in the history's unit of time.
+/// The staleness of all reads, in the history's time unit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Staleness {
-    /// Of each answered read, 0 for one that was not stale; sorted.
+    /// Sorted staleness of each completed read, 0 for a fresh one.
     pub ages: Vec<u64>,
-    /// The read with the greatest age, the value's write (if it was one), and the write that made it stale.
+    /// Indexes of the stalest read, the write that it returned (if any), and the write that made it stale.
     pub worst: Option<(usize, Option<usize>, usize)>,
 }
 
 impl Staleness {
-    /// The age that this share of the reads (0 to 1) does not exceed.
-    pub fn quantile(&self, share: f64) -> u64 {
+    /// Returns the staleness at the given quantile (0 to 1).
+    pub fn quantile(&self, fraction: f64) -> u64 {
         let last = self.ages.len().saturating_sub(1);
-        self.ages.get((last as f64 * share.clamp(0.0, 1.0)).round() as usize).copied().unwrap_or_default()
+        self.ages.get((last as f64 * fraction.clamp(0.0, 1.0)).round() as usize).copied().unwrap_or_default()
     }
 
-    /// How many reads were stale at all.
+    /// Number of stale reads.
     pub fn stale(&self) -> usize {
         self.ages.len() - self.ages.partition_point(|age| *age == 0)
     }
 }
 
-/// The acknowledged writes to one key, by their invocation.
+/// The acknowledged writes to one key, sorted by invocation time.
 #[derive(Default)]
 struct Writes {
-    /// Invoked at, acknowledged at, place in the history.
+    /// Invocation time, acknowledgement time and history index of each write.
     writes: Vec<(u64, u64, usize)>,
-    /// For each, the one of the earliest acknowledgement among it and those after it.
+    /// For each suffix of `writes`, the index of the write acknowledged first.
     earliest: Vec<usize>,
 }
 
 impl Writes {
-    fn close(&mut self) {
+    fn build_index(&mut self) {
         self.writes.sort_unstable();
         self.earliest = (0..self.writes.len()).collect();
         for at in (0..self.writes.len().saturating_sub(1)).rev() {
@@ -58,16 +58,17 @@ impl Writes {
         }
     }
 
-    /// Of the writes invoked after `time` (`None`: of all), the first acknowledgement, and of which write.
+    /// Returns the acknowledgement time and history index of the first acknowledged write among those invoked
+    /// after `time`, or among all if it is `None`.
     fn first_after(&self, time: Option<u64>) -> Option<(u64, usize)> {
         let from = time.map_or(0, |time| self.writes.partition_point(|(invoked, ..)| *invoked <= time));
         self.earliest.get(from).map(|&earliest| (self.writes[earliest].1, self.writes[earliest].2))
     }
 }
 
-/// A finding of what no bound allows, or the ages.
-fn judge(history: &Registers) -> Result<Staleness, Finding> {
-    let values = Values::new(history).map_err(|Unfit { reason }| Finding::Unknown(reason))?;
+/// Measures staleness, or returns a finding for an anomaly that no bound permits.
+fn measure(history: &Registers) -> Result<Staleness, Finding> {
+    let values = Values::new(history).map_err(|InvalidHistory { reason }| Finding::Unknown(reason))?;
     let operations = history.operations();
     let mut writes: Vec<Writes> = (0..values.key_count).map(|_| Writes::default()).collect();
     for (index, operation) in operations.iter().enumerate().filter(|(index, _)| values.is_write(*index)) {
@@ -75,7 +76,7 @@ fn judge(history: &Registers) -> Result<Staleness, Finding> {
             writes[values.keys[index] as usize].writes.push((operation.invoked_at, end, index));
         }
     }
-    writes.iter_mut().for_each(Writes::close);
+    writes.iter_mut().for_each(Writes::build_index);
     let mut staleness = Staleness::default();
     let mut greatest = 0;
     for (index, operation) in operations.iter().enumerate() {
@@ -91,7 +92,7 @@ fn judge(history: &Registers) -> Result<Staleness, Finding> {
                 let text = format!("read before it was written:\n  {}\n  {}", line(index), line(write));
                 return Err(Finding::invalid("read from the future", vec![index, write], text));
             }
-            // A write of unknown outcome may have taken effect after any other.
+            // A write with unknown outcome may have taken effect after any other.
             Source::Write(write) => ended_at(&operations[write]).map(Some),
             Source::Initial => Some(None),
         };
@@ -99,8 +100,8 @@ fn judge(history: &Registers) -> Result<Staleness, Finding> {
         let age = newer.map_or(0, |(acknowledged, _)| operation.invoked_at.saturating_sub(acknowledged));
         if let (true, Some((_, newer))) = (age > greatest, newer) {
             greatest = age;
-            let of = if let Source::Write(write) = source { Some(write) } else { None };
-            staleness.worst = Some((index, of, newer));
+            let source_write = if let Source::Write(write) = source { Some(write) } else { None };
+            staleness.worst = Some((index, source_write, newer));
         }
         staleness.ages.push(age);
     }
@@ -108,9 +109,9 @@ fn judge(history: &Registers) -> Result<Staleness, Finding> {
     Ok(staleness)
 }
 
-/// Was no read staler than `bound`? Also says how stale the reads were, whatever the verdict.
+/// Checks that no read was staler than `bound`. Also returns the measured staleness, whatever the verdict.
 pub fn bounded(history: &Registers, bound: u64) -> (Finding, Staleness) {
-    let staleness = match judge(history) {
+    let staleness = match measure(history) {
         Ok(staleness) => staleness,
         Err(finding) => return (finding, Staleness::default()),
     };
@@ -129,7 +130,7 @@ pub fn bounded(history: &Registers, bound: u64) -> (Finding, Staleness) {
     (Finding::invalid("stale read", operations, text), staleness)
 }
 
-/// Is every key a regular register?
+/// Checks that every key behaves as a regular register.
 pub fn regular(history: &Registers) -> Finding {
     bounded(history, 0).0
 }

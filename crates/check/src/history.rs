@@ -1,46 +1,46 @@
-//! What clients saw.
+//! The operations of a run, as clients observed them.
 
 use serde::{Deserialize, Serialize};
 
-/// How an operation ended, as far as its client knows.
+/// The outcome of an operation, as seen by its client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome<O> {
-    /// It took effect between its invocation and `at`, and answered `output`.
+    /// It took effect between its invocation and `at`, and returned `output`.
     Done {
-        /// When the answer came.
+        /// Time of the reply.
         at: u64,
-        /// The answer.
+        /// The reply.
         output: O,
     },
     /// It did not take effect and never will.
     Refused,
-    /// It may take effect at any time after its invocation, or never: a timeout, a broken connection, an error that
-    /// says so, or no answer yet.
+    /// It may take effect at any time after its invocation, or never. This covers a timeout, a broken
+    /// connection, an error that reports an unknown outcome, and a missing reply.
     Unknown,
 }
 
 /// One operation of one client on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<I, O> {
-    /// The client. Only for the reader of a verdict: the checks go by times alone.
+    /// The client. Session-based checks group operations by it, while the others use only times.
     pub process: u64,
-    /// What the operation is on. Keys are independent of one another.
+    /// The key. Keys are independent of one another.
     pub key: String,
-    /// What was asked.
+    /// The request.
     pub input: I,
-    /// When it was invoked, in any unit that all operations share. One operation precedes another where it ended at a
-    /// *smaller* time than the other was invoked; equal times count as concurrent.
+    /// Invocation time, in any unit shared by all operations. An operation precedes another if it
+    /// completed *strictly* before the other's invocation. Equal times count as concurrent.
     pub invoked_at: u64,
-    /// How it ended.
+    /// The operation's outcome.
     pub outcome: Outcome<O>,
 }
 
-/// Names an operation of a history.
+/// Identifies an operation within a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OperationId(usize);
 
-/// All operations of a run, in the order of their recording (which means nothing: times do).
+/// All operations of a run. They are stored in recording order, but only their times are significant.
 #[derive(Clone, Debug)]
 pub struct History<I, O> {
     operations: Vec<Operation<I, O>>,
@@ -53,18 +53,19 @@ impl<I, O> Default for History<I, O> {
 }
 
 impl<I, O> History<I, O> {
-    /// A history without operations.
+    /// Creates an empty history.
     pub fn new() -> Self {
         History::default()
     }
 
-    /// Records an invocation. Until [`done`](Self::done) or [`refused`](Self::refused) is called its outcome is unknown.
+    /// Records an invocation. Until [`done`](Self::done) or [`refused`](Self::refused) is called its outcome
+    /// is unknown.
     pub fn invoke(&mut self, process: u64, key: impl Into<String>, input: I, at: u64) -> OperationId {
         let outcome = Outcome::Unknown;
         self.push(Operation { process, key: key.into(), input, invoked_at: at, outcome })
     }
 
-    /// Records that an operation took effect and what it answered.
+    /// Records that an operation took effect, and its reply.
     pub fn done(&mut self, id: OperationId, at: u64, output: O) {
         self.operations[id.0].outcome = Outcome::Done { at, output };
     }
@@ -74,18 +75,17 @@ impl<I, O> History<I, O> {
         self.operations[id.0].outcome = Outcome::Refused;
     }
 
-    /// Adds a whole operation.
+    /// Adds an operation together with its outcome.
     pub fn push(&mut self, operation: Operation<I, O>) -> OperationId {
         self.operations.push(operation);
         OperationId(self.operations.len() - 1)
     }
 
-    /// One operation.
     pub(crate) fn operation(&self, id: OperationId) -> &Operation<I, O> {
         &self.operations[id.0]
     }
 
-    /// All operations, in the order of their recording.
+    /// All operations, in recording order.
     pub fn operations(&self) -> &[Operation<I, O>] {
         &self.operations
     }

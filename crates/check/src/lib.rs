@@ -1,19 +1,22 @@
-//! Histories and verdicts: did a system keep what it promised?
+//! Consistency checkers for recorded histories.
 //!
-//! A [`History`] is what clients saw: which operation was invoked when, and whether it ended as done, refused or unknown.
-//! A check reads a history and gives a verdict with a reason. This crate knows nothing of the system under test, so that
-//! its verdict is independent, and it does no I/O: the simulator and the binary hand it what they recorded.
+//! A [`History`] is what clients observed: when each operation was invoked, and whether it ended as done,
+//! refused or unknown. A checker reads a history and returns a verdict with a reason. To keep verdicts
+//! independent, this crate does not depend on the system under test. It does no I/O: the simulator and the
+//! binary pass in their recordings.
 //!
-//! * [`linearizable`](mod@linearizable): is there one order of all operations on a key that explains every answer and
-//!   respects real time? For the [`model`]s register, strings with append, counter.
-//! * [`causal`](mod@causal): does what a session has seen stay seen, and the four session guarantees?
-//! * [`freshness`]: how old were the values that were read; regular registers; bounded staleness.
-//! * [`counters`]: sums that only grow. [`expiry`]: keys that live for a time.
-//! * [`durable`]: is every acknowledged write in the final state, or listed as lost, and nothing that was refused?
-//! * [`fenced`](mod@fenced): does a primary stop before its successor acknowledges anything?
-//! * [`convergent`](mod@convergent): do replicas hold the same when all is quiet?
-//! * [`picture`]: a counterexample as a timeline.
-//! * [`format`](mod@format): histories as text: our own JSON lines, Jepsen's etcd logs, porcupine's key-value logs.
+//! * [`linearizable`](mod@linearizable): linearizability per key, for the register, string and counter
+//!   [`model`]s.
+//! * [`causal`](mod@causal): causal consistency and the four session guarantees.
+//! * [`freshness`]: staleness of reads, regular registers and bounded staleness.
+//! * [`counters`]: grow-only and bounded counters.
+//! * [`expiry`]: keys with a time to live.
+//! * [`durable`]: every acknowledged write is in the final state or listed as lost, and no refused write is.
+//! * [`fenced`](mod@fenced): a deposed primary stops before its successor acknowledges a write.
+//! * [`convergent`](mod@convergent): replicas have the same state once writes have stopped.
+//! * [`picture`]: draws a counterexample as a timeline.
+//! * [`format`](mod@format): history formats: our JSON lines, Jepsen's etcd logs and Porcupine's key-value
+//!   logs.
 
 pub mod causal;
 pub mod convergent;
@@ -37,4 +40,4 @@ pub use history::{History, Operation, OperationId, Outcome};
 pub use linearizable::{Budget, Failure, Verdict, check};
 pub use model::Model;
 pub use text::Text;
-pub use values::{Registers, Unfit};
+pub use values::{InvalidHistory, Registers};

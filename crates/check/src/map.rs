@@ -1,16 +1,16 @@
-//! Hash maps whose order and cost do not depend on a random seed: the same history always takes the same steps.
+//! Hash maps without a random seed, so that checking a history always takes the same steps.
 
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// A map with [`Mix`] as its hasher.
-pub(crate) type Map<K, V> = hashbrown::HashMap<K, V, BuildHasherDefault<Mix>>;
+/// A map with [`MixHasher`] as its hasher.
+pub(crate) type Map<K, V> = hashbrown::HashMap<K, V, BuildHasherDefault<MixHasher>>;
 
-/// A multiplicative hasher with a final mix. The keys here are indices and fingerprints of our own making, so nobody can
-/// choose them to collide.
+/// A multiplicative hasher with a final mix. Keys are internally generated indexes and fingerprints, so
+/// adversarial collisions are not a concern.
 #[derive(Default)]
-pub(crate) struct Mix(u64);
+pub(crate) struct MixHasher(u64);
 
-impl Hasher for Mix {
+impl Hasher for MixHasher {
     fn write(&mut self, bytes: &[u8]) {
         for chunk in bytes.chunks(8) {
             let mut word = [0; 8];
@@ -28,7 +28,7 @@ impl Hasher for Mix {
     }
 }
 
-/// The finalizer of splitmix64: every input bit reaches every output bit.
+/// The SplitMix64 finalizer, in which every input bit affects every output bit.
 pub(crate) fn mix(word: u64) -> u64 {
     let mut mixed = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

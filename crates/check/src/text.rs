@@ -1,8 +1,9 @@
-//! Texts that compare in constant time, however long they have grown by appending.
+//! Strings that compare in constant time, however long appends have made them.
 //!
-//! A search over thousands of appends would drown in comparing and copying strings. So a text carries a fingerprint: two
-//! polynomial hashes over the field of integers modulo 2^61 - 1, with different bases, and its length. The fingerprint of
-//! `a + b` follows from those of `a` and `b`. Two different texts share a fingerprint with a chance of about 2^-100.
+//! Comparing and copying strings would dominate a search over thousands of appends. Each text therefore
+//! carries a fingerprint: its length and two polynomial hashes modulo 2^61 - 1 with different bases. The
+//! fingerprint of `a + b` can be computed from those of `a` and `b`. Two different texts collide with a
+//! probability of about 2^-100.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -11,19 +12,19 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// The Mersenne prime below 2^61.
+/// The Mersenne prime 2^61 - 1.
 const MODULUS: u64 = (1 << 61) - 1;
 /// Arbitrary bases of the two hashes.
 const BASES: [u64; 2] = [1_142_618_453_977_610_531, 2_003_417_190_465_871_873];
 
-/// Distance of the beginnings of a text whose fingerprints are kept, in bytes.
+/// Interval in bytes at which prefix fingerprints are cached.
 const STRIDE: usize = 128;
 
-/// What identifies a text.
+/// A composable hash that identifies a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint {
     hashes: [u64; 2],
-    /// The bases to the power of the length: what a text in front is multiplied with.
+    /// The bases raised to the length, by which the hashes of a preceding text are multiplied.
     powers: [u64; 2],
     length: u64,
 }
@@ -31,10 +32,10 @@ pub struct Fingerprint {
 impl Fingerprint {
     const EMPTY: Fingerprint = Fingerprint { hashes: [0; 2], powers: [1; 2], length: 0 };
 
-    /// This text followed by some bytes.
+    /// The fingerprint of this text followed by `bytes`.
     fn extend(self, bytes: &[u8]) -> Self {
         bytes.iter().fold(self, |before, &byte| {
-            // A byte of zero must count too.
+            // Add one, so that zero bytes affect the hash.
             let hash = u64::from(byte) + 1;
             before.append(Fingerprint { hashes: [hash; 2], powers: BASES, length: 1 })
         })
@@ -58,25 +59,27 @@ impl Fingerprint {
     }
 }
 
-/// The sum of two numbers below the modulus.
+/// Modular addition of two reduced numbers.
 fn add(a: u64, b: u64) -> u64 {
     let sum = a + b;
     if sum >= MODULUS { sum - MODULUS } else { sum }
 }
 
-/// The product of two numbers below the modulus. As 2^61 is 1 modulo 2^61 - 1, its upper half is added to its lower.
+/// Modular multiplication of two reduced numbers. Since 2^61 is congruent to 1, the high bits are added to
+/// the low bits.
 fn multiply(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);
     add((product & u128::from(MODULUS)) as u64, (product >> 61) as u64)
 }
 
-/// A value that a client wrote or read. Equality, order (an arbitrary one) and hash are those of the fingerprint.
+/// A value that a client wrote or read. Equality, order (an arbitrary one) and hash are those of the
+/// fingerprint.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub struct Text {
     text: Arc<str>,
     fingerprint: Fingerprint,
-    /// What identifies its beginnings whose lengths are the multiples of [`STRIDE`], from zero.
+    /// Fingerprints of the prefixes whose lengths are multiples of [`STRIDE`], starting at zero.
     beginnings: Arc<[Fingerprint]>,
 }
 
@@ -86,31 +89,31 @@ impl Text {
         &self.text
     }
 
-    /// What identifies it.
+    /// The text's fingerprint.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
 
-    /// What identifies its first `length` bytes, if it has that many.
+    /// The fingerprint of the first `length` bytes, or `None` if the text is shorter.
     pub fn prefix(&self, length: u64) -> Option<Fingerprint> {
         if length == self.fingerprint.length {
             return Some(self.fingerprint);
         }
         let length = usize::try_from(length).ok()?;
-        let beginning = self.beginnings.get(length / STRIDE)?;
-        self.text.as_bytes().get(length / STRIDE * STRIDE..length).map(|rest| beginning.extend(rest))
+        let head = self.beginnings.get(length / STRIDE)?;
+        self.text.as_bytes().get(length / STRIDE * STRIDE..length).map(|rest| head.extend(rest))
     }
 }
 
 impl From<&str> for Text {
     fn from(text: &str) -> Self {
-        let mut beginnings = Vec::with_capacity(text.len() / STRIDE + 1);
+        let mut prefixes = Vec::with_capacity(text.len() / STRIDE + 1);
         let mut fingerprint = Fingerprint::EMPTY;
         for piece in text.as_bytes().chunks(STRIDE) {
-            beginnings.push(fingerprint);
+            prefixes.push(fingerprint);
             fingerprint = fingerprint.extend(piece);
         }
-        Text { text: text.into(), fingerprint, beginnings: beginnings.into() }
+        Text { text: text.into(), fingerprint, beginnings: prefixes.into() }
     }
 }
 
@@ -163,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn appending_is_concatenating() {
+    fn fingerprint_append_matches_concatenation() {
         let texts = ["", "a", "b", "ab", "\0", "\0\0", "x 1 2 y", "été"];
         for a in texts {
             for b in texts {
@@ -176,12 +179,12 @@ mod tests {
     }
 
     #[test]
-    fn beginnings() {
+    fn prefix_fingerprints_match() {
         let text: String = (0..400).map(|number| char::from(b'a' + number as u8 % 26)).collect();
         let whole = Text::from(text.as_str());
         for length in 0..=400 {
-            let beginning = Text::from(&text[..length]);
-            assert_eq!(whole.prefix(length as u64), Some(beginning.fingerprint()), "{length}");
+            let head = Text::from(&text[..length]);
+            assert_eq!(whole.prefix(length as u64), Some(head.fingerprint()), "{length}");
         }
         assert_eq!(whole.prefix(401), None);
         assert_eq!(Text::from("").prefix(0), Some(Text::from("").fingerprint()));

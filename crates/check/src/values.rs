@@ -1,7 +1,8 @@
-//! Who wrote what a read returned.
+//! Maps each read to the write whose value it returned.
 //!
-//! The checks of sessions, causality and freshness know the order of writes only from what clients saw, so every write to a
-//! key must carry a value of its own (Bouajjani et al., POPL 2017, section 3: *differentiated* histories).
+//! The session, causality and freshness checks infer the order of writes only from client observations, so
+//! every write to a key must have a unique value (Bouajjani et al., POPL 2017, section 3: *differentiated*
+//! histories).
 
 use std::fmt;
 
@@ -12,47 +13,49 @@ use crate::map::Map;
 use crate::model::{RegisterInput, RegisterOutput};
 use crate::text::Fingerprint;
 
-/// A history of registers in which every write is of its own value and nothing is deleted.
+/// A register history in which every write has a unique value and nothing is deleted.
 pub type Registers = History<RegisterInput, RegisterOutput>;
 pub(crate) type RegisterOperation = Operation<RegisterInput, RegisterOutput>;
 
-/// Why a history cannot be judged.
+/// The history does not meet a checker's preconditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unfit {
-    /// What is wrong with it.
+pub struct InvalidHistory {
+    /// The violated precondition.
     pub reason: String,
 }
 
-impl fmt::Display for Unfit {
+impl fmt::Display for InvalidHistory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the history cannot be judged: {}", self.reason)
     }
 }
 
-/// What a read returned.
+/// The origin of a read's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// The value of this write.
+    /// The write with this index.
     Write(usize),
-    /// Nothing: the register had not been written.
+    /// The register's initial, empty state.
     Initial,
-    /// A value that nobody wrote, or only an operation that was refused.
+    /// A value that was never written, or only by a refused operation.
     ThinAir,
 }
 
-/// The writes of a history by key and value.
+/// An index of a history's writes by key and value.
 pub(crate) struct Values<'a> {
     pub operations: &'a [RegisterOperation],
-    /// A small number for each key.
+    /// For each operation, a dense id of its key.
     pub keys: Vec<u32>,
     pub key_count: usize,
     writes: Map<(u32, Fingerprint), usize>,
 }
 
 impl<'a> Values<'a> {
+    /// Indexes the writes of `history`.
+    ///
     /// # Errors
-    /// Two writes to a key carry the same value, or something else than reads and writes of values is in the history.
-    pub fn new(history: &'a Registers) -> Result<Self, Unfit> {
+    /// Two writes to a key have the same value, or an operation is neither a read nor a write of a value.
+    pub fn new(history: &'a Registers) -> Result<Self, InvalidHistory> {
         let operations = history.operations();
         let mut numbers: Map<&str, u32> = Map::default();
         let mut keys = Vec::with_capacity(operations.len());
@@ -64,22 +67,24 @@ impl<'a> Values<'a> {
             match &operation.input {
                 RegisterInput::Read => {}
                 RegisterInput::Write(Some(value)) => match writes.entry((key, value.fingerprint())) {
-                    Entry::Vacant(place) => drop(place.insert(index)),
+                    Entry::Vacant(vacant) => drop(vacant.insert(index)),
                     Entry::Occupied(_) => {
                         let (key, value) = (&operation.key, value.as_str());
-                        return Err(Unfit { reason: format!("key {key:?} is given {value:?} twice") });
+                        return Err(InvalidHistory {
+                            reason: format!("key {key:?} is given {value:?} twice"),
+                        });
                     }
                 },
                 other => {
                     let reason = format!("key {:?}: {other:?} is neither a read nor a write", operation.key);
-                    return Err(Unfit { reason });
+                    return Err(InvalidHistory { reason });
                 }
             }
         }
         Ok(Values { operations, keys, key_count: numbers.len(), writes })
     }
 
-    /// Where the answer of a read comes from; `None` where the operation is no read or was not answered.
+    /// Returns the source of a read's value, or `None` if the operation is not a completed read.
     pub fn source(&self, index: usize) -> Option<Source> {
         let operation = &self.operations[index];
         let Outcome::Done { output: RegisterOutput::Value(value), .. } = &operation.outcome else {
@@ -97,7 +102,7 @@ impl<'a> Values<'a> {
     }
 }
 
-/// When an operation ended, as far as it did.
+/// The completion time of an operation, if it is done.
 pub(crate) fn ended_at(operation: &RegisterOperation) -> Option<u64> {
     match operation.outcome {
         Outcome::Done { at, .. } => Some(at.max(operation.invoked_at)),

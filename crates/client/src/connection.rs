@@ -1,4 +1,4 @@
-//! A small RESP client: one connection, one question at a time, everything within a time limit.
+//! A small RESP client: one connection, one request at a time, each with a timeout.
 
 use std::time::Duration;
 
@@ -7,18 +7,18 @@ use consort_resp::{Limits, Value, ValueDecoder, encode_request, redact};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Who one is to a cluster.
+/// Credentials for a cluster.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Login {
-    /// The user; without one: default
+    /// The user to log in as (default: the user named default)
     #[arg(long, global = true, value_name = "NAME")]
     pub user: Option<String>,
-    /// The password, if the cluster has one
+    /// The password, if the cluster requires one
     #[arg(long, global = true, env = "CONSORT_PASSWORD", hide_env_values = true, value_name = "PASSWORD")]
     pub password: Option<String>,
 }
 
-/// A connection that speaks RESP3.
+/// A RESP3 connection.
 #[derive(Debug)]
 pub struct Connection {
     stream: TcpStream,
@@ -27,22 +27,22 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects and says HELLO.
+    /// Connects and sends `HELLO`.
     ///
     /// # Errors
-    /// Nobody there, no answer within `limit`, or the password is wrong; the text names the address.
-    pub async fn open(address: &str, login: &Login, limit: Duration) -> Result<Connection, String> {
+    /// The node is unreachable, does not reply within `timeout`, or rejects the credentials.
+    pub async fn open(address: &str, login: &Login, timeout: Duration) -> Result<Connection, String> {
         if address.contains('@') {
             return Err(format!(
                 "{} is no host:port; a login goes in --user and --password",
                 redact::value(address)
             ));
         }
-        let connecting = tokio::time::timeout(limit, TcpStream::connect(address));
+        let connecting = tokio::time::timeout(timeout, TcpStream::connect(address));
         let stream = match connecting.await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => return Err(format!("cannot connect to {address}: {error}")),
-            Err(_) => return Err(format!("cannot connect to {address}: no answer within {limit:?}")),
+            Err(_) => return Err(format!("cannot connect to {address}: no answer within {timeout:?}")),
         };
         let _ = stream.set_nodelay(true);
         let (decoder, buffer) = (ValueDecoder::new(Limits::default()), BytesMut::new());
@@ -53,20 +53,20 @@ impl Connection {
             (None, None) => vec!["HELLO", "3"],
             _ => vec!["HELLO", "3", "AUTH", user.unwrap_or("default"), password.unwrap_or_default()],
         };
-        match connection.ask(&hello, limit).await? {
+        match connection.request(&hello, timeout).await? {
             Value::Error(text) => Err(format!("{address} answers: {text}")),
             _ => Ok(connection),
         }
     }
 
-    /// Sends a command and waits for its reply, which may be an error of the command.
+    /// Sends a command and waits for its reply, which may be an error reply.
     ///
     /// # Errors
-    /// The connection broke or the reply did not come in time; the connection is of no use any more.
-    pub async fn ask(&mut self, command: &[&str], limit: Duration) -> Result<Value, String> {
-        match tokio::time::timeout(limit, self.exchange(command)).await {
+    /// The connection failed or the reply timed out. The connection must not be used afterwards.
+    pub async fn request(&mut self, command: &[&str], timeout: Duration) -> Result<Value, String> {
+        match tokio::time::timeout(timeout, self.exchange(command)).await {
             Ok(result) => result,
-            Err(_) => Err(format!("no answer to {} within {limit:?}", command[0])),
+            Err(_) => Err(format!("no answer to {} within {timeout:?}", command[0])),
         }
     }
 

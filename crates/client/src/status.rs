@@ -1,4 +1,4 @@
-//! What a node says of itself in `CONSORT STATUS`.
+//! The parsed reply to `CONSORT STATUS`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,89 +11,82 @@ use crate::connection::Connection;
 /// A node's view of the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Status {
-    /// The program's version.
+    /// The version of the binary.
     pub version: String,
     /// The cluster's name.
     pub cluster: String,
     /// The node's name.
     pub node: String,
-    /// Its id, 16 hexadecimal digits.
+    /// The node id, as 16 hexadecimal digits.
     pub id: String,
-    /// Its process.
     pub pid: u64,
-    /// How long it has been up.
     pub uptime_ms: u64,
-    /// The nodes that it knows.
+    /// The members that this node has a record of.
     pub nodes: Vec<Node>,
-    /// The partitions, by number.
+    /// Indexed by partition number.
     pub partitions: Vec<Partition>,
-    /// Keyspaces with groups of their own: what the node says of those that it leads.
+    /// Keyspaces with their own groups, covering only the groups that this node leads.
     pub keyspaces: Vec<Keyspace>,
-    /// The groups of those keyspaces of which the node holds a replica.
+    /// The keyspace groups that have a replica on this node.
     pub groups: Vec<Group>,
-    /// The partitions and groups with an incomplete or moving copy; `None` until the node can tell.
+    /// Partitions and groups with an incomplete or moving replica. `None` until the node has loaded the
+    /// catalogue.
     pub moves: Option<Vec<Move>>,
-    /// Its counters.
     pub counters: BTreeMap<String, u64>,
 }
 
-/// A keyspace with groups of its own, as far as a node leads them.
+/// Statistics of a keyspace, over the groups that one node leads.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Keyspace {
-    /// What its keys begin with.
+    /// The key prefix.
     pub prefix: String,
-    /// When writes are acknowledged.
+    /// The acknowledgement level.
     pub ack: String,
-    /// How many groups the node leads.
     pub groups_led: u64,
-    /// The fewest members in sync.
+    /// The size of the smallest in-sync set.
     pub in_sync_at_least: u64,
-    /// Writes that not all members in sync hold.
+    /// The number of writes that some in-sync member lacks.
     pub lag_records: u64,
-    /// Their bytes.
+    /// The size of those writes.
     pub lag_bytes: u64,
-    /// The age of the oldest.
+    /// The age of the oldest such write.
     pub lag_ms: u64,
-    /// What a failover now may lose at the worst.
+    /// The most writes that a failover could lose now.
     pub worst_loss_records: u64,
-    /// The zones that hold the last acknowledged write of each group.
+    /// The zones that hold the last acknowledged write of every group.
     pub zones: Vec<String>,
 }
 
 /// An entry of `NODE MOVES`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Move {
-    /// The partition or keyspace, in words.
+    /// A description of the partition or keyspace.
     pub of: String,
-    /// The names of the nodes whose copy is incomplete; none while an old copy is handed over.
+    /// The names of the nodes whose replica is incomplete. Empty while an old replica is being handed over.
     pub incomplete: Vec<String>,
 }
 
-/// A node as another sees it.
+/// A node as seen by the reporting node.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Node {
-    /// Its name.
     pub name: String,
-    /// Its id.
     pub id: String,
-    /// Where it takes clients.
+    /// The client address.
     pub client: String,
-    /// Where it takes peers.
+    /// The peer address.
     pub peer: String,
-    /// Is there a connection to it?
+    /// Whether the reporting node has a connection to it.
     pub alive: bool,
 }
 
-/// A partition as a node sees it.
+/// A partition as seen by the reporting node.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Partition {
-    /// Its number.
     pub partition: u64,
-    /// Its first slot.
     pub first_slot: u64,
-    /// Its last slot, included.
+    /// Inclusive.
     pub last_slot: u64,
-    /// The leader's id, as far as the node knows.
+    /// The leader's id, if known.
     pub leader: Option<String>,
     /// The voters' ids.
     pub voters: Vec<String>,
@@ -101,12 +94,12 @@ pub struct Partition {
     pub replica: Option<Replica>,
 }
 
-/// A group of a keyspace of its own, as a node that holds a replica of it sees it.
+/// A keyspace group, as seen by a node that holds one of its replicas.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Group {
-    /// Its number, eight hexadecimal digits.
+    /// The group id, as eight hexadecimal digits.
     pub group: String,
-    /// The primary's id, as far as the node knows.
+    /// The primary's id, if known.
     pub leader: Option<String>,
     /// The members' ids.
     pub voters: Vec<String>,
@@ -114,58 +107,52 @@ pub struct Group {
     pub replica: Replica,
 }
 
-/// A replica.
+/// The state of one replica.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Replica {
-    /// The part that it plays.
     pub role: String,
-    /// Its term.
     pub term: u64,
-    /// Voters of the membership that is being left.
+    /// The voters of the outgoing configuration during joint membership.
     pub outgoing: Vec<String>,
-    /// Members without a vote.
     pub learners: Vec<String>,
-    /// Committed up to.
+    /// The commit index.
     pub commit: u64,
-    /// Applied up to.
+    /// The applied index.
     pub applied: u64,
-    /// Keys held.
     pub keys: u64,
-    /// Bytes held.
     pub bytes: u64,
     /// The digest of the state at `applied`.
     pub digest: String,
-    /// Differences that it found.
+    /// The number of digest mismatches that this replica has detected.
     pub digest_mismatches: u64,
 }
 
-/// Asks a node `CONSORT` and this, and reads the answer.
+/// Sends `CONSORT` with the subcommand `subcommand` and parses the reply.
 ///
 /// # Errors
-/// No answer, or one that is not understood.
-pub async fn asked<T>(
+/// The request failed, or the reply is an error or malformed.
+pub async fn query<T>(
     connection: &mut Connection,
-    what: &str,
-    limit: Duration,
+    subcommand: &str,
+    timeout: Duration,
     parse: impl Fn(&Value) -> Option<T>,
 ) -> Result<T, String> {
-    let reply = connection.ask(&["CONSORT", what], limit).await?;
+    let reply = connection.request(&["CONSORT", subcommand], timeout).await?;
     if let Value::Error(text) = &reply {
-        return Err(format!("CONSORT {what} is answered with: {text}"));
+        return Err(format!("CONSORT {subcommand} is answered with: {text}"));
     }
-    parse(&reply).ok_or_else(|| format!("the answer to CONSORT {what} is not understood"))
+    parse(&reply).ok_or_else(|| format!("the answer to CONSORT {subcommand} is not understood"))
 }
 
 impl Status {
-    /// Asks a node.
+    /// Fetches a node's status.
     ///
     /// # Errors
-    /// No answer, or one that is not understood.
-    pub async fn ask(connection: &mut Connection, limit: Duration) -> Result<Status, String> {
-        asked(connection, "STATUS", limit, Status::parse).await
+    /// The request failed, or the reply is an error or malformed.
+    pub async fn fetch(connection: &mut Connection, timeout: Duration) -> Result<Status, String> {
+        query(connection, "STATUS", timeout, Status::parse).await
     }
 
-    /// Reads the reply.
     pub fn parse(reply: &Value) -> Option<Status> {
         let counters = entries(field(reply, "counters")?)?;
         Some(Status {
@@ -177,7 +164,7 @@ impl Status {
             uptime_ms: number(field(reply, "uptime_ms")?)?,
             nodes: list(field(reply, "nodes")?, Node::parse)?,
             partitions: list(field(reply, "partitions")?, Partition::parse)?,
-            // A node of before has none.
+            // Older releases omit these fields.
             keyspaces: field(reply, "keyspaces")
                 .map_or(Some(Vec::new()), |keyspaces| list(keyspaces, Keyspace::parse))?,
             groups: field(reply, "groups").map_or(Some(Vec::new()), |groups| list(groups, Group::parse))?,
@@ -192,7 +179,7 @@ impl Status {
         })
     }
 
-    /// The pending moves in this node's `NODE MOVES`: a line for each partition or keyspace.
+    /// Describes the pending moves from this node's `NODE MOVES`, one line per partition or keyspace.
     pub fn pending(&self) -> Vec<String> {
         let Some(moves) = &self.moves else {
             return vec![format!("node {} has not read the catalogue yet", self.node)];
@@ -207,18 +194,18 @@ impl Status {
         lines
     }
 
-    /// A counter by name; 0 if the node does not have it.
+    /// Returns 0 if the node does not report the counter.
     pub fn counter(&self, name: &str) -> u64 {
         self.counters.get(name).copied().unwrap_or(0)
     }
 
-    /// The name of a node by its id.
+    /// The name of the node with this id, or the id itself if it is unknown.
     pub fn name_of(&self, id: &str) -> String {
         self.nodes.iter().find(|node| node.id == id).map_or_else(|| id.to_string(), |node| node.name.clone())
     }
 
     /// The numbers of the partitions that this node leads.
-    pub fn led(&self) -> Vec<u64> {
+    pub fn led_partitions(&self) -> Vec<u64> {
         let leads = |partition: &&Partition| {
             partition.replica.as_ref().is_some_and(|replica| replica.role == "leader")
         };
@@ -317,11 +304,11 @@ pub fn entries(value: &Value) -> Option<&[(Value, Value)]> {
 }
 
 pub fn field<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
-    let is_it = |key: &Value| text(key).is_some_and(|key| key == name);
-    entries(value)?.iter().find(|(key, _)| is_it(key)).map(|(_, value)| value)
+    let is_match = |key: &Value| text(key).is_some_and(|key| key == name);
+    entries(value)?.iter().find(|(key, _)| is_match(key)).map(|(_, value)| value)
 }
 
-/// A name of any bytes: as it is if it is UTF-8, else escaped.
+/// Decodes a binary name: unchanged if it is UTF-8, otherwise escaped.
 pub fn name(value: &Value) -> Option<String> {
     match value {
         Value::Bulk(bytes) => text(value).or_else(|| Some(consort_resp::Escaped(bytes).to_string())),

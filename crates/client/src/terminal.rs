@@ -10,7 +10,7 @@ use consort_resp::Printable;
 
 /// Prints one line.
 pub fn line(text: impl Display) {
-    // The reader may be gone, as with `| head`.
+    // The reader may have exited, as with `| head`.
     let _ = writeln!(std::io::stdout(), "{}", Printable(&text.to_string()));
 }
 
@@ -19,12 +19,13 @@ pub fn lines(text: impl Display) {
     text.to_string().lines().for_each(line);
 }
 
-/// Prints a document that has its own escapes and must read back the same, such as TOML.
+/// Prints a document verbatim, for formats such as TOML that have their own escaping and must round-trip.
 pub fn document(text: &str) {
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
 
-/// Prints a warning or a failure. Lines after the first are indented, so that none passes for another message.
+/// Prints a warning or an error. Continuation lines are indented, so that they cannot be mistaken for another
+/// message.
 pub fn error(text: impl Display) {
     let _ = writeln!(std::io::stderr(), "{}", error_text(text));
 }

@@ -1,4 +1,4 @@
-//! `consort check`: judges recorded histories, as `consort verify` and the simulator write them.
+//! `consort check`: checks histories recorded by `consort verify` or the simulator.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use clap::Args;
 use consort_check::Budget;
-use consort_check::format::file::judge;
+use consort_check::format::file::run_checks;
 use consort_check::format::json_lines::truncated_line;
 use consort_resp::Escaped;
 
@@ -14,23 +14,23 @@ use crate::terminal;
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Files of JSON lines; the first line says what is to be checked
+    /// History files in JSON Lines format; the first line selects the checks
     #[arg(required = true)]
     files: Vec<PathBuf>,
-    /// How many operations a search may try for each key
+    /// Maximum number of search steps per key
     #[arg(long, default_value_t = 50_000_000, value_name = "N")]
     steps: u64,
 }
 
-/// `consort check`
+/// Runs `consort check`.
 pub fn run(options: &Options) -> Result<ExitCode, String> {
     let budget = Budget { steps: options.steps, ..Budget::default() };
     let mut all_valid = true;
     for path in &options.files {
         let text = std::fs::read_to_string(path)
             .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        let began = Instant::now();
-        let findings = judge(&text, budget).map_err(|error| format!("{}: {error}", path.display()))?;
+        let started = Instant::now();
+        let findings = run_checks(&text, budget).map_err(|error| format!("{}: {error}", path.display()))?;
         if let Some(line) = truncated_line(&text) {
             terminal::error(format_args!(
                 "{}: warning: line {line} is cut off and was left out",
@@ -44,7 +44,7 @@ pub fn run(options: &Options) -> Result<ExitCode, String> {
             ));
             all_valid &= finding.is_valid();
         }
-        terminal::line(format_args!("{}: took {:.2} s", path.display(), began.elapsed().as_secs_f64()));
+        terminal::line(format_args!("{}: took {:.2} s", path.display(), started.elapsed().as_secs_f64()));
     }
     Ok(if all_valid { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -1,4 +1,4 @@
-//! Signals that would end a node silently, although nobody asked it to stop.
+//! Ignores signals whose default action would silently kill a node, although they are not requests to stop.
 
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
@@ -14,7 +14,7 @@ const IGNORED: [(Signal, &str); 7] = [
     (Signal::XFSZ, "SIGXFSZ"),
 ];
 
-/// From now on these signals are logged and have no other effect.
+/// Installs handlers that only log these signals.
 ///
 /// # Errors
 /// A handler cannot be installed.

@@ -1,9 +1,6 @@
-//! `consort`: the one binary. `dev` runs a cluster on this machine, `server` runs one node, `ctl` asks a cluster about
-//! itself, `verify` proves that a cluster keeps its promises, `check` judges recorded histories, `config` shows what a node
-//! would be told.
-//!
-//! Where to read next: `dev` (child processes and the live table), `ctl`, `ask` (a small RESP client), `status` (what a node
-//! says of itself).
+//! The `consort` binary. `dev` runs a local cluster, `server` runs one node, `ctl` inspects and administers a
+//! cluster, `verify` tests a cluster's guarantees under faults, `check` checks recorded histories, and
+//! `config` prints a node's effective configuration.
 #![allow(clippy::disallowed_methods)]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
@@ -23,7 +20,7 @@ use clap::{Parser, Subcommand};
 
 const PEER_FRAMING: consort_verify::PeerFraming = consort_verify::PeerFraming {
     header_bytes: consort_server::PEER_HEADER_BYTES,
-    dialer: consort_server::dialer,
+    dialer: consort_server::dialer_name,
 };
 
 #[global_allocator]
@@ -39,15 +36,15 @@ struct Arguments {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Run a cluster on this machine, to try and to develop against
+    /// Run a local cluster for evaluation and development
     Dev(dev::Options),
     /// Run one node
     Server(serve::Options),
-    /// Show what a node would be told: file, environment and flags put together
-    Config(serve::Show),
-    /// Ask a running cluster about itself, or give it orders
+    /// Print a node's effective configuration, merged from file, environment and flags
+    Config(serve::ShowOptions),
+    /// Inspect or administer a running cluster
     Ctl(ctl::Options),
-    /// Prove that a cluster keeps its promises: load and faults, and the recorded history checked
+    /// Test a cluster's guarantees: run a workload, inject faults and check the recorded history
     Verify(consort_verify::Options),
     /// Check recorded histories
     Check(check::Options),
@@ -69,7 +66,7 @@ fn main() -> ExitCode {
     })
 }
 
-/// Runs on one thread with I/O, time and signals.
+/// Runs `work` on a single-threaded runtime with I/O, timers and signals enabled.
 fn in_runtime(work: impl Future<Output = Result<ExitCode, String>>) -> Result<ExitCode, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

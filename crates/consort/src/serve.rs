@@ -5,25 +5,25 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use consort_server::Start;
+use consort_server::StartMode;
 use consort_server::config::{Address, Config, Sources, load};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::terminal;
 
-/// Where the configuration comes from.
+/// The sources of the configuration.
 #[derive(Args, Debug)]
-pub struct From {
+pub struct ConfigArgs {
     /// The configuration file (TOML)
     #[arg(long, short, env = "CONSORT_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
-    /// This node's name, one of those under [[nodes]]
+    /// This node's name, as listed under [[nodes]]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// The data folder
     #[arg(long, value_name = "DIR")]
     data: Option<String>,
-    /// Set any field of the configuration, such as timing.heartbeat=50ms; goes over file and environment
+    /// Override a setting, such as timing.heartbeat=50ms; takes precedence over the file and the environment
     #[arg(long = "set", value_name = "FIELD=VALUE", value_parser = pair)]
     set: Vec<(String, String)>,
 }
@@ -31,33 +31,35 @@ pub struct From {
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
-    from: From,
-    /// The first start of a new cluster: an empty data folder may be formatted. A formatted one is used as it is
+    from: ConfigArgs,
+    /// Allow formatting an empty data folder, for the first start of a new cluster. A formatted folder is
+    /// used unchanged
     #[arg(long, conflicts_with = "rebuild")]
     bootstrap: bool,
-    /// Join the cluster of the node that takes its peers at this address. A formatted data folder is used as it is, unless
-    /// --rebuild is given too
+    /// Join the cluster through the node with this peer address. A formatted data folder is used unchanged,
+    /// unless --rebuild is also given
     #[arg(long, value_name = "PEER-ADDRESS", conflicts_with = "bootstrap", value_parser = address)]
     join: Option<Address>,
-    /// Throw away what the data folder holds, come back under a new identity, and fetch everything from the peers
+    /// Discard the contents of the data folder, rejoin under a new identity, and fetch all data from the
+    /// peers
     #[arg(long)]
     rebuild: bool,
-    /// Stop when standard input ends: for a parent process that must not leave nodes behind
+    /// Stop when standard input closes, so that the node cannot outlive its parent process
     #[arg(long, hide = true)]
     stop_with_stdin: bool,
 }
 
 #[derive(Args, Debug)]
-pub struct Show {
+pub struct ShowOptions {
     #[command(flatten)]
-    from: From,
-    /// Say what each field means and what follows from it
+    from: ConfigArgs,
+    /// Explain each setting and its consequences
     #[arg(long)]
     explain: bool,
-    /// Show passwords too
+    /// Include passwords
     #[arg(long)]
     secrets: bool,
-    /// Accepted and needless: printing is what this command does
+    /// No effect: this command always prints
     #[arg(long, hide = true)]
     print: bool,
 }
@@ -74,15 +76,15 @@ fn address(text: &str) -> Result<Address, String> {
         .ok_or_else(|| "accepted: the peer address of a member, such as 10.0.0.1:17000".into())
 }
 
-/// Reads the configuration. Warnings go to standard error.
-fn configuration(from: &From) -> Result<Config, String> {
-    let named = [("name", &from.name), ("data", &from.data)];
+/// Loads the configuration and prints warnings to standard error.
+fn configuration(sources: &ConfigArgs) -> Result<Config, String> {
+    let named = [("name", &sources.name), ("data", &sources.data)];
     let named = named.into_iter().filter_map(|(field, value)| Some((field.to_string(), value.clone()?)));
-    let flags: Vec<(String, String)> = from.set.iter().cloned().chain(named).collect();
+    let flags: Vec<(String, String)> = sources.set.iter().cloned().chain(named).collect();
     let environment: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    let file = match &from.config {
+    let file = match &sources.config {
         Some(path) => {
             let name = path.display().to_string();
             let text =
@@ -100,37 +102,37 @@ fn configuration(from: &From) -> Result<Config, String> {
     Ok(loaded.config)
 }
 
-/// `consort config`
-pub fn show(options: &Show) -> Result<ExitCode, String> {
+/// Runs `consort config`.
+pub fn show(options: &ShowOptions) -> Result<ExitCode, String> {
     terminal::document(&configuration(&options.from)?.to_toml(options.explain, options.secrets));
     Ok(ExitCode::SUCCESS)
 }
 
-/// `consort server`
+/// Runs `consort server`.
 pub async fn run(options: Options) -> Result<ExitCode, String> {
     crate::ignored_signals::install()?;
     let mut config = configuration(&options.from)?;
     terminal::start_log(&config.log)?;
-    consort_server::base::fd_limit::fit(&mut config.limits.max_clients);
+    consort_server::base::fd_limit::cap_max_clients(&mut config.limits.max_clients);
     let start = match (options.bootstrap, options.rebuild, options.join) {
-        (true, ..) => Start::Bootstrap,
-        (_, true, seed) => Start::Rebuild(seed),
-        (.., Some(seed)) => Start::Join(seed),
-        _ => Start::Normal,
+        (true, ..) => StartMode::Bootstrap,
+        (_, true, seed) => StartMode::Rebuild(seed),
+        (.., Some(seed)) => StartMode::Join(seed),
+        _ => StartMode::Normal,
     };
     let stop = stop_signal(options.stop_with_stdin)?;
-    tokio::spawn(give_memory_back());
+    tokio::spawn(release_memory());
     consort_server::run(config, start, stop).await.map_err(|failure| failure.to_string())?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// The allocator gives memory that was freed back to the system only when it is called again, after a while. A node that
-/// has just applied a long log and then idles would keep twice what it needs.
-async fn give_memory_back() {
+/// The allocator returns freed memory to the system only during a later call. Without this task, a node that
+/// applies a long log and then idles would hold twice the memory it needs.
+async fn release_memory() {
     let mut timer = tokio::time::interval(std::time::Duration::from_secs(1));
     loop {
         timer.tick().await;
-        // SAFETY: may be called from any thread at any time.
+        // SAFETY: `mi_collect` may be called from any thread at any time.
         #[allow(unsafe_code)]
         unsafe {
             libmimalloc_sys::mi_collect(false);
@@ -138,14 +140,14 @@ async fn give_memory_back() {
     }
 }
 
-/// Completes at the first SIGINT, SIGTERM or SIGQUIT, or when standard input ends; a second signal ends the
-/// process at once.
+/// Completes at the first SIGINT, SIGTERM or SIGQUIT or, with `with_stdin`, when standard input closes. A
+/// second signal exits the process immediately.
 fn stop_signal(with_stdin: bool) -> Result<impl Future<Output = ()>, String> {
     let failed = |error: std::io::Error| format!("cannot listen for signals: {error}");
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let mut quit = signal(SignalKind::quit()).map_err(failed)?;
-    let mut input = with_stdin.then(end_of_input);
+    let mut input = with_stdin.then(stdin_closed);
     Ok(async move {
         let why = tokio::select! {
             _ = interrupt.recv() => "SIGINT",
@@ -171,8 +173,8 @@ fn stop_signal(with_stdin: bool) -> Result<impl Future<Output = ()>, String> {
     })
 }
 
-/// Completes when standard input ends. A thread waits for it: it may be anything, a terminal or a pipe.
-fn end_of_input() -> tokio::sync::oneshot::Receiver<()> {
+/// Completes when standard input closes. Uses a blocking thread, because stdin can be any kind of file.
+fn stdin_closed() -> tokio::sync::oneshot::Receiver<()> {
     let (ended, input) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
         let mut buffer = [0; 64];
@@ -187,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pairs_of_field_and_value() {
+    fn parses_field_value_pairs() {
         assert_eq!(pair("a.b=c=d"), Ok(("a.b".into(), "c=d".into())));
         assert!(pair("a").is_err());
     }

@@ -1,7 +1,8 @@
-//! Output to the terminal and the log. The crate denies `println!` and its relatives in favour of this.
+//! Output to the terminal and the log. The crate denies `println!` and similar macros in favour of this
+//! module.
 //!
-//! Text from a cluster, a file or an argument may hold any character. Everything written here is escaped, so
-//! that it can neither forge a line nor steer the terminal.
+//! Text from a cluster, a file or an argument may contain any character. Everything written here is escaped,
+//! so that it can neither forge a line nor inject terminal control sequences.
 
 use std::fmt::{self, Display};
 use std::io::IsTerminal;
@@ -14,19 +15,20 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
-/// Prints a warning or a failure without blocking: a node must not stall on a standard error that nobody reads.
+/// Prints a warning or a failure without blocking: a node must not stall on a standard error that nobody
+/// reads.
 pub fn error(text: impl Display) {
     Stderr::line(&consort_client::terminal::error_text(text));
 }
 
-/// Removes possible secrets from an error about the command line.
+/// Redacts possible secrets in a command-line error.
 pub fn redact_arguments(mut error: clap::Error) -> clap::Error {
     let has_secret = std::env::args_os().any(|argument| redact::mentions_secret(&argument.to_string_lossy()));
     let is_stray = error.kind() == clap::error::ErrorKind::UnknownArgument;
     for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
         let Some(ContextValue::String(text)) = error.get(kind) else { continue };
         let shown = match kind {
-            // The name of one of our own flags.
+            // The name of a known flag is not secret.
             ContextKind::InvalidArg if !is_stray => continue,
             ContextKind::InvalidArg if text.starts_with("--") => redact::name(text).to_owned(),
             ContextKind::InvalidValue => redact::value(text),
@@ -45,7 +47,7 @@ pub fn redact_arguments(mut error: clap::Error) -> clap::Error {
 /// Sends the log to standard error, one line per event.
 ///
 /// # Errors
-/// `directives` is not a filter.
+/// `directives` is not a valid filter.
 pub fn start_log(directives: &str) -> Result<(), String> {
     let filter = EnvFilter::try_new(with_crate_names(directives))
         .map_err(|error| format!("log is \"{}\": {error}", redact::value(directives)))?;
@@ -91,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_one_line_whatever_it_holds() {
+    fn event_is_always_one_line() {
         let (reader, writer) = std::io::pipe().unwrap();
         let log = tracing_subscriber::fmt().with_writer(Arc::new(writer)).with_ansi(false);
         let name = "a\nERROR forged\r\x1b[2J";

@@ -3,20 +3,20 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// What an entry is for.
+/// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// The first of a leader's term: commits what went before.
+    /// The first entry of a leader's term, which commits all earlier entries.
     Noop = 0,
-    /// A mutation, opaque here.
+    /// A mutation, opaque to Raft.
     Normal = 1,
-    /// A [`Membership`], encoded.
+    /// An encoded [`Membership`].
     Membership = 2,
 }
 
 impl EntryKind {
-    /// The kind that a byte stands for.
+    /// Decodes a kind; `None` if the byte is invalid.
     pub fn from_byte(byte: u8) -> Option<EntryKind> {
         match byte {
             0 => Some(EntryKind::Noop),
@@ -30,24 +30,24 @@ impl EntryKind {
 /// A log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its place in the log, from 1.
+    /// The position in the log, starting at 1.
     pub index: u64,
-    /// The term of the leader that made it.
+    /// The term of the leader that created the entry.
     pub term: u64,
-    /// What it is for.
+    /// How the payload is interpreted.
     pub kind: EntryKind,
-    /// Its content.
+    /// The content.
     pub payload: Bytes,
 }
 
 impl Entry {
-    /// What an entry counts for in limits, in bytes: its payload and a little for the rest, so that empty ones count.
+    /// The size counted against limits: the payload plus a fixed overhead, so that empty entries count too.
     pub fn size(&self) -> usize {
         self.payload.len() + 24
     }
 }
 
-/// Names what one [`Effects::persist`] gave out. Handed back through [`Raft::persisted`](super::Raft::persisted) once
-/// that is durable; the latest token stands for all before it.
+/// Identifies one [`Effects::persist`] batch. Pass it to [`Raft::persisted`](super::Raft::persisted) once the
+/// batch is durable. A token also covers all earlier batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PersistToken(pub u64);

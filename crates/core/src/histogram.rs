@@ -1,24 +1,25 @@
-//! How long things took: counts by length, two lengths to an octave, so that what is said of them is at most 41 % too much.
+//! Latency histograms with two buckets per power of two, so that a reported duration is at most 50 % too
+//! high.
 
 use std::time::Duration;
 
-/// How many lengths are told apart: up to 2^32 microseconds.
+/// Enough buckets for 2^32 microseconds.
 pub const BUCKETS: usize = 64;
 
-/// Which of them a time belongs to.
+/// Returns the bucket of a duration.
 pub fn bucket_of(time: Duration) -> usize {
     let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     if micros < 2 {
         return micros as usize;
     }
     let octave = micros.ilog2() as usize;
-    // The bit behind the highest says in which half of the octave it is.
+    // The second-highest bit selects the half of the octave.
     let half = (micros >> (octave - 1)) as usize & 1;
     (2 * octave + half).min(BUCKETS - 1)
 }
 
-/// The longest time, in microseconds, that belongs to one of them.
-pub fn edge_of(bucket: usize) -> u64 {
+/// Returns a bucket's inclusive upper bound in microseconds.
+pub fn upper_bound(bucket: usize) -> u64 {
     match bucket {
         0 | 1 => bucket as u64,
         _ => {
@@ -28,7 +29,7 @@ pub fn edge_of(bucket: usize) -> u64 {
     }
 }
 
-/// The counts.
+/// A histogram of durations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram {
     counts: Box<[u64; BUCKETS]>,
@@ -42,81 +43,79 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Those that were counted elsewhere; nothing is known of the longest but where it belongs.
-    pub fn of_counts(counts: [u64; BUCKETS]) -> Histogram {
+    /// Builds a histogram from bucket counts. The maximum is estimated from the last non-empty bucket.
+    pub fn from_counts(counts: [u64; BUCKETS]) -> Histogram {
         let last = counts.iter().rposition(|count| *count > 0);
-        let longest = last.map_or(Duration::ZERO, |bucket| Duration::from_micros(edge_of(bucket)));
+        let longest = last.map_or(Duration::ZERO, |bucket| Duration::from_micros(upper_bound(bucket)));
         Histogram { counts: Box::new(counts), longest }
     }
 
-    /// Counts one.
     pub fn add(&mut self, time: Duration) {
         self.counts[bucket_of(time)] += 1;
         self.longest = self.longest.max(time);
     }
 
-    /// Counts what another one has counted, too.
+    /// Adds another histogram's samples.
     pub fn merge(&mut self, other: &Histogram) {
         self.counts.iter_mut().zip(&*other.counts).for_each(|(count, more)| *count += more);
         self.longest = self.longest.max(other.longest);
     }
 
-    /// How many there are.
+    /// Returns the number of samples.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// The longest.
     pub fn longest(&self) -> Duration {
         self.longest
     }
 
-    /// That share of all (0.99: 99 of 100) took at most so long; nothing took any time if there is none.
+    /// Returns an upper bound on the quantile `share` (such as 0.99), or zero if the histogram is empty.
     pub fn quantile(&self, share: f64) -> Duration {
         let wanted = (self.count() as f64 * share).ceil().max(1.0) as u64;
         let mut seen = 0;
         for (bucket, count) in self.counts.iter().enumerate() {
             seen += count;
             if seen >= wanted {
-                return Duration::from_micros(edge_of(bucket)).min(self.longest);
+                return Duration::from_micros(upper_bound(bucket)).min(self.longest);
             }
         }
         self.longest
     }
 }
 
-/// The counts of the last while: of what was counted within one to two windows before the last one that was counted.
+/// A histogram of recent samples: those within one to two windows of the latest sample.
 #[derive(Clone, Debug, Default)]
-pub struct Recent {
-    present: Histogram,
-    former: Histogram,
-    /// When the present window began, in microseconds of whatever clock.
-    began: u64,
+pub struct RecentHistogram {
+    current: Histogram,
+    previous: Histogram,
+    /// The start of the current window, in microseconds on the caller's clock.
+    window_start: u64,
 }
 
-/// How long a window is, in microseconds.
-const WINDOW: u64 = 60_000_000;
+const WINDOW_MICROS: u64 = 60_000_000;
 
-impl Recent {
-    /// Counts one, at that moment.
+impl RecentHistogram {
+    /// Adds a sample taken at `now`, in microseconds.
     pub fn add(&mut self, time: Duration, now: u64) {
-        self.turn(now);
-        self.present.add(time);
+        self.rotate(now);
+        self.current.add(time);
     }
 
-    /// What there is, unless there is nothing.
-    pub fn shown(&self) -> Option<Histogram> {
-        let mut shown = self.present.clone();
-        shown.merge(&self.former);
-        (shown.count() > 0).then_some(shown)
+    /// Returns the recent samples, or `None` if there are none.
+    pub fn snapshot(&self) -> Option<Histogram> {
+        let mut snapshot = self.current.clone();
+        snapshot.merge(&self.previous);
+        (snapshot.count() > 0).then_some(snapshot)
     }
 
-    fn turn(&mut self, now: u64) {
-        let windows = now.saturating_sub(self.began) / WINDOW;
+    fn rotate(&mut self, now: u64) {
+        let windows = now.saturating_sub(self.window_start) / WINDOW_MICROS;
         if windows > 0 {
-            self.former = if windows == 1 { std::mem::take(&mut self.present) } else { Histogram::default() };
-            self.present = Histogram::default();
-            self.began = now - now % WINDOW;
+            self.previous =
+                if windows == 1 { std::mem::take(&mut self.current) } else { Histogram::default() };
+            self.current = Histogram::default();
+            self.window_start = now - now % WINDOW_MICROS;
         }
     }
 }
@@ -126,13 +125,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_time_belongs_between_two_edges() {
+    fn every_duration_lies_within_its_bucket() {
         for micros in (0..5000).chain((13..60).map(|bit| (1 << bit) + 7)) {
             let bucket = bucket_of(Duration::from_micros(micros));
-            assert!(micros <= edge_of(bucket) || bucket == BUCKETS - 1, "{micros} in {bucket}");
-            assert!(bucket == 0 || micros > edge_of(bucket - 1), "{micros} in {bucket}");
+            assert!(micros <= upper_bound(bucket) || bucket == BUCKETS - 1, "{micros} in {bucket}");
+            assert!(bucket == 0 || micros > upper_bound(bucket - 1), "{micros} in {bucket}");
         }
-        let edges: Vec<u64> = (0..BUCKETS).map(edge_of).collect();
+        let edges: Vec<u64> = (0..BUCKETS).map(upper_bound).collect();
         assert!(
             edges.is_sorted() && edges.windows(2).skip(2).all(|pair| pair[1] < 2 * pair[0] + 1),
             "{edges:?}"
@@ -140,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_a_little_too_much_at_the_most() {
+    fn quantiles_overestimate_only_slightly() {
         let mut histogram = Histogram::default();
         assert_eq!((histogram.count(), histogram.quantile(0.5)), (0, Duration::ZERO));
         (1..=1000).for_each(|millis| histogram.add(Duration::from_millis(millis)));
@@ -157,16 +156,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_long_ago_is_forgotten() {
-        let mut recent = Recent::default();
-        assert_eq!(recent.shown(), None);
+    fn old_samples_are_dropped() {
+        let mut recent = RecentHistogram::default();
+        assert_eq!(recent.snapshot(), None);
         let mut counted = |seconds: u64, now: u64| {
             recent.add(Duration::from_secs(seconds), now);
-            recent.shown().map(|shown| (shown.count(), shown.longest().as_secs()))
+            recent.snapshot().map(|snapshot| (snapshot.count(), snapshot.longest().as_secs()))
         };
         assert_eq!(counted(9, 5), Some((1, 9)));
-        assert_eq!(counted(2, WINDOW + 5), Some((2, 9)));
-        assert_eq!(counted(3, 2 * WINDOW + 6), Some((2, 3)));
-        assert_eq!(counted(1, 4 * WINDOW + 6), Some((1, 1)));
+        assert_eq!(counted(2, WINDOW_MICROS + 5), Some((2, 9)));
+        assert_eq!(counted(3, 2 * WINDOW_MICROS + 6), Some((2, 3)));
+        assert_eq!(counted(1, 4 * WINDOW_MICROS + 6), Some((1, 1)));
     }
 }

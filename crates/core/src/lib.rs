@@ -4,6 +4,7 @@ mod entry;
 pub mod histogram;
 mod ids;
 mod packed;
+mod planted;
 mod random;
 mod record;
 mod recovered;

@@ -1,7 +1,9 @@
-//! A log as it is found at a start: a million entries, of which nearly all are applied at once and never looked at again.
+//! A compact form of the log recovered at startup: perhaps a million entries, nearly all applied at once and
+//! never read again.
 //!
-//! An [`Entry`] takes more than half as much memory again as a short write, and a count of references to be kept. So entries of one term and kind stand
-//! together in a [`Run`], where each costs two bytes, and become [`Entry`]s only if they are to stay in memory.
+//! An [`Entry`] adds more than half to the memory of a short write and needs a reference count. So entries of
+//! the same term and kind are packed into a [`Run`], at two bytes of overhead each, and become [`Entry`]s
+//! only if they stay in memory.
 
 use std::ops::Range;
 
@@ -11,73 +13,72 @@ use crate::entry::{Entry, EntryKind};
 
 /// The payloads of consecutive entries.
 #[derive(Clone, Debug)]
-pub struct Payloads(Form);
+pub struct Payloads(Repr);
 
 #[derive(Clone, Debug)]
-enum Form {
+enum Repr {
     One(Bytes),
-    /// So many, each behind its length.
-    Several(u64, Bytes),
+    /// The count, and the length-prefixed payloads.
+    Many(u64, Bytes),
 }
 
-/// Makes [`Payloads`] of short ones, in memory that it is given.
+/// Packs short payloads into [`Payloads`], using a preallocated buffer.
 #[derive(Debug, Default)]
 pub struct Packer {
-    room: BytesMut,
+    buffer: BytesMut,
     count: u64,
 }
 
 impl Packer {
-    /// One that fills so many bytes.
     pub fn with_capacity(bytes: usize) -> Packer {
-        Packer { room: BytesMut::with_capacity(bytes), count: 0 }
+        Packer { buffer: BytesMut::with_capacity(bytes), count: 0 }
     }
 
-    /// Adds a payload, if there is room for it and it is shorter than 64 KiB.
+    /// Adds a payload if it fits and is shorter than 64 KiB.
     pub fn try_push(&mut self, payload: &[u8]) -> bool {
-        let fits = self.room.capacity() - self.room.len() >= size_of::<u16>() + payload.len();
+        let fits = self.buffer.capacity() - self.buffer.len() >= size_of::<u16>() + payload.len();
         let (true, Ok(length)) = (fits, u16::try_from(payload.len())) else { return false };
-        self.room.put_u16_le(length);
-        self.room.extend_from_slice(payload);
+        self.buffer.put_u16_le(length);
+        self.buffer.extend_from_slice(payload);
         self.count += 1;
         true
     }
 
-    /// How many were added since the last [`Packer::take`].
+    /// The number of payloads added since the last [`Packer::take`].
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// Those, if there are any. The rest of the room is for the next.
+    /// Takes the payloads added so far, if any. The rest of the buffer remains usable.
     pub fn take(&mut self) -> Option<Payloads> {
         let count = std::mem::take(&mut self.count);
-        (count > 0).then(|| Payloads(Form::Several(count, self.room.split().freeze())))
+        (count > 0).then(|| Payloads(Repr::Many(count, self.buffer.split().freeze())))
     }
 }
 
 impl From<Bytes> for Payloads {
     fn from(payload: Bytes) -> Payloads {
-        Payloads(Form::One(payload))
+        Payloads(Repr::One(payload))
     }
 }
 
 impl Payloads {
-    /// How many they are: one at least.
+    /// The number of payloads, at least one.
     pub fn count(&self) -> u64 {
         match self.0 {
-            Form::One(_) => 1,
-            Form::Several(count, _) => count,
+            Repr::One(_) => 1,
+            Repr::Many(count, _) => count,
         }
     }
 
     fn bytes(&self) -> &Bytes {
-        let (Form::One(bytes) | Form::Several(_, bytes)) = &self.0;
+        let (Repr::One(bytes) | Repr::Many(_, bytes)) = &self.0;
         bytes
     }
 
-    /// Each in turn.
+    /// Iterates over the payloads.
     pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
-        let (is_one, mut rest) = (matches!(self.0, Form::One(_)), &self.bytes()[..]);
+        let (is_one, mut rest) = (matches!(self.0, Repr::One(_)), &self.bytes()[..]);
         (0..self.count()).map(move |_| {
             let length = if is_one { rest.len() } else { usize::from(rest.get_u16_le()) };
             let payload;
@@ -86,21 +87,21 @@ impl Payloads {
         })
     }
 
-    /// The same, each keeping the memory of all alive.
+    /// Iterates over the payloads as `Bytes`, each of which keeps the whole buffer alive.
     pub fn shared(&self) -> impl Iterator<Item = Bytes> {
         self.slices().map(|payload| self.bytes().slice_ref(payload))
     }
 
-    /// Keeps the first `kept` and returns the others.
+    /// Keeps the first `kept` payloads and returns the rest.
     ///
     /// # Panics
-    /// Either would be none.
+    /// If either part would be empty.
     pub fn split_off(&mut self, kept: u64) -> Payloads {
         assert!(0 < kept && kept < self.count(), "{kept} of {}", self.count());
         let length: usize =
             self.slices().take(kept as usize).map(|payload| size_of::<u16>() + payload.len()).sum();
-        let others = Form::Several(self.count() - kept, self.bytes().slice(length..));
-        self.0 = Form::Several(kept, self.bytes().slice(..length));
+        let others = Repr::Many(self.count() - kept, self.bytes().slice(length..));
+        self.0 = Repr::Many(kept, self.bytes().slice(..length));
         Payloads(others)
     }
 }
@@ -108,28 +109,28 @@ impl Payloads {
 /// Consecutive entries of one term and kind.
 #[derive(Clone, Debug)]
 pub struct Run {
-    /// The index of the first.
+    /// The index of the first entry.
     pub first: u64,
-    /// Of the leader that made them.
+    /// The term of all entries.
     pub term: u64,
-    /// What they are for.
+    /// The kind of all entries.
     pub kind: EntryKind,
-    /// Their contents.
+    /// The payloads, in index order.
     pub payloads: Payloads,
 }
 
 impl Run {
-    /// The index of the last.
+    /// The index of the last entry.
     pub fn last(&self) -> u64 {
         self.first + self.payloads.count() - 1
     }
 
-    /// About what they take in memory.
+    /// The approximate size in memory.
     pub fn bytes(&self) -> usize {
         self.payloads.bytes().len()
     }
 
-    /// Each in turn.
+    /// Iterates over the entries.
     pub fn entries(&self) -> impl Iterator<Item = Entry> {
         let (term, kind) = (self.term, self.kind);
         self.payloads.shared().zip(self.first..).map(move |(payload, index)| Entry {
@@ -141,39 +142,37 @@ impl Run {
     }
 }
 
-/// Consecutive entries.
+/// Consecutive entries, stored as runs.
 #[derive(Clone, Debug, Default)]
 pub struct Packed {
     runs: Vec<Run>,
 }
 
 impl Packed {
-    /// Of runs that follow one another.
+    /// The runs must be consecutive.
     pub fn new(runs: Vec<Run>) -> Packed {
         Packed { runs }
     }
 
-    /// In their order.
+    /// The runs, in index order.
     pub fn runs(&self) -> &[Run] {
         &self.runs
     }
 
-    /// How many entries there are.
+    /// The number of entries.
     pub fn count(&self) -> u64 {
         self.runs.iter().map(|run| run.payloads.count()).sum()
     }
 
-    /// Are there none?
     pub fn is_empty(&self) -> bool {
         self.runs.is_empty()
     }
 
-    /// Each entry in turn.
     pub fn iter(&self) -> impl Iterator<Item = Entry> {
         self.runs.iter().flat_map(Run::entries)
     }
 
-    /// The same, letting go of each run once it is given out.
+    /// Iterates over the entries, freeing each run once it is consumed.
     pub fn into_entries(self) -> impl Iterator<Item = Entry> {
         self.runs.into_iter().flat_map(|run| run.entries().collect::<Vec<_>>())
     }
@@ -183,7 +182,7 @@ impl Packed {
         self.runs.last().map(Run::last)
     }
 
-    /// The payloads of those with these indexes, each with its run.
+    /// The payloads at `indexes`, each with its run.
     pub fn slices(&self, indexes: Range<u64>) -> impl Iterator<Item = (&Run, &[u8])> {
         let runs = &self.runs[self.runs.partition_point(|run| run.last() < indexes.start)..];
         let before = runs.first().map_or(0, |run| indexes.start.saturating_sub(run.first));
@@ -191,7 +190,7 @@ impl Packed {
         all.skip(before as usize).take(indexes.count())
     }
 
-    /// The term of the entry at `index`, if that is among them.
+    /// The term of the entry at `index`, if present.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         let run = self.runs.get(self.runs.partition_point(|run| run.last() < index))?;
         (run.first <= index).then_some(run.term)
@@ -227,7 +226,7 @@ impl FromIterator<Entry> for Packed {
 mod tests {
     use super::*;
 
-    /// Entries 5 to 13: four packed, one by itself, four packed in the rest of the same room.
+    /// Entries 5 to 13: four packed, one unpacked, and four packed into the rest of the same buffer.
     fn packed() -> (Packed, Vec<Entry>) {
         let entry = |index: u64| {
             let payload = Bytes::from(vec![index as u8; index as usize % 3]);
@@ -235,21 +234,21 @@ mod tests {
         };
         let entries: Vec<Entry> = (5..=13).map(entry).collect();
         let mut packer = Packer::with_capacity(64);
-        let runs = [&entries[..4], &entries[4..5], &entries[5..]].map(|some| {
-            let payloads = match some {
+        let runs = [&entries[..4], &entries[4..5], &entries[5..]].map(|group| {
+            let payloads = match group {
                 [one] => one.payload.clone().into(),
                 _ => {
-                    some.iter().for_each(|entry| assert!(packer.try_push(&entry.payload)));
+                    group.iter().for_each(|entry| assert!(packer.try_push(&entry.payload)));
                     packer.take().expect("there are some")
                 }
             };
-            Run { first: some[0].index, term: some[0].term, kind: EntryKind::Normal, payloads }
+            Run { first: group[0].index, term: group[0].term, kind: EntryKind::Normal, payloads }
         });
         (Packed::new(runs.into()), entries)
     }
 
     #[test]
-    fn wherever_they_are_cut_the_rest_is_as_it_was() {
+    fn trim_at_any_index_preserves_the_rest() {
         for index in 0..16 {
             let (mut packed, mut entries) = packed();
             let term = entries.iter().find(|entry| entry.index == index).map(|entry| entry.term);
@@ -265,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packer_takes_what_fits_and_whose_length_it_can_write() {
+    fn packer_rejects_oversized_payloads() {
         let mut packer = Packer::with_capacity(10);
         assert!(packer.take().is_none());
         assert!(!packer.try_push(&[0; 9]) && packer.try_push(&[0; 8]) && !packer.try_push(&[]));

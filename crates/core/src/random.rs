@@ -1,18 +1,18 @@
-//! Chance from a seed: a splitmix64 generator (Steele, Lea, Flood 2014). Good enough to spread timeouts; not for secrets.
+//! A seeded splitmix64 generator (Steele, Lea, Flood 2014). Good enough for jitter; not cryptographically
+//! secure.
 
 use std::time::Duration;
 
-/// A generator whose every draw follows from its seed.
+/// A deterministic random number generator.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// A generator from a seed.
     pub fn new(seed: u64) -> Random {
         Random(seed)
     }
 
-    /// Any number.
+    /// The next random number.
     pub fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -21,7 +21,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, which must not be 0. Not exactly even for huge bounds, which does not matter here.
+    /// A number below `bound`, which must not be 0. The modulo bias for huge bounds does not matter here.
     pub fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { self.draw() % bound }
     }
@@ -31,7 +31,7 @@ impl Random {
         self.below(n) == 0
     }
 
-    /// A duration in `[0, bound)`; zero if `bound` is.
+    /// A duration in `[0, bound)`, or zero if `bound` is zero.
     pub fn duration_below(&mut self, bound: Duration) -> Duration {
         Duration::from_nanos(self.below((bound.as_nanos() as u64).max(1)))
     }

@@ -7,94 +7,94 @@ use bytes::Bytes;
 use crate::entry::Entry;
 use crate::ids::PartitionId;
 
-/// A key that a transaction depends on: `EXEC` goes ahead only if its fingerprint is still this one.
+/// A watched key: `EXEC` proceeds only if its fingerprint is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watch {
     /// The key.
     pub key: Bytes,
-    /// Hash of its type, value and expiry as [`fingerprint`] gave it; 0 if absent.
+    /// The hash of its type, value and expiry from [`fingerprint`]; 0 if absent.
     pub fingerprint: u128,
 }
 
-/// A batch that is [`Urgency::Relaxed`] becomes durable after this time at the latest.
+/// The maximum time until an [`Urgency::Relaxed`] batch becomes durable.
 pub const RELAXED_SYNC: Duration = Duration::from_secs(1);
 
-/// How soon records are to be durable. What claims that they are is held back until then, however long it takes: this is about speed alone.
+/// How soon records should be durable. This affects only latency: outputs that depend on durability are held
+/// back however long it takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// Somebody waits for it.
+    /// A request is waiting for the batch.
     #[default]
-    AtOnce,
-    /// Mostly nobody does: a few milliseconds later, together with what comes until then.
+    Immediate,
+    /// Usually nothing is waiting: sync after a few milliseconds, together with later batches.
     Soon,
-    /// Nobody does: within [`RELAXED_SYNC`].
+    /// Nothing is waiting: sync within [`RELAXED_SYNC`].
     Relaxed,
 }
 
-/// Log records that become durable together. Numbers rise by one.
+/// Log records that become durable together. Batch numbers are consecutive.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
-    /// The number that [`Input::Persisted`] names.
+    /// The number reported by [`Input::Persisted`].
     pub number: u64,
-    /// The records, in order.
     pub writes: Vec<Write>,
-    /// How soon it is to be durable.
     pub urgency: Urgency,
-    /// Something waits for it to be written.
-    pub tells_written: bool,
+    /// Whether the shard needs an [`Input::Written`] for this batch.
+    pub notify_written: bool,
 }
 
 /// A record for the write-ahead log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Write {
-    /// An entry. An index at or below the partition's last drops that entry and all after it first.
+    /// Appends an entry. An index at or below the partition's last index first truncates the log from that
+    /// index.
     Append { partition: PartitionId, entry: Entry },
-    /// The partition's small state (term, vote, commit): the latest wins.
+    /// The partition's hard state (term, vote, commit). The latest record wins.
     State { partition: PartitionId, state: Bytes },
-    /// The partition's log is emptied and goes on after `index` (a snapshot from elsewhere took its place).
+    /// Empties the partition's log, which continues after `index`, because a received snapshot replaces it.
     Reset { partition: PartitionId, index: u64 },
-    /// Entries up to and including `index` are not needed any more (a durable snapshot holds them).
+    /// Entries up to and including `index` may be deleted, because a durable snapshot covers them.
     Trim { partition: PartitionId, index: u64 },
-    /// The partition is no longer held here: forget everything about it.
+    /// Discards all state of a partition that is no longer held here.
     Forget { partition: PartitionId },
-    /// All entries of the partition that primaries had and their successors have not, as far as this node has to keep them:
-    /// in the place of those that it kept before, durably before any record of the same batch.
+    /// Replaces the lost writes stored for the partition. They become durable before any other record of the
+    /// same batch.
     Lost { partition: PartitionId, entries: Vec<Lost> },
 }
 
-/// A write that was in the log of a primary and is not in that of its successor.
+/// A write that was in a primary's log but is not in its successor's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lost {
-    /// Where it stood.
+    /// Its index in the old log.
     pub index: u64,
     /// The term in which it was written.
     pub term: u64,
-    /// Had the client been told that it was done? `None`: not known, as after a restart.
+    /// Whether the write was acknowledged to the client; `None` if unknown, as after a restart.
     pub acknowledged: Option<bool>,
-    /// When it was found to be lost, in wall clock milliseconds.
+    /// The wall-clock time at which the loss was detected.
     pub found_ms: u64,
-    /// The entry's payload.
     pub payload: Bytes,
-    /// What its keys were before it, as `WATCH` sees them, in the log that goes on without it; `None`: not known.
+    /// The `WATCH` fingerprints of its keys before the write, in the surviving log; `None` if unknown.
     pub before: Option<Vec<Watch>>,
 }
 
-/// Pieces of a snapshot file of one partition. A file without `Finish` never counts. `snapshot` is unique per partition;
-/// a finished file replaces the partition's older ones.
+/// An operation on a partition's snapshot file. A file is valid only after `Finish`, and then replaces the
+/// partition's older files. `snapshot` is unique per partition.
 #[derive(Clone, Debug)]
 pub enum SnapshotWrite {
-    /// A slice of the table ([`data::Table::slice`]). Sequences count from 0.
+    /// A slice of the table ([`consort_data::Table::slice`]). Sequence numbers start at 0.
     Chunk { partition: PartitionId, snapshot: u64, sequence: u64, bytes: Bytes },
-    /// The last piece: what the snapshot stands for, opaque to storage.
+    /// Completes the file with the snapshot's metadata, which is opaque to storage.
     Finish { partition: PartitionId, snapshot: u64, sequence: u64, meta: Bytes },
-    /// Throw the unfinished file away.
+    /// Deletes the unfinished file.
     Abort { partition: PartitionId, snapshot: u64 },
-    /// Throw all files of the partition away, finished or not: it was given up, and its log is empty (durably so).
+    /// Deletes all the partition's files, finished or not. The replica was dropped, and its log is durably
+    /// empty.
     Discard { partition: PartitionId },
 }
 
 impl SnapshotWrite {
-    /// The file that it is about: partition and number.
+    /// Returns the partition and snapshot number of the affected file.
     pub fn file(&self) -> (PartitionId, u64) {
         match *self {
             SnapshotWrite::Chunk { partition, snapshot, .. }

@@ -16,28 +16,26 @@ pub trait SnapshotState {
     fn split_child(entry: &Entry) -> Option<PartitionId>;
 }
 
-/// A partition as storage found it at start.
+/// A partition as recovered from storage.
 #[derive(Debug)]
 pub struct Recovered<S> {
-    /// The partition.
     pub partition: PartitionId,
     /// The latest [`Write::State`](crate::contract::Write::State).
     pub state: Option<Bytes>,
-    /// The newest finished snapshot: the `meta` of its `Finish`, and what its chunks hold.
+    /// The newest finished snapshot: the `meta` of its `Finish`, and its contents.
     pub snapshot: Option<(Bytes, S)>,
     /// The highest number of any snapshot file seen; new ones get higher numbers.
     pub newest_snapshot: u64,
     /// The index after which the log begins.
     pub log_start: u64,
-    /// The log.
     pub entries: Packed,
-    /// What was kept apart of it as lost ([`Write::Lost`](crate::contract::Write::Lost)).
+    /// The stored lost writes ([`Write::Lost`](crate::contract::Write::Lost)).
     pub lost: Vec<Lost>,
 }
 
 impl<S: SnapshotState> Recovered<S> {
-    /// A partition of which nothing is stored.
-    pub fn nothing(partition: PartitionId) -> Self {
+    /// A partition with no stored state.
+    pub fn empty(partition: PartitionId) -> Self {
         Recovered {
             partition,
             state: None,
@@ -49,9 +47,9 @@ impl<S: SnapshotState> Recovered<S> {
         }
     }
 
-    /// The entry of its log that makes `child` of part of it, if there is one.
-    pub fn gives_birth_to(&self, child: PartitionId) -> Option<u64> {
-        // Only partitions are split.
+    /// The index of the log entry that splits off `child`, if any.
+    pub fn split_index(&self, child: PartitionId) -> Option<u64> {
+        // Groups of other keyspaces are never split.
         if self.partition.keyspace() != 0 {
             return None;
         }

@@ -1,17 +1,18 @@
-//! Time as the core sees it: it comes in with every input.
+//! Time types. The core reads no clock: the time is passed in with every input.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// A point on this node's monotonic clock: nanoseconds since some start of its own. Says nothing about other nodes.
+/// A point on this node's monotonic clock, in nanoseconds from an arbitrary start. Not comparable across
+/// nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
 
 impl Time {
-    /// Later than any other.
+    /// Later than any other time.
     pub const NEVER: Time = Time(u64::MAX);
 
-    /// The time from `earlier` until this, zero if it is not earlier.
+    /// The time elapsed since `earlier`, saturating at zero.
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -37,8 +38,8 @@ pub struct Now {
     /// The monotonic clock, for deadlines and leases. It must count suspend. Only its *rate* is trusted,
     /// within a stated bound.
     pub time: Time,
-    /// Milliseconds since the epoch, for stamps and expiry. The driver passes the local wall clock, which may
-    /// jump; the shard replaces it with [cluster time](crate::cluster_clock).
+    /// Milliseconds since the Unix epoch, for timestamps and expiry. The worker passes the local wall clock,
+    /// which may jump; the shard replaces it with [cluster time](consort_replication::model::cluster_clock).
     pub wall_ms: u64,
 }
 
@@ -49,52 +50,53 @@ impl Now {
     }
 }
 
-/// Clocks of nodes differ by so much anyway.
-const DIFFER_MS: u64 = 1000;
+/// The skew that is normal between the clocks of nodes.
+const NORMAL_SKEW_MS: u64 = 1000;
 
-/// The time that commands go by: that of the wall clock, but it never goes back, or what had ended would be there again.
+/// The clock that commands use. It follows the wall clock but never goes back, which would revive expired
+/// keys.
 ///
-/// Where the wall clock has been ahead and is right again this goes on at half speed until that has caught up. So keys end after twice
-/// their time at the latest, however far it was ahead.
+/// After a wall clock that was ahead is corrected, this one runs at half speed until the wall clock catches
+/// up. Keys therefore expire after at most twice their TTL, however large the error was.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CommandClock {
     latest_ms: u64,
-    /// What it showed when it was ahead of that the last time, and when that was.
-    shown: (u64, Time),
+    /// The reading from which the half-speed lower bound advances, and when it was taken.
+    anchor: (u64, Time),
 }
 
 impl CommandClock {
-    /// One that goes on after `latest_ms`.
+    /// A clock that continues from `latest_ms`.
     pub fn after(latest_ms: u64, now: Time) -> CommandClock {
-        CommandClock { latest_ms, shown: (latest_ms, now) }
+        CommandClock { latest_ms, anchor: (latest_ms, now) }
     }
 
-    /// What it shows.
+    /// The current reading.
     pub fn at(&self, now: Now) -> u64 {
-        now.wall_ms.max(self.least_at(now.time))
+        now.wall_ms.max(self.lower_bound(now.time))
     }
 
-    /// How far it is ahead of cluster time, in which clients name deadlines. Small differences count as none, so
-    /// that a client reads back exactly the deadline that it set.
+    /// How far it is ahead of cluster time, in which clients name deadlines. Small differences count as none,
+    /// so that a client reads back exactly the deadline that it set.
     pub fn ahead_ms(&self, now: Now) -> u64 {
         let ahead_ms = self.at(now) - now.wall_ms;
-        if ahead_ms > DIFFER_MS { ahead_ms } else { 0 }
+        if ahead_ms > NORMAL_SKEW_MS { ahead_ms } else { 0 }
     }
 
-    fn least_at(&self, now: Time) -> u64 {
-        let (shown_ms, at) = self.shown;
-        shown_ms.saturating_add(now.0.saturating_sub(at.0) / 2_000_000)
+    fn lower_bound(&self, now: Time) -> u64 {
+        let (anchor_ms, at) = self.anchor;
+        anchor_ms.saturating_add(now.0.saturating_sub(at.0) / 2_000_000)
     }
 
-    /// Somebody was told of that time, or has written it down: it does not go back behind it.
-    pub fn saw(&mut self, ms: u64, now: Time) {
+    /// Records a time that was exposed or persisted. The clock never goes back before it.
+    pub fn observe(&mut self, ms: u64, now: Time) {
         self.latest_ms = self.latest_ms.max(ms);
-        if ms > self.least_at(now) {
-            self.shown = (ms, now);
+        if ms > self.lower_bound(now) {
+            self.anchor = (ms, now);
         }
     }
 
-    /// The latest time that it saw.
+    /// The latest time observed.
     pub fn latest_ms(&self) -> u64 {
         self.latest_ms
     }
@@ -105,21 +107,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_clock_of_commands_waits_for_a_wall_clock_that_was_ahead_and_does_not_stand() {
+    fn command_clock_runs_at_half_speed_until_the_wall_clock_catches_up() {
         const HOUR: u64 = 3_600_000;
         let at =
             |ms: u64, ahead_ms: u64| Now { time: Time(ms * 1_000_000), wall_ms: 50 * HOUR + ms + ahead_ms };
         let mut clock = CommandClock::after(50 * HOUR, Time(0));
         let shown = clock.at(at(10, HOUR));
-        clock.saw(shown, Time(10_000_000));
-        // It is right again. However often somebody looks, time goes on.
+        clock.observe(shown, Time(10_000_000));
+        // The wall clock is corrected. Time advances however often it is read.
         let mut last = shown;
         for ms in 10..4_000 {
             for _ in 0..3 {
                 let now = at(ms, 0);
                 assert!(clock.at(now) >= last);
                 last = clock.at(now);
-                clock.saw(last, now.time);
+                clock.observe(last, now.time);
             }
         }
         assert!((shown + 1_990..=shown + 2_000).contains(&last), "after {} ms", last - shown);

@@ -1,4 +1,4 @@
-//! What a command works with while it is prepared or answered.
+//! The execution context of a command handler.
 
 use std::cell::Cell;
 
@@ -7,25 +7,26 @@ use consort_resp::Value;
 
 use crate::collection::{Element, End, Kind, score};
 use crate::crdt::view::value_of;
-use crate::crdt::{Dot, Facet, MergedTable};
+use crate::crdt::{CrdtKind, Dot, MergedTable};
 use crate::mutation::{MAX_STRING_BYTES, Mutation, MutationBuilder, Operation};
 use crate::number::Decimal;
 use crate::table::Position;
 use crate::view::{Found, FoundCollection, FoundString, Pending, View};
 use crate::{crdt, errors};
 
-/// The code of a command: looks at keys and adds changes. An `Err` is the error reply, and undoes the changes.
+/// A command's implementation: reads keys and records changes. An `Err` is the error reply and discards the
+/// changes.
 pub(crate) type Handler = fn(&mut Context<'_>, &[Bytes]) -> Result<Value, Value>;
 
-/// A collection holds no more than a string may, since it goes to other replicas in one piece; nor do the strings of a reply, for which a short
-/// command may ask a million times.
-pub(crate) const MOST_BYTES: usize = if cfg!(test) { 4 << 20 } else { MAX_STRING_BYTES as usize };
+/// The size limit for a collection, which is replicated in one piece, and for the strings of a reply, which a
+/// short command could otherwise repeat a million times.
+pub(crate) const MAX_BYTES: usize = if cfg!(test) { 4 << 20 } else { MAX_STRING_BYTES as usize };
 
-/// A reply that is built piece by piece is only measured once it holds this much, and built again if it
-/// fits. So a refusal does not take the memory that it refuses.
-pub(crate) const UNMEASURED_BYTES: usize = MOST_BYTES / 32;
+/// An incrementally built reply that reaches this size is only measured from then on, and is rebuilt if it
+/// fits. Refusing a reply therefore never allocates it.
+pub(crate) const UNMEASURED_BYTES: usize = MAX_BYTES / 32;
 
-/// A key of the applied state, and when it ends.
+/// A key of the applied state and its expiry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Key<'a> {
     pub key: &'a [u8],
@@ -33,74 +34,84 @@ pub(crate) struct Key<'a> {
 }
 
 impl Key<'_> {
-    /// Is it past its expiry?
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
     }
 
-    /// The key as shared bytes.
     pub fn to_bytes(self) -> Bytes {
         Bytes::copy_from_slice(self.key)
     }
 }
 
-/// What is added to a number ([`Context::increase`]).
-pub(crate) struct Increased<'a> {
-    /// Of which collection; none: a string.
+/// The arguments of [`Context::increase`].
+pub(crate) struct Increment<'a> {
+    /// The collection type, or `None` for a string.
     pub kind: Option<Kind>,
     pub name: &'a [u8],
-    /// The sum.
+    /// The resulting value.
     pub value: &'a [u8],
     pub amount: Decimal,
-    /// There was no element of this name.
+    /// Whether the element did not exist before.
     pub is_new: bool,
 }
 
-/// A command under way: what it sees, and what it has changed so far.
+/// A running command's view of the data and its changes so far.
 ///
-/// A command does not see its own changes, so it looks at keys first. Keys past their expiry are absent for it, and are
-/// remembered, so that the mutation deletes them.
+/// A command does not see its own changes, so it must read before it writes. Expired keys appear absent and
+/// are recorded, so that the mutation deletes them.
 pub(crate) struct Context<'a> {
     view: &'a View<'a>,
     /// The earlier writes of the same transaction.
-    own: Option<&'a Pending>,
-    /// Wall clock that decides what has expired and what relative expiries count from.
+    transaction: Option<&'a Pending>,
+    /// The time that decides expiry and that relative expiries count from.
     pub now_ms: u64,
-    /// What absolute ones count from: [`View::ahead_ms`].
+    /// The offset added to absolute expiries: [`View::ahead_ms`].
     pub ahead_ms: u64,
-    /// For commands that ask for chance.
+    /// The seed for commands that need randomness.
     pub seed: u64,
-    /// The name of the command, for error texts.
+    /// The command name, for error messages.
     pub name: &'static str,
     changes: MutationBuilder,
-    /// There were more, which are not among them.
-    changes_too_much: bool,
+    /// Set if changes were dropped because of the size limit.
+    changes_overflowed: bool,
     expired: Vec<Bytes>,
-    /// The name of the mutation, where changes merge.
+    /// The mutation's dot, in a merged keyspace.
     dot: Option<Dot>,
-    /// So many bytes were [asked for](Context::has_room).
-    asked: Cell<usize>,
+    /// The reply bytes accounted for by [`Context::has_room`].
+    reply_bytes: Cell<usize>,
 }
 
 impl<'a> Context<'a> {
     pub fn new(
         view: &'a View<'a>,
-        own: Option<&'a Pending>,
+        transaction: Option<&'a Pending>,
         now_ms: u64,
         seed: u64,
         name: &'static str,
     ) -> Self {
-        let (changes, expired, asked) = (MutationBuilder::new(), Vec::new(), Cell::new(0));
+        let (changes, expired, reply_bytes) = (MutationBuilder::new(), Vec::new(), Cell::new(0));
         let (ahead_ms, dot) = (view.ahead_ms, view.dot());
-        let changes_too_much = false;
-        Context { view, own, now_ms, ahead_ms, seed, name, changes, changes_too_much, expired, dot, asked }
+        let changes_overflowed = false;
+        Context {
+            view,
+            transaction,
+            now_ms,
+            ahead_ms,
+            seed,
+            name,
+            changes,
+            changes_overflowed,
+            expired,
+            dot,
+            reply_bytes,
+        }
     }
 
-    /// May so many bytes more be copied into the reply? If not, the command fails, whatever it gives. For commands that can be asked for the same bytes
-    /// again and again.
+    /// Accounts for `bytes` more of the reply. If this returns false, the command fails whatever the handler
+    /// returns. For commands that can return the same data repeatedly.
     pub fn has_room(&self, bytes: usize) -> bool {
-        self.asked.set(self.asked.get().saturating_add(bytes));
-        self.asked.get() <= MOST_BYTES
+        self.reply_bytes.set(self.reply_bytes.get().saturating_add(bytes));
+        self.reply_bytes.get() <= MAX_BYTES
     }
 
     /// Counts parts of the reply before any of them is copied.
@@ -112,9 +123,9 @@ impl<'a> Context<'a> {
         if fits { Ok(()) } else { Err(errors::REPLY_TOO_LARGE) }
     }
 
-    /// What `key` holds, whatever its type.
+    /// Looks up a key of any type.
     pub fn find(&mut self, key: &Bytes) -> Option<Found<'a>> {
-        let found = self.view.find(self.own, key)?;
+        let found = self.view.find(self.transaction, key)?;
         if found.is_expired(self.now_ms) {
             self.expired.push(key.clone());
             return None;
@@ -122,7 +133,7 @@ impl<'a> Context<'a> {
         Some(found)
     }
 
-    /// The string in `key`. An `Err` is `WRONGTYPE`.
+    /// Looks up a string. Fails with `WRONGTYPE`.
     pub fn string(&mut self, key: &Bytes) -> Result<Option<FoundString<'a>>, Value> {
         match self.find(key) {
             None => Ok(None),
@@ -131,12 +142,11 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// The wall clock, in milliseconds.
     pub fn wall_clock_ms(&self) -> u64 {
         self.now_ms.saturating_sub(self.ahead_ms)
     }
 
-    /// The collection in `key`. An `Err` is `WRONGTYPE`, or says that there are no streams where changes merge.
+    /// Looks up a collection. Fails with `WRONGTYPE`, or for a stream in a merged keyspace.
     pub fn collection(&mut self, key: &Bytes, kind: Kind) -> Result<Option<FoundCollection<'a>>, Value> {
         if kind == Kind::Stream && self.merged().is_some() {
             return Err(errors::NO_MERGED_STREAMS);
@@ -148,8 +158,8 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// The keys of the applied state at or after a position, in order, past their expiry or not: for commands that go through all.
-    /// They do not see pending writes.
+    /// Iterates over the applied keys from `position` on, including expired ones. Pending writes are not
+    /// visible.
     pub fn keys_from(&self, position: Position) -> Box<dyn Iterator<Item = (Position, Key<'a>)> + 'a> {
         let now_ms = self.now_ms;
         match self.view.merged() {
@@ -157,38 +167,40 @@ impl<'a> Context<'a> {
                 (position, Key { key: entry.key, expire_at_ms: entry.expire_at_ms })
             })),
             Some(table) => Box::new(
-                table.keys_from(position).map(move |(position, key)| (position, key_in(table, key, now_ms))),
+                table
+                    .keys_from(position)
+                    .map(move |(position, key)| (position, merged_key(table, key, now_ms))),
             ),
         }
     }
 
-    /// The key before which so many stand, modulo their number.
+    /// The key at `rank` modulo the number of keys.
     pub fn key_at_rank(&self, rank: u64) -> Option<Key<'a>> {
         match self.view.merged() {
             None => {
                 let entry = self.view.table.entry_at_rank(rank)?;
                 Some(Key { key: entry.key, expire_at_ms: entry.expire_at_ms })
             }
-            Some(table) => table.key_at_rank(rank).map(|key| key_in(table, key, self.now_ms)),
+            Some(table) => table.key_at_rank(rank).map(|key| merged_key(table, key, self.now_ms)),
         }
     }
 
-    /// How many keys there are, those past their expiry included.
+    /// The number of keys, including expired ones.
     pub fn key_count(&self) -> usize {
         self.view.merged().map_or_else(|| self.view.table.len(), MergedTable::len)
     }
 
-    /// The first slot and the last of the applied state.
+    /// The first and last slot of the applied state.
     pub fn slots(&self) -> (u16, u16) {
         self.view.slots()
     }
 
-    /// The type of what a key holds in the applied state.
+    /// The type of a key in the applied state.
     pub fn type_name(&self, key: &[u8]) -> Option<&'static str> {
         self.view.find(None, key).map(|found| found.type_name())
     }
 
-    /// The memory that a key takes in the applied state, in bytes, roughly.
+    /// The approximate memory usage of a key in the applied state.
     pub fn memory_bytes(&self, key: &[u8]) -> Option<usize> {
         match self.view.merged() {
             None => self.view.table.memory_bytes(key),
@@ -196,22 +208,23 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Is there any key, or may there be one?
+    /// Whether the applied state or pending writes may contain keys.
     pub fn may_hold_keys(&self) -> bool {
         let has_keys =
             self.view.merged().map_or(self.key_count() > 0, |table| table.all_keys().next().is_some());
         has_keys || self.view.pending.is_some_and(|pending| !pending.is_empty())
     }
 
-    /// Notes a key that was found past its expiry.
+    /// Records an expired key for deletion.
     pub fn found_expired(&mut self, key: Bytes) {
         self.expired.push(key);
     }
 
-    /// One change more. What no log takes is not put together first: a few words may name a long key many times.
+    /// Records a change. Stops buffering beyond the size limit, because a short command can repeat a long key
+    /// many times.
     fn change(&mut self, operation: &Operation<'_>) {
-        match self.changes.len() > MOST_BYTES {
-            true => self.changes_too_much = true,
+        match self.changes.len() > MAX_BYTES {
+            true => self.changes_overflowed = true,
             false => self.changes.push(operation),
         }
     }
@@ -224,25 +237,26 @@ impl<'a> Context<'a> {
         self.change(&Operation::SetRange { key, offset, bytes });
     }
 
-    /// Sets an element. `is_new`: the collection, before the command or as it has changed it, has none of this name.
+    /// Sets an element. `is_new` must be true if the collection, including this command's changes, has no
+    /// element of this name.
     pub fn set_element(&mut self, key: &[u8], kind: Kind, element: Element<'_>, is_new: bool) {
         let Element { name, value } = element;
         self.change(&Operation::SetElement { key, kind, name, value, is_new });
     }
 
-    /// Removes an element that is there, with its value, and not the only one.
+    /// Removes an existing element, which must not be the only one.
     pub fn remove_element(&mut self, key: &[u8], kind: Kind, element: Element<'_>, at_end: Option<End>) {
         let Element { name, value } = element;
         let score = if kind == Kind::SortedSet && at_end.is_some() { value } else { &[] };
         self.change(&Operation::RemoveElement { key, kind, name, at_end, score });
     }
 
-    /// Sets a collection, of which `content` has at least one element, packed.
+    /// Replaces a key with a collection; `content` holds at least one packed element.
     pub fn set_collection(&mut self, key: &[u8], kind: Kind, content: &[u8], expire_at_ms: Option<u64>) {
         self.change(&Operation::SetCollection { key, kind, content, expire_at_ms });
     }
 
-    /// `key` holds what was found in another one, and ends when that does.
+    /// Copies the value and expiry of `found` to `key`.
     pub fn set_found(&mut self, key: &[u8], found: &Found<'_>) {
         match found {
             Found::String(string) => self.set(key, &string.bytes(), string.expire_at_ms),
@@ -252,14 +266,15 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Adds to a number, a string or an element of this kind, which is `value` then. An `Err` says that so much cannot be added.
+    /// Records an increment of a string or an element. Fails if the amount is too large for a merged
+    /// keyspace.
     pub fn increase(
         &mut self,
         key: &[u8],
-        what: Increased<'_>,
+        increment: Increment<'_>,
         expire_at_ms: Option<u64>,
     ) -> Result<(), Value> {
-        let Increased { kind, name, value, amount, is_new } = what;
+        let Increment { kind, name, value, amount, is_new } = increment;
         if !self.merges() {
             match kind {
                 None => self.set(key, value, expire_at_ms),
@@ -272,47 +287,52 @@ impl<'a> Context<'a> {
         Ok(())
     }
 
-    /// The score of a member, which is `before` now, after so much was added to it. Where changes merge it is what all that was added comes to,
-    /// which floating point may miss.
+    /// A member's score after adding `amount` to `before`. In a merged keyspace this is the exact sum of all
+    /// increments, from which floating-point addition can differ.
     pub fn increased_score(&self, key: &[u8], member: &[u8], before: Option<f64>, amount: Decimal) -> f64 {
-        let plus = |amount: Decimal| before.map_or(amount.near(), |before| before + amount.near());
+        let plus = |amount: Decimal| before.map_or(amount.to_f64(), |before| before + amount.to_f64());
         let (Some(table), Some(dot), Some(units)) = (self.merged(), self.dot, amount.units()) else {
             return plus(amount);
         };
-        let mut element = table.element(key, Facet::SortedSet, member);
-        let score =
-            |element: &crdt::Element| value_of(Facet::SortedSet, element).map(|score| score::decode(&score));
+        let mut element = table.element(key, CrdtKind::SortedSet, member);
+        let score = |element: &crdt::Element| {
+            value_of(CrdtKind::SortedSet, element).map(|score| score::decode(&score))
+        };
         if score(&element) != before {
-            // The transaction has changed it, or the key has ended.
-            return plus(Decimal::of_units(units));
+            // The transaction has changed the score, or the key has expired.
+            return plus(Decimal::from_units(units));
         }
-        element.add(dot, &element.addition(dot.origin, dot.counter, units));
+        element.add(dot, &element.next_increment(dot.origin, dot.counter, units));
         score(&element).unwrap_or_default()
     }
 
-    /// The state, where changes merge.
+    /// The CRDT state, in a merged keyspace.
     pub fn merged(&self) -> Option<&'a MergedTable> {
         self.view.merged()
     }
 
-    /// All strings that were put into a key at the same time, the shown one among them; none if changes do not merge, or what it holds is of this transaction.
+    /// All concurrently written strings of a key, including the visible one. Empty outside merged keyspaces,
+    /// or if this transaction wrote the value.
     pub fn siblings(&self, key: &[u8]) -> Vec<Bytes> {
-        let is_own = self.own.is_some_and(|own| own.puts_value(key));
-        let element = self.merged().filter(|_| !is_own).map(|table| table.element(key, Facet::String, b""));
+        let written_in_transaction = self.transaction.is_some_and(|pending| pending.changes_value(key));
+        let element = self
+            .merged()
+            .filter(|_| !written_in_transaction)
+            .map(|table| table.element(key, CrdtKind::String, b""));
         element.iter().flat_map(|element| element.versions()).map(|version| version.value.clone()).collect()
     }
 
-    /// Do changes merge?
+    /// Whether the command writes to a merged keyspace.
     pub fn merges(&self) -> bool {
         self.dot.is_some()
     }
 
-    /// A position in a list that nobody else gives: where changes merge others may choose the same one.
-    pub fn own_position(&self, mut position: Vec<u8>) -> Vec<u8> {
+    /// Makes a list position unique: in a merged keyspace, other replicas may choose the same one.
+    pub fn unique_position(&self, mut position: Vec<u8>) -> Vec<u8> {
         if let Some(dot) = self.dot {
             position.extend_from_slice(&dot.origin.to_be_bytes());
             position.extend_from_slice(&dot.counter.to_be_bytes());
-            position.push(1); // no position ends with a zero
+            position.push(1); // positions never end in zero
         }
         position
     }
@@ -321,7 +341,7 @@ impl<'a> Context<'a> {
         self.change(&Operation::Delete { key });
     }
 
-    /// Sets the expiry of a key that is present (`mutation` says why it must be).
+    /// Sets the expiry of a key, which must exist (see `mutation`).
     pub fn expire(&mut self, key: &[u8], expire_at_ms: Option<u64>) {
         self.change(&Operation::Expire { key, expire_at_ms });
     }
@@ -330,41 +350,40 @@ impl<'a> Context<'a> {
         self.change(&Operation::Flush);
     }
 
-    /// Runs the command: its reply, its changes (with the deletion of what it found expired first), and the expired
-    /// keys.
+    /// Runs the handler. Returns the reply, the mutation (starting with the deletion of expired keys) and the
+    /// expired keys.
     pub fn run(mut self, handler: Handler, arguments: &[Bytes]) -> (Value, Option<Mutation>, Vec<Bytes>) {
         let mut result = handler(&mut self, arguments);
-        if result.as_ref().is_ok_and(|reply| !self.has_room(0) || bytes_in(reply) > MOST_BYTES) {
+        if result.as_ref().is_ok_and(|reply| !self.has_room(0) || bytes_in(reply) > MAX_BYTES) {
             result = Err(errors::REPLY_TOO_LARGE);
         }
-        if result.is_ok() && self.changes_too_much {
+        if result.is_ok() && self.changes_overflowed {
             result = Err(errors::COMMAND_TOO_LARGE);
         }
         self.expired.sort_unstable();
         self.expired.dedup();
-        let mut whole = delete_all(&self.expired);
+        let mut combined = delete_all(&self.expired);
         let reply = match result {
             Ok(reply) => {
                 if let Some(changes) = self.changes.finish() {
-                    if whole.is_empty() {
+                    if combined.is_empty() {
                         return (reply, Some(changes), self.expired);
                     }
-                    whole.append(&changes);
+                    combined.append(&changes);
                 }
                 reply
             }
             Err(error) => error,
         };
-        (reply, whole.finish(), self.expired)
+        (reply, combined.finish(), self.expired)
     }
 }
 
-/// A key whose elements merge.
-fn key_in<'a>(table: &MergedTable, key: &'a [u8], now_ms: u64) -> Key<'a> {
-    Key { key, expire_at_ms: table.shown_expire_at_ms(key, now_ms) }
+fn merged_key<'a>(table: &MergedTable, key: &'a [u8], now_ms: u64) -> Key<'a> {
+    Key { key, expire_at_ms: table.visible_expire_at_ms(key, now_ms) }
 }
 
-/// The bytes of the strings in a reply.
+/// The total length of the strings in a reply.
 pub(crate) fn bytes_in(reply: &Value) -> usize {
     match reply {
         Value::Bulk(bytes) => bytes.len(),
@@ -376,7 +395,7 @@ pub(crate) fn bytes_in(reply: &Value) -> usize {
     }
 }
 
-/// The memory that a reply takes: a million empty strings take some, too.
+/// The memory usage of a reply, including per-value overhead.
 pub(crate) fn memory_of(reply: &Value) -> usize {
     let inner = match reply {
         Value::Bulk(bytes) => bytes.len(),
@@ -390,7 +409,6 @@ pub(crate) fn memory_of(reply: &Value) -> usize {
     size_of::<Value>() + inner
 }
 
-/// The deletion of `keys`.
 pub(crate) fn delete_all(keys: &[Bytes]) -> MutationBuilder {
     keys.iter().map(|key| Operation::Delete { key }).collect()
 }

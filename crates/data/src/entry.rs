@@ -1,4 +1,4 @@
-//! One encoding of an entry (key, value, expiry) for memory, for slices of a snapshot and for the digest.
+//! The encoding of an entry (key, value, expiry), shared by memory, snapshot slices and the digest.
 //!
 //! ```text
 //! tag      version in the high nibble (1), type in bits 1-3, bit 0: has an expiry
@@ -9,8 +9,9 @@
 //!
 //! The type is 0 for a string, otherwise the number of the [`Kind`].
 //!
-//! The digest of a table is made of these bytes, so replicas that run different releases agree as long as they write
-//! the same version. In memory, and there only, [`APART`] marks an entry whose key and value live elsewhere.
+//! Table digests are computed from these bytes, so replicas on different releases agree as long as they write
+//! the same version. In memory only, [`OUT_OF_LINE`] marks an entry whose key and value are stored out of
+//! line.
 
 use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128, xxh3_128_with_seed};
@@ -26,16 +27,16 @@ const TYPE_MASK: u8 = 0x0e;
 const TYPE_SHIFT: u32 = 1;
 const TYPE_STRING: u8 = 0x00;
 
-/// In memory: the key and the value of this entry are held apart from the others of its leaf.
-pub(crate) const APART: u8 = 0x80;
+/// In memory only: the entry's key and value are stored outside its leaf.
+pub(crate) const OUT_OF_LINE: u8 = 0x80;
 
-/// In memory: entries whose key and value are longer than this together are held apart.
-const PACKED_BYTES: usize = 1024;
+/// Entries whose key and value together exceed this size are stored out of line.
+const MAX_INLINE_BYTES: usize = 1024;
 
-/// Entries whose key and value are longer than this together are digested by chunks of this size.
+/// Entries whose key and value together exceed this size are digested in chunks of this size.
 pub(crate) const DIGEST_CHUNK_BYTES: usize = 4096;
 
-/// A value as a table holds it.
+/// A borrowed value in a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueRef<'a> {
     /// A string.
@@ -45,7 +46,7 @@ pub enum ValueRef<'a> {
 }
 
 impl<'a> ValueRef<'a> {
-    /// The name that `TYPE` gives.
+    /// The name that `TYPE` returns.
     pub fn type_name(&self) -> &'static str {
         match self {
             ValueRef::String(_) => "string",
@@ -84,19 +85,19 @@ impl<'a> ValueRef<'a> {
     }
 }
 
-/// A key, what it holds, and when it ends.
+/// A key with its value and expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// What it holds.
+    /// The value.
     pub value: ValueRef<'a>,
-    /// When it ends, in wall clock milliseconds.
+    /// The expiry, in wall-clock milliseconds.
     pub expire_at_ms: Option<u64>,
 }
 
 impl<'a> Entry<'a> {
-    /// Is it past its expiry?
+    /// Whether the entry has expired at `now_ms`.
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
     }
@@ -106,23 +107,22 @@ impl<'a> Entry<'a> {
         Bytes::copy_from_slice(self.key)
     }
 
-    /// Is it so long that it is held apart?
-    pub(crate) fn is_apart(&self) -> bool {
-        self.key.len() + self.value.bytes() > PACKED_BYTES
+    /// Whether the entry is large enough to be stored out of line.
+    pub(crate) fn is_out_of_line(&self) -> bool {
+        self.key.len() + self.value.bytes() > MAX_INLINE_BYTES
     }
 
-    /// Is it so long that it is digested by chunks?
+    /// Whether the entry is large enough to be digested in chunks.
     pub(crate) fn is_long(&self) -> bool {
         self.key.len() + self.value.bytes() > DIGEST_CHUNK_BYTES
     }
 
-    /// Would it take the place of `other` exactly, if they are both short and of one key?
+    /// Whether the entry can overwrite `other` in place, given that both are inline and have the same key.
     pub(crate) fn has_layout_of(&self, other: &Entry<'_>) -> bool {
         self.value.bytes() == other.value.bytes()
             && self.expire_at_ms.is_some() == other.expire_at_ms.is_some()
     }
 
-    /// The length of its encoding.
     pub(crate) fn encoded_bytes(&self) -> usize {
         let (key, value) = (self.key.len(), self.value.bytes());
         let expiry = if self.expire_at_ms.is_some() { size_of::<u64>() } else { 0 };
@@ -147,7 +147,7 @@ impl<'a> Entry<'a> {
         self.value.write(out);
     }
 
-    /// Reads one entry. What is inside a collection is not looked at ([`Entry::check_value`] does).
+    /// Reads one entry without validating collection contents (see [`Entry::check_value`]).
     pub(crate) fn read(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
         let tag = reader.byte()?;
         if tag & !(HAS_EXPIRY | TYPE_MASK) != VERSION {
@@ -159,7 +159,7 @@ impl<'a> Entry<'a> {
         };
         let (key_bytes, value_bytes) = (reader.varint()?, reader.varint()?);
         let expire_at_ms = if tag & HAS_EXPIRY != 0 { Some(reader.u64_le()?) } else { None };
-        // A length that does not fit becomes one that goes past the end.
+        // A length that overflows `usize` fails as reading past the end.
         let key = reader.take(usize::try_from(key_bytes).unwrap_or(usize::MAX))?;
         let value = reader.take(usize::try_from(value_bytes).unwrap_or(usize::MAX))?;
         let value = match kind {
@@ -169,10 +169,10 @@ impl<'a> Entry<'a> {
         Ok(Entry { key, value, expire_at_ms })
     }
 
-    /// Looks at what came from outside.
+    /// Validates an untrusted value.
     ///
     /// # Errors
-    /// The elements are not such as the type can have.
+    /// The elements are invalid for the collection type.
     pub(crate) fn check_value(&self) -> Result<(), Malformed> {
         match self.value {
             ValueRef::Collection(CollectionRef { kind, content: Content::Packed(content) }) => {
@@ -182,11 +182,11 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// What the entry adds to its table's digest.
+    /// The entry's contribution to the table digest.
     ///
-    /// A short string: the hash of its encoding. A long one: the hash of its header and key, and that of each chunk, so
-    /// that a write into the middle hashes only the chunks that it touches. A collection: the hash of its header and key, and
-    /// that of each element.
+    /// A short string contributes the hash of its encoding. A long string contributes the hash of its header
+    /// and key plus one hash per chunk, so that a partial write rehashes only the chunks it touches. A
+    /// collection contributes the hash of its header and key plus one hash per element.
     pub(crate) fn digest(&self) -> Digest {
         match self.value {
             ValueRef::Collection(collection) => {
@@ -203,7 +203,7 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// The part of the digest of a long string or a collection that stands for key, type, length and expiry.
+    /// The part of a long string's or collection's digest that covers key, type, length and expiry.
     pub(crate) fn head_digest(&self) -> Digest {
         let mut header = Vec::with_capacity(32);
         self.write_header(&mut header);
@@ -216,14 +216,13 @@ pub(crate) fn encoding_digest(encoding: &[u8]) -> Digest {
     xxh3_128(encoding)
 }
 
-/// The number of chunks of a value of this length.
 pub(crate) fn chunk_count(value_bytes: usize) -> usize {
     value_bytes.div_ceil(DIGEST_CHUNK_BYTES)
 }
 
-/// The part of a long entry's digest that stands for these chunks of its value.
+/// The part of a long entry's digest that covers these chunks of its value.
 pub(crate) fn chunk_digest(key: &[u8], value: &[u8], chunks: std::ops::Range<usize>) -> Digest {
-    // An odd factor tells the places of equal chunks apart; a key's hash those of different keys.
+    // An odd multiplier distinguishes equal chunks at different indexes; the key hash distinguishes keys.
     const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
     let key_hash = xxh3_64(key);
     let bytes = (chunks.start * DIGEST_CHUNK_BYTES).min(value.len())
@@ -247,15 +246,15 @@ mod tests {
 
     #[test]
     fn fixtures_of_version_1() {
-        let lasting = Entry { key: b"key", value: ValueRef::String(b"value"), expire_at_ms: None };
-        let ending = Entry { expire_at_ms: Some(0x0102), ..lasting };
-        assert_eq!(encode(&lasting), b"\x10\x03\x05keyvalue");
-        assert_eq!(encode(&ending), b"\x11\x03\x05\x02\x01\0\0\0\0\0\0keyvalue");
-        for entry in [lasting, ending] {
+        let persistent = Entry { key: b"key", value: ValueRef::String(b"value"), expire_at_ms: None };
+        let expiring = Entry { expire_at_ms: Some(0x0102), ..persistent };
+        assert_eq!(encode(&persistent), b"\x10\x03\x05keyvalue");
+        assert_eq!(encode(&expiring), b"\x11\x03\x05\x02\x01\0\0\0\0\0\0keyvalue");
+        for entry in [persistent, expiring] {
             assert_eq!(Entry::read(&mut Reader::new(&encode(&entry))), Ok(entry));
         }
-        // Replicas of different releases compare digests, so these may not change either.
-        assert_eq!(lasting.digest(), xxh3_128(b"\x10\x03\x05keyvalue"));
+        // Replicas on different releases compare digests, so these must not change either.
+        assert_eq!(persistent.digest(), xxh3_128(b"\x10\x03\x05keyvalue"));
     }
 
     #[test]
@@ -277,14 +276,14 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_told() {
+    fn corrupt_entries_are_rejected() {
         for bytes in [&b""[..], b"\x20\x00\x00", b"\x1c\x00\x00", b"\x90\x00\x00", b"\x10\x05\x00key"] {
             assert!(Entry::read(&mut Reader::new(bytes)).is_err(), "{bytes:?}");
         }
     }
 
     #[test]
-    fn chunks_add_up() {
+    fn chunk_digests_are_additive() {
         let value: Vec<u8> = (0..10_000u32).map(|i| i as u8).collect();
         let all = chunk_digest(b"k", &value, 0..3);
         let parts = (0..3).fold(0, |sum: Digest, i| sum.wrapping_add(chunk_digest(b"k", &value, i..i + 1)));

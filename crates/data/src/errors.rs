@@ -1,4 +1,4 @@
-//! Error replies, word for word as Redis 7 gives them: clients match on them.
+//! Error replies. Those that Redis 7 also has are copied verbatim, because clients match on them.
 
 use consort_resp::Value;
 
@@ -41,7 +41,7 @@ pub(crate) const TOO_MANY_REPEATS: Value =
 pub(crate) const INFINITE_INCREMENT: Value = text("ERR value is NaN or Infinity");
 pub(crate) const COMMAND_TOO_LARGE: Value =
     text("ERR the command would change more than 512MB, nothing was done: do less at once");
-pub(crate) const UNSOUND: Value = text(
+pub(crate) const UNDECODABLE_MUTATION: Value = text(
     "ERR no replica could read what the command would change, nothing was done: this is a fault of Consort, please report the command",
 );
 pub(crate) const CHANGES_TOO_LARGE: Value =
@@ -79,7 +79,7 @@ pub(crate) const SETID_DELETED: Value =
 pub(crate) const SETID_ADDED: Value = text("ERR entries_added must be positive");
 pub(crate) const SETID_LENGTH: Value =
     text("ERR The entries_added specified in XSETID is smaller than the target stream length");
-pub(crate) const NOT_OF_STREAM: Value =
+pub(crate) const INVALID_STREAM_ELEMENT: Value =
     text("ERR a stream cannot have this: XPUT takes what KEYSPACE LOST gives");
 pub(crate) const ENTRIESREAD: Value = text("ERR value for ENTRIESREAD must be positive or -1");
 pub(crate) const BUSY_GROUP: Value = text("BUSYGROUP Consumer Group name already exists");
@@ -128,15 +128,15 @@ pub(crate) const DB_RANGE: Value = text("ERR DB index is out of range");
 pub(crate) const INT_RANGE: Value =
     text("ERR value is out of range, value must between -2147483648 and 2147483647");
 pub(crate) const INVALID_CURSOR: Value = text("ERR invalid cursor");
-/// Begins as that of Redis.
+/// The Redis message, followed by a hint.
 pub const CROSS_SLOT: Value = text(
     "CROSSSLOT Keys in request don't hash to the same slot; a hash tag in them, as in '{user:7}:name', or a keyspace with GROUPS 1 keeps keys together",
 );
-/// Not of Redis: keys in keyspaces that are replicated apart.
+/// Specific to Consort: the keys are in separately replicated keyspaces.
 pub const CROSS_KEYSPACE: Value =
     text("CROSSSLOT Keys in request are in keyspaces that are not replicated together");
-/// Of `SORT ... BY` and `GET`, whose keys nobody knows before.
-pub const SORT_ELSEWHERE: Value = text(
+/// For `SORT ... BY` and `GET`, whose keys are not known in advance.
+pub const SORT_CROSS_SLOT: Value = text(
     "CROSSSLOT BY and GET of SORT need keys that are surely where the sorted one is: begin the patterns with its hash tag, as in '{tag}weight_*', or use a keyspace with GROUPS 1",
 );
 pub(crate) const SORT_NOT_FLOAT: Value = text("ERR One or more scores can't be converted into double");
@@ -162,9 +162,9 @@ pub(crate) const FREQUENCY_RANGE: Value = text("ERR Invalid FREQ value, must be 
 pub(crate) const DUMP_CHECKSUM: Value = text("ERR DUMP payload version or checksum are wrong");
 pub(crate) const DUMP_FORMAT: Value = text("ERR Bad data format");
 pub(crate) const NOT_A_HYPERLOGLOG: Value = text("WRONGTYPE Key is not a valid HyperLogLog string value.");
-pub(crate) const DAMAGED_HYPERLOGLOG: Value = text("INVALIDOBJ Corrupted HLL object detected");
+pub(crate) const CORRUPT_HYPERLOGLOG: Value = text("INVALIDOBJ Corrupted HLL object detected");
 pub(crate) const UNIT: Value = text("ERR unsupported unit provided. please use M, KM, FT, MI");
-pub(crate) const NO_SUCH_PLACE: Value = text("ERR could not decode requested zset member");
+pub(crate) const NO_SUCH_MEMBER: Value = text("ERR could not decode requested zset member");
 pub(crate) const NEED_RADIUS: Value = text("ERR need numeric radius");
 pub(crate) const NEED_WIDTH: Value = text("ERR need numeric width");
 pub(crate) const NEED_HEIGHT: Value = text("ERR need numeric height");
@@ -172,9 +172,9 @@ pub(crate) const NEGATIVE_RADIUS: Value = text("ERR radius cannot be negative");
 pub(crate) const NEGATIVE_BOX: Value = text("ERR height or width cannot be negative");
 pub(crate) const GEO_COUNT: Value = text("ERR COUNT must be > 0");
 pub(crate) const ANY_WITHOUT_COUNT: Value = text("ERR the ANY argument requires COUNT argument");
-pub(crate) const GEOSEARCHSTORE_GIVES_NOTHING: Value =
+pub(crate) const GEOSEARCHSTORE_WITH_EXTRAS: Value =
     text("ERR GEOSEARCHSTORE is not compatible with WITHDIST, WITHHASH and WITHCOORD options");
-pub(crate) const GEORADIUS_STORES_ONLY: Value =
+pub(crate) const GEORADIUS_STORE_WITH_EXTRAS: Value =
     text("ERR STORE option in GEORADIUS is not compatible with WITHDIST, WITHHASH and WITHCOORD options");
 pub(crate) const NO_KEYS: Value = text("ERR The command has no key arguments");
 
@@ -182,64 +182,61 @@ const fn text(text: &'static str) -> Value {
     Value::Error(std::borrow::Cow::Borrowed(text))
 }
 
-/// `EX 0` and the like.
+/// For example `EX 0`.
 pub(crate) fn invalid_expire_time(command: &str) -> Value {
     Value::error(format!("ERR invalid expire time in '{command}' command"))
 }
 
-/// A number of arguments that the command does not take.
 pub(crate) fn wrong_arity(command: &str) -> Value {
     Value::error(format!("ERR wrong number of arguments for '{command}' command"))
 }
 
-/// A container such as `OBJECT` was asked for what it does not have.
 pub(crate) fn unknown_subcommand(subcommand: &[u8], container: &str) -> Value {
-    let (shown, container) = (shown(subcommand), container.to_ascii_uppercase());
+    let (shown, container) = (sanitized(subcommand), container.to_ascii_uppercase());
     Value::error(format!("ERR unknown subcommand '{shown}'. Try {container} HELP."))
 }
 
-/// A subcommand of `XGROUP` or `XINFO` was told what it does not take.
+/// Invalid options for a subcommand of `XGROUP` or `XINFO`.
 pub(crate) fn wrong_options(subcommand: &[u8], container: &str) -> Value {
-    let (what, shown) = ("unknown subcommand or wrong number of arguments for", shown(subcommand));
-    Value::error(format!("ERR {what} '{shown}'. Try {container} HELP."))
+    let (problem, shown) = ("unknown subcommand or wrong number of arguments for", sanitized(subcommand));
+    Value::error(format!("ERR {problem} '{shown}'. Try {container} HELP."))
 }
 
-/// The streams of an `XREAD` and their ids do not match.
+/// The numbers of streams and ids differ.
 pub(crate) fn unbalanced_streams(command: &str) -> Value {
     let special = if command == "xreadgroup" { '>' } else { '$' };
     let end = format!("list of streams: for each stream key an ID or '{special}' must be specified.");
     Value::error(format!("ERR Unbalanced '{command}' {end}"))
 }
 
-/// An option of `XCLAIM` or `XAUTOCLAIM` that is no number.
+/// A non-numeric argument to an option of `XCLAIM` or `XAUTOCLAIM`.
 pub(crate) fn invalid_claim(option: &str, command: &str) -> Value {
     Value::error(format!("ERR Invalid {option} argument for {}", command.to_ascii_uppercase()))
 }
 
-/// An option that `XCLAIM` does not have.
+/// An unknown `XCLAIM` option.
 pub(crate) fn unknown_claim(option: &[u8]) -> Value {
-    Value::error(format!("ERR Unrecognized XCLAIM option '{}'", shown(option)))
+    Value::error(format!("ERR Unrecognized XCLAIM option '{}'", sanitized(option)))
 }
 
-/// There is no such stream, or it has no such group.
-pub(crate) fn no_key_or_group(key: &[u8], group: &[u8], where_: &str) -> Value {
-    let (key, group) = (shown(key), shown(group));
-    Value::error(format!("NOGROUP No such key '{key}' or consumer group '{group}'{where_}"))
+pub(crate) fn no_key_or_group(key: &[u8], group: &[u8], suffix: &str) -> Value {
+    let (key, group) = (sanitized(key), sanitized(group));
+    Value::error(format!("NOGROUP No such key '{key}' or consumer group '{group}'{suffix}"))
 }
 
-/// A stream has no such group.
 pub(crate) fn no_group(key: &[u8], group: &[u8]) -> Value {
-    let (key, group) = (shown(key), shown(group));
+    let (key, group) = (sanitized(key), sanitized(group));
     Value::error(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
 }
 
-/// An option of `EXPIRE` that does not exist.
+/// An unknown `EXPIRE` option.
 pub(crate) fn unsupported_option(option: &[u8]) -> Value {
-    Value::error(format!("ERR Unsupported option {}", shown(option)))
+    Value::error(format!("ERR Unsupported option {}", sanitized(option)))
 }
 
-/// Bytes from a client as part of an error: short, up to the first NUL as Redis has it, and without line breaks.
-fn shown(bytes: &[u8]) -> String {
+/// Sanitizes client input for an error message: truncated, cut at the first NUL as in Redis, and without line
+/// breaks.
+fn sanitized(bytes: &[u8]) -> String {
     let cut = &bytes[..bytes.len().min(128)];
     let cut = cut.split(|&byte| byte == 0).next().unwrap_or_default();
     String::from_utf8_lossy(cut).replace(['\r', '\n'], " ")

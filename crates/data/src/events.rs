@@ -1,7 +1,8 @@
-//! What has happened to keys, by the names that Redis gives it in its messages about changed keys.
+//! Keyspace events, named as in Redis keyspace notifications.
 //!
-//! It follows from a command and the mutation that the command came to: so the code of commands knows nothing of it, and where nobody wants to be
-//! told ([`Stamp::tells`]) it costs one look. What changes nothing tells nothing, where Redis tells some of it (`LTRIM` that takes nothing off).
+//! Events are derived from a command and its mutation, so handlers are unaware of them, and they cost one
+//! check when disabled ([`Stamp::notify`]). A command that changes nothing emits nothing, whereas Redis
+//! sometimes does (an `LTRIM` that removes nothing).
 
 use std::collections::BTreeMap;
 
@@ -11,241 +12,246 @@ use crate::number::parse_integer;
 use crate::view::Pending;
 use crate::{Command, Mutation, Operation, Stamp, View, route};
 
-/// Something that has happened to a key.
+/// An event on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Happened {
-    /// What: `set`, `expired`.
+pub struct KeyspaceEvent {
+    /// The event name, such as `set` or `expired`.
     pub name: &'static str,
-    /// To which.
+    /// The affected key.
     pub key: Bytes,
 }
 
-/// What is to be told, as `notify-keyspace-events` says it.
+/// The events to publish, as configured by `notify-keyspace-events`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Wanted(u32);
+pub struct NotificationFilter(u32);
 
-impl Wanted {
-    /// In a channel for each key.
-    pub const BY_KEY: Wanted = Wanted(1);
-    /// In a channel for each kind of event.
-    pub const BY_EVENT: Wanted = Wanted(1 << 1);
-    /// Reads that found no key.
-    pub const MISSED: Wanted = Wanted(1 << 2);
-    const NEW: Wanted = Wanted(1 << 3);
-    const GENERIC: Wanted = Wanted(1 << 4);
-    const STRING: Wanted = Wanted(1 << 5);
-    const LIST: Wanted = Wanted(1 << 6);
-    const SET: Wanted = Wanted(1 << 7);
-    const HASH: Wanted = Wanted(1 << 8);
-    const SORTED_SET: Wanted = Wanted(1 << 9);
-    const EXPIRED: Wanted = Wanted(1 << 10);
-    const STREAM: Wanted = Wanted(1 << 11);
-    /// Nothing is evicted, and there are no modules: what is said of either is kept.
-    const EVICTED: Wanted = Wanted(1 << 12);
-    const MODULE: Wanted = Wanted(1 << 13);
-    /// What the letter `A` stands for.
-    const MOST: Wanted = Wanted((1 << 14) - (1 << 4));
+impl NotificationFilter {
+    /// `K`: publish in a channel per key.
+    pub const BY_KEY: NotificationFilter = NotificationFilter(1);
+    /// `E`: publish in a channel per event name.
+    pub const BY_EVENT: NotificationFilter = NotificationFilter(1 << 1);
+    /// `m`: reads of missing keys.
+    pub const MISSED: NotificationFilter = NotificationFilter(1 << 2);
+    const NEW: NotificationFilter = NotificationFilter(1 << 3);
+    const GENERIC: NotificationFilter = NotificationFilter(1 << 4);
+    const STRING: NotificationFilter = NotificationFilter(1 << 5);
+    const LIST: NotificationFilter = NotificationFilter(1 << 6);
+    const SET: NotificationFilter = NotificationFilter(1 << 7);
+    const HASH: NotificationFilter = NotificationFilter(1 << 8);
+    const SORTED_SET: NotificationFilter = NotificationFilter(1 << 9);
+    const EXPIRED: NotificationFilter = NotificationFilter(1 << 10);
+    const STREAM: NotificationFilter = NotificationFilter(1 << 11);
+    /// There is no eviction and there are no modules; these flags are only stored.
+    const EVICTED: NotificationFilter = NotificationFilter(1 << 12);
+    const MODULE: NotificationFilter = NotificationFilter(1 << 13);
+    /// The classes that `A` stands for.
+    const ALL_CLASSES: NotificationFilter = NotificationFilter((1 << 14) - (1 << 4));
 
-    const LETTERS: [(char, Wanted); 14] = [
-        ('g', Wanted::GENERIC),
-        ('$', Wanted::STRING),
-        ('l', Wanted::LIST),
-        ('s', Wanted::SET),
-        ('h', Wanted::HASH),
-        ('z', Wanted::SORTED_SET),
-        ('x', Wanted::EXPIRED),
-        ('e', Wanted::EVICTED),
-        ('t', Wanted::STREAM),
-        ('d', Wanted::MODULE),
-        ('K', Wanted::BY_KEY),
-        ('E', Wanted::BY_EVENT),
-        ('m', Wanted::MISSED),
-        ('n', Wanted::NEW),
+    const LETTERS: [(char, NotificationFilter); 14] = [
+        ('g', NotificationFilter::GENERIC),
+        ('$', NotificationFilter::STRING),
+        ('l', NotificationFilter::LIST),
+        ('s', NotificationFilter::SET),
+        ('h', NotificationFilter::HASH),
+        ('z', NotificationFilter::SORTED_SET),
+        ('x', NotificationFilter::EXPIRED),
+        ('e', NotificationFilter::EVICTED),
+        ('t', NotificationFilter::STREAM),
+        ('d', NotificationFilter::MODULE),
+        ('K', NotificationFilter::BY_KEY),
+        ('E', NotificationFilter::BY_EVENT),
+        ('m', NotificationFilter::MISSED),
+        ('n', NotificationFilter::NEW),
     ];
 
-    /// What these letters say; `None`: one of them says nothing.
-    pub fn parse(letters: &str) -> Option<Wanted> {
-        letters.chars().try_fold(Wanted::default(), |Wanted(wanted), letter| {
-            let found = Wanted::LETTERS.iter().find(|(known, _)| *known == letter).map(|(_, of)| *of);
-            let Wanted(more) = if letter == 'A' { Wanted::MOST } else { found? };
-            Some(Wanted(wanted | more))
+    /// Parses the flag letters. Returns `None` if one is unknown.
+    pub fn parse(letters: &str) -> Option<NotificationFilter> {
+        letters.chars().try_fold(NotificationFilter::default(), |NotificationFilter(bits), letter| {
+            let found =
+                NotificationFilter::LETTERS.iter().find(|(known, _)| *known == letter).map(|(_, flag)| *flag);
+            let NotificationFilter(more) =
+                if letter == 'A' { NotificationFilter::ALL_CLASSES } else { found? };
+            Some(NotificationFilter(bits | more))
         })
     }
 
-    /// The letters that say it.
+    /// Formats the filter as flag letters.
     pub fn letters(self) -> String {
-        let is_most = self.0 & Wanted::MOST.0 == Wanted::MOST.0;
-        let others =
-            Wanted::LETTERS.iter().filter(|(_, of)| self.has(*of) && !(is_most && Wanted::MOST.has(*of)));
-        is_most.then_some('A').into_iter().chain(others.map(|(letter, _)| *letter)).collect()
+        let has_all = self.0 & NotificationFilter::ALL_CLASSES.0 == NotificationFilter::ALL_CLASSES.0;
+        let others = NotificationFilter::LETTERS
+            .iter()
+            .filter(|(_, flag)| self.has(*flag) && !(has_all && NotificationFilter::ALL_CLASSES.has(*flag)));
+        has_all.then_some('A').into_iter().chain(others.map(|(letter, _)| *letter)).collect()
     }
 
-    /// Is any of this wanted?
-    pub fn has(self, any: Wanted) -> bool {
+    /// Whether any flag of `any` is set.
+    pub fn has(self, any: NotificationFilter) -> bool {
         self.0 & any.0 != 0
     }
 
-    /// Is there nothing to be told, or nowhere?
-    pub fn is_nothing(self) -> bool {
-        !self.has(Wanted(Wanted::BY_KEY.0 | Wanted::BY_EVENT.0)) || self.0 < Wanted::MISSED.0
+    /// Whether nothing is published, for lack of an event class or a channel type.
+    pub fn is_disabled(self) -> bool {
+        !self.has(NotificationFilter(NotificationFilter::BY_KEY.0 | NotificationFilter::BY_EVENT.0))
+            || self.0 < NotificationFilter::MISSED.0
     }
 
-    /// As a number, for who shares it between threads.
+    /// The raw bits, for sharing between threads.
     pub fn bits(self) -> u32 {
         self.0
     }
 
-    /// What that number stood for.
-    pub fn of_bits(bits: u32) -> Wanted {
-        Wanted(bits)
+    /// The inverse of `bits`.
+    pub fn from_bits(bits: u32) -> NotificationFilter {
+        NotificationFilter(bits)
     }
 }
 
-/// What a mutation does to a key.
+/// The effect of a mutation on one key.
 struct Change<'a> {
     key: &'a [u8],
-    /// It holds something else.
+    /// The value changed.
     is_written: bool,
-    /// Elements of it are gone.
-    lacks_some: bool,
-    /// It is gone in the end.
+    /// Elements were removed.
+    removes_elements: bool,
+    /// The last operation deleted the key.
     is_deleted: bool,
-    /// It ends then from now on, or never, and nothing else was said of that.
+    /// The new expiry, if an operation changed only that.
     expiry: Option<Option<u64>>,
 }
 
-/// Those of a mutation, each key once, in the order in which it comes to them.
+/// The effects of a mutation, one per key, in order of first occurrence.
 fn changes_of(mutation: &Mutation) -> Vec<Change<'_>> {
-    let (mut changes, mut places) = (Vec::new(), BTreeMap::new());
+    let (mut changes, mut indexes) = (Vec::new(), BTreeMap::new());
     for operation in mutation.operations().filter_map(Result::ok) {
         let Some(key) = operation.key() else { continue };
-        let place = *places.entry(key).or_insert_with(|| {
+        let index = *indexes.entry(key).or_insert_with(|| {
             changes.push(Change {
                 key,
                 is_written: false,
-                lacks_some: false,
+                removes_elements: false,
                 is_deleted: false,
                 expiry: None,
             });
             changes.len() - 1
         });
-        let change = &mut changes[place];
+        let change = &mut changes[index];
         change.is_deleted = matches!(operation, Operation::Delete { .. });
         match operation {
             Operation::Delete { .. } => {}
             Operation::Expire { expire_at_ms, .. } => change.expiry = Some(expire_at_ms),
             _ => {
                 change.is_written = true;
-                change.lacks_some |= matches!(operation, Operation::RemoveElement { .. });
+                change.removes_elements |= matches!(operation, Operation::RemoveElement { .. });
             }
         }
     }
     changes
 }
 
-struct Told {
-    wanted: Wanted,
-    happened: Vec<Happened>,
+struct EventSink {
+    filter: NotificationFilter,
+    events: Vec<KeyspaceEvent>,
 }
 
-impl Told {
-    fn tell(&mut self, class: Wanted, name: &'static str, key: &[u8]) {
-        if self.wanted.has(class) {
-            self.happened.push(Happened { name, key: Bytes::copy_from_slice(key) });
+impl EventSink {
+    fn emit(&mut self, class: NotificationFilter, name: &'static str, key: &[u8]) {
+        if self.filter.has(class) {
+            self.events.push(KeyspaceEvent { name, key: Bytes::copy_from_slice(key) });
         }
     }
 }
 
-/// What a command has done that came to this mutation over that view, and over what its transaction had done before.
-pub(crate) fn of(
+/// The events of a command that produced `mutation` over `view` and its transaction's earlier writes.
+pub(crate) fn for_command(
     (command, arguments): (&Command, &[Bytes]),
     mutation: Option<&Mutation>,
-    (view, own): (&View<'_>, Option<&Pending>),
+    (view, transaction): (&View<'_>, Option<&Pending>),
     stamp: &Stamp,
-) -> Vec<Happened> {
-    let Some(mutation) = mutation.filter(|_| !stamp.tells.is_nothing()) else { return Vec::new() };
-    let mut told = Told { wanted: stamp.tells, happened: Vec::new() };
+) -> Vec<KeyspaceEvent> {
+    let Some(mutation) = mutation.filter(|_| !stamp.notify.is_disabled()) else { return Vec::new() };
+    let mut sink = EventSink { filter: stamp.notify, events: Vec::new() };
     for change in changes_of(mutation) {
         let key = change.key;
-        let before = view.find(own, key).map(|found| found.is_expired(stamp.time_ms));
-        let (was_there, had_ended) = (before == Some(false), before == Some(true));
-        // Where changes merge a key that has ended stays until its time is settled, if it is not made anew.
-        if had_ended && (change.is_written || view.merged().is_none()) {
-            told.tell(Wanted::EXPIRED, "expired", key);
+        let before = view.find(transaction, key).map(|found| found.is_expired(stamp.time_ms));
+        let (existed, had_expired) = (before == Some(false), before == Some(true));
+        // In a merged keyspace an expired key remains until its expiry is settled, unless it is recreated.
+        if had_expired && (change.is_written || view.merged().is_none()) {
+            sink.emit(NotificationFilter::EXPIRED, "expired", key);
         }
-        if had_ended && !change.is_written {
+        if had_expired && !change.is_written {
             continue;
         }
-        // These take away first what was there.
-        let is_made_anew = matches!(command.name, "rename" | "copy" | "restore");
-        if (!was_there || is_made_anew) && !change.is_deleted {
-            told.tell(Wanted::NEW, "new", key);
+        // These commands delete the previous value first.
+        let is_recreated = matches!(command.name, "rename" | "copy" | "restore");
+        if (!existed || is_recreated) && !change.is_deleted {
+            sink.emit(NotificationFilter::NEW, "new", key);
         }
-        tell_change(&mut told, command, arguments, &change);
+        emit_change(&mut sink, command, arguments, &change);
     }
-    told.happened
+    sink.events
 }
 
-fn tell_change(told: &mut Told, command: &Command, arguments: &[Bytes], change: &Change<'_>) {
+fn emit_change(sink: &mut EventSink, command: &Command, arguments: &[Bytes], change: &Change<'_>) {
     let key = change.key;
     let class = match command.group {
-        "string" | "bitmap" | "hyperloglog" => Wanted::STRING,
-        "list" => Wanted::LIST,
-        _ if command.name == "sort" => Wanted::LIST,
-        "set" => Wanted::SET,
-        "hash" => Wanted::HASH,
-        "sorted-set" | "geo" => Wanted::SORTED_SET,
-        "stream" => Wanted::STREAM,
-        _ => Wanted::GENERIC,
+        "string" | "bitmap" | "hyperloglog" => NotificationFilter::STRING,
+        "list" => NotificationFilter::LIST,
+        _ if command.name == "sort" => NotificationFilter::LIST,
+        "set" => NotificationFilter::SET,
+        "hash" => NotificationFilter::HASH,
+        "sorted-set" | "geo" => NotificationFilter::SORTED_SET,
+        "stream" => NotificationFilter::STREAM,
+        _ => NotificationFilter::GENERIC,
     };
-    let is = |place: usize, word: &str| {
-        arguments.get(place).is_some_and(|argument| argument.eq_ignore_ascii_case(word.as_bytes()))
+    let is_word_at = |index: usize, word: &str| {
+        arguments.get(index).is_some_and(|argument| argument.eq_ignore_ascii_case(word.as_bytes()))
     };
     let [is_first, is_second] =
-        [1, 2].map(|place: usize| arguments.get(place).is_some_and(|named| named == key));
-    // Elements may be taken from a key until it is gone. Whatever else deletes one does nothing else to it.
+        [1, 2].map(|index: usize| arguments.get(index).is_some_and(|named| named == key));
+    // Removing elements can delete a key and emits both events. Any other deletion emits only `del`.
     let takes_elements = matches!(command.group, "list" | "set" | "hash" | "sorted-set" | "stream")
         && !command.name.ends_with("store");
     match command.name {
         "rename" | "renamenx" => {
-            return told.tell(class, if is_first { "rename_from" } else { "rename_to" }, key);
+            return sink.emit(class, if is_first { "rename_from" } else { "rename_to" }, key);
         }
-        "smove" => told.tell(class, if is_first { "srem" } else { "sadd" }, key),
+        "smove" => sink.emit(class, if is_first { "srem" } else { "sadd" }, key),
         "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => {
             let is_lmove = command.name.ends_with("lmove");
             if is_second {
-                told.tell(class, if is_lmove && is(4, "right") { "rpush" } else { "lpush" }, key);
+                sink.emit(class, if is_lmove && is_word_at(4, "right") { "rpush" } else { "lpush" }, key);
             }
             if is_first {
-                told.tell(class, if is_lmove && is(3, "left") { "lpop" } else { "rpop" }, key);
+                sink.emit(class, if is_lmove && is_word_at(3, "left") { "lpop" } else { "rpop" }, key);
             }
         }
-        // Who has read an entry of a stream, or done what it says, has not changed it.
+        // Reading, acknowledging or claiming entries does not change the stream.
         "xreadgroup" | "xack" | "xclaim" | "xautoclaim" => {}
         _ if change.is_written || (change.is_deleted && takes_elements) => {
-            told.tell(class, name_of(command, arguments), key);
-            if command.name == "xadd" && change.lacks_some {
-                told.tell(class, "xtrim", key);
+            sink.emit(class, event_name(command, arguments), key);
+            if command.name == "xadd" && change.removes_elements {
+                sink.emit(class, "xtrim", key);
             }
         }
         _ => {}
     }
-    let is_to_end = match command.name {
-        "set" => (3..arguments.len()).any(|at| ["ex", "px", "exat", "pxat"].iter().any(|word| is(at, word))),
+    let sets_expiry = match command.name {
+        "set" => (3..arguments.len())
+            .any(|at| ["ex", "px", "exat", "pxat"].iter().any(|word| is_word_at(at, word))),
         name => matches!(name, "setex" | "psetex") || change.expiry.flatten().is_some(),
     };
     match () {
-        () if change.is_deleted => told.tell(Wanted::GENERIC, "del", key),
-        () if is_to_end => told.tell(Wanted::GENERIC, "expire", key),
-        () if change.expiry == Some(None) => told.tell(Wanted::GENERIC, "persist", key),
+        () if change.is_deleted => sink.emit(NotificationFilter::GENERIC, "del", key),
+        () if sets_expiry => sink.emit(NotificationFilter::GENERIC, "expire", key),
+        () if change.expiry == Some(None) => sink.emit(NotificationFilter::GENERIC, "persist", key),
         () => {}
     }
 }
 
-/// What it is called that a command does: mostly as the command.
-fn name_of(command: &Command, arguments: &[Bytes]) -> &'static str {
+/// The event name for a command; usually the command's own name.
+fn event_name(command: &Command, arguments: &[Bytes]) -> &'static str {
     let is_word = |word: &Bytes, one: &str| word.eq_ignore_ascii_case(one.as_bytes());
-    // `LMPOP` and `ZMPOP` say behind their keys at which end.
+    // `LMPOP` and `ZMPOP` name the end after their keys.
     let takes_first = || {
         let at = command.numkeys as usize;
         let count = arguments.get(at).and_then(|count| parse_integer(count)).unwrap_or_default();
@@ -301,20 +307,22 @@ fn name_of(command: &Command, arguments: &[Bytes]) -> &'static str {
     }
 }
 
-/// These keys had ended, and are gone.
-pub fn expired<'k>(keys: impl Iterator<Item = &'k [u8]>, wanted: Wanted) -> Vec<Happened> {
-    let mut told = Told { wanted, happened: Vec::new() };
-    if !wanted.is_nothing() {
-        keys.for_each(|key| told.tell(Wanted::EXPIRED, "expired", key));
+/// The events for deleted expired keys.
+pub fn expired<'k>(keys: impl Iterator<Item = &'k [u8]>, filter: NotificationFilter) -> Vec<KeyspaceEvent> {
+    let mut sink = EventSink { filter, events: Vec::new() };
+    if !filter.is_disabled() {
+        keys.for_each(|key| sink.emit(NotificationFilter::EXPIRED, "expired", key));
     }
-    told.happened
+    sink.events
 }
 
-/// The keys that a read has not found.
-pub fn missed(command: &Command, arguments: &[Bytes], view: &View<'_>) -> Vec<Happened> {
+/// The `keymiss` events of a read.
+pub fn missed(command: &Command, arguments: &[Bytes], view: &View<'_>) -> Vec<KeyspaceEvent> {
     let keys = route::keys_of(command, arguments).unwrap_or_default().into_iter().map(|at| &arguments[at]);
     let is_missed = |key: &&Bytes| view.find(None, key).is_none_or(|found| found.is_expired(view.now_ms));
-    keys.filter(is_missed).map(|key| Happened { name: "keymiss", key: Bytes::copy_from_slice(key) }).collect()
+    keys.filter(is_missed)
+        .map(|key| KeyspaceEvent { name: "keymiss", key: Bytes::copy_from_slice(key) })
+        .collect()
 }
 
 #[cfg(test)]
@@ -322,56 +330,65 @@ mod tests {
     use super::*;
     use crate::{Table, prepare};
 
-    /// What each of these commands tells, one after the other, as `name key`.
-    fn told(letters: &str, commands: &[&str]) -> Vec<String> {
-        let (mut table, mut told) = (Table::new(), Vec::new());
+    /// Runs the commands in order and returns their events as `name key`.
+    fn emitted(letters: &str, commands: &[&str]) -> Vec<String> {
+        let (mut table, mut emitted) = (Table::new(), Vec::new());
         for (at, words) in commands.iter().enumerate() {
             let arguments: Vec<Bytes> =
                 words.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
             let command = Command::lookup(&arguments[0]).expect("a command");
-            // A second between each.
+            // One second between commands.
             let time_ms = 1000 * (at as u64 + 1);
-            let tells = Wanted::parse(letters).expect("letters");
-            let stamp = Stamp { time_ms, tells, ..Stamp::default() };
+            let tells = NotificationFilter::parse(letters).expect("letters");
+            let stamp = Stamp { time_ms, notify: tells, ..Stamp::default() };
             let prepared = prepare(command, &arguments, &View::new(&table, None, time_ms), &stamp);
-            told.extend(
+            emitted.extend(
                 prepared
-                    .happened
+                    .events
                     .iter()
-                    .map(|of| format!("{} {}", of.name, String::from_utf8_lossy(&of.key))),
+                    .map(|event| format!("{} {}", event.name, String::from_utf8_lossy(&event.key))),
             );
             if let Some(mutation) = prepared.mutation {
                 table.apply(&mutation).expect("it was prepared");
             }
         }
-        told
+        emitted
     }
 
     #[test]
-    fn letters_say_what_is_wanted_and_are_said_again() {
-        for (letters, again) in
+    fn flag_letters_round_trip() {
+        for (letters, canonical) in
             [("KEA", "AKE"), ("Ex", "xE"), ("", ""), ("g$lshzxetdn", "An"), ("Kmn", "Kmn")]
         {
-            assert_eq!(Wanted::parse(letters).expect("letters").letters(), again, "{letters}");
+            assert_eq!(
+                NotificationFilter::parse(letters).expect("letters").letters(),
+                canonical,
+                "{letters}"
+            );
         }
-        assert_eq!(Wanted::parse("Kq"), None);
-        let is_nothing = |letters| Wanted::parse(letters).is_some_and(Wanted::is_nothing);
+        assert_eq!(NotificationFilter::parse("Kq"), None);
+        let is_disabled =
+            |letters| NotificationFilter::parse(letters).is_some_and(NotificationFilter::is_disabled);
         assert!(
-            is_nothing("") && is_nothing("A") && is_nothing("KE") && !is_nothing("Kn") && !is_nothing("Em")
+            is_disabled("")
+                && is_disabled("A")
+                && is_disabled("KE")
+                && !is_disabled("Kn")
+                && !is_disabled("Em")
         );
     }
 
     #[test]
-    fn what_is_taken_until_nothing_is_left_is_told_as_taken_and_as_deleted() {
+    fn removing_the_last_element_also_emits_del() {
         let commands = ["rpush l a b", "lpop l", "rpop l", "sadd s a", "spop s", "hset h f v", "hdel h f"];
         let expected = [
             "rpush l", "lpop l", "rpop l", "del l", "sadd s", "spop s", "del s", "hset h", "hdel h", "del h",
         ];
-        assert_eq!(told("KA", &commands), expected);
+        assert_eq!(emitted("KA", &commands), expected);
     }
 
     #[test]
-    fn a_key_that_had_ended_is_told_before_what_is_made_in_its_place() {
+    fn expired_precedes_events_of_the_new_value() {
         let commands =
             ["set k v PX 500", "set k w", "set j v PX 500", "get j", "set k v", "expire k -1", "del k"];
         let expected = [
@@ -388,27 +405,27 @@ mod tests {
             "set k",
             "del k",
         ];
-        assert_eq!(told("KAn", &commands), expected);
+        assert_eq!(emitted("KAn", &commands), expected);
     }
 
     #[test]
-    fn a_transaction_tells_what_each_of_its_commands_has_done() {
+    fn transaction_emits_events_for_each_command() {
         let words = |words: &str| words.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
         let queued = ["set k v", "get k", "rename k j", "eval redis.call('del','j')error('x') 1 j", "del j"];
         let queued = queued.map(|line| {
             let arguments: Vec<Bytes> = words(line);
             (Command::lookup(&arguments[0]).expect("a command"), arguments)
         });
-        let stamp = Stamp { tells: Wanted::parse("KA").expect("letters"), ..Stamp::default() };
+        let stamp = Stamp { notify: NotificationFilter::parse("KA").expect("letters"), ..Stamp::default() };
         let prepared = crate::prepare_transaction(&queued, &[], &View::new(&Table::new(), None, 0), &stamp);
-        let told: Vec<_> = prepared.happened.iter().map(|of| (of.name, &of.key[..])).collect();
+        let emitted: Vec<_> = prepared.events.iter().map(|event| (event.name, &event.key[..])).collect();
         let expected = [("set", b"k"), ("rename_from", b"k"), ("rename_to", b"j"), ("del", b"j")];
-        assert_eq!(told, expected.map(|(name, key)| (name, &key[..])));
+        assert_eq!(emitted, expected.map(|(name, key)| (name, &key[..])));
     }
 
     #[test]
-    fn nothing_is_told_that_is_not_wanted() {
-        assert_eq!(told("Eg", &["set k v EX 5", "lpush l a", "del k l"]), ["expire k", "del k", "del l"]);
-        assert!(told("A", &["set k v"]).is_empty(), "there is nowhere to tell it");
+    fn unselected_events_are_not_emitted() {
+        assert_eq!(emitted("Eg", &["set k v EX 5", "lpush l a", "del k l"]), ["expire k", "del k", "del l"]);
+        assert!(emitted("A", &["set k v"]).is_empty(), "there is nowhere to tell it");
     }
 }

@@ -1,14 +1,15 @@
-//! What commands mean: the command table, the values, and how a command becomes a change of state. Pure: no I/O, no
-//! clock, no randomness.
+//! Command semantics: the command table, values, and the translation of commands into state changes. The
+//! crate is pure: no I/O, clock or randomness.
 //!
-//! A write happens in two steps that every replication strategy shares. [`prepare`](crate::prepare::prepare) looks at the
-//! state through a [`View`] and turns command and [`Stamp`] into a reply and an absolute [`Mutation`];
-//! [`Table::apply`] changes the state by it. Whatever depends on time, chance or the previous value is decided in the
-//! first step, once; so every replica that applies the same mutations in the same order holds the same state, and a
-//! mutation that is applied again after a later state of its key has been loaded does no harm as long as those that
-//! followed it are applied too (which makes a snapshot that was taken while writes went on exact).
+//! Every replication strategy writes in the same two steps. [`prepare`](crate::prepare::prepare) reads the
+//! state through a [`View`] and turns a command and a [`Stamp`] into a reply and an absolute [`Mutation`].
+//! [`Table::apply`] then applies that mutation. Anything that depends on time, randomness or the previous
+//! value is decided once, in the first step, so replicas that apply the same mutations in the same order hold
+//! the same state. Reapplying a mutation to a later state of its key is harmless as long as its successors
+//! are reapplied too, which makes a snapshot taken during writes exact after replay.
 //!
-//! Where to read next: `command` (the table), `table` (the state), `collection` (values made of elements), `view` (state plus writes under way), `mutation`.
+//! Start with `registry` (the command table), `table` (the state), `collection` (values made of elements),
+//! `view` (the state plus pending writes) and `mutation`.
 
 pub mod collection;
 pub(crate) mod commands;
@@ -34,8 +35,8 @@ pub mod view;
 pub use collection::{CollectionRef, Kind};
 pub use commands::blocking::{Blocking, blocking};
 pub use commands::conflict::conflicts_prefix;
-pub use commands::sort::beginnings;
-pub use commands::stream::{news, settled};
+pub use commands::sort::key_prefixes;
+pub use commands::stream::{last_ids_query, ready_waiters};
 pub use consort_core::Watch;
 pub use entry::ValueRef;
 pub use mutation::{Mutation, MutationBuilder, Operation};
@@ -44,7 +45,7 @@ pub use prepare::{
     prepare_transaction,
 };
 pub use registry::Command;
-pub use route::{Home, Homes, Route, route};
+pub use route::{KeyLocation, KeyLocator, Route, route};
 pub use stamp::Stamp;
 pub use table::{Cursor, Digest, Inverse, Position, Table};
 pub use view::{Pending, View};

@@ -1,6 +1,6 @@
-//! Numbers in strings, as Redis reads and writes them.
+//! Parsing and formatting of numbers in strings, compatible with Redis.
 
-/// A whole number in its one canonical spelling: no blanks, no `+`, no leading zeros, no `-0`.
+/// Parses an integer in canonical form: no whitespace, no `+`, no leading zeros, no `-0`.
 pub(crate) fn parse_integer(bytes: &[u8]) -> Option<i64> {
     let digits = bytes.strip_prefix(b"-").unwrap_or(bytes);
     let canonical = match digits.first()? {
@@ -14,103 +14,103 @@ pub(crate) fn parse_integer(bytes: &[u8]) -> Option<i64> {
     std::str::from_utf8(bytes).ok()?.parse().ok()
 }
 
-/// The decimal places that [`Decimal`] keeps, which are those that Redis prints.
+/// The decimal places of a [`Decimal`]; as many as Redis prints.
 const PLACES: u32 = 17;
 const ONE: i128 = 10i128.pow(PLACES);
 
-/// A number of `INCRBYFLOAT`.
+/// A number for `INCRBYFLOAT`.
 ///
-/// Redis adds in 80-bit floating point and prints 17 decimal places. Here numbers below 10^21 are added as decimals
-/// with 17 places, exactly: `0.1 + 0.2` is `0.3`, and there is no rounding that differs between machines. Larger ones
-/// are added as 64-bit floating point.
+/// Redis adds in 80-bit floating point and prints 17 decimal places. Here numbers below 10^21 are added
+/// exactly, as decimals with 17 places: `0.1 + 0.2` is `0.3`, and no rounding differs between machines.
+/// Larger numbers are added as `f64`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Decimal {
     /// The number in units of 10^-17, if it fits.
     exact: Option<i128>,
-    near: f64,
+    to_f64: f64,
 }
 
 impl Decimal {
-    /// What an absent key counts as.
-    pub const ZERO: Decimal = Decimal { exact: Some(0), near: 0.0 };
+    /// The value of a missing key.
+    pub const ZERO: Decimal = Decimal { exact: Some(0), to_f64: 0.0 };
 
-    /// `12`, `-1.5`, `3e5`, `inf`; no blanks, no NaN, no hexadecimal, nothing beyond the range of 64-bit floating point.
+    /// Accepts `12`, `-1.5`, `3e5` and `inf`; rejects whitespace, NaN, hexadecimal and numbers outside the
+    /// range of `f64`.
     pub fn parse(bytes: &[u8]) -> Option<Decimal> {
         let text = std::str::from_utf8(bytes).ok()?;
-        // `parse` takes what strtod takes, but for hexadecimal, and NaN is none.
-        let near: f64 = text.parse().ok()?;
+        // `parse` accepts the same syntax as strtod except hexadecimal. NaN is rejected below.
+        let to_f64: f64 = text.parse().ok()?;
         let spelled_out = text.trim_start_matches(['+', '-']).starts_with(['i', 'I']);
-        if near.is_nan() || (near.is_infinite() && !spelled_out) {
+        if to_f64.is_nan() || (to_f64.is_infinite() && !spelled_out) {
             return None;
         }
-        Some(Decimal { exact: if near.is_finite() { parse_exact(text) } else { None }, near })
+        Some(Decimal { exact: if to_f64.is_finite() { parse_exact(text) } else { None }, to_f64 })
     }
 
-    /// So many units of 10^-17.
-    pub fn of_units(units: i128) -> Decimal {
-        Decimal { exact: Some(units), near: units as f64 / ONE as f64 }
+    /// Converts from units of 10^-17.
+    pub fn from_units(units: i128) -> Decimal {
+        Decimal { exact: Some(units), to_f64: units as f64 / ONE as f64 }
     }
 
-    /// What it takes to get to zero.
-    pub fn negative(self) -> Decimal {
-        Decimal { exact: self.exact.map(|units| -units), near: -self.near }
+    pub fn negated(self) -> Decimal {
+        Decimal { exact: self.exact.map(|units| -units), to_f64: -self.to_f64 }
     }
 
-    /// Without what stands behind the point.
-    pub fn to_whole(self) -> i64 {
-        self.exact.map_or(self.near as i64, |units| (units / ONE) as i64)
+    /// Truncates towards zero.
+    pub fn to_integer(self) -> i64 {
+        self.exact.map_or(self.to_f64 as i64, |units| (units / ONE) as i64)
     }
 
-    /// In units of 10^-17; none if it is too large to be exact.
+    /// The number in units of 10^-17, or `None` if it is too large to be exact.
     pub fn units(self) -> Option<i128> {
         self.exact
     }
 
-    /// A whole number.
-    pub fn whole(number: i64) -> Decimal {
-        Decimal::of_units(i128::from(number) * ONE)
+    pub fn from_integer(number: i64) -> Decimal {
+        Decimal::from_units(i128::from(number) * ONE)
     }
 
-    /// The nearest 64-bit floating point number.
-    pub fn near(self) -> f64 {
-        self.near
+    /// The nearest `f64`.
+    pub fn to_f64(self) -> f64 {
+        self.to_f64
     }
 
     /// The sum; `None` if it is not finite.
     pub fn add(self, other: Decimal) -> Option<Decimal> {
-        let near = self.near + other.near;
+        let to_f64 = self.to_f64 + other.to_f64;
         let exact = match (self.exact, other.exact) {
             (Some(one), Some(other)) => one.checked_add(other),
             _ => None,
         };
-        near.is_finite().then_some(Decimal { exact, near })
+        to_f64.is_finite().then_some(Decimal { exact, to_f64 })
     }
 
-    /// Without exponent and without trailing zeros.
+    /// Formats without an exponent or trailing zeros.
     pub fn print(self) -> String {
-        let Some(exact) = self.exact else { return format!("{}", self.near) };
-        let (whole, places) = (exact.unsigned_abs() / ONE as u128, exact.unsigned_abs() % ONE as u128);
+        let Some(exact) = self.exact else { return format!("{}", self.to_f64) };
+        let (integer, places) = (exact.unsigned_abs() / ONE as u128, exact.unsigned_abs() % ONE as u128);
         let sign = if exact < 0 { "-" } else { "" };
         let places = format!("{places:017}");
         match places.trim_end_matches('0') {
-            "" => format!("{sign}{whole}"),
-            places => format!("{sign}{whole}.{places}"),
+            "" => format!("{sign}{integer}"),
+            places => format!("{sign}{integer}.{places}"),
         }
     }
 }
 
-/// The number in units of 10^-17, rounded half to even; `None` if it does not fit. `text` is a finite decimal number.
+/// The number in units of 10^-17, rounded half to even; `None` if it does not fit. `text` is a finite decimal
+/// number.
 fn parse_exact(text: &str) -> Option<i128> {
     let (mantissa, exponent) = match text.split_once(['e', 'E']) {
         Some((mantissa, exponent)) => (mantissa, exponent.parse::<i32>().ok()?),
         None => (text, 0),
     };
-    let negative = mantissa.starts_with('-');
+    let is_negative = mantissa.starts_with('-');
     let mantissa = mantissa.trim_start_matches(['+', '-']);
-    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    // How many digits of whole and fraction together stand before the last place kept.
-    let kept = i64::try_from(whole.len()).ok()? + i64::from(exponent) + i64::from(PLACES);
-    let mut digits = whole.bytes().chain(fraction.bytes());
+    let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    // The number of digits, across the integer and fractional parts, up to the last retained place.
+    let kept = i64::try_from(integer.len()).ok()? + i64::from(exponent) + i64::from(PLACES);
+    let mut digits = integer.bytes().chain(fraction.bytes());
     let mut units: i128 = 0;
     for _ in 0..kept.max(0) {
         let digit = digits.next();
@@ -119,13 +119,13 @@ fn parse_exact(text: &str) -> Option<i128> {
         }
         units = units.checked_mul(10)?.checked_add(i128::from(digit.unwrap_or(b'0') - b'0'))?;
     }
-    // With `kept` below 0 the number is below half of the last place.
+    // If `kept` is negative, the number is less than half a unit.
     let next = if kept < 0 { 0 } else { digits.next().unwrap_or(b'0') - b'0' };
     let tie = next == 5 && digits.all(|digit| digit == b'0');
     if next > 5 || (next == 5 && !tie) || (tie && units % 2 == 1) {
         units = units.checked_add(1)?;
     }
-    Some(if negative { -units } else { units })
+    Some(if is_negative { -units } else { units })
 }
 
 #[cfg(test)]
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_have_one_spelling() {
+    fn only_canonical_integers_parse() {
         for (text, number) in
             [("0", 0), ("-1", -1), ("9223372036854775807", i64::MAX), ("-9223372036854775808", i64::MIN)]
         {
@@ -168,9 +168,9 @@ mod tests {
             assert_eq!(sum(one, other).as_deref(), Some(text), "{one} + {other}");
         }
         assert_eq!(sum("1.7e308", "1.7e308"), None);
-        // The most that there are units for, and half a unit more.
-        let most = sum("1701411834604692317316.873037158841057279", "0");
-        assert!(most.as_ref().is_none_or(|text| text.contains("70141183460469")), "{most:?}");
+        // The largest exact number plus more than half a unit.
+        let largest = sum("1701411834604692317316.873037158841057279", "0");
+        assert!(largest.as_ref().is_none_or(|text| text.contains("70141183460469")), "{largest:?}");
         assert_eq!(sum("inf", "1"), None);
         for text in ["", " 1", "1 ", "nan", "abc", "1e", "1e400", "0x10", "--1", "."] {
             assert!(Decimal::parse(text.as_bytes()).is_none(), "{text}");

@@ -1,10 +1,10 @@
-//! From a command to its reply and its mutation.
+//! Turns a command into its reply and its mutation.
 //!
-//! Promise: the same command, view and stamp give the same reply and the same mutation, and the mutation depends on
-//! neither time, chance nor earlier state any more. A command that changes nothing gives no mutation, so it needs no
-//! place in the log.
+//! Invariant: the same command, view and stamp produce the same reply and mutation, and the mutation no
+//! longer depends on time, randomness or prior state. A command that changes nothing produces no mutation and
+//! needs no log entry.
 //!
-//! Where to read next: `context` (what a command's code works with), `commands` (the code of the commands).
+//! See `context` for the interface that handlers use, and `commands` for the handlers.
 
 use bytes::Bytes;
 use consort_core::Watch;
@@ -12,53 +12,55 @@ use consort_resp::Value;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::collection::CollectionRef;
-use crate::commands::scan::spread;
-use crate::context::{Context, Handler, MOST_BYTES, UNMEASURED_BYTES, bytes_in, delete_all, memory_of};
+use crate::commands::scan::splitmix64;
+use crate::context::{Context, Handler, MAX_BYTES, UNMEASURED_BYTES, bytes_in, delete_all, memory_of};
 use crate::crdt::{Dot, MergedTable};
 use crate::entry::{Entry, ValueRef};
-use crate::events::{self, Happened};
+use crate::events::{self, KeyspaceEvent};
 use crate::mutation::MutationBuilder;
 use crate::registry::Spread;
-use crate::route::{self, Home, Homes, Route};
+use crate::route::{self, KeyLocation, KeyLocator, Route};
 use crate::view::{Found, Pending};
 use crate::{Command, Mutation, Stamp, View, crdt, errors, script};
 
-/// No log takes a change that is longer, and it is not to be put together first: a few words copy a collection, and a transaction may hold a million of them.
-const NO_LOG_TAKES: usize = 4 * MOST_BYTES;
+/// No log accepts a larger mutation, so stop before building one: a short command can copy a collection, and
+/// a transaction can hold a million such commands.
+const MAX_MUTATION_BYTES: usize = 4 * MAX_BYTES;
 
-/// A write that was thought through: what to answer once it is safe, and what changes.
+/// A prepared write: its mutation, and the reply to send once that is safe.
 #[derive(Clone, Debug)]
 pub struct Prepared {
-    /// The answer.
+    /// The reply to the client.
     pub reply: Value,
     /// The change; `None` if the command changes nothing (`SETNX` on a present key, an error).
     pub mutation: Option<Mutation>,
-    /// What [is to be told](Stamp::tells) once that is so.
-    pub happened: Vec<Happened>,
+    /// The [selected](Stamp::notify) keyspace events, to publish once the mutation has taken effect.
+    pub events: Vec<KeyspaceEvent>,
 }
 
 impl Prepared {
-    /// Nothing changes.
-    pub fn nothing(reply: Value) -> Prepared {
-        Prepared { reply, mutation: None, happened: Vec::new() }
+    /// A reply without a mutation.
+    pub fn reply_only(reply: Value) -> Prepared {
+        Prepared { reply, mutation: None, events: Vec::new() }
     }
 
-    /// A replica that cannot read what is committed ends, and so does whoever leads after it. So whatever fault a command has, this is found before it is proposed.
+    /// Validates the mutation before it is proposed. A committed mutation that cannot be decoded would crash
+    /// the leader and each of its successors.
     fn checked(self) -> Prepared {
         match &self.mutation {
-            Some(mutation) if mutation.check().is_err() => Prepared::nothing(errors::UNSOUND),
+            Some(mutation) if mutation.check().is_err() => Prepared::reply_only(errors::UNDECODABLE_MUTATION),
             _ => self,
         }
     }
 }
 
-/// What a read says.
+/// The result of a read.
 #[derive(Clone, Debug)]
 pub struct Answer {
-    /// The answer, in which keys past their expiry count as absent.
+    /// The reply, in which expired keys count as absent.
     pub reply: Value,
-    /// Keys that were found past their expiry and are still in the table: the answer holds only once a mutation that
-    /// deletes them is committed, so that all replicas agree when a key went. [`Answer::expire`] makes it.
+    /// Expired keys that are still in the table. The reply is valid only once their deletion is committed, so
+    /// that all replicas agree on when a key disappeared. [`Answer::expire`] builds that mutation.
     pub expired: Vec<Bytes>,
 }
 
@@ -69,25 +71,26 @@ impl Answer {
     }
 }
 
-/// Prepares a write command. `arguments[0]` is the command's name; the arity has been checked by the caller
-/// ([`Command::check_arity`]). The mutation also deletes what the command found expired.
+/// Prepares a write command. `arguments[0]` is the command name, and the caller has checked the arity
+/// ([`Command::check_arity`]). The mutation also deletes the expired keys that the command encountered.
 ///
-/// Time is that of the stamp; [`View::now_ms`] plays no part.
+/// The time comes from the stamp; [`View::now_ms`] is ignored.
 pub fn prepare(command: &Command, arguments: &[Bytes], view: &View<'_>, stamp: &Stamp) -> Prepared {
     let Some(handler) = command.handler else {
-        return Together::new(view, stamp).finish(|together| together.run(command, arguments));
+        return Transaction::new(view, stamp).finish(|transaction| transaction.run(command, arguments));
     };
     let context = Context::new(view, None, stamp.time_ms, stamp.seed, command.name);
     let (reply, mutation, _) = context.run(handler, arguments);
-    let happened = events::of((command, arguments), mutation.as_ref(), (view, None), stamp);
-    Prepared { reply, mutation, happened }.checked()
+    let emitted = events::for_command((command, arguments), mutation.as_ref(), (view, None), stamp);
+    Prepared { reply, mutation, events: emitted }.checked()
 }
 
-/// Prepares `MULTI ... EXEC`: all commands, reads among them, see the effects of those before them; the mutation is
-/// applied as one. A watched key that changed gives `NullArray` and no mutation.
+/// Prepares `MULTI ... EXEC`. Every command, including reads, sees the effects of the previous ones, and the
+/// mutation is atomic. If a watched key changed, the reply is `NullArray` and there is no mutation.
 ///
-/// A command that fails answers with its error in its place, and the others go on. Commands that are not about keys of
-/// one partition (`DBSIZE`, `SCAN`, those that the server answers) fail that way. If replies or changes are too much together, nothing is done.
+/// A failing command contributes its error to the reply and the others continue. Commands that do not address
+/// keys of one partition (`DBSIZE`, `SCAN`, server commands) fail in this way. If the combined replies or
+/// changes are too large, nothing is done.
 pub fn prepare_transaction(
     commands: &[(&'static Command, Vec<Bytes>)],
     watches: &[Watch],
@@ -96,173 +99,176 @@ pub fn prepare_transaction(
 ) -> Prepared {
     let unchanged = |watch: &Watch| fingerprint_at(&watch.key, view, stamp.time_ms) == watch.fingerprint;
     if !watches.iter().all(unchanged) {
-        return Prepared::nothing(Value::NullArray);
+        return Prepared::reply_only(Value::NullArray);
     }
-    Together::new(view, stamp).finish(|together| {
-        let mut replies = run_all(together, commands, UNMEASURED_BYTES)?;
+    Transaction::new(view, stamp).finish(|transaction| {
+        let mut replies = run_all(transaction, commands, UNMEASURED_BYTES)?;
         if replies.len() < commands.len() {
-            *together = Together::new(view, stamp);
-            replies = run_all(together, commands, usize::MAX)?;
+            *transaction = Transaction::new(view, stamp);
+            replies = run_all(transaction, commands, usize::MAX)?;
         }
         Ok(Value::Array(replies))
     })
 }
 
-/// Runs the commands of a transaction. Once the replies take more than `kept_bytes`, further ones that are
-/// not small are only measured and left out.
+/// Runs the commands of a transaction. Once the replies exceed `kept_bytes`, further large ones are only
+/// measured and then dropped.
 fn run_all(
-    together: &mut Together<'_>,
+    transaction: &mut Transaction<'_>,
     commands: &[(&'static Command, Vec<Bytes>)],
-    kept_bytes: usize,
+    retained_bytes: usize,
 ) -> Result<Vec<Value>, Value> {
     const SMALL_BYTES: usize = 256;
     let (mut replies, mut total) = (Vec::with_capacity(commands.len()), 0);
     for (command, arguments) in commands {
-        let reply = together.run(command, arguments)?;
+        let reply = transaction.run(command, arguments)?;
         let bytes = memory_of(&reply);
-        if total <= kept_bytes || bytes <= SMALL_BYTES {
+        if total <= retained_bytes || bytes <= SMALL_BYTES {
             replies.push(reply);
         }
         total += bytes;
-        if total > 2 * MOST_BYTES {
+        if total > 2 * MAX_BYTES {
             return Err(errors::REPLY_TOO_LARGE);
         }
     }
     Ok(replies)
 }
 
-/// Commands that come to one mutation. Each sees what those before it have done.
-pub(crate) struct Together<'a> {
+/// Runs several commands that form one mutation. Each sees the effects of the previous ones.
+pub(crate) struct Transaction<'a> {
     view: &'a View<'a>,
     stamp: &'a Stamp,
-    /// What they have changed, in order.
+    /// The commands' mutations, in order.
     changes: Vec<Mutation>,
-    happened: Vec<Happened>,
-    /// The same, for those that come.
-    own: Pending,
-    /// So many bytes they have changed, and answered.
-    changed: usize,
-    copied: usize,
-    /// What they may change. A script can say much in few words.
-    most_changed: usize,
-    /// So many there were.
+    events: Vec<KeyspaceEvent>,
+    /// The same mutations, indexed for later commands to read.
+    pending: Pending,
+    /// The total size of the mutations and of the replies.
+    changed_bytes: usize,
+    reply_bytes: usize,
+    /// The limit on `changed_bytes`; lower while a script runs, since a short script can write a lot.
+    max_changed_bytes: usize,
+    /// The number of commands run.
     count: u64,
-    /// So many scripts were among them.
+    /// The number of scripts started.
     scripts: u64,
 }
 
-impl<'a> Together<'a> {
-    pub fn new(view: &'a View<'a>, stamp: &'a Stamp) -> Together<'a> {
-        let (changes, own) = (Vec::new(), Pending::default());
-        Together {
+impl<'a> Transaction<'a> {
+    pub fn new(view: &'a View<'a>, stamp: &'a Stamp) -> Transaction<'a> {
+        let (changes, pending) = (Vec::new(), Pending::default());
+        Transaction {
             view,
             stamp,
             changes,
-            happened: Vec::new(),
-            own,
-            changed: 0,
-            copied: 0,
-            most_changed: NO_LOG_TAKES,
+            events: Vec::new(),
+            pending,
+            changed_bytes: 0,
+            reply_bytes: 0,
+            max_changed_bytes: MAX_MUTATION_BYTES,
             count: 0,
             scripts: 0,
         }
     }
 
-    /// What it all comes to; nothing, if it is too much.
+    /// Runs `work` and combines the mutations. If a size limit was exceeded, nothing changes.
     fn finish(mut self, work: impl FnOnce(&mut Self) -> Result<Value, Value>) -> Prepared {
         match work(&mut self) {
-            Err(reply) => Prepared::nothing(reply),
+            Err(reply) => Prepared::reply_only(reply),
             Ok(reply) => {
-                let mut whole = MutationBuilder::new();
-                self.changes.iter().for_each(|change| whole.append(change));
-                Prepared { reply, mutation: whole.finish(), happened: self.happened }.checked()
+                let mut combined = MutationBuilder::new();
+                self.changes.iter().for_each(|change| combined.append(change));
+                Prepared { reply, mutation: combined.finish(), events: self.events }.checked()
             }
         }
     }
 
-    /// Is the script that runs the first one?
+    /// Whether the running script is the first one.
     pub fn is_first_script(&self) -> bool {
         self.scripts <= 1
     }
 
-    /// Where a key lives.
-    pub fn home_of(&self, key: &[u8]) -> Home {
-        self.view.homes.home_of(key)
+    pub fn location_of(&self, key: &[u8]) -> KeyLocation {
+        self.view.locator.location_of(key)
     }
 
-    /// Another number for each write of a replica.
+    /// A number that is unique to each write of a replica.
     pub fn sequence(&self) -> u64 {
         self.stamp.sequence
     }
 
-    /// Seeds `math.random`: another number for each stamp, and for each script under it.
+    /// The seed for `math.random`; distinct per stamp and per script.
     pub fn script_seed(&self) -> u64 {
-        spread(self.stamp.seed ^ self.scripts << 32)
+        splitmix64(self.stamp.seed ^ self.scripts << 32)
     }
 
-    /// The wall clock for all of them, in milliseconds.
+    /// The wall-clock time shared by all commands, in milliseconds.
     pub fn time_ms(&self) -> u64 {
         self.stamp.time_ms.saturating_sub(self.view.ahead_ms)
     }
 
-    /// One more. An error of its own is a reply.
+    /// Runs the next command. The command's own errors are returned as replies.
     ///
     /// # Errors
-    /// It is too much for all of them together.
+    /// The combined replies or changes exceed their limit.
     pub fn run(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Value, Value> {
-        if let Err(error) = fit_for_transaction(command, arguments) {
+        if let Err(error) = check_allowed_in_transaction(command, arguments) {
             return Ok(error);
         }
         let Some(handler) = command.handler else { return self.run_script(command, arguments) };
-        // Chance differs from command to command, time does not.
+        // Each command gets its own seed but the same time.
         let seed = self.stamp.seed.wrapping_add(self.count);
-        let context = Context::new(self.view, Some(&self.own), self.stamp.time_ms, seed, command.name);
+        let context = Context::new(self.view, Some(&self.pending), self.stamp.time_ms, seed, command.name);
         let (reply, mutation, _) = context.run(handler, arguments);
-        self.copied += bytes_in(&reply);
-        if self.copied > MOST_BYTES || reply == errors::REPLY_TOO_LARGE {
+        self.reply_bytes += bytes_in(&reply);
+        if self.reply_bytes > MAX_BYTES || reply == errors::REPLY_TOO_LARGE {
             return Err(errors::REPLY_TOO_LARGE);
         }
         if let Some(mutation) = mutation {
-            let told =
-                events::of((command, arguments), Some(&mutation), (self.view, Some(&self.own)), self.stamp);
-            self.happened.extend(told);
-            self.own.record(self.count, &mutation);
-            self.changed += mutation.0.len();
+            let emitted = events::for_command(
+                (command, arguments),
+                Some(&mutation),
+                (self.view, Some(&self.pending)),
+                self.stamp,
+            );
+            self.events.extend(emitted);
+            self.pending.record(self.count, &mutation);
+            self.changed_bytes += mutation.0.len();
             self.changes.push(mutation);
         }
         self.count += 1;
-        match self.changed > self.most_changed {
-            true if self.most_changed < NO_LOG_TAKES => Err(errors::SCRIPT_TOO_LARGE),
+        match self.changed_bytes > self.max_changed_bytes {
+            true if self.max_changed_bytes < MAX_MUTATION_BYTES => Err(errors::SCRIPT_TOO_LARGE),
             true => Err(errors::CHANGES_TOO_LARGE),
             false => Ok(reply),
         }
     }
 
-    /// One that runs others. If it fails nothing is left of them.
+    /// Runs a script, rolling back its changes if it fails.
     fn run_script(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Value, Value> {
-        if !script::is_run_by(command) {
+        if !script::is_script_command(command) {
             return Ok(Value::error(format!("ERR '{}' is not a command on keys", command.name)));
         }
         self.scripts += 1;
-        let (before, happened) = (self.changes.len(), self.happened.len());
-        self.most_changed = self.changed.saturating_add(MOST_BYTES).min(NO_LOG_TAKES);
+        let (before, event_count) = (self.changes.len(), self.events.len());
+        self.max_changed_bytes = self.changed_bytes.saturating_add(MAX_BYTES).min(MAX_MUTATION_BYTES);
         let reply = script::run(self, command, arguments);
-        self.most_changed = NO_LOG_TAKES;
+        self.max_changed_bytes = MAX_MUTATION_BYTES;
         if reply.is_err() && self.changes.len() > before {
             self.changes.truncate(before);
-            self.happened.truncate(happened);
-            self.own = Pending::default();
+            self.events.truncate(event_count);
+            self.pending = Pending::default();
             for (at, change) in self.changes.iter().enumerate() {
-                self.own.record(at as u64, change);
+                self.pending.record(at as u64, change);
             }
-            self.changed = self.changes.iter().map(|change| change.0.len()).sum();
+            self.changed_bytes = self.changes.iter().map(|change| change.0.len()).sum();
         }
         Ok(reply.unwrap_or_else(|error| error))
     }
 }
 
-/// Prepares a write command over a table whose keys are elements that merge ([`merged`](crate::merged)), as the mutation `dot`. Of what the command found expired
-/// only that goes which it makes anew.
+/// Prepares a write command in a merged keyspace ([`merged`](crate::crdt)) as the mutation `dot`. Expired
+/// keys are removed only if the command recreates them.
 pub fn prepare_merged(
     command: &Command,
     arguments: &[Bytes],
@@ -270,12 +276,12 @@ pub fn prepare_merged(
     dot: Dot,
     stamp: &Stamp,
 ) -> crdt::Prepared {
-    let view = View::of_merged(table, dot, stamp.time_ms);
+    let view = View::from_merged(table, dot, stamp.time_ms);
     let prepared = prepare(command, arguments, &view, stamp);
-    crdt::Prepared::of(prepared, table, dot, stamp.time_ms)
+    crdt::Prepared::new(prepared, table, dot, stamp.time_ms)
 }
 
-/// The same for `MULTI ... EXEC`: its mutation comes to others as one.
+/// Prepares `MULTI ... EXEC` in a merged keyspace. The mutation replicates atomically.
 pub fn prepare_merged_transaction(
     commands: &[(&'static Command, Vec<Bytes>)],
     watches: &[Watch],
@@ -283,9 +289,9 @@ pub fn prepare_merged_transaction(
     dot: Dot,
     stamp: &Stamp,
 ) -> crdt::Prepared {
-    let view = View::of_merged(table, dot, stamp.time_ms);
+    let view = View::from_merged(table, dot, stamp.time_ms);
     let prepared = prepare_transaction(commands, watches, &view, stamp);
-    crdt::Prepared::of(prepared, table, dot, stamp.time_ms)
+    crdt::Prepared::new(prepared, table, dot, stamp.time_ms)
 }
 
 /// Answers a read command.
@@ -295,7 +301,7 @@ pub fn answer(command: &Command, arguments: &[Bytes], view: &View<'_>, seed: u64
     Answer { reply, expired }
 }
 
-/// The fingerprint of a key's present state, for `WATCH`; 0 if absent or expired.
+/// The fingerprint of a key's current state, for `WATCH`; 0 if absent or expired.
 pub fn fingerprint(key: &[u8], view: &View<'_>) -> u128 {
     fingerprint_at(key, view, view.now_ms)
 }
@@ -311,7 +317,7 @@ fn fingerprint_at(key: &[u8], view: &View<'_>, now_ms: u64) -> u128 {
             entry.write(&mut state);
             xxh3_128(&state).max(1)
         }
-        // The digest is that of the content, however it is held.
+        // The digest depends on the content, not on its representation.
         Found::Collection(collection) => {
             let content = collection.content();
             let value = ValueRef::Collection(CollectionRef::packed(collection.kind, &content));
@@ -320,38 +326,38 @@ fn fingerprint_at(key: &[u8], view: &View<'_>, now_ms: u64) -> u128 {
     }
 }
 
-/// The code of a command. Those that the server answers have none here.
+/// The command's handler. Server commands have none and get one that fails.
 fn handler_of(command: &Command) -> Handler {
     command
         .handler
         .unwrap_or(|context, _| Err(Value::error(format!("ERR '{}' is not a command on keys", context.name))))
 }
 
-/// That all keys live together was looked at by who knows where they do, before the commands came here.
-struct OnePlace;
+/// Puts all keys in one location: the router has already checked that a transaction's keys belong together.
+struct SingleLocation;
 
-impl Homes for OnePlace {
+impl KeyLocator for SingleLocation {
     fn keyspace_of(&self, _: &[u8]) -> u16 {
         0
     }
 
-    fn group_of(&self, _: Home) -> u32 {
+    fn group_of(&self, _: KeyLocation) -> u32 {
         0
     }
 
-    fn home_of(&self, _: &[u8]) -> Home {
-        Home::default()
+    fn location_of(&self, _: &[u8]) -> KeyLocation {
+        KeyLocation::default()
     }
 
-    fn home_of_all(&self, _: &[u8]) -> Option<Home> {
-        Some(Home::default())
+    fn location_of_prefix(&self, _: &[u8]) -> Option<KeyLocation> {
+        Some(KeyLocation::default())
     }
 }
 
-fn fit_for_transaction(command: &Command, arguments: &[Bytes]) -> Result<(), Value> {
+fn check_allowed_in_transaction(command: &Command, arguments: &[Bytes]) -> Result<(), Value> {
     command.check_arity(arguments)?;
-    match route::route(command, arguments, &OnePlace, 0)? {
-        Route::Home(_) if command.spread != Spread::Cursor => Ok(()),
+    match route::route(command, arguments, &SingleLocation, 0)? {
+        Route::Location(_) if command.spread != Spread::Cursor => Ok(()),
         _ => Err(Value::error(format!("ERR '{}' is not possible in a transaction", command.name))),
     }
 }

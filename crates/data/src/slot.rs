@@ -1,4 +1,4 @@
-//! Hash slots as Redis Cluster has them: CRC16 (XMODEM) of the key, or of its hash tag, modulo 16384.
+//! Redis Cluster hash slots: CRC16 (XMODEM) of the key or its hash tag, modulo 16384.
 
 use crc::{CRC_16_XMODEM, Crc, Table};
 use memchr::memchr;
@@ -6,20 +6,21 @@ use memchr::memchr;
 /// The number of hash slots.
 pub const SLOTS: u16 = 16384;
 
-/// Takes 16 bytes in a step: each command asks for the slots of its keys, and each replica again when it applies them.
+/// Processes 16 bytes per step: slots are computed for every command, and again on every replica that applies
+/// it.
 static CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
-/// The slot of `key`; only what stands between the first `{` and the next `}` counts, if that is not empty.
+/// The slot of `key`. If there is text between the first `{` and the next `}`, only that is hashed.
 pub fn key_slot(key: &[u8]) -> u16 {
     crc16(hash_tag(key)) % SLOTS
 }
 
-/// Has it a hash tag, so that whatever comes behind it does not matter?
+/// Whether the key has a hash tag, so that appending to it cannot change its slot.
 pub fn has_tag(key: &[u8]) -> bool {
     hash_tag(key).len() < key.len()
 }
 
-/// The part of `key` that decides its slot.
+/// The part of `key` that determines its slot.
 fn hash_tag(key: &[u8]) -> &[u8] {
     let Some(open) = memchr(b'{', key) else { return key };
     let tail = &key[open + 1..];
@@ -43,8 +44,8 @@ mod tests {
     }
 
     #[test]
-    fn slots_as_redis_gives_them() {
-        // CLUSTER KEYSLOT of Redis 7.0.
+    fn slots_match_redis() {
+        // From CLUSTER KEYSLOT in Redis 7.0.
         let known: &[(&[u8], u16)] =
             &[(b"", 0), (b"foo", 12182), (b"bar", 5061), (b"hello", 866), (b"a", 15495)];
         for (key, slot) in known {

@@ -1,17 +1,16 @@
-//! Unsigned integers in seven-bit groups, lowest first (LEB128), as the formats of this crate use them; and the reader
-//! that takes such formats apart without trusting any length in them.
+//! Unsigned LEB128 integers, and a reader that decodes this crate's formats without trusting any length.
 
 use bytes::BufMut;
 
 use crate::table::Malformed;
 
-/// The most bytes that a 64-bit number takes.
+/// Maximum encoded length of a `u64`.
 const MAX_BYTES: usize = 10;
 
 /// Appends `number`.
 #[inline]
 pub(crate) fn put(out: &mut impl BufMut, number: u64) {
-    // Most are short.
+    // Fast path for single-byte values.
     match number < 0x80 {
         true => out.put_u8(number as u8),
         false => put_long(out, number),
@@ -19,7 +18,7 @@ pub(crate) fn put(out: &mut impl BufMut, number: u64) {
 }
 
 fn put_long(out: &mut impl BufMut, mut number: u64) {
-    // All at once: a buffer looks for room for each piece that it is given.
+    // Write in one call, because the buffer checks its capacity on every call.
     let (mut bytes, mut length) = ([0; MAX_BYTES], 0);
     while number >= 0x80 {
         bytes[length] = (number as u8) | 0x80;
@@ -30,12 +29,12 @@ fn put_long(out: &mut impl BufMut, mut number: u64) {
     out.put_slice(&bytes[..=length]);
 }
 
-/// The bytes that `number` takes.
+/// Encoded length of `number`.
 pub(crate) fn length(number: u64) -> usize {
     (u64::BITS - (number | 1).leading_zeros()).div_ceil(7) as usize
 }
 
-/// A position in bytes that came from outside.
+/// A cursor over untrusted bytes.
 #[derive(Clone, Debug)]
 pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
@@ -50,12 +49,11 @@ impl<'a> Reader<'a> {
         self.bytes.is_empty()
     }
 
-    /// How many bytes are left.
     pub fn remaining(&self) -> usize {
         self.bytes.len()
     }
 
-    /// What is left.
+    /// The unread bytes.
     pub fn rest(&self) -> &'a [u8] {
         self.bytes
     }
@@ -81,7 +79,7 @@ impl<'a> Reader<'a> {
 
     #[inline]
     pub fn varint(&mut self) -> Result<u64, Malformed> {
-        // Most are short.
+        // Fast path for single-byte values.
         match self.bytes.split_first() {
             Some((&byte, rest)) if byte < 0x80 => {
                 self.bytes = rest;
@@ -92,7 +90,7 @@ impl<'a> Reader<'a> {
     }
 
     fn long_varint(&mut self) -> Result<u64, Malformed> {
-        // Mostly there is room for the longest, so that no end has to be looked for.
+        // Usually at least `MAX_BYTES` remain, so no bounds checks are needed.
         if let Some(bytes) = self.bytes.first_chunk::<MAX_BYTES>() {
             let mut number = 0;
             for (index, &byte) in bytes[..MAX_BYTES - 1].iter().enumerate() {
@@ -118,7 +116,7 @@ impl<'a> Reader<'a> {
         Err(Malformed("a number is too long"))
     }
 
-    /// A length, then that many bytes.
+    /// Reads a length-prefixed byte string.
     #[inline]
     pub fn block(&mut self) -> Result<&'a [u8], Malformed> {
         let length = self.varint()?;
@@ -131,22 +129,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_come_back() {
+    fn varints_round_trip() {
         for number in [0, 1, 127, 128, 300, 1 << 32, (1 << 63) - 1, 1 << 63, u64::MAX - 1, u64::MAX] {
             let mut bytes = Vec::new();
             put(&mut bytes, number);
             assert_eq!(length(number), bytes.len());
-            // Whatever comes behind it, also so much that no end has to be looked for.
-            for behind in [0, 1, MAX_BYTES] {
-                bytes.resize(length(number) + behind, 0xff);
+            // Vary the trailing bytes to cover the path without bounds checks too.
+            for trailing in [0, 1, MAX_BYTES] {
+                bytes.resize(length(number) + trailing, 0xff);
                 let mut reader = Reader::new(&bytes);
-                assert_eq!((reader.varint(), reader.remaining()), (Ok(number), behind));
+                assert_eq!((reader.varint(), reader.remaining()), (Ok(number), trailing));
             }
         }
     }
 
     #[test]
-    fn damage_is_told() {
+    fn malformed_input_is_rejected() {
         assert!(Reader::new(&[0xff; 10]).varint().is_err(), "more than 64 bits");
         assert!(Reader::new(&[0xff; 11]).varint().is_err(), "more than ten bytes");
         assert!(Reader::new(&[0x80]).varint().is_err(), "ends early");

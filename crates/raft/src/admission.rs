@@ -1,44 +1,47 @@
-//! A replica that comes to a group which was there before it.
+//! Admission of a replica that joins an existing group.
 //!
-//! It begins empty, and may have been a member before, with a log that it has forgotten since (a partition that moved away
-//! from its node and back). What it gets from the leader, oldest first, tells of memberships of that former life, so it
-//! could take itself for a voter while it lacks entries that it once acknowledged: with its vote, a stale candidate could
-//! win. Therefore it has no vote until its log is known to hold everything that was committed when it became a member.
+//! The replica starts empty, but may have been a member before and discarded its log, as when a partition
+//! moves off a node and back. The entries that it receives, oldest first, include memberships from that time.
+//! It could therefore consider itself a voter while lacking entries that it once acknowledged, and elect a
+//! stale candidate. So it is *unadmitted*, and does not vote, until its log is known to hold everything that
+//! was committed when it joined.
 //!
-//! Three things make that safe:
-//! - Term and vote outlive the former life ([`HardState::forgotten`]), so a leader that was deposed with this replica's help
-//!   finds no ear here.
-//! - Appends say since which entry the receiver is a member (`admitted`), until it has acknowledged that one. A newcomer has
-//!   its vote once it knows the highest such entry to be committed. Its log grows by appends of this life alone (those of
-//!   the former do not fit an empty log), or by a snapshot that the leader made after that entry.
-//! - A leader takes no answer to a round from before the membership for one of this life (`Progress::since_round`).
+//! Three rules make this safe:
+//! - The term and vote outlive a dropped replica ([`HardState::after_drop`]), so it keeps rejecting any
+//!   leader that it helped to depose.
+//! - Appends carry the index at which the receiver became a member (`admitted`) until it acknowledges that
+//!   entry. It may vote once it knows that the highest such index is committed. Its log grows only by appends
+//!   for the current membership (older ones do not match an empty log), or by a snapshot that the leader made
+//!   after that entry.
+//! - The leader ignores replies to rounds that started before the replica joined (`Progress::since_round`).
 
-use crate::{HardState, Raft};
+use consort_core::planted;
+
+use crate::{Bug, HardState, Raft};
 
 impl HardState {
-    /// What is kept of a replica that is given up: its promises.
-    pub fn forgotten(self) -> HardState {
-        HardState { commit: 0, newcomer: true, version: 0, sound: None, ..self }
+    /// The state kept for a dropped replica: its term and vote.
+    pub fn after_drop(self) -> HardState {
+        HardState { commit: 0, unadmitted: true, version: 0, loss_count: None, ..self }
     }
 }
 
 impl Raft {
-    /// What a newcomer may not do yet: vote.
-    pub(super) fn has_no_vote_yet(&self) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.has_bug(crate::Bug::NewcomerVotes) {
+    /// Whether this replica may not vote yet.
+    pub(super) fn is_unadmitted(&self) -> bool {
+        if planted!(self.options, Bug::NewcomerVotes) {
             return false;
         }
-        self.newcomer
+        self.unadmitted
     }
 
-    /// Term and vote, as they would have to be kept if this replica were given up.
-    pub fn promises(&self) -> HardState {
+    /// The term and vote that must be kept if this replica is dropped.
+    pub fn term_and_vote(&self) -> HardState {
         let crate::Ballot { term, vote } = self.ballot;
-        HardState { term, vote, commit: 0, newcomer: self.newcomer, version: 0, sound: None }
+        HardState { term, vote, commit: 0, unadmitted: self.unadmitted, version: 0, loss_count: None }
     }
 
-    /// An append was taken that says since when this replica is a member.
+    /// Records the admission index carried by an accepted append.
     pub(super) fn on_admitted(&mut self, admitted: u64) {
         if admitted > 0 {
             self.admission = self.admission.max(Some(admitted));
@@ -46,28 +49,28 @@ impl Raft {
         }
     }
 
-    /// The entry has to be durable here: the state on disk that says "no newcomer" is to say, too, that the entry is
-    /// committed, or after a restart this replica would not know since when it is a member.
+    /// The admission entry must be durable here. The hard state that records the admission must also record
+    /// that entry as committed, or a restarted replica would not know when it joined.
     pub(super) fn admit_if_caught_up(&mut self) {
         let known = self.commit.min(self.log.durable());
-        if self.newcomer && self.admission.is_some_and(|admission| known >= admission) {
-            self.newcomer = false;
+        if self.unadmitted && self.admission.is_some_and(|admission| known >= admission) {
+            self.unadmitted = false;
             self.admitting = Some(consort_core::PersistToken(u64::MAX));
         }
     }
 
-    /// The leader's view: may this member be given a vote? Its answers to heartbeats say that it has committed what made
-    /// it a member, and that it will remember that.
-    pub fn has_settled(&self, node: consort_core::NodeId) -> bool {
+    /// On the leader: whether `node` may become a voter, because its heartbeat replies show that it has
+    /// durably committed the entry that added it.
+    pub fn is_promotable(&self, node: consort_core::NodeId) -> bool {
         let Some(leading) = &self.leading else { return false };
-        let settled = |progress: &crate::progress::Progress| {
-            progress.admitted == 0 && progress.commit_known >= progress.settles_at
+        let is_admitted = |progress: &crate::progress::Progress| {
+            progress.admitted == 0 && progress.commit_known >= progress.joined_index
         };
-        node == self.id || leading.progress.get(&node).is_some_and(settled)
+        node == self.id || leading.progress.get(&node).is_some_and(is_admitted)
     }
 
-    /// The commit index that the leader is told: a newcomer's does not count yet.
+    /// The commit index to report to the leader; 0 while unadmitted.
     pub(super) fn commit_to_report(&self) -> u64 {
-        if self.newcomer { 0 } else { self.commit }
+        if self.unadmitted { 0 } else { self.commit }
     }
 }

@@ -1,104 +1,109 @@
-//! What a leader holds back for a moment, so that more goes out together. For how long is decided for all groups of a shard at once.
+//! Batching: a leader briefly defers output so that more is sent together. The shard chooses the delay for
+//! all its groups at once.
 
 use crate::Raft;
 use crate::progress::Progress;
 
-/// What does not go out for now.
+/// The output that a leader defers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Hold {
+pub enum Deferral {
     #[default]
     Nothing,
     /// New entries.
     Entries,
-    /// Nor is it told what is committed, which those entries will.
+    /// New entries and commit index updates, which those entries will carry.
     EntriesAndCommit,
 }
 
-/// What leaders have on their hands.
+/// A leader's outstanding work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
-    /// Entries that went out and are not answered by enough members.
-    pub under_way: u64,
-    /// Entries that have not gone out.
-    pub gathered: u64,
-    /// Members that were not told what is committed.
-    pub untold: u64,
+    /// Entries sent but not yet acknowledged by enough members.
+    pub in_flight: u64,
+    /// Entries not yet sent.
+    pub unsent: u64,
+    /// Members that have not been sent the commit index.
+    pub unnotified: u64,
 }
 
 impl Backlog {
-    /// Has anything yet to go out?
-    pub fn holds_any(&self) -> bool {
-        self.gathered > 0 || self.untold > 0
+    /// Whether anything remains to be sent.
+    pub fn has_unsent(&self) -> bool {
+        self.unsent > 0 || self.unnotified > 0
     }
 }
 
-/// See the module.
+/// A leader's batching state.
 #[derive(Debug, Default)]
-pub(super) struct Holding {
-    writes: Hold,
-    shipments: Hold,
-    /// [`Backlog::untold`], as of the last [`Raft::finish`].
-    pub untold: u64,
-    /// Somebody waits for members to have what is gathered ([`Raft::hurry`]).
-    hurries: bool,
+pub(super) struct Batching {
+    writes: Deferral,
+    shipments: Deferral,
+    /// [`Backlog::unnotified`], as of the last [`Raft::finish`].
+    pub unnotified: u64,
+    /// A client is waiting for members to receive the deferred entries ([`Raft::request_sync`]).
+    sync_requested: bool,
 }
 
 impl Raft {
-    /// What a leader keeps to itself from the next [`Raft::finish`] on. `writes`: what is proposed is neither sent nor written; entries of the
-    /// protocol's own never wait, nor does what stands before them. `shipments`: a primary that acknowledges alone writes, and sends nothing new.
-    pub fn hold(&mut self, writes: Hold, shipments: Hold) {
+    /// Sets the output to defer from the next [`Raft::finish`] on. With `writes`, proposals are neither sent
+    /// nor written; protocol entries and the entries before them are never deferred. With `shipments`, an
+    /// asynchronous primary writes new entries but does not send them.
+    pub fn set_deferral(&mut self, writes: Deferral, shipments: Deferral) {
         (self.holding.writes, self.holding.shipments) = (writes, shipments);
     }
 
-    /// What a leader has that is not committed.
-    pub fn to_commit(&self) -> Backlog {
+    /// The leader's uncommitted entries.
+    pub fn commit_backlog(&self) -> Backlog {
         if self.leading.is_none() {
             return Backlog::default();
         }
         Backlog {
-            under_way: self.log.released().saturating_sub(self.commit),
-            gathered: self.log.last_index() - self.log.released(),
-            untold: if self.nobody_waits_for_members() { 0 } else { self.holding.untold },
+            in_flight: self.log.released().saturating_sub(self.commit),
+            unsent: self.log.last_index() - self.log.released(),
+            unnotified: if self.is_async() { 0 } else { self.holding.unnotified },
         }
     }
 
-    /// What a primary that acknowledges alone has that members lack; each number is that of the member for which it is highest.
-    pub fn to_ship(&self) -> Backlog {
-        let Some(leading) = self.leading.as_ref().filter(|_| self.nobody_waits_for_members()) else {
+    /// The entries of an asynchronous primary that members lack. Each count is the maximum over the members.
+    pub fn shipping_backlog(&self) -> Backlog {
+        let Some(leading) = self.leading.as_ref().filter(|_| self.is_async()) else {
             return Backlog::default();
         };
         let released = self.log.released();
-        let mut backlog = Backlog { untold: self.holding.untold, ..Backlog::default() };
+        let mut backlog = Backlog { unnotified: self.holding.unnotified, ..Backlog::default() };
         for progress in leading.progress.values().filter(|progress| progress.is_replicating()) {
             let sent = released.min(progress.next_index - 1);
-            backlog.under_way = backlog.under_way.max(sent.saturating_sub(progress.held));
-            backlog.gathered = backlog.gathered.max(released - sent);
+            backlog.in_flight = backlog.in_flight.max(sent.saturating_sub(progress.held));
+            backlog.unsent = backlog.unsent.max(released - sent);
         }
         backlog
     }
 
-    /// Lets what was gathered go, unless it is to wait. Who was in a hurry for it still is.
-    pub(super) fn release_gathered(&mut self) {
-        if self.holding.writes == Hold::Nothing {
+    /// Releases the batched entries unless they are deferred. A sync request stays pending until they are
+    /// released.
+    pub(super) fn release_batch(&mut self) {
+        if self.holding.writes == Deferral::Nothing {
             self.log.release();
         }
         match self.log.released() == self.log.last_index() {
-            true => self.outbox.hurries |= std::mem::take(&mut self.holding.hurries),
-            false => self.holding.hurries |= self.outbox.hurries,
+            true => self.outbox.sync_requested |= std::mem::take(&mut self.holding.sync_requested),
+            false => self.holding.sync_requested |= self.outbox.sync_requested,
         }
     }
 
-    /// Is this member sent nothing new for now? One that is served from the disk never waits: what was read for it would be dropped meanwhile.
-    pub(super) fn holds_shipment(&self, progress: &Progress) -> bool {
-        self.holding.shipments != Hold::Nothing
-            && !self.outbox.hurries
-            && self.nobody_waits_for_members()
+    /// Whether new entries are deferred for this member. Never true for a member served from disk, because
+    /// the fetched entries would be dropped in the meantime.
+    pub(super) fn defers_entries(&self, progress: &Progress) -> bool {
+        self.holding.shipments != Deferral::Nothing
+            && !self.outbox.sync_requested
+            && self.is_async()
             && progress.next_index > self.log.last_on_disk_only()
     }
 
-    /// Is this member not told for now what is committed? One with a read that waits for it is.
-    pub(super) fn holds_commit(&self, progress: &Progress) -> bool {
-        let hold = if self.nobody_waits_for_members() { self.holding.shipments } else { self.holding.writes };
-        hold == Hold::EntriesAndCommit && progress.commit_sent >= progress.read_index
+    /// Whether commit index updates are deferred for this member. Never true if one of its reads needs the
+    /// update.
+    pub(super) fn defers_commit(&self, progress: &Progress) -> bool {
+        let deferral = if self.is_async() { self.holding.shipments } else { self.holding.writes };
+        deferral == Deferral::EntriesAndCommit && progress.commit_sent >= progress.read_index
     }
 }

@@ -1,92 +1,93 @@
-//! Faults built in on purpose, one at a time, to show that the tests and the simulator find them. Not in a normal build.
+//! Planted bugs, enabled one at a time to prove that the tests and the simulator detect them. Absent from
+//! normal builds.
 
 use serde::{Deserialize, Serialize};
 
-/// A fault to plant ([`Options::planted`](super::Options)).
+/// A bug to plant ([`Options::planted`](super::Options)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Bug {
-    /// A candidate counts its own vote before it is durable, and asks for votes before that.
+    /// A candidate counts its own vote and requests others before its vote is durable.
     OwnVoteBeforeDurable,
     /// A leader counts its own log before it is durable.
     OwnLogBeforeDurable,
     /// A lease lasts three times as long as the followers' promise.
     LeaseTooLong,
-    /// While joint, the majority of the incoming voters is taken as enough.
+    /// In a joint membership, a majority of the incoming voters suffices.
     JointNeedsOneMajority,
-    /// A leader answers reads without a lease and without asking anyone.
+    /// A leader serves reads without a lease or a confirmation round.
     ReadWithoutConfirming,
     /// A truncated membership entry stays in force.
     MembershipNotReverted,
     /// An entry of an earlier term is committed by counting its copies.
     CommitOfEarlierTerm,
-    /// Votes are given to candidates whatever their log.
+    /// Votes are granted regardless of the candidate's log.
     VoteWithoutLogCheck,
     /// An acknowledgement or a vote is sent before it is durable.
     AnswerBeforeDurable,
-    /// A follower takes entries without looking at the one before.
+    /// A follower appends entries without checking the preceding one.
     AppendWithoutCheck,
-    /// After a restart votes are given and asked for at once, though a promise to a leader may still hold.
+    /// A restarted replica grants and requests votes at once, although a promise to a leader may still hold.
     NoPromiseAfterRestart,
-    /// A leader keeps its lease while it hands leadership over.
+    /// A leader keeps its lease during a leadership transfer.
     LeaseDuringTransfer,
-    /// A snapshot throws away entries after it that have been acknowledged.
+    /// Installing a snapshot discards acknowledged entries after it.
     SnapshotDropsSuffix,
-    /// What is persisted is the term and vote before the present ones, and the log is not asked for the term either.
+    /// The previous term and vote are persisted, and recovery does not take the term from the log either.
     VoteNotPersisted,
-    /// A snapshot carries the membership of the one before it, not its own.
+    /// A snapshot carries the previous snapshot's membership.
     SnapshotWithOldMembership,
-    /// The log is cut when a snapshot is begun, not when it is durable.
+    /// The log is trimmed when a snapshot starts rather than when it is durable.
     LogTruncatedTooEarly,
-    /// A request that the network doubled on its way from another node is executed twice.
+    /// A forwarded request that the network duplicated is executed twice.
     DuplicateApply,
     /// Only the leader remembers idempotency tokens.
     TokenLost,
-    /// Followers delete keys whose time has come by their own clocks.
+    /// Followers delete expired keys by their own clocks.
     ExpiryByFollower,
-    /// The commit index that goes to disk is that of the last entry, committed or not.
+    /// The last index is persisted as the commit index.
     CommitIndexAhead,
-    /// A replica that has forgotten what it acknowledged votes before it has caught up.
+    /// A replica that has lost acknowledged entries votes before it has caught up.
     NewcomerVotes,
-    /// A replica that the catalogue known here does not want is given up, whatever the replica knows.
+    /// A replica is dropped as soon as the local catalogue omits it, regardless of its log.
     GivenUpTooEarly,
-    /// A replica that the catalogue does not want is given up if no change of its members is known that the catalogue does not know, too, though it may be
-    /// getting a vote.
+    /// A replica that the catalogue omits is dropped unless it knows of a newer membership change, although
+    /// it may be becoming a voter.
     GivenUpByRecord,
-    /// Who is to be in sync is taken at its word although it may know only configurations from before it was wanted.
+    /// A member joins the in-sync set although it may know only configurations from before it was added.
     AdmitsUnvouched,
-    /// The steward's changes of the catalogue hold for any epoch.
+    /// The controller's catalogue changes apply at any epoch.
     ChangeOfAnyEpoch,
-    /// A partition that was split goes on serving what is its child's now.
+    /// A split partition keeps serving its child's keys.
     ServesWhatWasSplitOff,
-    /// The log of a partition is cut after a split before a majority holds the child.
+    /// The parent's log is trimmed after a split before a majority holds the child.
     SplitForgottenTooEarly,
-    /// A partition that came about by a split is not made durable soon, and its parent's log does not wait for that.
+    /// A split's child is not made durable promptly, and the parent's log does not wait for it.
     SnapshotBeforeChildIsDurable,
-    /// A primary acknowledges what only it holds, whatever the keyspace asks for.
+    /// A primary acknowledges writes that only it holds, regardless of the acknowledgement level.
     AcknowledgedBeforeShipped,
-    /// A primary calls stable what members in sync do not hold.
+    /// A primary treats entries as stable that in-sync members lack.
     StaleInSyncSet,
-    /// A replica that holds less than others leads as soon as it is appointed.
+    /// A lagging replica leads as soon as it is appointed.
     LaggingReplicaPromoted,
     /// A primary acknowledges without a lease.
     MissingFence,
-    /// What a deposed primary had more than its successor is dropped.
+    /// A deposed primary drops the entries that its successor lacks without reporting them.
     SuffixNotSaved,
-    /// A replica that came back without the end of its log takes it for whole.
+    /// A replica that lost the end of its log treats the log as complete.
     NeverInDoubt,
-    /// A primary calls stable what members hold in memory.
+    /// A primary treats entries as stable that members have not synced.
     StableBeforeDurable,
-    /// A replica answers a session whatever that has seen.
+    /// A replica ignores the session position of a read.
     SeenIgnored,
-    /// A replica answers a read with a bound whatever its age.
+    /// A replica ignores the staleness bound of a read.
     BoundIgnored,
-    /// A follower takes the rounds of a new leader for late ones of the former.
+    /// A follower mistakes a new leader's rounds for delayed rounds of the former leader.
     RoundsOfFormerLeader,
-    /// An export goes on although it has been given writes that a failover has taken back.
+    /// An export continues after a failover rolled back writes that it had sent.
     ExportKeepsLostWrites,
-    /// An export goes on although the leader does not know all that has changed since it asked last.
+    /// An export continues although the leader has not tracked all changes since the last request.
     ExportSkipsChanges,
-    /// An export is told that keys are not there which were split off.
+    /// An export reports keys that were split off as missing.
     ExportOfWhatWasSplitOff,
     /// An upgrade is finalized although a member did not report its version.
     FinalizeIgnoresAbsent,
@@ -97,7 +98,6 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// All of them.
     pub const ALL: [Bug; 44] = [
         Bug::OwnVoteBeforeDurable,
         Bug::OwnLogBeforeDurable,

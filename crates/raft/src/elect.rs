@@ -1,33 +1,33 @@
-//! Elections: pre-vote (9.6), votes (3.4), timeouts, and the promise that makes leases possible (6.4.1, 4.2.3).
+//! Elections: pre-vote (9.6), voting (3.4), timeouts, and the promise that leases rely on (6.4.1, 4.2.3).
 //!
-//! Promise: a replica that hears of a leader does not vote for another for `election_timeout`, counted on its own clock
-//! from what it heard; a vote asked for with the transfer flag is excepted, since the leader gave up its lease first.
-//! The promise survives a restart because a replica that starts treats that as if it had just heard of a leader (unless
-//! it is entirely new).
+//! The promise: after receiving a leader's message, a replica votes for no other for `election_timeout` on
+//! its own clock. Vote requests with the transfer flag are exempt, because the leader has released its lease
+//! first. The promise survives a restart because a starting replica, unless it is brand new, behaves as if a
+//! leader had just contacted it.
 //!
-//! A vote request and a vote both wait for durability of term, vote *and log*: a candidate that lost the end of its log
-//! in a crash must not win with votes that were given to the longer one.
+//! Vote requests and votes both wait until the term, the vote *and the log* are durable. A candidate that
+//! lost the end of its log in a crash must not win with votes granted to the longer log.
 
 use std::time::Duration;
 
-use consort_core::{NodeId, Role, Time};
+use consort_core::{NodeId, Role, Time, planted};
 
 use crate::quorum::joint_agrees;
-use crate::{Ballot, Message, Raft};
+use crate::{Ballot, Bug, Message, Raft};
 
 impl Raft {
-    /// Campaign now if allowed (the preferred leader at a first start).
+    /// Campaigns now, if allowed. Used by the preferred leader on its first start.
     pub fn campaign(&mut self, now: Time) {
         if !self.is_leader() && !self.is_appointed() && self.may_campaign() && now >= self.promise_until {
             self.start_pre_vote(now);
         }
     }
 
-    /// The node may be dead: an appointed leader takes it out of sync soon; a follower of it starts an election soon, a quiet one too; the promise of the lease still
-    /// holds.
+    /// Reports that `node` may be dead. A primary soon removes it from the in-sync set. Its followers, even
+    /// quiesced ones, start an election as soon as their promise expires.
     pub fn suspect(&mut self, node: NodeId, now: Time) {
         if self.is_leader() {
-            return self.note_member_lost(node, now);
+            return self.suspect_member(node, now);
         }
         if self.leader != Some(node) {
             return;
@@ -35,44 +35,45 @@ impl Raft {
         self.suspected = true;
         let spread = self.random.duration_below(self.options.election_timeout / 4);
         let soon = now.max(self.promise_until) + spread;
-        if self.quiet || soon < self.election_deadline {
+        if self.quiesced || soon < self.election_deadline {
             self.election_deadline = soon;
         }
-        self.quiet = false;
+        self.quiesced = false;
     }
 
-    /// Nodes that live have lately said nothing for long: whoever is silent is missed only after that time, if it is more than the election timeout. Promises and leases
-    /// are as they were.
-    pub fn set_patience(&mut self, patience: Duration) {
-        self.patience = patience;
+    /// Sets how long a peer may be silent before it is suspected, for times when live nodes have recently
+    /// stalled. Values below the election timeout have no effect. Promises and leases are unaffected.
+    pub fn set_grace_period(&mut self, grace_period: Duration) {
+        self.grace_period = grace_period;
     }
 
-    /// Who says nothing for so long is missed.
-    pub(super) fn silence(&self) -> Duration {
-        self.options.election_timeout.max(self.patience)
+    /// How long a peer may be silent before it is suspected.
+    pub(super) fn silence_timeout(&self) -> Duration {
+        self.options.election_timeout.max(self.grace_period)
     }
 
-    /// A leader was heard: from now on it may say nothing for a while.
+    /// Resets the election timer after a message from the leader.
     pub(super) fn expect_leader(&mut self, now: Time) {
-        let least = self.silence();
-        self.election_deadline = now + least + self.random.duration_below(least);
+        let timeout = self.silence_timeout();
+        self.election_deadline = now + timeout + self.random.duration_below(timeout);
     }
 
-    /// The time without a leader begins anew, or that until something is asked again.
+    /// Resets the election timer, which also paces retries.
     pub(super) fn arm_election_timer(&mut self, now: Time) {
-        let least = self.options.election_timeout;
-        self.election_deadline = now + least + self.random.duration_below(least);
+        let timeout = self.options.election_timeout;
+        self.election_deadline = now + timeout + self.random.duration_below(timeout);
     }
 
-    /// After a start: if no leader shows up, this replica asks for votes as early as others may give them, ahead of those that
-    /// draw a time. They may be starting, too, and not hear it: then it asks again at once, not after another timeout.
+    /// After a start, campaigns as soon as others may grant votes unless a leader appears, ahead of their
+    /// randomized timeouts. Peers may still be starting and miss the request, so it is retried without
+    /// waiting for another timeout.
     pub fn campaign_early(&mut self, now: Time) {
         self.early_until = now + self.options.election_timeout * self.options.early_timeouts;
         self.election_deadline = now + self.options.election_timeout + self.options.heartbeat_interval;
         self.plant_no_promise(now);
     }
 
-    /// No sign of a leader for too long (or no majority for a candidate).
+    /// Handles a silent leader, or a campaign that found no majority.
     pub(super) fn on_election_timeout(&mut self, now: Time) {
         if self.is_appointed() {
             return self.on_appointed_timeout(now);
@@ -90,17 +91,17 @@ impl Raft {
         }
     }
 
-    /// A voter may, and one that would lose its vote by a membership that is not committed yet as far as it knows: it may
-    /// be the only kind of replica that holds that entry (4.2.2).
+    /// Voters may campaign. So may a replica that loses its vote in a membership not known to be committed,
+    /// because only such replicas may hold that entry (4.2.2).
     pub(super) fn may_campaign(&self) -> bool {
-        self.memberships.has_voted_since(self.id, self.commit)
+        self.memberships.is_voter_since(self.id, self.commit)
             && !self.is_removed()
             && !self.disk_full
-            && !self.newcomer
+            && !self.unadmitted
     }
 
-    /// Is this replica no member as of a committed entry that is none before the latest membership in its log? That one is the same, or will never be
-    /// committed.
+    /// Whether a committed entry removed this replica, at or after the index of the latest membership in its
+    /// log. That membership is either the same entry or will never commit.
     pub fn is_removed(&self) -> bool {
         self.removed_at > 0 && self.removed_at >= self.memberships.current_index()
     }
@@ -108,20 +109,20 @@ impl Raft {
     fn start_pre_vote(&mut self, now: Time) {
         self.set_role(Role::PreCandidate);
         self.set_leader(None);
-        self.quiet = false;
+        self.quiesced = false;
         self.arm_election_timer(now);
         if now < self.early_until {
-            // It costs nobody anything: a pre-vote binds no one, and no term rises for it.
+            // Retrying is harmless: a pre-vote binds no replica and raises no term.
             self.election_deadline = now + self.options.heartbeat_interval;
         }
         self.granted.clear();
-        let ask = Message::PreVote {
+        let request = Message::PreVote {
             term: self.term() + 1,
             last_index: self.log.last_index(),
             last_term: self.log.last_term(),
         };
         for voter in self.other_voters() {
-            self.send(voter, ask.clone());
+            self.send(voter, request.clone());
         }
         self.count_pre_vote(self.id, now);
     }
@@ -130,22 +131,21 @@ impl Raft {
         self.set_ballot(self.term() + 1, Some(self.id));
         self.set_role(Role::Candidate);
         self.set_leader(None);
-        self.quiet = false;
+        self.quiesced = false;
         self.arm_election_timer(now);
         self.granted.clear();
-        let ask = Message::Vote {
+        let request = Message::Vote {
             term: self.term(),
             last_index: self.log.last_index(),
             last_term: self.log.last_term(),
             transfer,
         };
         for voter in self.other_voters() {
-            self.send_after_persist(voter, ask.clone());
+            self.send_after_persist(voter, request.clone());
         }
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.has_bug(crate::Bug::OwnVoteBeforeDurable) {
-            let asked = std::mem::take(&mut self.outbox.send_after_persist);
-            self.outbox.send.extend(asked);
+        if planted!(self.options, Bug::OwnVoteBeforeDurable) {
+            let requests = std::mem::take(&mut self.outbox.send_after_persist);
+            self.outbox.send.extend(requests);
             self.count_vote(self.id, now);
         }
     }
@@ -159,14 +159,14 @@ impl Raft {
         now: Time,
     ) {
         if self.is_leader() {
-            return self.on_sign_of_doubt(from, now);
+            return self.on_lost_contact(from, now);
         }
-        if self.has_no_vote_yet() {
+        if self.is_unadmitted() {
             return;
         }
-        // It may know nobody who leads, and would go on asking, and have requests wait for it, for ever.
-        self.tell_removed(from);
-        if self.quiet {
+        // A removed sender may know no leader, and would otherwise retry and hold up its requests forever.
+        self.notify_removed(from);
+        if self.quiesced {
             self.wake_as_follower(from, now);
         } else if term <= self.term() {
             self.send(from, Message::Stale { term: self.term() });
@@ -191,37 +191,36 @@ impl Raft {
         now: Time,
     ) {
         if self.is_appointed() {
-            return self.on_canvass(from, term, last_index, last_term, transfer, now);
+            return self.on_appointed_vote(from, term, last_index, last_term, transfer, now);
         }
         if term < self.term() {
             self.send(from, Message::Stale { term: self.term() });
             return;
         }
         if !transfer && self.is_leader() {
-            self.on_sign_of_doubt(from, now);
+            self.on_lost_contact(from, now);
             return;
         }
         if !transfer && now < self.promise_until {
             return;
         }
-        if self.has_no_vote_yet() {
+        if self.is_unadmitted() {
             return;
         }
-        self.catch_up_term(term, now);
+        self.advance_term(term, now);
         let free = self.ballot.vote.is_none_or(|voted| voted == from);
         let undecided = matches!(self.role, Role::Follower | Role::PreCandidate);
         if undecided && free && self.is_up_to_date(last_index, last_term) {
             self.ballot.vote = Some(from);
             self.set_role(Role::Follower);
-            self.quiet = false;
+            self.quiesced = false;
             self.arm_election_timer(now);
             self.send_after_persist(from, Message::VoteGranted { term });
         }
     }
 
     fn is_up_to_date(&self, last_index: u64, last_term: u64) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.has_bug(crate::Bug::VoteWithoutLogCheck) {
+        if planted!(self.options, Bug::VoteWithoutLogCheck) {
             return true;
         }
         self.log.is_up_to_date(last_index, last_term)
@@ -234,7 +233,7 @@ impl Raft {
     }
 
     fn count_pre_vote(&mut self, from: NodeId, now: Time) {
-        if self.count(from) {
+        if self.record_vote(from) {
             self.start_campaign(false, now);
         }
     }
@@ -244,28 +243,29 @@ impl Raft {
             if !self.granted.contains(&from) {
                 self.granted.push(from);
             }
-            self.weigh_candidacy(now);
-        } else if self.count(from) {
+            self.evaluate_candidacy(now);
+        } else if self.record_vote(from) {
             self.become_leader(now);
         }
     }
 
-    /// Adds a vote. Is that enough now?
-    fn count(&mut self, from: NodeId) -> bool {
+    /// Records a vote. Returns true if the votes form a quorum.
+    fn record_vote(&mut self, from: NodeId) -> bool {
         if !self.granted.contains(&from) {
             self.granted.push(from);
         }
-        let (incoming, outgoing) = self.halves();
+        let (incoming, outgoing) = self.voter_sets();
         joint_agrees(incoming, outgoing, |node| self.granted.contains(&node))
     }
 
-    /// A message of a leader of `term` came: follow that one, unless its term is over. Says whether to go on with it.
+    /// Follows the leader that sent a message in `term`. Returns false if the term is stale and the message
+    /// must be ignored.
     pub(super) fn follow(&mut self, from: NodeId, term: u64, now: Time) -> bool {
         if term < self.term() {
             self.send(from, Message::Stale { term: self.term() });
             return false;
         }
-        self.catch_up_term(term, now);
+        self.advance_term(term, now);
         assert!(self.leading.is_none(), "{from:?} and this replica {:?} both lead in term {term}", self.id);
         assert!(
             self.leader.is_none_or(|leader| leader == from),
@@ -279,17 +279,18 @@ impl Raft {
         self.promise_until = now + self.options.election_timeout;
         self.expect_leader(now);
         self.suspected = false;
-        self.quiet = false;
+        self.quiesced = false;
         true
     }
 
-    /// A chunk of a snapshot came from `from` in `term`: is that the leader we follow (now)? Resets the election timer.
-    pub fn hear_leader(&mut self, from: NodeId, term: u64, now: Time) -> bool {
+    /// Called for each snapshot chunk. Returns true, and resets the election timer, if `from` is accepted as
+    /// the leader of `term`.
+    pub fn accept_leader(&mut self, from: NodeId, term: u64, now: Time) -> bool {
         !(self.is_leader() && term == self.term()) && self.follow(from, term, now)
     }
 
-    /// There is a newer term: the one here is over.
-    pub(super) fn catch_up_term(&mut self, term: u64, now: Time) {
+    /// Steps down and adopts `term` if it is newer.
+    pub(super) fn advance_term(&mut self, term: u64, now: Time) {
         if term <= self.term() {
             return;
         }
@@ -297,12 +298,12 @@ impl Raft {
         self.become_follower(now);
     }
 
-    /// Stops leading or campaigning, in the term that it is; who leads is not known.
+    /// Stops leading or campaigning and forgets the leader. The term is unchanged.
     pub(super) fn become_follower(&mut self, now: Time) {
-        if self.role != Role::Follower || self.quiet {
+        if self.role != Role::Follower || self.quiesced {
             self.arm_election_timer(now);
         }
-        self.quiet = false;
+        self.quiesced = false;
         self.suspected = false;
         if self.leading.take().is_some() {
             self.roll_back();
@@ -322,25 +323,21 @@ impl Raft {
         self.role = role;
     }
 
-    /// Reads that went to the leader before do not get an answer any more.
+    /// Changes the known leader and refuses the reads sent to the previous one.
     pub(super) fn set_leader(&mut self, leader: Option<NodeId>) {
         if self.leader == leader {
             return;
         }
         if self.leader.is_some() {
-            self.refuse_asked_reads();
+            self.refuse_pending_reads();
         }
         self.leader = leader;
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let round_seen = if self.has_bug(crate::Bug::RoundsOfFormerLeader) { self.round_seen } else { 0 };
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        let round_seen = 0;
-        // Each counts its own.
+        let round_seen = if planted!(self.options, Bug::RoundsOfFormerLeader) { self.round_seen } else { 0 };
+        // Each leader numbers its own rounds.
         self.round_seen = round_seen;
         self.outbox.role_changed = true;
     }
 
-    /// All voters but this replica.
     pub(super) fn other_voters(&self) -> Vec<NodeId> {
         let membership = self.membership();
         membership
@@ -350,11 +347,10 @@ impl Raft {
             .collect()
     }
 
-    /// The planted absence of a promise at start: its time is taken to be over, and that without a leader, too. So this replica asks for
-    /// votes at once, and again until others are connected to it.
+    /// Plants `Bug::NoPromiseAfterRestart`: the promise and the election timer count as expired, so this
+    /// replica requests votes at once and retries until peers connect.
     pub(super) fn plant_no_promise(&mut self, _now: Time) {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.has_bug(crate::Bug::NoPromiseAfterRestart) {
+        if planted!(self.options, Bug::NoPromiseAfterRestart) {
             (self.promise_until, self.election_deadline) = (Time(0), _now);
             self.early_until = _now + self.options.election_timeout * self.options.early_timeouts;
         }

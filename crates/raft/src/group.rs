@@ -1,33 +1,34 @@
-//! Who leads a group of the `primary-replica` strategy, and who is in sync with it: what the catalogue decides about one
-//! (the configuration of PacificA, Lin et al., MSR-TR-2008-25, section 3).
+//! The configuration of a `primary-replica` group: its primary and in-sync set, as decided by the catalogue
+//! (PacificA, Lin et al., MSR-TR-2008-25, section 3).
 //!
-//! A keyspace of this strategy has groups of its own, one for each partition that there was when it was made; their numbers
-//! have the keyspace's number in the upper half ([`crate::PartitionId::of_keyspace`]).
+//! A `primary-replica` keyspace has its own groups, by default one for each partition that existed at its
+//! creation. The upper half of a group id is the keyspace number ([`crate::PartitionId::of_keyspace`]).
 //!
-//! - `term` rises with each appointment of a primary, also of the same one again. It is the term of the group's log: every
-//!   message carries it, and whoever knows a later one takes nothing of an earlier one (fencing).
-//! - `version` rises with every change. A change is asked for by a replica for the version that it knows ([`Ask`]), so of
-//!   two that were asked for at once one is too late (compare-and-set).
-//! - `in_sync` are those who hold every entry that the primary calls stable. Only one of them may become primary.
+//! - `term` increases with every appointment of a primary, including a reappointment. It is the term of the
+//!   group's log: every message carries it, and a replica rejects messages from earlier terms (fencing).
+//! - `version` increases with every change. A replica requests a change against the version it knows
+//!   ([`ReconfigurationRequest`]), so only one of two concurrent requests succeeds (compare-and-set).
+//! - `in_sync` lists the members that hold every stable entry. Only they may become primary.
 
 use std::collections::BTreeSet;
 
 use consort_core::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
-/// When a write is acknowledged. In any case it is durable at the primary then, unless the keyspace relaxes that.
+/// The replicas that must hold a write before it is acknowledged. The write is always durable on the primary
+/// by then, unless durability is relaxed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Acknowledgement {
-    /// Once the primary holds it.
+    /// The primary alone.
     Async,
-    /// Once so many replicas in sync hold it, beside the primary.
+    /// The primary and this many other in-sync replicas.
     SemiSync(u32),
-    /// Once all replicas in sync hold it.
+    /// All in-sync replicas.
     Sync,
 }
 
 impl Acknowledgement {
-    /// How many replicas beside the primary have to hold a write, of `others` that are in sync.
+    /// Returns how many of the `others` in-sync replicas must hold a write, in addition to the primary.
     pub fn copies(self, others: usize) -> usize {
         match self {
             Acknowledgement::Async => 0,
@@ -36,8 +37,8 @@ impl Acknowledgement {
         }
     }
 
-    /// The one of that [rank](Acknowledgement::rank).
-    pub fn of_rank(rank: u32) -> Acknowledgement {
+    /// The inverse of [`Acknowledgement::rank`].
+    pub fn from_rank(rank: u32) -> Acknowledgement {
         match rank {
             0 => Acknowledgement::Async,
             u32::MAX => Acknowledgement::Sync,
@@ -45,7 +46,7 @@ impl Acknowledgement {
         }
     }
 
-    /// How strict it is: of two, the one that asks for more.
+    /// Returns a number that increases with strictness.
     pub fn rank(self) -> u32 {
         match self {
             Acknowledgement::Async => 0,
@@ -58,27 +59,28 @@ impl Acknowledgement {
 /// The options of a `primary-replica` keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrimaryReplica {
-    /// When a write is acknowledged.
     pub acknowledgement: Acknowledgement,
-    /// With fewer members in sync, the primary among them, writes are refused.
+    /// Writes are refused while fewer members are in sync, counting the primary.
     pub min_in_sync: u32,
-    /// How many copies there are; 0: as many as each partition has.
+    /// The number of replicas; 0 uses the replication factor.
     pub replicas: u32,
-    /// A member that is behind by more than so many bytes is not in sync any more.
+    /// A member that lags by more than this leaves the in-sync set.
     pub max_lag_bytes: u64,
-    /// A member that is behind by more than this is not in sync any more. Milliseconds.
+    /// A member that lags for longer than this leaves the in-sync set.
     pub max_lag_ms: u64,
-    /// A copy counts for the acknowledgement as soon as it survives the death of the process; it is on the disk within
-    /// [`RELAXED_SYNC`](crate::contract::RELAXED_SYNC). Records say so by their version ([`crate::catalogue::Record`]).
+    /// Counts a copy towards acknowledgement as soon as it would survive a process crash; it reaches the disk
+    /// within [`RELAXED_SYNC`](crate::contract::RELAXED_SYNC). Stored in the record's version byte
+    /// ([`crate::catalogue::Record`]).
     #[serde(skip)]
     pub relaxed: bool,
-    /// Into how many groups a new keyspace is cut; 0: one over each partition. With one its keys need not share a slot. What there is says it afterwards.
+    /// The number of groups to create; 0 creates one per partition. With one group, a command's keys need not
+    /// share a slot. Used only at creation.
     #[serde(skip)]
     pub groups: u32,
 }
 
 impl PrimaryReplica {
-    /// With the defaults of everything else.
+    /// Uses the defaults for all other options.
     pub fn new(acknowledgement: Acknowledgement) -> PrimaryReplica {
         PrimaryReplica {
             acknowledgement,
@@ -92,47 +94,46 @@ impl PrimaryReplica {
     }
 }
 
-/// The state of one group, as the catalogue has decided it.
+/// The state of one group, as decided by the catalogue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Configuration {
-    /// The first slot of its keys.
     pub first_slot: u16,
-    /// The last one, included.
+    /// Inclusive.
     pub last_slot: u16,
-    /// Rises with every change.
+    /// Incremented by every change.
     pub version: u64,
-    /// Rises with every appointment.
+    /// Incremented by every appointment.
     pub term: u64,
-    /// The appointed one.
     pub primary: NodeId,
-    /// Those who hold everything that is stable, the primary among them; sorted.
+    /// The members that hold every stable entry, including the primary; sorted.
     pub in_sync: Vec<NodeId>,
-    /// All who are to hold a copy; the first is preferred as primary.
+    /// The desired replicas, preferred primary first.
     pub replicas: Vec<NodeId>,
-    /// An operator wants that one as primary, rather than the first of `replicas`.
+    /// The operator's choice of primary, which overrides the first of `replicas`.
     pub pinned: Option<NodeId>,
-    /// The former primary gave up its lease before this one was appointed, or is the same: no promise stands in the way.
+    /// Whether the former primary released its lease before this appointment or was itself reappointed, so
+    /// that no lease has to expire.
     pub handed_over: bool,
-    /// While the appointed primary has not yet shown that it holds all that was acknowledged before: those among whom that
-    /// is. Empty once it has.
+    /// Nodes that together hold all previously acknowledged writes. Cleared once the appointed primary has
+    /// confirmed that it holds those writes.
     pub witnesses: Vec<NodeId>,
-    /// How many of the witnesses must not be ahead of the primary, itself among them.
+    /// The number of witnesses, including the primary, that must not be ahead of the primary.
     pub consult: u32,
-    /// Former primaries whose log may hold what no other has: they get the log, whether they are to hold a copy or not, until
-    /// they are found to have given that up (and listed it).
+    /// Former primaries whose log may hold entries that no other replica has. They receive the log, even if
+    /// they are not desired replicas, until they have discarded and listed those entries.
     pub settling: Vec<NodeId>,
-    /// What writes were acknowledged by at the least since the last primary was confirmed.
+    /// The weakest level at which writes were acknowledged since the last primary was confirmed.
     pub guaranteed: Acknowledgement,
-    /// Where copies are not durable at once: those who were taken out of sync, as the primary wished, which may not know yet that this
-    /// was decided. If its machine died in between, they may hold what was acknowledged, and it does not. In the catalogue's
-    /// record by its version ([`crate::catalogue::Record`]).
+    /// With relaxed durability: members removed from the in-sync set at the request of the primary, which may
+    /// not have learnt of the decision yet. If its machine crashed in between, they may hold acknowledged
+    /// writes that it lost. Stored under its own record version ([`crate::catalogue::Record`]).
     #[serde(skip)]
     pub dismissed: Vec<NodeId>,
 }
 
 impl Configuration {
-    /// The first one of a group.
-    pub fn founding(slots: (u16, u16), replicas: Vec<NodeId>, guaranteed: Acknowledgement) -> Configuration {
+    /// Returns a group's initial configuration.
+    pub fn initial(slots: (u16, u16), replicas: Vec<NodeId>, guaranteed: Acknowledgement) -> Configuration {
         let mut in_sync = replicas.clone();
         in_sync.sort_unstable();
         Configuration {
@@ -153,26 +154,27 @@ impl Configuration {
         }
     }
 
-    /// Who is to be primary, if it can be.
+    /// Returns the preferred primary.
     pub fn preferred(&self) -> Option<NodeId> {
         let pinned = self.pinned.filter(|pinned| self.replicas.contains(pinned));
         pinned.or(self.replicas.first().copied())
     }
 
-    /// Does the node hold a copy, or is it to, or may it have to tell what it holds?
-    pub fn places(&self, node: NodeId) -> bool {
+    /// Returns true if the node has or is assigned a replica, or may have to be consulted.
+    pub fn involves(&self, node: NodeId) -> bool {
         self.primary == node
             || [&self.replicas, &self.in_sync, &self.witnesses, &self.settling, &self.dismissed]
                 .iter()
                 .any(|nodes| nodes.contains(&node))
     }
 
-    /// Whom an appointed primary asks whether they hold more.
+    /// Returns the nodes that an appointed primary asks for entries it may lack.
     pub fn consulted(&self) -> BTreeSet<NodeId> {
         self.witnesses.iter().chain(&self.in_sync).chain(&self.dismissed).copied().collect()
     }
 
-    /// Among whom is everything that was acknowledged, and how many of them have it together, whichever they are.
+    /// Returns the nodes that hold all acknowledged writes, and a count such that any that many of them hold
+    /// all those writes together.
     pub fn holders(&self) -> (&[NodeId], usize) {
         if !self.witnesses.is_empty() {
             return (&self.witnesses, self.consult as usize);
@@ -180,16 +182,16 @@ impl Configuration {
         let others = self.in_sync.len() - 1;
         let copies = self.guaranteed.copies(others).min(others);
         let enough = match self.guaranteed {
-            // Some may be lost, as the mode says: whoever can be asked is asked.
+            // This level permits losing writes, so any one node suffices.
             Acknowledgement::Async => 1,
-            // An acknowledged write is held by the primary and so many others.
+            // An acknowledged write is on the primary and `copies` others.
             _ => self.in_sync.len() - copies,
         };
         (&self.in_sync, enough)
     }
 
-    /// Another primary. Those who may know of more than it does are its witnesses, unless there are such already: a primary
-    /// that was appointed and never confirmed has acknowledged nothing.
+    /// Appoints a primary. The nodes that may hold more entries become its witnesses. Existing witnesses are
+    /// kept, because an unconfirmed primary has acknowledged nothing.
     pub fn appoint(&mut self, primary: NodeId, handed_over: bool) {
         if self.witnesses.is_empty() {
             let (witnesses, consult) = self.holders();
@@ -214,72 +216,73 @@ impl Configuration {
 /// A group as its replicas see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// What the catalogue has decided.
     pub configuration: Configuration,
-    /// What the keyspace asks for.
     pub policy: PrimaryReplica,
-    /// Who holds a copy for reads alone: they get the log, and are never in sync.
-    pub readers: Vec<NodeId>,
+    /// Read replicas receive the log but are never in sync.
+    pub read_replicas: Vec<NodeId>,
 }
 
 impl Group {
-    /// Does the node hold a copy, or is it to, or may it have to tell what it holds?
-    pub fn places(&self, node: NodeId) -> bool {
-        self.configuration.places(node) || self.readers.contains(&node)
+    /// Returns true if the node has or is assigned any replica, or may have to be consulted.
+    pub fn involves(&self, node: NodeId) -> bool {
+        self.configuration.involves(node) || self.read_replicas.contains(&node)
     }
 }
 
-/// What a replica asks the catalogue for.
+/// A replica's request to the controller.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ask {
+pub struct ReconfigurationRequest {
     /// The group.
     pub partition: PartitionId,
-    /// The version of the configuration that it is asked of; for a later one it has no meaning.
+    /// The configuration version that the request is based on. It is ignored at any later version.
     pub version: u64,
-    /// Who asks.
     pub from: NodeId,
-    /// What for.
-    pub wish: Wish,
+    pub reconfiguration: Reconfiguration,
 }
 
-/// See [`Ask`].
+/// The content of an [`ReconfigurationRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Wish {
-    /// A member in sync does not hear the primary.
+pub enum Reconfiguration {
+    /// An in-sync member receives no heartbeats from the primary.
     Suspect,
-    /// The primary: these are not in sync any more.
+    /// From the primary: remove these members from the in-sync set.
     Remove(Vec<NodeId>),
-    /// The primary: this one is in sync again.
+    /// From the primary: add this member to the in-sync set.
     Admit(NodeId),
-    /// The primary, or one that is appointed and finds that another holds more: that one is to be primary.
+    /// Appoint this node. Sent by the primary for a switchover, or by an appointed primary that finds another
+    /// replica ahead of it.
     Appoint(NodeId),
-    /// The primary has forgotten what it said in its term, or has given up its lease for nothing: it wants another term.
+    /// The primary needs a new term: it has forgotten what it sent in this one, or released its lease for a
+    /// switchover that did not happen.
     Renew,
-    /// The primary holds everything that was acknowledged before its term, and has made it so; and everything acknowledged is held
-    /// as this asks.
+    /// The primary holds and has committed all writes acknowledged before its term, and every acknowledged
+    /// write is replicated to this level.
     Confirm(Acknowledgement),
-    /// The replica there answers so many reads a second that others could answer as well.
-    Heat(u32),
-    /// A copy for reads alone has caught up.
+    /// The sender serves this many weak reads per second.
+    ReadLoad(u32),
+    /// A read replica has caught up.
     Ready,
-    /// A former primary has nothing any more that the present one has not.
+    /// This former primary no longer has entries that the current primary lacks.
     Settled(NodeId),
-    /// A replica of a keyspace that takes writes on all of them has nothing on its disk, and has drawn this number
-    /// ([`crate::primaries`]).
+    /// A merged replica with an empty disk requests a replica id, identifying its claim by this random number
+    /// (see [`consort_replication::model::replica_set::ReplicaSet`]).
     Claim(u64),
-    /// Such a replica that is to go has nothing that others have not.
+    /// A leaving merged replica has handed over all its mutations.
     Leave,
-    /// Such a replica keeps more for that one, which is silent or takes nothing, than there is ([`crate::primaries::Seat::away`]). Of itself: it takes nothing, since its
-    /// disk is full, and need not be waited for.
-    Eject(NodeId),
-    /// Such a replica that was away lacks nothing that others do not keep.
-    Return,
-    /// Such a replica has what was acknowledged before it came ([`crate::primaries::Seat::joined`]).
+    /// Exclude this merged replica, which is silent or accepts nothing, because the log retained for it
+    /// exceeds the size of the data ([`consort_replication::model::replica_set::Seat::excluded`]). A replica
+    /// names itself to report that its disk is full and that it need not be waited for.
+    Exclude(NodeId),
+    /// An excluded replica has caught up with the other replicas' retained logs.
+    Reactivate,
+    /// A merged replica holds all writes acknowledged before it was added
+    /// ([`consort_replication::model::replica_set::Seat::joined`]).
     Join,
-    /// All replicas of such a group go by the number of copies that it was raised to, and each has what any had before
-    /// ([`crate::primaries::Primaries::raised`]).
-    Known,
-    /// This one of so many shards holds nothing for members of that group any more; of the catalogue's: of any group, and will not, since its node is to go
-    /// ([`crate::merged::hints`]).
-    Release { lane: u8, lanes: u8 },
+    /// All replicas of a `leaderless` group use its current quorums and raised replica count, and each holds
+    /// all mutations that any held before
+    /// ([`consort_replication::model::replica_set::ReplicaSet::unsettled_version`]).
+    ConfirmQuorums,
+    /// This shard of the sender holds no more hints for the group. If the group is the catalogue: the shard
+    /// holds no hints for any group and will accept none, because its node is leaving.
+    Release { shard: u8, shard_count: u8 },
 }

@@ -1,11 +1,11 @@
-//! Leading: heartbeats, rounds and check-quorum (6.2, 6.4).
+//! The leader's heartbeats, rounds and check-quorum (6.2, 6.4).
 //!
-//! A *round* is one `finish` in which the leader sent something that asks for an answer. Every such message carries the
-//! round's number and every answer brings it back, so the leader knows, for the latest round that a majority has
-//! answered, when it had *begun*: that is where its lease runs from, and what confirms a read.
+//! A *round* is one `finish` in which the leader sends messages that need a reply. Each message carries
+//! the round number and each reply echoes it, so the leader knows when the latest round answered by a
+//! majority *started*. The lease runs from that time, and such a round confirms reads.
 //!
-//! Heartbeats are due at multiples of the interval on the node's clock, for all groups at once, so that a driver can put
-//! them into one frame per peer.
+//! Heartbeats are due at multiples of the interval on the node's clock, so that a worker can send those
+//! of all groups in one frame per peer.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,102 +17,104 @@ use crate::quorum::{joint_agrees, joint_reached};
 use crate::transfer::Transfer;
 use crate::{Message, Raft};
 
-/// What only a leader has.
+/// Leader-only state.
 #[derive(Debug)]
-pub(super) struct Leading {
-    /// All other members, and those that just ceased to be.
+pub(super) struct LeaderState {
+    /// Progress of the other members, including recently removed ones.
     pub progress: BTreeMap<NodeId, Progress>,
-    /// The first entry of this term: until it is committed, what is committed is not known for certain (6.4).
+    /// The first index of this term. Until it commits, the commit index may be out of date (6.4).
     pub first_index: u64,
     pub rounds: Rounds,
     pub heartbeat_at: Time,
     pub heartbeat_due: bool,
-    /// The last time that something happened that a quiet group would not do.
+    /// The time of the last activity that prevents quiescence.
     pub active_at: Time,
-    /// The last round before it was woken from being quiet. Whoever has answered no later one is only supposed to be there.
+    /// The last round before the group woke. A member that has answered no later round is only assumed to be
+    /// up.
     pub woken_after_round: u64,
-    /// The round of the heartbeat that made the group quiet.
-    pub quiet_round: u64,
+    /// The round of the heartbeat that quiesced the group.
+    pub quiesce_round: u64,
     pub transfer: Option<Transfer>,
-    /// A successor was told to campaign in this term: its request may still be under way, so there is no lease any more.
-    pub lease_given_up: bool,
-    /// Whose entries were read back from disk last; the next in turn is served next.
+    /// A successor was told to campaign in this term. Its vote request may still be in flight, so the lease
+    /// is void.
+    pub lease_released: bool,
+    /// The member most recently served from disk, for round-robin order.
     pub served_from_disk: NodeId,
     pub straggler: Straggler,
 }
 
-impl Leading {
-    /// The next thing that is due.
+impl LeaderState {
+    /// The earliest deadline.
     pub fn wake_at(&self) -> Time {
-        let transfer = self.transfer.as_ref().map_or(Time::NEVER, |transfer| transfer.gives_up_at);
+        let transfer = self.transfer.as_ref().map_or(Time::NEVER, |transfer| transfer.deadline);
         self.heartbeat_at.min(transfer)
     }
 }
 
-/// So many rounds without an answer are remembered.
-const MOST_BEGUN: usize = 1024;
+/// The maximum number of unconfirmed rounds whose start times are kept.
+const MAX_UNCONFIRMED_ROUNDS: usize = 1024;
 
-/// Which rounds have begun, and which one a majority has answered.
+/// Tracks started rounds and the latest one confirmed by a majority.
 #[derive(Debug, Default)]
 pub(super) struct Rounds {
     latest: u64,
-    /// Is `latest` the round of the `finish` that is going on?
+    /// Whether `latest` belongs to the current `finish`.
     open: bool,
-    /// Begin of the rounds after `confirmed`.
-    begun: VecDeque<(u64, Time)>,
+    /// Start times of the rounds after `confirmed`.
+    started: VecDeque<(u64, Time)>,
     confirmed: u64,
-    confirmed_begun: Option<Time>,
+    confirmed_start: Option<Time>,
 }
 
 impl Rounds {
-    /// The round of this `finish`.
+    /// Returns the round of the current `finish`, starting it if necessary.
     pub fn open(&mut self, now: Time) -> u64 {
         if !self.open {
             self.open = true;
             self.latest += 1;
-            self.begun.push_back((self.latest, now));
-            if self.begun.len() > MOST_BEGUN {
-                // Nobody answers, and perhaps for days. A lease can only be shorter by that.
-                self.begun.pop_front();
+            self.started.push_back((self.latest, now));
+            if self.started.len() > MAX_UNCONFIRMED_ROUNDS {
+                // Members may stay silent for days. Forgetting a round can only shorten the lease.
+                self.started.pop_front();
             }
         }
         self.latest
     }
 
-    /// The last round that was begun.
     pub fn latest(&self) -> u64 {
         self.latest
     }
 
-    /// This `finish` is over.
+    /// Ends the round of the current `finish`.
     pub fn close(&mut self) {
         self.open = false;
     }
 
-    /// The latest round that a majority has answered; `u64::MAX` if nobody has to.
+    /// The latest round confirmed by a majority, or `u64::MAX` if no replies are needed.
     pub fn confirmed(&self) -> u64 {
         self.confirmed
     }
 
-    /// When that had begun.
-    pub fn confirmed_begun(&self) -> Option<Time> {
-        self.confirmed_begun
+    /// The start time of the confirmed round.
+    pub fn confirmed_start(&self) -> Option<Time> {
+        self.confirmed_start
     }
 
     fn confirm(&mut self, round: u64) {
         self.confirmed = round;
-        while let Some(&(first, begun)) = self.begun.front()
+        while let Some(&(first, started)) = self.started.front()
             && first <= round
         {
-            self.confirmed_begun = Some(begun);
-            self.begun.pop_front();
+            self.confirmed_start = Some(started);
+            self.started.pop_front();
         }
     }
 
-    /// The members changed: earlier answers say nothing about a majority of the new ones.
+    /// Called on a membership change, since earlier replies prove nothing about a majority of the new
+    /// members.
     pub fn forget_confirmed(&mut self) {
         self.confirmed = 0;
-        self.confirmed_begun = None;
+        self.confirmed_start = None;
     }
 }
 
@@ -121,7 +123,7 @@ impl Raft {
     /// answered in this term, only the entries of this term are counted.
     pub fn replica_lag(&self) -> Vec<(NodeId, u64)> {
         let Some(leading) = &self.leading else { return Vec::new() };
-        let members = leading.progress.iter().filter(|(_, progress)| progress.departs_at.is_none());
+        let members = leading.progress.iter().filter(|(_, progress)| progress.forget_at.is_none());
         let lag = |(node, progress): (&NodeId, &Progress)| {
             let is_unknown = progress.held == 0 && progress.acked_round == 0;
             let held = if is_unknown { leading.first_index.saturating_sub(1) } else { progress.held };
@@ -135,7 +137,7 @@ impl Raft {
         self.set_leader(Some(self.id));
         self.election_deadline = Time::NEVER;
         self.granted.clear();
-        self.leading = Some(Box::new(Leading {
+        self.leading = Some(Box::new(LeaderState {
             progress: BTreeMap::new(),
             first_index: self.log.last_index() + 1,
             rounds: Rounds::default(),
@@ -143,25 +145,25 @@ impl Raft {
             heartbeat_due: false,
             active_at: now,
             woken_after_round: 0,
-            quiet_round: 0,
+            quiesce_round: 0,
             transfer: None,
-            lease_given_up: false,
+            lease_released: false,
             served_from_disk: NodeId(0),
             straggler: Straggler::None,
         }));
-        self.follow_membership(now);
+        self.update_progress_map(now);
         self.append_noop(now);
     }
 
-    /// Has a majority of these answered lately?
-    pub(super) fn hears_majority_of(&self, voters: &[NodeId], now: Time) -> bool {
+    /// Whether a majority of `voters` has replied recently.
+    pub(super) fn has_active_majority(&self, voters: &[NodeId], now: Time) -> bool {
         let Some(leading) = &self.leading else { return false };
         let heard = |node: NodeId| {
-            let lately = |progress: &crate::progress::Progress| {
+            let is_recent = |progress: &crate::progress::Progress| {
                 progress.acked_round > leading.woken_after_round
-                    && progress.heard_at + self.options.election_timeout > now
+                    && progress.last_reply_at + self.options.election_timeout > now
             };
-            node == self.id || leading.progress.get(&node).is_some_and(lately)
+            node == self.id || leading.progress.get(&node).is_some_and(is_recent)
         };
         joint_agrees(voters, &[], heard)
     }
@@ -172,48 +174,52 @@ impl Raft {
         Time((now.0 / interval + 1).saturating_mul(interval))
     }
 
-    /// Check-quorum: the leader steps down then, unless it hears of more members before.
+    /// Check-quorum: the time at which the leader steps down unless more members reply.
     pub(super) fn quorum_deadline(&self) -> Time {
         let Some(leading) = &self.leading else { return Time::NEVER };
-        let (incoming, outgoing) = self.halves();
+        let (incoming, outgoing) = self.voter_sets();
         let heard_at = joint_reached(incoming, outgoing, |node| {
-            if node == self.id { u64::MAX } else { leading.progress.get(&node).map_or(0, |p| p.heard_at.0) }
+            if node == self.id {
+                u64::MAX
+            } else {
+                leading.progress.get(&node).map_or(0, |p| p.last_reply_at.0)
+            }
         });
-        Time(heard_at) + self.silence()
+        Time(heard_at) + self.silence_timeout()
     }
 
     pub(super) fn on_leader_tick(&mut self, now: Time) {
-        if self.quiet {
+        if self.quiesced {
             return;
         }
         if now >= self.quorum_deadline() && !self.is_appointed() {
             self.become_follower(now);
             return;
         }
-        self.give_up_transfer_if_due(now);
+        self.abort_transfer_if_due(now);
         let (next_heartbeat, is_appointed) = (self.next_heartbeat(now), self.is_appointed());
         let Some(leading) = &mut self.leading else { return };
         if now < leading.heartbeat_at {
             return;
         }
-        let stood_still = now.since(leading.heartbeat_at);
+        let stalled_for = now.since(leading.heartbeat_at);
         leading.heartbeat_at = next_heartbeat;
         leading.heartbeat_due = true;
         if is_appointed {
-            // Meanwhile it could hear nobody, whoever spoke. Leases count rounds.
+            // A stalled leader could not receive replies, so the stall does not count as silence. Leases
+            // depend on rounds and are unaffected.
             for progress in leading.progress.values_mut() {
-                progress.heard_at = now.min(progress.heard_at + stood_still);
+                progress.last_reply_at = now.min(progress.last_reply_at + stalled_for);
             }
         }
-        leading.progress.retain(|_, progress| progress.departs_at.is_none_or(|at| now < at));
-        self.look_after_members(now);
-        self.fall_quiet_if_idle(now);
+        leading.progress.retain(|_, progress| progress.forget_at.is_none_or(|at| now < at));
+        self.maintain_in_sync_set(now);
+        self.quiesce_if_idle(now);
     }
 
-    /// An answer to something that this leader sent came from `from`: it has answered `round`, unless the term is over.
-    /// Says whether to go on with it.
-    pub(super) fn answered(&mut self, from: NodeId, term: u64, round: u64, now: Time) -> bool {
-        self.catch_up_term(term, now);
+    /// Records that `from` replied to `round`. Returns false if the reply is stale and must be ignored.
+    pub(super) fn record_reply(&mut self, from: NodeId, term: u64, round: u64, now: Time) -> bool {
+        self.advance_term(term, now);
         if term != self.term() {
             return false;
         }
@@ -222,8 +228,8 @@ impl Raft {
         if round <= progress.since_round {
             return false;
         }
-        progress.heard_at = now;
-        progress.lost = false;
+        progress.last_reply_at = now;
+        progress.unreachable = false;
         if round > progress.acked_round && round <= leading.rounds.latest {
             progress.acked_round = round;
             self.confirm_rounds();
@@ -231,25 +237,25 @@ impl Raft {
         true
     }
 
-    /// Counts who has answered which round.
+    /// Recomputes the confirmed round.
     pub(super) fn confirm_rounds(&mut self) {
         let Some(leading) = &self.leading else { return };
-        let answered = |node| {
+        let record_reply = |node| {
             if node == self.id { u64::MAX } else { leading.progress.get(&node).map_or(0, |p| p.acked_round) }
         };
-        let (incoming, outgoing) = self.halves();
+        let (incoming, outgoing) = self.voter_sets();
         let confirmed = match self.is_appointed() {
-            true => self.reached_by_all(answered),
-            false => joint_reached(incoming, outgoing, answered),
+            true => self.reached_by_all(record_reply),
+            false => joint_reached(incoming, outgoing, record_reply),
         };
         if let Some(leading) = &mut self.leading {
             leading.rounds.confirm(confirmed);
         }
     }
 
-    /// The membership in force is another (or this replica has just become leader): keeps a progress for each other
-    /// member, and for a while for those that leave.
-    pub(super) fn follow_membership(&mut self, now: Time) {
+    /// Updates the progress map after a membership change or an election. Removed members are tracked for a
+    /// while longer.
+    pub(super) fn update_progress_map(&mut self, now: Time) {
         let members = self.membership().members();
         let learners = self.membership().learners.clone();
         let next_index = self.log.last_index() + 1;
@@ -257,18 +263,18 @@ impl Raft {
         let id = self.id;
         let changed_at = self.memberships.current_index();
         let Some(leading) = &mut self.leading else { return };
-        // One that comes back may have forgotten everything since it left.
-        leading.progress.retain(|node, progress| progress.departs_at.is_none() || !members.contains(node));
+        // A returning member may have lost its state since it left.
+        leading.progress.retain(|node, progress| progress.forget_at.is_none() || !members.contains(node));
         let admitted = changed_at.max(leading.first_index);
         let since_round = leading.rounds.latest;
         for (node, progress) in &mut leading.progress {
-            progress.departs_at =
-                if members.contains(node) { None } else { Some(progress.departs_at.unwrap_or(departs_at)) };
+            progress.forget_at =
+                if members.contains(node) { None } else { Some(progress.forget_at.unwrap_or(departs_at)) };
         }
         for &node in members.iter().filter(|&&node| node != id) {
             leading.progress.entry(node).or_insert_with(|| {
                 let mut progress = Progress::new(next_index, admitted, since_round, now);
-                // A voter that came in without having been a learner may be needed to commit that very entry.
+                // A voter that was never a learner may be needed to commit this very entry.
                 if changed_at >= leading.first_index && learners.contains(&node) {
                     progress.snapshot_after = changed_at;
                 }
@@ -284,32 +290,33 @@ impl Raft {
         from: NodeId,
         round: u64,
         commit: u64,
-        quiet: bool,
+        quiesced: bool,
         disk_full: bool,
         now: Time,
     ) {
         let change_index = self.memberships.current_index();
-        let unvouched = self.lacks_vouching(from);
-        // One that is about to begin anew may have more committed than there is.
+        let unconfirmed = self.lacks_version_confirmation(from);
+        // A diverged replica may report a commit index beyond this log.
         let commit = commit.min(self.log.last_index());
         let Some(leading) = &mut self.leading else { return };
-        let disagrees = self.quiet && !quiet && round >= leading.quiet_round;
+        let disagrees = self.quiesced && !quiesced && round >= leading.quiesce_round;
         let Some(progress) = leading.progress.get_mut(&from) else { return };
         progress.commit_known = progress.commit_known.max(commit);
-        progress.refuses = disk_full;
-        if commit < progress.settles_at && progress.match_index >= progress.settles_at {
-            // A newcomer that restarted does not know any more since when it is a member: it is told again.
-            progress.admitted = progress.settles_at;
+        progress.paused = disk_full;
+        if commit < progress.joined_index && progress.match_index >= progress.joined_index {
+            // An unadmitted replica forgets its admission index when it restarts, so resend it.
+            progress.admitted = progress.joined_index;
             progress.ping = progress.is_replicating();
         }
         if round > progress.append_round {
-            // It was asked after the last append and may not have got that one, or its answer was lost.
+            // The heartbeat followed the last append, so that append or its reply may have been lost.
             progress.waiting = false;
-            // Nor may it have been told since when it is a member, which it has to acknowledge.
-            let lacks = progress.match_index + 1 < progress.next_index || progress.admitted > 0 || unvouched;
+            // The admission index, which the member must acknowledge, may have been lost too.
+            let lacks =
+                progress.match_index + 1 < progress.next_index || progress.admitted > 0 || unconfirmed;
             progress.ping |= progress.is_replicating() && lacks;
         }
-        if progress.departs_at.is_some() && progress.commit_known >= change_index {
+        if progress.forget_at.is_some() && progress.commit_known >= change_index {
             leading.progress.remove(&from);
         }
         if disagrees {
@@ -317,22 +324,24 @@ impl Raft {
         }
     }
 
-    /// Heartbeats to everyone, if they are due.
+    /// Sends heartbeats to all members, if due.
     pub(super) fn broadcast_heartbeat(&mut self, now: Time) {
         let term = self.term();
-        let shared = self.stable();
+        let stable = self.stable();
         let Some(leading) = &mut self.leading else { return };
         if !std::mem::take(&mut leading.heartbeat_due) || leading.progress.is_empty() {
             return;
         }
         let round = leading.rounds.open(now);
-        if self.quiet {
-            leading.quiet_round = round;
+        if self.quiesced {
+            leading.quiesce_round = round;
         }
         for (&node, progress) in &mut leading.progress {
-            let commit = shared.min(progress.match_index);
+            let commit = stable.min(progress.match_index);
             progress.commit_sent = progress.commit_sent.max(commit);
-            self.outbox.send.push((node, Message::Heartbeat { term, round, commit, quiet: self.quiet }));
+            self.outbox
+                .send
+                .push((node, Message::Heartbeat { term, round, commit, quiesced: self.quiesced }));
         }
     }
 
@@ -341,25 +350,25 @@ impl Raft {
         from: NodeId,
         round: u64,
         commit: u64,
-        quiet: bool,
+        quiesced: bool,
         suspected: bool,
     ) {
         self.on_commit(commit);
-        if quiet && round >= self.round_seen && !suspected {
-            self.fall_quiet_with(commit);
+        if quiesced && round >= self.round_seen && !suspected {
+            self.quiesce_at(commit);
         }
-        self.suspected = suspected && quiet;
+        self.suspected = suspected && quiesced;
         self.round_seen = self.round_seen.max(round);
-        self.promise(
+        self.send_promise(
             from,
             Message::HeartbeatOk {
                 term: self.term(),
                 round,
                 commit: self.commit_to_report(),
-                quiet: self.quiet,
+                quiesced: self.quiesced,
                 disk_full: self.disk_full,
             },
         );
-        self.ask_for_log_end(from);
+        self.request_log_end(from);
     }
 }

@@ -1,21 +1,21 @@
-//! Raft, sans-I/O: one [`Raft`] is one replica's part in the consensus of one partition (Ongaro, "Consensus: Bridging
-//! Theory and Practice", 2014; the numbers in comments are its sections).
+//! Sans-I/O Raft: a [`Raft`] is one replica's part in the consensus of one partition (Ongaro, "Consensus:
+//! Bridging Theory and Practice", 2014; section numbers in comments refer to it).
 //!
-//! Inputs come in through the methods of [`Raft`], with the time on this node's monotonic clock; [`Raft::finish`] gives
-//! out what they led to. Persistence is asynchronous: the leader's appends may go before its own write is durable, but
-//! nothing is *claimed* before it: votes and acknowledgements wait in [`Effects::send_after_persist`], the own vote and
-//! the own copy count when the token of their batch comes back ([`Raft::persisted`]).
+//! Inputs enter through the methods of [`Raft`], with the time on this node's monotonic clock, and
+//! [`Raft::finish`] returns their effects. Persistence is asynchronous: the leader may send appends before
+//! its own write is durable, but nothing is *claimed* before it is durable. Votes and acknowledgements wait
+//! in [`Effects::send_after_persist`], and the replica's own vote and copy count once their batch's token
+//! returns ([`Raft::persisted`]).
 //!
-//! Invariants, asserted in release builds too: what is committed is never dropped or changed, the commit index never
-//! falls, `applied <= commit <= last`, a term has one leader.
+//! Invariants, asserted in release builds too: committed entries are never dropped or changed, the commit
+//! index never decreases, `applied <= commit <= last`, and a term has at most one leader.
 //!
-//! Where to read next: `message` (who says what to whom), then by verb: `elect` (votes, timeouts), `lead` (heartbeats, rounds,
-//! check-quorum), `write` (append, commit), `read` (lease, read-index), `repair` (probe, fetch, snapshot),
-//! `membership`, `transfer`, `quiet`; below them `log`, `progress`, `persist`.
+//! Start reading at `message`, then by operation: `elect` (votes, timeouts), `lead` (heartbeats, rounds,
+//! check-quorum), `write` (append, commit), `read` (lease, read index), `repair` (probe, fetch, snapshot),
+//! `membership`, `transfer` and `quiescence`. They build on `log`, `progress` and `persist`.
 
 mod admission;
 mod batching;
-#[cfg(any(test, feature = "planted-bugs"))]
 mod bug;
 mod elect;
 mod finish;
@@ -40,14 +40,13 @@ mod write;
 
 use std::time::Duration;
 
-use batching::Holding;
-pub use batching::{Backlog, Hold};
-#[cfg(any(test, feature = "planted-bugs"))]
+use batching::Batching;
+pub use batching::{Backlog, Deferral};
 pub use bug::Bug;
 pub use consort_core::{Entry, EntryKind, Packed, Packer, Payloads, PersistToken, Run};
-use consort_core::{NodeId, PartitionId, Random, Role, Time};
+use consort_core::{NodeId, PartitionId, Random, Role, Time, planted};
 use finish::Outbox;
-use lead::Leading;
+use lead::LeaderState;
 use log::Log;
 use membership::Memberships;
 pub use message::Message;
@@ -58,7 +57,7 @@ pub use types::{
     Effects, Fetch, HardState, Initial, Membership, Options, ProposeRefused, ReadRefused, SnapshotMeta,
 };
 
-use crate::throttle::Pace;
+use crate::throttle::Throttle;
 
 /// One replica of one group.
 #[derive(Debug)]
@@ -69,76 +68,78 @@ pub struct Raft {
     random: Random,
 
     ballot: Ballot,
-    /// Never `Learner`: that is a follower without a vote, see [`Raft::role`].
+    /// Never `Learner`, which is a follower without a vote; see [`Raft::role`].
     role: Role,
     leader: Option<NodeId>,
-    /// There is one exactly while `role` is `Leader`.
-    leading: Option<Box<Leading>>,
-    /// Who granted the (pre-)vote that is being asked for.
+    /// `Some` exactly while `role` is `Leader`.
+    leading: Option<Box<LeaderState>>,
+    /// The nodes that granted the current vote or pre-vote.
     granted: Vec<NodeId>,
-    /// Until then no vote is given to anyone but the leader that was heard of last.
+    /// Until this time, only the last known leader can get this replica's vote.
     promise_until: Time,
     election_deadline: Time,
-    /// Until then a pre-vote that leads nowhere is soon asked for again.
+    /// Until this time, an unsuccessful pre-vote is retried quickly.
     early_until: Time,
-    /// The leader may be dead; a sign of life takes it back.
+    /// Whether the leader may be dead; cleared by its next message.
     suspected: bool,
-    /// The latest round heard from this leader.
+    /// The latest round received from the current leader.
     round_seen: u64,
-    /// The membership in force at this committed index does not contain this replica, which may not know that one yet.
+    /// The membership at this committed index excludes this replica, which may not have that entry yet.
     removed_at: u64,
-    /// See [`Raft::set_patience`].
-    patience: Duration,
-    quiet: bool,
+    /// See [`Raft::set_grace_period`].
+    grace_period: Duration,
+    quiesced: bool,
     disk_full: bool,
-    holding: Holding,
-    /// Something is to be done with the group for which it has to stay awake.
+    holding: Batching,
+    /// Whether pending work prevents the group from quiescing.
     busy: bool,
-    /// How fast new members are sent old entries; and did one have to wait for that?
-    copies: Pace,
-    copies_wait: bool,
-    /// See [`newcomer`].
-    newcomer: bool,
-    /// The highest `admitted` of the appends that were taken in this life.
+    /// The rate limit for sending old entries to new members, and whether a send is waiting for it.
+    copy_throttle: Throttle,
+    copy_throttled: bool,
+    /// Whether this replica has joined but may not vote yet, because it lacks entries committed before it
+    /// joined.
+    unadmitted: bool,
+    /// The highest `admitted` value of the appends accepted since the start.
     admission: Option<u64>,
-    /// The state on disk says that this is a newcomer, and it is none any more.
-    newcomer_written: bool,
-    /// It has just ceased to be one, and the batch of this number makes that durable.
+    /// Whether the hard state on disk still marks this replica as unadmitted.
+    unadmitted_on_disk: bool,
+    /// The batch that makes this replica's recent admission durable.
     admitting: Option<PersistToken>,
 
     log: Log,
     persistence: Persistence,
     memberships: Memberships,
     commit: u64,
-    /// The commit index that was handed out to be made durable last.
+    /// The commit index last emitted for persistence.
     commit_written: u64,
-    /// Handed out to be applied up to here.
+    /// The last index emitted for application.
     handed_out: u64,
-    /// Entries from here on are being read back from disk.
+    /// The first index of the entries being read back from disk.
     fetching: Option<u64>,
     reads: Reads,
     /// See [`HardState::version`].
     version_at_start: u64,
-    /// See [`HardState::sound`].
+    /// See [`HardState::loss_count`].
     sound_at_start: Option<u64>,
-    /// Writes that were found on the disk and that the primary does not have.
-    parted: Vec<Entry>,
-    /// What the state here was loaded from.
+    /// Writes found on disk that the primary does not have.
+    diverged: Vec<Entry>,
+    /// The snapshot from which the state was loaded.
     loaded: SnapshotMeta,
-    /// Leaders are not elected but appointed.
+    /// `Some` if leaders are appointed rather than elected.
     appointed: Option<Box<primary::Appointed>>,
-    /// The table has applied everything up to here.
+    /// The last index that the table has applied.
     applied_by_table: u64,
     outbox: Outbox,
 }
 
 impl Raft {
-    /// A replica as it starts. It promises nothing to anyone for one election timeout after the start, since it may
-    /// have promised before the crash. `seed` must differ from start to start of one replica (mix in the process'
-    /// incarnation), so that late answers to an earlier life's reads are not taken for answers to this one's.
+    /// Starts a replica. It grants no vote for one election timeout, since it may have promised a lease
+    /// before a crash. `seed` must differ on every start (mix in the process's incarnation), so that late
+    /// replies to reads from before a restart are not mistaken for current ones.
     ///
     /// # Panics
-    /// The log has a gap, or its memberships cannot be read: storage checks its records, so this is a broken invariant.
+    /// Panics if the log has a gap or its memberships cannot be decoded. Storage verifies its records, so
+    /// this is a broken invariant.
     pub fn new(
         id: NodeId,
         partition: PartitionId,
@@ -151,18 +152,17 @@ impl Raft {
         let Initial { hard_state, snapshot, entries, applied } = initial;
         let applied = applied.max(snapshot.index);
         assert!(applied <= commit, "applied {applied}, known to be committed {commit}");
-        // Nothing of it was ever durable here, so it has promised nothing.
+        // A replica that has never persisted anything has made no promise.
         let is_new = hard_state == HardState::default() && entries.is_empty();
-        let parted = primary::divergence::parted_from(&snapshot, &entries);
-        let parted = parted.filter(|entry| entry.kind == EntryKind::Normal).collect();
+        let diverged = primary::divergence::divergent_entries(&snapshot, &entries);
+        let diverged = diverged.filter(|entry| entry.kind == EntryKind::Normal).collect();
         let (entries, reset) = repair::entries_after(&snapshot, entries);
         let memberships = Memberships::new(&snapshot, &entries);
         let mut log = Log::new(snapshot.index, snapshot.term, options.memory_tail_bytes);
         log.recover(&entries, applied);
-        log.know_terms(&snapshot.terms);
+        log.prepend_terms(&snapshot.terms);
         let term = hard_state.term.max(log.last_term());
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let term = if options.planted == Some(Bug::VoteNotPersisted) { hard_state.term } else { term };
+        let term = if planted!(options, Bug::VoteNotPersisted) { hard_state.term } else { term };
         let vote = hard_state.vote.filter(|_| term == hard_state.term);
         let mut raft = Raft {
             id,
@@ -179,21 +179,21 @@ impl Raft {
             suspected: false,
             round_seen: 0,
             removed_at: 0,
-            patience: Duration::ZERO,
-            quiet: false,
+            grace_period: Duration::ZERO,
+            quiesced: false,
             disk_full: false,
-            holding: Holding::default(),
+            holding: Batching::default(),
             busy: false,
-            copies: Pace::default(),
-            copies_wait: false,
-            newcomer: hard_state.newcomer,
+            copy_throttle: Throttle::default(),
+            copy_throttled: false,
+            unadmitted: hard_state.unadmitted,
             admission: None,
-            newcomer_written: hard_state.newcomer,
+            unadmitted_on_disk: hard_state.unadmitted,
             admitting: None,
             log,
             persistence: Persistence::new(
                 Ballot { term: hard_state.term, vote: hard_state.vote },
-                hard_state.sound,
+                hard_state.loss_count,
                 hard_state.version,
             ),
             memberships,
@@ -203,8 +203,8 @@ impl Raft {
             fetching: None,
             reads: Reads::new(seed),
             version_at_start: hard_state.version,
-            sound_at_start: hard_state.sound,
-            parted,
+            sound_at_start: hard_state.loss_count,
+            diverged,
             appointed: None,
             applied_by_table: applied,
             loaded: snapshot,
@@ -216,7 +216,7 @@ impl Raft {
         raft
     }
 
-    /// The part that this replica plays.
+    /// Returns the role, with a non-voting follower reported as a learner.
     pub fn role(&self) -> Role {
         if self.role == Role::Follower && !self.membership().is_voter(self.id) {
             return Role::Learner;
@@ -224,58 +224,57 @@ impl Raft {
         self.role
     }
 
-    /// The latest term seen.
+    /// Returns the latest term seen.
     pub fn term(&self) -> u64 {
         self.ballot.term
     }
 
-    /// The leader, as far as known.
+    /// Returns the leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
         self.leader
     }
 
-    /// Does this replica lead (as far as it knows)?
+    /// Returns true if this replica considers itself the leader.
     pub fn is_leader(&self) -> bool {
         self.leading.is_some()
     }
 
-    /// Everything up to here is committed.
+    /// Returns the commit index.
     pub fn commit(&self) -> u64 {
         self.commit
     }
 
-    /// The term of the entry at `index`, if it is known.
+    /// Returns the term of the entry at `index`, if known.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         self.log.term_at(index)
     }
 
-    /// The entry at `index`, if it is in memory.
+    /// Returns the entry at `index`, if it is in memory.
     pub fn entry_at(&self, index: u64) -> Option<&Entry> {
         self.log.get(index)
     }
 
-    /// The last entry of the log, durable or not.
+    /// Returns the last log index, durable or not.
     pub fn last_index(&self) -> u64 {
         self.log.last_index()
     }
 
-    /// The index after which the log (on disk) begins.
+    /// Returns the index after which the log on disk starts.
     pub fn log_start(&self) -> u64 {
         self.log.start()
     }
 
-    /// The membership in force: the latest in the log, committed or not.
+    /// Returns the membership in force: the latest in the log, committed or not.
     pub fn membership(&self) -> &Membership {
         self.memberships.current()
     }
 
-    /// The latest membership at or before `index` (for snapshots), and the term of the entry at `index`. `None` if the
-    /// log here does not reach to that entry, back or forth.
+    /// Returns snapshot metadata for `index`: the entry's term and the latest membership at or before it.
+    /// Returns `None` if `index` is outside the local log.
     pub fn meta_at(&self, index: u64) -> Option<SnapshotMeta> {
         let term = self.log.term_at(index)?;
         let membership = self.memberships.at(index)?.clone();
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let membership = match self.has_bug(Bug::SnapshotWithOldMembership) {
+        let membership = match planted!(self.options, Bug::SnapshotWithOldMembership) {
             true => self.memberships.first().clone(),
             false => membership,
         };
@@ -287,35 +286,35 @@ impl Raft {
         if self.is_appointed() { self.log.terms_up_to(index) } else { Vec::new() }
     }
 
-    /// Is something to be done with the group, so that its leader must not fall quiet?
+    /// Sets whether pending work prevents the leader from quiescing.
     pub fn keep_awake(&mut self, busy: bool) {
         self.busy = busy;
     }
 
-    /// May others count on what this replica holds? Not if neither the latest membership that it knows to be committed nor
-    /// any later one in its log has it. A later one may be committed long since: after a restart this replica does not
-    /// know.
+    /// Returns true if others may count on this replica's log, because it is in the latest membership it
+    /// knows to be committed or in a later one. A later one may have been committed long ago, which a
+    /// restarted replica cannot know.
     pub fn may_be_counted_on(&self) -> bool {
-        !self.is_removed() && self.memberships.contain_since(self.id, self.commit)
+        !self.is_removed() && self.memberships.is_member_since(self.id, self.commit)
     }
 
-    /// The index of the membership in force.
+    /// Returns the log index of the membership in force.
     pub fn membership_index(&self) -> u64 {
         self.memberships.current_index()
     }
 
-    /// Is the membership in force committed (no change under way)?
+    /// Returns true if the membership in force is committed and no change is in progress.
     pub fn membership_is_committed(&self) -> bool {
         self.memberships.current_index() <= self.commit && !self.membership().is_joint()
     }
 
-    /// This replica's own log is durable up to here.
+    /// Returns the last locally durable index.
     pub fn durable_index(&self) -> u64 {
         self.log.durable()
     }
 
-    /// The leader's view of a member: the last entry it is known to hold durably. `None` if this is not the leader or
-    /// that is no member.
+    /// Returns the last index that a member is known to hold durably, or `None` if this replica is not the
+    /// leader or `node` is not a member.
     pub fn match_index(&self, node: NodeId) -> Option<u64> {
         let leading = self.leading.as_ref()?;
         if node == self.id {
@@ -324,10 +323,10 @@ impl Raft {
         leading.progress.get(&node).map(|progress| progress.match_index)
     }
 
-    /// A message came from another replica.
+    /// Handles a message from another replica.
     ///
     /// # Panics
-    /// It shows that safety is broken already: a second leader in a term.
+    /// Panics if the message shows that safety is already violated: a second leader in one term.
     pub fn step(&mut self, from: NodeId, message: Message, now: Time) {
         match message {
             Message::PreVote { term, last_index, last_term } => {
@@ -345,10 +344,10 @@ impl Raft {
                     self.on_admitted(admitted);
                 }
             }
-            Message::Heartbeat { term, round, commit, quiet } => {
+            Message::Heartbeat { term, round, commit, quiesced } => {
                 let suspected = self.suspected;
                 if self.follow(from, term, now) {
-                    self.on_heartbeat(from, round, commit, quiet, suspected);
+                    self.on_heartbeat(from, round, commit, quiesced, suspected);
                 }
             }
             Message::Commit { term, commit } => {
@@ -357,12 +356,12 @@ impl Raft {
                 }
             }
             Message::AppendOk { term, round, match_index, version } => {
-                if self.answered(from, term, round, now) {
+                if self.record_reply(from, term, round, now) {
                     self.on_append_ok(from, match_index, version);
                 }
             }
             Message::Held { term, round, index, version } => {
-                if self.answered(from, term, round, now) {
+                if self.record_reply(from, term, round, now) {
                     self.on_held(from, index, version);
                 }
             }
@@ -370,19 +369,19 @@ impl Raft {
             Message::LogEndOk { term, batch, index } => self.on_log_end_ok(term, batch, index),
             Message::GrantedInDoubt { term } => self.on_granted_in_doubt(from, term, now),
             Message::AppendReject { term, round, prev_index, hint_index, hint_term, disk_full } => {
-                if self.answered(from, term, round, now) {
+                if self.record_reply(from, term, round, now) {
                     self.on_append_reject(from, prev_index, (hint_index, hint_term), disk_full, now);
                 }
             }
-            Message::HeartbeatOk { term, round, commit, quiet, disk_full } => {
-                if self.answered(from, term, round, now) {
-                    self.on_heartbeat_ok(from, round, commit, quiet, disk_full, now);
+            Message::HeartbeatOk { term, round, commit, quiesced, disk_full } => {
+                if self.record_reply(from, term, round, now) {
+                    self.on_heartbeat_ok(from, round, commit, quiesced, disk_full, now);
                 }
             }
             Message::ReadIndex { term, batch } => self.on_read_index(from, term, batch, now),
             Message::ReadIndexOk { term, batch, index } => self.on_read_index_ok(from, term, batch, index),
             Message::TimeoutNow { term } => self.on_timeout_now(from, term, now),
-            Message::Stale { term } => self.catch_up_term(term, now),
+            Message::Stale { term } => self.advance_term(term, now),
             Message::Wake { term } => self.on_wake(from, term, now),
             Message::Removed { term, index } => self.on_removed(term, index, now),
             Message::Ahead { term, last_index, last_term } => {
@@ -391,12 +390,12 @@ impl Raft {
         }
     }
 
-    /// Everything that [`Effects::persist`] gave out up to and including the one named by `token` is durable.
+    /// Records that all [`Effects::persist`] batches up to and including `token` are durable.
     pub fn persisted(&mut self, token: PersistToken, now: Time) {
         let Some(index) = self.persistence.complete(token) else { return };
         self.admitting.take_if(|admitting| *admitting <= token);
         self.log.set_durable(index);
-        self.tell_durable();
+        self.report_durable();
         self.admit_if_caught_up();
         if self.role == Role::Candidate && self.persistence.durable() == self.ballot {
             self.count_vote(self.id, now);
@@ -404,41 +403,41 @@ impl Raft {
         self.advance_commit();
     }
 
-    /// The table has applied everything up to here: memory before it may be released.
+    /// Records that the table has applied all entries up to `index`, so that their memory may be released.
     ///
     /// # Panics
-    /// That was never handed out.
+    /// Panics if `index` was never emitted for application.
     pub fn applied(&mut self, index: u64) {
         assert!(index <= self.handed_out, "applied {index}, handed out {}", self.handed_out);
         self.applied_by_table = index;
         self.log.set_applied(index.min(self.stable()).max(self.log.applied()));
     }
 
-    /// The disk is full: do not accept entries, as follower; nor campaign; nor propose, as leader.
+    /// While the disk is full, the replica does not accept entries, campaign or propose.
     pub fn set_disk_full(&mut self, full: bool) {
         self.disk_full = full;
     }
 
-    /// Old entries go to new members no faster than this; 0: as fast as it goes.
-    pub fn limit_copies(&mut self, bytes_per_second: u64) {
-        self.copies.bytes_per_second = bytes_per_second;
+    /// Limits the rate at which old entries are sent to new members; 0 is unlimited.
+    pub fn set_copy_rate(&mut self, bytes_per_second: u64) {
+        self.copy_throttle.bytes_per_second = bytes_per_second;
     }
 
-    /// Time-driven work is due at this time.
+    /// Returns when to call [`Raft::tick`].
     pub fn wake_at(&self) -> Time {
         let own = match &self.leading {
-            Some(_) if self.quiet => Time::NEVER,
+            Some(_) if self.quiesced => Time::NEVER,
             Some(leading) if self.is_appointed() => leading.wake_at(),
             Some(leading) => leading.wake_at().min(self.quorum_deadline()),
             None => self.election_deadline,
         };
-        // A former leader may have left that behind.
-        let copies_wait = self.copies_wait && self.leading.is_some();
-        let copies = if copies_wait { self.copies.paid_at() } else { Time::NEVER };
-        own.min(self.reads.wake_at(self.leader.is_some())).min(copies)
+        // The flag may be left over from an earlier leadership.
+        let copy_throttled = self.copy_throttled && self.leading.is_some();
+        let copy_at = if copy_throttled { self.copy_throttle.ready_at() } else { Time::NEVER };
+        own.min(self.reads.wake_at(self.leader.is_some())).min(copy_at)
     }
 
-    /// Does what is due.
+    /// Runs the timers that are due.
     pub fn tick(&mut self, now: Time) {
         if self.is_leader() {
             self.on_leader_tick(now);
@@ -448,17 +447,11 @@ impl Raft {
         self.on_read_tick(now);
     }
 
-    /// The membership in force, as (incoming, outgoing) voters: what [`crate::quorum`] asks for.
-    fn halves(&self) -> (&[NodeId], &[NodeId]) {
+    /// Returns the membership in force as (incoming, outgoing) voters, the form that [`crate::quorum`] takes.
+    fn voter_sets(&self) -> (&[NodeId], &[NodeId]) {
         let membership = self.memberships.current();
         let outgoing = membership.outgoing.as_slice();
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let outgoing = if self.has_bug(Bug::JointNeedsOneMajority) { &[] } else { outgoing };
+        let outgoing = if planted!(self.options, Bug::JointNeedsOneMajority) { &[] } else { outgoing };
         (&membership.voters, outgoing)
-    }
-
-    #[cfg(any(test, feature = "planted-bugs"))]
-    pub fn has_bug(&self, bug: Bug) -> bool {
-        self.options.planted == Some(bug)
     }
 }

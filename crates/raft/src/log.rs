@@ -1,4 +1,4 @@
-//! The log of one replica: its latest entries in memory, over the log on disk.
+//! A replica's log: recent entries in memory, backed by the log on disk.
 //!
 //! ```text
 //!  index   start          memory_first        applied   durable   written   last
@@ -7,45 +7,47 @@
 //!  in memory                   [=================.=========.=========.========]
 //! ```
 //!
-//! - `start`: the log on disk begins after it. `written`: handed out to be made durable; `durable`: is. `held`, in between: would
-//!   survive the death of the process.
-//! - `released`: what may be sent and written; a leader gathers what comes after it ([`super::Raft::hold`]).
-//! - In memory are at least all entries that are not applied or not durable, and before them an applied tail of bounded
-//!   size for followers a little behind. It may reach back before `start`.
-//! - The terms of all entries on disk or in memory (and of the one before the first) are known, as a list of runs.
+//! - `start`: the log on disk begins after this index.
+//! - `written`: submitted to storage. `held`: survives a process crash. `durable`: synced.
+//! - `released`: may be sent and written. A leader batches the entries after it
+//!   ([`super::Raft::set_deferral`]).
+//! - Memory holds all entries that are unapplied or not durable, preceded by a bounded tail of applied
+//!   entries for slightly lagging followers. The tail may reach back before `start`.
+//! - The terms of all entries on disk or in memory, and of the entry before the first, are kept as a list of
+//!   runs.
 //!
-//! Invariant: `durable <= held <= written <= released <= last`; an entry counts as durable only if it is the one now in the log, never one
-//! that was there before a truncation.
+//! Invariant: `durable <= held <= written <= released <= last`. An index is durable only if the entry now in
+//! the log is, never because of an entry that was truncated.
 
 use std::collections::VecDeque;
 
 use consort_core::{Entry, Packed};
 
-/// Entries from `first` on, until the next run begins, are of `term`.
+/// The entries from `first` up to the next run have this `term`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Run {
     first: u64,
     term: u64,
 }
 
-/// So many terms are remembered at the most.
-const MOST_TERMS: usize = 1024;
+/// The maximum number of terms kept for trimmed entries.
+const MAX_TERMS: usize = 1024;
 
-/// Where entries can be had.
+/// The result of reading entries.
 #[derive(Debug, PartialEq)]
-pub(super) enum Found {
-    /// Here they are (none if the asker has everything).
-    Here(Vec<Entry>),
-    /// On disk.
+pub(super) enum ReadResult {
+    /// The entries; empty if the reader is up to date.
+    Entries(Vec<Entry>),
+    /// The entries must be fetched from disk.
     OnDisk,
-    /// Nowhere any more.
-    Gone,
+    /// The entries have been trimmed.
+    Trimmed,
 }
 
 #[derive(Debug)]
 pub(super) struct Log {
     start: u64,
-    /// Never empty; the first is the entry before the first one that could be read.
+    /// Never empty. Also covers the entry before the first readable one.
     runs: VecDeque<Run>,
     memory: VecDeque<Entry>,
     memory_first: u64,
@@ -57,14 +59,14 @@ pub(super) struct Log {
     written: u64,
     durable: u64,
     held: u64,
-    /// Entries read back from disk for followers, consecutive.
-    read_back: Vec<Entry>,
-    /// Terms of entries that can be read nowhere any more are remembered, too.
+    /// Consecutive entries fetched from disk for followers.
+    fetched: Vec<Entry>,
+    /// Whether the terms of trimmed entries are kept too.
     keeps_terms: bool,
 }
 
 impl Log {
-    /// An empty log that goes on, durable, after `index` of `term`.
+    /// Creates an empty log that continues after the durable entry `index` of `term`.
     pub fn new(index: u64, term: u64, tail_limit: usize) -> Log {
         Log {
             start: index,
@@ -79,12 +81,12 @@ impl Log {
             written: index,
             durable: index,
             held: index,
-            read_back: Vec::new(),
+            fetched: Vec::new(),
             keeps_terms: false,
         }
     }
 
-    /// An empty log takes what was found on the disk. Of what is `applied` already no more than the tail comes into memory.
+    /// Loads recovered entries into an empty log. Of those up to `applied`, only the tail is kept in memory.
     pub fn recover(&mut self, entries: &Packed, applied: u64) {
         let (mut only_on_disk, mut tail_bytes) =
             (entries.runs().partition_point(|run| run.last() <= applied), 0);
@@ -107,7 +109,7 @@ impl Log {
         self.start
     }
 
-    /// The first entry that can be read.
+    /// The first readable index.
     pub fn first(&self) -> u64 {
         self.memory_first.min(self.start + 1)
     }
@@ -120,17 +122,17 @@ impl Log {
         self.runs.back().map_or(0, |run| run.term)
     }
 
-    /// What may be sent to followers goes up to here.
+    /// The last index that may be sent to followers.
     pub fn released(&self) -> u64 {
         self.released
     }
 
-    /// Everything may be sent and written.
+    /// Allows all entries to be sent and written.
     pub fn release(&mut self) {
         self.released = self.last;
     }
 
-    /// Handed out to be made durable up to here.
+    /// The last index submitted to storage.
     pub fn written(&self) -> u64 {
         self.written
     }
@@ -139,7 +141,7 @@ impl Log {
         self.durable
     }
 
-    /// Up to here it survives the death of the process, though maybe not that of the machine.
+    /// The last index that survives a process crash, though not necessarily a machine crash.
     pub fn held(&self) -> u64 {
         self.held
     }
@@ -148,13 +150,13 @@ impl Log {
         self.applied
     }
 
-    /// From now on terms are remembered for good (the last [`MOST_TERMS`] of them).
+    /// Keeps the terms of trimmed entries from now on, up to [`MAX_TERMS`].
     pub fn keep_terms(&mut self) {
         self.keeps_terms = true;
     }
 
-    /// Terms of entries before the first one, from a snapshot.
-    pub fn know_terms(&mut self, terms: &[(u64, u64)]) {
+    /// Adds the terms of earlier entries, taken from a snapshot.
+    pub fn prepend_terms(&mut self, terms: &[(u64, u64)]) {
         let Some(first) = self.runs.front().copied() else { return };
         for &(index, term) in terms.iter().rev() {
             if index < first.first {
@@ -163,7 +165,7 @@ impl Log {
         }
     }
 
-    /// Where terms began, up to the entry at `index`.
+    /// The first index and number of each term, up to `index`.
     pub fn terms_up_to(&self, index: u64) -> Vec<(u64, u64)> {
         let runs = self.runs.iter().take_while(|run| run.first <= index);
         runs.map(|run| (run.first, run.term)).collect()
@@ -178,7 +180,8 @@ impl Log {
         after.checked_sub(1).map(|position| self.runs[position].term)
     }
 
-    /// The largest index up to `index` whose term is at most `term`: where two logs may agree. If none is known, `None`.
+    /// The highest index up to `index` whose term is known to be at most `term`: the last point at which two
+    /// logs may match.
     pub fn last_with_term_up_to(&self, index: u64, term: u64) -> Option<u64> {
         let mut end = index.min(self.last);
         for run in self.runs.iter().rev() {
@@ -193,19 +196,18 @@ impl Log {
         None
     }
 
-    /// Is a log that ends so at least as good as this one? (Raft thesis 3.6.1)
+    /// Whether a log with this last entry is at least as up to date as this one (Raft thesis 3.6.1).
     pub fn is_up_to_date(&self, last_index: u64, last_term: u64) -> bool {
         (last_term, last_index) >= (self.last_term(), self.last)
     }
 
-    /// Adds an entry at the end.
     pub fn push(&mut self, entry: Entry) {
         extend(&mut self.runs, self.last, entry.index, entry.term);
         self.last = entry.index;
         self.memory.push_back(entry);
     }
 
-    /// Drops the entries from `from` on, which must not be applied.
+    /// Drops the entries starting at `from`, which must not have been applied.
     pub fn truncate(&mut self, from: u64) {
         assert!(from > self.applied, "an applied entry is never dropped");
         while self.memory.back().is_some_and(|entry| entry.index >= from) {
@@ -219,15 +221,15 @@ impl Log {
         self.written = self.written.min(self.last);
         self.durable = self.durable.min(self.last);
         self.held = self.held.min(self.last);
-        self.read_back.clear();
+        self.fetched.clear();
     }
 
-    /// Starts over after `index` of `term`: a durable snapshot holds everything up to there.
+    /// Restarts the log after entry `index` of `term`, which a durable snapshot covers.
     pub fn reset(&mut self, index: u64, term: u64, terms: &[(u64, u64)]) {
         let keeps_terms = self.keeps_terms;
         *self = Log::new(index, term, self.tail_limit);
         self.keeps_terms = keeps_terms;
-        self.know_terms(terms);
+        self.prepend_terms(terms);
     }
 
     /// The entry at `index`, if it is in memory.
@@ -235,12 +237,11 @@ impl Log {
         self.memory.get(usize::try_from(index.checked_sub(self.memory_first)?).ok()?)
     }
 
-    /// Is there anything for [`Log::take_unwritten`]?
     pub fn has_unwritten(&self) -> bool {
         self.written < self.released
     }
 
-    /// Released entries that have not been handed out to be made durable; from now on they have.
+    /// Returns the released entries not yet submitted to storage, and marks them as submitted.
     pub fn take_unwritten(&mut self) -> impl Iterator<Item = &Entry> {
         let from = self.written + 1 - self.memory_first;
         let end = self.released + 1 - self.memory_first;
@@ -248,19 +249,18 @@ impl Log {
         self.memory.range(from as usize..end as usize)
     }
 
-    /// Entries up to `index` are durable, as they are now in the log.
+    /// Marks the current entries up to `index` as durable.
     pub fn set_durable(&mut self, index: u64) {
         self.durable = self.durable.max(index.min(self.written));
         self.held = self.held.max(self.durable);
         self.evict();
     }
 
-    /// Entries up to `index` are written, as they are now in the log.
+    /// Marks the current entries up to `index` as surviving a process crash.
     pub fn set_held(&mut self, index: u64) {
         self.held = self.held.max(index.min(self.written));
     }
 
-    /// Entries up to `index` are applied.
     pub fn set_applied(&mut self, index: u64) {
         while self.applied < index {
             self.applied += 1;
@@ -269,13 +269,13 @@ impl Log {
         self.evict();
     }
 
-    /// A durable snapshot of our own holds everything up to `index`: the log on disk is trimmed.
+    /// Trims the log on disk up to `index`, which a durable local snapshot covers.
     pub fn trim(&mut self, index: u64) {
         self.start = self.start.max(index);
         self.forget_terms();
     }
 
-    /// Lets go of applied entries beyond the tail that is kept.
+    /// Evicts applied entries beyond the tail limit from memory.
     fn evict(&mut self) {
         let mut evicted = false;
         while self.applied_bytes > self.tail_limit && self.memory_first <= self.applied.min(self.durable) {
@@ -286,22 +286,22 @@ impl Log {
         }
         if evicted {
             self.forget_terms();
-            self.give_room_back();
+            self.shrink_memory();
         }
     }
 
-    /// After a restart much of the log may have been here.
-    fn give_room_back(&mut self) {
-        let held = self.memory.len();
-        if self.memory.capacity() > 8 * (held + 64) {
-            self.memory.shrink_to(2 * held);
+    /// Frees spare capacity, since much of the log may have been in memory after a restart.
+    fn shrink_memory(&mut self) {
+        let len = self.memory.len();
+        if self.memory.capacity() > 8 * (len + 64) {
+            self.memory.shrink_to(2 * len);
         }
     }
 
-    /// Drops terms of entries that can be read nowhere any more.
+    /// Drops the terms of entries that are no longer readable.
     fn forget_terms(&mut self) {
         if self.keeps_terms {
-            while self.runs.len() > MOST_TERMS {
+            while self.runs.len() > MAX_TERMS {
                 self.runs.pop_front();
             }
             return;
@@ -315,34 +315,34 @@ impl Log {
         }
     }
 
-    /// Released entries from `from` on, at least one if there is any, else as many as fit into `max_bytes`.
-    pub fn read(&self, from: u64, max_bytes: usize) -> Found {
+    /// Reads released entries starting at `from`, up to `max_bytes` but at least one if any exists.
+    pub fn read(&self, from: u64, max_bytes: usize) -> ReadResult {
         if from > self.released {
-            return Found::Here(Vec::new());
+            return ReadResult::Entries(Vec::new());
         }
         if from >= self.memory_first {
             let skip = (from - self.memory_first) as usize;
             let end = (self.released + 1 - self.memory_first) as usize;
-            return Found::Here(take_bytes(self.memory.range(skip..end), max_bytes));
+            return ReadResult::Entries(take_bytes(self.memory.range(skip..end), max_bytes));
         }
-        if let Some(first) = self.read_back.first()
+        if let Some(first) = self.fetched.first()
             && from >= first.index
-            && ((from - first.index) as usize) < self.read_back.len()
+            && ((from - first.index) as usize) < self.fetched.len()
         {
             let skip = (from - first.index) as usize;
-            return Found::Here(take_bytes(self.read_back[skip..].iter(), max_bytes));
+            return ReadResult::Entries(take_bytes(self.fetched[skip..].iter(), max_bytes));
         }
-        if from > self.start { Found::OnDisk } else { Found::Gone }
+        if from > self.start { ReadResult::OnDisk } else { ReadResult::Trimmed }
     }
 
-    /// The last entry that has to be read from disk.
+    /// The last index that must be fetched from disk.
     pub fn last_on_disk_only(&self) -> u64 {
         self.memory_first - 1
     }
 
-    /// Keeps entries that were read back from disk until [`Log::drop_read_back`]. Those that are not (any more) in this
-    /// log are left out.
-    pub fn keep_read_back(&mut self, mut entries: Vec<Entry>) {
+    /// Caches entries fetched from disk until [`Log::clear_fetched`], except those that no longer match this
+    /// log.
+    pub fn cache_fetched(&mut self, mut entries: Vec<Entry>) {
         let first = entries.first().map_or(0, |entry| entry.index);
         let fits = entries
             .iter()
@@ -350,15 +350,15 @@ impl Log {
             .take_while(|(entry, index)| entry.index == *index && self.term_at(*index) == Some(entry.term))
             .count();
         entries.truncate(fits);
-        self.read_back = entries;
+        self.fetched = entries;
     }
 
-    pub fn drop_read_back(&mut self) {
-        self.read_back = Vec::new();
+    pub fn clear_fetched(&mut self) {
+        self.fetched = Vec::new();
     }
 }
 
-/// The entry at `index`, of `term`, follows the `last` one.
+/// Records the term of the entry that follows `last`.
 fn extend(runs: &mut VecDeque<Run>, last: u64, index: u64, term: u64) {
     assert_eq!(index, last + 1, "a log has no gaps");
     let before = runs.back().map_or(0, |run| run.term);
@@ -369,10 +369,10 @@ fn extend(runs: &mut VecDeque<Run>, last: u64, index: u64, term: u64) {
 }
 
 fn take_bytes<'a>(entries: impl ExactSizeIterator<Item = &'a Entry>, max_bytes: usize) -> Vec<Entry> {
-    /// More come seldom at once.
-    const MOSTLY: usize = 256;
+    /// Batches are rarely larger.
+    const TYPICAL_BATCH: usize = 256;
     let mut bytes = 0;
-    let mut taken = Vec::with_capacity(entries.len().min(MOSTLY));
+    let mut taken = Vec::with_capacity(entries.len().min(TYPICAL_BATCH));
     for entry in entries {
         bytes += entry.size();
         if bytes > max_bytes && !taken.is_empty() {

@@ -1,23 +1,23 @@
-//! Membership changes by joint consensus (4.3): a membership is in force from when it is appended, and until that entry
-//! is truncated. The leader enters a joint membership, and leaves it by itself as soon as it is committed.
+//! Membership changes by joint consensus (4.3). A membership takes effect when it is appended and is reverted
+//! if its entry is truncated. The leader leaves a joint membership automatically once it is committed.
 //!
-//! Why a lease survives a change: a voter set that could elect another leader under the membership before, the joint
-//! one, or the one after shares a voter with the majority (or both majorities) that this leader's membership asks for.
-//! The leader nevertheless counts its rounds anew after each change.
+//! A lease survives a change: any quorum that could elect another leader under the old, joint or new
+//! membership shares a voter with the majority (or both majorities) that this leader needs. The leader
+//! nevertheless reconfirms its rounds after each change.
 
-use consort_core::{EntryKind, NodeId, Packed, Run, Time};
+use consort_core::{EntryKind, NodeId, Packed, Run, Time, planted};
 
-use crate::{Membership, ProposeRefused, Raft, SnapshotMeta};
+use crate::{Bug, Membership, ProposeRefused, Raft, SnapshotMeta};
 
-/// The membership in force and those before it, as far back as the log goes.
+/// The current membership and its predecessors, as far back as the log reaches.
 #[derive(Debug)]
 pub(super) struct Memberships {
-    /// By index, rising; the first is that of the snapshot or of an entry before everything that may be asked for.
+    /// Sorted by index. The first is the snapshot's, or otherwise precedes every index that can be queried.
     history: Vec<(u64, Membership)>,
 }
 
 impl Memberships {
-    /// The snapshot's, then those in the log after it.
+    /// Starts with the snapshot's membership and adds those in the log.
     pub fn new(snapshot: &SnapshotMeta, entries: &Packed) -> Memberships {
         let mut memberships = Memberships { history: vec![(snapshot.index, snapshot.membership.clone())] };
         for entry in
@@ -34,45 +34,42 @@ impl Memberships {
         self.history.last().expect("the history begins with the snapshot's membership")
     }
 
-    /// The one in force.
     pub fn current(&self) -> &Membership {
         &self.latest().1
     }
 
-    /// Its index.
     pub fn current_index(&self) -> u64 {
         self.latest().0
     }
 
-    /// The oldest that is known.
-    #[cfg(any(test, feature = "planted-bugs"))]
+    /// The oldest known membership.
     pub fn first(&self) -> &Membership {
         &self.history[0].1
     }
 
-    /// The one that was in force at `index`.
+    /// The membership in effect at `index`.
     pub fn at(&self, index: u64) -> Option<&Membership> {
         self.history.iter().rev().find(|(from, _)| *from <= index).map(|(_, membership)| membership)
     }
 
-    /// Is this node a voter in the one that was in force at `commit`, or in a later one?
-    pub fn has_voted_since(&self, node: NodeId, commit: u64) -> bool {
-        let settled = self.history.iter().rposition(|(index, _)| *index <= commit).unwrap_or(0);
-        self.history[settled..].iter().any(|(_, membership)| membership.is_voter(node))
+    /// Whether `node` is a voter in the membership at `commit` or in a later one.
+    pub fn is_voter_since(&self, node: NodeId, commit: u64) -> bool {
+        let committed = self.history.iter().rposition(|(index, _)| *index <= commit).unwrap_or(0);
+        self.history[committed..].iter().any(|(_, membership)| membership.is_voter(node))
     }
 
-    /// Does this node take part in the one that was in force at `commit`, or in a later one?
-    pub fn contain_since(&self, node: NodeId, commit: u64) -> bool {
-        let settled = self.history.iter().rposition(|(index, _)| *index <= commit).unwrap_or(0);
-        self.history[settled..].iter().any(|(_, membership)| membership.contains(node))
+    /// Whether `node` belongs to the membership at `commit` or to a later one.
+    pub fn is_member_since(&self, node: NodeId, commit: u64) -> bool {
+        let committed = self.history.iter().rposition(|(index, _)| *index <= commit).unwrap_or(0);
+        self.history[committed..].iter().any(|(_, membership)| membership.contains(node))
     }
 
-    /// Those that came into force after `after`, up to `to`.
+    /// The memberships that took effect in `(after, to]`.
     pub fn between(&self, after: u64, to: u64) -> impl Iterator<Item = &(u64, Membership)> {
         self.history.iter().filter(move |(index, _)| *index > after && *index <= to)
     }
 
-    /// The one in force is decided elsewhere.
+    /// Replaces the history with a membership decided outside the log.
     pub fn set(&mut self, membership: Membership) {
         self.history = vec![(0, membership)];
     }
@@ -81,14 +78,14 @@ impl Memberships {
         self.history.push((index, membership));
     }
 
-    /// Entries from `from` on are gone. Says whether another membership is in force now.
+    /// Drops memberships at `from` and later. Returns true if any was dropped.
     pub fn truncate(&mut self, from: u64) -> bool {
         let before = self.history.len();
         self.history.retain(|(index, _)| *index < from);
         self.history.len() != before
     }
 
-    /// Nobody will ask for an index before this one any more.
+    /// Drops the history that only queries before `index` would need.
     pub fn forget_before(&mut self, index: u64) {
         let keep_from = self.history.iter().rposition(|(from, _)| *from <= index).unwrap_or(0);
         self.history.drain(..keep_from);
@@ -96,11 +93,13 @@ impl Memberships {
 }
 
 impl Raft {
-    /// Starts a membership change to `target` (voters and learners). If only learners differ: one entry; else through a
-    /// joint membership, left automatically when it is committed. Returns the index of the first of these entries.
+    /// Starts a membership change to `target` and returns the index of its first entry. A change of learners
+    /// takes one entry. A change of voters goes through a joint membership, which is left automatically once
+    /// committed.
     ///
     /// # Errors
-    /// This is not the leader or cannot do it now, most of the new voters are silent, or `target` makes no sense.
+    /// This replica is not the leader or not ready, most of the new voters are silent, or `target` is
+    /// invalid.
     pub fn propose_membership(&mut self, target: Membership, now: Time) -> Result<u64, ProposeRefused> {
         self.may_propose()?;
         let first_index = self.leading.as_ref().map_or(u64::MAX, |leading| leading.first_index);
@@ -109,18 +108,18 @@ impl Raft {
         }
         let current = self.memberships.current();
         if current.is_joint() || self.memberships.current_index() > self.commit {
-            return Err(ProposeRefused::ChangeUnderWay);
+            return Err(ProposeRefused::ChangeInProgress);
         }
-        let target = checked(target)?;
+        let target = validate(target)?;
         if target == *current {
             return Err(ProposeRefused::Invalid("that is the membership already"));
         }
         let next = if target.voters == current.voters {
             target
         } else {
-            // With voters most of whom are gone the change would never be done, and the members that there are could not
-            // go on without it. (It may still happen that they die right afterwards.)
-            if !self.hears_majority_of(&target.voters, now) {
+            // Without a live majority of the new voters the change could never finish, and the group would be
+            // stuck. They may still die right after this check.
+            if !self.has_active_majority(&target.voters, now) {
                 self.wake_up(now);
                 return Err(ProposeRefused::NotReady);
             }
@@ -132,22 +131,21 @@ impl Raft {
     fn append_membership(&mut self, membership: Membership, now: Time) -> u64 {
         let index = self.append_own(EntryKind::Membership, membership.encode(), now);
         self.adopt_membership(index, membership);
-        self.follow_membership(now);
+        self.update_progress_map(now);
         self.wake_up(now);
         self.advance_commit();
         index
     }
 
-    /// A membership was appended here: it is in force.
+    /// Puts a newly appended membership into effect.
     pub(super) fn adopt_membership(&mut self, index: u64, membership: Membership) {
         self.outbox.memberships.push((index, membership.clone(), false));
         self.memberships.push(index, membership);
     }
 
-    /// Entries from `from` on were truncated: a membership among them is not in force any more.
+    /// Reverts any membership among the entries truncated from `from` on.
     pub(super) fn revert_membership(&mut self, from: u64) {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.has_bug(crate::Bug::MembershipNotReverted) {
+        if planted!(self.options, Bug::MembershipNotReverted) {
             return;
         }
         if self.memberships.truncate(from) {
@@ -157,7 +155,6 @@ impl Raft {
         }
     }
 
-    /// The leader leaves a joint membership that is committed.
     pub(super) fn leave_joint_if_committed(&mut self, now: Time) {
         let current = self.memberships.current();
         let committed = self.memberships.current_index() <= self.commit;
@@ -171,14 +168,14 @@ impl Raft {
         }
     }
 
-    /// Has this leader committed an entry of its term?
+    /// Whether this leader has committed an entry of its own term.
     pub(super) fn has_committed_in_term(&self) -> bool {
         self.leading.as_ref().is_some_and(|leading| self.commit >= leading.first_index)
     }
 
-    /// Tells a replica that asks for votes that it is no member, if that is final: not as of all that is committed here. So
-    /// it is no member by any entry up to there either that only its own log has.
-    pub(super) fn tell_removed(&mut self, node: NodeId) {
+    /// Notifies a node requesting votes that it was removed, if that is final as of the commit index. This
+    /// also overrides any membership up to that index that only its own log contains.
+    pub(super) fn notify_removed(&mut self, node: NodeId) {
         let index = self.commit;
         if self.is_appointed() {
             return;
@@ -188,28 +185,29 @@ impl Raft {
         }
     }
 
-    /// Asks those nodes whether this replica still is a member. One without a vote asks for none, so nobody would tell it.
-    pub fn ask_whether_removed(&mut self, nodes: &[NodeId]) {
-        let doubt = crate::Message::PreVote {
+    /// Asks `nodes` whether this replica was removed. A non-voter never requests votes, so it would not find
+    /// out otherwise.
+    pub fn query_removal(&mut self, nodes: &[NodeId]) {
+        let query = crate::Message::PreVote {
             term: self.term(),
             last_index: self.log.last_index(),
             last_term: self.log.last_term(),
         };
         for &node in nodes {
             if node != self.id {
-                self.send(node, doubt.clone());
+                self.send(node, query.clone());
             }
         }
     }
 
     pub(super) fn on_removed(&mut self, term: u64, index: u64, now: Time) {
-        self.catch_up_term(term, now);
+        self.advance_term(term, now);
         self.removed_at = self.removed_at.max(index);
     }
 }
 
-/// In order, or why it makes no sense.
-fn checked(mut membership: Membership) -> Result<Membership, ProposeRefused> {
+/// Sorts, deduplicates and validates a requested membership.
+fn validate(mut membership: Membership) -> Result<Membership, ProposeRefused> {
     membership.voters.sort_unstable();
     membership.voters.dedup();
     membership.learners.sort_unstable();

@@ -1,43 +1,47 @@
-//! What replicas of one group say to one another. Every message carries the sender's term; any of them may be lost,
-//! delayed, duplicated and overtaken.
+//! Messages between the replicas of a group. Every message carries a term, and any may be lost, delayed,
+//! duplicated or reordered.
 //!
-//! | message | from | to | says |
+//! | message | from | to | meaning |
 //! |---|---|---|---|
-//! | `PreVote` / `PreVoteGranted` | candidate to be / anyone | all voters | could I win? / you could have mine |
-//! | `Vote` / `VoteGranted` | candidate / anyone | all voters | vote for me / you have mine, durably |
-//! | `Append` / `AppendOk`, `AppendReject` | leader / replica | member | entries / durable up to there, or do not fit |
-//! | `Held` | replica | leader | held up to there, though not on the disk yet ([`super::relaxed`]) |
-//! | `LogEnd` / `LogEndOk` | replica in doubt / leader | leader | where does your log end? / there |
-//! | `GrantedInDoubt` | anyone in doubt | appointed candidate | you have my vote, for what it is worth |
-//! | `Heartbeat` / `HeartbeatOk` | leader / replica | member | I lead / I follow you |
-//! | `Commit` | leader | member | apply up to here; no answer |
-//! | `ReadIndex` / `ReadIndexOk` | replica / leader | leader | which index may be read? / this one |
+//! | `PreVote` / `PreVoteGranted` | pre-candidate / any | all voters | non-binding vote request / grant |
+//! | `Vote` / `VoteGranted` | candidate / any | all voters | vote request / durable vote |
+//! | `Append` / `AppendOk`, `AppendReject` | leader / replica | member | entries / durable up to an index, or mismatch |
+//! | `Held` | replica | leader | written up to an index but not synced ([`super::relaxed`]) |
+//! | `LogEnd` / `LogEndOk` | replica in doubt / leader | leader | query / reply for the leader's last index |
+//! | `GrantedInDoubt` | replica in doubt | appointed candidate | vote from a replica that may have lost entries |
+//! | `Heartbeat` / `HeartbeatOk` | leader / replica | member | leader is up / acknowledgement |
+//! | `Commit` | leader | member | new commit index; no reply |
+//! | `ReadIndex` / `ReadIndexOk` | replica / leader | leader | query / reply for a read index |
 //! | `TimeoutNow` | leader | chosen successor | campaign now |
-//! | `Stale` | anyone | one of an earlier term | your term is over |
-//! | `Wake` | a replica that misses its leader | members | if you lead (quietly), say so |
-//! | `Wake` | appointed leader | member | a client waits for what you have not synced yet |
-//! | `Ahead` | anyone | appointed candidate | the sender's log is longer |
-//! | `Removed` | leader | one that is no member any more | do not campaign |
+//! | `Stale` | any | sender of an old term | the term is over |
+//! | `Wake` | replica without leader contact | members | a quiesced leader must resume heartbeats |
+//! | `Wake` | appointed leader | member | sync now, because a client is waiting |
+//! | `Ahead` | any | appointed candidate | the sender's log is more up to date |
+//! | `Removed` | leader | former member | do not campaign |
 //!
-//! `round` numbers let a leader know which of its questions an answer belongs to: a heartbeat or append that carries
-//! `round` and is answered proves that the answerer followed this leader in this term after the round had begun.
+//! `round` numbers match replies to requests. A reply to a heartbeat or append of some `round` proves that
+//! its sender followed this leader in this term after the round started.
 
 use consort_core::Entry;
 
-/// A message of the protocol.
+/// A Raft protocol message.
 #[derive(Clone, Debug, PartialEq)]
-#[allow(missing_docs)] // the fields that all have: `term` of the sender, `round` (above), `last_*` of the sender's log
+// Common fields: the sender's `term`, `round` (see above), and `last_*` of the sender's log.
+#[allow(missing_docs)]
 pub enum Message {
-    /// Would this replica vote for the sender in `term` (one above the sender's own)? Changes nothing.
+    /// Asks whether the receiver would vote for the sender in `term`, one above the sender's own. Changes no
+    /// state.
     PreVote { term: u64, last_index: u64, last_term: u64 },
-    /// It would, in that `term`.
+    /// The sender would grant its vote in `term`.
     PreVoteGranted { term: u64 },
-    /// Vote for the sender. With `transfer` the leader itself asked for it, so promises made to that leader do not count.
+    /// Requests a vote. With `transfer` the leader initiated the election, so promises made to it do not
+    /// apply.
     Vote { term: u64, last_index: u64, last_term: u64, transfer: bool },
-    /// The vote is given and durable.
+    /// The vote is granted and durable.
     VoteGranted { term: u64 },
-    /// Entries to follow the one at `prev_index`, of `prev_term`, consecutive. `commit` is the leader's. `admitted`: the
-    /// receiver is a member since an entry before or at this one; 0 once it has acknowledged that.
+    /// Consecutive entries that follow entry `prev_index` of `prev_term`, with the leader's `commit`. The
+    /// receiver became a member at or before index `admitted`, which is 0 once it has acknowledged that
+    /// entry.
     Append {
         term: u64,
         round: u64,
@@ -47,56 +51,59 @@ pub enum Message {
         admitted: u64,
         entries: Vec<Entry>,
     },
-    /// The replica's log equals the leader's up to `match_index`, durably. `version`: of the configuration of an appointed group that a replica
-    /// not in sync knows of, durably; else 0.
+    /// The replica's log durably matches the leader's up to `match_index`. For an out-of-sync member of an
+    /// appointed group, `version` is the configuration version that it has persisted; otherwise 0.
     AppendOk { term: u64, round: u64, match_index: u64, version: u64 },
-    /// The replica's log equals the leader's up to `index`, and the process may die, but not the machine.
+    /// The replica's log matches the leader's up to `index`, and survives a process crash but not a machine
+    /// crash.
     Held { term: u64, round: u64, index: u64, version: u64 },
-    /// Where does the leader's log end? A question of this life's and term's, by its number.
+    /// Requests the leader's last index. `batch` and `term` tie the reply to this process and term.
     LogEnd { term: u64, batch: u64 },
-    /// At this entry.
+    /// The leader's last index.
     LogEndOk { term: u64, batch: u64, index: u64 },
-    /// The vote of a replica that may have held more than it does.
+    /// A vote from a replica that may have lost entries.
     GrantedInDoubt { term: u64 },
-    /// The entry at `prev_index` is not there or of another term; the replica's log may equal the leader's up to
-    /// `hint_index`, whose term here is `hint_term`. Or the disk is full, and entries are not wanted now.
+    /// The entry at `prev_index` is missing or has another term; the logs may match up to `hint_index`, whose
+    /// local term is `hint_term`. Also sent when a full disk cannot accept entries.
     AppendReject { term: u64, round: u64, prev_index: u64, hint_index: u64, hint_term: u64, disk_full: bool },
-    /// The leader is there. `commit` is no more than what the receiver is known to hold. `quiet`: nothing more will be
-    /// said until something happens.
-    Heartbeat { term: u64, round: u64, commit: u64, quiet: bool },
-    /// The replica follows and knows this `commit`; `quiet`: it agreed to be.
-    HeartbeatOk { term: u64, round: u64, commit: u64, quiet: bool, disk_full: bool },
-    /// What the receiver is known to hold is committed up to here.
+    /// The leader is up. `commit` is capped at the receiver's match index. With `quiesced`, heartbeats stop
+    /// until the next activity.
+    Heartbeat { term: u64, round: u64, commit: u64, quiesced: bool },
+    /// Acknowledges a heartbeat and reports the replica's `commit`. With `quiesced`, the replica has quiesced
+    /// too.
+    HeartbeatOk { term: u64, round: u64, commit: u64, quiesced: bool, disk_full: bool },
+    /// The commit index, capped at the receiver's match index.
     Commit { term: u64, commit: u64 },
-    /// At which index may the reads of `batch` be answered?
+    /// Requests a read index for the reads of `batch`.
     ReadIndex { term: u64, batch: u64 },
-    /// At this one.
+    /// The read index for `batch`.
     ReadIndexOk { term: u64, batch: u64, index: u64 },
-    /// Campaign at once: the sender hands its leadership over.
+    /// The sender is transferring its leadership: campaign at once.
     TimeoutNow { term: u64 },
-    /// A message of an earlier term came.
+    /// Rejects a message from an earlier term.
     Stale { term: u64 },
-    /// The sender does not hear its leader. Or it leads, and a client waits until the receiver has on its disk what it has time for otherwise.
+    /// From a follower: it has lost contact with its leader. From a leader: sync now, because a client is
+    /// waiting.
     Wake { term: u64 },
     /// The membership committed at `index` does not contain the receiver.
     Removed { term: u64, index: u64 },
-    /// To a candidate that was appointed: the sender holds more, up to that entry.
+    /// Reply to an appointed candidate: the sender's log is ahead and ends at this entry.
     Ahead { term: u64, last_index: u64, last_term: u64 },
 }
 
 impl Message {
-    /// Heartbeats and their answers, which a driver may put together in one frame per peer
-    /// ([`wire::Message::Many`](crate::wire::Message::Many)) without delaying anything that carries data.
+    /// Whether this is a heartbeat or its reply. A worker may combine these into one frame per peer
+    /// ([`wire::Message::Many`](consort_replication::contract::wire::Message::Many)) without delaying data.
     pub fn is_heartbeat(&self) -> bool {
         matches!(self, Message::Heartbeat { .. } | Message::HeartbeatOk { .. })
     }
 
-    /// Does it bring entries, so that it may be large?
+    /// Whether the message carries entries and so may be large.
     pub fn carries_entries(&self) -> bool {
         matches!(self, Message::Append { entries, .. } if !entries.is_empty())
     }
 
-    /// The sender's term (for `PreVote` and `PreVoteGranted`: the term asked for).
+    /// The sender's term, or the requested term for `PreVote` and `PreVoteGranted`.
     pub fn term(&self) -> u64 {
         match *self {
             Message::PreVote { term, .. }

@@ -1,124 +1,131 @@
-//! What has been handed out to be made durable, and what of it is.
+//! Tracks which writes submitted to storage are durable.
 //!
-//! Each batch that is handed out gets a number (the [`PersistToken`]) and a mark: how far the log went and which term
-//! and vote it held. When a token comes back, its mark says what is durable. If the log is truncated meanwhile, the
-//! marks under way shrink with it: an old token never vouches for an entry that was rewritten later.
+//! Each submitted batch gets a number (the [`PersistToken`]) and a mark that records the last index, term and
+//! vote. When the token completes, its mark says what is durable. Truncating the log also lowers the marks in
+//! flight, so an old token never covers an entry that was rewritten later.
 
 use std::collections::VecDeque;
 
 use consort_core::{NodeId, PersistToken};
 
-/// A term and the vote in it.
+/// A term and the vote cast in it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ballot {
     pub term: u64,
     pub vote: Option<NodeId>,
 }
 
-/// What is durable once a batch is.
+/// The state that becomes durable with a batch.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     number: u64,
     index: u64,
     ballot: Ballot,
-    sound: Option<u64>,
+    loss_count: Option<u64>,
     version: u64,
 }
 
-/// See the module.
+/// The submitted and the durable state of a replica.
 #[derive(Debug)]
 pub(super) struct Persistence {
     last_number: u64,
-    under_way: VecDeque<Mark>,
-    /// The ballot in the last batch handed out.
+    in_flight: VecDeque<Mark>,
+    /// The ballot in the last submitted batch.
     written: Ballot,
     durable: Ballot,
-    /// The same of [`HardState::sound`](super::HardState::sound).
-    sound_written: Option<u64>,
-    sound_durable: Option<u64>,
-    /// Of [`HardState::version`](super::HardState::version).
+    /// The submitted and durable values of [`HardState::loss_count`](super::HardState::loss_count).
+    loss_count_written: Option<u64>,
+    loss_count_durable: Option<u64>,
+    /// The durable value of [`HardState::version`](super::HardState::version).
     version_durable: u64,
 }
 
 impl Persistence {
-    /// All that is durable already.
-    pub fn new(ballot: Ballot, sound: Option<u64>, version: u64) -> Persistence {
+    /// The arguments must already be durable.
+    pub fn new(ballot: Ballot, loss_count: Option<u64>, version: u64) -> Persistence {
         Persistence {
             last_number: 0,
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             written: ballot,
             durable: ballot,
-            sound_written: sound,
-            sound_durable: sound,
+            loss_count_written: loss_count,
+            loss_count_durable: loss_count,
             version_durable: version,
         }
     }
 
-    /// What was handed out last of [`HardState::sound`](super::HardState::sound).
-    pub fn sound_written(&self) -> Option<u64> {
-        self.sound_written
+    /// The last submitted [`HardState::loss_count`](super::HardState::loss_count).
+    pub fn loss_count_written(&self) -> Option<u64> {
+        self.loss_count_written
     }
 
-    /// What is durable of it.
-    pub fn sound_durable(&self) -> Option<u64> {
-        self.sound_durable
+    /// The durable [`HardState::loss_count`](super::HardState::loss_count).
+    pub fn loss_count_durable(&self) -> Option<u64> {
+        self.loss_count_durable
     }
 
-    /// What is durable of [`HardState::version`](super::HardState::version).
+    /// The durable [`HardState::version`](super::HardState::version).
     pub fn version_durable(&self) -> u64 {
         self.version_durable
     }
 
-    /// The latest ballot handed out.
+    /// The last submitted ballot.
     pub fn written(&self) -> Ballot {
         self.written
     }
 
-    /// The latest ballot that is durable.
+    /// The last durable ballot.
     pub fn durable(&self) -> Ballot {
         self.durable
     }
 
-    /// A batch is handed out that ends with `ballot`, `sound`, that `version` and a log up to `index`.
-    pub fn hand_out(&mut self, index: u64, ballot: Ballot, sound: Option<u64>, version: u64) -> PersistToken {
+    /// Records a submitted batch that ends with this hard state and a log up to `index`.
+    pub fn submit(
+        &mut self,
+        index: u64,
+        ballot: Ballot,
+        loss_count: Option<u64>,
+        version: u64,
+    ) -> PersistToken {
         self.last_number += 1;
         self.written = ballot;
-        self.sound_written = sound;
-        self.under_way.push_back(Mark { number: self.last_number, index, ballot, sound, version });
+        self.loss_count_written = loss_count;
+        self.in_flight.push_back(Mark { number: self.last_number, index, ballot, loss_count, version });
         PersistToken(self.last_number)
     }
 
-    /// How far the log goes in what was handed out up to `token`, if that is not known to be durable.
-    pub fn reached(&self, token: PersistToken) -> Option<u64> {
-        let after = self.under_way.partition_point(|mark| mark.number <= token.0);
-        after.checked_sub(1).map(|place| self.under_way[place].index)
+    /// The last index submitted up to `token`, unless that batch is already durable.
+    pub fn index_of(&self, token: PersistToken) -> Option<u64> {
+        let after = self.in_flight.partition_point(|mark| mark.number <= token.0);
+        after.checked_sub(1).map(|position| self.in_flight[position].index)
     }
 
-    /// Everything up to `token` is durable: returns how far the log is, if this says anything new.
+    /// Marks all batches up to `token` as durable. Returns the durable index if any batch was still in
+    /// flight.
     pub fn complete(&mut self, token: PersistToken) -> Option<u64> {
         let mut durable_to = None;
-        while let Some(mark) = self.under_way.front()
+        while let Some(mark) = self.in_flight.front()
             && mark.number <= token.0
         {
             durable_to = Some(mark.index);
             self.durable = mark.ballot;
-            self.sound_durable = mark.sound;
+            self.loss_count_durable = mark.loss_count;
             self.version_durable = mark.version;
-            self.under_way.pop_front();
+            self.in_flight.pop_front();
         }
         durable_to
     }
 
-    /// The log begins anew after `index`, up to where a durable snapshot holds everything.
+    /// Records that the log restarts after `index`, which a durable snapshot covers.
     pub fn reset(&mut self, index: u64) {
-        for mark in &mut self.under_way {
+        for mark in &mut self.in_flight {
             mark.index = index;
         }
     }
 
-    /// The log was cut behind `last`.
+    /// Records that the log was truncated after `last`.
     pub fn truncated(&mut self, last: u64) {
-        for mark in &mut self.under_way {
+        for mark in &mut self.in_flight {
             mark.index = mark.index.min(last);
         }
     }

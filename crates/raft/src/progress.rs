@@ -1,13 +1,14 @@
-//! What a leader knows about one other member: how far its log is known to equal ours, what is on its way to it, and
-//! when it was last heard of.
+//! A leader's view of another member: how far its log matches, which appends are in flight, and when it last
+//! replied.
 //!
-//! | mode | meaning | leaves when |
+//! | mode | meaning | exit |
 //! |---|---|---|
-//! | `Probe` | where the logs meet is not known: one append at a time | an append is accepted -> `Replicate` |
-//! | `Replicate` | appends are sent ahead of their acknowledgement, within the window | one is refused -> `Probe` |
-//! | `Snapshot` | the log does not reach back far enough | the snapshot is delivered or has failed -> `Probe` |
+//! | `Probe` | the match point is unknown; one append at a time | an append is accepted -> `Replicate` |
+//! | `Replicate` | appends are pipelined within the window | an append is rejected -> `Probe` |
+//! | `Snapshot` | the needed entries have been trimmed | the snapshot is delivered or fails -> `Probe` |
 //!
-//! Invariant: `match_index < next_index`; `match_index` only rises while the term lasts, but for a learner that began anew.
+//! Invariant: `match_index < next_index`. Within a term `match_index` never decreases, except for a learner
+//! that restarted empty.
 
 use std::collections::VecDeque;
 
@@ -23,56 +24,58 @@ pub(super) enum Mode {
 #[derive(Debug)]
 pub(super) struct Progress {
     pub mode: Mode,
-    /// Durable there and equal to our log up to here.
+    /// The member's log durably matches the leader's up to this index.
     pub match_index: u64,
-    /// The same, but it may be lost with the machine there: at least `match_index`.
+    /// Like `match_index`, and at least as high, but may be lost in a machine crash.
     pub held: u64,
-    /// A version of the configuration that it knows and will not forget, and what it has acknowledged since it said so.
-    vouched: (u64, u64),
-    /// What to send next.
+    /// The configuration version that the member has persisted, and the highest index acknowledged with that
+    /// version.
+    version_confirmed: (u64, u64),
+    /// The next index to send.
     pub next_index: u64,
-    /// Last index and bytes of appends under way.
+    /// The last index and size of each append in flight.
     in_flight: VecDeque<(u64, usize)>,
     in_flight_bytes: usize,
-    /// `Probe`: an append is under way. Any mode: an append without entries is due, to learn where the follower is.
+    /// `waiting`: a probe is in flight. `ping`: an empty append is due, to learn the member's position.
     pub waiting: bool,
     pub ping: bool,
     /// The round of the last append sent.
     pub append_round: u64,
-    /// The latest round that it has answered.
+    /// The latest round that the member has replied to.
     pub acked_round: u64,
-    /// When an answer of this term came last (when it became a member or we the leader, at first).
-    pub heard_at: Time,
-    /// The commit index it was told last, and that it has reported.
+    /// The time of the last reply in this term; initially, the time when tracking began.
+    pub last_reply_at: Time,
+    /// The commit index last sent to the member.
     pub commit_sent: u64,
-    /// Reads there wait until it has applied so much.
+    /// The member has reads waiting for this index to be applied.
     pub read_index: u64,
     pub commit_known: u64,
-    /// The connection to it broke, and nothing was heard of it since.
-    pub lost: bool,
-    /// It cannot take entries now: it is sent none until it has answered a heartbeat.
-    pub refuses: bool,
-    /// No member any more: it is told so much as to learn that, until then.
-    pub departs_at: Option<Time>,
-    /// It has been a member since an entry up to this one; 0 once it has acknowledged that one.
+    /// The link to the member broke, and it has not replied since.
+    pub unreachable: bool,
+    /// The member cannot accept entries, and is sent none until it replies to a heartbeat.
+    pub paused: bool,
+    /// For a removed member: the time until which it is still replicated to, so that it learns of its
+    /// removal.
+    pub forget_at: Option<Time>,
+    /// The member joined at or before this index; 0 once it has acknowledged that entry.
     pub admitted: u64,
-    /// The entry that made it a member, or a later one.
-    pub settles_at: u64,
-    /// A snapshot for it has to hold this entry.
+    /// The index of the entry that added the member, or a later one.
+    pub joined_index: u64,
+    /// A snapshot for the member must include this index.
     pub snapshot_after: u64,
-    /// Answers to this round and earlier ones are none of this membership's.
+    /// Replies to this round and earlier ones predate the member's joining.
     pub since_round: u64,
 }
 
 impl Progress {
-    /// A member of whom nothing is known; the log ends before `next_index`. It has been a member since an entry up to
-    /// `admitted`, and was sent nothing as such up to `since_round`.
+    /// Starts tracking a member when the log ends before `next_index`. It joined at or before index
+    /// `admitted`, and after round `since_round`.
     pub fn new(next_index: u64, admitted: u64, since_round: u64, now: Time) -> Progress {
         Progress {
             mode: Mode::Probe,
             match_index: 0,
             held: 0,
-            vouched: (0, 0),
+            version_confirmed: (0, 0),
             next_index,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
@@ -80,21 +83,21 @@ impl Progress {
             ping: false,
             append_round: 0,
             acked_round: 0,
-            heard_at: now,
+            last_reply_at: now,
             commit_sent: 0,
             read_index: 0,
             commit_known: 0,
-            lost: false,
-            refuses: false,
-            departs_at: None,
+            unreachable: false,
+            paused: false,
+            forget_at: None,
             admitted,
-            settles_at: admitted,
+            joined_index: admitted,
             snapshot_after: 0,
             since_round,
         }
     }
 
-    /// Goes (back) to asking where the logs meet; `next_index` is the guess.
+    /// Enters probe mode, with `next_index` as the guess.
     pub fn probe(&mut self, next_index: u64) {
         self.mode = Mode::Probe;
         self.next_index = next_index.max(self.match_index + 1);
@@ -103,28 +106,28 @@ impl Progress {
         self.clear_in_flight();
     }
 
-    /// A newcomer that has no vote yet may give up what it has acknowledged, if it knows only a catalogue from before it was
-    /// wanted: it is sent everything again.
-    pub fn begin_anew(&mut self) {
+    /// Resends everything. An unadmitted replica may drop entries that it acknowledged if its catalogue
+    /// predates its joining.
+    pub fn restart(&mut self) {
         self.match_index = 0;
         self.held = 0;
         self.commit_known = 0;
         self.commit_sent = 0;
-        self.admitted = self.settles_at;
+        self.admitted = self.joined_index;
     }
 
-    /// It acknowledged `index`, and knows that version of the configuration.
-    pub fn vouch(&mut self, version: u64, index: u64) {
-        self.vouched = match self.vouched {
+    /// Records that the member acknowledged `index` while knowing configuration `version`.
+    pub fn confirm_version(&mut self, version: u64, index: u64) {
+        self.version_confirmed = match self.version_confirmed {
             (known, before) if known == version => (version, before.max(index)),
             (known, _) if known < version => (version, index),
             later => later,
         };
     }
 
-    /// Is all that it has acknowledged from one that knew that version, or a later one?
-    pub fn is_vouched_in(&self, version: u64) -> bool {
-        self.vouched.0 >= version && self.vouched.1 >= self.held
+    /// Whether all acknowledged entries were confirmed with configuration `version` or a later one.
+    pub fn has_confirmed_version(&self, version: u64) -> bool {
+        self.version_confirmed.0 >= version && self.version_confirmed.1 >= self.held
     }
 
     /// Waits for a snapshot to be delivered.
@@ -135,16 +138,16 @@ impl Progress {
         self.clear_in_flight();
     }
 
-    /// It has acknowledged everything up to `index`. Says whether that is news.
+    /// Records that the member's log is durable up to `index`. Returns true if the match index advanced.
     pub fn acknowledge(&mut self, index: u64) -> bool {
-        self.hold(index);
-        let news = index > self.match_index;
+        self.record_held(index);
+        let advanced = index > self.match_index;
         self.match_index = self.match_index.max(index);
-        news
+        advanced
     }
 
-    /// It holds everything up to `index`, on its disk or not.
-    pub fn hold(&mut self, index: u64) {
+    /// Records that the member holds the log up to `index`, synced or not.
+    pub fn record_held(&mut self, index: u64) {
         while self.in_flight.front().is_some_and(|&(last, _)| last <= index) {
             let (_, bytes) = self.in_flight.pop_front().unwrap_or_default();
             self.in_flight_bytes -= bytes;
@@ -153,7 +156,7 @@ impl Progress {
         self.next_index = self.next_index.max(index + 1);
     }
 
-    /// Appends of `bytes` up to `last_index` are on their way.
+    /// Records an append of `bytes` that ends at `last_index`.
     pub fn sent(&mut self, last_index: u64, bytes: usize) {
         self.next_index = last_index + 1;
         if bytes > 0 {
@@ -162,7 +165,7 @@ impl Progress {
         }
     }
 
-    /// It has accepted an append: the logs meet at `match_index`. While it waits for a snapshot, that is not enough.
+    /// Leaves probe mode after an accepted append. Has no effect while a snapshot is pending.
     pub fn replicate(&mut self) {
         if self.mode == Mode::Probe {
             self.mode = Mode::Replicate;
@@ -176,8 +179,8 @@ impl Progress {
         self.mode == Mode::Replicate
     }
 
-    /// May more be sent ahead?
-    pub fn has_room(&self, max_in_flight_bytes: usize) -> bool {
+    /// Whether the window allows another append.
+    pub fn has_capacity(&self, max_in_flight_bytes: usize) -> bool {
         self.in_flight_bytes < max_in_flight_bytes
     }
 

@@ -1,12 +1,12 @@
-//! Quiet groups: a group with nothing to do costs nothing.
+//! Quiescence: an idle group costs nothing.
 //!
-//! When nothing was proposed or read for `quiet_after` and every member is known to hold and to have committed
-//! everything, the leader says so in a last heartbeat and stops; a follower that agrees stops its election timer. One
-//! that does not, or did not get it, or restarts, does not hear its leader, and its question (`PreVote`, `Wake`, an answer
-//! that is not quiet) wakes the group. Anything of substance does, too.
+//! When nothing has been proposed or read for `quiesce_after` and every member is known to hold and have
+//! committed the whole log, the leader announces this in a final heartbeat and stops. A follower that agrees
+//! stops its election timer. One that disagrees, misses the heartbeat or restarts wakes the group with a
+//! `PreVote`, a `Wake` or a non-quiesced reply. So does any real activity.
 //!
-//! A quiet leader has no lease, and check-quorum rests. If its node dies, someone has to call [`Raft::suspect`] on the
-//! followers: nothing else would tell them.
+//! A quiesced leader has no lease, and check-quorum is suspended. If its node dies, the caller must invoke
+//! [`Raft::suspect`] on the followers, which cannot notice by themselves.
 
 use consort_core::{NodeId, Time};
 
@@ -14,78 +14,79 @@ use crate::progress::Progress;
 use crate::{Message, Raft};
 
 impl Raft {
-    /// Is this replica resting until something happens?
-    pub fn is_quiet(&self) -> bool {
-        self.quiet
+    /// Whether this replica is quiesced.
+    pub fn is_quiesced(&self) -> bool {
+        self.quiesced
     }
 
-    /// Something happens at the leader.
+    /// Records activity on the leader and wakes the group if it is quiesced.
     pub(super) fn wake_up(&mut self, now: Time) {
         let next_heartbeat = self.next_heartbeat(now);
         let Some(leading) = &mut self.leading else { return };
         leading.active_at = now;
-        if !self.quiet {
+        if !self.quiesced {
             return;
         }
-        self.quiet = false;
+        self.quiesced = false;
         leading.woken_after_round = leading.rounds.latest();
         leading.heartbeat_due = true;
         leading.heartbeat_at = next_heartbeat;
         for progress in leading.progress.values_mut() {
-            progress.heard_at = now;
+            progress.last_reply_at = now;
         }
     }
 
-    /// At a heartbeat: is there anything left to do?
-    pub(super) fn fall_quiet_if_idle(&mut self, now: Time) {
+    /// Called on each heartbeat of the leader.
+    pub(super) fn quiesce_if_idle(&mut self, now: Time) {
         let last = self.log.last_index();
         let Some(leading) = &self.leading else { return };
-        let knows_all = |progress: &Progress| {
-            progress.departs_at.is_none()
-                && !progress.refuses
+        let is_caught_up = |progress: &Progress| {
+            progress.forget_at.is_none()
+                && !progress.paused
                 && progress.match_index == last
                 && progress.commit_known == last
         };
-        let idle = now >= leading.active_at + self.options.quiet_after
+        let idle = now >= leading.active_at + self.options.quiesce_after
             && self.commit == last
             && self.log.durable() == last
             && leading.transfer.is_none()
             && !self.memberships.current().is_joint()
-            && !self.reads.any()
+            && !self.reads.has_pending()
             && !self.busy
-            && self.is_whole()
-            && !leading.progress.keys().any(|&node| self.lacks_vouching(node))
-            && leading.progress.values().all(knows_all);
-        self.quiet = idle;
+            && self.is_fully_in_sync()
+            && !leading.progress.keys().any(|&node| self.lacks_version_confirmation(node))
+            && leading.progress.values().all(is_caught_up);
+        self.quiesced = idle;
     }
 
-    /// The leader says that nothing is left to do beyond `commit`. A follower that has more or less does not agree.
-    pub(super) fn fall_quiet_with(&mut self, commit: u64) {
-        if self.commit != commit || self.log.last_index() != commit || self.reads.any() {
+    /// Quiesces with the leader, unless the local log or commit index differs from `commit` or reads are
+    /// pending.
+    pub(super) fn quiesce_at(&mut self, commit: u64) {
+        if self.commit != commit || self.log.last_index() != commit || self.reads.has_pending() {
             return;
         }
-        self.quiet = true;
+        self.quiesced = true;
         self.election_deadline = Time::NEVER;
     }
 
-    /// `from` does not hear the leader, which this replica is.
-    pub(super) fn on_sign_of_doubt(&mut self, from: NodeId, now: Time) {
+    /// On the leader: handles a sign that `from` has lost contact with it.
+    pub(super) fn on_lost_contact(&mut self, from: NodeId, now: Time) {
         if self.membership().contains(from) {
-            if self.quiet {
+            if self.quiesced {
                 self.wake_up(now);
             }
         } else {
-            self.tell_removed(from);
+            self.notify_removed(from);
         }
     }
 
-    /// A quiet follower is asked for something that a quiet group does not ask for. It does not vote yet: the leader may
-    /// be well, and gets the time to say so.
+    /// Wakes a quiesced follower. It does not vote yet: the leader may be healthy and is given time to
+    /// respond.
     pub(super) fn wake_as_follower(&mut self, from: NodeId, now: Time) {
         if !self.membership().contains(from) {
             return;
         }
-        self.quiet = false;
+        self.quiesced = false;
         self.promise_until = now + self.options.election_timeout;
         self.expect_leader(now);
         if let Some(leader) = self.leader {
@@ -93,7 +94,7 @@ impl Raft {
         }
     }
 
-    /// Asks everyone whether they lead: what a replica without a vote does instead of a pre-vote.
+    /// Asks all voters whether they lead. Non-voters do this instead of a pre-vote.
     pub(super) fn look_for_leader(&mut self) {
         for voter in self.other_voters() {
             self.send(voter, Message::Wake { term: self.term() });
@@ -101,14 +102,14 @@ impl Raft {
     }
 
     pub(super) fn on_wake(&mut self, from: NodeId, term: u64, now: Time) {
-        self.catch_up_term(term, now);
+        self.advance_term(term, now);
         if self.is_leader() {
-            self.on_sign_of_doubt(from, now);
-        } else if self.quiet {
+            self.on_lost_contact(from, now);
+        } else if self.quiesced {
             self.wake_as_follower(from, now);
-        } else if self.leader == Some(from) && self.nobody_waits_for_members() {
-            // Its entries are to be durable at once after all.
-            self.outbox.hurries |= self.log.durable() < self.log.last_index();
+        } else if self.leader == Some(from) && self.is_async() {
+            // The primary is requesting an immediate sync.
+            self.outbox.sync_requested |= self.log.durable() < self.log.last_index();
         }
     }
 }

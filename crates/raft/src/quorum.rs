@@ -1,7 +1,7 @@
-//! The algebra of majorities, for single and joint memberships. Pure functions over "what has this node answered?".
+//! Majority arithmetic for single and joint memberships, as pure functions of each node's value.
 //!
-//! Invariant: two sets that each satisfy the same membership share a node. For a joint membership (outgoing not empty)
-//! a set has to satisfy both halves. An empty half is always satisfied, so a single membership is a joint one without
+//! Invariant: any two quorums of the same membership share a node. A quorum of a joint membership must have a
+//! majority of both halves. An empty half is always satisfied, so a single membership is a joint one without
 //! outgoing voters.
 //!
 //! | voters | values | reached by a majority |
@@ -14,14 +14,14 @@
 
 use consort_core::NodeId;
 
-/// How many of `count` are a majority.
+/// The size of a majority of `count`.
 pub const fn majority(count: usize) -> usize {
     count / 2 + 1
 }
 
 /// The largest value that a majority of `voters` has reached; `u64::MAX` if there are none.
 pub fn majority_reached(voters: &[NodeId], value_of: impl Fn(NodeId) -> u64) -> u64 {
-    // Asked several times a batch, and groups are small: mostly nothing has to be allocated.
+    // This runs several times per batch and groups are small, so avoid allocating.
     let (mut few, mut many) = ([0; 8], Vec::new());
     let values = match few.get_mut(..voters.len()) {
         Some(values) => values,
@@ -34,9 +34,9 @@ pub fn majority_reached(voters: &[NodeId], value_of: impl Fn(NodeId) -> u64) -> 
         *value = value_of(voter);
     }
     values.sort_unstable();
-    // So many are at least as large.
+    // The result is the `needed`-th largest value.
     let needed = majority(voters.len());
-    voters.len().checked_sub(needed).map_or(u64::MAX, |place| values[place])
+    voters.len().checked_sub(needed).map_or(u64::MAX, |position| values[position])
 }
 
 /// The largest value that majorities of both halves have reached.
@@ -44,9 +44,9 @@ pub fn joint_reached(incoming: &[NodeId], outgoing: &[NodeId], value_of: impl Fn
     majority_reached(incoming, &value_of).min(majority_reached(outgoing, &value_of))
 }
 
-/// Have majorities of both halves said yes?
-pub fn joint_agrees(incoming: &[NodeId], outgoing: &[NodeId], said_yes: impl Fn(NodeId) -> bool) -> bool {
-    joint_reached(incoming, outgoing, |node| u64::from(said_yes(node))) >= 1
+/// Whether majorities of both halves agree.
+pub fn joint_agrees(incoming: &[NodeId], outgoing: &[NodeId], agrees: impl Fn(NodeId) -> bool) -> bool {
+    joint_reached(incoming, outgoing, |node| u64::from(agrees(node))) >= 1
 }
 
 #[cfg(test)]
@@ -59,7 +59,7 @@ mod tests {
         ids.iter().copied().map(NodeId).collect()
     }
 
-    /// The plain twin, as it is defined: the largest of the values that enough of them have reached.
+    /// Reference implementation: the largest value that a majority has reached.
     fn by_counting(voters: &[NodeId], values: &[u64]) -> u64 {
         let values: Vec<u64> = voters.iter().map(|voter| values[voter.0 as usize]).collect();
         let enough = |value: &u64| 2 * values.iter().filter(|other| *other >= value).count() > values.len();
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn votes() {
-        // (incoming, outgoing, who said yes, enough?)
+        // (incoming, outgoing, nodes that agree, expected)
         let table: &[(&[u64], &[u64], &[u64], bool)] = &[
             (&[0, 1, 2], &[], &[0], false),
             (&[0, 1, 2], &[], &[0, 2], true),
@@ -108,24 +108,24 @@ mod tests {
 
     proptest! {
         #[test]
-        fn as_by_counting(values in prop::collection::vec(0u64..6, 9), incoming in 0usize..9, outgoing in 0usize..5) {
+        fn matches_reference_implementation(values in prop::collection::vec(0u64..6, 9), incoming in 0usize..9, outgoing in 0usize..5) {
             let incoming = nodes(&(0..incoming as u64).collect::<Vec<_>>());
             let outgoing = nodes(&(4..4 + outgoing as u64).collect::<Vec<_>>());
             let plain = by_counting(&incoming, &values).min(by_counting(&outgoing, &values));
             prop_assert_eq!(joint_reached(&incoming, &outgoing, |node| values[node.0 as usize]), plain);
         }
 
-        /// Two sets that both agree share a node, even when one counts as the membership before and the other as the joint.
+        /// Two quorums share a node, even if one is of a single half and the other of the joint membership.
         #[test]
-        fn agreeing_sets_meet(yes in 0u16..512, also in 0u16..512, incoming in 1usize..9, outgoing in 0usize..5) {
+        fn quorums_intersect(yes in 0u16..512, also in 0u16..512, incoming in 1usize..9, outgoing in 0usize..5) {
             let incoming = nodes(&(0..incoming as u64).collect::<Vec<_>>());
             let outgoing = nodes(&(4..4 + outgoing as u64).collect::<Vec<_>>());
-            let said = |set: u16| move |node: NodeId| set >> node.0 & 1 == 1;
-            let joint = joint_agrees(&incoming, &outgoing, said(yes));
-            if joint && joint_agrees(&incoming, &[], said(also)) {
+            let in_set = |set: u16| move |node: NodeId| set >> node.0 & 1 == 1;
+            let joint = joint_agrees(&incoming, &outgoing, in_set(yes));
+            if joint && joint_agrees(&incoming, &[], in_set(also)) {
                 prop_assert!(yes & also != 0);
             }
-            if joint && !outgoing.is_empty() && joint_agrees(&outgoing, &[], said(also)) {
+            if joint && !outgoing.is_empty() && joint_agrees(&outgoing, &[], in_set(also)) {
                 prop_assert!(yes & also != 0);
             }
         }

@@ -1,106 +1,108 @@
-//! Reading: leases and read-index (6.4).
+//! Linearizable reads: leases and read index (6.4).
 //!
-//! - A leader with a lease answers at once. The lease runs from when the latest round that a majority has answered had
-//!   *begun*, for the time that the answerers promise not to vote for another, less what clocks may drift apart.
-//! - Without one, a round that begins after the read came has to be answered by a majority: then this was still the
-//!   leader after the read came.
-//! - A follower asks the leader, one question for all reads since the last `finish`, and again if no answer comes.
+//! - A leader with a lease answers at once. The lease runs from the *start* of the latest round confirmed by
+//!   a majority, for as long as the members promise not to vote for another, minus the allowed clock drift.
+//! - Without a lease, a majority must confirm a round that started after the read arrived. This proves that
+//!   the replica still led at that point.
+//! - A follower sends the leader one request for all reads since the last `finish`, and retries if no reply
+//!   comes.
 //!
-//! In any case the leader must have committed an entry of its own term before, since only then it knows all that is
-//! committed. Any index at or above the commit index when the read came is right.
+//! In every case the leader must first commit an entry of its own term, since only then is its commit index
+//! current. Any index at or above the commit index at the read's arrival is correct.
 //!
-//! Clocks: a lease relies on the *rates* of two clocks differing by no more than `clock_drift_ppm`, and only reads rely
-//! on the lease. Where a clock may stop, `lease_reads` is turned off and every read takes a round.
+//! A lease assumes that clock *rates* differ by at most `clock_drift_ppm`, and only reads rely on it. Where a
+//! clock may stop, `lease_reads` is turned off and every read takes a round.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use consort_core::{NodeId, Time};
+use consort_core::{NodeId, Time, planted};
 
-use crate::{Message, Raft, ReadRefused};
+use crate::{Bug, Message, Raft, ReadRefused};
 
-/// Whom a leader answers.
+/// The source of a read: a local ticket or a follower's batch.
 #[derive(Clone, Copy, Debug)]
-enum Asker {
+enum ReadSource {
     Ticket(u64),
     Batch { node: NodeId, batch: u64 },
 }
 
-/// A read that waits at the leader.
+/// A read waiting on the leader.
 #[derive(Debug)]
-struct Waiting {
-    asker: Asker,
-    /// The round that has to be confirmed; `None`: to be begun at the next `finish`.
+struct PendingRead {
+    source: ReadSource,
+    /// The round that must be confirmed, or `None` if the next `finish` starts it.
     round: Option<u64>,
-    gives_up_at: Time,
+    deadline: Time,
 }
 
-/// Reads of a follower that the leader has been asked about.
+/// A follower's reads for which a read index has been requested.
 #[derive(Debug)]
 struct Batch {
     number: u64,
     tickets: Vec<u64>,
-    ask_again_at: Time,
-    gives_up_at: Time,
+    retry_at: Time,
+    deadline: Time,
 }
 
-/// The reads under way at one replica.
+/// A replica's pending reads.
 #[derive(Debug)]
 pub(super) struct Reads {
-    /// Came since the last `finish`, or wait for a leader to be known.
+    /// Reads that arrived since the last `finish` or are waiting for a known leader.
     fresh: Vec<u64>,
-    fresh_gives_up_at: Time,
-    asked: VecDeque<Batch>,
+    fresh_deadline: Time,
+    requested: VecDeque<Batch>,
     next_batch: u64,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<PendingRead>,
 }
 
 impl Reads {
-    /// Batches are numbered from a number of this start's own: see [`Raft::new`].
+    /// Batch numbers start at a value unique to this process; see [`Raft::new`].
     pub fn new(seed: u64) -> Reads {
         Reads {
             fresh: Vec::new(),
-            fresh_gives_up_at: Time::NEVER,
-            asked: VecDeque::new(),
+            fresh_deadline: Time::NEVER,
+            requested: VecDeque::new(),
             next_batch: consort_core::Random::new(!seed).draw() >> 8,
             waiting: VecDeque::new(),
         }
     }
 
-    pub fn any(&self) -> bool {
-        !(self.fresh.is_empty() && self.asked.is_empty() && self.waiting.is_empty())
+    pub fn has_pending(&self) -> bool {
+        !(self.fresh.is_empty() && self.requested.is_empty() && self.waiting.is_empty())
     }
 
     pub fn wake_at(&self, leader_known: bool) -> Time {
-        let fresh = if leader_known || self.fresh.is_empty() { Time::NEVER } else { self.fresh_gives_up_at };
-        let asked = self.asked.iter().map(|batch| batch.ask_again_at.min(batch.gives_up_at)).min();
-        let waiting = self.waiting.front().map_or(Time::NEVER, |waiting| waiting.gives_up_at);
-        fresh.min(waiting).min(asked.unwrap_or(Time::NEVER))
+        let fresh = if leader_known || self.fresh.is_empty() { Time::NEVER } else { self.fresh_deadline };
+        let requested = self.requested.iter().map(|batch| batch.retry_at.min(batch.deadline)).min();
+        let waiting = self.waiting.front().map_or(Time::NEVER, |waiting| waiting.deadline);
+        fresh.min(waiting).min(requested.unwrap_or(Time::NEVER))
     }
 }
 
 impl Raft {
-    /// Asks at which index a linearizable read may be answered, on leader and follower alike. The answer comes in
-    /// [`Effects::reads`](super::Effects::reads), many tickets with one round.
+    /// Requests a read index for a linearizable read, on a leader or a follower. The result arrives in
+    /// [`Effects::reads`](super::Effects::reads). Many tickets share one round.
     pub fn read(&mut self, ticket: u64, now: Time) {
         if self.reads.fresh.is_empty() {
-            self.reads.fresh_gives_up_at = now + self.read_patience();
+            self.reads.fresh_deadline = now + self.read_timeout();
         }
         self.reads.fresh.push(ticket);
         if self.is_leader() {
             self.wake_up(now);
-        } else if self.quiet {
-            self.quiet = false;
+        } else if self.quiesced {
+            self.quiesced = false;
             self.arm_election_timer(now);
         }
     }
 
-    /// How long a read waits for a leader or its answer.
-    fn read_patience(&self) -> Duration {
+    /// How long a read waits for a leader or its reply.
+    fn read_timeout(&self) -> Duration {
         self.options.election_timeout * 2
     }
 
-    /// Does the leader have a lease at `now`, and an entry of its own term committed? Then reads at `commit()` are linearizable.
+    /// Whether the leader has a lease at `now` and has committed an entry of its term, so that reads at
+    /// `commit()` are linearizable.
     pub fn has_lease(&self, now: Time) -> bool {
         now < self.lease_until()
     }
@@ -110,60 +112,53 @@ impl Raft {
         if !self.has_committed_in_term() || !self.options.reads_trust_clock() {
             return Time(0);
         }
-        self.bare_lease_until()
+        self.raw_lease_until()
     }
 
-    /// The same, without the condition that an entry of the leader's own term is committed.
-    pub(super) fn bare_lease_until(&self) -> Time {
+    /// The end of the lease, whether or not an entry of this term is committed.
+    pub(super) fn raw_lease_until(&self) -> Time {
         let Some(leading) = &self.leading else { return Time(0) };
-        let handing_over = leading.lease_given_up || leading.transfer.is_some();
-        if (handing_over && !self.has_bug_lease_in_transfer()) || self.quiet {
+        let handing_over = leading.lease_released || leading.transfer.is_some();
+        if (handing_over && !planted!(self.options, Bug::LeaseDuringTransfer)) || self.quiesced {
             return Time(0);
         }
         if leading.rounds.confirmed() == u64::MAX {
             return Time::NEVER;
         }
-        leading.rounds.confirmed_begun().map_or(Time(0), |begun| begun + self.lease_duration())
+        leading.rounds.confirmed_start().map_or(Time(0), |begun| begun + self.lease_duration())
     }
 
     fn lease_duration(&self) -> Duration {
         let promised = self.options.election_timeout.as_nanos() as u64;
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.has_bug(crate::Bug::LeaseTooLong) {
+        if planted!(self.options, Bug::LeaseTooLong) {
             return Duration::from_nanos(promised * 3);
         }
         let rate = 1_000_000 - u64::from(self.options.clock_drift_ppm.min(1_000_000));
         Duration::from_nanos((u128::from(promised) * u128::from(rate) / 1_000_000) as u64)
     }
 
-    fn has_bug_lease_in_transfer(&self) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        return self.has_bug(crate::Bug::LeaseDuringTransfer);
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        false
-    }
-
-    /// A follower asks for its reads.
+    /// Handles a follower's read index request.
     pub(super) fn on_read_index(&mut self, from: NodeId, term: u64, batch: u64, now: Time) {
-        self.catch_up_term(term, now);
+        self.advance_term(term, now);
         if term == self.term() && self.is_leader() {
-            self.wait_for_read(Asker::Batch { node: from, batch }, now);
+            self.wait_for_read(ReadSource::Batch { node: from, batch }, now);
             self.wake_up(now);
         }
     }
 
-    fn wait_for_read(&mut self, asker: Asker, now: Time) {
-        let gives_up_at = now + self.read_patience();
-        self.reads.waiting.push_back(Waiting { asker, round: None, gives_up_at });
+    fn wait_for_read(&mut self, source: ReadSource, now: Time) {
+        let deadline = now + self.read_timeout();
+        self.reads.waiting.push_back(PendingRead { source, round: None, deadline });
     }
 
-    /// At the leader's `finish`, before anything is sent: answers what can be answered, and has a round begun for the rest.
+    /// Answers confirmed reads and starts a round for the rest. Called by the leader's `finish` before
+    /// anything is sent.
     pub(super) fn answer_reads(&mut self, now: Time) {
         if !self.is_leader() {
             return;
         }
         for ticket in std::mem::take(&mut self.reads.fresh) {
-            self.wait_for_read(Asker::Ticket(ticket), now);
+            self.wait_for_read(ReadSource::Ticket(ticket), now);
         }
         if self.reads.waiting.is_empty() {
             return;
@@ -172,9 +167,9 @@ impl Raft {
         if self.has_committed_in_term() {
             let waiting = std::mem::take(&mut self.reads.waiting);
             for read in waiting {
-                // A fresh read needs a round of its own, even a round begun at the same time is too early for it.
+                // A new read needs a new round; even one started at the same instant is too early.
                 if read.round.unwrap_or(u64::MAX) <= confirmed {
-                    self.answer_read(read.asker, Ok(self.commit));
+                    self.answer_read(read.source, Ok(self.commit));
                 } else {
                     self.reads.waiting.push_back(read);
                 }
@@ -185,8 +180,7 @@ impl Raft {
 
     /// The latest round that counts as confirmed; `u64::MAX` if none is needed.
     fn confirmed_for_reads(&self, now: Time) -> u64 {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.has_bug(crate::Bug::ReadWithoutConfirming) {
+        if planted!(self.options, Bug::ReadWithoutConfirming) {
             return u64::MAX;
         }
         if self.has_lease(now) {
@@ -206,10 +200,10 @@ impl Raft {
         }
     }
 
-    fn answer_read(&mut self, asker: Asker, answer: Result<u64, ReadRefused>) {
-        match (asker, answer) {
-            (Asker::Ticket(ticket), answer) => self.outbox.reads.push((ticket, answer)),
-            (Asker::Batch { node, batch }, Ok(index)) => {
+    fn answer_read(&mut self, source: ReadSource, answer: Result<u64, ReadRefused>) {
+        match (source, answer) {
+            (ReadSource::Ticket(ticket), answer) => self.outbox.reads.push((ticket, answer)),
+            (ReadSource::Batch { node, batch }, Ok(index)) => {
                 if let Some(progress) =
                     self.leading.as_mut().and_then(|leading| leading.progress.get_mut(&node))
                 {
@@ -217,12 +211,12 @@ impl Raft {
                 }
                 self.send(node, Message::ReadIndexOk { term: self.term(), batch, index });
             }
-            (Asker::Batch { .. }, Err(ReadRefused)) => {}
+            (ReadSource::Batch { .. }, Err(ReadRefused)) => {}
         }
     }
 
-    /// At a follower's `finish`: asks the leader for what came since the last one.
-    pub(super) fn ask_for_reads(&mut self, now: Time) {
+    /// Requests a read index for new reads. Called by a follower's `finish`.
+    pub(super) fn request_read_index(&mut self, now: Time) {
         let Some(leader) = self.leader.filter(|&leader| leader != self.id) else { return };
         if self.reads.fresh.is_empty() {
             return;
@@ -230,9 +224,9 @@ impl Raft {
         let tickets = std::mem::take(&mut self.reads.fresh);
         let number = self.reads.next_batch;
         self.reads.next_batch += 1;
-        let ask_again_at = now + self.options.heartbeat_interval * 2;
-        let gives_up_at = now + self.read_patience();
-        self.reads.asked.push_back(Batch { number, tickets, ask_again_at, gives_up_at });
+        let retry_at = now + self.options.heartbeat_interval * 2;
+        let deadline = now + self.read_timeout();
+        self.reads.requested.push_back(Batch { number, tickets, retry_at, deadline });
         self.send(leader, Message::ReadIndex { term: self.term(), batch: number });
     }
 
@@ -240,48 +234,49 @@ impl Raft {
         if term != self.term() || self.leader != Some(from) {
             return;
         }
-        if let Some(position) = self.reads.asked.iter().position(|asked| asked.number == batch)
-            && let Some(answered) = self.reads.asked.remove(position)
+        if let Some(position) = self.reads.requested.iter().position(|requested| requested.number == batch)
+            && let Some(answered) = self.reads.requested.remove(position)
         {
-            let answer = if self.parts_before(index) { Err(ReadRefused) } else { Ok(index) };
+            let answer = if self.diverges_before(index) { Err(ReadRefused) } else { Ok(index) };
             self.outbox.reads.extend(answered.tickets.into_iter().map(|ticket| (ticket, answer)));
         }
     }
 
-    /// A leader that answers reads has committed an entry of its own term by then. If this log goes further and has none, it holds what a leader that
-    /// was appointed by force lacks: this state is given up as soon as entries come that show where the two part.
-    fn parts_before(&self, committed: u64) -> bool {
+    /// Whether this log has diverged from the leader's. A leader that answers reads has committed an entry of
+    /// its term. A log that is committed as far but lacks such an entry holds entries that a leader appointed
+    /// by force lacks. Its state is discarded as soon as appends reveal the conflict.
+    fn diverges_before(&self, committed: u64) -> bool {
         self.is_appointed() && committed <= self.commit && self.log.last_term() < self.term()
     }
 
-    /// The leader (another or this replica) does not lead any more: what it was asked for gets no answer from it.
-    pub(super) fn refuse_asked_reads(&mut self) {
-        for batch in std::mem::take(&mut self.reads.asked) {
+    /// Refuses the reads that were waiting on the former leader, which may be this replica.
+    pub(super) fn refuse_pending_reads(&mut self) {
+        for batch in std::mem::take(&mut self.reads.requested) {
             self.outbox.reads.extend(batch.tickets.into_iter().map(|ticket| (ticket, Err(ReadRefused))));
         }
         for read in std::mem::take(&mut self.reads.waiting) {
-            self.answer_read(read.asker, Err(ReadRefused));
+            self.answer_read(read.source, Err(ReadRefused));
         }
     }
 
-    /// Asks again, and gives up what has waited for too long.
+    /// Retries read index requests and refuses reads that have timed out.
     pub(super) fn on_read_tick(&mut self, now: Time) {
-        if self.leader.is_none() && !self.reads.fresh.is_empty() && now >= self.reads.fresh_gives_up_at {
+        if self.leader.is_none() && !self.reads.fresh.is_empty() && now >= self.reads.fresh_deadline {
             let tickets = std::mem::take(&mut self.reads.fresh);
             self.outbox.reads.extend(tickets.into_iter().map(|ticket| (ticket, Err(ReadRefused))));
         }
-        while self.reads.waiting.front().is_some_and(|read| now >= read.gives_up_at) {
+        while self.reads.waiting.front().is_some_and(|read| now >= read.deadline) {
             let Some(read) = self.reads.waiting.pop_front() else { break };
-            self.answer_read(read.asker, Err(ReadRefused));
+            self.answer_read(read.source, Err(ReadRefused));
         }
-        while self.reads.asked.front().is_some_and(|batch| now >= batch.gives_up_at) {
-            let Some(batch) = self.reads.asked.pop_front() else { break };
+        while self.reads.requested.front().is_some_and(|batch| now >= batch.deadline) {
+            let Some(batch) = self.reads.requested.pop_front() else { break };
             self.outbox.reads.extend(batch.tickets.into_iter().map(|ticket| (ticket, Err(ReadRefused))));
         }
         let Some(leader) = self.leader else { return };
         let term = self.ballot.term;
-        for batch in self.reads.asked.iter_mut().filter(|batch| now >= batch.ask_again_at) {
-            batch.ask_again_at = now + self.options.heartbeat_interval * 2;
+        for batch in self.reads.requested.iter_mut().filter(|batch| now >= batch.retry_at) {
+            batch.retry_at = now + self.options.heartbeat_interval * 2;
             self.outbox.send.push((leader, Message::ReadIndex { term, batch: batch.number }));
         }
     }

@@ -1,36 +1,36 @@
-//! Repair: sending followers what they lack. Finds where the logs meet (probe), sends ahead (replicate), reads old
-//! entries back from disk (fetch), and asks for a snapshot when the log does not reach back far enough.
+//! Log replication to followers: finds the match point (probe), pipelines appends (replicate), reads old
+//! entries from disk (fetch), and requests a snapshot when the entries have been trimmed.
 //!
-//! Nothing here trusts the network: an append or its answer that is lost shows when the follower answers a later
-//! heartbeat and its acknowledgement has not come; then an append without entries asks where it stands.
+//! A lost append or reply is detected when the follower answers a later heartbeat without having acknowledged
+//! the append. An empty append then asks for its position.
 
-use consort_core::{Entry, NodeId, Packed, Time};
+use consort_core::{Entry, NodeId, Packed, Time, planted};
 
-use crate::log::Found;
+use crate::log::ReadResult;
 use crate::progress::{Mode, Progress};
-use crate::{Fetch, Message, Raft, SnapshotMeta};
+use crate::{Bug, Fetch, Message, Raft, SnapshotMeta};
 
-/// A new member that lacks no more entries than this gets them at once.
-const PACED_FROM: u64 = 256;
-/// The most payload bytes in one append to a member that is further behind: its node and its disk serve others.
-const PACED_APPEND_BYTES: usize = 64 << 10;
+/// A new member that lacks at most this many entries is not throttled.
+const THROTTLE_LAG_ENTRIES: u64 = 256;
+/// The maximum payload of a throttled append, since the member's node and disk also serve other groups.
+const THROTTLED_APPEND_BYTES: usize = 64 << 10;
 
 impl Raft {
-    /// Sends every member what it lacks, as far as the window allows, and tells it what is committed.
+    /// Sends each member its missing entries, within the window, and the commit index.
     pub(super) fn replicate(&mut self, now: Time) {
         let Some(mut leading) = self.leading.take() else { return };
         let mut waits_for_disk = Vec::new();
-        self.copies_wait = false;
-        self.holding.untold = 0;
+        self.copy_throttled = false;
+        self.holding.unnotified = 0;
         for (&node, progress) in &mut leading.progress {
             let mut round = || leading.rounds.open(now);
             match progress.mode {
                 Mode::Snapshot => {}
-                _ if progress.refuses => {}
+                _ if progress.paused => {}
                 Mode::Probe if progress.waiting => {}
                 Mode::Probe => self.send_probe(node, progress, &mut round),
                 Mode::Replicate => {
-                    if let Some(max_bytes) = self.send_ahead(node, progress, now, &mut round) {
+                    if let Some(max_bytes) = self.send_pipelined(node, progress, now, &mut round) {
                         let (from, to) = (progress.next_index, self.log.last_on_disk_only());
                         waits_for_disk.push((node, Fetch { from, to, max_bytes }));
                     }
@@ -41,19 +41,19 @@ impl Raft {
             }
             self.announce_commit(node, progress);
         }
-        self.fetch_for_one(&mut leading.served_from_disk, &waits_for_disk);
+        self.start_next_fetch(&mut leading.served_from_disk, &waits_for_disk);
         self.leading = Some(leading);
     }
 
-    /// One append, with entries if they are at hand.
+    /// Sends one append, with entries if they are in memory.
     fn send_probe(&mut self, node: NodeId, progress: &mut Progress, round: &mut impl FnMut() -> u64) {
         let entries = match self.log.read(progress.next_index, self.options.max_append_bytes) {
-            Found::Here(entries) => entries,
-            Found::OnDisk => Vec::new(),
-            Found::Gone => return self.needs_snapshot(node, progress),
+            ReadResult::Entries(entries) => entries,
+            ReadResult::OnDisk => Vec::new(),
+            ReadResult::Trimmed => return self.request_snapshot(node, progress),
         };
         if self.log.term_at(progress.next_index - 1).is_none() {
-            return self.needs_snapshot(node, progress);
+            return self.request_snapshot(node, progress);
         }
         let next_index = progress.next_index;
         self.send_append(node, progress, round, entries);
@@ -61,8 +61,9 @@ impl Raft {
         progress.waiting = true;
     }
 
-    /// Everything that the follower was not sent, as far as the window allows. If it has to wait for the disk, says for how many bytes.
-    fn send_ahead(
+    /// Sends unsent entries within the window. Returns the number of bytes to fetch if the next ones are on
+    /// disk.
+    fn send_pipelined(
         &mut self,
         node: NodeId,
         progress: &mut Progress,
@@ -70,51 +71,53 @@ impl Raft {
         round: &mut impl FnMut() -> u64,
     ) -> Option<usize> {
         let is_new = !self.membership().is_voter(node);
-        if self.holds_shipment(progress) {
+        if self.defers_entries(progress) {
             return None;
         }
         while progress.is_replicating()
             && progress.next_index <= self.log.released()
-            && progress.has_room(self.options.max_inflight_bytes)
+            && progress.has_capacity(self.options.max_inflight_bytes)
         {
-            let is_paced = is_new && self.log.released() - progress.next_index > PACED_FROM;
-            if is_paced && !self.copies.allows(now) {
-                self.copies_wait = true;
+            let is_throttled = is_new && self.log.released() - progress.next_index > THROTTLE_LAG_ENTRIES;
+            if is_throttled && !self.copy_throttle.allows(now) {
+                self.copy_throttled = true;
                 return None;
             }
-            let most = if is_paced { PACED_APPEND_BYTES } else { usize::MAX };
-            let max_bytes = self.options.max_append_bytes.min(most);
+            let limit = if is_throttled { THROTTLED_APPEND_BYTES } else { usize::MAX };
+            let max_bytes = self.options.max_append_bytes.min(limit);
             match self.log.read(progress.next_index, max_bytes) {
-                Found::Here(entries) => {
-                    if is_paced {
-                        self.copies.spend(entries.iter().map(Entry::size).sum(), now);
+                ReadResult::Entries(entries) => {
+                    if is_throttled {
+                        self.copy_throttle.spend(entries.iter().map(Entry::size).sum(), now);
                     }
                     self.send_append(node, progress, round, entries);
                 }
-                Found::OnDisk if progress.held == 0 && self.state_reaches_memory() => {
+                ReadResult::OnDisk if progress.held == 0 && self.state_covers_disk_entries() => {
                     if self.log.applied() < progress.snapshot_after {
-                        // A moment later: to ask where the logs meet again would lead here again.
+                        // Retry later; probing again would only lead back here.
                         return None;
                     }
-                    self.needs_snapshot(node, progress);
+                    self.request_snapshot(node, progress);
                 }
-                // No more than is sent at once: until the next is, another member may have been served.
-                Found::OnDisk => return Some(max_bytes),
-                Found::Gone => self.needs_snapshot(node, progress),
+                // Fetch only one append's worth, since a fetch for another member may replace it before the
+                // next.
+                ReadResult::OnDisk => return Some(max_bytes),
+                ReadResult::Trimmed => self.request_snapshot(node, progress),
             }
         }
         None
     }
 
-    /// Is the applied state a way around all entries that would have to be read back from disk? One who holds nothing is given that: it is in
-    /// memory, and seldom larger than what led to it, between whose records on the disk there are those of all other partitions.
-    fn state_reaches_memory(&self) -> bool {
+    /// Whether the applied state covers all entries that are only on disk. An empty member then gets a
+    /// snapshot: the state is in memory and rarely larger than its log, whose records on disk are interleaved
+    /// with those of all other partitions.
+    fn state_covers_disk_entries(&self) -> bool {
         let on_disk_only = self.log.last_on_disk_only();
         on_disk_only > 0 && self.log.applied().min(self.stable()) >= on_disk_only
     }
 
-    /// An append from `next_index` on. If the entry before that is known no more (trimmed since `entries` were read back
-    /// from disk), a snapshot is needed after all.
+    /// Sends an append starting at `next_index`. Falls back to a snapshot if the preceding entry was trimmed
+    /// after `entries` were fetched.
     fn send_append(
         &mut self,
         node: NodeId,
@@ -124,7 +127,7 @@ impl Raft {
     ) {
         let prev_index = progress.next_index - 1;
         let Some(prev_term) = self.log.term_at(prev_index) else {
-            return self.needs_snapshot(node, progress);
+            return self.request_snapshot(node, progress);
         };
         let last_index = prev_index + entries.len() as u64;
         if progress.is_replicating() {
@@ -144,23 +147,24 @@ impl Raft {
         self.outbox.send.push((node, append));
     }
 
-    /// Followers apply soon: tells what is committed, if no append just did or is about to.
+    /// Sends the commit index so that the follower applies promptly, unless an append has carried it or soon
+    /// will.
     fn announce_commit(&mut self, node: NodeId, progress: &mut Progress) {
         let commit = self.stable().min(progress.match_index);
         if commit <= progress.commit_sent {
             return;
         }
-        if self.holds_commit(progress) {
-            self.holding.untold += 1;
+        if self.defers_commit(progress) {
+            self.holding.unnotified += 1;
         } else {
             progress.commit_sent = commit;
             self.outbox.send.push((node, Message::Commit { term: self.term(), commit }));
         }
     }
 
-    /// One that was made before the receiver became a member could be older than what that one once acknowledged
-    /// ([`super::newcomer`]): it is made as soon as that is applied.
-    fn needs_snapshot(&mut self, node: NodeId, progress: &mut Progress) {
+    /// Requests a snapshot once the entry that added the member is applied. An earlier snapshot could be
+    /// older than entries that the member once acknowledged ([`super::newcomer`]).
+    fn request_snapshot(&mut self, node: NodeId, progress: &mut Progress) {
         if self.log.applied() < progress.snapshot_after {
             return progress.probe(progress.next_index);
         }
@@ -168,11 +172,12 @@ impl Raft {
         self.outbox.needs_snapshot.push(node);
     }
 
-    /// One read from disk at a time, for the followers in turn; others that are near share what comes.
-    fn fetch_for_one(&mut self, served: &mut NodeId, waiting: &[(NodeId, Fetch)]) {
+    /// Starts one fetch at a time, serving followers round-robin. Followers at nearby indexes share the
+    /// result.
+    fn start_next_fetch(&mut self, served: &mut NodeId, waiting: &[(NodeId, Fetch)]) {
         if waiting.is_empty() {
-            if !self.copies_wait {
-                self.log.drop_read_back();
+            if !self.copy_throttled {
+                self.log.clear_fetched();
             }
             return;
         }
@@ -187,18 +192,19 @@ impl Raft {
         }
     }
 
-    /// Entries that were asked for by [`Effects::fetch`](super::Effects::fetch) (empty: they are gone).
+    /// Delivers the entries requested by [`Effects::fetch`](super::Effects::fetch); empty if they were
+    /// trimmed.
     pub fn fetched(&mut self, from: u64, entries: Vec<Entry>, _now: Time) {
         if self.fetching == Some(from) {
             self.fetching = None;
         }
-        let Some(mut leading) = self.leading.take() else { return self.take_forsaken(from, entries) };
+        let Some(mut leading) = self.leading.take() else { return self.take_divergent(from, entries) };
         if entries.first().is_some_and(|entry| entry.index == from) {
-            self.log.keep_read_back(entries);
+            self.log.cache_fetched(entries);
         } else {
             for (&node, progress) in &mut leading.progress {
                 if progress.is_replicating() && progress.next_index == from {
-                    self.needs_snapshot(node, progress);
+                    self.request_snapshot(node, progress);
                 }
             }
         }
@@ -210,11 +216,14 @@ impl Raft {
         let hint_index = self.log.last_with_term_up_to(prev_index, prev_term).unwrap_or(self.commit);
         let hint_term = self.log.term_at(hint_index).unwrap_or(0);
         let term = self.term();
-        self.promise(to, Message::AppendReject { term, round, prev_index, hint_index, hint_term, disk_full });
+        self.send_promise(
+            to,
+            Message::AppendReject { term, round, prev_index, hint_index, hint_term, disk_full },
+        );
     }
 
-    /// The follower's log does not fit at `prev_index`: goes back to where both may agree, whole terms at a time. Or its
-    /// disk is full: waits until a heartbeat's answer says otherwise.
+    /// After a mismatch at `prev_index`, backs up to where the logs may match, skipping whole terms. If the
+    /// follower's disk is full, pauses until a heartbeat reply reports otherwise.
     pub(super) fn on_append_reject(
         &mut self,
         from: NodeId,
@@ -224,7 +233,7 @@ impl Raft {
         now: Time,
     ) {
         let (hint_index, hint_term) = hint;
-        let may_meet_at = self.log.last_with_term_up_to(hint_index, hint_term).unwrap_or(0);
+        let match_guess = self.log.last_with_term_up_to(hint_index, hint_term).unwrap_or(0);
         let is_learner = !self.membership().is_voter(from);
         let Some(leading) = &mut self.leading else { return };
         let Some(progress) = leading.progress.get_mut(&from) else { return };
@@ -237,20 +246,21 @@ impl Raft {
             return;
         }
         let has_forgotten = !disk_full && hint_index < progress.match_index;
-        // A voter that has forgotten what it acknowledged gets no further, and would say so as often as it is asked.
-        progress.refuses = disk_full || (has_forgotten && !is_learner);
-        // What it held and had not on its disk may be gone.
+        // A voter that lost acknowledged entries cannot progress and would reject every retry.
+        progress.paused = disk_full || (has_forgotten && !is_learner);
+        // Its unsynced entries may have been lost.
         progress.held = progress.match_index;
         if is_learner && has_forgotten {
-            progress.begin_anew();
+            progress.restart();
         }
         let next_index =
-            if disk_full { prev_index } else { may_meet_at.min(prev_index.saturating_sub(1)) } + 1;
+            if disk_full { prev_index } else { match_guess.min(prev_index.saturating_sub(1)) } + 1;
         progress.probe(next_index);
         self.wake_up(now);
     }
 
-    /// A snapshot at `index` has been delivered to `to`, and is durable there (or has failed: `None`): replication goes on.
+    /// Resumes replication after a snapshot at `index` became durable on `to`, or after the transfer failed
+    /// (`None`).
     pub fn snapshot_delivered(&mut self, to: NodeId, index: Option<u64>, now: Time) {
         let last = self.log.last_index();
         let Some(leading) = &mut self.leading else { return };
@@ -259,32 +269,35 @@ impl Raft {
             progress.acknowledge(index.min(last));
         }
         if progress.mode == Mode::Snapshot {
-            // If it failed, the replica may have caught up otherwise: its answer to the last entry tells.
+            // After a failure the replica may have caught up anyway, which a probe at the last entry reveals.
             progress.probe(if index.is_some() { progress.match_index + 1 } else { last + 1 });
         }
         self.wake_up(now);
         self.advance_commit();
     }
 
-    /// A snapshot was received whole and is durable: the log is reset to it, unless the log here holds that very entry;
-    /// then it is kept, since what follows may have been acknowledged. False if it is older than what is here.
+    /// Installs a received, durable snapshot and resets the log. A log that contains the snapshot's last
+    /// entry is kept, because later entries may have been acknowledged. Returns false if the snapshot is
+    /// outdated.
     pub fn restore(&mut self, meta: &SnapshotMeta, now: Time) -> bool {
         if self.is_leader() || meta.index <= self.commit {
             return false;
         }
-        if self.quiet {
-            self.quiet = false;
+        if self.quiesced {
+            self.quiesced = false;
             self.arm_election_timer(now);
         }
         self.loaded = meta.clone();
         self.handed_out = meta.index;
         self.applied_by_table = meta.index;
-        if self.log.term_at(meta.index) == Some(meta.term) && !self.has_bug_drop_suffix() {
+        if self.log.term_at(meta.index) == Some(meta.term)
+            && !planted!(self.options, Bug::SnapshotDropsSuffix)
+        {
             self.commit_up_to(meta.index);
             self.log.set_applied(meta.index);
             return true;
         }
-        self.note_replaced(meta);
+        self.record_replaced(meta);
         self.log.reset(meta.index, meta.term, &meta.terms);
         self.persistence.reset(meta.index);
         if !self.is_appointed() {
@@ -297,17 +310,10 @@ impl Raft {
         true
     }
 
-    fn has_bug_drop_suffix(&self) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        return self.has_bug(crate::Bug::SnapshotDropsSuffix);
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        false
-    }
-
-    /// A durable snapshot holds everything up to `index`: the log before it may go. Gives out `Write::Trim`.
+    /// Emits `Write::Trim` for the log up to `index`, which a durable snapshot covers.
     ///
     /// # Panics
-    /// That has not been applied.
+    /// If `index` has not been applied.
     pub fn compact(&mut self, index: u64) {
         assert!(index <= self.log.applied(), "compact to {index}, applied {}", self.log.applied());
         if index <= self.log.start() {
@@ -319,18 +325,18 @@ impl Raft {
     }
 }
 
-/// What of `entries` comes after the snapshot; and, if the log on disk may not fit to the snapshot, the index after which
-/// it has to begin anew. That is so after a crash between a received snapshot and the reset of the log.
+/// Returns the entries after the snapshot and, if the log on disk may not continue it, the index at which to
+/// reset the log. That happens after a crash between receiving a snapshot and resetting the log.
 pub(super) fn entries_after(snapshot: &SnapshotMeta, mut entries: Packed) -> (Packed, Option<u64>) {
-    if !goes_on_from(snapshot, &entries) {
+    if !continues_snapshot(snapshot, &entries) {
         return (Packed::default(), (snapshot.index > 0).then_some(snapshot.index));
     }
     entries.trim(snapshot.index);
     (entries, None)
 }
 
-/// Are there entries after the snapshot, in a log that does not contradict it?
-pub(super) fn goes_on_from(snapshot: &SnapshotMeta, entries: &Packed) -> bool {
+/// Whether the log extends past the snapshot without conflicting with it.
+pub(super) fn continues_snapshot(snapshot: &SnapshotMeta, entries: &Packed) -> bool {
     let first = entries.runs().first().map_or(snapshot.index + 1, |run| run.first);
     assert!(
         first <= snapshot.index + 1,

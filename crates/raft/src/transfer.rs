@@ -1,28 +1,28 @@
-//! Handing leadership over (3.10): proposals stop, the successor is caught up and told to campaign at once.
+//! Leadership transfer (3.10): the leader stops proposing, catches the successor up and tells it to campaign
+//! at once.
 //!
-//! The successor's vote requests carry a flag that overrides the promises made to this leader, so this leader gives its
-//! lease up before it tells the successor - for the rest of its term, since the message may be late by any time. If the
-//! transfer fails, reads go on with read-index rounds.
+//! The successor's vote requests carry a flag that overrides promises made to this leader. So the leader
+//! first releases its lease, for the rest of its term, since the message may be delayed arbitrarily. If the
+//! transfer fails, reads continue with read-index rounds.
 
 use consort_core::{NodeId, Role, Time};
 
 use crate::{Message, ProposeRefused, Raft};
 
-/// A transfer under way.
+/// A leadership transfer in progress.
 #[derive(Debug)]
 pub(super) struct Transfer {
     pub to: NodeId,
-    /// Until then reads that need a round of this leader get it first.
-    pub patient_until: Time,
-    pub gives_up_at: Time,
+    /// Until this time the transfer waits for pending reads to be confirmed.
+    pub read_grace_until: Time,
+    pub deadline: Time,
 }
 
 impl Raft {
-    /// Hands leadership over: stops proposals, catches the other up, tells it to campaign; gives up after an election
-    /// timeout.
+    /// Starts a leadership transfer to `to`. It is aborted after an election timeout.
     ///
     /// # Errors
-    /// This is not the leader, a transfer is under way, or `to` is not another voter.
+    /// This replica is not the leader, a transfer is in progress, or `to` is not another voter.
     pub fn transfer(&mut self, to: NodeId, now: Time) -> Result<(), ProposeRefused> {
         let known_leader = self.leader;
         let is_voter = self.membership().voters.contains(&to) && to != self.id;
@@ -35,30 +35,30 @@ impl Raft {
         }
         let timeout = self.options.election_timeout;
         leading.transfer =
-            Some(Transfer { to, patient_until: now + timeout / 4, gives_up_at: now + timeout });
+            Some(Transfer { to, read_grace_until: now + timeout / 4, deadline: now + timeout });
         self.wake_up(now);
-        // Where all members have to hold everything first, nothing is written until they do.
-        self.hurry();
+        // The transfer may need all members to have synced, and writes are blocked until then.
+        self.request_sync();
         Ok(())
     }
 
-    /// Is leadership being handed over, so that nothing is proposed?
+    /// Whether a leadership transfer is in progress, which blocks proposals.
     pub fn is_transferring(&self) -> bool {
         self.leading.as_ref().is_some_and(|leading| leading.transfer.is_some())
     }
 
-    pub(super) fn give_up_transfer_if_due(&mut self, now: Time) {
+    pub(super) fn abort_transfer_if_due(&mut self, now: Time) {
         if let Some(leading) = &mut self.leading
-            && leading.transfer.as_ref().is_some_and(|transfer| now >= transfer.gives_up_at)
+            && leading.transfer.as_ref().is_some_and(|transfer| now >= transfer.deadline)
         {
             leading.transfer = None;
         }
     }
 
-    /// Tells the successor, once it holds everything; again with each heartbeat. Everything has to be applied, and reads
-    /// under way confirmed, so that those who wait get their answers from this leader.
-    pub(super) fn go_on_with_transfer(&mut self, heartbeat: bool, now: Time) {
-        let reads = self.reads.any();
+    /// Notifies the successor once it has caught up, and again on each heartbeat. All entries must be applied
+    /// and pending reads confirmed first, so that waiting clients get their replies from this leader.
+    pub(super) fn advance_transfer(&mut self, heartbeat: bool, now: Time) {
+        let reads = self.reads.has_pending();
         let term = self.term();
         let last = self.log.last_index();
         let relaxed = self.is_relaxed();
@@ -66,12 +66,12 @@ impl Raft {
         let Some(transfer) = &leading.transfer else { return };
         let caught_up = leading.progress.get(&transfer.to).is_some_and(|progress| progress.held == last);
         let applied = if relaxed { self.applied_by_table } else { self.log.applied() };
-        let settled = applied == last && (!reads || now >= transfer.patient_until);
-        if caught_up && settled && (heartbeat || !leading.lease_given_up) {
-            leading.lease_given_up = true;
+        let drained = applied == last && (!reads || now >= transfer.read_grace_until);
+        if caught_up && drained && (heartbeat || !leading.lease_released) {
+            leading.lease_released = true;
             let to = transfer.to;
             match self.is_appointed() {
-                true => self.ask_for_successor(to, now),
+                true => self.request_switchover(to, now),
                 false => self.outbox.send.push((to, Message::TimeoutNow { term })),
             }
         }
@@ -87,7 +87,8 @@ impl Raft {
         }
     }
 
-    /// A leader that is no voter any more, by a committed membership, tells the best of the others to go on, and stops.
+    /// Steps down if a committed membership excludes this leader from the voters, telling the most up-to-date
+    /// voter to campaign.
     pub(super) fn leave_if_removed(&mut self, now: Time) {
         if self.is_appointed() {
             return;

@@ -1,53 +1,53 @@
-//! The data of the protocol: entries, memberships, what must survive a restart, options, and what a replica gives out.
+//! Protocol data types: entries, memberships, hard state, options and effects.
 //!
-//! Durable forms ([`Membership::encode`], [`HardState::encode`]) begin with a version byte.
+//! The stored encodings ([`Membership::encode`], [`HardState::encode`]) begin with a version byte.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{Entry, NodeId, Packed, PersistToken, Urgency, Write};
+use consort_core::{Entry, NodeId, Packed, PersistToken, Urgency, Write, planted};
 use serde::{Deserialize, Serialize};
 
-use crate::Message;
-use crate::group::Wish;
+use crate::group::Reconfiguration;
+use crate::{Bug, Message};
 
-/// The version byte of everything that this module encodes.
+/// The default version byte.
 const VERSION: u8 = 1;
-/// The version byte of the state of a replica that is [`HardState::newcomer`].
-const VERSION_NEWCOMER: u8 = 2;
-/// The version byte of the state of a replica whose leaders are appointed.
+/// The version byte of a hard state with [`HardState::unadmitted`] set.
+const VERSION_UNADMITTED: u8 = 2;
+/// The version byte of a hard state in a group with appointed leaders.
 const VERSION_APPOINTED: u8 = 3;
-/// The version byte of the state of such a replica that has not always waited for its disk.
+/// The version byte of such a hard state under relaxed durability.
 const VERSION_RELAXED: u8 = 4;
 
-/// Who takes part. While `outgoing` is not empty the membership is joint: both majorities are needed.
+/// The members of a group. While `outgoing` is not empty the membership is joint and needs both majorities.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
-    /// The voters (of the incoming membership, while joint), sorted.
+    /// The sorted voters; the incoming ones while joint.
     pub voters: Vec<NodeId>,
-    /// The voters of the membership that is being left; empty when not joint.
+    /// The voters of the previous membership; empty unless joint.
     pub outgoing: Vec<NodeId>,
-    /// Those that get the log and have no vote, sorted.
+    /// The sorted members that receive the log but do not vote.
     pub learners: Vec<NodeId>,
 }
 
 impl Membership {
-    /// Does this node have a vote (in either half of a joint membership)?
+    /// Whether `node` is a voter, in either half of a joint membership.
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.voters.contains(&node) || self.outgoing.contains(&node)
     }
 
-    /// Does this node take part, with or without a vote?
+    /// Whether `node` is a voter or a learner.
     pub fn contains(&self, node: NodeId) -> bool {
         self.is_voter(node) || self.learners.contains(&node)
     }
 
-    /// Is a change under way that needs both majorities?
+    /// Whether decisions need both the incoming and the outgoing majority.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Everyone who takes part, each once.
+    /// All voters and learners, sorted and deduplicated.
     pub fn members(&self) -> Vec<NodeId> {
         let mut members: Vec<NodeId> =
             self.voters.iter().chain(&self.outgoing).chain(&self.learners).copied().collect();
@@ -61,78 +61,89 @@ impl Membership {
         encode(self)
     }
 
-    /// The membership in such a payload; `None` if it is not one.
+    /// Decodes such a payload; `None` if it is invalid.
     pub fn decode(bytes: &[u8]) -> Option<Membership> {
         decode(bytes)
     }
 }
 
-/// What a snapshot stands for: all entries up to `index`, plus effects of entries up to `exact_at`, which have to be
-/// applied again before the state may be read.
+/// The position of a snapshot in the log. It covers all entries up to `index` and may include effects of
+/// entries up to `exact_at`, which must be reapplied before the state is read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotMeta {
-    /// The last entry that is in it for certain.
+    /// The last entry that is certainly included.
     pub index: u64,
-    /// Its term.
+    /// The term of that entry.
     pub term: u64,
     /// The membership at `index`.
     pub membership: Membership,
-    /// The state is exact once entries up to this one have been applied (known to be committed).
+    /// The state is exact once entries up to this index, which is known to be committed, have been applied.
     pub exact_at: u64,
-    /// Where terms began in the log before, as `(first index, term)`: by that a replica whose leaders are appointed knows which
-    /// of its entries are not in the log that the snapshot stands for. In what a leader sends up to `exact_at`, so that it knows, too, whose
-    /// effects the state may hold. Empty where leaders are elected. Not on the wire but with the end of a snapshot.
+    /// The log's terms as `(first index, term)`, from which a replica of an appointed group detects entries
+    /// that conflict with the snapshot. In a snapshot sent by a leader they extend to `exact_at`, identifying
+    /// the entries whose effects it may include. Empty in elected groups. Transmitted only with the end of a
+    /// snapshot.
     #[serde(skip)]
     pub terms: Vec<(u64, u64)>,
 }
 
-/// What must survive a restart beside the log.
+/// The state besides the log that must survive a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The latest term seen.
     pub term: u64,
-    /// Who got this replica's vote in it.
+    /// The candidate voted for in that term.
     pub vote: Option<NodeId>,
-    /// An index known to be committed (a hint: may lag).
+    /// An index known to be committed. It is a hint and may lag.
     pub commit: u64,
-    /// This replica came to a group that was there before it and does not yet hold all that was committed when it came: it
-    /// has no vote, whatever the memberships in its log say ([`super::newcomer`]).
-    pub newcomer: bool,
-    /// The latest version of the group's configuration that this replica knew, if its leaders are appointed; else 0. It is not
-    /// given up for an earlier one, which a restarted node may take for the latest for a while.
+    /// This replica joined an existing group and does not yet hold everything that was committed at that
+    /// time. It does not vote, regardless of the memberships in its log ([`super::unadmitted`]).
+    pub unadmitted: bool,
+    /// The latest configuration version seen in an appointed group; otherwise 0. An earlier version, which a
+    /// restarted node may briefly consider current, cannot cause the replica to be dropped.
     pub version: u64,
-    /// The replica has said that it holds entries before its disk did. That was true of all of them when the node had lost what was not
-    /// on its disk so many times ([`super::relaxed`]).
-    pub sound: Option<u64>,
+    /// Set if the replica reports entries as held before they are synced. Those reports are valid as long as
+    /// the node's count of data losses has this value ([`super::relaxed`]).
+    pub loss_count: Option<u64>,
 }
 
 impl HardState {
-    /// What [`Write::State`] carries.
+    /// The payload of [`Write::State`].
     pub fn encode(&self) -> Bytes {
-        if let Some(sound) = self.sound {
-            return encode_as(VERSION_RELAXED, &(self.term, self.vote, self.commit, self.version, sound));
+        if let Some(loss_count) = self.loss_count {
+            return encode_as(
+                VERSION_RELAXED,
+                &(self.term, self.vote, self.commit, self.version, loss_count),
+            );
         }
         if self.version > 0 {
             return encode_as(VERSION_APPOINTED, &(self.term, self.vote, self.commit, self.version));
         }
-        let version = if self.newcomer { VERSION_NEWCOMER } else { VERSION };
+        let version = if self.unadmitted { VERSION_UNADMITTED } else { VERSION };
         encode_as(version, &(self.term, self.vote, self.commit))
     }
 
-    /// The state in such bytes; `None` if they are not one.
+    /// Decodes such a payload; `None` if it is invalid.
     pub fn decode(bytes: &[u8]) -> Option<HardState> {
         if *bytes.first()? == VERSION_APPOINTED {
             let (term, vote, commit, version) = decode_as(VERSION_APPOINTED, bytes)?;
-            return Some(HardState { term, vote, commit, newcomer: false, version, sound: None });
+            return Some(HardState { term, vote, commit, unadmitted: false, version, loss_count: None });
         }
         if *bytes.first()? == VERSION_RELAXED {
-            let (term, vote, commit, version, sound) = decode_as(VERSION_RELAXED, bytes)?;
-            return Some(HardState { term, vote, commit, newcomer: false, version, sound: Some(sound) });
+            let (term, vote, commit, version, loss_count) = decode_as(VERSION_RELAXED, bytes)?;
+            return Some(HardState {
+                term,
+                vote,
+                commit,
+                unadmitted: false,
+                version,
+                loss_count: Some(loss_count),
+            });
         }
-        let newcomer = *bytes.first()? == VERSION_NEWCOMER;
-        let version = if newcomer { VERSION_NEWCOMER } else { VERSION };
+        let unadmitted = *bytes.first()? == VERSION_UNADMITTED;
+        let version = if unadmitted { VERSION_UNADMITTED } else { VERSION };
         let (term, vote, commit) = decode_as(version, bytes)?;
-        Some(HardState { term, vote, commit, newcomer, version: 0, sound: None })
+        Some(HardState { term, vote, commit, unadmitted, version: 0, loss_count: None })
     }
 }
 
@@ -160,45 +171,45 @@ fn decode_as<T: for<'a> Deserialize<'a>>(version: u8, bytes: &[u8]) -> Option<T>
     }
 }
 
-/// The numbers of the protocol.
+/// Protocol parameters.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The shortest time without a leader after which a follower asks for an election; also how long a follower
-    /// promises a leader that it has heard of not to vote for another. The timeout is drawn from `[x, 2x)`.
+    /// The minimum time without a leader before a follower campaigns; the actual timeout is drawn from `[x,
+    /// 2x)`. Also how long a follower promises its leader not to vote for another.
     pub election_timeout: Duration,
-    /// How often a leader says that it is there.
+    /// The interval between a leader's heartbeats.
     pub heartbeat_interval: Duration,
-    /// How far the rates of two clocks may differ, in parts per million. A lease is shorter than the promise by that.
+    /// The maximum difference between clock rates, in parts per million. A lease is shorter than the promise
+    /// by this fraction.
     pub clock_drift_ppm: u32,
-    /// Whether reads may rely on the monotonic clock: on leases, and on the age of the state for bounded reads.
-    /// Turned off where that clock can stop, as in a paused virtual machine.
+    /// Whether reads may rely on the monotonic clock: on leases, and on the age of the state for bounded
+    /// reads. Turned off where that clock can stop, as in a paused virtual machine.
     pub lease_reads: bool,
-    /// The most payload bytes in one append message.
+    /// The maximum payload bytes in one append.
     pub max_append_bytes: usize,
-    /// The most payload bytes sent to one follower and not yet acknowledged.
+    /// The maximum unacknowledged payload bytes per follower.
     pub max_inflight_bytes: usize,
-    /// Applied entries are kept in memory up to this many bytes, for followers a little behind.
+    /// The bytes of applied entries kept in memory for slightly lagging followers.
     pub memory_tail_bytes: usize,
-    /// The most entries that one [`Raft::finish`](super::Raft::finish) gives out to be applied: there may be many, and messages and
-    /// timers must not wait for all of them.
+    /// The maximum number of committed entries returned by one [`Raft::finish`](super::Raft::finish), so that
+    /// a large backlog does not delay messages and timers.
     pub max_apply_entries: u64,
-    /// For so many election timeouts after a start the replica that is to lead asks for votes again with each heartbeat interval.
+    /// For this many election timeouts after a start, the preferred leader retries its campaign every
+    /// heartbeat interval.
     pub early_timeouts: u32,
-    /// A leader without proposals and reads for this long, whose followers hold everything, falls quiet.
-    pub quiet_after: Duration,
-    /// How many times this node has come back without what was not on its disk: its machine died, or its disk failed
-    /// ([`super::relaxed`]).
+    /// A leader quiesces after this long without proposals or reads, if its followers have caught up.
+    pub quiesce_after: Duration,
+    /// How many times this node has restarted without its unsynced data, after a machine crash or a disk
+    /// failure ([`super::relaxed`]).
     pub losses: u64,
-    /// A fault built in on purpose, to see that the tests find it.
-    #[cfg(any(test, feature = "planted-bugs"))]
+    /// A planted bug that the tests must detect.
     pub planted: Option<crate::Bug>,
 }
 
 impl Options {
     /// See [`Options::lease_reads`].
     pub fn reads_trust_clock(&self) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.planted == Some(crate::Bug::LeaseSettingIgnored) {
+        if planted!(self, Bug::LeaseSettingIgnored) {
             return true;
         }
         self.lease_reads
@@ -217,24 +228,25 @@ impl Default for Options {
             memory_tail_bytes: 256 << 10,
             max_apply_entries: 4096,
             early_timeouts: 10,
-            quiet_after: Duration::from_secs(2),
+            quiesce_after: Duration::from_secs(2),
             losses: 0,
-            #[cfg(any(test, feature = "planted-bugs"))]
             planted: None,
         }
     }
 }
 
-/// What a replica starts from.
+/// The state that a replica starts from.
 #[derive(Clone, Debug, Default)]
 pub struct Initial {
-    /// From the log; the default for a new replica.
+    /// The recovered hard state, or the default for a new replica.
     pub hard_state: HardState,
-    /// What the table was loaded from. A new group starts from `index` 0, `term` 0 and its first membership.
+    /// The snapshot that the table was loaded from. A new group starts with `index` 0, `term` 0 and its first
+    /// membership.
     pub snapshot: SnapshotMeta,
-    /// The log, consecutive. Entries at or before the snapshot's index are skipped.
+    /// Consecutive log entries. Those at or before the snapshot's index are skipped.
     pub entries: Packed,
-    /// Entries up to this one are applied already and are not given out: none beyond [`Initial::committed`].
+    /// Entries up to this index are already applied and are not returned again. Must not exceed
+    /// [`Initial::committed`].
     pub applied: u64,
 }
 
@@ -242,12 +254,14 @@ impl Initial {
     /// The indexes of the entries after the snapshot that are known to be committed.
     pub fn committed(&self) -> std::ops::Range<u64> {
         let SnapshotMeta { index, exact_at, .. } = self.snapshot;
-        let last = self.entries.last().filter(|_| crate::repair::goes_on_from(&self.snapshot, &self.entries));
+        let last =
+            self.entries.last().filter(|_| crate::repair::continues_snapshot(&self.snapshot, &self.entries));
         index + 1..self.hard_state.commit.max(exact_at).min(last.unwrap_or(index)).max(index) + 1
     }
 }
 
-/// Entries to be read back from disk: from `from` up to and including `to`, until they take `max_bytes`; at least one, unless they are gone.
+/// A request to read entries `from..=to` from disk, up to `max_bytes` but at least one unless they were
+/// trimmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fetch {
     pub from: u64,
@@ -255,49 +269,49 @@ pub struct Fetch {
     pub max_bytes: usize,
 }
 
-/// What a batch of inputs led to. Filled anew by each [`Raft::finish`](super::Raft::finish).
+/// The results of a batch of inputs. Overwritten by each [`Raft::finish`](super::Raft::finish).
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// To be sent at once.
+    /// Messages to send at once.
     pub send: Vec<(NodeId, Message)>,
-    /// To be sent once `persist` of this and of all earlier effects is durable (votes, acknowledgements). If there is
-    /// nothing to persist and nothing earlier is under way: at once.
+    /// Votes and acknowledgements to send once this and all earlier `persist` batches are durable, or at once
+    /// if none is outstanding.
     pub send_after_persist: Vec<(NodeId, Message)>,
-    /// The same, once it would survive the death of the process.
+    /// Messages to send once those batches would survive a process crash.
     pub send_after_write: Vec<(NodeId, Message)>,
-    /// To be made durable, in order.
+    /// Writes to make durable, in order.
     pub persist: Vec<Write>,
-    /// Names `persist`; `None` if that is empty.
+    /// Identifies `persist`; `None` if that is empty.
     pub persist_token: Option<PersistToken>,
-    /// How soon `persist` is to be durable.
+    /// How soon `persist` must be synced.
     pub urgency: Urgency,
-    /// Something waits for `persist` to be written, durable or not: [`Raft::written`](super::Raft::written).
+    /// Whether [`Raft::written`](super::Raft::written) must be called once `persist` is written, synced or
+    /// not.
     pub waits_for_write: bool,
-    /// Entries to apply now, in order; each exactly once over the life of this value.
+    /// Entries to apply now, in order. Each is returned exactly once.
     pub committed: Vec<Entry>,
-    /// Reads that may go ahead once everything up to the index is applied, by ticket; `Err` if the leader is not known
-    /// or changed (ask again or refuse: a read never happened).
+    /// By ticket, the index that must be applied before a read proceeds. `Err` if the leader is unknown or
+    /// changed; such a read can safely be retried or refused.
     pub reads: Vec<(u64, Result<u64, ReadRefused>)>,
-    /// Log entries that a follower needs and that are no longer in memory. Nothing else is asked for before
+    /// Entries that a follower needs and that are no longer in memory. No further fetch is issued before
     /// [`Raft::fetched`](super::Raft::fetched).
     pub fetch: Option<Fetch>,
-    /// Followers that need a snapshot, reported once each time a follower falls into that state.
+    /// Followers that need a snapshot, reported once each time they enter that state.
     pub needs_snapshot: Vec<NodeId>,
-    /// Role, term or leader changed.
+    /// Whether the role, term or leader changed.
     pub role_changed: bool,
     /// Memberships that were appended or committed: `(index, membership, committed)`.
     pub memberships: Vec<(u64, Membership, bool)>,
-    /// What this replica asks the catalogue for.
-    pub asks: Vec<Wish>,
-    /// A deposed primary had applied more than what is stable, which goes up to here: the rest is to be undone, before
-    /// anything of `committed` is applied.
+    /// Reconfiguration requests for the catalogue.
+    pub reconfigurations: Vec<Reconfiguration>,
+    /// The stable index to which a deposed primary must roll back, before anything in `committed` is applied.
     pub rolled_back: Option<u64>,
-    /// Entries that were dropped since a later primary does not have them; and were they acknowledged, as far as known here?
-    /// They are to be durable elsewhere before `persist` is.
+    /// Entries dropped because a later primary lacks them, each with whether it was acknowledged, if known.
+    /// They must be stored durably elsewhere before `persist` is durable.
     pub lost: Vec<(Entry, Option<bool>)>,
-    /// The state here is not that of the primary and cannot be made so: this replica is to begin anew, with nothing. Of what it had more, so many
-    /// entries are not among `lost`, since its log began after them.
-    pub forsaken: Option<u64>,
+    /// Set if the state has irreparably diverged from the primary's, so that the replica must restart empty.
+    /// The value counts divergent entries that are missing from `lost` because they had been trimmed.
+    pub diverged: Option<u64>,
 }
 
 impl Effects {
@@ -308,7 +322,7 @@ impl Effects {
         self.send_after_write.clear();
         self.persist.clear();
         self.persist_token = None;
-        self.urgency = Urgency::AtOnce;
+        self.urgency = Urgency::Immediate;
         self.waits_for_write = false;
         self.committed.clear();
         self.reads.clear();
@@ -316,43 +330,43 @@ impl Effects {
         self.needs_snapshot.clear();
         self.role_changed = false;
         self.memberships.clear();
-        self.asks.clear();
+        self.reconfigurations.clear();
         self.rolled_back = None;
         self.lost.clear();
-        self.forsaken = None;
+        self.diverged = None;
     }
 }
 
-/// Why a read cannot go ahead here.
+/// The read cannot be served here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadRefused;
 
-/// A proposal was not accepted; nothing happened.
+/// Why a proposal was refused. Nothing was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposeRefused {
-    /// Not the leader; perhaps that one is.
+    /// This replica is not the leader. Carries the leader, if known.
     NotLeader(Option<NodeId>),
-    /// Leadership is being handed over.
+    /// A leadership transfer is in progress.
     Transferring,
     /// The disk is full.
     DiskFull,
-    /// A leader that has committed nothing in its term yet cannot change the membership, nor can it make voters of nodes
-    /// of whom it has not heard of a majority lately; it soon may.
+    /// The membership cannot change yet: the leader has committed nothing in its term, or a majority of the
+    /// new voters has not replied recently. A retry may succeed soon.
     NotReady,
-    /// A membership change is still under way.
-    ChangeUnderWay,
-    /// Too few members are in sync for what the keyspace asks.
+    /// A membership change is in progress.
+    ChangeInProgress,
+    /// Fewer members are in sync than the keyspace requires.
     NotInSync {
-        /// How many are, the primary among them.
+        /// The number of in-sync members, including the primary.
         have: u32,
-        /// How many there have to be.
+        /// The required number.
         need: u32,
     },
-    /// Members in sync are too far behind, and cannot be given up.
+    /// In-sync members lag too far and could not be removed from the set.
     Lagging {
-        /// By how much.
+        /// The size of the unstable entries.
         bytes: u64,
     },
-    /// Not a membership that can be changed to.
+    /// The requested membership or transfer is invalid.
     Invalid(&'static str),
 }

@@ -1,19 +1,19 @@
-//! Writing: propose, append, commit (3.5, 3.6, 10.2.1).
+//! The write path: propose, append, commit (3.5, 3.6, 10.2.1).
 //!
-//! A leader appends to its log and sends at once, ahead of its own disk; an entry is committed when a majority holds it
-//! *durably* (both majorities while joint) and it is of the leader's own term, which commits all before it.
+//! A leader sends new entries at once, without waiting for its own disk. An entry of the leader's own term
+//! commits, with all before it, once it is *durable* on a majority (on both majorities while joint).
 
 use bytes::Bytes;
-use consort_core::{Entry, EntryKind, NodeId, Time};
+use consort_core::{Entry, EntryKind, NodeId, Time, planted};
 
 use crate::quorum::joint_reached;
-use crate::{Membership, ProposeRefused, Raft};
+use crate::{Bug, Membership, ProposeRefused, Raft};
 
 impl Raft {
-    /// Appends to the leader's log; sent and persisted with the next [`Raft::finish`].
+    /// Appends an entry to the leader's log. The next [`Raft::finish`] sends and persists it.
     ///
     /// # Errors
-    /// Nothing was appended, and why.
+    /// The reason why nothing was appended.
     pub fn propose(&mut self, payload: Bytes, now: Time) -> Result<u64, ProposeRefused> {
         self.may_propose()?;
         self.may_acknowledge()?;
@@ -33,15 +33,15 @@ impl Raft {
         Ok(())
     }
 
-    /// The first entry of a leader's term.
+    /// Appends the first entry of a leader's term.
     pub(super) fn append_noop(&mut self, now: Time) {
         self.append_own(EntryKind::Noop, Bytes::new(), now);
     }
 
     pub(super) fn append_own(&mut self, kind: EntryKind, payload: Bytes, now: Time) -> u64 {
         let index = self.log.last_index() + 1;
-        self.copies.grows(payload.len());
-        self.note_unstable(index, payload.len(), now);
+        self.copy_throttle.credit_growth(payload.len());
+        self.record_unstable(index, payload.len(), now);
         self.log.push(Entry { index, term: self.term(), kind, payload });
         if kind != EntryKind::Normal {
             self.log.release();
@@ -49,7 +49,7 @@ impl Raft {
         index
     }
 
-    /// Entries of the leader: `previous` is the index and term that they follow. Says whether they were taken.
+    /// Handles entries that follow the index and term in `previous`. Returns true if they were accepted.
     pub(super) fn on_append(
         &mut self,
         from: NodeId,
@@ -59,7 +59,7 @@ impl Raft {
         mut entries: Vec<Entry>,
     ) -> bool {
         let (prev_index, prev_term) = previous;
-        if !are_sound(prev_index, self.term(), &entries) || self.is_forsaken() {
+        if !are_well_formed(prev_index, self.term(), &entries) || self.has_diverged() {
             return false;
         }
         if self.disk_full && !entries.is_empty() {
@@ -68,31 +68,31 @@ impl Raft {
         }
         let mut match_index = prev_index + entries.len() as u64;
         if prev_index < self.commit {
-            match self.contradicted_at(previous, &entries) {
+            match self.committed_conflict_at(previous, &entries) {
                 Some(index) if index > prev_index => {
-                    self.forsake(index);
+                    self.mark_diverged(index);
                     return false;
                 }
-                // Where the logs part has to be found first.
+                // The first conflicting index must be found first.
                 Some(_) => {
                     self.reject_append(from, round, previous, false);
                     return false;
                 }
                 None => {}
             }
-            // What is committed here is in every later leader's log: begin after it (3.6.3).
+            // Committed entries are in every later leader's log, so skip them (3.6.3).
             let known = entries.partition_point(|entry| entry.index <= self.commit);
             entries.drain(..known);
-            // But one that was appointed by force may lack it, and has shown no more than that.
+            // A primary appointed by force may lack them, so only the entries it sent are known to match.
             if !self.is_appointed() {
                 match_index = match_index.max(self.commit);
             }
-        } else if self.log.term_at(prev_index) != Some(prev_term) && !self.has_bug_no_check(prev_index) {
+        } else if self.log.term_at(prev_index) != Some(prev_term) && !self.skips_log_check(prev_index) {
             self.reject_append(from, round, previous, false);
             return false;
         }
-        if let Some(index) = self.parts_from_state(&entries) {
-            self.forsake(index);
+        if let Some(index) = self.first_conflict_with_state(&entries) {
+            self.mark_diverged(index);
             return false;
         }
         for entry in entries {
@@ -103,14 +103,15 @@ impl Raft {
         true
     }
 
-    /// The first of these entries in the place of which another one is committed here. Only a leader that was appointed by force may have such: of an
-    /// elected one and this replica one has forgotten what it had promised, and to go on would hide that the copies differ.
-    fn contradicted_at(&self, previous: (u64, u64), entries: &[Entry]) -> Option<u64> {
+    /// The first index at which the leader's entries conflict with a committed one. Only a primary appointed
+    /// by force may cause this. With an elected leader, one of the two replicas has lost acknowledged state,
+    /// and continuing would hide the divergence.
+    fn committed_conflict_at(&self, previous: (u64, u64), entries: &[Entry]) -> Option<u64> {
         let theirs = std::iter::once(previous).chain(entries.iter().map(|entry| (entry.index, entry.term)));
         let mut theirs = theirs.take_while(|(index, _)| *index <= self.commit);
-        let is_other =
+        let conflicts =
             |(index, term): &(u64, u64)| self.log.term_at(*index).is_some_and(|ours| ours != *term);
-        let (index, term) = theirs.find(is_other)?;
+        let (index, term) = theirs.find(conflicts)?;
         assert!(
             self.is_appointed(),
             "entry {index} is committed here as one of term {:?}, and the leader has one of term {term}: a node was started from a copy of its data folder that was older than what it had acknowledged. Start this one with --rebuild to have the leader's state",
@@ -119,7 +120,7 @@ impl Raft {
         Some(index)
     }
 
-    /// Takes an entry whose predecessor is here; drops what contradicts it.
+    /// Appends an entry whose predecessor matches, truncating any conflicting entries.
     fn accept(&mut self, entry: Entry) {
         match self.log.term_at(entry.index) {
             Some(term) if term == entry.term => return,
@@ -143,13 +144,13 @@ impl Raft {
             "truncation from {from} would drop what is committed, up to {}",
             self.commit
         );
-        self.note_lost(from);
+        self.record_truncated(from);
         self.log.truncate(from);
         self.persistence.truncated(from - 1);
         self.revert_membership(from);
     }
 
-    /// `commit` is what the leader knows this replica to hold.
+    /// The leader caps `commit` at this replica's match index.
     pub(super) fn on_commit(&mut self, commit: u64) {
         if commit <= self.log.last_index() {
             self.commit_up_to(commit);
@@ -160,26 +161,27 @@ impl Raft {
         let last = self.log.last_index();
         let Some(leading) = &mut self.leading else { return };
         let Some(progress) = leading.progress.get_mut(&from) else { return };
-        // A member cannot hold more of this leader's log than there is.
-        let news = progress.acknowledge(match_index.min(last));
-        progress.vouch(version, match_index);
+        // A member cannot match more than the leader's log.
+        let advanced = progress.acknowledge(match_index.min(last));
+        progress.confirm_version(version, match_index);
         progress.replicate();
         if match_index >= progress.admitted {
             progress.admitted = 0;
         }
-        if news {
+        if advanced {
             self.advance_commit();
         }
     }
 
-    /// Commits what a majority holds durably. An appointed leader does so in [`Raft::finish`], since its lease may count.
+    /// Commits the entries that are durable on a majority. An appointed leader commits in [`Raft::finish`]
+    /// instead, since its lease may matter.
     pub(super) fn advance_commit(&mut self) {
         if self.is_appointed() {
             return;
         }
         let Some(leading) = &self.leading else { return };
         let own = self.own_match();
-        let (incoming, outgoing) = self.halves();
+        let (incoming, outgoing) = self.voter_sets();
         let reached = joint_reached(incoming, outgoing, |node| {
             if node == self.id { own } else { leading.progress.get(&node).map_or(0, |p| p.match_index) }
         });
@@ -188,32 +190,26 @@ impl Raft {
         }
     }
 
-    /// Only entries of the own term are committed by counting copies (3.6.2).
+    /// Only entries of the current term are committed by counting copies (3.6.2).
     fn counts_for_commit(&self, index: u64) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.has_bug(crate::Bug::CommitOfEarlierTerm) {
+        if planted!(self.options, Bug::CommitOfEarlierTerm) {
             return index <= self.log.last_index();
         }
         self.log.term_at(index) == Some(self.term())
     }
 
-    /// How far the leader's own copy counts.
+    /// The leader's own match index.
     pub(super) fn own_match(&self) -> u64 {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.has_bug(crate::Bug::OwnLogBeforeDurable) {
+        if planted!(self.options, Bug::OwnLogBeforeDurable) {
             return self.log.last_index();
         }
         self.log.durable()
     }
 
-    fn has_bug_no_check(&self, _prev_index: u64) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        return self.has_bug(crate::Bug::AppendWithoutCheck) && _prev_index <= self.log.last_index();
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        false
+    fn skips_log_check(&self, prev_index: u64) -> bool {
+        planted!(self.options, Bug::AppendWithoutCheck) && prev_index <= self.log.last_index()
     }
 
-    /// Entries up to `index` are committed.
     pub(super) fn commit_up_to(&mut self, index: u64) {
         if index <= self.commit {
             return;
@@ -228,15 +224,15 @@ impl Raft {
     }
 }
 
-/// Are these entries that a leader of `term` could have sent to follow `prev_index`?
-fn are_sound(prev_index: u64, term: u64, entries: &[Entry]) -> bool {
+/// Whether a leader of `term` could have sent these entries after `prev_index`.
+fn are_well_formed(prev_index: u64, term: u64, entries: &[Entry]) -> bool {
     let mut index = prev_index;
     let mut last_term = 0;
     entries.iter().all(|entry| {
         index += 1;
-        let rises = entry.term >= last_term && entry.term <= term;
+        let is_ordered = entry.term >= last_term && entry.term <= term;
         last_term = entry.term;
-        let reads = entry.kind != EntryKind::Membership || Membership::decode(&entry.payload).is_some();
-        entry.index == index && rises && reads
+        let decodes = entry.kind != EntryKind::Membership || Membership::decode(&entry.payload).is_some();
+        entry.index == index && is_ordered && decodes
     })
 }

@@ -1,9 +1,10 @@
-//! Who holds which key and how the copies agree. Pure: everything here is a state machine that does no I/O, reads no
-//! clock and draws no randomness. Inputs come in through [`Shard::step`], outputs go out ([`contract`]); the same code runs
-//! under the server's driver and under the simulator.
+//! Key placement and replication. Everything here is a pure state machine that does no I/O, reads no clock
+//! and draws no randomness. Inputs enter through [`Shard::step`] and outputs leave as described in
+//! [`contract`], so the same code runs in the server's workers and in the simulator.
 //!
-//! Where to read next: `contract` (what goes in and out), `shard` (one worker's partitions), `placement` (which partition
-//! holds a slot, which nodes hold a partition), `catalogue` (who decides that), `ordered::raft` (consensus).
+//! Start reading at `contract` (inputs and outputs), `shard` (one worker's partitions), `model::placement`
+//! (slots to partitions, partitions to nodes) and `catalogue` (cluster metadata and its controller).
+//! Consensus is in the `consort-raft` crate.
 
 pub mod causal;
 pub mod client;
@@ -21,5 +22,5 @@ pub use contract::{Input, Output};
 pub use model::placement::Placement;
 pub use model::request::{Reply, Request};
 pub use model::version::Version;
-pub use ordered::FIRST_OF_CHILD;
+pub use ordered::CHILD_FIRST_INDEX;
 pub use shard::Shard;

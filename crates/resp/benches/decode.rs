@@ -1,6 +1,6 @@
-//! How many small commands one core decodes in a second: `cargo bench -p resp`.
+//! Measures small commands decoded per second on one core: `cargo bench -p resp`.
 
-// A benchmark measures with the clock.
+// A benchmark needs the real clock.
 #![allow(clippy::disallowed_methods)]
 
 use std::hint::black_box;
@@ -9,7 +9,7 @@ use std::time::Instant;
 use bytes::BytesMut;
 use consort_resp::{Limits, RequestDecoder, encode_request};
 
-/// A pipeline of this many commands arrives at once.
+/// Number of commands per pipeline.
 const PIPELINE: usize = 512;
 const ROUNDS: usize = 20_000;
 

@@ -1,13 +1,14 @@
-//! Floating point numbers as Redis writes them.
+//! Formats floating-point numbers as Redis does.
 
 use std::io::Write;
 
-/// Room for any double as [`format_double`] writes it, in bytes.
+/// Buffer size that fits any output of [`format_double`].
 pub const DOUBLE_BYTES: usize = 32;
 
-/// Writes `value` into `out` and returns the text: the shortest digits (at most 17) that read back as the same number,
-/// plain where that is short and with an exponent otherwise; `inf`, `-inf`, `nan`; whole numbers without a point.
-/// The layout is that of Redis 7.2 and later (`1.5`, `0.000001`, `1e-7`, `1e+21`).
+/// Formats `value` into `out` and returns the text. It uses the fewest digits that round-trip (at most 17),
+/// in plain notation if that is short and with an exponent otherwise. Whole numbers have no decimal point,
+/// and the special values are `inf`, `-inf` and `nan`. This matches Redis 7.2 and later (`1.5`, `0.000001`,
+/// `1e-7`, `1e+21`).
 pub fn format_double(value: f64, out: &mut [u8; DOUBLE_BYTES]) -> &str {
     let mut writer = Writer { out, length: 0 };
     if value.is_nan() {
@@ -23,11 +24,11 @@ pub fn format_double(value: f64, out: &mut [u8; DOUBLE_BYTES]) -> &str {
     std::str::from_utf8(&out[..length]).unwrap_or_default()
 }
 
-/// Redis writes integers up to this in full.
-const INTEGERS: f64 = (1_u64 << 62) as f64;
+/// Redis prints integers up to this value in full.
+const MAX_PLAIN_INTEGER: f64 = (1_u64 << 62) as f64;
 
 fn finite(value: f64, writer: &mut Writer<'_>) {
-    if value <= INTEGERS && value.fract() == 0.0 {
+    if value <= MAX_PLAIN_INTEGER && value.fract() == 0.0 {
         writer.format(format_args!("{value:.0}"));
         return;
     }
@@ -36,10 +37,10 @@ fn finite(value: f64, writer: &mut Writer<'_>) {
     scientific.format(format_args!("{value:e}"));
     let length = scientific.length;
     let (digits, exponent) = digits_and_exponent(&mut scratch[..length]);
-    lay_out(digits, exponent, writer);
+    write_digits(digits, exponent, writer);
 }
 
-/// Splits `1.2345e-7` into its digits (the point squeezed out) and the exponent of the first digit.
+/// Splits `1.2345e-7` into its digits, without the point, and the exponent of the first digit.
 fn digits_and_exponent(scientific: &mut [u8]) -> (&[u8], i32) {
     let mark = scientific.iter().position(|&byte| byte == b'e').unwrap_or(scientific.len());
     let (mantissa, exponent) = scientific.split_at_mut(mark);
@@ -55,9 +56,8 @@ fn digits_and_exponent(scientific: &mut [u8]) -> (&[u8], i32) {
     (mantissa, exponent)
 }
 
-/// Chooses between the plain and the exponent notation by the same rule as Redis: `power` is the power of ten of the
-/// last digit.
-fn lay_out(digits: &[u8], exponent: i32, writer: &mut Writer<'_>) {
+/// Chooses plain or exponent notation by Redis's rule. `power` is the power of ten of the last digit.
+fn write_digits(digits: &[u8], exponent: i32, writer: &mut Writer<'_>) {
     let count = i32::try_from(digits.len()).unwrap_or(i32::MAX);
     let power = exponent + 1 - count;
     let magnitude = exponent.abs();
@@ -84,8 +84,8 @@ fn lay_out(digits: &[u8], exponent: i32, writer: &mut Writer<'_>) {
     }
 }
 
-/// Appends to a fixed piece of memory. The longest text is a sign, 17 digits, a point and an exponent of five bytes, or
-/// 17 digits behind up to eight zeros and a point: what does not fit cannot occur, and would be cut.
+/// Appends to a fixed buffer and truncates on overflow, which cannot occur: the longest output is a sign, 17
+/// digits, a point and a five-byte exponent, or 17 digits after a point and up to eight zeros.
 struct Writer<'a> {
     out: &'a mut [u8; DOUBLE_BYTES],
     length: usize,
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_back_as_the_same_number() {
+    fn formatted_numbers_round_trip() {
         let mut state = 1_u64;
         for _ in 0..200_000 {
             state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);

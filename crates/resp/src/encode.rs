@@ -1,8 +1,8 @@
-//! Values to bytes.
+//! Encodes values as RESP2 or RESP3.
 //!
-//! What RESP2 cannot say falls back to what Redis sends there: maps, pairs, sets and pushes are flat arrays (but what belongs to keys), doubles, big
-//! numbers and verbatim strings are bulk strings, booleans are integers. Nothing is allocated but room in `out`. A line
-//! never carries a CR or LF of its own (they become spaces), so no text can forge a reply.
+//! Types that RESP2 lacks fall back as in Redis. Maps, pairs, sets and pushes become flat arrays (`Keyed`
+//! becomes nested arrays). Doubles, big numbers and verbatim strings become bulk strings, and booleans become
+//! integers. Only `out` allocates. CR and LF inside a line become spaces, so no text can forge a reply.
 
 use bytes::{BufMut, BytesMut};
 use memchr::memchr2;
@@ -10,17 +10,17 @@ use memchr::memchr2;
 use crate::Value;
 use crate::double::{DOUBLE_BYTES, format_double};
 
-/// The version of the protocol that a connection speaks.
+/// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
-    /// The default of a new connection.
+    /// The default for new connections.
     #[default]
     Resp2,
-    /// After `HELLO 3`.
+    /// Selected by `HELLO 3`.
     Resp3,
 }
 
-/// Appends `value` to `out` as `protocol` writes it.
+/// Appends the encoding of `value` to `out`.
 pub fn encode(value: &Value, protocol: Protocol, out: &mut BytesMut) {
     let resp3 = protocol == Protocol::Resp3;
     match value {
@@ -66,7 +66,8 @@ fn list(kind: u8, items: &[Value], protocol: Protocol, out: &mut BytesMut) {
     }
 }
 
-/// So many pairs, as this `kind` counts them; each an `array` of its own, or one after the other.
+/// Writes a header with the number of pairs, then the pairs. With `arrays`, each pair is its own two-element
+/// array.
 fn pairs(kind: u8, items: &[(Value, Value)], arrays: bool, protocol: Protocol, out: &mut BytesMut) {
     length(kind, items.len(), out);
     for (key, value) in items {
@@ -78,7 +79,7 @@ fn pairs(kind: u8, items: &[(Value, Value)], arrays: bool, protocol: Protocol, o
     }
 }
 
-/// Pairs as one array.
+/// Writes pairs as one flat array.
 fn flat(items: &[(Value, Value)], protocol: Protocol, out: &mut BytesMut) {
     length(b'*', items.len() * 2, out);
     for value in items.iter().flat_map(|(key, value)| [key, value]) {
@@ -92,7 +93,7 @@ fn double(number: f64, resp3: bool, out: &mut BytesMut) {
     if resp3 { line(b',', text, out) } else { blob(b'$', &[text.as_bytes()], out) }
 }
 
-/// A type byte, a text and a line end.
+/// Writes a type byte, the text and CRLF.
 fn line(kind: u8, text: &str, out: &mut BytesMut) {
     out.reserve(text.len() + 3);
     out.put_u8(kind);
@@ -106,7 +107,7 @@ fn line(kind: u8, text: &str, out: &mut BytesMut) {
     out.put_slice(b"\r\n");
 }
 
-/// A length, a payload made of `parts`, and a line end.
+/// Writes a length header, the concatenated `parts` and CRLF.
 fn blob(kind: u8, parts: &[&[u8]], out: &mut BytesMut) {
     let bytes = parts.iter().map(|part| part.len()).sum();
     length(kind, bytes, out);
@@ -122,9 +123,9 @@ fn length(kind: u8, length: usize, out: &mut BytesMut) {
     header(kind, i64::try_from(length).unwrap_or(i64::MAX), out);
 }
 
-/// A type byte, a number and a line end.
+/// Writes a type byte, a number and CRLF.
 fn header(kind: u8, number: i64, out: &mut BytesMut) {
-    // Filled from the end: the type, a sign, at most 19 digits, the line end.
+    // Filled from the end. It fits the type, a sign, 19 digits and CRLF.
     let mut text = [0_u8; 24];
     let mut at = text.len() - 2;
     text[at..].copy_from_slice(b"\r\n");

@@ -1,13 +1,13 @@
-//! Shows bytes that users chose (keys, prefixes, names) in logs, terminals and messages.
+//! Safe display of user-chosen bytes (keys, prefixes, names) in logs, terminals and messages.
 //!
-//! Control characters, line separators, bidirectional overrides and bytes that are not UTF-8 become `\n`,
-//! `\x1b`, `\u202e` or `\xff`, so that they can neither forge a line nor steer a terminal.
+//! Control characters, line separators, bidirectional overrides and invalid UTF-8 become `\n`, `\x1b`,
+//! `\u202e` or `\xff`, so that they can neither forge a line nor control a terminal.
 
 use std::fmt::{self, Write};
 
 use crate::Value;
 
-/// A name of any bytes. Backslashes are doubled, so different names never look the same.
+/// Displays arbitrary bytes. Backslashes are doubled, so different inputs never look the same.
 #[derive(Clone, Copy, Debug)]
 pub struct Escaped<'a>(pub &'a [u8]);
 
@@ -26,8 +26,8 @@ impl fmt::Display for Escaped<'_> {
     }
 }
 
-/// A whole message as one printable line. Backslashes stay, so names that are [`Escaped`] already pass
-/// unchanged.
+/// Displays a message as one printable line. Backslashes are kept, so names that are already [`Escaped`] pass
+/// through unchanged.
 #[derive(Clone, Copy, Debug)]
 pub struct Printable<'a>(pub &'a str);
 
@@ -38,7 +38,7 @@ impl fmt::Display for Printable<'_> {
 }
 
 impl Value {
-    /// Makes the text of an error printable. As in Redis, line ends become spaces.
+    /// Makes an error's text printable. As in Redis, CR and LF become spaces.
     pub fn escape_error(&mut self) {
         if let Value::Error(text) = self
             && text.contains(needs_escape)
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_could_mislead_is_escaped() {
+    fn only_unsafe_characters_are_escaped() {
         assert_eq!(Escaped("größe:'{1}' ".as_bytes()).to_string(), "größe:'{1}' ");
         assert_eq!(Escaped(b"a\r\n\x1b[2J\xff\\").to_string(), r"a\r\n\x1b[2J\xff\\");
         assert_eq!(Printable("\u{9b}\u{202e}\x7f\\n").to_string(), r"\u009b\u202e\u007f\n");

@@ -1,12 +1,13 @@
-//! Inline commands: a line of words, as a person types them into a terminal.
+//! Inline commands: a line of words, as typed into a terminal.
 //!
-//! Words are parted by blanks. `"..."` knows the escapes `\n \r \t \b \a \xHH` and takes any other escaped byte as it is;
-//! `'...'` knows only `\'`. A closing quote must end its word. As in Redis a NUL byte ends the line.
+//! Words are separated by whitespace. `"..."` supports the escapes `\n \r \t \b \a \xHH` and takes any other
+//! escaped byte literally. `'...'` supports only `\'`. A closing quote must end its word. As in Redis, a NUL
+//! byte ends the line.
 
 use bytes::{Bytes, BytesMut};
 
-/// The words of `line` (without its line end), or `None` where quotes are not balanced. Words without quotes are
-/// slices of the line.
+/// Splits `line` (without its terminator) into words, or returns `None` if quotes are unbalanced. Unquoted
+/// words are slices of the line.
 pub(crate) fn split_words(line: &Bytes) -> Option<Vec<Bytes>> {
     let text = line.split(|&byte| byte == 0).next().unwrap_or_default();
     let mut words = Vec::new();
@@ -29,7 +30,8 @@ pub(crate) fn split_words(line: &Bytes) -> Option<Vec<Bytes>> {
     }
 }
 
-/// A word that begins plainly at `start` and whose quote opens at `quote`; with the position after it.
+/// Parses a word that starts at `start` and has an opening quote at `quote`. Returns the word and the
+/// position after it.
 fn quoted_word(text: &[u8], start: usize, quote: usize) -> Option<(Bytes, usize)> {
     let mut word = BytesMut::from(&text[start..quote]);
     let end = if text[quote] == b'"' {
@@ -56,7 +58,7 @@ fn double_quoted(text: &[u8], mut at: usize, word: &mut BytesMut) -> Option<usiz
     }
 }
 
-/// Appends what stands after a backslash; returns how many bytes that were.
+/// Decodes the escape after a backslash into `word`, and returns the number of bytes consumed.
 fn escape(text: &[u8], word: &mut BytesMut) -> Option<usize> {
     if let [b'x', high, low, ..] = text
         && let (Some(high), Some(low)) = (hex(*high), hex(*low))
@@ -96,12 +98,12 @@ fn hex(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
-/// `isspace` of C in its default locale: what may stand between words.
+/// C's `isspace` in the default locale, which defines the separators between words.
 fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | 0x0b | 0x0c | b'\r')
 }
 
-/// What ends a word without quotes (vertical tab and form feed do not).
+/// Whether the byte ends an unquoted word. Vertical tab and form feed do not.
 fn ends_word(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r')
 }

@@ -1,12 +1,12 @@
-//! RESP: bytes to and from Redis protocol values, for both versions of the protocol.
+//! Encoding and decoding of the Redis protocol, following the RESP2 and RESP3 specifications.
 //!
-//! [`RequestDecoder`] turns what a client sends (RESP arrays of bulk strings, or inline commands) into arguments without
-//! copying them; [`ValueDecoder`] reads what a server answers; [`encode`] writes a [`Value`] for RESP2 or RESP3. Every
-//! decoder is resumable (half-sent input is kept, not parsed twice), bounded by [`Limits`] and never panics on any input.
-//! Source: the Redis serialization protocol specification, RESP2 and RESP3.
+//! [`RequestDecoder`] parses client requests (arrays of bulk strings, or inline commands) into arguments
+//! without copying. [`ValueDecoder`] parses server replies. [`encode`] writes a [`Value`] as RESP2 or RESP3.
+//! Both decoders are incremental (partial input is never parsed twice), are bounded by [`Limits`], and never
+//! panic.
 //!
-//! Where to read next: [`request`](RequestDecoder) for what clients send, `reply` for values, `line` for what both share,
-//! `encode` for the other direction.
+//! See [`request`](RequestDecoder) for requests, `reply` for values, `line` for shared line parsing, and
+//! `encode` for output.
 
 mod double;
 mod encode;

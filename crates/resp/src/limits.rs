@@ -1,20 +1,21 @@
-//! What a peer may cost, and what it is told when it asks for more.
+//! Decoder limits and protocol errors.
 
 use std::fmt;
 
-/// What one request may cost. Over a limit the connection gets an error and is closed; nobody else notices.
+/// Limits on one request. A connection that exceeds one gets an error and is closed, without affecting
+/// others.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The longest bulk string, in bytes (Redis: `proto-max-bulk-len`, 512 MiB).
+    /// Maximum length of a bulk string in bytes (Redis: `proto-max-bulk-len`, 512 MiB).
     pub bulk_bytes: usize,
-    /// The most arguments of one command (Redis: as many).
+    /// Maximum number of arguments per command. The default matches Redis.
     pub arguments: usize,
-    /// The longest inline command, in bytes (Redis: 64 KiB); also the longest line that carries a length, and the
-    /// longest simple string or error that [`ValueDecoder`](crate::ValueDecoder) takes.
+    /// Maximum length of an inline command in bytes (Redis: 64 KiB). It also limits length headers, and
+    /// simple strings and errors in [`ValueDecoder`](crate::ValueDecoder).
     pub inline_bytes: usize,
-    /// The longest request (or, in [`ValueDecoder`](crate::ValueDecoder), value) in all, in bytes.
+    /// Maximum total size in bytes of a request, or of a value in [`ValueDecoder`](crate::ValueDecoder).
     pub request_bytes: usize,
-    /// How deep a value may nest ([`ValueDecoder`](crate::ValueDecoder) only).
+    /// Maximum nesting depth ([`ValueDecoder`](crate::ValueDecoder) only).
     pub nesting: usize,
 }
 
@@ -30,17 +31,17 @@ impl Default for Limits {
     }
 }
 
-/// The input is not RESP, or is over a limit; the text is what Redis answers (without the `-ERR ` prefix).
+/// The input is not valid RESP or exceeds a limit. The text is Redis's reply without the `-ERR ` prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProtocolError(pub String);
 
 impl ProtocolError {
-    /// An error whose text begins as every protocol error of Redis does.
-    pub(crate) fn new(what: impl fmt::Display) -> Self {
-        ProtocolError(format!("Protocol error: {what}"))
+    /// Creates an error with Redis's protocol error prefix.
+    pub(crate) fn new(reason: impl fmt::Display) -> Self {
+        ProtocolError(format!("Protocol error: {reason}"))
     }
 
-    /// `expected '$', got 'x'`: what Redis says of a byte that cannot stand where it does.
+    /// Creates Redis's error for an unexpected byte: `expected '$', got 'x'`.
     pub(crate) fn unexpected(expected: char, got: u8) -> Self {
         ProtocolError::new(format_args!("expected '{expected}', got '{}'", printable(got)))
     }
@@ -54,7 +55,8 @@ impl fmt::Display for ProtocolError {
 
 impl std::error::Error for ProtocolError {}
 
-/// A byte as it may stand in an error text: line ends become spaces as in Redis, what cannot be printed is escaped.
+/// Formats a byte for an error message. As in Redis, CR and LF become spaces. Other unprintable bytes are
+/// escaped.
 pub(crate) fn printable(byte: u8) -> String {
     match byte {
         b'\r' | b'\n' => " ".to_owned(),
@@ -63,10 +65,12 @@ pub(crate) fn printable(byte: u8) -> String {
     }
 }
 
-/// How much memory to ask for while `missing` bytes of a payload are still to come and `received` bytes are here.
+/// Returns the bytes to reserve when `received` bytes are buffered and `missing` payload bytes are
+/// outstanding.
 ///
-/// A length that a peer only claims must not cost memory: the answer never exceeds what was received already (or one
-/// small read), so memory at most doubles, while a long payload is still copied only a logarithmic number of times.
+/// A length that the peer merely claims must not cost memory. The result never exceeds what was already
+/// received (or one small read), so memory at most doubles, and a long payload is still copied only a
+/// logarithmic number of times.
 pub(crate) fn reservation(missing: usize, received: usize) -> usize {
     const SMALL_READ_BYTES: usize = 16 << 10;
     missing.min(received.max(SMALL_READ_BYTES))

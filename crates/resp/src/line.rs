@@ -1,62 +1,63 @@
-//! Lines that end in CR LF, and the lengths written on them.
+//! Parses CRLF-terminated lines and length headers.
 //!
-//! Both decoders meet a line again and again while it arrives in pieces. [`find`] therefore remembers how far it has
-//! looked, so a line of n bytes costs n steps however many pieces it comes in. Its verdict does not depend on the
-//! pieces: a line is too long exactly when no CR stands within its first `longest` + 1 bytes.
+//! Both decoders revisit a line while it arrives in pieces. [`find`] remembers how far it has searched, so an
+//! n-byte line costs O(n) however it is split. The result does not depend on the split either: a line is too
+//! long exactly when its first `max_len` + 1 bytes contain no CR.
 
 use memchr::memchr;
 
-/// What is known about the line that begins at some position of a buffer.
+/// Result of searching for the end of a line.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Line {
-    /// The position of its CR; LF follows.
-    Ends(usize),
-    /// The end is not here yet.
+    /// The position of the CR, which is followed by LF.
+    EndsAt(usize),
+    /// More input is needed.
     Incomplete,
-    /// More than the limit without an end.
+    /// No terminator within the limit.
     TooLong,
-    /// A CR that no LF follows.
-    Broken,
+    /// A CR that is not followed by LF.
+    BareCr,
 }
 
-/// Looks for the end of the line that begins at `start`, from `resume_at` on (anything before was searched earlier).
-pub(crate) fn find(bytes: &[u8], start: usize, resume_at: &mut usize, longest: usize) -> Line {
+/// Finds the end of the line that begins at `start`, skipping the bytes before `resume_at`, which were
+/// already searched.
+pub(crate) fn find(bytes: &[u8], start: usize, resume_at: &mut usize, max_len: usize) -> Line {
     let from = start.max(*resume_at);
-    let window_end = bytes.len().min(start.saturating_add(longest).saturating_add(1));
+    let window_end = bytes.len().min(start.saturating_add(max_len).saturating_add(1));
     match bytes.get(from..window_end).and_then(|window| memchr(b'\r', window)) {
         Some(offset) => {
             let end = from + offset;
             *resume_at = end;
             match bytes.get(end + 1) {
-                Some(b'\n') => Line::Ends(end),
-                Some(_) => Line::Broken,
+                Some(b'\n') => Line::EndsAt(end),
+                Some(_) => Line::BareCr,
                 None => Line::Incomplete,
             }
         }
         None => {
             *resume_at = from.max(window_end);
-            if bytes.len() - start > longest { Line::TooLong } else { Line::Incomplete }
+            if bytes.len() - start > max_len { Line::TooLong } else { Line::Incomplete }
         }
     }
 }
 
-/// A length header: a type byte, a decimal number, CR LF.
+/// Result of parsing a length header: a type byte, a decimal number and CRLF.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Length {
     /// The number, and the position after the line.
-    Is(i64, usize),
-    /// The end of the line is not here yet.
+    Parsed(i64, usize),
+    /// More input is needed.
     Incomplete,
-    /// More than the limit without an end.
+    /// No terminator within the limit.
     TooLong,
-    /// Not a number as Redis writes one.
+    /// Not a number in Redis's canonical form.
     Invalid,
 }
 
-/// Reads the length header whose type byte stands at `start`.
+/// Parses the length header whose type byte is at `start`.
 #[inline]
-pub(crate) fn length(bytes: &[u8], start: usize, resume_at: &mut usize, longest: usize) -> Length {
-    // Nearly every header is a few digits that are here already: one pass over them, no search for the end. Nine
+pub(crate) fn length(bytes: &[u8], start: usize, resume_at: &mut usize, max_len: usize) -> Length {
+    // Fast path: nearly every header is a few digits that have already arrived, so parse it in one pass. Nine
     // digits cannot overflow.
     let digits = bytes.get(start + 1..).unwrap_or_default();
     let mut value = 0_i64;
@@ -66,27 +67,28 @@ pub(crate) fn length(bytes: &[u8], start: usize, resume_at: &mut usize, longest:
         count += 1;
     }
     let canonical = count > 0 && (digits[0] != b'0' || count == 1);
-    if canonical && count < longest && digits.len() >= count + 2 && digits[count..count + 2] == *b"\r\n" {
-        return Length::Is(value, start + 1 + count + 2);
+    if canonical && count < max_len && digits.len() >= count + 2 && digits[count..count + 2] == *b"\r\n" {
+        return Length::Parsed(value, start + 1 + count + 2);
     }
-    length_by_line(bytes, start, resume_at, longest)
+    length_by_line(bytes, start, resume_at, max_len)
 }
 
-/// The same without assumptions: find the line, then read it.
+/// Slow path of [`length`]: finds the line, then parses it.
 #[cold]
-fn length_by_line(bytes: &[u8], start: usize, resume_at: &mut usize, longest: usize) -> Length {
-    match find(bytes, start, resume_at, longest) {
-        Line::Ends(end) => match integer(&bytes[start + 1..end]) {
-            Some(value) => Length::Is(value, end + 2),
+fn length_by_line(bytes: &[u8], start: usize, resume_at: &mut usize, max_len: usize) -> Length {
+    match find(bytes, start, resume_at, max_len) {
+        Line::EndsAt(end) => match integer(&bytes[start + 1..end]) {
+            Some(value) => Length::Parsed(value, end + 2),
             None => Length::Invalid,
         },
         Line::Incomplete => Length::Incomplete,
         Line::TooLong => Length::TooLong,
-        Line::Broken => Length::Invalid,
+        Line::BareCr => Length::Invalid,
     }
 }
 
-/// A decimal 64-bit integer in the one spelling that Redis accepts: no plus, no leading zeros, no blanks, no `-0`.
+/// Parses a decimal `i64` in the only form that Redis accepts: no plus sign, leading zeros, whitespace or
+/// `-0`.
 pub(crate) fn integer(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text.split_first()? {
         (b'-', rest) => (true, rest),
@@ -97,7 +99,7 @@ pub(crate) fn integer(text: &[u8]) -> Option<i64> {
         b'1'..=b'9' => {}
         _ => return None,
     }
-    // Collected as a negative number, whose range is the larger by one.
+    // Accumulate as a negative number, whose range is larger by one.
     let mut value = 0_i64;
     for &digit in digits {
         if !digit.is_ascii_digit() {
@@ -113,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_have_one_spelling() {
+    fn only_canonical_integers_are_accepted() {
         let accepted = [
             ("0", 0),
             ("7", 7),
@@ -144,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_not_searched_twice() {
+    fn search_resumes_where_it_stopped() {
         let mut bytes = vec![b'x'; 100];
         let mut resume_at = 0;
         assert_eq!(find(&bytes, 0, &mut resume_at, 1000), Line::Incomplete);
@@ -153,27 +155,27 @@ mod tests {
         assert_eq!(find(&bytes, 0, &mut resume_at, 1000), Line::Incomplete);
         assert_eq!(resume_at, 100);
         bytes.push(b'\n');
-        assert_eq!(find(&bytes, 0, &mut resume_at, 1000), Line::Ends(100));
+        assert_eq!(find(&bytes, 0, &mut resume_at, 1000), Line::EndsAt(100));
     }
 
     #[test]
-    fn a_line_is_too_long_by_its_length_alone() {
+    fn length_limit_is_independent_of_fragmentation() {
         for arrived in 0..=12 {
             let line = &b"$123456789\r\n"[..arrived];
             let mut resume_at = 0;
             let expected = if arrived > 9 { Length::TooLong } else { Length::Incomplete };
             assert_eq!(length(line, 0, &mut resume_at, 9), expected, "{arrived}");
         }
-        assert_eq!(length(b"$12345678\r\n", 0, &mut 0, 9), Length::Is(12_345_678, 11));
+        assert_eq!(length(b"$12345678\r\n", 0, &mut 0, 9), Length::Parsed(12_345_678, 11));
     }
 
     #[test]
     fn lengths() {
         let table: [(&[u8], Length); 10] = [
-            (b"*0\r\n", Length::Is(0, 4)),
-            (b"*-1\r\n", Length::Is(-1, 5)),
-            (b"*12\r\nrest", Length::Is(12, 5)),
-            (b"*12345678901\r\n", Length::Is(12_345_678_901, 14)),
+            (b"*0\r\n", Length::Parsed(0, 4)),
+            (b"*-1\r\n", Length::Parsed(-1, 5)),
+            (b"*12\r\nrest", Length::Parsed(12, 5)),
+            (b"*12345678901\r\n", Length::Parsed(12_345_678_901, 14)),
             (b"*01\r\n", Length::Invalid),
             (b"*\r\n", Length::Invalid),
             (b"*1\rx", Length::Invalid),

@@ -2,7 +2,7 @@
 
 use crate::Printable;
 
-/// Stands in for text that is not shown.
+/// The placeholder for redacted text.
 pub const HIDDEN: &str = "(not shown)";
 
 /// Whether a text mentions a setting that holds a secret.
@@ -22,6 +22,6 @@ pub fn value(text: &str) -> String {
 
 /// A rejected name, up to where a value may begin.
 pub fn name(text: &str) -> &str {
-    let is_of_name = |character: char| character.is_alphanumeric() || "._-".contains(character);
-    text.split(|character| !is_of_name(character)).next().unwrap_or_default()
+    let is_name_char = |character: char| character.is_alphanumeric() || "._-".contains(character);
+    text.split(|character| !is_name_char(character)).next().unwrap_or_default()
 }

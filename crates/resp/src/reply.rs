@@ -1,9 +1,9 @@
-//! What a server answers: any value of RESP2 and RESP3.
+//! Decodes server replies: any RESP2 or RESP3 value.
 //!
-//! Every element is taken out of the buffer as soon as it is complete and put on a stack of unfinished aggregates, so a
-//! reply that arrives in pieces is parsed once, whatever its size. Attributes are read and dropped. Streamed strings and
-//! aggregates (`$?`, `*?`) are refused: no server in use sends them. The depth of the stack is bounded by
-//! [`Limits::nesting`], so no later recursion over a value (its drop, its encoding) can exhaust the thread's stack.
+//! Each element is consumed as soon as it is complete and added to a stack of open aggregates, so a
+//! fragmented reply of any size is parsed only once. Attributes are parsed and discarded. Streamed strings
+//! and aggregates (`$?`, `*?`) are rejected, since no server in use sends them. [`Limits::nesting`] bounds
+//! the depth, so later recursion over a value (drop, encoding) cannot overflow the stack.
 
 use std::borrow::Cow;
 
@@ -13,22 +13,22 @@ use crate::limits::{printable, reservation};
 use crate::line::{self, Line};
 use crate::{Limits, ProtocolError, Value};
 
-/// Aggregates reserve room for at most this many elements before the first one is here.
-const FIRST_ELEMENTS: usize = 16;
+/// Maximum number of elements that an aggregate preallocates.
+const MAX_PREALLOCATED: usize = 16;
 
-/// Reads values from what a server answers.
+/// An incremental decoder of server replies.
 #[derive(Debug)]
 pub struct ValueDecoder {
     limits: Limits,
     /// The aggregates that are open, outermost first.
     open: Vec<Aggregate>,
-    /// A string whose header was read and whose payload stands at the front of the buffer.
+    /// Kind and length of a string whose header was consumed. Its payload is at the front of the buffer.
     blob: Option<(BlobKind, usize)>,
-    /// Up to here the line at the front of the buffer was searched for its end.
+    /// Offset up to which the current line has been searched for its end.
     searched: usize,
-    /// Bytes of the outermost value that were taken out of the buffer.
-    taken_bytes: usize,
-    /// A connection that broke the protocol once has no next value.
+    /// Bytes of the outermost value consumed so far.
+    consumed_bytes: usize,
+    /// The first protocol error, which every later call returns.
     failure: Option<ProtocolError>,
 }
 
@@ -56,34 +56,33 @@ struct Aggregate {
     elements: Vec<Value>,
 }
 
-/// What one step over the buffer gave.
+/// Result of one decoding step.
 enum Step {
-    /// A value without elements, or an aggregate without any.
+    /// A scalar or an empty aggregate.
     Value(Value),
-    /// The header of something whose content follows.
+    /// A header whose content follows.
     Opened,
     /// More bytes are needed.
     Incomplete,
 }
 
 impl ValueDecoder {
-    /// A decoder for one connection.
+    /// Creates a decoder for one connection.
     pub fn new(limits: Limits) -> Self {
-        ValueDecoder { limits, open: Vec::new(), blob: None, searched: 0, taken_bytes: 0, failure: None }
+        ValueDecoder { limits, open: Vec::new(), blob: None, searched: 0, consumed_bytes: 0, failure: None }
     }
 
-    /// Memory that the lists of unfinished values hold, in bytes (without what the strings in them share with the
-    /// buffer).
-    pub fn held_bytes(&self) -> usize {
+    /// Bytes allocated for unfinished aggregates, excluding string data shared with the buffer.
+    pub fn allocated_bytes(&self) -> usize {
         let elements: usize = self.open.iter().map(|aggregate| aggregate.elements.capacity()).sum();
         elements * size_of::<Value>() + self.open.capacity() * size_of::<Aggregate>()
     }
 
-    /// The next value in `buffer`, or `None` when more bytes are needed. Between calls the caller may only append to
-    /// the buffer.
+    /// Decodes the next value from `buffer`, or returns `None` if more input is needed. Between calls, the
+    /// caller may only append to the buffer.
     ///
     /// # Errors
-    /// The input is not RESP or is over a limit. The connection cannot go on: every later call gives the same error.
+    /// The input is not valid RESP or exceeds a limit. Every later call returns the same error.
     pub fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<Value>, ProtocolError> {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
@@ -106,7 +105,7 @@ impl ValueDecoder {
                 Step::Opened => {}
                 Step::Value(value) => {
                     if let Some(outermost) = self.put(value) {
-                        self.taken_bytes = 0;
+                        self.consumed_bytes = 0;
                         return Ok(Some(outermost));
                     }
                 }
@@ -114,7 +113,8 @@ impl ValueDecoder {
         }
     }
 
-    /// Puts a complete value into the aggregate that waits for it; returns the outermost value once that is complete.
+    /// Adds a complete value to the innermost open aggregate. Returns the outermost value once it is
+    /// complete.
     fn put(&mut self, mut value: Value) -> Option<Value> {
         while let Some(mut aggregate) = self.open.pop() {
             aggregate.missing -= 1;
@@ -125,32 +125,32 @@ impl ValueDecoder {
                 self.open.push(aggregate);
                 return None;
             }
-            // An attribute is not a value: what it describes is still to come.
+            // An attribute yields no value. The value that it describes comes next.
             value = aggregate.finish()?;
         }
         Some(value)
     }
 
-    /// Counts bytes that were taken out of the buffer, or are about to be.
+    /// Counts consumed or announced bytes against the size limit.
     fn charge(&mut self, bytes: usize) -> Result<(), ProtocolError> {
-        self.taken_bytes = self.taken_bytes.saturating_add(bytes);
-        if self.taken_bytes > self.limits.request_bytes {
+        self.consumed_bytes = self.consumed_bytes.saturating_add(bytes);
+        if self.consumed_bytes > self.limits.request_bytes {
             return Err(ProtocolError::new("too big value"));
         }
         Ok(())
     }
 
-    /// Reads the line at the front of the buffer: a whole simple value, or the header of what follows.
+    /// Parses the line at the front of the buffer: a simple value or a header.
     fn line(&mut self, buffer: &mut BytesMut) -> Result<Step, ProtocolError> {
         let Some(&kind) = buffer.first() else { return Ok(Step::Incomplete) };
         if !b"+-:$*_#,(!=%~>|".contains(&kind) {
             return Err(ProtocolError::new(format_args!("unknown type '{}'", printable(kind))));
         }
         let end = match line::find(buffer, 0, &mut self.searched, self.limits.inline_bytes) {
-            Line::Ends(end) => end,
+            Line::EndsAt(end) => end,
             Line::Incomplete => return Ok(Step::Incomplete),
             Line::TooLong => return Err(ProtocolError::new("too big line")),
-            Line::Broken => return Err(ProtocolError::new("expected LF after CR")),
+            Line::BareCr => return Err(ProtocolError::new("expected LF after CR")),
         };
         self.searched = 0;
         self.charge(end + 2)?;
@@ -216,14 +216,15 @@ impl ValueDecoder {
         let count = parse_length(text, "invalid multibulk length")?;
         let width = if matches!(kind, AggregateKind::Map | AggregateKind::Attribute) { 2 } else { 1 };
         let missing = count.saturating_mul(width);
-        // Every element takes bytes, so a count above the limit of bytes can only be a lie.
+        // Every element takes at least one byte, so a count above the byte limit cannot be valid.
         if missing > self.limits.request_bytes {
             return Err(ProtocolError::new("invalid multibulk length"));
         }
         if self.open.len() >= self.limits.nesting {
             return Err(ProtocolError::new("nested too deeply"));
         }
-        let reserved = if matches!(kind, AggregateKind::Attribute) { 0 } else { missing.min(FIRST_ELEMENTS) };
+        let reserved =
+            if matches!(kind, AggregateKind::Attribute) { 0 } else { missing.min(MAX_PREALLOCATED) };
         let aggregate = Aggregate { kind, missing, elements: Vec::with_capacity(reserved) };
         if missing > 0 {
             self.open.push(aggregate);
@@ -234,7 +235,7 @@ impl ValueDecoder {
 }
 
 impl Aggregate {
-    /// The value that its elements make, or `None` for an attribute.
+    /// Converts the elements to a value, or returns `None` for an attribute.
     fn finish(self) -> Option<Value> {
         match self.kind {
             AggregateKind::Array => Some(Value::Array(self.elements)),
@@ -264,7 +265,7 @@ fn parse_length(text: &[u8], error: &str) -> Result<usize, ProtocolError> {
         .ok_or_else(|| ProtocolError::new(error))
 }
 
-/// A value that is one line.
+/// Parses a single-line value.
 fn simple(kind: u8, text: &[u8]) -> Result<Value, ProtocolError> {
     let value = match kind {
         b'+' if text == b"OK" => Some(Value::OK),
@@ -285,7 +286,7 @@ fn simple(kind: u8, text: &[u8]) -> Result<Value, ProtocolError> {
     })
 }
 
-/// The beginning of a text, fit for an error message.
+/// Truncates and escapes text for an error message.
 fn shortened(text: &[u8]) -> String {
     text[..text.len().min(32)].escape_ascii().to_string()
 }

@@ -1,12 +1,11 @@
-//! What a client sends: arrays of bulk strings, or inline commands.
+//! Decodes client requests: arrays of bulk strings, or inline commands.
 //!
-//! The decoder walks over the buffer without taking anything out of it, and keeps its position between calls: a request
-//! that arrives in a thousand pieces is still parsed once. When the request is complete, its bytes are split off the
-//! front of the buffer once and the arguments are slices of them; nothing is copied. Invariant: every offset the decoder
-//! keeps is relative to the front of the buffer, where the request being read begins. So the caller may append to the
-//! buffer between calls and nothing else.
+//! The decoder scans the buffer without consuming it and keeps its position between calls, so a fragmented
+//! request is parsed only once. A complete request is split off the front of the buffer, and its arguments
+//! are slices of it, not copies. Invariant: all stored offsets are relative to the front of the buffer, where
+//! the current request begins. Between calls, the caller may therefore only append.
 //!
-//! The arguments share the memory of the read buffer: who stores a small one for long should copy it.
+//! Arguments share the read buffer's memory, so copy a small one before storing it for long.
 
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr;
@@ -16,43 +15,43 @@ use crate::limits::reservation;
 use crate::line::{self, Length};
 use crate::{Limits, ProtocolError};
 
-/// The most arguments of a command before the client is authenticated (as Redis).
+/// Maximum number of arguments before authentication, as in Redis.
 pub const UNAUTHENTICATED_ARGUMENTS: usize = 10;
-/// The longest bulk string before the client is authenticated, in bytes (as Redis).
+/// Maximum bulk string length in bytes before authentication, as in Redis.
 pub const UNAUTHENTICATED_BULK_BYTES: usize = 16384;
 
-/// A list of spans larger than this is not kept for the next request.
-const KEPT_SPANS: usize = 1024;
+/// A span list with a larger capacity is freed instead of reused.
+const MAX_RETAINED_SPANS: usize = 1024;
 
-/// Reads commands from what a client sends.
+/// An incremental decoder of client commands.
 #[derive(Debug)]
 pub struct RequestDecoder {
     limits: Limits,
     authenticated: bool,
-    /// What was read of the array at the front of the buffer; `None` between requests.
+    /// Progress within the current array, or `None` between requests.
     array: Option<PartialArray>,
-    /// Where each argument that was read stands: begin and end.
+    /// Start and end offsets of the arguments parsed so far.
     spans: Vec<(usize, usize)>,
-    /// Up to here the line being read was searched for its end.
+    /// Offset up to which the current line has been searched for its end.
     searched: usize,
-    /// A connection that broke the protocol once has no next request.
+    /// The first protocol error, which every later call returns.
     failure: Option<ProtocolError>,
 }
 
-/// An array of which the number of arguments is known.
+/// An array whose header has been parsed.
 #[derive(Clone, Copy, Debug)]
 struct PartialArray {
-    /// Everything before this offset was read.
+    /// Offset of the first unparsed byte.
     position: usize,
     /// Arguments still to come.
     missing: usize,
-    /// The length of the bulk string at `position`, once its header was read.
+    /// Length of the bulk string at `position`, once its header has been parsed.
     bulk: Option<usize>,
 }
 
 impl RequestDecoder {
-    /// A decoder for one connection. It counts as authenticated until [`set_authenticated`](Self::set_authenticated)
-    /// says otherwise.
+    /// Creates a decoder for one connection. It starts as authenticated; see
+    /// [`set_authenticated`](Self::set_authenticated).
     pub fn new(limits: Limits) -> Self {
         RequestDecoder {
             limits,
@@ -64,27 +63,27 @@ impl RequestDecoder {
         }
     }
 
-    /// Replaces the limits; they hold for every length read from now on.
+    /// Replaces the limits for all lengths parsed from now on.
     pub fn set_limits(&mut self, limits: Limits) {
         self.limits = limits;
     }
 
-    /// While a client that has to authenticate has not, its requests are held to [`UNAUTHENTICATED_ARGUMENTS`] and
-    /// [`UNAUTHENTICATED_BULK_BYTES`], so that strangers cannot make the server hold much memory.
+    /// Sets whether the client is authenticated. If not, [`UNAUTHENTICATED_ARGUMENTS`] and
+    /// [`UNAUTHENTICATED_BULK_BYTES`] apply, so that it cannot make the server hold much memory.
     pub fn set_authenticated(&mut self, authenticated: bool) {
         self.authenticated = authenticated;
     }
 
-    /// Memory that the decoder holds beside the buffer, in bytes.
-    pub fn held_bytes(&self) -> usize {
+    /// Bytes that the decoder has allocated, excluding the buffer.
+    pub fn allocated_bytes(&self) -> usize {
         self.spans.capacity() * size_of::<(usize, usize)>()
     }
 
-    /// The next command in `buffer`, its arguments as slices of the buffer (no copies), or `None` when more bytes are
-    /// needed. Empty commands are skipped. Between calls the caller may only append to the buffer.
+    /// Decodes the next command from `buffer` without copying its arguments, or returns `None` if more input
+    /// is needed. Empty commands are skipped. Between calls, the caller may only append to the buffer.
     ///
     /// # Errors
-    /// The input is not RESP or is over a limit. The connection cannot go on: every later call gives the same error.
+    /// The input is not valid RESP or exceeds a limit. Every later call returns the same error.
     pub fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
@@ -118,10 +117,10 @@ impl RequestDecoder {
         }
     }
 
-    /// Reads the `*<count>` line; a count of zero or less stands for no command.
+    /// Parses the `*<count>` line. A count of zero or less is an empty command.
     fn open_array(&mut self, buffer: &[u8]) -> Result<Option<PartialArray>, ProtocolError> {
         match line::length(buffer, 0, &mut self.searched, self.limits.inline_bytes) {
-            Length::Is(count, position) => {
+            Length::Parsed(count, position) => {
                 let missing = usize::try_from(count.max(0)).unwrap_or(usize::MAX);
                 if missing > self.limits.arguments {
                     Err(ProtocolError::new("invalid multibulk length"))
@@ -137,7 +136,7 @@ impl RequestDecoder {
         }
     }
 
-    /// Reads on until the array is complete or the buffer is at its end.
+    /// Parses arguments until the array is complete or the input runs out.
     fn read_arguments(
         &mut self,
         mut array: PartialArray,
@@ -165,7 +164,7 @@ impl RequestDecoder {
         Ok(Some(self.take_arguments(request)))
     }
 
-    /// The length of the bulk string being read and the offset of its payload, or `None` when its header is not here.
+    /// Returns the current bulk string's length and payload offset, or `None` if its header is incomplete.
     #[inline]
     fn bulk_header(
         &mut self,
@@ -181,7 +180,9 @@ impl RequestDecoder {
             None => return Ok(None),
         }
         match line::length(bytes, array.position, &mut self.searched, self.limits.inline_bytes) {
-            Length::Is(length, begin) => self.check_bulk(length, begin).map(|length| Some((length, begin))),
+            Length::Parsed(length, begin) => {
+                self.check_bulk(length, begin).map(|length| Some((length, begin)))
+            }
             Length::Incomplete => Ok(None),
             Length::TooLong => Err(ProtocolError::new("too big bulk count string")),
             Length::Invalid => Err(ProtocolError::new("invalid bulk length")),
@@ -202,7 +203,7 @@ impl RequestDecoder {
         }
     }
 
-    /// Takes the request that ends at `end` off the buffer and makes ready for the next one.
+    /// Splits the request that ends at `end` off the buffer, and resets the state.
     fn finish(&mut self, buffer: &mut BytesMut, end: usize) -> BytesMut {
         self.array = None;
         self.searched = 0;
@@ -215,26 +216,26 @@ impl RequestDecoder {
         let mut arguments = Vec::with_capacity(self.spans.len());
         if let Some((&(last_begin, last_end), others)) = self.spans.split_last() {
             arguments.extend(others.iter().map(|&(begin, end)| request.slice(begin..end)));
-            // The last one takes over the request's own reference instead of counting one up and one down.
+            // The last argument reuses the request's own reference, which saves two reference count updates.
             request.truncate(last_end);
             request.advance(last_begin);
             arguments.push(request);
         }
         self.spans.clear();
-        if self.spans.capacity() > KEPT_SPANS {
+        if self.spans.capacity() > MAX_RETAINED_SPANS {
             self.spans = Vec::new();
         }
         arguments
     }
 
-    /// Reads a line of words; no words where the line is blank.
+    /// Parses an inline command. A blank line yields no words.
     fn inline_command(&mut self, buffer: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
-        let longest = self.limits.inline_bytes;
-        let window_end = buffer.len().min(longest.saturating_add(1));
+        let max_len = self.limits.inline_bytes;
+        let window_end = buffer.len().min(max_len.saturating_add(1));
         let Some(offset) = buffer.get(self.searched..window_end).and_then(|window| memchr(b'\n', window))
         else {
             self.searched = window_end;
-            if buffer.len() > longest {
+            if buffer.len() > max_len {
                 return Err(ProtocolError::new("too big inline request"));
             }
             return Ok(None);

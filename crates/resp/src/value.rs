@@ -7,8 +7,8 @@ use bytes::{Bytes, BytesMut};
 
 use crate::{Protocol, encode};
 
-/// A value of RESP3. What RESP2 cannot say is turned into what RESP2 has when it is encoded (a map becomes a flat
-/// array, a double a bulk string, and so on, as Redis does).
+/// A RESP3 value. When encoded as RESP2, types that it lacks are converted as in Redis: a map becomes a flat
+/// array, a double becomes a bulk string, and so on.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// `+OK`
@@ -27,9 +27,10 @@ pub enum Value {
     Array(Vec<Value>),
     /// `%1 ...`
     Map(Vec<(Value, Value)>),
-    /// Pairs in an order: an array of arrays of two in RESP3, a flat array in RESP2 (`ZRANGE ... WITHSCORES`).
+    /// Ordered pairs: an array of two-element arrays in RESP3, a flat array in RESP2 (`ZRANGE ...
+    /// WITHSCORES`).
     Pairs(Vec<(Value, Value)>),
-    /// What belongs to keys: a map in RESP3, an array of arrays of two in RESP2 (`XREAD`).
+    /// Results by key: a map in RESP3, an array of two-element arrays in RESP2 (`XREAD`).
     Keyed(Vec<(Value, Value)>),
     /// `~2 ...`
     Set(Vec<Value>),
@@ -39,11 +40,11 @@ pub enum Value {
     Boolean(bool),
     /// `(123...`
     BigNumber(Cow<'static, str>),
-    /// `=15\r\ntxt:...`: three letters of format, then the text.
+    /// `=15\r\ntxt:...`: a three-letter format, then the text.
     Verbatim([u8; 3], Bytes),
     /// `>2 ...`
     Push(Vec<Value>),
-    /// A value that is encoded already, as RESP2 and as RESP3 write it: for long replies that many clients get.
+    /// A value pre-encoded as RESP2 and RESP3, for long replies sent to many clients.
     Encoded(Arc<[Bytes; 2]>),
 }
 
@@ -51,17 +52,17 @@ impl Value {
     /// `+OK`
     pub const OK: Value = Value::Simple(Cow::Borrowed("OK"));
 
-    /// An error with a text of its own, prefix included.
+    /// Creates an error. `text` must include the prefix.
     pub fn error(text: impl Into<Cow<'static, str>>) -> Value {
         Value::Error(text.into())
     }
 
-    /// A bulk string.
+    /// Creates a bulk string.
     pub fn bulk(bytes: impl Into<Bytes>) -> Value {
         Value::Bulk(bytes.into())
     }
 
-    /// The same value, encoded once and for all.
+    /// Returns this value pre-encoded for both protocol versions.
     pub fn encoded(&self) -> Value {
         let encoded = [Protocol::Resp2, Protocol::Resp3].map(|protocol| {
             let mut out = BytesMut::new();
@@ -71,7 +72,7 @@ impl Value {
         Value::Encoded(Arc::new(encoded))
     }
 
-    /// Is this an error?
+    /// Whether this value is an error.
     pub fn is_error(&self) -> bool {
         matches!(self, Value::Error(_))
     }

@@ -1,8 +1,9 @@
 //! The server: the only crate with sockets and a wall clock.
 //!
-//! [`run`] is a whole node, from its data folder to its last answer. Where to read next: `node` (what a node's threads
-//! share, start and stop), `driver` (one shard on one thread), `connection` and `dispatch` (a client), `disk` (the log
-//! thread), `peers` (the other nodes), `identity` (the data folder), `command` (commands that touch no key).
+//! [`run`] runs a whole node, from opening its data folder to its last reply. Start reading at `node`
+//! (startup and shutdown), `worker` (one shard on one thread, and its log writer), `client` (client
+//! connections), `peer` (links to other nodes), `datadir` (the data folder) and `command` (commands that
+//! touch no key).
 #![allow(clippy::disallowed_methods)]
 
 pub mod base;
@@ -23,12 +24,12 @@ use std::future::Future;
 use std::sync::Arc;
 
 pub use consort_storage::FolderLock;
-pub use datadir::identity::Start;
+pub use datadir::identity::StartMode;
 use node::{Node, Workers};
-pub use peer::handshake::dialer;
+pub use peer::handshake::dialer_name;
 pub use peer::link::HEADER_BYTES as PEER_HEADER_BYTES;
 
-/// Why a node did not start or could not go on. The text says what to do.
+/// The reason why a node could not start or continue. The text tells the operator what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure(pub String);
 
@@ -40,14 +41,16 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// Runs a node until `shutdown` completes or a client says `SHUTDOWN`: then hands leadership over, answers what is under
-/// way, and returns. To be awaited on a tokio runtime with I/O and time (the node makes its own threads beside it).
+/// Runs a node until `shutdown` completes or a client sends `SHUTDOWN`, then transfers leadership, answers
+/// the requests in flight and returns. It must run on a tokio runtime with I/O and time enabled. The node
+/// also starts threads of its own.
 ///
 /// # Errors
-/// The node cannot start: the data folder, the addresses or the peers do not allow it.
+/// Fails if the data folder, the addresses or the peers prevent the node from starting, or if the running
+/// node hits a fatal error.
 pub async fn run(
     config: config::Config,
-    start: Start,
+    start: StartMode,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
     let mut shutdown = std::pin::pin!(shutdown);
@@ -64,7 +67,7 @@ pub async fn run(
     let serve = async {
         tokio::join!(
             node::acceptor::accept(&node, &mut workers, &clients, &peers),
-            node::acceptor::keep_house(&node),
+            node::acceptor::run_housekeeping(&node),
             datadir::rebuild::watch(&node)
         )
     };

@@ -1,22 +1,20 @@
-//! What the unit tests of this crate share.
+//! Helpers for this crate's unit tests.
 
 use std::path::{Path, PathBuf};
 
 use crate::config::{Config, Sources, load};
 
-/// A folder that is gone when the test ends.
+/// A temporary folder that is deleted on drop.
 #[derive(Debug)]
 pub struct Folder(PathBuf);
 
 impl Folder {
-    /// A new, empty one.
     pub fn new() -> Folder {
         let path = std::env::temp_dir().join(format!("consort-test-{:016x}", crate::base::random::number()));
         std::fs::create_dir_all(&path).expect("a temporary folder can be made");
         Folder(path)
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.0
     }

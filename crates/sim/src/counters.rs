@@ -1,5 +1,5 @@
-//! What a run exercised. A simulation in which nothing went wrong proves nothing; so each fault and each path of the
-//! protocol counts, and a counter that stays at zero over many seeds is reported as a weakness.
+//! Coverage counters. A run in which nothing went wrong proves nothing, so every fault and protocol path is
+//! counted, and a counter that stays at zero over many seeds is reported.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +10,7 @@ pub struct Counters {
     counts: BTreeMap<&'static str, u64>,
 }
 
-/// Everything that must have happened at least once over a fair number of seeds.
+/// The counters that must be non-zero after a reasonable number of seeds.
 pub const EXPECTED: &[&str] = &[
     "client.anticipated",
     "client.done",
@@ -92,17 +92,17 @@ pub const EXPECTED: &[&str] = &[
 ];
 
 impl Counters {
-    /// One more.
+    /// Increments a counter.
     pub fn add(&mut self, name: &'static str) {
         self.add_many(name, 1);
     }
 
-    /// `count` more.
+    /// Adds `count` to a counter.
     pub fn add_many(&mut self, name: &'static str, count: u64) {
         *self.counts.entry(name).or_default() += count;
     }
 
-    /// How many.
+    /// The value of a counter.
     pub fn get(&self, name: &str) -> u64 {
         self.counts.get(name).copied().unwrap_or(0)
     }
@@ -114,7 +114,7 @@ impl Counters {
         }
     }
 
-    /// Those of [`EXPECTED`] that never happened.
+    /// The counters in [`EXPECTED`] that are still zero.
     pub fn missing(&self) -> Vec<&'static str> {
         EXPECTED.iter().copied().filter(|name| self.get(name) == 0).collect()
     }
@@ -124,11 +124,11 @@ impl fmt::Display for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut group = "";
         for (name, count) in &self.counts {
-            let (this, rest) = name.split_once('.').unwrap_or(("", name));
-            if this != group {
+            let (prefix, rest) = name.split_once('.').unwrap_or(("", name));
+            if prefix != group {
                 let end = if group.is_empty() { "" } else { "\n" };
-                write!(f, "{end}  {this:<10}")?;
-                group = this;
+                write!(f, "{end}  {prefix:<10}")?;
+                group = prefix;
             }
             write!(f, " {rest}={count}")?;
         }

@@ -1,8 +1,9 @@
-//! A large cluster in which nothing goes wrong: what the catalogue, its followers and the signs of life cost at a size that
-//! no machine of ours holds as processes. Production shards, over a network and disks that take a fixed time; no clients.
+//! Simulates a large, healthy cluster to measure the cost of the catalogue, its followers and heartbeats at
+//! sizes too large to run as processes. It uses production shards, a network and disks with fixed latency,
+//! and no clients.
 //!
-//! [`Large::pass`] lets time go by and counts what was said meanwhile. For faults there is the rest of this crate, at sizes
-//! at which they can be tried by the thousand.
+//! [`LargeCluster::run_for`] advances time and counts the traffic. The rest of this crate tests faults, at
+//! sizes that allow thousands of runs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -20,25 +21,23 @@ use consort_replication::model::request::{Request, RequestId};
 use consort_replication::shard::{Options, Recovered};
 use consort_replication::{Input, Output, Placement, Shard};
 
-/// How long a message takes.
-const WAY: Duration = Duration::from_micros(500);
-/// How long a sync takes.
-const SYNC: Duration = Duration::from_millis(1);
+const NETWORK_LATENCY: Duration = Duration::from_micros(500);
+const SYNC_LATENCY: Duration = Duration::from_millis(1);
 /// How long a change of the catalogue may take.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What was said while time went by.
+/// The traffic during one period.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Counts {
-    /// Messages.
+pub struct TrafficCounts {
+    /// The number of messages.
     pub messages: u64,
-    /// Their bytes.
+    /// Their total size.
     pub bytes: u64,
-    /// Signs of life among the messages.
-    pub alive: u64,
-    /// Changes of the catalogue, as the node that led it first saw them.
+    /// How many of the messages were heartbeats.
+    pub heartbeats: u64,
+    /// Catalogue changes, each counted when first seen.
     pub changes: u64,
-    /// Catalogues that nodes read.
+    /// Catalogue loads, summed over all nodes.
     pub reads: u64,
 }
 
@@ -50,9 +49,9 @@ struct Process {
     wakes_at: Time,
 }
 
-/// The cluster.
+/// The simulated cluster.
 #[derive(Debug)]
-pub struct Large {
+pub struct LargeCluster {
     now: Time,
     nodes: BTreeMap<NodeId, Process>,
     queue: BinaryHeap<Reverse<(Time, u64, NodeId)>>,
@@ -60,7 +59,7 @@ pub struct Large {
     next: u64,
     founding: Arc<Catalogue>,
     newest: Arc<Catalogue>,
-    counts: Counts,
+    counts: TrafficCounts,
 }
 
 fn member(number: u64) -> Member {
@@ -75,12 +74,12 @@ fn member(number: u64) -> Member {
     }
 }
 
-impl Large {
-    /// A cluster of so many founders, each partition on three of them.
-    pub fn new(nodes: u64, partitions: u32, settings: Settings) -> Large {
+impl LargeCluster {
+    /// A cluster of `nodes` founders, with three replicas of each partition.
+    pub fn new(nodes: u64, partitions: u32, settings: Settings) -> LargeCluster {
         let members = (1..=nodes).map(|number| (NodeId(number), member(number))).collect();
         let founding = Arc::new(Catalogue::genesis(members, partitions, settings));
-        let mut large = Large {
+        let mut large = LargeCluster {
             now: Time(1_000_000_000),
             nodes: BTreeMap::new(),
             queue: BinaryHeap::new(),
@@ -88,7 +87,7 @@ impl Large {
             next: 0,
             newest: founding.clone(),
             founding,
-            counts: Counts::default(),
+            counts: TrafficCounts::default(),
         };
         let placement = Arc::new(large.founding.placement());
         let mut held: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
@@ -108,29 +107,29 @@ impl Large {
             founding: founder.then(|| self.founding.clone()),
             ..Options::new(node, node.0, node.0)
         };
-        let state = if founder { HardState::default() } else { HardState::default().forgotten() };
+        let state = if founder { HardState::default() } else { HardState::default().after_drop() };
         let found = |&partition: &PartitionId| Recovered {
             state: Some(state.encode()),
-            ..Recovered::nothing(partition)
+            ..Recovered::empty(partition)
         };
         let recovered = held.iter().map(found).collect();
-        let shard = Shard::new(options, placement.clone(), held, recovered, self.both());
+        let shard = Shard::new(options, placement.clone(), held, recovered, self.clock());
         let started = Process { shard, incarnation: node.0, log: BTreeMap::new(), wakes_at: Time::NEVER };
         self.nodes.insert(node, started);
-        self.give(node, Duration::ZERO, Input::Wake);
+        self.schedule(node, Duration::ZERO, Input::Wake);
     }
 
-    fn both(&self) -> Now {
+    fn clock(&self) -> Now {
         Now { time: self.now, wall_ms: self.now.0 / 1_000_000 }
     }
 
-    fn give(&mut self, node: NodeId, after: Duration, input: Input) {
+    fn schedule(&mut self, node: NodeId, after: Duration, input: Input) {
         self.next += 1;
         self.waiting.insert(self.next, input);
         self.queue.push(Reverse((self.now + after, self.next, node)));
     }
 
-    /// One more node, which asks to be let in.
+    /// Starts another node and requests its admission.
     pub fn join(&mut self) -> NodeId {
         let number = self.nodes.last_key_value().map_or(1, |(node, _)| node.0 + 1);
         let node = NodeId(number);
@@ -139,51 +138,60 @@ impl Large {
         node
     }
 
-    /// A node dies and does not come back.
+    /// Kills a node permanently.
     pub fn kill(&mut self, node: NodeId) {
         self.nodes.remove(&node);
         let others: Vec<NodeId> = self.nodes.keys().copied().collect();
-        others.into_iter().for_each(|other| self.give(other, WAY, Input::PeerLost { node }));
+        others.into_iter().for_each(|other| self.schedule(other, NETWORK_LATENCY, Input::PeerLost { node }));
     }
 
-    /// Asks some node for a change of the catalogue.
+    /// Submits a catalogue change to one of the nodes.
     pub fn change(&mut self, change: &Change) {
         let Ok(Some(call)) = change.call(&self.newest) else { return };
         let Some(node) = self.nodes.keys().next().copied() else { return };
         let (id, deadline) = (RequestId(self.next), self.now + CHANGE_TIMEOUT);
-        let (origin, partition, layout) = (self.next, CATALOGUE, u32::MAX);
-        let request = Request { id, origin, partition, layout, keyspaces: 0, call, deadline, ordered: false };
-        self.give(node, Duration::ZERO, Input::Request(request));
+        let (connection, partition, partition_count) = (self.next, CATALOGUE, u32::MAX);
+        let request = Request {
+            id,
+            connection,
+            partition,
+            partition_count,
+            keyspaces: 0,
+            call,
+            deadline,
+            ordered: false,
+        };
+        self.schedule(node, Duration::ZERO, Input::Request(request));
     }
 
-    /// The newest catalogue that any node has read.
+    /// The newest catalogue that any node has loaded.
     pub fn catalogue(&self) -> &Catalogue {
         &self.newest
     }
 
-    /// How many nodes know the newest catalogue.
-    pub fn informed(&self) -> usize {
-        let knows = |node: &&Process| {
+    /// The number of nodes that have the newest catalogue.
+    pub fn up_to_date_nodes(&self) -> usize {
+        let is_up_to_date = |node: &&Process| {
             node.shard.catalogue().is_some_and(|catalogue| catalogue.epoch == self.newest.epoch)
         };
-        self.nodes.values().filter(knows).count()
+        self.nodes.values().filter(is_up_to_date).count()
     }
 
-    /// How many partitions have a leader.
-    pub fn led(&self) -> usize {
-        let ours = |(id, node): (&NodeId, &Process)| {
+    /// The number of partitions that have a leader.
+    pub fn led_partitions(&self) -> usize {
+        let count_led = |(id, node): (&NodeId, &Process)| {
             let statuses = node.shard.status();
             statuses
                 .iter()
                 .filter(|status| status.leader == Some(*id) && status.partition != CATALOGUE)
                 .count()
         };
-        self.nodes.iter().map(ours).sum()
+        self.nodes.iter().map(count_led).sum()
     }
 
-    /// Lets time go by; returns what was said.
-    pub fn pass(&mut self, time: Duration) -> Counts {
-        self.counts = Counts::default();
+    /// Advances time and returns the traffic.
+    pub fn run_for(&mut self, time: Duration) -> TrafficCounts {
+        self.counts = TrafficCounts::default();
         let until = self.now + time;
         while let Some(&Reverse((at, _, _))) = self.queue.peek() {
             if at > until {
@@ -192,9 +200,9 @@ impl Large {
             let Some(Reverse((at, number, node))) = self.queue.pop() else { break };
             self.now = at;
             let mut inputs: Vec<Input> = self.waiting.remove(&number).into_iter().collect();
-            // What comes to the same node at the same moment is one batch.
-            while let Some(&Reverse((also, number, same))) = self.queue.peek() {
-                if also != at || same != node {
+            // Inputs for the same node at the same time form one batch.
+            while let Some(&Reverse((next_at, number, next_node))) = self.queue.peek() {
+                if next_at != at || next_node != node {
                     break;
                 }
                 self.queue.pop();
@@ -207,7 +215,7 @@ impl Large {
     }
 
     fn step(&mut self, id: NodeId, inputs: Vec<Input>) {
-        let now = self.both();
+        let now = self.clock();
         let Some(node) = self.nodes.get_mut(&id) else { return };
         if node.wakes_at <= now.time {
             node.wakes_at = Time::NEVER;
@@ -219,26 +227,26 @@ impl Large {
         node.shard.finish(now, &mut outputs);
         let incarnation = node.incarnation;
         for output in outputs {
-            self.happen(id, incarnation, output);
+            self.handle_output(id, incarnation, output);
         }
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let at = node.shard.wake_at().max(now.time);
         if at < node.wakes_at {
             node.wakes_at = at;
             let after = at.since(now.time);
-            self.give(id, after, Input::Wake);
+            self.schedule(id, after, Input::Wake);
         }
     }
 
-    fn happen(&mut self, id: NodeId, incarnation: u64, output: Output) {
+    fn handle_output(&mut self, id: NodeId, incarnation: u64, output: Output) {
         match output {
             Output::Send { to, message } => {
                 self.counts.messages += 1;
-                self.counts.alive += u64::from(matches!(message, Message::Alive { .. }));
+                self.counts.heartbeats += u64::from(matches!(message, Message::NodeHeartbeat { .. }));
                 let mut bytes = BytesMut::new();
                 wire::encode(&message, &mut bytes);
                 self.counts.bytes += bytes.len() as u64;
-                self.give(to, WAY, Input::Message { from: id, incarnation, message });
+                self.schedule(to, NETWORK_LATENCY, Input::Message { from: id, incarnation, message });
             }
             Output::Persist(batch) => {
                 let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -246,7 +254,7 @@ impl Large {
                     match write {
                         Write::Append { partition, entry } => {
                             let log = node.log.entry(partition).or_default();
-                            log.retain(|known| known.index < entry.index);
+                            log.retain(|existing| existing.index < entry.index);
                             log.push(entry);
                         }
                         Write::Reset { partition, .. } | Write::Forget { partition } => {
@@ -255,18 +263,18 @@ impl Large {
                         Write::State { .. } | Write::Trim { .. } | Write::Lost { .. } => {}
                     }
                 }
-                self.give(id, SYNC, Input::Persisted { number: batch.number });
+                self.schedule(id, SYNC_LATENCY, Input::Persisted { number: batch.number });
             }
             Output::Fetch { partition, from, to, .. } => {
                 let Some(node) = self.nodes.get(&id) else { return };
                 let entries = node.log.get(&partition).into_iter().flatten();
                 let entries = entries.filter(|entry| (from..=to).contains(&entry.index)).cloned().collect();
-                self.give(id, SYNC, Input::Fetched { partition, from, entries });
+                self.schedule(id, SYNC_LATENCY, Input::Fetched { partition, from, entries });
             }
             Output::Snapshot(
                 SnapshotWrite::Chunk { partition, snapshot, sequence, .. }
                 | SnapshotWrite::Finish { partition, snapshot, sequence, .. },
-            ) => self.give(id, SYNC, Input::SnapshotWritten { partition, snapshot, sequence }),
+            ) => self.schedule(id, SYNC_LATENCY, Input::SnapshotWritten { partition, snapshot, sequence }),
             Output::Snapshot(_) | Output::Reply { .. } => {}
             Output::Event(Event::Catalogue(catalogue, _)) => {
                 self.counts.reads += 1;

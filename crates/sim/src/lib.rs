@@ -1,12 +1,13 @@
-//! A whole cluster in one thread, from one seed: production shards, production log and recovery, production codecs, over a
-//! simulated network, simulated disks and simulated clocks; with clients that remember what they were told, and oracles
-//! that see what no node can see.
+//! A deterministic simulator that runs a whole cluster in one thread. Production shards, log, recovery and
+//! codecs run over a simulated network, disks and clocks. Clients record the replies that they get, and
+//! oracles check global state that no single node can see.
 //!
-//! A run has two moods: first things break and nothing may go wrong; then everything is healed and things must go on
-//! (`world`). What happens follows from the seed alone. A failing seed prints a story.
+//! A run has two phases: first faults are injected and safety must hold; then everything is healed and the
+//! cluster must make progress. The seed alone determines a run, and a failing seed prints a trace of its
+//! events.
 //!
-//! Where to read next: `world` (what happens next), `node` (one process and its disk), `scenario` (what goes wrong when),
-//! `oracle` and `history` (what is judged), `counters` (what was exercised).
+//! Start with `world` (the event loop), `node` (one process and its disk), `scenario` (the fault schedule),
+//! `oracle` and `history` (the checks), and `counters` (coverage).
 
 mod checks;
 mod client;
@@ -33,5 +34,5 @@ pub use counters::Counters;
 pub use network::Profile;
 pub use oracle::Violation;
 pub use run::{Outcome, run};
-pub use scenario::{Consensus, Fault, Focus, Planned, Scenario, Unreadable};
-pub use shrink::{Shrinking, shrink};
+pub use scenario::{Fault, Focus, ParseError, PlannedFault, RaftSettings, Scenario};
+pub use shrink::{ShrinkBudget, shrink};

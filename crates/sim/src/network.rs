@@ -1,7 +1,7 @@
-//! The network between the nodes: each directed link loses, delays, duplicates and reorders, and may be cut.
+//! The simulated network. Each directed link can lose, delay, duplicate and reorder messages, and can be cut.
 //!
-//! A cut or a bad stretch is an [`Effect`] that is added under a number and taken away again, so that several overlap
-//! without knowing of each other.
+//! A cut or degradation is an [`Effect`] that is added and removed by id, so that several can overlap
+//! independently.
 
 use std::collections::BTreeMap;
 
@@ -11,29 +11,29 @@ use crate::clock::TrueTime;
 use crate::random::Random;
 use crate::scenario::milliseconds;
 
-/// How the links of one simulation behave on a good day.
+/// The baseline behaviour of a simulation's links.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Profile {
-    /// The shortest way.
+    /// The minimum one-way delay.
     #[serde(with = "milliseconds")]
     pub delay_min: TrueTime,
-    /// The usual longest way.
+    /// The normal maximum one-way delay.
     #[serde(with = "milliseconds")]
     pub delay_max: TrueTime,
     /// Messages that take up to twenty times as long, per mille.
     pub late_per_mille: u32,
     /// Messages that are lost, per mille.
     pub loss_per_mille: u32,
-    /// Messages that come twice, per mille.
+    /// Messages that are duplicated, per mille.
     pub duplicate_per_mille: u32,
-    /// Messages of one link keep their order, as over TCP.
+    /// Whether a link preserves message order, as TCP does.
     pub ordered: bool,
 }
 
 impl Profile {
-    /// A network in which nothing goes wrong.
-    pub fn quiet() -> Profile {
+    /// A fault-free network.
+    pub fn reliable() -> Profile {
         Profile {
             delay_min: 50_000,
             delay_max: 300_000,
@@ -44,7 +44,7 @@ impl Profile {
         }
     }
 
-    /// A network as some seed has it: from a fast clean one to a bad one.
+    /// Generates a random profile, from fast and clean to slow and lossy.
     pub fn draw(random: &mut Random) -> Profile {
         let delay_min = random.between(20_000, 400_000);
         Profile {
@@ -58,15 +58,15 @@ impl Profile {
     }
 }
 
-/// A directed link between two nodes by their number in the simulation.
+/// A directed link between two nodes, by their indexes.
 pub type Link = (usize, usize);
 
-/// Something that is wrong with some links.
+/// A fault on some links.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Nothing passes.
+    /// All messages are dropped.
     Cut(Vec<Link>),
-    /// Much is lost, delayed or doubled.
+    /// Additional loss, delay and duplication.
     Bad { links: Vec<Link>, loss_per_mille: u32, duplicate_per_mille: u32, extra_delay: TrueTime },
 }
 
@@ -75,19 +75,19 @@ pub enum Effect {
 pub struct Network {
     profile: Profile,
     effects: BTreeMap<u64, Effect>,
-    chance: u64,
-    links: BTreeMap<Link, OneLink>,
+    seed: u64,
+    links: BTreeMap<Link, LinkState>,
 }
 
 #[derive(Debug)]
-struct OneLink {
+struct LinkState {
     random: Random,
     last_arrival: TrueTime,
 }
 
-/// What became of a message.
+/// The fate of a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Passage {
+pub struct Delivery {
     /// When it arrives, if it does.
     pub arrival: Option<TrueTime>,
     /// When a second copy arrives.
@@ -99,37 +99,36 @@ pub struct Passage {
 }
 
 impl Network {
-    /// A network on a good day. What happens on its links follows from `chance`.
-    pub fn new(profile: Profile, chance: u64) -> Network {
-        Network { profile, effects: BTreeMap::new(), chance, links: BTreeMap::new() }
+    /// A network without faults, whose random behaviour is determined by `chance`.
+    pub fn new(profile: Profile, seed: u64) -> Network {
+        Network { profile, effects: BTreeMap::new(), seed, links: BTreeMap::new() }
     }
 
-    /// Something goes wrong.
-    pub fn add(&mut self, number: u64, effect: Effect) {
-        self.effects.insert(number, effect);
+    /// Adds a fault.
+    pub fn add(&mut self, id: u64, effect: Effect) {
+        self.effects.insert(id, effect);
     }
 
-    /// It is repaired.
-    pub fn remove(&mut self, number: u64) {
-        self.effects.remove(&number);
+    /// Removes a fault.
+    pub fn remove(&mut self, id: u64) {
+        self.effects.remove(&id);
     }
 
-    /// Everything is repaired, and from now on the network is clean (some loss and delay would only slow progress down).
+    /// Removes all faults, and also the baseline loss and late messages, which would only slow down progress.
     pub fn heal(&mut self) {
         self.effects.clear();
         self.profile.loss_per_mille = 0;
         self.profile.late_per_mille = 0;
     }
 
-    /// Is this link cut?
     pub fn is_cut(&self, link: Link) -> bool {
         self.effects.values().any(|effect| matches!(effect, Effect::Cut(links) if links.contains(&link)))
     }
 
     /// Sends a message of `bytes` over `link`.
-    pub fn pass(&mut self, link: Link, at: TrueTime, bytes: usize) -> Passage {
+    pub fn send(&mut self, link: Link, at: TrueTime, bytes: usize) -> Delivery {
         if self.is_cut(link) {
-            return Passage { cut: true, ..Passage::default() };
+            return Delivery { cut: true, ..Delivery::default() };
         }
         let mut loss = self.profile.loss_per_mille;
         let mut duplicate = self.profile.duplicate_per_mille;
@@ -143,13 +142,13 @@ impl Network {
                 extra += extra_delay;
             }
         }
-        let chance = self.chance;
-        let OneLink { random, last_arrival } = self
+        let seed = self.seed;
+        let LinkState { random, last_arrival } = self
             .links
             .entry(link)
-            .or_insert_with(|| OneLink { random: stream(chance, link), last_arrival: 0 });
+            .or_insert_with(|| LinkState { random: link_random(seed, link), last_arrival: 0 });
         if random.chance(loss) {
-            return Passage::default();
+            return Delivery::default();
         }
         let copy = random.chance(duplicate).then(|| at + self.profile.delay(bytes, extra, random));
         let mut arrival = at + self.profile.delay(bytes, extra, random);
@@ -158,17 +157,17 @@ impl Network {
         }
         let overtakes = arrival < *last_arrival;
         *last_arrival = arrival.max(*last_arrival);
-        Passage { arrival: Some(arrival), copy, cut: false, overtakes }
+        Delivery { arrival: Some(arrival), copy, cut: false, overtakes }
     }
 }
 
-/// The numbers of one link.
-fn stream(chance: u64, (from, to): Link) -> Random {
-    Random::of_part(chance, (from as u64) << 8 | to as u64)
+/// The random number generator of one link.
+fn link_random(seed: u64, (from, to): Link) -> Random {
+    Random::for_stream(seed, (from as u64) << 8 | to as u64)
 }
 
 impl Profile {
-    /// One way's time: about 100 MB/s, and now and then very late.
+    /// A one-way delay, at about 100 MB/s and occasionally very late.
     fn delay(&self, bytes: usize, extra: TrueTime, random: &mut Random) -> TrueTime {
         let usual = random.between(self.delay_min, self.delay_max);
         let late = if random.chance(self.late_per_mille) { usual * random.between(2, 20) } else { 0 };
@@ -177,7 +176,7 @@ impl Profile {
     }
 }
 
-/// Links between two groups, in both directions.
+/// The links between two sets of nodes, in both directions.
 pub fn links_between(left: &[usize], right: &[usize]) -> Vec<Link> {
     let pairs = left.iter().flat_map(|&l| right.iter().map(move |&r| (l, r)));
     pairs.flat_map(|(l, r)| [(l, r), (r, l)]).collect()
@@ -199,26 +198,26 @@ mod tests {
     }
 
     #[test]
-    fn an_ordered_link_never_overtakes_and_an_unordered_one_does() {
+    fn only_unordered_links_reorder_messages() {
         for ordered in [true, false] {
             let mut network = Network::new(Profile { ordered, ..clean() }, 3);
-            let passages: Vec<Passage> = (0..200).map(|at| network.pass((0, 1), at, 0)).collect();
-            assert_eq!(passages.iter().any(|passage| passage.overtakes), !ordered);
-            let arrivals: Vec<_> = passages.iter().map(|passage| passage.arrival.unwrap()).collect();
+            let deliveries: Vec<Delivery> = (0..200).map(|at| network.send((0, 1), at, 0)).collect();
+            assert_eq!(deliveries.iter().any(|delivery| delivery.overtakes), !ordered);
+            let arrivals: Vec<_> = deliveries.iter().map(|delivery| delivery.arrival.unwrap()).collect();
             assert_eq!(arrivals.is_sorted(), ordered);
         }
     }
 
     #[test]
-    fn a_cut_holds_until_it_is_removed_and_in_its_direction_only() {
+    fn cut_is_directed_and_lasts_until_removed() {
         let mut network = Network::new(clean(), 3);
         network.add(1, Effect::Cut(vec![(0, 1)]));
         network.add(2, Effect::Cut(vec![(0, 1)]));
-        assert!(network.pass((0, 1), 0, 0).cut);
-        assert!(network.pass((1, 0), 0, 0).arrival.is_some());
+        assert!(network.send((0, 1), 0, 0).cut);
+        assert!(network.send((1, 0), 0, 0).arrival.is_some());
         network.remove(1);
         assert!(network.is_cut((0, 1)));
         network.remove(2);
-        assert!(network.pass((0, 1), 0, 0).arrival.is_some());
+        assert!(network.send((0, 1), 0, 0).arrival.is_some());
     }
 }

@@ -1,11 +1,11 @@
-//! What is going to happen, in order of (virtual time, sequence number): ties are settled by who was first put in.
+//! The event queue, ordered by virtual time. Ties are broken by insertion order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use crate::clock::TrueTime;
 
-/// A queue of things to come. The heap holds only their times; what happens lies still until then.
+/// Scheduled events. The heap holds only keys, so the events themselves are never moved while they wait.
 #[derive(Debug)]
 pub struct Queue<E> {
     heap: BinaryHeap<Reverse<(TrueTime, u64, u32)>>,
@@ -21,22 +21,22 @@ impl<E> Default for Queue<E> {
 }
 
 impl<E> Queue<E> {
-    /// `event` happens at `at`.
+    /// Schedules `event` at `at`.
     pub fn push(&mut self, at: TrueTime, event: E) {
-        let place = self.free.pop().unwrap_or_else(|| {
+        let slot = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
             self.events.len() as u32 - 1
         });
-        self.events[place as usize] = Some(event);
+        self.events[slot as usize] = Some(event);
         self.sequence += 1;
-        self.heap.push(Reverse((at, self.sequence, place)));
+        self.heap.push(Reverse((at, self.sequence, slot)));
     }
 
-    /// What happens next.
+    /// Removes and returns the earliest event.
     pub fn pop(&mut self) -> Option<(TrueTime, E)> {
-        let Reverse((at, _, place)) = self.heap.pop()?;
-        self.free.push(place);
-        Some((at, self.events[place as usize].take()?))
+        let Reverse((at, _, slot)) = self.heap.pop()?;
+        self.free.push(slot);
+        Some((at, self.events[slot as usize].take()?))
     }
 }
 
@@ -45,7 +45,7 @@ mod tests {
     use super::Queue;
 
     #[test]
-    fn events_come_out_by_time_and_then_in_the_order_they_went_in() {
+    fn events_are_ordered_by_time_then_insertion() {
         let mut queue = Queue::default();
         for (at, event) in [(5, 'c'), (1, 'a'), (5, 'd'), (2, 'b')] {
             queue.push(at, event);

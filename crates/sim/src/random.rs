@@ -1,6 +1,7 @@
-//! The one source of chance in a simulation: everything that happens follows from its seed.
+//! The simulator's only source of randomness, so that the seed determines everything.
 //!
-//! xoshiro256++ seeded by splitmix64 (Blackman and Vigna, "Scrambled linear pseudorandom number generators", 2021).
+//! xoshiro256++ seeded by splitmix64 (Blackman and Vigna, "Scrambled linear pseudorandom number
+//! generators", 2021).
 
 /// A seeded generator. Not for secrets.
 #[derive(Clone, Debug)]
@@ -18,15 +19,14 @@ pub fn splitmix(state: &mut u64) -> u64 {
 }
 
 impl Random {
-    /// A generator whose numbers follow from `seed`.
     pub fn new(seed: u64) -> Random {
         let mut s = seed;
         Random { state: [splitmix(&mut s), splitmix(&mut s), splitmix(&mut s), splitmix(&mut s)] }
     }
 
-    /// The generator of one part of a simulation whose numbers all follow from `seed`. Parts have different numbers.
-    pub fn of_part(seed: u64, part: u64) -> Random {
-        let mut mixed = part;
+    /// An independent generator for one part of the simulation seeded by `seed`.
+    pub fn for_stream(seed: u64, stream: u64) -> Random {
+        let mut mixed = stream;
         Random::new(seed ^ splitmix(&mut mixed))
     }
 
@@ -59,29 +59,29 @@ impl Random {
         low + self.below((high - low + 1) as u64) as i64
     }
 
-    /// True `per_mille` times of a thousand.
+    /// Returns true with a probability of `per_mille` / 1000.
     pub fn chance(&mut self, per_mille: u32) -> bool {
         self.below(1000) < u64::from(per_mille)
     }
 
-    /// An index into something of this length.
+    /// An index in `0..length`.
     pub fn index(&mut self, length: usize) -> usize {
         self.below(length as u64) as usize
     }
 
-    /// One of these.
+    /// A random item.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
         &items[self.index(items.len())]
     }
 
-    /// Brings `items` into a random order.
+    /// Shuffles `items` uniformly.
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
             items.swap(last, self.index(last + 1));
         }
     }
 
-    /// `sum(weights)` must not be 0. The index of a weight, each as often as it weighs.
+    /// An index chosen in proportion to its weight. The weights must not all be 0.
     pub fn weighted(&mut self, weights: &[u32]) -> usize {
         let total: u64 = weights.iter().map(|&weight| u64::from(weight)).sum();
         let mut at = self.below(total);
@@ -100,7 +100,7 @@ mod tests {
     use super::Random;
 
     #[test]
-    fn the_same_seed_draws_the_same_numbers() {
+    fn same_seed_gives_the_same_numbers() {
         let (mut a, mut b) = (Random::new(7), Random::new(7));
         let numbers: Vec<u64> = (0..100).map(|_| a.next()).collect();
         assert!(numbers.iter().all(|&number| number == b.next()));
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_are_kept_and_reached() {
+    fn bounds_are_respected_and_reached() {
         let mut random = Random::new(1);
         let mut seen = [false; 6];
         for _ in 0..1000 {
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_of_zero_are_never_chosen() {
+    fn zero_weights_are_never_chosen() {
         let mut random = Random::new(1);
         assert!((0..1000).all(|_| random.weighted(&[1, 0, 3]) != 1));
     }

@@ -1,4 +1,4 @@
-//! One scenario from beginning to end.
+//! Runs one scenario to its end.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -8,24 +8,25 @@ use crate::oracle::Violation;
 use crate::scenario::Scenario;
 use crate::world::World;
 
-/// What came of a scenario.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// What went wrong, and by whose judgement; nothing in a good run.
+    /// The violation found, if any.
     pub violation: Option<Violation>,
-    /// What was exercised.
+    /// Coverage counters.
     pub counters: Counters,
-    /// Virtual time that passed, in nanoseconds.
+    /// Elapsed virtual time, in nanoseconds.
     pub simulated_ns: TrueTime,
-    /// The same for every run of the same scenario.
+    /// A hash of the events, which is the same for every run of a scenario.
     pub trace: u64,
-    /// The events between which a partition was moved by order, or first split, if one was.
+    /// The range of events spanning a requested move or the first split, if there was one.
     pub moved: Option<std::ops::Range<u64>>,
-    /// The story, if it was asked for.
+    /// The event trace as text, if requested.
     pub story: Vec<String>,
 }
 
-/// Runs a scenario. `story`: keep the story, which makes the run slower and changes nothing else. A panic is a violation.
+/// Runs a scenario; a panic counts as a violation. `story` keeps the event trace, which slows the run but
+/// does not change it.
 pub fn run(scenario: &Scenario, story: bool) -> Outcome {
     let mut world = World::new(scenario.clone(), story);
     let ended = catch_unwind(AssertUnwindSafe(|| world.run()));

@@ -1,97 +1,98 @@
-//! Of a failing scenario, the least that still fails in the same way.
+//! Minimises a failing scenario while preserving its failure.
 //!
-//! Faults are left out in ever smaller groups (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input",
-//! 2002: ddmin); then everything else is made simpler, one thing at a time: a shorter run, fewer clients and nodes, a clean
-//! network, one kind of operation. It goes round until nothing more can be taken away.
+//! Faults are removed in ever smaller groups (ddmin: Zeller and Hildebrandt, "Simplifying and isolating
+//! failure-inducing input", 2002). Everything else is then simplified one thing at a time: a shorter run,
+//! fewer clients and nodes, a clean network, fewer kinds of operation. This repeats until nothing more can be
+//! removed.
 //!
-//! What is left out changes what happens afterwards, so that a failure may slip away though nothing that it needs is
-//! missing. Each candidate is therefore tried with several streams of chance; the one that fails is kept.
+//! Any removal changes what happens afterwards, so a failure may disappear even though its causes remain.
+//! Each candidate is therefore tried with several seeds, and the failing one is kept.
 
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::oracle::Violation;
 use crate::run::run;
-use crate::scenario::{Planned, Scenario};
+use crate::scenario::{PlannedFault, Scenario};
 
-/// How much trouble to take.
+/// The budget for shrinking.
 #[derive(Clone, Copy, Debug)]
-pub struct Shrinking {
-    /// The most runs.
+pub struct ShrinkBudget {
+    /// The maximum number of runs.
     pub runs: usize,
-    /// With how many streams of chance a candidate is tried.
+    /// The number of seeds tried for each candidate.
     pub tries: u64,
 }
 
-impl Default for Shrinking {
+impl Default for ShrinkBudget {
     fn default() -> Self {
-        Shrinking { runs: 1500, tries: 4 }
+        ShrinkBudget { runs: 1500, tries: 4 }
     }
 }
 
-/// The least scenario that still fails as this one does, with the judge in [`Scenario::alarm`]; `None` if it does not fail.
-/// `progress` is told after each run how many there were, and how many faults are left.
+/// Returns a minimal scenario with the same failure, naming the oracle in [`Scenario::alarm`], or `None` if
+/// the scenario passes. After each run, `progress` receives the number of runs so far and of faults left.
 pub fn shrink(
     scenario: &Scenario,
-    effort: Shrinking,
+    budget: ShrinkBudget,
     mut progress: impl FnMut(usize, usize),
 ) -> Option<Scenario> {
     let violation = run(scenario, false).violation?;
     let alarm = Some(violation.oracle.to_owned());
     let mut search = Search {
         best: Scenario { alarm, ..scenario.clone() },
-        manner: manner(&violation),
-        effort,
+        signature: signature(&violation),
+        budget,
         runs: 1,
         progress: &mut progress,
     };
     loop {
         let before = search.best.clone();
-        search.leave_faults_out();
+        search.remove_faults();
         search.simplify();
-        if search.best == before || search.is_tired() {
+        if search.best == before || search.is_exhausted() {
             return Some(search.best);
         }
     }
 }
 
-/// What two failures must share to count as the same: the judge, and what it says but for numbers.
-fn manner(violation: &Violation) -> String {
+/// Identifies a failure by its oracle and, for a panic, by the start of its message without digits.
+fn signature(violation: &Violation) -> String {
     let words = violation.text.lines().next().unwrap_or_default();
     let words = words.chars().filter(|letter| !letter.is_ascii_digit()).take(30);
     match violation.oracle {
         "panic" => format!("panic: {}", words.collect::<String>()),
-        judge => judge.to_owned(),
+        oracle => oracle.to_owned(),
     }
 }
 
 struct Search<'a> {
     best: Scenario,
-    manner: String,
-    effort: Shrinking,
+    signature: String,
+    budget: ShrinkBudget,
     runs: usize,
     progress: &'a mut dyn FnMut(usize, usize),
 }
 
 impl Search<'_> {
-    fn is_tired(&self) -> bool {
-        self.runs >= self.effort.runs
+    fn is_exhausted(&self) -> bool {
+        self.runs >= self.budget.runs
     }
 
-    /// Does this fail as well? Then it is the best so far.
+    /// Adopts the candidate if it fails in the same way.
     fn accept(&mut self, candidate: Scenario) -> bool {
         if candidate == self.best {
             return false;
         }
-        for attempt in 0..self.effort.tries {
-            if self.is_tired() {
+        for attempt in 0..self.budget.tries {
+            if self.is_exhausted() {
                 return false;
             }
             let candidate = Scenario { chance: self.best.chance.wrapping_add(attempt), ..candidate.clone() };
             let outcome = run(&candidate, false);
             self.runs += 1;
             (self.progress)(self.runs, self.best.faults.len());
-            if outcome.violation.is_some_and(|violation| manner(&violation) == self.manner) {
+            if outcome.violation.is_some_and(|violation| signature(&violation) == self.signature) {
                 self.best = candidate;
-                // What would come after the failure can go.
+                // Drop the faults scheduled after the failure.
                 let end = outcome.simulated_ns;
                 self.best.faults.retain(|planned| planned.at <= end);
                 return true;
@@ -106,15 +107,15 @@ impl Search<'_> {
         self.accept(candidate)
     }
 
-    /// Groups of half of the faults, a quarter, ... one.
-    fn leave_faults_out(&mut self) {
+    /// Removes faults in groups of a half, a quarter and so on, down to one.
+    fn remove_faults(&mut self) {
         let mut size = self.best.faults.len().div_ceil(2);
-        while size > 0 && !self.is_tired() {
+        while size > 0 && !self.is_exhausted() {
             let mut from = 0;
             while from < self.best.faults.len() {
                 let to = (from + size).min(self.best.faults.len());
-                let left_out = self.try_with(|scenario| drop(scenario.faults.drain(from..to)));
-                if !left_out {
+                let removed = self.try_with(|scenario| drop(scenario.faults.drain(from..to)));
+                if !removed {
                     from = to;
                 }
             }
@@ -131,7 +132,7 @@ impl Search<'_> {
         }
         self.try_with(|scenario| scenario.partitions = 1);
         for nodes in [3, 4] {
-            if nodes < self.best.nodes && self.try_with(|scenario| scenario.take_nodes(nodes)) {
+            if nodes < self.best.nodes && self.try_with(|scenario| scenario.limit_nodes(nodes)) {
                 break;
             }
         }
@@ -155,7 +156,7 @@ impl Search<'_> {
         }
     }
 
-    /// The run breaks off soon after the last fault has begun.
+    /// Ends the fault phase soon after the last fault begins.
     fn end_early(&mut self) {
         let last = self.best.faults.iter().map(|planned| planned.at).max().unwrap_or(0);
         for after in [0, SECOND / 2, 2 * SECOND, 6 * SECOND] {
@@ -166,7 +167,7 @@ impl Search<'_> {
         }
     }
 
-    /// Faults last no longer than they must, and begin at round times.
+    /// Shortens a fault and rounds its start time.
     fn shorten(&mut self, index: usize) {
         if index >= self.best.faults.len() {
             return;
@@ -179,7 +180,7 @@ impl Search<'_> {
             }
         }
         self.try_with(|scenario| {
-            let Planned { at, .. } = &mut scenario.faults[index];
+            let PlannedFault { at, .. } = &mut scenario.faults[index];
             *at = round(*at);
         });
     }
@@ -190,7 +191,7 @@ fn round(time: TrueTime) -> TrueTime {
 }
 
 impl Scenario {
-    fn take_nodes(&mut self, nodes: usize) {
+    fn limit_nodes(&mut self, nodes: usize) {
         self.nodes = nodes;
         self.founders = self.founders.min(nodes);
         self.sync_time.truncate(nodes);

@@ -1,10 +1,10 @@
-//! How fast the log is on a real disk: `cargo run --release -p storage --example throughput [FOLDER]`.
+//! Log benchmark on a real disk: `cargo run --release -p storage --example throughput [FOLDER]`.
 //!
-//! Prints synced batches a second and MB/s for several batch sizes, the time to recover a million small entries,
-//! and the speed of a snapshot. Numbers say something about one machine's disk; compare them with others of the
-//! same machine.
+//! Prints synced batches per second and MB/s for several batch sizes, the time to recover a million small
+//! entries, and snapshot throughput. The results depend on the disk, so compare only runs on the same
+//! machine.
 
-#![allow(clippy::disallowed_methods)] // it measures time
+#![allow(clippy::disallowed_methods)] // a benchmark needs the real clock
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -42,7 +42,7 @@ fn measure(folder: &Path) -> Result<(), Box<dyn Error>> {
     snapshot(&folder.join("snapshot"))
 }
 
-/// What the disk can do: one write of 4 KiB into a file that has been written before, one sync.
+/// Baseline: a 4 KiB overwrite of an existing file, followed by a sync.
 fn bare_disk(folder: &Path) -> Result<(), Box<dyn Error>> {
     let file = RealDisk::open(folder)?.open("bare", true)?;
     let block = [7; 4096];
@@ -60,7 +60,7 @@ fn bare_disk(folder: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Hands out entries round robin over the partitions.
+/// Generates entries for the partitions in round-robin order.
 #[derive(Default)]
 struct Source {
     position: u64,

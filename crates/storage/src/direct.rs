@@ -1,35 +1,36 @@
-//! Durable writes that nobody waits for: the kernel takes them and tells by an event when the disk has them.
+//! Asynchronous durable writes: the kernel performs the write and signals an eventfd when it is on disk.
 //!
-//! A thread that writes and syncs has to be woken, sleeps two or three times while the disk works, and wakes who waits for it; on a busy machine each of these
-//! is a wait for a processor. Here the disk's interrupt does most of that. It takes Linux' `io_submit(2)` with `O_DIRECT` and `RWF_DSYNC`, and a file system that does
-//! not make the caller wait after all: others have no [`DirectWriter`].
+//! A thread that writes and syncs must be woken, sleeps two or three times during the I/O, and then wakes its
+//! waiter. On a busy machine each step waits for a CPU. Here the disk interrupt does most of that work. This
+//! requires Linux `io_submit(2)` with `O_DIRECT` and `RWF_DSYNC`, and a file system on which submission does
+//! not block. Elsewhere [`DirectWriter`] is unavailable.
 
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::{fs, io};
 
 use crate::disk::{File, read_exact_at};
-use crate::log::Unwritten;
-use crate::real::quota_is_room;
+use crate::log::PreparedWrite;
+use crate::real::limits_as_storage_full;
 
 const BLOCK: usize = crate::log::BLOCK_BYTES as usize;
 
-/// One write after the other to the files of a log.
+/// Writes to a log's segments asynchronously, one write at a time.
 #[derive(Debug)]
 pub struct DirectWriter {
     context: libc::c_ulong,
     event: OwnedFd,
-    /// The segment that was written last, and the way to it.
+    /// Id and direct-I/O descriptor of the most recently written segment.
     file: Option<(u32, fs::File)>,
-    /// What the kernel has, from the first place on where a block may begin.
+    /// The bytes submitted to the kernel, starting at the first block-aligned address.
     buffer: Vec<u8>,
-    /// So many bytes of it are not known to be written.
-    under_way: usize,
+    /// Length of the write in flight, or 0.
+    in_flight_bytes: usize,
 }
 
 /// `struct iocb` of `linux/aio_abi.h`.
 #[repr(C)]
 #[derive(Default)]
-struct Control {
+struct Iocb {
     data: u64,
     #[cfg(target_endian = "little")]
     key: u32,
@@ -47,10 +48,10 @@ struct Control {
     event: u32,
 }
 
-/// `struct io_event` of the same file.
+/// `struct io_event` of `linux/aio_abi.h`.
 #[repr(C)]
 #[derive(Default)]
-struct Completion {
+struct IoEvent {
     data: u64,
     control: u64,
     result: i64,
@@ -59,14 +60,14 @@ struct Completion {
 
 /// `IOCB_CMD_PWRITE`
 const WRITE: u16 = 1;
-/// `IOCB_FLAG_RESFD`: `event` is to be told.
-const TELLS_EVENT: u32 = 1;
+/// `IOCB_FLAG_RESFD`: signal `event` on completion.
+const FLAG_RESFD: u32 = 1;
 
 #[allow(unsafe_code)]
-fn make_event() -> io::Result<OwnedFd> {
-    // SAFETY: it takes no pointers.
+fn new_eventfd() -> io::Result<OwnedFd> {
+    // SAFETY: `eventfd` takes no pointers.
     let event = check(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) }.into())?;
-    // SAFETY: the descriptor is new and nobody else's.
+    // SAFETY: the descriptor was just created and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(event as i32) })
 }
 
@@ -76,57 +77,59 @@ fn check(result: libc::c_long) -> io::Result<libc::c_long> {
 
 #[allow(unsafe_code)]
 impl DirectWriter {
-    /// For a log of which this is one file, to which nobody else writes meanwhile.
+    /// Creates a writer for the log that `file` belongs to. Nothing else may write to `file` during the call.
     ///
     /// # Errors
-    /// `ErrorKind::Unsupported` where writing would make the caller wait; any other if the system refuses.
+    /// `ErrorKind::Unsupported` if submitting a write would block, or any error from the system.
     pub fn new(file: &impl File) -> io::Result<DirectWriter> {
-        file.open_directly()?;
-        let event = make_event()?;
+        file.open_direct()?;
+        let event = new_eventfd()?;
         let mut context: libc::c_ulong = 0;
-        // SAFETY: the kernel writes one number there.
+        // SAFETY: the pointer is valid for the one integer that the kernel writes.
         check(unsafe { libc::syscall(libc::SYS_io_setup, 1, &raw mut context) })?;
-        let mut writer = DirectWriter { context, event, file: None, buffer: Vec::new(), under_way: 0 };
-        writer.try_out(file)?;
-        // Of that nobody is to be told.
-        writer.event = make_event()?;
+        let mut writer = DirectWriter { context, event, file: None, buffer: Vec::new(), in_flight_bytes: 0 };
+        writer.probe(file)?;
+        // Replace the eventfd so that callers do not see the probe's completion.
+        writer.event = new_eventfd()?;
         Ok(writer)
     }
 
-    /// Writes the file's last block as it is. Nothing else shows whether the kernel takes such a write: Linux before 4.13 does not.
-    fn try_out(&mut self, file: &impl File) -> io::Result<()> {
+    /// Rewrites the file's last block unchanged. This is the only way to detect kernel support, which Linux
+    /// before 4.13 lacks.
+    fn probe(&mut self, file: &impl File) -> io::Result<()> {
         let offset = (file.length()? / BLOCK as u64).saturating_sub(1) * BLOCK as u64;
         let mut bytes = vec![0; BLOCK];
         read_exact_at(file, offset, &mut bytes)?;
-        // No segment has the number 0.
-        self.begin(&Unwritten { segment: 0, file: file.clone(), offset, bytes })?;
+        // Segment ids start at 1.
+        self.submit(&PreparedWrite { segment: 0, file: file.clone(), offset, bytes })?;
         match self.is_done(true) {
             Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// A descriptor that becomes readable each time that a write is done; nobody needs to read from it.
+    /// Returns a descriptor that is signalled whenever a write completes. It does not need to be read.
     ///
     /// # Errors
-    /// The process has too many open.
+    /// The process has too many open files.
     pub fn event(&self) -> io::Result<OwnedFd> {
         self.event.try_clone()
     }
 
-    /// Has the kernel write this and make it durable.
+    /// Submits a durable write.
     ///
     /// # Errors
-    /// `ErrorKind::StorageFull`: the process has too many files open, and nothing was begun. Any other: what is on the disk is not known.
+    /// `ErrorKind::StorageFull` if the process has too many open files, in which case nothing was submitted.
+    /// After any other error the state of the disk is unknown.
     ///
     /// # Panics
-    /// The write before is not known to be done, or the place is not one for whole blocks.
-    pub fn begin(&mut self, unwritten: &Unwritten<impl File>) -> io::Result<()> {
-        let Unwritten { segment, file, offset, bytes } = unwritten;
-        assert!(self.under_way == 0, "one write at a time");
+    /// If the previous write has not been seen to complete, or the write is not block-aligned.
+    pub fn submit(&mut self, unwritten: &PreparedWrite<impl File>) -> io::Result<()> {
+        let PreparedWrite { segment, file, offset, bytes } = unwritten;
+        assert!(self.in_flight_bytes == 0, "one write at a time");
         assert!(offset.is_multiple_of(BLOCK as u64) && bytes.len().is_multiple_of(BLOCK), "whole blocks");
-        if self.file.as_ref().is_none_or(|(known, _)| known != segment) {
-            self.file = Some((*segment, file.open_directly()?));
+        if self.file.as_ref().is_none_or(|(open_segment, _)| open_segment != segment) {
+            self.file = Some((*segment, file.open_direct()?));
         }
         let (_, direct) = self.file.as_ref().expect("it is open");
         self.buffer.clear();
@@ -134,39 +137,40 @@ impl DirectWriter {
         let start = self.buffer.as_ptr().align_offset(BLOCK);
         self.buffer.resize(start, 0);
         self.buffer.extend_from_slice(bytes);
-        let mut control = Control {
+        let mut control = Iocb {
             flags: libc::RWF_DSYNC,
             operation: WRITE,
             file: direct.as_raw_fd() as u32,
             buffer: self.buffer[start..].as_ptr() as u64,
             bytes: bytes.len() as u64,
             offset: *offset as i64,
-            options: TELLS_EVENT,
+            options: FLAG_RESFD,
             event: self.event.as_raw_fd() as u32,
-            ..Control::default()
+            ..Iocb::default()
         };
         let mut list = [&raw mut control];
-        // SAFETY: the kernel copies the list and what it points to. It reads the buffer until the write is done; until that is known `under_way` keeps the buffer
-        // as it is, and dropping waits.
+        // SAFETY: the kernel copies the list and the control block. It reads the buffer until the write
+        // completes. Until then `in_flight_bytes` prevents changes to the buffer, and `drop` waits.
         check(unsafe { libc::syscall(libc::SYS_io_submit, self.context, 1, list.as_mut_ptr()) })?;
-        self.under_way = bytes.len();
+        self.in_flight_bytes = bytes.len();
         Ok(())
     }
 
-    /// Is the write done that was begun last? `waits`: returns only when it is.
+    /// Returns whether the last write has completed. If `block` is set, blocks until it has.
     ///
     /// # Errors
-    /// `ErrorKind::StorageFull`: there is no room for all of it. Any other: what is on the disk is not known.
-    pub fn is_done(&mut self, waits: bool) -> io::Result<bool> {
-        if self.under_way == 0 {
+    /// `ErrorKind::StorageFull` if the write did not fit. After any other error the state of the disk is
+    /// unknown.
+    pub fn is_done(&mut self, block: bool) -> io::Result<bool> {
+        if self.in_flight_bytes == 0 {
             return Ok(true);
         }
-        let mut done = Completion::default();
-        let (least, no_limit) = (libc::c_long::from(waits), std::ptr::null_mut::<libc::timespec>());
+        let mut done = IoEvent::default();
+        let (min_events, no_limit) = (libc::c_long::from(block), std::ptr::null_mut::<libc::timespec>());
         let completed = loop {
-            // SAFETY: there is room for the one completion that is asked for.
+            // SAFETY: `done` has room for the one completion requested.
             let result = unsafe {
-                libc::syscall(libc::SYS_io_getevents, self.context, least, 1, &raw mut done, no_limit)
+                libc::syscall(libc::SYS_io_getevents, self.context, min_events, 1, &raw mut done, no_limit)
             };
             match check(result) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -176,11 +180,11 @@ impl DirectWriter {
         if completed == 0 {
             return Ok(false);
         }
-        let bytes = std::mem::take(&mut self.under_way);
+        let bytes = std::mem::take(&mut self.in_flight_bytes);
         match usize::try_from(done.result) {
             Ok(written) if written == bytes => Ok(true),
             Ok(_) => Err(io::ErrorKind::StorageFull.into()),
-            Err(_) => Err(quota_is_room(io::Error::from_raw_os_error(-done.result as i32))),
+            Err(_) => Err(limits_as_storage_full(io::Error::from_raw_os_error(-done.result as i32))),
         }
     }
 }
@@ -188,7 +192,8 @@ impl DirectWriter {
 impl Drop for DirectWriter {
     #[allow(unsafe_code)]
     fn drop(&mut self) {
-        // SAFETY: nobody else has the context. The call waits for what is under way, so that the buffer may go.
+        // SAFETY: the context has no other owner. The call waits for any write in flight, so the buffer can
+        // then be freed.
         unsafe { libc::syscall(libc::SYS_io_destroy, self.context) };
     }
 }
@@ -204,7 +209,7 @@ mod tests {
     use crate::{Disk, MemoryDisk, RealDisk};
 
     #[test]
-    fn what_is_written_directly_stands_where_it_was_to_go_and_is_told() {
+    fn direct_writes_are_stored_and_signalled() {
         let folder = std::env::temp_dir().join(format!("consort-storage-direct-{}", std::process::id()));
         let disk = RealDisk::open(&folder).unwrap();
         let segment = |name: &str| {
@@ -225,7 +230,7 @@ mod tests {
             let (segment, file) = if round < 10 { (1, &first) } else { (2, &second) };
             let (offset, length) = (u64::from(round % 8) * BLOCK as u64, usize::from(round % 3 + 1) * BLOCK);
             let bytes = vec![round; length];
-            writer.begin(&Unwritten { segment, file: file.clone(), offset, bytes }).unwrap();
+            writer.submit(&PreparedWrite { segment, file: file.clone(), offset, bytes }).unwrap();
             wait_for(&writer);
             assert!(writer.is_done(false).unwrap(), "it was told");
             let mut found = vec![0; length];
@@ -239,15 +244,15 @@ mod tests {
     fn wait_for(writer: &DirectWriter) {
         let event = writer.event().unwrap();
         let mut ready = libc::pollfd { fd: event.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-        // SAFETY: there is one structure, and that is what is said.
+        // SAFETY: the pointer refers to one `pollfd`, matching the count.
         #[allow(unsafe_code)]
         let count = unsafe { libc::poll(&raw mut ready, 1, 60_000) };
         assert_eq!(count, 1, "within a minute");
-        // Somebody who waits for the next time that it becomes readable need not do this.
+        // An edge-triggered waiter would not need this read.
         fs::File::from(event).read_exact(&mut [0; 8]).unwrap();
     }
 
-    /// A file that is written directly by another way than its own.
+    /// A file whose direct writes go to a different descriptor.
     #[derive(Clone, Debug)]
     struct Diverted(MemoryFile, Arc<fs::File>);
 
@@ -270,36 +275,36 @@ mod tests {
         fn set_length(&self, length: u64) -> io::Result<()> {
             self.0.set_length(length)
         }
-        fn open_directly(&self) -> io::Result<fs::File> {
+        fn open_direct(&self) -> io::Result<fs::File> {
             self.1.try_clone()
         }
     }
 
-    fn diverted(way: fs::File) -> Diverted {
+    fn diverted(target: fs::File) -> Diverted {
         let file = MemoryDisk::new().open("a", true).unwrap();
         file.allocate(BLOCK as u64).unwrap();
-        Diverted(file, Arc::new(way))
+        Diverted(file, Arc::new(target))
     }
 
-    /// As Linux before 4.13, which can do all but the write.
+    /// Mimics Linux before 4.13, where everything but the write itself succeeds.
     #[test]
-    fn where_the_kernel_takes_no_such_write_there_is_no_writer() {
+    fn creation_fails_without_kernel_support() {
         let device = fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
         let error = DirectWriter::new(&diverted(device)).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EINVAL), "{error}");
     }
 
-    /// A pipe takes as much as there is room for, too.
+    /// A pipe produces short writes, like a full disk.
     #[test]
-    fn what_there_is_no_room_for_is_told_and_the_next_write_is_another() {
+    fn short_write_reports_full_disk_and_writer_recovers() {
         let (mut reader, writer) = io::pipe().unwrap();
         let path = format!("/proc/self/fd/{}", writer.as_raw_fd());
-        let way = fs::OpenOptions::new().write(true).custom_flags(libc::O_NONBLOCK).open(path).unwrap();
-        let file = diverted(way);
+        let target = fs::OpenOptions::new().write(true).custom_flags(libc::O_NONBLOCK).open(path).unwrap();
+        let file = diverted(target);
         let mut writer = DirectWriter::new(&file).unwrap();
         let mut write = |blocks: usize| {
             let bytes = vec![7; blocks * BLOCK];
-            writer.begin(&Unwritten { segment: 1, file: file.clone(), offset: 0, bytes }).unwrap();
+            writer.submit(&PreparedWrite { segment: 1, file: file.clone(), offset: 0, bytes }).unwrap();
             writer.is_done(true)
         };
         assert_eq!(write(1000).unwrap_err().kind(), io::ErrorKind::StorageFull);
@@ -308,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_is_none_has_no_such_writer() {
+    fn memory_disk_has_no_direct_writer() {
         let file = MemoryDisk::new().open("a", true).unwrap();
         assert_eq!(DirectWriter::new(&file).unwrap_err().kind(), io::ErrorKind::Unsupported);
     }

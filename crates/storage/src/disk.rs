@@ -1,25 +1,25 @@
-//! The few things that storage asks of a disk.
+//! The minimal file system interface that storage needs.
 
 use std::sync::Arc;
 use std::{fs, io};
 
-/// A folder of files. Every call is synchronous; the driver runs it on a thread that may wait.
+/// A folder of files. Every call is synchronous, so it must run on a thread that may block.
 pub trait Disk: std::fmt::Debug {
     /// An open file.
     type File: File;
-    /// Opens a file for reading and writing; `create`: makes it if it is not there.
+    /// Opens a file for reading and writing. With `create`, a missing file is created.
     fn open(&self, name: &str, create: bool) -> io::Result<Self::File>;
     /// The names of all files in the folder.
     fn list(&self) -> io::Result<Vec<String>>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Gives a file another name, replacing what had it.
+    /// Renames a file, replacing any existing `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Makes creations, removals and renames durable.
     fn sync_folder(&self) -> io::Result<()>;
 }
 
-/// An open file; a clone is another way to the same one.
+/// An open file. Clones refer to the same file.
 pub trait File: std::fmt::Debug + Send + Clone {
     /// Reads up to `buffer.len()` bytes from `offset`; fewer only at the end of the file.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
@@ -27,17 +27,18 @@ pub trait File: std::fmt::Debug + Send + Clone {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Makes the content durable (`fdatasync`).
     fn sync(&self) -> io::Result<()>;
-    /// Reserves room so that writes below `length` need no new blocks, also where there is something already; `ErrorKind::StorageFull` if there is none.
+    /// Preallocates space, including any holes, so that writes below `length` need no new blocks. Fails with
+    /// `ErrorKind::StorageFull` if there is not enough.
     fn allocate(&self, length: u64) -> io::Result<()>;
     /// The length in bytes.
     fn length(&self) -> io::Result<u64>;
-    /// Cuts or extends to this length.
+    /// Truncates or extends the file.
     fn set_length(&self, length: u64) -> io::Result<()>;
-    /// This may be read later: the system is to have it in its cache.
-    fn cache(&self, _offset: u64, _length: u64) {}
-    /// Another way to the file, by which the system writes past its cache while the caller goes on ([`crate::DirectWriter`]); `ErrorKind::Unsupported` if there
-    /// is none.
-    fn open_directly(&self) -> io::Result<fs::File> {
+    /// Hints that the range should be loaded into the page cache.
+    fn prefetch(&self, _offset: u64, _length: u64) {}
+    /// Reopens the file for asynchronous direct I/O ([`crate::DirectWriter`]), or fails with
+    /// `ErrorKind::Unsupported`.
+    fn open_direct(&self) -> io::Result<fs::File> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }
@@ -61,7 +62,7 @@ impl<D: Disk> Disk for Arc<D> {
     }
 }
 
-/// Fills `buffer` from `offset`; `ErrorKind::UnexpectedEof` if the file ends before.
+/// Fills `buffer` from `offset`, or fails with `ErrorKind::UnexpectedEof`.
 pub(crate) fn read_exact_at(file: &impl File, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
     let mut filled = 0;
     while filled < buffer.len() {

@@ -1,15 +1,15 @@
-//! What can go wrong, split by what the caller can do about it.
+//! Storage errors, split by what the caller can do about them.
 
 use std::{fmt, io};
 
-/// Bytes on disk are not what was written there. Nothing can be done here: the node is rebuilt from its peers.
+/// Corruption on disk. It cannot be repaired locally: the node must be rebuilt from its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// The file's name in the folder.
     pub file: String,
-    /// Where in it, in bytes.
+    /// Byte offset in the file.
     pub offset: u64,
-    /// What is wrong there.
+    /// Description of the corruption.
     pub reason: String,
 }
 
@@ -25,28 +25,27 @@ impl fmt::Display for Damage {
     }
 }
 
-/// The disk refused something that it must not refuse. What is durable is no longer known, so the process has to
-/// stop; recovery at its next start finds out.
+/// A fatal I/O error. The durable state is unknown, so the process must stop and recover on its next start.
 #[derive(Debug)]
 pub struct Failure {
-    /// What was tried, as in "cannot ...".
-    pub doing: &'static str,
-    /// The file's name in the folder; "folder" for the folder itself.
+    /// The failed operation, as a verb that completes "cannot ...".
+    pub operation: &'static str,
+    /// The file's name in the folder, or "folder" for the folder itself.
     pub file: String,
-    /// What the disk said.
+    /// The underlying error.
     pub error: io::Error,
 }
 
 impl Failure {
-    /// For `map_err`.
-    pub(crate) fn of(doing: &'static str, file: &str) -> impl FnOnce(io::Error) -> Failure {
-        move |error| Failure { doing, file: file.to_owned(), error }
+    /// Returns a closure for `map_err` that adds the operation and file name.
+    pub(crate) fn during(operation: &'static str, file: &str) -> impl FnOnce(io::Error) -> Failure {
+        move |error| Failure { operation, file: file.to_owned(), error }
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot {} {}: {}", self.doing, self.file, self.error)
+        write!(f, "cannot {} {}: {}", self.operation, self.file, self.error)
     }
 }
 
@@ -56,26 +55,26 @@ impl std::error::Error for Failure {
     }
 }
 
-/// Why a folder could not be opened.
+/// Error opening a data folder.
 #[derive(Debug)]
 pub enum OpenError {
-    /// The disk refused.
+    /// An I/O operation failed.
     Failed(Failure),
-    /// The folder holds something that is not what was written there.
+    /// A file is corrupt or missing.
     Corrupt(Damage),
-    /// A file was written by another version of this program.
+    /// A file has an unsupported format version.
     Version {
         /// The file's name in the folder.
         file: String,
-        /// The format version that it says.
+        /// The file's format version.
         found: u32,
         /// The format version that this build reads.
-        reads: u32,
+        supported: u32,
     },
 }
 
 impl OpenError {
-    /// Is it only that the disk has no room? Then nothing is wrong with the folder.
+    /// Whether the cause is a full disk, in which case the folder is intact.
     pub fn is_full(&self) -> bool {
         matches!(self, OpenError::Failed(failure) if failure.error.kind() == io::ErrorKind::StorageFull)
     }
@@ -86,8 +85,8 @@ impl fmt::Display for OpenError {
         match self {
             OpenError::Failed(failure) => failure.fmt(f),
             OpenError::Corrupt(damage) => damage.fmt(f),
-            OpenError::Version { file, found, reads } => {
-                write!(f, "{file} has format version {found}; this build reads version {reads}")
+            OpenError::Version { file, found, supported } => {
+                write!(f, "{file} has format version {found}; this build reads version {supported}")
             }
         }
     }
@@ -107,12 +106,12 @@ impl From<Damage> for OpenError {
     }
 }
 
-/// Why something could not be read back.
+/// Error reading stored data.
 #[derive(Debug)]
 pub enum ReadError {
-    /// The disk refused.
+    /// An I/O operation failed.
     Failed(Failure),
-    /// It is not what was written there.
+    /// The data is corrupt.
     Corrupt(Damage),
 }
 
@@ -148,14 +147,14 @@ impl From<ReadError> for OpenError {
     }
 }
 
-/// Why something was not written.
+/// Error appending to the log.
 #[derive(Debug)]
 pub enum AppendError {
-    /// The disk is full. Nothing was written and nothing has changed; it may be tried again when there is room.
+    /// The disk is full. Nothing has changed, and the append can be retried when there is space.
     Full,
-    /// It may have been written or not. The process has to stop.
+    /// The outcome is unknown. The process must stop.
     Failed(Failure),
-    /// Moving old records found one that is not what was written. The process has to stop.
+    /// A corrupt record was found while rewriting old records. The process must stop.
     Corrupt(Damage),
 }
 

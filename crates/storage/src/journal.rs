@@ -1,13 +1,13 @@
-//! The one place that carries out what a shard wants done to the disk: its [`Batch`]es, [`SnapshotWrite`]s and
-//! fetches. The server's log thread and the simulator both run this.
+//! Performs a shard's disk operations: [`Batch`]es, [`SnapshotWrite`]s and fetches. The server's log thread
+//! and the simulator share this code.
 //!
-//! **What it promises.** What [`Journal::open`] returns is what the batches and finished snapshots up to some
-//! point add up to, at least up to the last [`Journal::sync`] (and the last `Finish` that was acknowledged), and
-//! it is durable. Everything is done in the order of the calls: a snapshot that is finished before the batch that
-//! trims the log is durable before it.
+//! **Guarantees.** [`Journal::open`] returns the durable result of a prefix of the batches and finished
+//! snapshots. The prefix extends at least to the last [`Journal::sync`] and the last acknowledged `Finish`.
+//! Operations take effect in call order, so a snapshot finished before the batch that trims the log is
+//! durable before that batch.
 //!
-//! A partition that is forgotten loses its snapshot only after the log says so durably, and before anything else
-//! is written about it; so what is found at start never mixes a partition's former life with its present one.
+//! A forgotten partition's snapshot is removed after the `Forget` record is durable and before anything else
+//! is written for the partition. Recovery therefore never mixes two incarnations of a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,42 +21,43 @@ use consort_core::{
 use crate::disk::Disk;
 use crate::error::{AppendError, Damage, Failure, OpenError, ReadError};
 pub use crate::log::Options;
-use crate::log::{self, Entry, Log, PartitionLog, Record, Unwritten};
+use crate::log::{self, Entry, Log, PartitionLog, PreparedWrite, Record};
 use crate::lost;
 use crate::snapshot::{self, Finished, SnapshotError, Snapshots};
 
-/// While this file is there, [`destroy`] has begun and not ended.
+/// Marker file that exists while [`destroy`] is incomplete.
 const DESTROYING: &str = "destroying";
 
-/// Log and snapshots of one shard.
+/// The log and snapshots of one shard.
 #[derive(Debug)]
 pub struct Journal<D: Disk> {
     disk: Arc<D>,
     log: Log<Arc<D>>,
     snapshots: Snapshots<Arc<D>>,
-    /// Partitions that the log forgets with the next sync; then their snapshots go.
+    /// Partitions with an unsynced `Forget` record. Their snapshots are removed after the next sync.
     forgetting: BTreeSet<u32>,
-    /// Partitions that the log has forgotten durably, and for which no snapshot was finished since.
+    /// Partitions that are durably forgotten and have not finished a snapshot since.
     forgotten: BTreeSet<u32>,
     last_batch: u64,
-    /// The last of the batches that the caller writes.
-    last_unwritten: u64,
-    /// A batch of which only the first records are written, and how many: the disk was full.
-    begun: (u64, usize),
+    /// Number of the last batch handed to the caller to write.
+    last_prepared: u64,
+    /// Number of a batch that was cut short by a full disk, and how many of its records were written.
+    partial_batch: (u64, usize),
 }
 
 impl<D: Disk> Journal<D> {
-    /// Opens the folder. `make_table` makes the empty table of a partition, to load its snapshot into.
+    /// Opens and recovers the folder. `make_table` creates the empty table into which a partition's snapshot
+    /// is loaded.
     ///
     /// # Errors
-    /// The folder is damaged, of another version, or the disk refused.
+    /// The folder is damaged or has an unsupported version, or an I/O operation failed.
     pub fn open<S: SnapshotState>(
         disk: D,
         options: Options,
         mut empty_state: impl FnMut(PartitionId) -> S,
     ) -> Result<(Journal<D>, Vec<Recovered<S>>), OpenError> {
         let disk = Arc::new(disk);
-        let names = disk.list().map_err(Failure::of("list", "folder"))?;
+        let names = disk.list().map_err(Failure::during("list", "folder"))?;
         if names.iter().any(|name| name == DESTROYING) {
             let reason = "an earlier rebuild was interrupted when some files were gone; it must be run again";
             return Err(Damage::new(DESTROYING, 0, reason).into());
@@ -78,28 +79,28 @@ impl<D: Disk> Journal<D> {
             let partition = PartitionId(finished.partition);
             let empty = empty_state(partition);
             let (number, meta, content) = load(&disk, finished, empty)?;
-            let known = found.entry(finished.partition).or_insert_with(|| Recovered::nothing(partition));
-            known.newest_snapshot = number;
-            known.snapshot = Some((meta, content));
+            let state = found.entry(finished.partition).or_insert_with(|| Recovered::empty(partition));
+            state.newest_snapshot = number;
+            state.snapshot = Some((meta, content));
         }
-        for (partition, known) in &mut found {
-            known.newest_snapshot = known.newest_snapshot.max(snapshots.newest_unfinished(*partition));
+        for (partition, state) in &mut found {
+            state.newest_snapshot = state.newest_snapshot.max(snapshots.newest_unfinished(*partition));
         }
-        // What was before may be in the log of the partition that this one was split from.
-        let is_to_be_born = |child| found.values().any(|other| other.gives_birth_to(child).is_some());
-        let lacks = |found: &&Recovered<S>| {
-            found.log_start > 0 && found.snapshot.is_none() && !is_to_be_born(found.partition)
+        // A split child needs no snapshot if its parent's log still contains the split.
+        let awaits_split = |child| found.values().any(|other| other.split_index(child).is_some());
+        let lacks_snapshot = |found: &&Recovered<S>| {
+            found.log_start > 0 && found.snapshot.is_none() && !awaits_split(found.partition)
         };
-        if let Some(without) = found.values().find(lacks) {
-            let PartitionId(partition) = without.partition;
+        if let Some(incomplete) = found.values().find(lacks_snapshot) {
+            let PartitionId(partition) = incomplete.partition;
             let reason = format!(
                 "the log begins after {}, but the snapshot of what was before is missing",
-                without.log_start
+                incomplete.log_start
             );
             return Err(Damage::new(format!("snap-{partition:08x}"), 0, reason).into());
         }
         for (partition, entries) in lost::read_all(&disk)? {
-            let nothing = || Recovered::nothing(PartitionId(partition));
+            let nothing = || Recovered::empty(PartitionId(partition));
             found.entry(partition).or_insert_with(nothing).lost.extend(entries);
         }
         let journal = Journal {
@@ -109,40 +110,41 @@ impl<D: Disk> Journal<D> {
             forgetting: BTreeSet::new(),
             forgotten,
             last_batch: 0,
-            last_unwritten: 0,
-            begun: (0, 0),
+            last_prepared: 0,
+            partial_batch: (0, 0),
         };
         Ok((journal, found.into_values().collect()))
     }
 
-    /// Writes a batch: after a crash all of it is found or nothing (in two parts, if it forgets a partition and
-    /// goes on writing about it). Durable after the next [`Journal::sync`].
+    /// Appends a batch atomically. A batch that forgets a partition and then writes to it again is split into
+    /// two atomic parts. The batch is durable after the next [`Journal::sync`].
     ///
     /// # Errors
-    /// [`AppendError::Full`]: nothing was written, or only the first part. The driver keeps the batch (and those behind it), tells the
-    /// shard by [`Input::Disk`], and tries it again once [`Journal::try_reclaim`] finds room. If it looks at
-    /// [`Journal::is_full`] after each batch and says so in time, it seldom comes to that. Anything else: the
-    /// process has to stop.
+    /// [`AppendError::Full`] if nothing, or only the first part, was written. The worker keeps this batch and
+    /// later ones, notifies the shard with [`Input::Disk`], and retries once [`Journal::try_reclaim`] finds
+    /// space. This is rare if it checks [`Journal::is_full`] after each batch and reports promptly. Any other
+    /// error is fatal.
     pub fn append(&mut self, batch: &Batch) -> Result<(), AppendError> {
         self.append_now(batch)?;
         self.maintain()
     }
 
-    /// The same, without what makes room for later batches ([`Journal::maintain`]).
+    /// Like [`Journal::append`], but does not call [`Journal::maintain`].
     ///
     /// # Errors
-    /// As [`Journal::append`].
+    /// As for [`Journal::append`].
     pub fn append_now(&mut self, batch: &Batch) -> Result<(), AppendError> {
         let number = number_after(self.last_batch, batch);
         for write in &batch.writes {
             match write {
                 Write::Lost { partition, entries } => {
-                    let kept = lost::write(&self.disk, partition.0, entries).map_err(AppendError::from);
-                    if let Err(AppendError::Full) = kept {
-                        // The next attempt may find room. All that is written waits for this, votes among it, and there is room for them in the newest segment.
-                        self.log.give_spares_back(true).map_err(AppendError::Failed)?;
+                    let stored = lost::write(&self.disk, partition.0, entries).map_err(AppendError::from);
+                    if let Err(AppendError::Full) = stored {
+                        // Free the spares so that a retry may succeed. All later writes, including votes,
+                        // wait for this one, and they fit in the newest segment.
+                        self.log.release_spares(true).map_err(AppendError::Failed)?;
                     }
-                    kept?;
+                    stored?;
                 }
                 Write::Forget { partition } => {
                     lost::remove(&self.disk, partition.0).map_err(AppendError::Failed)?;
@@ -155,15 +157,15 @@ impl<D: Disk> Journal<D> {
         if records.iter().any(|record| self.forgetting.contains(&record.partition())) {
             self.sync().map_err(AppendError::Failed)?;
         }
-        let (begun, written) = std::mem::take(&mut self.begun);
-        let mut rest = &records[if begun == number { written } else { 0 }..];
+        let (partial_number, written) = std::mem::take(&mut self.partial_batch);
+        let mut rest = &records[if partial_number == number { written } else { 0 }..];
         while !rest.is_empty() {
             if rest.len() < records.len() {
                 self.sync().map_err(AppendError::Failed)?;
             }
-            let (part, after) = rest.split_at(first_life(rest));
+            let (part, after) = rest.split_at(atomic_prefix_len(rest));
             if let Err(error) = self.log.append_slices(part) {
-                self.begun = (number, records.len() - rest.len());
+                self.partial_batch = (number, records.len() - rest.len());
                 return Err(error);
             }
             for forget in part.iter().filter(|record| is_forget(record)) {
@@ -176,41 +178,44 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Makes of batches what the caller is to write, past all that a sync has to wait for; after a crash all of them are found or none. They are appended once that is durable
-    /// and the caller has said so ([`Journal::note_written`]); until then the journal takes no other call. If the disk has no room for it, nothing was appended, and the
-    /// batches are for [`Journal::append`], as they are if this returns none.
+    /// Encodes batches as one atomic group for the caller to write, bypassing the usual sync. They count as
+    /// appended once the caller has made them durable and called [`Journal::complete_write`]. No other method
+    /// may be called in between. If this returns `None`, or the caller's write finds the disk full, nothing
+    /// was appended and the batches must go through [`Journal::append`].
     ///
     /// # Errors
-    /// The process has to stop.
-    pub fn append_unwritten<'a>(
+    /// All errors are fatal.
+    pub fn prepare_write<'a>(
         &mut self,
         batches: impl Iterator<Item = &'a Batch> + Clone,
-    ) -> Result<Option<Unwritten<D::File>>, AppendError> {
+    ) -> Result<Option<PreparedWrite<D::File>>, AppendError> {
         let count = batches.clone().map(|batch| batch.writes.len()).sum();
         let mut records = Vec::with_capacity(count);
         batches.clone().for_each(|batch| records.extend(batch.writes.iter().filter_map(record)));
         if records.len() < count || records.iter().any(is_forget) || !self.forgetting.is_empty() {
             return Ok(None);
         }
-        let unwritten = self.log.append_unwritten(&records)?;
-        self.last_unwritten = batches.fold(self.last_batch, number_after);
+        let unwritten = self.log.prepare_write(&records)?;
+        self.last_prepared = batches.fold(self.last_batch, number_after);
         Ok(unwritten)
     }
 
-    /// What [`Journal::append_unwritten`] gave out is written and durable. Returns the number of the last batch.
-    pub fn note_written(&mut self) -> u64 {
-        self.log.note_written();
-        self.last_batch = self.last_unwritten;
+    /// Confirms that the output of [`Journal::prepare_write`] is durable. Returns the number of the last
+    /// batch.
+    pub fn complete_write(&mut self) -> u64 {
+        self.log.complete_write();
+        self.last_batch = self.last_prepared;
         self.last_batch
     }
 
-    /// What is left to do from time to time where batches are not written by [`Journal::append`]: makes room for later ones, and gives back what is not needed any more.
-    /// `is_idle`: says on the disk that the last of them was durable, which a later one does by itself.
+    /// Periodic housekeeping for callers that bypass [`Journal::append`]: prepares space and releases
+    /// unneeded segments. With `is_idle`, also records on disk that the last batch is durable, which the next
+    /// batch would otherwise do.
     ///
     /// # Errors
-    /// The process has to stop.
-    pub fn keep_house(&mut self, is_idle: bool) -> Result<(), AppendError> {
-        self.log.cache();
+    /// All errors are fatal.
+    pub fn housekeeping(&mut self, is_idle: bool) -> Result<(), AppendError> {
+        self.log.warm_cache();
         self.maintain()?;
         if is_idle || !self.log.is_durable() {
             self.sync().map_err(AppendError::Failed)?;
@@ -220,10 +225,10 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Makes room for later batches, in proportion to what was written since it was last called.
+    /// Prepares space for later batches, in proportion to the bytes written since the last call.
     ///
     /// # Errors
-    /// The process has to stop.
+    /// All errors are fatal.
     pub fn maintain(&mut self) -> Result<(), AppendError> {
         match self.log.maintain() {
             Ok(_) | Err(AppendError::Full) => Ok(()),
@@ -231,21 +236,21 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// The file of the log that is written now: it may be synced while batches are written, so that [`Journal::sync`] has less
-    /// to do.
+    /// The active segment file. It may be synced concurrently with appends, leaving less work for
+    /// [`Journal::sync`].
     pub fn newest_file(&self) -> D::File {
         self.log.newest_file()
     }
 
-    /// Bytes of batches that can be written before the log has to begin another file, which takes its time.
-    pub fn room(&self) -> u64 {
-        self.log.room()
+    /// Bytes that can be appended before the log must roll to a new segment, which is slow.
+    pub fn remaining_bytes(&self) -> u64 {
+        self.log.remaining_bytes()
     }
 
-    /// Makes all batches durable; returns the number of the last one, 0 if there was none.
+    /// Makes all batches durable. Returns the number of the last one, or 0 if there is none.
     ///
     /// # Errors
-    /// The process has to stop.
+    /// All errors are fatal.
     pub fn sync(&mut self) -> Result<u64, Failure> {
         self.log.flush()?;
         for partition in std::mem::take(&mut self.forgetting) {
@@ -256,11 +261,11 @@ impl<D: Disk> Journal<D> {
         Ok(self.last_batch)
     }
 
-    /// Reads entries back, for [`Input::Fetched`]: from `from` on, up to and including `to`, until their payloads
-    /// reach `max_bytes`; at least one, unless they are gone from the log.
+    /// Reads the entries in `from..=to` for [`Input::Fetched`], stopping once their payloads reach
+    /// `max_bytes`. Returns at least one unless they are no longer in the log.
     ///
     /// # Errors
-    /// A record cannot be read, or is not as it was written. The process has to stop.
+    /// A record is unreadable or corrupt. This is fatal.
     pub fn fetch(
         &self,
         partition: PartitionId,
@@ -272,17 +277,17 @@ impl<D: Disk> Journal<D> {
         entries.into_iter().map(|entry| raft_entry(partition.0, entry).map_err(ReadError::from)).collect()
     }
 
-    /// Writes a piece of a snapshot. Returns the input that tells the shard, if the piece is done; nothing for an
-    /// abort, or if the file was given up meanwhile.
+    /// Performs one snapshot write and returns the input that acknowledges it to the shard. Returns `None`
+    /// for an abort, or if the file has been abandoned.
     ///
     /// # Errors
-    /// [`SnapshotError::Full`]: the unfinished file is gone, and further pieces of it are dropped. Otherwise the
-    /// process has to stop.
+    /// [`SnapshotError::Full`] if the disk is full: the unfinished file is removed and its remaining chunks
+    /// are ignored. Any other error is fatal.
     pub fn snapshot(&mut self, write: SnapshotWrite) -> Result<Option<SnapshotProgress>, SnapshotError> {
         let written = self.write_snapshot(write);
         if let Err(SnapshotError::Full) = written {
-            // The next one may find room.
-            self.log.give_spares_back(false).map_err(SnapshotError::Failed)?;
+            // Free spare segments so that the next attempt may succeed.
+            self.log.release_spares(false).map_err(SnapshotError::Failed)?;
         }
         written
     }
@@ -296,7 +301,7 @@ impl<D: Disk> Journal<D> {
                 self.snapshots.chunk(partition.0, snapshot, sequence, &bytes)?,
             ),
             SnapshotWrite::Finish { partition, snapshot, sequence, meta } => {
-                self.remember(partition.0)?;
+                self.revive(partition.0)?;
                 (
                     partition,
                     snapshot,
@@ -317,14 +322,14 @@ impl<D: Disk> Journal<D> {
         Ok(written.then_some(SnapshotProgress { partition, snapshot, sequence }))
     }
 
-    /// Sees to it that a snapshot of this partition which is finished now is not taken for one from before it was
+    /// Ensures that recovery does not mistake a snapshot finished now for one from before the partition was
     /// forgotten.
-    fn remember(&mut self, partition: u32) -> Result<(), SnapshotError> {
+    fn revive(&mut self, partition: u32) -> Result<(), SnapshotError> {
         if self.forgetting.contains(&partition) {
             self.sync().map_err(SnapshotError::Failed)?;
         }
         if self.forgotten.contains(&partition) {
-            // It changes nothing, but is about the partition and comes after the Forget.
+            // A no-op record, so that `Forget` is no longer the partition's last record.
             match self.log.append(&[Record::Trim { partition, position: 0 }]) {
                 Ok(()) => {
                     self.sync().map_err(SnapshotError::Failed)?;
@@ -341,45 +346,47 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Is the disk full, for [`Input::Disk`]? What is small still fits for a while ([`Log::is_full`]).
+    /// Whether the disk is full, for [`Input::Disk`]. Small writes still fit for a while ([`Log::is_full`]).
     pub fn is_full(&self) -> bool {
         self.log.is_full()
     }
 
-    /// Looks again whether the disk has room. Returns whether it has.
+    /// Checks again for free space, and returns true if there is some.
     ///
     /// # Errors
-    /// The process has to stop.
+    /// All errors are fatal.
     pub fn try_reclaim(&mut self) -> Result<bool, Failure> {
         self.log.try_reclaim()
     }
 
-    /// Bytes of the log on disk, without spares.
+    /// Size of the log on disk, excluding spare segments.
     pub fn log_bytes(&self) -> u64 {
         self.log.bytes()
     }
 }
 
-/// Removes log and snapshots, so that the node can be rebuilt from its peers. If it is interrupted,
-/// [`Journal::open`] refuses the folder until it is called again: half a log must not pass for a log.
+/// Removes the log and snapshots, so that the node can be rebuilt from its peers. After an interruption,
+/// [`Journal::open`] rejects the folder until this is called again, so that a partial log is never taken for
+/// a complete one.
 ///
 /// # Errors
-/// The disk refused.
+/// An I/O operation failed.
 pub fn destroy<D: Disk>(disk: &D) -> Result<(), Failure> {
-    let sync = || disk.sync_folder().map_err(Failure::of("sync", "folder"));
-    disk.open(DESTROYING, true).map_err(Failure::of("create", DESTROYING))?;
+    let sync = || disk.sync_folder().map_err(Failure::during("sync", "folder"));
+    disk.open(DESTROYING, true).map_err(Failure::during("create", DESTROYING))?;
     sync()?;
-    for name in disk.list().map_err(Failure::of("list", "folder"))? {
+    for name in disk.list().map_err(Failure::during("list", "folder"))? {
         if log::is_log_file(&name) || snapshot::is_snapshot_file(&name) || lost::is_lost_file(&name) {
-            disk.remove(&name).map_err(Failure::of("remove", &name))?;
+            disk.remove(&name).map_err(Failure::during("remove", &name))?;
         }
     }
     sync()?;
-    disk.remove(DESTROYING).map_err(Failure::of("remove", DESTROYING))?;
+    disk.remove(DESTROYING).map_err(Failure::during("remove", DESTROYING))?;
     sync()
 }
 
-/// The number of a batch. That one is durable says so of all before it, whoever writes them.
+/// Returns the batch's number, asserting that numbers never decrease: a durable batch implies that all
+/// earlier ones are durable.
 fn number_after(last: u64, batch: &Batch) -> u64 {
     let number = batch.number;
     assert!(number >= last, "batch {number} is written after batch {last}");
@@ -390,20 +397,20 @@ fn is_forget<P>(record: &Record<P>) -> bool {
     matches!(record, Record::Forget { .. })
 }
 
-/// How many records come before one about a partition that another before it forgets.
-fn first_life<P>(records: &[Record<P>]) -> usize {
+/// Returns the length of the longest prefix in which no record follows a `Forget` of its partition.
+fn atomic_prefix_len<P>(records: &[Record<P>]) -> usize {
     let mut forgotten = BTreeSet::new();
-    let goes_on = |record: &Record<P>| {
+    let follows_forget = |record: &Record<P>| {
         let again = forgotten.contains(&record.partition());
         if is_forget(record) {
             forgotten.insert(record.partition());
         }
         again
     };
-    records.iter().position(goes_on).unwrap_or(records.len())
+    records.iter().position(follows_forget).unwrap_or(records.len())
 }
 
-/// The record of the log; what is kept elsewhere has none.
+/// Converts a write to a log record, or returns `None` if it is stored outside the log.
 fn record(write: &Write) -> Option<Record<&[u8]>> {
     Some(match write {
         Write::Append { partition, entry } => {
@@ -439,10 +446,10 @@ fn recovered<S: SnapshotState>(found: PartitionLog<Payloads>) -> Result<Recovere
         Ok(Run { first: run.position, term: run.epoch, kind, payloads: run.payload })
     });
     let entries = Packed::new(runs.collect::<Result<_, Damage>>()?);
-    Ok(Recovered { state, log_start: start, entries, ..Recovered::nothing(PartitionId(partition)) })
+    Ok(Recovered { state, log_start: start, entries, ..Recovered::empty(PartitionId(partition)) })
 }
 
-/// The number, meta and content of a snapshot.
+/// Loads a snapshot and returns its number, metadata and content.
 fn load<D: Disk, S: SnapshotState>(
     disk: &D,
     finished: Finished,

@@ -1,12 +1,15 @@
-//! The write-ahead log, snapshot files and recovery, over one small [`Disk`] trait: a [real one](RealDisk), one
-//! [in memory](memory) whose crashes and faults tests and the simulator command.
+//! The write-ahead log, snapshot files and recovery, built on a small [`Disk`] trait. There is a [real
+//! implementation](RealDisk) and an [in-memory one](memory) into which tests and the simulator inject crashes
+//! and faults.
 //!
-//! What holds here: what was synced is found again or its damage is named, file and offset; what was not synced is
-//! found up to some point or not at all; a failed write or sync ends the process; a full disk changes nothing and
-//! is no failure. No clock and no randomness: the same calls on the same disk write the same bytes.
+//! Guarantees:
+//! - Synced data is recovered, or its corruption is reported with file and offset.
+//! - Of unsynced data, a possibly empty prefix is recovered.
+//! - A failed write or sync is fatal to the process. A full disk is not: it changes nothing.
+//! - There is no clock or randomness, so the same calls on the same disk write the same bytes.
 //!
-//! Where to read next: `journal` (what a driver calls), `log` and `snapshot` (the two kinds of files, each with
-//! its promises and reasons), `disk`, `memory`.
+//! Start with `journal` (the interface for workers), then `log` and `snapshot` (the two file types and their
+//! guarantees), `disk` and `memory`.
 
 mod direct;
 mod disk;
@@ -22,7 +25,7 @@ pub use direct::DirectWriter;
 pub use disk::{Disk, File};
 pub use error::{AppendError, Damage, Failure, OpenError, ReadError};
 pub use journal::Journal;
-pub use log::{Log, Record, Unwritten};
+pub use log::{Log, PreparedWrite, Record};
 pub use memory::MemoryDisk;
 pub use real::{FolderLock, RealDisk, RealFile};
 pub use snapshot::{SnapshotError, Snapshots};

@@ -1,12 +1,15 @@
-//! Files of writes that primaries had and their successors have not: `lost-<partition>`, one for each partition that has some.
+//! Files of lost writes, which a primary had but its successor does not. Each affected partition has one
+//! file, `lost-<partition>`.
 //!
-//! **What it promises.** Once [`write`] has returned, the entries are durable. A file is written under another name, synced
-//! and renamed, so one that is there is whole; what is not as it was written is reported with its name.
+//! **Guarantees.** The entries are durable once [`write`] returns. A file is written under a temporary name,
+//! synced and renamed, so an existing file is complete. Corruption is reported with the file's name.
 //!
 //! ```text
-//! magic "CLOST", version 1, then for each entry: length of what follows the checksum (4 bytes, little endian), CRC-32 of it,
-//! index, term, when it was found (8 bytes each), 0 not acknowledged / 1 acknowledged / 2 not known, 0 if it is not known what its keys were, else 1
-//! and their number (4 bytes), length (4 bytes), key and fingerprint (16 bytes) of each; payload
+//! file   magic "CLOST", version 1, entries (integers are little-endian)
+//! entry  body length 4, CRC-32 of the body 4, body
+//! body   index 8, term 8, time found 8, acknowledged 1 (0: no, 1: yes, 2: unknown),
+//!        keys known 1 (0 or 1), keys if known, payload
+//! keys   count 4, then for each: length 4, key, previous fingerprint 16
 //! ```
 
 use std::io;
@@ -18,17 +21,17 @@ use crate::disk::{Disk, File, read_exact_at};
 use crate::error::{Damage, Failure, OpenError};
 
 const PREFIX: &str = "lost-";
-const UNFINISHED: &str = ".tmp";
+const TEMP_SUFFIX: &str = ".tmp";
 const MAGIC: &[u8; 6] = b"CLOST\x01";
 const HEAD_BYTES: usize = 26;
 
-/// Is a file of this name one of these, finished or not?
+/// Whether `name` is a lost-writes file, finished or temporary.
 pub(crate) fn is_lost_file(name: &str) -> bool {
     partition_of(name).is_some()
 }
 
 fn partition_of(name: &str) -> Option<u32> {
-    let name = name.strip_suffix(UNFINISHED).unwrap_or(name);
+    let name = name.strip_suffix(TEMP_SUFFIX).unwrap_or(name);
     let digits = name.strip_prefix(PREFIX)?;
     if digits.len() == 8 { u32::from_str_radix(digits, 16).ok() } else { None }
 }
@@ -78,7 +81,7 @@ fn decode_before(body: &mut Bytes) -> Option<Option<Vec<Watch>>> {
     Some(Some(before))
 }
 
-/// The entries in the bytes of a file; `None`: they are not as they were written.
+/// Decodes a file, or returns `None` if it is corrupt.
 fn decode(mut bytes: Bytes) -> Option<Vec<Lost>> {
     if bytes.len() < MAGIC.len() || bytes.split_to(MAGIC.len()) != MAGIC[..] {
         return None;
@@ -110,48 +113,49 @@ fn decode(mut bytes: Bytes) -> Option<Vec<Lost>> {
     Some(entries)
 }
 
-/// These are the partition's from now on, durably, in the place of those that were kept.
+/// Durably replaces the partition's lost writes with `entries`.
 ///
 /// # Errors
-/// [`io::ErrorKind::StorageFull`]: nothing was kept. Otherwise the process has to stop.
+/// [`io::ErrorKind::StorageFull`] if nothing was stored for lack of space. Any other error is fatal.
 pub(crate) fn write<D: Disk>(disk: &D, partition: u32, entries: &[Lost]) -> Result<(), Failure> {
     if entries.is_empty() {
         return remove(disk, partition);
     }
     let name = format!("{PREFIX}{partition:08x}");
-    let unfinished = format!("{name}{UNFINISHED}");
+    let unfinished = format!("{name}{TEMP_SUFFIX}");
     let bytes = encode(entries);
-    let file = disk.open(&unfinished, true).map_err(Failure::of("create", &unfinished))?;
+    let file = disk.open(&unfinished, true).map_err(Failure::during("create", &unfinished))?;
     let written = file.set_length(0).and_then(|()| file.write_at(0, &bytes));
     if let Err(error) = written {
         if error.kind() == io::ErrorKind::StorageFull {
-            disk.remove(&unfinished).map_err(Failure::of("remove", &unfinished))?;
+            disk.remove(&unfinished).map_err(Failure::during("remove", &unfinished))?;
         }
-        return Err(Failure::of("write", &unfinished)(error));
+        return Err(Failure::during("write", &unfinished)(error));
     }
-    file.sync().map_err(Failure::of("sync", &unfinished))?;
-    disk.rename(&unfinished, &name).map_err(Failure::of("rename", &unfinished))?;
-    disk.sync_folder().map_err(Failure::of("sync", "folder"))
+    file.sync().map_err(Failure::during("sync", &unfinished))?;
+    disk.rename(&unfinished, &name).map_err(Failure::during("rename", &unfinished))?;
+    disk.sync_folder().map_err(Failure::during("sync", "folder"))
 }
 
-/// Everything that is kept, by partition. What a crash left unfinished is removed: its entries are still in the log.
+/// Reads all lost writes, by partition. Removes temporary files left by a crash, whose entries are still in
+/// the log.
 ///
 /// # Errors
-/// A file is damaged, or the disk refused.
+/// A file is damaged, or an I/O operation failed.
 pub(crate) fn read_all<D: Disk>(disk: &D) -> Result<Vec<(u32, Vec<Lost>)>, OpenError> {
     let mut found = Vec::new();
-    let mut names = disk.list().map_err(Failure::of("list", "folder"))?;
+    let mut names = disk.list().map_err(Failure::during("list", "folder"))?;
     names.sort();
     for name in names {
         let Some(partition) = partition_of(&name) else { continue };
-        if name.ends_with(UNFINISHED) {
-            disk.remove(&name).map_err(Failure::of("remove", &name))?;
+        if name.ends_with(TEMP_SUFFIX) {
+            disk.remove(&name).map_err(Failure::during("remove", &name))?;
             continue;
         }
-        let file = disk.open(&name, false).map_err(Failure::of("open", &name))?;
-        let length = file.length().map_err(Failure::of("read", &name))?;
+        let file = disk.open(&name, false).map_err(Failure::during("open", &name))?;
+        let length = file.length().map_err(Failure::during("read", &name))?;
         let mut bytes = vec![0; length as usize];
-        read_exact_at(&file, 0, &mut bytes).map_err(Failure::of("read", &name))?;
+        read_exact_at(&file, 0, &mut bytes).map_err(Failure::during("read", &name))?;
         let Some(entries) = decode(bytes.into()) else {
             return Err(Damage::new(name, 0, "the writes that it keeps are not as they were written").into());
         };
@@ -160,20 +164,20 @@ pub(crate) fn read_all<D: Disk>(disk: &D) -> Result<Vec<(u32, Vec<Lost>)>, OpenE
     Ok(found)
 }
 
-/// Nothing of the partition is kept any more.
+/// Removes the partition's lost writes.
 ///
 /// # Errors
-/// The process has to stop.
+/// All errors are fatal.
 pub(crate) fn remove<D: Disk>(disk: &D, partition: u32) -> Result<(), Failure> {
-    // By name: listing the folder would need a free file descriptor.
-    for suffix in ["", UNFINISHED] {
+    // Remove by name, because listing the folder would need a free file descriptor.
+    for suffix in ["", TEMP_SUFFIX] {
         let name = format!("{PREFIX}{partition:08x}{suffix}");
         match disk.remove(&name) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            removed => removed.map_err(Failure::of("remove", &name))?,
+            removed => removed.map_err(Failure::during("remove", &name))?,
         }
     }
-    disk.sync_folder().map_err(Failure::of("sync", "folder"))
+    disk.sync_folder().map_err(Failure::during("sync", "folder"))
 }
 
 #[cfg(test)]
@@ -189,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_found_until_it_is_removed() {
+    fn lost_writes_persist_until_removed() {
         let disk = MemoryDisk::new();
         let entries = vec![lost(5, Some(true)), lost(6, Some(false)), lost(7, None)];
         write(&disk, 9, &entries).unwrap();
@@ -204,20 +208,20 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_told_and_never_taken_for_entries() {
+    fn corruption_is_detected() {
         let whole = encode(&[lost(5, Some(true)), lost(30, None)]);
         assert_eq!(decode(whole.clone()), Some(vec![lost(5, Some(true)), lost(30, None)]));
         let cuts = (0..whole.len()).filter(|&length| decode(whole.slice(..length)).is_some());
         let first = encode(&[lost(5, Some(true))]).len();
         assert_eq!(cuts.collect::<Vec<_>>(), [MAGIC.len(), first], "only whole entries");
-        for place in 0..whole.len() {
+        for offset in 0..whole.len() {
             let mut bytes = whole.to_vec();
-            bytes[place] ^= 0x10;
-            assert_eq!(decode(bytes.into()), None, "byte {place}");
+            bytes[offset] ^= 0x10;
+            assert_eq!(decode(bytes.into()), None, "byte {offset}");
         }
     }
 
-    /// Bytes that are on disks by now.
+    /// Pins the bytes of a released format.
     #[test]
     fn version_1_is_still_read() {
         let bytes =

@@ -1,14 +1,13 @@
-//! A disk in memory, with a page cache that a crash loses and faults that can be switched on. Deterministic: what
-//! a crash keeps follows from its seed. Tests here and the simulator run on it.
+//! An in-memory disk for tests and the simulator, with a volatile page cache and injectable faults. It is
+//! deterministic: a crash's seed decides what survives.
 //!
-//! The model. A write changes the cache; [`File::sync`] makes a file's bytes and length durable,
-//! [`Disk::sync_folder`] the creations, removals and renames. At a [crash](MemoryDisk::crash) each sector that was
-//! written and not synced is kept or goes back to what it was, independently of the others, so writes tear and
-//! overtake one another; so does each folder operation (one that would need a lost one is lost too). A file's name
-//! is not made durable by syncing the file. A failed sync throws the written sectors away but leaves them in the
-//! cache, as Linux does: a later sync that succeeds says nothing about them.
+//! A write changes only the cache. [`File::sync`] makes a file's bytes and length durable, but not its name.
+//! [`Disk::sync_folder`] makes creations, removals and renames durable. On a [crash](MemoryDisk::crash), each
+//! unsynced sector independently survives or reverts, so writes can be torn and reordered. The same holds for
+//! each folder operation, and one that depends on a lost operation is lost too. As on Linux, a failed sync
+//! discards the written sectors but leaves them in the cache, so a later successful sync does not cover them.
 //!
-//! Handles from before a crash are dead: every call on them fails.
+//! Every call on a handle opened before a crash fails.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,12 +17,12 @@ use consort_core::Random;
 
 use crate::disk::{Disk, File};
 
-/// What a disk writes in one piece.
+/// The unit of atomic writes.
 pub const SECTOR_BYTES: usize = 512;
 
 type Sector = Box<[u8; SECTOR_BYTES]>;
 
-/// A disk in memory. Clones are the same disk.
+/// An in-memory disk. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk(Arc<Mutex<Inner>>);
 
@@ -32,25 +31,25 @@ pub struct MemoryDisk(Arc<Mutex<Inner>>);
 pub struct MemoryFile {
     disk: MemoryDisk,
     node: usize,
-    life: u64,
+    generation: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Inner {
-    nodes: Vec<Node>,
-    /// Names as the running system sees them, and as they are on disk.
+    nodes: Vec<Inode>,
+    /// Names as the running system sees them. `durable_names` are those on disk.
     names: BTreeMap<String, usize>,
     durable_names: BTreeMap<String, usize>,
     operations: Vec<Operation>,
-    /// Counts crashes, so that handles from before one are told.
-    life: u64,
+    /// Incremented by each crash or kill, to invalidate older handles.
+    generation: u64,
     faults: Faults,
     counts: Counts,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Faults {
-    room: Option<u64>,
+    free_bytes: Option<u64>,
     copies_on_write: bool,
     sync_fails: bool,
     write_fails: bool,
@@ -58,12 +57,12 @@ struct Faults {
     stop_after: Option<u64>,
 }
 
-/// How often a disk was asked to do what, since it was made.
+/// Operation counts since the disk was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Calls of [`File::write_at`].
     pub writes: u64,
-    /// Bytes written by them.
+    /// Bytes passed to [`File::write_at`].
     pub written_bytes: u64,
     /// Calls of [`File::sync`].
     pub syncs: u64,
@@ -78,18 +77,18 @@ enum Operation {
     Rename(String, String),
 }
 
-/// A file's content: the cache, and what the disk holds where that differs.
+/// A file's cached content, and the on-disk content where it differs.
 #[derive(Clone, Debug, Default)]
-struct Node {
+struct Inode {
     bytes: Vec<u8>,
     durable_length: usize,
-    /// Sectors written and not synced: what a crash may go back to.
+    /// On-disk content of unsynced sectors, to which a crash may revert.
     dirty: BTreeMap<usize, Sector>,
-    /// Sectors lost by a failed sync: what a crash goes back to.
+    /// On-disk content of sectors lost by a failed sync, to which a crash always reverts.
     lost: BTreeMap<usize, Sector>,
 }
 
-impl Node {
+impl Inode {
     fn sector(&self, sector: usize) -> Sector {
         let mut copy = Box::new([0; SECTOR_BYTES]);
         let start = (sector * SECTOR_BYTES).min(self.bytes.len());
@@ -98,8 +97,8 @@ impl Node {
         copy
     }
 
-    /// Remembers what the disk holds in these sectors before the cache changes.
-    fn touch(&mut self, from: usize, to: usize) {
+    /// Saves the on-disk content of the sectors covering `from..to` before the cache changes.
+    fn mark_dirty(&mut self, from: usize, to: usize) {
         for sector in from / SECTOR_BYTES..to.div_ceil(SECTOR_BYTES) {
             if !self.dirty.contains_key(&sector) {
                 let old = self.lost.remove(&sector).unwrap_or_else(|| self.sector(sector));
@@ -110,7 +109,7 @@ impl Node {
 
     fn write(&mut self, offset: usize, bytes: &[u8]) {
         let end = offset + bytes.len();
-        self.touch(offset.min(self.bytes.len()), end);
+        self.mark_dirty(offset.min(self.bytes.len()), end);
         if self.bytes.len() < end {
             self.bytes.resize(end, 0);
         }
@@ -119,7 +118,7 @@ impl Node {
 
     fn resize(&mut self, length: usize) {
         let (from, to) = (self.bytes.len().min(length), self.bytes.len().max(length));
-        self.touch(from, to);
+        self.mark_dirty(from, to);
         self.bytes.resize(length, 0);
     }
 
@@ -137,12 +136,12 @@ impl Node {
     }
 
     fn crash(&mut self, random: &mut Random) {
-        // Sometimes all or nothing, mostly sector by sector.
-        let mood = random.below(4);
+        // Lose everything, keep everything, or decide sector by sector.
+        let mode = random.below(4);
         let length =
-            if mood == 0 || (mood > 1 && random.one_in(2)) { self.durable_length } else { self.bytes.len() };
+            if mode == 0 || (mode > 1 && random.one_in(2)) { self.durable_length } else { self.bytes.len() };
         for (sector, old) in std::mem::take(&mut self.dirty) {
-            let lost = match mood {
+            let lost = match mode {
                 0 => true,
                 1 => false,
                 _ => random.one_in(2),
@@ -176,8 +175,8 @@ fn apply(names: &mut BTreeMap<String, usize>, operation: &Operation) {
 }
 
 impl Inner {
-    /// Counts a change down to the point where the process stops.
-    fn change(&mut self) -> io::Result<()> {
+    /// Counts one change against `stop_after`, and fails once that is exhausted.
+    fn count_change(&mut self) -> io::Result<()> {
         match &mut self.faults.stop_after {
             Some(0) => Err(io::Error::other("the process was stopped here")),
             Some(n) => {
@@ -189,7 +188,7 @@ impl Inner {
     }
 
     fn folder_operation(&mut self, operation: Operation) -> io::Result<()> {
-        self.change()?;
+        self.count_change()?;
         apply(&mut self.names, &operation);
         self.operations.push(operation);
         Ok(())
@@ -199,34 +198,37 @@ impl Inner {
         self.names.get(name).copied().ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
     }
 
-    /// Gives up the bytes of files that no crash can bring back. (Unlike on Unix, open handles do not keep them.)
+    /// Frees the content of files that no crash can restore. Unlike on Unix, open handles do not keep them
+    /// alive.
     fn free_unnamed(&mut self) {
         let mut named = vec![false; self.nodes.len()];
         for node in self.names.values().chain(self.durable_names.values()) {
             named[*node] = true;
         }
         for (node, _) in self.nodes.iter_mut().zip(named).filter(|(_, named)| !named) {
-            *node = Node::default();
+            *node = Inode::default();
         }
     }
 
-    /// Takes room for growth from `old` to `new` bytes; a file that shrinks gives room back.
-    fn take_room(&mut self, old: usize, new: usize) -> io::Result<()> {
-        if let Some(room) = &mut self.faults.room {
+    /// Accounts for a file changing from `old` to `new` bytes.
+    fn charge_resize(&mut self, old: usize, new: usize) -> io::Result<()> {
+        if let Some(free_bytes) = &mut self.faults.free_bytes {
             let (old, new) = (old as u64, new as u64);
-            *room =
-                (*room + old).checked_sub(new).ok_or_else(|| io::Error::from(io::ErrorKind::StorageFull))?;
+            *free_bytes = (*free_bytes + old)
+                .checked_sub(new)
+                .ok_or_else(|| io::Error::from(io::ErrorKind::StorageFull))?;
         }
         Ok(())
     }
 
-    /// Takes room for so many bytes that are written anew, or for as many sectors of them as there is; returns how many bytes that is.
-    fn take_room_again(&mut self, bytes: usize) -> usize {
-        match &mut self.faults.room {
-            Some(room) if self.faults.copies_on_write => {
-                let whole = *room / SECTOR_BYTES as u64 * SECTOR_BYTES as u64;
-                let taken = if *room < bytes as u64 { whole } else { bytes as u64 };
-                *room -= taken;
+    /// Charges a copy-on-write overwrite against the free space. Returns the bytes that fit: all, or a whole
+    /// number of sectors.
+    fn charge_overwrite(&mut self, bytes: usize) -> usize {
+        match &mut self.faults.free_bytes {
+            Some(free_bytes) if self.faults.copies_on_write => {
+                let whole = *free_bytes / SECTOR_BYTES as u64 * SECTOR_BYTES as u64;
+                let taken = if *free_bytes < bytes as u64 { whole } else { bytes as u64 };
+                *free_bytes -= taken;
                 taken as usize
             }
             _ => bytes,
@@ -244,8 +246,8 @@ impl MemoryDisk {
         self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// The machine loses power: of what was not synced, `seed` decides what is kept. Faults are switched off,
-    /// except for [`MemoryDisk::lie_about_sync`] and the room that is left; handles die.
+    /// Simulates a power loss, in which `seed` decides which unsynced data survives. Invalidates handles and
+    /// clears all faults except [`MemoryDisk::lie_about_sync`] and the space limit.
     pub fn crash(&self, seed: u64) {
         let mut inner = self.lock();
         let inner = &mut *inner;
@@ -253,61 +255,60 @@ impl MemoryDisk {
         for node in &mut inner.nodes {
             node.crash(&mut random);
         }
-        let mood = random.below(4);
+        let mode = random.below(4);
         for operation in std::mem::take(&mut inner.operations) {
-            if mood == 1 || (mood > 1 && random.one_in(2)) {
+            if mode == 1 || (mode > 1 && random.one_in(2)) {
                 apply(&mut inner.durable_names, &operation);
             }
         }
         inner.names = inner.durable_names.clone();
         inner.free_unnamed();
-        self.end_life(inner);
+        self.reset_process(inner);
     }
 
-    /// The process dies, the machine does not: the cache survives, handles die. Faults are switched off as by a
-    /// crash.
+    /// Simulates a killed process: the cache survives. Invalidates handles and clears faults like a crash.
     pub fn kill(&self) {
         let mut inner = self.lock();
-        self.end_life(&mut inner);
+        self.reset_process(&mut inner);
     }
 
-    fn end_life(&self, inner: &mut Inner) {
-        inner.life += 1;
+    fn reset_process(&self, inner: &mut Inner) {
+        inner.generation += 1;
         inner.faults.copies_on_write = false;
         inner.faults.sync_fails = false;
         inner.faults.write_fails = false;
         inner.faults.stop_after = None;
     }
 
-    /// From now on files may grow by this many bytes in all; `None`: by any number.
-    pub fn limit_room(&self, bytes: Option<u64>) {
-        self.lock().faults.room = bytes;
+    /// Limits the total further growth of files. `None` removes the limit.
+    pub fn limit_space(&self, bytes: Option<u64>) {
+        self.lock().faults.free_bytes = bytes;
     }
 
-    /// From now on each write takes room, also where a file has some already: as where it shares its blocks with a copy, or is sparse.
+    /// Makes overwrites consume space too, as in a sparse file or one that shares blocks with a copy.
     pub fn copy_on_write(&self, copies: bool) {
         self.lock().faults.copies_on_write = copies;
     }
 
-    /// Syncs fail, and what they should have written is lost at the next crash.
+    /// Makes syncs fail. The data that they covered is lost at the next crash.
     pub fn fail_syncs(&self, fail: bool) {
         self.lock().faults.sync_fails = fail;
     }
 
-    /// Writes fail, after having written half of their bytes.
+    /// Makes writes fail after writing half of their bytes.
     pub fn fail_writes(&self, fail: bool) {
         self.lock().faults.write_fails = fail;
     }
 
-    /// Syncs return without an error and make nothing durable.
+    /// Makes syncs succeed without making anything durable.
     pub fn lie_about_sync(&self, lie: bool) {
         self.lock().faults.sync_lies = lie;
     }
 
-    /// A bit turns over in something that is certainly durable: a snapshot, or a segment of the log that is not the newest
-    /// (at the end of that one damage cannot always be told from a write that a crash tore). Says where; `None` if there
-    /// is nothing of the kind.
-    pub fn rot(&self, seed: u64) -> Option<String> {
+    /// Flips one bit in data that is certainly durable: a snapshot, or any segment but the newest, where
+    /// corruption at the tail is not always distinguishable from a torn write. Returns the location, or
+    /// `None` if there is no such data.
+    pub fn flip_bit(&self, seed: u64) -> Option<String> {
         let mut inner = self.lock();
         let mut random = Random::new(seed);
         let newest = inner.durable_names.keys().rfind(|name| name.starts_with("wal-")).cloned();
@@ -333,50 +334,50 @@ impl MemoryDisk {
         Some(format!("{name} at offset {offset}"))
     }
 
-    /// After this many more changes (writes, syncs, folder operations) every further one fails, until the next
-    /// crash: a process that stops in the middle of something.
+    /// Allows this many more changes (writes, syncs and folder operations), then fails all others until the
+    /// next crash. This simulates a process that stops mid-operation.
     pub fn stop_after(&self, changes: u64) {
         self.lock().faults.stop_after = Some(changes);
     }
 
-    /// Did [`MemoryDisk::stop_after`] stop everything?
+    /// Whether the limit set by [`MemoryDisk::stop_after`] has been reached.
     pub fn is_stopped(&self) -> bool {
         self.lock().faults.stop_after == Some(0)
     }
 
-    /// Another disk with the same content and faults.
+    /// Returns an independent disk with the same content and faults.
     pub fn copy(&self) -> MemoryDisk {
         MemoryDisk(Arc::new(Mutex::new(self.lock().clone())))
     }
 
-    /// What was asked of this disk so far.
+    /// Operation counts so far.
     pub fn counts(&self) -> Counts {
         self.lock().counts
     }
 
-    /// A file's bytes, as the running system sees them.
+    /// Returns a file's bytes as the running system sees them.
     ///
     /// # Errors
-    /// There is no such file.
+    /// The file does not exist.
     pub fn content(&self, name: &str) -> io::Result<Vec<u8>> {
         let inner = self.lock();
         let node = inner.node_of(name)?;
         Ok(inner.nodes[node].bytes.clone())
     }
 
-    /// Puts a file there, durably.
+    /// Durably creates a file with the given content.
     pub fn put(&self, name: &str, bytes: &[u8]) {
         let mut inner = self.lock();
         let node = inner.nodes.len();
-        inner.nodes.push(Node { bytes: bytes.to_vec(), durable_length: bytes.len(), ..Node::default() });
+        inner.nodes.push(Inode { bytes: bytes.to_vec(), durable_length: bytes.len(), ..Inode::default() });
         inner.names.insert(name.to_owned(), node);
         inner.durable_names.insert(name.to_owned(), node);
     }
 
-    /// Damage: changes bytes of a file behind the system's back, durably. `change` gets the whole content.
+    /// Durably corrupts a file by passing its whole content to `change`.
     ///
     /// # Errors
-    /// There is no such file.
+    /// The file does not exist.
     pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         let mut inner = self.lock();
         let node = inner.node_of(name)?;
@@ -398,12 +399,12 @@ impl Disk for MemoryDisk {
             None if create => {
                 let node = inner.nodes.len();
                 inner.folder_operation(Operation::Create(name.to_owned(), node))?;
-                inner.nodes.push(Node::default());
+                inner.nodes.push(Inode::default());
                 node
             }
             None => return Err(io::ErrorKind::NotFound.into()),
         };
-        Ok(MemoryFile { disk: self.clone(), node, life: inner.life })
+        Ok(MemoryFile { disk: self.clone(), node, generation: inner.generation })
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -415,7 +416,7 @@ impl Disk for MemoryDisk {
         let node = inner.node_of(name)?;
         inner.folder_operation(Operation::Remove(name.to_owned()))?;
         let length = inner.nodes[node].bytes.len();
-        inner.take_room(length, 0)
+        inner.charge_resize(length, 0)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -426,7 +427,7 @@ impl Disk for MemoryDisk {
 
     fn sync_folder(&self) -> io::Result<()> {
         let mut inner = self.lock();
-        inner.change()?;
+        inner.count_change()?;
         inner.counts.folder_syncs += 1;
         if inner.faults.sync_fails {
             return Err(io::Error::other("the sync failed"));
@@ -443,15 +444,15 @@ impl Disk for MemoryDisk {
 impl MemoryFile {
     fn with<R>(
         &self,
-        change: bool,
+        is_change: bool,
         action: impl FnOnce(&mut Inner, usize) -> io::Result<R>,
     ) -> io::Result<R> {
         let mut inner = self.disk.lock();
-        if inner.life != self.life {
+        if inner.generation != self.generation {
             return Err(io::Error::other("the process that opened this file is dead"));
         }
-        if change {
-            inner.change()?;
+        if is_change {
+            inner.count_change()?;
         }
         action(&mut inner, self.node)
     }
@@ -479,8 +480,8 @@ impl File for MemoryFile {
                 return Err(io::Error::other("the write failed"));
             }
             let old = inner.nodes[node].bytes.len();
-            inner.take_room(old, old.max(offset + bytes.len()))?;
-            let written = inner.take_room_again(bytes.len());
+            inner.charge_resize(old, old.max(offset + bytes.len()))?;
+            let written = inner.charge_overwrite(bytes.len());
             inner.nodes[node].write(offset, &bytes[..written]);
             if written < bytes.len() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
         })
@@ -506,7 +507,7 @@ impl File for MemoryFile {
         self.with(true, |inner, node| {
             let old = inner.nodes[node].bytes.len();
             if (length as usize) > old {
-                inner.take_room(old, length as usize)?;
+                inner.charge_resize(old, length as usize)?;
                 inner.nodes[node].resize(length as usize);
             }
             Ok(())
@@ -520,7 +521,7 @@ impl File for MemoryFile {
     fn set_length(&self, length: u64) -> io::Result<()> {
         self.with(true, |inner, node| {
             let old = inner.nodes[node].bytes.len();
-            inner.take_room(old, length as usize)?;
+            inner.charge_resize(old, length as usize)?;
             inner.nodes[node].resize(length as usize);
             Ok(())
         })
@@ -536,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn synced_bytes_survive_every_crash_and_others_tear_by_sector() {
+    fn crash_keeps_synced_bytes_and_tears_others_by_sector() {
         let (mut kept, mut gone, mut torn) = (0, 0, 0);
         for seed in 0..200 {
             let disk = MemoryDisk::new();
@@ -581,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_loses_what_it_should_have_written_even_if_the_next_succeeds() {
+    fn failed_sync_loses_data_despite_later_success() {
         let disk = MemoryDisk::new();
         disk.put("a", &[1; 512]);
         let file = disk.open("a", false).unwrap();
@@ -602,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lying_disk_keeps_nothing_for_certain() {
+    fn lying_sync_can_lose_data() {
         let lost = (0..50).filter(|seed| {
             let disk = MemoryDisk::new();
             disk.put("a", &[1; 512]);
@@ -617,9 +618,9 @@ mod tests {
     }
 
     #[test]
-    fn room_is_taken_by_growth_and_given_back_by_removal() {
+    fn growth_consumes_space_and_removal_frees_it() {
         let disk = MemoryDisk::new();
-        disk.limit_room(Some(1000));
+        disk.limit_space(Some(1000));
         let file = disk.open("a", true).unwrap();
         file.allocate(900).unwrap();
         file.write_at(0, &[1; 900]).unwrap();
@@ -631,10 +632,10 @@ mod tests {
     }
 
     #[test]
-    fn where_blocks_are_copied_each_write_takes_room() {
+    fn copy_on_write_overwrites_consume_space() {
         let disk = MemoryDisk::new();
         disk.put("a", &[1; 2048]);
-        disk.limit_room(Some(1100));
+        disk.limit_space(Some(1100));
         let file = disk.open("a", false).unwrap();
         file.write_at(0, &[2; 2048]).unwrap();
         disk.copy_on_write(true);
@@ -642,12 +643,12 @@ mod tests {
         assert_eq!(read(&disk, "a"), [[3; 1024], [2; 1024]].concat(), "what there was room for");
         file.write_at(0, &[4; 76]).unwrap();
         assert!(file.write_at(0, &[4; 1]).is_err());
-        disk.limit_room(None);
+        disk.limit_space(None);
         file.write_at(0, &[4; 2048]).unwrap();
     }
 
     #[test]
-    fn a_stopped_process_changes_nothing_more() {
+    fn stopped_process_makes_no_changes() {
         let disk = MemoryDisk::new();
         disk.stop_after(2);
         let file = disk.open("a", true).unwrap();

@@ -1,7 +1,7 @@
-//! A folder of the operating system as a [`Disk`].
+//! A [`Disk`] backed by a file system folder.
 //!
-//! One process at a time: opening takes an exclusive lock on the file `lock` in the folder and holds it as long as
-//! the [`RealDisk`] lives. The kernel lets go of it when the process ends, however it ends.
+//! Only one process can use a folder at a time. Opening takes an exclusive lock on the folder's `lock` file
+//! and holds it for the lifetime of the [`RealDisk`]. The kernel releases the lock however the process ends.
 
 use std::ops::Deref;
 use std::os::fd::AsRawFd;
@@ -15,12 +15,12 @@ use crate::disk::{Disk, File};
 
 const LOCK: &str = "lock";
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-/// Removed files from this size on are closed by a thread of their own.
-const LARGE_BYTES: u64 = 1 << 20;
-/// So many of them may wait for that.
-const CLOSING_FILES: usize = 16;
+/// Removed files of at least this size are closed on a background thread.
+const BACKGROUND_CLOSE_BYTES: u64 = 1 << 20;
+/// Capacity of that thread's queue.
+const CLOSE_QUEUE_LEN: usize = 16;
 
-/// A folder.
+/// A locked folder on the file system.
 #[derive(Debug)]
 pub struct RealDisk {
     folder: PathBuf,
@@ -28,12 +28,12 @@ pub struct RealDisk {
     _lock: FolderLock,
 }
 
-/// An open file in a folder.
+/// An open file of a [`RealDisk`].
 #[derive(Clone, Debug)]
 pub struct RealFile(Arc<Handle>);
 
-/// The last handle to a removed file gives back its blocks, which takes tens of milliseconds for as many megabytes. Another thread does that, since what drops
-/// the handle makes clients' writes durable.
+/// Closing the last handle to a removed file frees its blocks, which takes about a millisecond per megabyte.
+/// This wrapper defers that to another thread, because the dropping thread syncs clients' writes.
 #[derive(Debug)]
 struct Handle(Option<fs::File>);
 
@@ -48,18 +48,20 @@ impl Deref for Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         if let Some(file) = self.0.take()
-            && file.metadata().is_ok_and(|metadata| metadata.nlink() == 0 && metadata.len() >= LARGE_BYTES)
+            && file
+                .metadata()
+                .is_ok_and(|metadata| metadata.nlink() == 0 && metadata.len() >= BACKGROUND_CLOSE_BYTES)
         {
-            close_elsewhere(file);
+            close_in_background(file);
         }
     }
 }
 
-/// Has a thread close the file that does nothing else. Closes it here if that has too much to do or could not be started.
-fn close_elsewhere(file: fs::File) {
+/// Closes the file on a dedicated thread, or inline if that thread's queue is full or it failed to start.
+fn close_in_background(file: fs::File) {
     static CLOSER: OnceLock<SyncSender<fs::File>> = OnceLock::new();
     let closer = CLOSER.get_or_init(|| {
-        let (sender, receiver) = mpsc::sync_channel(CLOSING_FILES);
+        let (sender, receiver) = mpsc::sync_channel(CLOSE_QUEUE_LEN);
         let _ =
             thread::Builder::new().name("closer".into()).spawn(move || receiver.into_iter().for_each(drop));
         sender
@@ -67,18 +69,18 @@ fn close_elsewhere(file: fs::File) {
     drop(closer.try_send(file));
 }
 
-/// Nobody else has the folder open as long as this is there.
+/// Exclusive access to a folder, held until dropped.
 #[derive(Debug)]
 pub struct FolderLock {
     _file: fs::File,
 }
 
 impl FolderLock {
-    /// Takes the lock of a folder, making it (and those above it) if it is not there.
+    /// Locks a folder, creating it and its parents if necessary.
     ///
     /// # Errors
-    /// `ErrorKind::WouldBlock` if another process has it open; the text names the lock file.
-    pub fn take(folder: &Path) -> io::Result<FolderLock> {
+    /// `ErrorKind::WouldBlock` if another process holds the lock. The message names the lock file.
+    pub fn acquire(folder: &Path) -> io::Result<FolderLock> {
         create_folder(folder)?;
         let path = folder.join(LOCK);
         let lock = fs::OpenOptions::new().create(true).truncate(false).write(true).open(&path)?;
@@ -96,17 +98,17 @@ impl FolderLock {
 }
 
 impl RealDisk {
-    /// Opens a folder, making it (and those above it) if it is not there.
+    /// Opens a folder, creating it and its parents if necessary.
     ///
     /// # Errors
-    /// As for [`FolderLock::take`].
+    /// As for [`FolderLock::acquire`].
     pub fn open(folder: &Path) -> io::Result<RealDisk> {
-        let lock = FolderLock::take(folder)?;
+        let lock = FolderLock::acquire(folder)?;
         Ok(RealDisk { folder: folder.to_owned(), handle: fs::File::open(folder)?, _lock: lock })
     }
 }
 
-/// Makes a folder durably: each new level is synced into the one above it.
+/// Creates a folder durably, by syncing the parent of each new level.
 fn create_folder(folder: &Path) -> io::Result<()> {
     if folder.is_dir() {
         return Ok(());
@@ -123,11 +125,11 @@ fn create_folder(folder: &Path) -> io::Result<()> {
     fs::File::open(parent)?.sync_all()
 }
 
-/// To whom it is used up a quota is a full disk.
-pub(crate) fn quota_is_room(error: io::Error) -> io::Error {
+/// Maps an exhausted quota or file descriptor limit to `StorageFull`.
+pub(crate) fn limits_as_storage_full(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::QuotaExceeded => io::ErrorKind::StorageFull.into(),
-        // Where no more files can be open there is no room for a new one: that passes, too.
+        // Like a full disk, running out of descriptors is temporary and prevents creating files.
         _ if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) => {
             io::Error::new(io::ErrorKind::StorageFull, error)
         }
@@ -147,13 +149,13 @@ impl Disk for RealDisk {
             .truncate(false)
             .open(path)
             .map(|file| RealFile(Arc::new(Handle(Some(file)))))
-            .map_err(quota_is_room)
+            .map_err(limits_as_storage_full)
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.folder)? {
-            // A name that is not Unicode is none of ours.
+            // Our file names are always valid Unicode.
             if let Ok(name) = entry?.file_name().into_string()
                 && name != LOCK
             {
@@ -165,13 +167,13 @@ impl Disk for RealDisk {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        // While there is a handle, removing takes the name alone.
+        // With a handle open, removal only unlinks the name and `Handle` frees the blocks.
         let _handle = self.open(name, false);
         fs::remove_file(self.folder.join(name))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.folder.join(from), self.folder.join(to)).map_err(quota_is_room)
+        fs::rename(self.folder.join(from), self.folder.join(to)).map_err(limits_as_storage_full)
     }
 
     fn sync_folder(&self) -> io::Result<()> {
@@ -194,7 +196,7 @@ impl File for RealFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_all_at(bytes, offset).map_err(quota_is_room)
+        self.0.write_all_at(bytes, offset).map_err(limits_as_storage_full)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -206,7 +208,7 @@ impl File for RealFile {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 self.write_zeros(self.length()?, length)
             }
-            result => result.map_err(quota_is_room),
+            result => result.map_err(limits_as_storage_full),
         }
     }
 
@@ -215,11 +217,12 @@ impl File for RealFile {
     }
 
     fn set_length(&self, length: u64) -> io::Result<()> {
-        self.0.set_len(length).map_err(quota_is_room)
+        self.0.set_len(length).map_err(limits_as_storage_full)
     }
 
-    fn cache(&self, offset: u64, length: u64) {
-        // SAFETY: it takes no pointers; the descriptor is open for the whole call. What it returns changes nothing.
+    fn prefetch(&self, offset: u64, length: u64) {
+        // SAFETY: `posix_fadvise` takes no pointers, and the descriptor is open for the whole call. The
+        // result can be ignored because the call is only a hint.
         #[allow(unsafe_code)]
         unsafe {
             libc::posix_fadvise(
@@ -231,25 +234,30 @@ impl File for RealFile {
         };
     }
 
-    fn open_directly(&self) -> io::Result<fs::File> {
-        if !writes_without_waiting(&self.0)? {
+    fn open_direct(&self) -> io::Result<fs::File> {
+        if !supports_async_writes(&self.0)? {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let path = format!("/proc/self/fd/{}", self.0.as_raw_fd());
-        fs::OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(path).map_err(quota_is_room)
+        fs::OpenOptions::new()
+            .write(true)
+            .custom_flags(libc::O_DIRECT)
+            .open(path)
+            .map_err(limits_as_storage_full)
     }
 }
 
-/// Does the file system let who writes past the cache go on while the disk works? Others take such a write and make the caller wait after all.
-fn writes_without_waiting(file: &fs::File) -> io::Result<bool> {
-    // SAFETY: a structure of numbers, for which zeros are as good as any others; the kernel fills it.
+/// Whether the file system supports asynchronous direct writes. Others accept such a write but block the
+/// caller.
+fn supports_async_writes(file: &fs::File) -> io::Result<bool> {
+    // SAFETY: `statfs` contains only integers, so all zeros is a valid value. The kernel fills it in.
     #[allow(unsafe_code)]
-    let (result, about) = unsafe {
-        let mut about: libc::statfs = std::mem::zeroed();
-        (libc::fstatfs(file.as_raw_fd(), &raw mut about), about)
+    let (result, stats) = unsafe {
+        let mut stats: libc::statfs = std::mem::zeroed();
+        (libc::fstatfs(file.as_raw_fd(), &raw mut stats), stats)
     };
     if result == 0 {
-        Ok([libc::EXT4_SUPER_MAGIC, libc::XFS_SUPER_MAGIC].contains(&about.f_type))
+        Ok([libc::EXT4_SUPER_MAGIC, libc::XFS_SUPER_MAGIC].contains(&stats.f_type))
     } else {
         Err(io::Error::last_os_error())
     }
@@ -267,7 +275,7 @@ impl RealFile {
     }
 }
 
-/// `flock(2)`: the standard library offers it only from a later Rust version than this workspace asks for.
+/// Calls `flock(2)` directly, because the standard library's wrapper is newer than our minimum Rust version.
 fn lock_exclusively(file: &fs::File) -> io::Result<()> {
     // SAFETY: flock takes no pointers; the descriptor is open for the whole call.
     #[allow(unsafe_code)]
@@ -275,18 +283,18 @@ fn lock_exclusively(file: &fs::File) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Measured, synced writes into reserved blocks are 1.3 to 2 times faster.
+/// Preallocates the file. Synced writes to preallocated blocks were measured to be 1.3 to 2 times faster.
 #[cfg(target_os = "linux")]
 fn reserve(file: &fs::File, length: u64) -> io::Result<()> {
-    // Where files can share blocks (`cp --reflink`) they do not after that. Other file systems do not know it.
+    // Unshare blocks shared by `cp --reflink`. File systems without reflinks reject the flag.
     match fallocate(file, libc::FALLOC_FL_UNSHARE_RANGE, length) {
         Err(error) if error.kind() == io::ErrorKind::Unsupported => fallocate(file, 0, length),
         result => result,
     }
 }
 
-/// `fallocate(2)` rather than `posix_fallocate(3)`, which where the file system cannot do it writes a byte to
-/// every block behind our back.
+/// Uses `fallocate(2)` rather than `posix_fallocate(3)`, which silently falls back to writing a byte to every
+/// block.
 #[cfg(target_os = "linux")]
 fn fallocate(file: &fs::File, mode: libc::c_int, length: u64) -> io::Result<()> {
     let length = libc::off_t::try_from(length).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
@@ -315,7 +323,7 @@ fn reserve(_file: &fs::File, _length: u64) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// A folder under the system's temporary one, removed at the end.
+    /// A temporary folder, removed on drop.
     struct Folder(PathBuf);
 
     impl Folder {
@@ -332,16 +340,16 @@ mod tests {
         }
     }
 
-    /// A full disk is waited for; after any other error the process stops.
+    /// The server waits out a full disk, whereas any other error is fatal.
     #[test]
-    fn who_may_open_no_more_files_has_no_room() {
-        let error = quota_is_room(io::Error::from_raw_os_error(libc::EMFILE));
+    fn descriptor_exhaustion_counts_as_full_disk() {
+        let error = limits_as_storage_full(io::Error::from_raw_os_error(libc::EMFILE));
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         assert!(error.to_string().contains("Too many open files"), "{error}");
     }
 
     #[test]
-    fn a_file_is_written_read_allocated_renamed_and_removed() {
+    fn basic_file_operations_work() {
         let folder = Folder::new("file");
         let disk = RealDisk::open(&folder.0.join("deep/er")).unwrap();
         assert!(disk.open("a", false).is_err(), "not there and not asked to be made");
@@ -366,30 +374,30 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_that_is_used_up_is_a_full_disk() {
-        let kind = |number| quota_is_room(io::Error::from_raw_os_error(number)).kind();
+    fn exceeded_quota_counts_as_full_disk() {
+        let kind = |number| limits_as_storage_full(io::Error::from_raw_os_error(number)).kind();
         assert_eq!(kind(libc::EDQUOT), io::ErrorKind::StorageFull);
         assert_eq!(kind(libc::ENOSPC), io::ErrorKind::StorageFull);
         assert_ne!(kind(libc::EIO), io::ErrorKind::StorageFull);
     }
 
     #[test]
-    fn a_removed_file_is_there_for_who_has_it_open_and_gone_after_that() {
+    fn removed_file_stays_readable_until_closed() {
         let folder = Folder::new("removed");
         let disk = RealDisk::open(&folder.0).unwrap();
         let file = disk.open("large", true).unwrap();
-        file.set_length(2 * LARGE_BYTES).unwrap();
-        file.write_at(LARGE_BYTES, b"still here").unwrap();
+        file.set_length(2 * BACKGROUND_CLOSE_BYTES).unwrap();
+        file.write_at(BACKGROUND_CLOSE_BYTES, b"still here").unwrap();
         disk.remove("large").unwrap();
         let mut buffer = [0; 10];
-        file.read_at(LARGE_BYTES, &mut buffer).unwrap();
+        file.read_at(BACKGROUND_CLOSE_BYTES, &mut buffer).unwrap();
         assert_eq!(&buffer, b"still here");
         let is_open = || {
             let handles = fs::read_dir("/proc/self/fd").unwrap().flatten();
-            let of = |link: PathBuf| {
+            let is_target = |link: PathBuf| {
                 link.to_string_lossy().starts_with(&*folder.0.join("large").to_string_lossy())
             };
-            handles.filter_map(|handle| fs::read_link(handle.path()).ok()).any(of)
+            handles.filter_map(|handle| fs::read_link(handle.path()).ok()).any(is_target)
         };
         assert!(is_open());
         drop(file);
@@ -399,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_open_once_at_a_time() {
+    fn folder_lock_is_exclusive() {
         let folder = Folder::new("lock");
         let first = RealDisk::open(&folder.0).unwrap();
         let error = RealDisk::open(&folder.0).unwrap_err();

@@ -1,5 +1,5 @@
-//! A client of the cluster as its users have one: a RESP connection to some node, another node when that fails, and an
-//! answer that is done, refused or unknown.
+//! The workload's client. Like a real client it uses a RESP connection to one node and fails over to another.
+//! Every outcome is done, refused or unknown.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,300 +10,304 @@ use consort_resp::Value;
 
 use crate::record::Recorder;
 
-/// How a command ended.
+/// The outcome of a command.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
-    /// It was done, and answered this.
+pub enum CommandOutcome {
+    /// The command ran, with this reply.
     Done(Value),
-    /// It did not happen and never will.
+    /// The command did not run and never will.
     Refused(String),
-    /// It may have happened.
+    /// The command may have run.
     Unknown,
 }
 
-/// Longer than a node waits itself (4 s by default), so that its own answer is heard.
-const PATIENCE: Duration = Duration::from_secs(8);
-/// For those who do not wait.
-const HASTE: Duration = Duration::from_millis(300);
-/// A node that does not even say hello is not waited for so long.
-const HELLO: Duration = Duration::from_secs(2);
-/// After a failure.
-const PAUSE: Duration = Duration::from_millis(40);
+/// Longer than a node's own request timeout (4 s by default), so that its reply is still received.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+/// The timeout of clients that give up quickly.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
+/// A shorter timeout for connecting and `HELLO`.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause after a failure.
+const RETRY_PAUSE: Duration = Duration::from_millis(40);
 
-/// Where the cluster is and since when the run goes.
+/// The cluster under test and the run's clock.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// The nodes.
+    /// The nodes' client addresses.
     pub addresses: Vec<String>,
-    /// Who clients are.
     pub login: Login,
-    /// How fresh reads are to be, whatever the user says (`CLIENT CONSISTENCY`); `None`: the user says nothing.
+    /// The read consistency level to set with `CLIENT CONSISTENCY`, or `None` for the default.
     level: Option<String>,
-    /// When the run began: moments of the history are microseconds since.
-    pub begin: Instant,
-    /// When the load ends.
+    /// The start of the run. Times in the history are microseconds since then.
+    pub started: Instant,
+    /// When the workload ends.
     until: Arc<AtomicU64>,
 }
 
 impl Target {
-    /// A run that begins now, with a load of so many microseconds.
+    /// Starts a run whose workload lasts `length` microseconds.
     pub fn new(addresses: Vec<String>, login: Login, length: u64) -> Target {
         let until = Arc::new(AtomicU64::new(length));
-        Target { addresses, login, level: None, begin: Instant::now(), until }
+        Target { addresses, login, level: None, started: Instant::now(), until }
     }
 
-    /// The same run, for clients that read at this level.
+    /// The same run, for clients that read at `level`.
     pub fn at_level(&self, level: Option<String>) -> Arc<Target> {
         Arc::new(Target { level, ..self.clone() })
     }
 
-    async fn open(&self, address: &str, limit: Duration) -> Result<Connection, String> {
-        let mut connection = Connection::open(address, &self.login, limit).await?;
+    async fn open(&self, address: &str, timeout: Duration) -> Result<Connection, String> {
+        let mut connection = Connection::open(address, &self.login, timeout).await?;
         if let Some(level) = &self.level {
             let words: Vec<&str> = ["CLIENT", "CONSISTENCY"].into_iter().chain(level.split(' ')).collect();
-            if let Value::Error(text) = connection.ask(&words, limit).await? {
+            if let Value::Error(text) = connection.request(&words, timeout).await? {
                 return Err(text.into_owned());
             }
         }
         Ok(connection)
     }
 
-    /// Has the load ended?
+    /// Whether the workload has ended.
     pub fn is_over(&self) -> bool {
         self.now() >= self.until.load(Ordering::Relaxed)
     }
 
-    /// Ends the load before its time.
+    /// Ends the workload early.
     pub fn end(&self) {
         self.until.store(0, Ordering::Relaxed);
     }
 
-    /// Lets the load go on until `until` at least.
+    /// Extends the workload to at least `until`.
     pub fn extend(&self, until: u64) {
         self.until.fetch_max(until, Ordering::Relaxed);
     }
 
     /// Microseconds since the run began.
     pub fn now(&self) -> u64 {
-        self.begin.elapsed().as_micros() as u64
+        self.started.elapsed().as_micros() as u64
     }
 }
 
-/// One client.
+/// A client connection with failover.
 pub struct Client {
     target: Arc<Target>,
-    at: usize,
+    node: usize,
     connection: Option<Connection>,
-    /// Stays with its node however often that fails.
-    faithful: bool,
+    /// Whether the client stays on its node after failures.
+    pinned: bool,
     readonly: bool,
-    /// How long an answer is waited for.
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Client {
-    /// A client that begins at the node of this number and goes on to the next when one fails.
-    pub fn new(target: &Arc<Target>, at: usize) -> Client {
-        let at = at % target.addresses.len();
+    /// A client that starts at node index `node` and moves to the next node after a failure.
+    pub fn new(target: &Arc<Target>, node: usize) -> Client {
+        let node = node % target.addresses.len();
         Client {
             target: target.clone(),
-            at,
+            node,
             connection: None,
-            faithful: false,
+            pinned: false,
             readonly: false,
-            patience: PATIENCE,
+            timeout: REQUEST_TIMEOUT,
         }
     }
 
-    /// A client of one node, which says READONLY: reads are served there.
-    pub fn of_one(target: &Arc<Target>, at: usize) -> Client {
-        Client { faithful: true, readonly: true, ..Client::new(target, at) }
+    /// A client pinned to one node. It sends `READONLY`, so reads are served by that node.
+    pub fn pinned_readonly(target: &Arc<Target>, node: usize) -> Client {
+        Client { pinned: true, readonly: true, ..Client::new(target, node) }
     }
 
-    /// A client of one node, which passes on what it does not lead.
-    pub fn through_one(target: &Arc<Target>, at: usize) -> Client {
-        Client { faithful: true, ..Client::new(target, at) }
+    /// A client pinned to one node, which forwards requests for partitions that it does not lead.
+    pub fn pinned_forwarding(target: &Arc<Target>, node: usize) -> Client {
+        Client { pinned: true, ..Client::new(target, node) }
     }
 
-    /// As [`of_one`](Self::of_one), but it does not wait for long.
-    pub fn hasty(target: &Arc<Target>, at: usize) -> Client {
-        Client { patience: HASTE, ..Client::of_one(target, at) }
+    /// Like [`pinned_readonly`](Self::pinned_readonly), with a short timeout.
+    pub fn with_short_timeout(target: &Arc<Target>, node: usize) -> Client {
+        Client { timeout: SHORT_TIMEOUT, ..Client::pinned_readonly(target, node) }
     }
 
-    /// Is the connection of its last command still there?
+    /// Whether the connection used for the last command is still open.
     pub fn is_connected(&self) -> bool {
         self.connection.is_some()
     }
 
-    /// Sends a command and waits for its answer.
-    pub async fn ask(&mut self, command: &[&str]) -> Answer {
-        // Who says READONLY wants to be answered by this node or not at all.
-        match self.ask_here(command).await {
-            Answer::Refused(text) if !self.readonly => match moved_to(&text) {
-                Some(address) => self.follow(address, command).await,
-                None => Answer::Refused(text),
+    /// Sends a command and waits for its outcome.
+    pub async fn request(&mut self, command: &[&str]) -> CommandOutcome {
+        // A READONLY client must be served by its own node or not at all.
+        match self.request_no_redirect(command).await {
+            CommandOutcome::Refused(text) if !self.readonly => match moved_to(&text) {
+                Some(address) => self.follow_redirect(address, command).await,
+                None => CommandOutcome::Refused(text),
             },
-            answer => answer,
+            outcome => outcome,
         }
     }
 
-    /// The same, but who is told to ask elsewhere does not.
-    async fn ask_here(&mut self, command: &[&str]) -> Answer {
+    /// Sends a command without following redirects.
+    async fn request_no_redirect(&mut self, command: &[&str]) -> CommandOutcome {
         if self.connection.is_none()
             && let Err(reason) = self.connect().await
         {
-            self.turn();
-            tokio::time::sleep(PAUSE).await;
-            return Answer::Refused(reason);
+            self.next_node();
+            tokio::time::sleep(RETRY_PAUSE).await;
+            return CommandOutcome::Refused(reason);
         }
-        let Some(connection) = &mut self.connection else { return Answer::Unknown };
-        match connection.ask(command, self.patience).await {
-            Ok(Value::Error(text)) => self.failed(&text).await,
-            Ok(value) => Answer::Done(value),
+        let Some(connection) = &mut self.connection else { return CommandOutcome::Unknown };
+        match connection.request(command, self.timeout).await {
+            Ok(Value::Error(text)) => self.handle_error(&text).await,
+            Ok(value) => CommandOutcome::Done(value),
             Err(_) => {
-                self.turn();
-                tokio::time::sleep(PAUSE).await;
-                Answer::Unknown
+                self.next_node();
+                tokio::time::sleep(RETRY_PAUSE).await;
+                CommandOutcome::Unknown
             }
         }
     }
 
-    /// Asks where the key is, as cluster clients do (`redirect = "always"`). Who stays with its node goes back to it for the next command.
-    async fn follow(&mut self, address: &str, command: &[&str]) -> Answer {
+    /// Follows a redirect, as cluster clients do (`redirect = "always"`). A pinned client returns to its node
+    /// for the next command.
+    async fn follow_redirect(&mut self, address: &str, command: &[&str]) -> CommandOutcome {
         self.connection = None;
-        let mut connection = match self.target.open(address, HELLO).await {
+        let mut connection = match self.target.open(address, CONNECT_TIMEOUT).await {
             Ok(connection) => connection,
-            Err(reason) => return self.failed(&reason).await,
+            Err(reason) => return self.handle_error(&reason).await,
         };
-        match connection.ask(command, self.patience).await {
-            Ok(Value::Error(text)) => self.failed(&text).await,
+        match connection.request(command, self.timeout).await {
+            Ok(Value::Error(text)) => self.handle_error(&text).await,
             Ok(value) => {
-                self.connection = Some(connection).filter(|_| !self.faithful);
-                Answer::Done(value)
+                self.connection = Some(connection).filter(|_| !self.pinned);
+                CommandOutcome::Done(value)
             }
-            Err(_) => Answer::Unknown,
+            Err(_) => CommandOutcome::Unknown,
         }
     }
 
     async fn connect(&mut self) -> Result<(), String> {
-        let address = &self.target.addresses[self.at];
-        let mut connection = self.target.open(address, HELLO.min(self.patience)).await?;
+        let address = &self.target.addresses[self.node];
+        let mut connection = self.target.open(address, CONNECT_TIMEOUT.min(self.timeout)).await?;
         if self.readonly {
-            // A server that is no cluster does not know it, and does not need to.
-            connection.ask(&["READONLY"], HELLO).await?;
+            // Ignore an error reply: a non-cluster server neither supports nor needs READONLY.
+            connection.request(&["READONLY"], CONNECT_TIMEOUT).await?;
         }
         self.connection = Some(connection);
         Ok(())
     }
 
-    async fn failed(&mut self, text: &str) -> Answer {
-        // A write at a Redis replica: somebody else is primary now.
+    async fn handle_error(&mut self, text: &str) -> CommandOutcome {
+        // A Redis replica refused the command; another node is the primary now.
         if text.starts_with("READONLY") || text.starts_with("LOADING") || text.starts_with("MASTERDOWN") {
-            self.turn();
+            self.next_node();
         }
         if moved_to(text).is_none() {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
         match text.starts_with("UNKNOWN") {
-            true => Answer::Unknown,
-            false => Answer::Refused(text.to_owned()),
+            true => CommandOutcome::Unknown,
+            false => CommandOutcome::Refused(text.to_owned()),
         }
     }
 
-    /// Goes on to the next node.
-    fn turn(&mut self) {
+    /// Disconnects and, unless pinned, moves to the next node.
+    fn next_node(&mut self) {
         self.connection = None;
-        if !self.faithful {
-            self.at = (self.at + 1) % self.target.addresses.len();
+        if !self.pinned {
+            self.node = (self.node + 1) % self.target.addresses.len();
         }
     }
 }
 
-/// Where `MOVED <slot> <address>` sends a client.
+/// The address in a `MOVED <slot> <address>` error.
 fn moved_to(text: &str) -> Option<&str> {
     text.strip_prefix("MOVED ")?.split(' ').nth(1)
 }
 
-/// What one workload's process does: asks, and has the moments and outcomes of what it asked recorded.
+/// A logical process of a workload. Sends commands and records their times and outcomes.
 pub struct Process {
-    /// Its number, which no other process of the run has.
+    /// Unique within the run.
     pub number: u64,
-    /// Its client.
     pub client: Client,
     recorder: Recorder,
     target: Arc<Target>,
 }
 
-/// A command that was sent, with its moments.
+/// The timing and outcome of a command.
 #[derive(Debug)]
-pub struct Asked {
-    /// When it was sent.
+pub struct TimedOutcome {
+    /// When the command was sent.
     pub from: u64,
-    /// When its answer came.
+    /// When the outcome arrived.
     pub to: u64,
-    /// The answer.
-    pub answer: Answer,
+    pub outcome: CommandOutcome,
 }
 
 impl Process {
-    /// A process.
     pub fn new(number: u64, client: Client, recorder: Recorder, target: &Arc<Target>) -> Process {
         Process { number, client, recorder, target: target.clone() }
     }
 
-    /// The present moment of the history.
+    /// The current time on the history's clock.
     pub fn now(&self) -> u64 {
         self.target.now()
     }
 
-    /// Asks; `writes` is for the statistics alone.
-    pub async fn ask(&mut self, command: &[&str], writes: bool) -> Asked {
-        let (from, node) = (self.now(), self.client.at);
-        let answer = self.client.ask(command).await;
+    /// Sends a command and records a sample. `is_write` is used only for statistics.
+    pub async fn request(&mut self, command: &[&str], is_write: bool) -> TimedOutcome {
+        let (from, node) = (self.now(), self.client.node);
+        let outcome = self.client.request(command).await;
         let to = self.now();
-        self.recorder.sample((from, to), node, writes, &answer);
-        Asked { from, to, answer }
+        self.recorder.sample((from, to), node, is_write, &outcome);
+        TimedOutcome { from, to, outcome }
     }
 
-    /// Asks through another client than its own.
-    pub async fn ask_by(&mut self, client: &mut Client, command: &[&str], writes: bool) -> Asked {
-        let (from, node) = (self.now(), client.at);
-        let answer = client.ask(command).await;
+    /// Sends a command through another client and records a sample.
+    pub async fn request_via(
+        &mut self,
+        client: &mut Client,
+        command: &[&str],
+        is_write: bool,
+    ) -> TimedOutcome {
+        let (from, node) = (self.now(), client.node);
+        let outcome = client.request(command).await;
         let to = self.now();
-        self.recorder.sample((from, to), node, writes, &answer);
-        Asked { from, to, answer }
+        self.recorder.sample((from, to), node, is_write, &outcome);
+        TimedOutcome { from, to, outcome }
     }
 
-    /// The same, where what becomes of it is no measure of what clients of the keyspace see: it is asked otherwise than they ask.
-    pub async fn ask_apart(&self, client: &mut Client, command: &[&str]) -> Asked {
-        let (from, answer) = (self.now(), client.ask(command).await);
-        Asked { from, to: self.now(), answer }
+    /// Sends a command through another client without recording a sample, for requests that are not
+    /// representative of the keyspace's clients.
+    pub async fn request_unsampled(&self, client: &mut Client, command: &[&str]) -> TimedOutcome {
+        let (from, outcome) = (self.now(), client.request(command).await);
+        TimedOutcome { from, to: self.now(), outcome }
     }
 
-    /// Does these together (`MULTI` ... `EXEC`). Watches nothing. The answer is that of `EXEC`.
-    pub async fn transaction(&mut self, commands: &[Vec<&str>], writes: bool) -> Asked {
-        let (from, node) = (self.now(), self.client.at);
-        let answer = self.run_transaction(commands).await;
+    /// Runs `commands` in `MULTI` ... `EXEC`, without `WATCH`. The outcome is that of `EXEC`.
+    pub async fn transaction(&mut self, commands: &[Vec<&str>], is_write: bool) -> TimedOutcome {
+        let (from, node) = (self.now(), self.client.node);
+        let outcome = self.run_transaction(commands).await;
         let to = self.now();
-        self.recorder.sample((from, to), node, writes, &answer);
-        Asked { from, to, answer }
+        self.recorder.sample((from, to), node, is_write, &outcome);
+        TimedOutcome { from, to, outcome }
     }
 
-    /// As [`transaction`](Self::transaction), for a sequence of commands that is recorded as a whole. None of them is asked elsewhere: there it
-    /// would be done by itself.
-    pub async fn run_transaction(&mut self, commands: &[Vec<&str>]) -> Answer {
+    /// Like [`transaction`](Self::transaction), but the caller records the sample. Redirects are not
+    /// followed, because a redirected command would run outside the transaction.
+    pub async fn run_transaction(&mut self, commands: &[Vec<&str>]) -> CommandOutcome {
         let begin: &[&str] = &["MULTI"];
         for command in std::iter::once(begin).chain(commands.iter().map(Vec::as_slice)) {
-            match self.client.ask_here(command).await {
-                Answer::Done(_) => {}
-                // Nothing was executed, and never will be: the connection that holds the queue is given up.
-                Answer::Refused(text) => {
+            match self.client.request_no_redirect(command).await {
+                CommandOutcome::Done(_) => {}
+                // Drop the connection that holds the queued commands, so that they can never run.
+                CommandOutcome::Refused(text) => {
                     self.client.connection = None;
-                    return Answer::Refused(text);
+                    return CommandOutcome::Refused(text);
                 }
-                Answer::Unknown => return Answer::Refused("the connection broke before EXEC".into()),
+                CommandOutcome::Unknown => {
+                    return CommandOutcome::Refused("the connection broke before EXEC".into());
+                }
             }
         }
-        self.client.ask_here(&["EXEC"]).await
+        self.client.request_no_redirect(&["EXEC"]).await
     }
 }

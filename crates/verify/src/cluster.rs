@@ -1,11 +1,11 @@
-//! A cluster of real processes on this machine, each with a folder, and a proxy before the port where it takes its peers.
+//! A cluster of real processes on this machine. Each node has a folder, and a proxy in front of its peer
+//! port.
 //!
 //! ```text
-//! DIR/n1/consort.toml, log, data/, faults     a node; faults is what its disk and clocks do wrong
-//! DIR/preload.so                              the library that does it
+//! DIR/n1/consort.toml, log, data/, faults     a node; faults controls its disk and clock faults
+//! DIR/preload.so                              the library that injects them
 //! ```
-//! The nodes know each other by the ports of the proxies alone, so everything that they say to one another can be cut,
-//! delayed or damaged (`proxy`).
+//! Nodes are given only the proxies' ports, so all peer traffic can be cut, delayed or corrupted.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -18,47 +18,47 @@ use consort_client::connection::{Connection, Login};
 use consort_client::status::Status;
 use tokio::process::{Child, Command};
 
-use crate::faultfile::{FaultFile, Wrong};
+use crate::faultfile::{FaultFile, HostFault};
 use crate::machine::Machine;
 use crate::proxy::{Backend, Proxies};
 
-/// How long a node may take to stop when it is asked to.
-const STOP_LIMIT: Duration = Duration::from_secs(20);
+/// How long a node may take to stop gracefully.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How a process begins.
+/// How a node is started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Begin {
+pub enum StartMode {
     /// As a founder of a new cluster.
     Bootstrap,
-    /// On the data folder that it has.
+    /// With its existing data folder.
     Normal,
-    /// Without it, in the place of the node that it was.
+    /// With an empty data folder, replacing its former identity.
     Rebuild,
     /// As a new member.
     Join,
 }
 
-/// A node.
+/// A node of the local cluster.
 pub struct Node {
     /// `n1`, ...
     pub name: String,
-    /// Where it takes clients.
+    /// The client address.
     pub client: String,
-    /// It is started with the previous release's binary.
+    /// Whether the node is started with the previous release's binary.
     pub runs_previous: bool,
     folder: PathBuf,
     faults: FaultFile,
-    /// Its machine, if that can lose power.
+    /// The simulated machine, if power cuts are enabled.
     machine: Option<Machine>,
     child: Option<Child>,
     paused: bool,
 }
 
-/// The cluster.
+/// A local cluster under test.
 pub struct Cluster {
-    /// Its nodes; those beyond the founders come and go.
+    /// The founders, followed by any nodes that joined temporarily.
     pub nodes: Vec<Node>,
-    /// The links between them.
+    /// The links between the nodes.
     pub proxies: Proxies,
     binary: PathBuf,
     previous: Option<PathBuf>,
@@ -68,11 +68,11 @@ pub struct Cluster {
     settings: Vec<String>,
     environment: Vec<(String, String)>,
     ports: Ports,
-    /// What nodes had found that have left.
-    panics_of_gone: Vec<String>,
+    /// Panics logged by nodes that have left.
+    departed_panics: Vec<String>,
 }
 
-/// Ports that nobody else uses, each tried before it is given out.
+/// Allocates free ports, testing each one first.
 struct Ports(u16);
 
 impl Ports {
@@ -87,26 +87,24 @@ impl Ports {
     }
 }
 
-/// What a cluster is made of.
-pub struct Recipe<'a> {
+/// The parameters of a local cluster.
+pub struct ClusterSpec<'a> {
     pub framing: crate::PeerFraming,
-    /// The program.
     pub binary: PathBuf,
-    /// The previous release, with which the cluster is founded.
+    /// The previous release's binary. If set, the founders start with it.
     pub previous: Option<PathBuf>,
-    /// Where it lives.
     pub folder: &'a Path,
-    /// How many founders.
+    /// The number of founders.
     pub nodes: u16,
-    /// Where to look for ports.
+    /// The port from which to search for free ports.
     pub base_port: u16,
-    /// Fields of the configuration.
+    /// Configuration overrides, as `field=value`.
     pub settings: Vec<String>,
-    /// For the nodes alone.
+    /// Environment variables for the nodes.
     pub environment: Vec<(String, String)>,
-    /// The library for faults of disk and clocks, if it could be had.
+    /// The library that injects disk and clock faults, if it could be compiled.
     pub preload: Option<PathBuf>,
-    /// Has each node a machine that can lose power?
+    /// Whether each node gets a simulated machine that can lose power.
     pub machines: bool,
 }
 
@@ -114,64 +112,64 @@ impl Cluster {
     /// Starts the founders.
     ///
     /// # Errors
-    /// Folders, ports or processes cannot be had.
-    pub fn start(recipe: Recipe<'_>) -> Result<Cluster, String> {
+    /// A folder, port or process cannot be created.
+    pub fn start(spec: ClusterSpec<'_>) -> Result<Cluster, String> {
         let mut cluster = Cluster {
             nodes: Vec::new(),
-            proxies: Proxies::start(recipe.framing)?,
-            binary: recipe.binary,
-            previous: recipe.previous,
-            folder: recipe.folder.to_owned(),
-            preload: recipe.preload,
-            machines: recipe.machines,
-            settings: recipe.settings,
-            environment: recipe.environment,
-            ports: Ports(recipe.base_port),
-            panics_of_gone: Vec::new(),
+            proxies: Proxies::start(spec.framing)?,
+            binary: spec.binary,
+            previous: spec.previous,
+            folder: spec.folder.to_owned(),
+            preload: spec.preload,
+            machines: spec.machines,
+            settings: spec.settings,
+            environment: spec.environment,
+            ports: Ports(spec.base_port),
+            departed_panics: Vec::new(),
         };
-        let mut places = Vec::new();
-        for number in 1..=recipe.nodes {
-            places.push(cluster.place(format!("n{number}"))?);
+        let mut nodes = Vec::new();
+        for number in 1..=spec.nodes {
+            nodes.push(cluster.allocate(format!("n{number}"))?);
         }
-        for place in &places {
-            cluster.configure(place, &places)?;
+        for node in &nodes {
+            cluster.configure(node, &nodes)?;
         }
-        for place in places {
-            cluster.add(place)?;
+        for node in nodes {
+            cluster.add(node)?;
         }
         for index in 0..cluster.nodes.len() {
-            cluster.begin(index, Begin::Bootstrap)?;
+            cluster.spawn(index, StartMode::Bootstrap)?;
         }
         Ok(cluster)
     }
 
-    /// Starts one more node, which asks to become a member. Returns its index.
+    /// Starts a new node that joins the cluster. Returns its index.
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// As for [`start`](Self::start).
     pub fn join(&mut self, name: String) -> Result<usize, String> {
-        let place = self.place(name)?;
-        self.configure(&place, std::slice::from_ref(&place))?;
-        self.add(place)?;
+        let node = self.allocate(name)?;
+        self.configure(&node, std::slice::from_ref(&node))?;
+        self.add(node)?;
         let index = self.nodes.len() - 1;
-        self.begin(index, Begin::Join)?;
+        self.spawn(index, StartMode::Join)?;
         Ok(index)
     }
 
-    fn place(&mut self, name: String) -> Result<Place, String> {
+    fn allocate(&mut self, name: String) -> Result<NodeSpec, String> {
         let (client, peer) = (self.ports.next()?, self.ports.next()?);
         let proxy = self.ports.next()?;
         let folder = self.folder.join(&name);
         fs::create_dir_all(&folder).map_err(|error| format!("cannot write {}: {error}", folder.display()))?;
-        Ok(Place { name, client, peer, proxy, folder })
+        Ok(NodeSpec { name, client, peer, proxy, folder })
     }
 
-    fn add(&mut self, place: Place) -> Result<(), String> {
-        let faults = FaultFile::create(place.folder.join("faults"))?;
-        let machine = if self.machines { Some(Machine::new(&place.folder)?) } else { None };
-        self.proxies.listen(Backend { name: place.name.clone(), listen: place.proxy, to: place.peer })?;
-        let client = format!("127.0.0.1:{}", place.client);
-        let Place { name, folder, .. } = place;
+    fn add(&mut self, spec: NodeSpec) -> Result<(), String> {
+        let faults = FaultFile::create(spec.folder.join("faults"))?;
+        let machine = if self.machines { Some(Machine::new(&spec.folder)?) } else { None };
+        self.proxies.listen(Backend { name: spec.name.clone(), listen: spec.proxy, to: spec.peer })?;
+        let client = format!("127.0.0.1:{}", spec.client);
+        let NodeSpec { name, folder, .. } = spec;
         // A node that joins during an upgrade runs the same binary as the first founder.
         let runs_previous = self.nodes.first().map_or(self.previous.is_some(), |first| first.runs_previous);
         self.nodes.push(Node {
@@ -187,12 +185,12 @@ impl Cluster {
         Ok(())
     }
 
-    fn configure(&self, place: &Place, nodes: &[Place]) -> Result<(), String> {
+    fn configure(&self, spec: &NodeSpec, nodes: &[NodeSpec]) -> Result<(), String> {
         let mut text = format!(
             "cluster = \"verify\"\nname = {:?}\ndata = {:?}\n\"listen.peer\" = \"127.0.0.1:{}\"\n",
-            place.name,
-            self.data(&place.folder).display().to_string(),
-            place.peer
+            spec.name,
+            self.data(&spec.folder).display().to_string(),
+            spec.peer
         );
         for setting in &self.settings {
             let (field, value) = setting.split_once('=').ok_or_else(|| {
@@ -207,16 +205,16 @@ impl Cluster {
                 node.name, node.client, node.proxy
             );
         }
-        let path = place.folder.join("consort.toml");
+        let path = spec.folder.join("consort.toml");
         fs::write(&path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))
     }
 
-    /// Starts the process of a node.
+    /// Starts a node's process.
     ///
     /// # Errors
-    /// It cannot be started.
-    pub fn begin(&mut self, index: usize, begin: Begin) -> Result<(), String> {
-        // Who comes new asks a founder that is there to let it in.
+    /// The process cannot be spawned.
+    pub fn spawn(&mut self, index: usize, mode: StartMode) -> Result<(), String> {
+        // A new node joins through one of the other nodes.
         let seed = self.proxies.address_of_any_but(&self.nodes[index].name);
         let previous = self.previous.as_ref().filter(|_| self.nodes[index].runs_previous);
         let (binary, preload) = (previous.unwrap_or(&self.binary).clone(), self.preload.clone());
@@ -226,13 +224,15 @@ impl Cluster {
         let open = || fs::OpenOptions::new().create(true).append(true).open(node.folder.join("log"));
         let mut command = Command::new(binary);
         command.args(["server", "--stop-with-stdin", "--config"]).arg(node.folder.join("consort.toml"));
-        match begin {
-            Begin::Bootstrap => drop(command.arg("--bootstrap")),
-            Begin::Normal => {}
-            Begin::Rebuild => drop(command.arg("--rebuild").args(seed.iter().flat_map(|at| ["--join", at]))),
-            Begin::Join => drop(command.args(seed.iter().flat_map(|at| ["--join", at]))),
+        match mode {
+            StartMode::Bootstrap => drop(command.arg("--bootstrap")),
+            StartMode::Normal => {}
+            StartMode::Rebuild => {
+                drop(command.arg("--rebuild").args(seed.iter().flat_map(|at| ["--join", at])))
+            }
+            StartMode::Join => drop(command.args(seed.iter().flat_map(|at| ["--join", at]))),
         }
-        // A node of its own file: a CONSORT_NAME from the environment would be the same for all of them.
+        // A node must be configured by its own file: an inherited CONSORT_NAME would apply to all nodes.
         let variables = std::env::vars_os().map(|(name, _)| name);
         variables.filter(|name| name.to_string_lossy().starts_with("CONSORT_")).for_each(|name| {
             command.env_remove(name);
@@ -256,7 +256,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The addresses where the nodes take clients.
+    /// The nodes' client addresses.
     pub fn clients(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.client.clone()).collect()
     }
@@ -265,22 +265,21 @@ impl Cluster {
         if self.machines { Machine::data(folder) } else { folder.join("data") }
     }
 
-    /// Can machines lose power?
+    /// Whether power cuts can be simulated.
     pub fn has_machines(&self) -> bool {
         self.machines
     }
 
-    /// Can disks and clocks be made to fail?
+    /// Whether disk and clock faults can be injected.
     pub fn has_preload(&self) -> bool {
         self.preload.is_some()
     }
 
-    /// Where the node of this name is in the list.
     pub fn index_of(&self, name: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.name == name)
     }
 
-    /// What each node that answers says of itself.
+    /// The status of every node that replies.
     pub async fn statuses(&self) -> Vec<Status> {
         let mut statuses = Vec::new();
         for node in self.nodes.iter().filter(|node| node.is_running()) {
@@ -289,7 +288,7 @@ impl Cluster {
         statuses
     }
 
-    /// Ends all processes and forgets a node's place.
+    /// Stops all nodes, killing any that do not exit in time.
     pub async fn stop(&mut self) {
         for node in &mut self.nodes {
             node.resume().await;
@@ -298,17 +297,17 @@ impl Cluster {
             }
         }
         for node in &mut self.nodes {
-            let _ = node.wait(STOP_LIMIT).await;
+            let _ = node.wait(STOP_TIMEOUT).await;
             node.kill().await;
         }
     }
 
-    /// Where a process found something that cannot be, those of nodes that have left among them.
+    /// The panics logged by all nodes, including nodes that have left.
     pub fn panics(&self) -> Vec<String> {
-        self.panics_of_gone.iter().cloned().chain(self.nodes.iter().flat_map(Node::panics)).collect()
+        self.departed_panics.iter().cloned().chain(self.nodes.iter().flat_map(Node::panics)).collect()
     }
 
-    /// The first log line of each node about a peer message that its binary cannot decode.
+    /// Each node's first log line about a peer message that its binary cannot decode.
     pub fn unreadable_messages(&self) -> Vec<String> {
         let first = |node: &Node| {
             let log = fs::read_to_string(node.folder.join("log")).ok()?;
@@ -318,21 +317,21 @@ impl Cluster {
         self.nodes.iter().filter_map(first).collect()
     }
 
-    /// Forgets the last node, which has ended.
-    pub async fn forget_last(&mut self) {
+    /// Removes the last node, after it has left the cluster.
+    pub async fn remove_last(&mut self) {
         if let Some(mut node) = self.nodes.pop() {
             node.kill().await;
-            self.panics_of_gone.extend(node.panics());
-            self.proxies.forget(&node.name);
-            // Its disk is taken out before its folder goes elsewhere.
+            self.departed_panics.extend(node.panics());
+            self.proxies.remove(&node.name);
+            // Unmount the disk before renaming the folder.
             drop(node.machine.take());
             let _ = fs::rename(&node.folder, node.folder.with_extension("gone"));
         }
     }
 }
 
-/// Names and ports.
-struct Place {
+/// A node's name, ports and folder.
+struct NodeSpec {
     name: String,
     client: u16,
     peer: u16,
@@ -341,12 +340,12 @@ struct Place {
 }
 
 impl Node {
-    /// Does it have a process?
+    /// Whether the node has a process that is not paused.
     pub fn is_running(&self) -> bool {
         self.child.is_some() && !self.paused
     }
 
-    /// `kill -9`.
+    /// Sends `SIGKILL`.
     pub async fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill().await;
@@ -354,42 +353,42 @@ impl Node {
         self.paused = false;
     }
 
-    /// Asks it to stop in order, and waits.
+    /// Stops the node gracefully, and kills it if that times out.
     pub async fn stop(&mut self) {
         if let Some(child) = &mut self.child {
             drop(child.stdin.take());
         }
-        let _ = self.wait(STOP_LIMIT).await;
+        let _ = self.wait(STOP_TIMEOUT).await;
         self.kill().await;
     }
 
-    /// Waits until its process has ended by itself.
-    pub async fn wait(&mut self, limit: Duration) -> Option<ExitStatus> {
+    /// Waits up to `timeout` for the process to exit on its own.
+    pub async fn wait(&mut self, timeout: Duration) -> Option<ExitStatus> {
         let child = self.child.as_mut()?;
-        // Waiting closes the standard input, whose end asks a node to stop.
+        // `wait` would close stdin, which makes the node stop.
         let input = child.stdin.take();
-        let ended = tokio::time::timeout(limit, child.wait()).await;
+        let exit_status = tokio::time::timeout(timeout, child.wait()).await;
         child.stdin = input;
-        let status = ended.ok()?.ok()?;
+        let status = exit_status.ok()?.ok()?;
         self.child = None;
         Some(status)
     }
 
-    /// Has its process ended by itself? Says how.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    /// Returns the exit status if the process has exited on its own.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         let status = self.child.as_mut()?.try_wait().ok()??;
         self.child = None;
         Some(status)
     }
 
-    /// SIGSTOP, if it is not frozen already.
+    /// Sends `SIGSTOP`, unless the node is already paused.
     pub async fn pause(&mut self) {
         if !self.paused {
             self.paused = self.signal("STOP").await;
         }
     }
 
-    /// SIGCONT.
+    /// Sends `SIGCONT`.
     pub async fn resume(&mut self) {
         if std::mem::replace(&mut self.paused, false) {
             self.signal("CONT").await;
@@ -402,37 +401,37 @@ impl Node {
         sent.is_ok_and(|status| status.success())
     }
 
-    /// Makes its disk or clocks go wrong, or right again.
-    pub fn set(&self, wrong: Wrong) {
-        self.faults.set(wrong);
+    /// Sets or clears a disk or clock fault.
+    pub fn set_fault(&self, fault: HostFault) {
+        self.faults.set(fault);
     }
 
-    /// Removes its data folder.
+    /// Deletes the data folder.
     pub fn wipe(&self) {
         for data in [self.folder.join("data"), Machine::data(&self.folder)] {
             let _ = fs::remove_dir_all(data);
         }
     }
 
-    /// Its machine loses power.
+    /// Simulates a power cut.
     ///
     /// # Errors
-    /// It has none that can, or the disk cannot be copied.
+    /// The node has no simulated machine, or its disk cannot be copied.
     pub async fn lose_power(&mut self) -> Result<(), String> {
         self.pause().await;
         let lost = self.machine.as_ref().ok_or("its machine cannot lose power")?.lose_power();
         self.kill().await;
-        lost.and_then(|()| self.machine.as_mut().map_or(Ok(()), Machine::come_back))
+        lost.and_then(|()| self.machine.as_mut().map_or(Ok(()), Machine::reboot))
     }
 
-    /// What it says of itself.
     pub async fn status(&self) -> Option<Status> {
-        let limit = Duration::from_millis(1500);
-        let mut connection = Connection::open(&self.client, &Login::default(), limit).await.ok()?;
-        Status::ask(&mut connection, limit).await.ok()
+        let timeout = Duration::from_millis(1500);
+        let mut connection = Connection::open(&self.client, &Login::default(), timeout).await.ok()?;
+        Status::fetch(&mut connection, timeout).await.ok()
     }
 
-    /// Where its processes found something that cannot be, and said what. What replicas count of differences is gone with a process; its log is not.
+    /// The panics and digest mismatches in the node's log. Unlike the mismatch counters, the log survives
+    /// restarts.
     pub fn panics(&self) -> Vec<String> {
         let text = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
@@ -445,7 +444,7 @@ impl Node {
             .collect()
     }
 
-    /// The last lines of its log.
+    /// The last lines of the log.
     pub fn log_tail(&self) -> String {
         let text = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();

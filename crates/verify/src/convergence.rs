@@ -1,4 +1,4 @@
-//! Is all quiet? Waits until a cluster that was healed is whole again, and compares its replicas.
+//! Waits for a healed cluster to recover, and collects its replicas' states for comparison.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use consort_check::convergent::ReplicaState;
 use consort_client::status::{Replica, Status};
 use tokio::time::Instant;
 
-/// How long a healed cluster may take to be whole.
-pub const LIMIT: Duration = Duration::from_secs(60);
+/// How long a healed cluster may take to recover.
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Every group's replicas, by the group's name: the replica's node, and what it holds.
+/// By group name: the group's voters, and each replica with its node id.
 fn replicas(statuses: &[Status]) -> BTreeMap<String, (Vec<String>, Vec<(String, &Replica)>)> {
     let mut groups: BTreeMap<String, (Vec<String>, Vec<(String, &Replica)>)> = BTreeMap::new();
     for status in statuses {
@@ -30,46 +30,50 @@ fn replicas(statuses: &[Status]) -> BTreeMap<String, (Vec<String>, Vec<(String, 
     groups
 }
 
-/// What a cluster lacks to be whole, for people: every group has a leader, and all of its members, and those are as far as `is_level` wants them.
-fn lacks(statuses: &[Status], is_level: impl Fn(&str, &[(String, &Replica)]) -> bool) -> Vec<String> {
-    let wrong = replicas(statuses).into_iter().filter_map(|(group, (voters, replicas))| {
+/// Describes the remaining problems. A cluster has recovered when every group has a leader and all its
+/// members, `is_caught_up` accepts their progress, and no moves are pending.
+fn problems(statuses: &[Status], is_caught_up: impl Fn(&str, &[(String, &Replica)]) -> bool) -> Vec<String> {
+    let group_problems = replicas(statuses).into_iter().filter_map(|(group, (voters, replicas))| {
         let leaders = count_leaders(&replicas);
-        // All of them take writes of a multi-primary keyspace.
+        // In a multi-primary keyspace, every replica reports itself as a leader.
         let leads = leaders == 1 || leaders == voters.len();
-        let there = voters.iter().all(|voter| replicas.iter().any(|(node, _)| node == voter));
-        let is_whole = leads && there && !voters.is_empty() && is_level(&group, &replicas);
+        let all_present = voters.iter().all(|voter| replicas.iter().any(|(node, _)| node == voter));
+        let is_healthy = leads && all_present && !voters.is_empty() && is_caught_up(&group, &replicas);
         let applied: Vec<u64> = replicas.iter().map(|(_, replica)| replica.applied).collect();
-        let said = format!(
+        let description = format!(
             "{group} has {leaders} leaders, {} of {} replicas, applied {applied:?}",
             replicas.len(),
             voters.len()
         );
-        (!is_whole).then_some(said)
+        (!is_healthy).then_some(description)
     });
-    wrong.chain(statuses.iter().flat_map(Status::pending)).collect()
+    group_problems.chain(statuses.iter().flat_map(Status::pending)).collect()
 }
 
 fn count_leaders(replicas: &[(String, &Replica)]) -> usize {
     replicas.iter().filter(|(_, replica)| replica.role == "leader").count()
 }
 
-/// At rest every member has applied the same.
-fn lacks_at_rest(statuses: &[Status]) -> Vec<String> {
-    lacks(statuses, |_, replicas| {
+/// Without load, all members must have the same applied index.
+fn problems_at_rest(statuses: &[Status]) -> Vec<String> {
+    problems(statuses, |_, replicas| {
         replicas.iter().all(|(_, replica)| replica.applied == replicas[0].1.applied)
     })
 }
 
-/// Under load every member has applied what any of them had `before`.
-fn lacks_since(before: &[Status], statuses: &[Status]) -> Vec<String> {
+/// Under load, every member must have reached the highest applied index in `before`.
+fn problems_since(before: &[Status], statuses: &[Status]) -> Vec<String> {
     let before = self::replicas(before);
-    lacks(statuses, |group, replicas| {
-        let had = before.get(group).and_then(|(_, had)| had.iter().map(|(_, replica)| replica.applied).max());
-        had.is_some_and(|had| replicas.iter().all(|(_, replica)| replica.applied >= had))
+    problems(statuses, |group, replicas| {
+        let previous = before
+            .get(group)
+            .and_then(|(_, previous)| previous.iter().map(|(_, replica)| replica.applied).max());
+        previous.is_some_and(|previous| replicas.iter().all(|(_, replica)| replica.applied >= previous))
     })
 }
 
-/// What the replicas hold, those together that are to hold the same: that can be said of those that have applied the same. `at_rest`: nobody writes.
+/// The replicas' digests, grouped by group and applied index, since only those are comparable. `at_rest`
+/// means that no client is writing.
 pub fn states(statuses: &[Status], at_rest: bool) -> Vec<ReplicaState> {
     let name = |id: &str| {
         let found = statuses.iter().find(|status| status.id == id);
@@ -77,7 +81,7 @@ pub fn states(statuses: &[Status], at_rest: bool) -> Vec<ReplicaState> {
     };
     replicas(statuses)
         .into_iter()
-        // Of replicas that all take writes it is known how many they have applied, but not which.
+        // Under load, merged replicas with the same applied count may have applied different mutations.
         .filter(|(_, (_, replicas))| at_rest || count_leaders(replicas) == 1)
         .flat_map(|(group, (_, replicas))| {
             let state = |(node, replica): (String, &Replica)| ReplicaState {
@@ -90,32 +94,32 @@ pub fn states(statuses: &[Status], at_rest: bool) -> Vec<ReplicaState> {
         .collect()
 }
 
-/// Waits until it is whole and at rest. `statuses` asks the nodes, of which there are `nodes`.
+/// Waits until the cluster has recovered and is idle. `statuses` polls the cluster, which has `nodes` nodes.
 ///
 /// # Errors
-/// It is not within [`LIMIT`]; the text says what is missing.
+/// The cluster does not recover within [`RECOVERY_TIMEOUT`]. The message lists the remaining problems.
 pub async fn wait<F: Future<Output = Vec<Status>>>(
     nodes: usize,
     statuses: impl Fn() -> F,
 ) -> Result<Vec<Status>, String> {
-    wait_until(nodes, statuses, |_, found| lacks_at_rest(found)).await
+    wait_until(nodes, statuses, |_, found| problems_at_rest(found)).await
 }
 
-/// Waits until it is whole, whoever writes meanwhile.
+/// Waits until the cluster has recovered, allowing for concurrent writes.
 ///
 /// # Errors
-/// As [`wait`].
+/// As for [`wait`].
 pub async fn wait_under_load<F: Future<Output = Vec<Status>>>(
     nodes: usize,
     statuses: impl Fn() -> F,
 ) -> Result<Vec<Status>, String> {
-    wait_until(nodes, statuses, lacks_since).await
+    wait_until(nodes, statuses, problems_since).await
 }
 
-/// Waits until `NODE MOVES` is empty on every node, which is all that the manual asks of an operator.
+/// Waits until `NODE MOVES` is empty on every node, which is all that the manual requires of an operator.
 ///
 /// # Errors
-/// As [`wait`].
+/// As for [`wait`].
 pub async fn wait_for_moves<F: Future<Output = Vec<Status>>>(
     nodes: usize,
     statuses: impl Fn() -> F,
@@ -126,24 +130,24 @@ pub async fn wait_for_moves<F: Future<Output = Vec<Status>>>(
 async fn wait_until<F: Future<Output = Vec<Status>>>(
     nodes: usize,
     statuses: impl Fn() -> F,
-    lacks: impl Fn(&[Status], &[Status]) -> Vec<String>,
+    problems: impl Fn(&[Status], &[Status]) -> Vec<String>,
 ) -> Result<Vec<Status>, String> {
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     let mut before = Vec::new();
     loop {
         let found = statuses().await;
-        let mut lacking = match found.len() == nodes {
-            true => lacks(&before, &found),
+        let mut remaining = match found.len() == nodes {
+            true => problems(&before, &found),
             false => vec![format!("{} of {nodes} nodes answer", found.len())],
         };
-        if lacking.is_empty() {
+        if remaining.is_empty() {
             return Ok(found);
         }
         if Instant::now() > deadline {
-            lacking.truncate(5);
-            return Err(lacking.join("; "));
+            remaining.truncate(5);
+            return Err(remaining.join("; "));
         }
-        // Who did not answer may have had more than all others.
+        // A node that did not respond may have been ahead of all others.
         before = if found.len() == nodes { found } else { Vec::new() };
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
@@ -156,7 +160,8 @@ mod tests {
 
     use super::*;
 
-    /// What three nodes say of a partition that the first one leads: how much each has applied, and what it holds.
+    /// The statuses of three nodes for a partition led by the first, given each node's applied index and
+    /// digest.
     fn statuses(replicas: [(u64, &str); 3]) -> Vec<Status> {
         let voters: Vec<String> = (0..3).map(|node| node.to_string()).collect();
         let status = |(node, (applied, digest)): (usize, (u64, &str))| {
@@ -200,17 +205,17 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_others_write_to_is_whole_once_all_have_what_any_of_them_had() {
+    fn under_load_recovery_needs_only_the_previous_applied_index() {
         let before = statuses([(9, "i"), (8, "h"), (7, "g")]);
         let moving = statuses([(12, "l"), (10, "j"), (9, "i")]);
-        assert_eq!(lacks_since(&before, &moving), [""; 0]);
-        assert_eq!(lacks_at_rest(&moving).len(), 1);
-        assert_eq!(lacks_since(&moving, &moving).len(), 1, "the third one does not catch up");
-        assert_eq!(lacks_since(&[], &moving).len(), 1, "nothing is known of before");
+        assert_eq!(problems_since(&before, &moving), [""; 0]);
+        assert_eq!(problems_at_rest(&moving).len(), 1);
+        assert_eq!(problems_since(&moving, &moving).len(), 1, "the third one does not catch up");
+        assert_eq!(problems_since(&[], &moving).len(), 1, "nothing is known of before");
     }
 
     #[test]
-    fn replicas_are_compared_where_they_have_applied_the_same() {
+    fn replicas_are_compared_at_equal_applied_indexes() {
         let holds = |replicas| convergent(&states(&statuses(replicas), false));
         assert!(holds([(12, "l"), (10, "j"), (10, "j")]).is_valid());
         assert!(holds([(12, "l"), (10, "j"), (10, "k")]).is_invalid());

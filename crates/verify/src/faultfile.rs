@@ -1,18 +1,17 @@
-//! What a node's disk and clocks are made to do wrong: a library that is preloaded into the node (`preload.c`), compiled
-//! when it is needed, and the file through which it is told.
+//! Disk and clock fault injection: a library (`preload.c`) that is compiled on demand and preloaded into each
+//! node, and the file that controls it.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The source of the library.
 const SOURCE: &str = include_str!("preload.c");
 
 /// Compiles the library into `folder`.
 ///
 /// # Errors
-/// There is no C compiler, or it fails; the text says so. Faults that need the library are left out then.
+/// There is no C compiler, or compilation fails. The run then skips the faults that need the library.
 pub fn compile(folder: &Path) -> Result<PathBuf, String> {
     let (source, library) = (folder.join("preload.c"), folder.join("preload.so"));
     fs::write(&source, SOURCE).map_err(|error| format!("cannot write {}: {error}", source.display()))?;
@@ -29,34 +28,33 @@ pub fn compile(folder: &Path) -> Result<PathBuf, String> {
     }
 }
 
-/// What is wrong with a node's disk or clocks.
+/// A disk or clock fault on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wrong {
-    /// The wall clock is off by so many milliseconds.
+pub enum HostFault {
+    /// The wall clock's offset, in milliseconds.
     WallClock(i64),
-    /// Both clocks run faster by so many millionths.
+    /// The drift of both clocks, in parts per million.
     Drift(i64),
     /// `fsync` fails.
     SyncFails(bool),
-    /// `fsync` takes so many microseconds longer.
+    /// The extra latency of `fsync`, in microseconds.
     SyncSlow(i64),
     /// The disk is full.
     Full(bool),
 }
 
-/// The control file of one node; the layout is that of `struct control`.
+/// One node's control file. Its layout matches `struct control`.
 #[derive(Debug)]
 pub struct FaultFile {
     file: fs::File,
-    /// Where it is.
     pub path: PathBuf,
 }
 
 impl FaultFile {
-    /// A file that says that nothing is wrong.
+    /// Creates the file with all faults disabled.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The file cannot be written.
     pub fn create(path: PathBuf) -> Result<FaultFile, String> {
         let failed = |error: std::io::Error| format!("cannot write {}: {error}", path.display());
         let file = fs::OpenOptions::new()
@@ -70,16 +68,16 @@ impl FaultFile {
         Ok(FaultFile { file, path })
     }
 
-    /// Tells the node, at once.
-    pub fn set(&self, wrong: Wrong) {
-        let (place, value) = match wrong {
-            Wrong::WallClock(milliseconds) => (0, milliseconds * 1_000_000),
-            Wrong::Drift(millionths) => (1, millionths),
-            Wrong::SyncFails(fails) => (2, i64::from(fails)),
-            Wrong::SyncSlow(microseconds) => (3, microseconds),
-            Wrong::Full(full) => (4, i64::from(full)),
+    /// Sets a fault. It takes effect immediately.
+    pub fn set(&self, fault: HostFault) {
+        let (index, value) = match fault {
+            HostFault::WallClock(milliseconds) => (0, milliseconds * 1_000_000),
+            HostFault::Drift(ppm) => (1, ppm),
+            HostFault::SyncFails(fails) => (2, i64::from(fails)),
+            HostFault::SyncSlow(microseconds) => (3, microseconds),
+            HostFault::Full(full) => (4, i64::from(full)),
         };
-        // A file of 56 bytes that is open: it cannot fail but for a full disk, and then the run is of no use anyway.
-        let _ = self.file.write_all_at(&value.to_le_bytes(), place * 8);
+        // Overwriting an open 56-byte file can fail only on a full disk, which ruins the run anyway.
+        let _ = self.file.write_all_at(&value.to_le_bytes(), index * 8);
     }
 }

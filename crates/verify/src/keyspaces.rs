@@ -1,28 +1,28 @@
-//! The keyspaces of a run and what each of them promises.
+//! The keyspaces under test and their guarantees.
 
 use consort_client::connection::{Connection, Login};
 use consort_client::status::{field, list, number, text};
 use consort_resp::Value;
 
-/// What may be lost of what was acknowledged.
+/// Which acknowledged writes a keyspace may lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Nothing.
     None,
-    /// What a failover loses is kept and listed (`KEYSPACE LOST`); what goes with a disk is not.
+    /// Writes lost in a failover, which are listed by `KEYSPACE LOST`, and writes lost with a disk, which are
+    /// not.
     Listed,
-    /// What only one replica had when it lost its disk.
+    /// Writes held by only one replica when it loses its disk.
     WithDisk,
 }
 
-/// How fresh the reads of a keyspace are that need not see all there is.
+/// The freshness guarantee of weak reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// What some replica has.
+    /// Any replica's state.
     Eventual,
-    /// As fresh as what their session has written and seen.
+    /// At least as fresh as the session's own writes and reads.
     Session,
-    /// The same, and no older than this. Microseconds.
+    /// Like `Session`, and at most this many microseconds old.
     Bounded(u64),
 }
 
@@ -36,7 +36,7 @@ impl Freshness {
         }
     }
 
-    /// How old may be what is read, in microseconds.
+    /// The maximum age of a read value, in microseconds.
     pub fn bound(self) -> u64 {
         match self {
             Freshness::Eventual | Freshness::Session => u64::MAX,
@@ -45,43 +45,41 @@ impl Freshness {
     }
 }
 
-/// A keyspace.
+/// A keyspace and its guarantees.
 #[derive(Clone, Debug)]
 pub struct Keyspace {
-    /// What its keys begin with.
     pub prefix: String,
-    /// Its strategy and how it acknowledges.
+    /// The strategy and acknowledgement level, for display.
     pub kind: String,
-    /// What it promises, in its own words.
-    pub promise: String,
-    /// What may be lost.
+    /// The guarantee as the server describes it.
+    pub guarantee: String,
     pub loss: Loss,
-    /// How far replicas may lag behind, where something may be lost.
+    /// How far replicas may lag, if writes can be lost.
     pub max_lag_ms: u64,
-    /// Does what was acknowledged lately go if all machines lose power?
+    /// Whether recently acknowledged writes may be lost when all machines lose power.
     pub relaxed: bool,
-    /// Does it have primaries of its own?
+    /// Whether the strategy is `primary-replica`.
     pub has_primaries: bool,
-    /// Do all of its replicas take writes, which merge?
-    pub merges: bool,
-    /// Is it of peers without leaders: so many are asked by a read, and hold a write?
+    /// Whether this is a merged keyspace.
+    pub is_merged: bool,
+    /// Whether the strategy is `leaderless`.
     pub leaderless: bool,
-    /// The copies of each key.
+    /// The number of replicas of each key.
     pub replicas: usize,
-    /// Has each node of the cluster one?
-    pub everywhere: bool,
-    /// Are counters never below zero?
+    /// Whether every node has a replica.
+    pub on_every_node: bool,
+    /// Whether counters are bounded at zero.
     pub bounded: bool,
-    /// Its reads are of any replica that is as fresh as this (`READ`); sessions carry what they have seen.
+    /// Set if reads are weak (`READ`). Sessions then carry their position between nodes.
     pub freshness: Option<Freshness>,
-    /// What its reads are asked for (`CLIENT CONSISTENCY`), where the user says something else.
+    /// The level that clients must set with `CLIENT CONSISTENCY`, if the user has a default of its own.
     pub level: Option<String>,
-    /// Does every read ask a replica that holds what was acknowledged before it? Then each key is a regular register.
+    /// Whether read and write quorums intersect, which makes each key a regular register.
     pub regular: bool,
 }
 
 impl Keyspace {
-    /// For people.
+    /// The name to display.
     pub fn name(&self) -> String {
         match self.prefix.is_empty() {
             true => "(all other keys)".into(),
@@ -89,20 +87,20 @@ impl Keyspace {
         }
     }
 
-    /// What a server promises that is no Consort: what the user says, or what everybody hopes for.
+    /// The guarantees assumed for a server that is not Consort.
     pub fn foreign() -> Keyspace {
         Keyspace {
             prefix: String::new(),
             kind: "not a Consort".into(),
-            promise: "linearizable; nothing acknowledged is lost (as asked for on the command line)".into(),
+            guarantee: "linearizable; nothing acknowledged is lost (as asked for on the command line)".into(),
             loss: Loss::None,
             max_lag_ms: 0,
             relaxed: false,
             has_primaries: false,
-            merges: false,
+            is_merged: false,
             leaderless: false,
             replicas: 1,
-            everywhere: false,
+            on_every_node: false,
             bounded: false,
             freshness: None,
             level: None,
@@ -110,28 +108,32 @@ impl Keyspace {
         }
     }
 
-    /// Reads a row of `KEYSPACE LIST`. `user_says`: without another word reads are as fresh as the user has them, not the keyspace.
-    fn parse(value: &Value, user_says: bool) -> Option<Keyspace> {
-        let of = |name: &str| field(value, name).and_then(text);
-        let (prefix, strategy) = (of("prefix")?, of("strategy")?);
-        let ack = of("ack");
+    /// Parses a row of `KEYSPACE LIST`. `user_has_level` means that the user's default consistency level
+    /// overrides the keyspace's.
+    fn parse(value: &Value, user_has_level: bool) -> Option<Keyspace> {
+        let text_field = |name: &str| field(value, name).and_then(text);
+        let (prefix, strategy) = (text_field("prefix")?, text_field("strategy")?);
+        let ack = text_field("ack");
         let is_leaderless = strategy == "leaderless";
-        let merges = strategy == "multi-primary" || is_leaderless;
-        // What two hold does not go with one disk.
-        // Nor if one that stood in for a replica loses it, before it has handed over what it held; two in a row are two disks.
-        let is_sloppy = of("sloppy").is_some_and(|sloppy| sloppy == "yes");
-        let held_by_one = !is_leaderless || is_sloppy || of("w").is_some_and(|w| w == "1");
-        let is_strict = !is_sloppy && of("r_plus_w_above_n").is_some_and(|is_above| is_above == "yes");
-        let relaxed = of("durability").is_some_and(|durability| durability == "relaxed");
-        // There is no word for it that R replicas are to be asked whatever the user says: sessions are judged then.
-        let level = match of("read") {
-            Some(level) if level == "quorum" && user_says => Some("session".to_owned()),
+        let is_merged = strategy == "multi-primary" || is_leaderless;
+        // A write held by two replicas survives the loss of one disk. With a sloppy quorum it may not: a
+        // fallback node can lose its disk before handing off its hints, and a replica can lose its own
+        // afterwards.
+        let is_sloppy = text_field("sloppy").is_some_and(|sloppy| sloppy == "yes");
+        let held_by_one = !is_leaderless || is_sloppy || text_field("w").is_some_and(|w| w == "1");
+        let is_strict =
+            !is_sloppy && text_field("r_plus_w_above_n").is_some_and(|is_above| is_above == "yes");
+        let relaxed = text_field("durability").is_some_and(|durability| durability == "relaxed");
+        // No level forces quorum reads over the user's default, so check session guarantees instead.
+        let level = match text_field("read") {
+            Some(level) if level == "quorum" && user_has_level => Some("session".to_owned()),
             level => level.filter(|level| level != "quorum"),
         };
         let freshness = match level.as_deref().and_then(Freshness::parse) {
-            // That is how all reads are where every replica takes writes, and more is judged there.
-            Some(Freshness::Session) if merges && !is_leaderless => None,
-            // A write may lose against one that was acknowledged before it, and then what is read is as old as that.
+            // This is the normal level for multi-primary, where stronger checks apply.
+            Some(Freshness::Session) if is_merged && !is_leaderless => None,
+            // A write may lose against one that was acknowledged earlier, so reads can return values that
+            // old.
             Some(Freshness::Bounded(_)) if is_leaderless && !is_strict => Some(Freshness::Session),
             freshness => freshness,
         };
@@ -142,52 +144,52 @@ impl Keyspace {
         Some(Keyspace {
             prefix,
             kind,
-            promise: of("promise").unwrap_or_default(),
-            loss: match (ack.as_deref(), merges) {
+            guarantee: text_field("promise").unwrap_or_default(),
+            loss: match (ack.as_deref(), is_merged) {
                 (Some("async"), _) => Loss::Listed,
                 (_, true) if held_by_one => Loss::WithDisk,
                 _ => Loss::None,
             },
-            // What a replica that all others cannot hear has written meanwhile goes with its disk.
-            max_lag_ms: match merges {
-                true => UNHEARD_MS,
+            // Writes that a replica accepted while isolated are lost with its disk.
+            max_lag_ms: match is_merged {
+                true => MAX_ISOLATION_MS,
                 false => field(value, "max_lag_ms").and_then(number).unwrap_or(0),
             },
             relaxed,
             has_primaries: strategy == "primary-replica",
-            merges,
+            is_merged,
             leaderless: is_leaderless,
-            // Of a multi-primary keyspace `replicas` is what was asked for, in words.
+            // For a multi-primary keyspace, `replicas` is the requested policy as text, not a number.
             replicas: ["take_part", "replicas"]
                 .iter()
                 .find_map(|name| field(value, name).and_then(number))
                 .unwrap_or(1) as usize,
-            everywhere: false,
-            bounded: of("counters").is_some_and(|counters| counters == "bounded"),
+            on_every_node: false,
+            bounded: text_field("counters").is_some_and(|counters| counters == "bounded"),
             freshness,
             regular: is_strict && level.is_none(),
-            level: level.filter(|_| user_says),
+            level: level.filter(|_| user_has_level),
         })
     }
 }
 
-/// For how long a node may have been cut off from all others before it loses its disk.
-const UNHEARD_MS: u64 = 20_000;
+/// How long a node may have been isolated before it loses its disk.
+const MAX_ISOLATION_MS: u64 = 20_000;
 
-const LIMIT: std::time::Duration = std::time::Duration::from_secs(8);
+const REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(8);
 
-/// The keyspaces of a cluster; `None` if the server does not know what that is.
+/// Fetches a cluster's keyspaces. Returns `None` if the server has no `KEYSPACE` command.
 ///
 /// # Errors
-/// There is no answer, or one that does not say.
-pub async fn ask(address: &str, login: &Login) -> Result<Option<Vec<Keyspace>>, String> {
-    let mut connection = Connection::open(address, login, LIMIT).await?;
-    let of_user = connection.ask(&["CLIENT", "CONSISTENCY"], LIMIT).await?;
-    let user_says = text(&of_user).is_some_and(|level| level != "default");
-    read(&connection.ask(&["KEYSPACE", "LIST"], LIMIT).await?, user_says)
+/// The request fails or is refused, or the reply is malformed.
+pub async fn fetch(address: &str, login: &Login) -> Result<Option<Vec<Keyspace>>, String> {
+    let mut connection = Connection::open(address, login, REQUEST_TIMEOUT).await?;
+    let user_level = connection.request(&["CLIENT", "CONSISTENCY"], REQUEST_TIMEOUT).await?;
+    let user_has_level = text(&user_level).is_some_and(|level| level != "default");
+    parse_list(&connection.request(&["KEYSPACE", "LIST"], REQUEST_TIMEOUT).await?, user_has_level)
 }
 
-fn read(reply: &Value, user_says: bool) -> Result<Option<Vec<Keyspace>>, String> {
+fn parse_list(reply: &Value, user_has_level: bool) -> Result<Option<Vec<Keyspace>>, String> {
     match reply {
         Value::Error(text) if text.to_ascii_lowercase().contains("unknown command") => Ok(None),
         Value::Error(text) => Err(format!(
@@ -201,15 +203,15 @@ fn read(reply: &Value, user_says: bool) -> Result<Option<Vec<Keyspace>>, String>
                 ));
                 Some(None)
             }
-            _ => Keyspace::parse(row, user_says).map(Some),
+            _ => Keyspace::parse(row, user_has_level).map(Some),
         })
         .map(|keyspaces| Some(keyspaces.into_iter().flatten().collect()))
         .ok_or_else(|| "KEYSPACE LIST is not understood".into()),
     }
 }
 
-/// The keyspaces that a cluster of our own gets, beside the one that is always there.
-pub const OWN: &[(&str, &[&str])] = &[
+/// The keyspaces created on a local cluster, in addition to the default one.
+pub const LOCAL_KEYSPACES: &[(&str, &[&str])] = &[
     ("sync:", &["primary-replica", "ACK", "sync"]),
     ("semi:", &["primary-replica", "ACK", "semi-sync", "1"]),
     ("async:", &["primary-replica", "ACK", "async"]),
@@ -223,43 +225,43 @@ pub const OWN: &[(&str, &[&str])] = &[
     (SLOPPY, &["leaderless", "REPLICAS", "3", "SLOPPY", "yes"]),
 ];
 
-/// Needs more nodes than it has replicas.
+/// This keyspace needs more nodes than replicas.
 pub const SLOPPY: &str = "sloppy:";
 
-/// Makes the keyspaces of [`OWN`].
+/// Creates the wanted keyspaces from [`LOCAL_KEYSPACES`].
 ///
 /// # Errors
-/// The cluster does not.
+/// A request fails or is refused.
 pub async fn create(address: &str, wanted: &dyn Fn(&str) -> bool) -> Result<(), String> {
-    let mut connection = Connection::open(address, &Login::default(), LIMIT).await?;
-    for (prefix, settings) in OWN.iter().filter(|(prefix, _)| wanted(prefix)) {
+    let mut connection = Connection::open(address, &Login::default(), REQUEST_TIMEOUT).await?;
+    for (prefix, settings) in LOCAL_KEYSPACES.iter().filter(|(prefix, _)| wanted(prefix)) {
         let mut command = vec!["KEYSPACE", "CREATE", prefix, "STRATEGY"];
         command.extend_from_slice(settings);
-        if let Value::Error(text) = connection.ask(&command, LIMIT).await? {
+        if let Value::Error(text) = connection.request(&command, REQUEST_TIMEOUT).await? {
             return Err(format!("{}: {text}", command.join(" ")));
         }
     }
     Ok(())
 }
 
-/// A write that a keyspace lists as lost.
+/// A write listed by `KEYSPACE LOST`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LostWrite {
-    /// Its key.
     pub key: String,
-    /// Its value; empty where the command is not a plain `SET`.
+    /// Empty unless the command is a plain `SET`.
     pub value: String,
-    /// The group that had taken it, and the term of its primary: a group that comes from a split counts terms anew.
-    pub reign: String,
+    /// The group that accepted the write and its primary's term. Both are needed, because a group created by
+    /// a split restarts its terms.
+    pub group_term: String,
 }
 
-/// What a keyspace lists as lost.
+/// Fetches a keyspace's lost writes.
 ///
 /// # Errors
-/// It cannot be asked, or not all nodes could.
+/// The request fails, or some node was unreachable.
 pub async fn lost(address: &str, login: &Login, prefix: &str) -> Result<Vec<LostWrite>, String> {
-    let mut connection = Connection::open(address, login, LIMIT).await?;
-    let value = match connection.ask(&["KEYSPACE", "LOST", prefix], LIMIT).await? {
+    let mut connection = Connection::open(address, login, REQUEST_TIMEOUT).await?;
+    let value = match connection.request(&["KEYSPACE", "LOST", prefix], REQUEST_TIMEOUT).await? {
         Value::Error(text) => return Err(text.to_string()),
         value => value,
     };
@@ -276,7 +278,7 @@ pub async fn lost(address: &str, login: &Login, prefix: &str) -> Result<Vec<Lost
         else {
             return Err("KEYSPACE LOST names no group and term".into());
         };
-        let reign = format!("{group}/{term}");
+        let group_term = format!("{group}/{term}");
         let commands =
             field(entry, "commands").and_then(|commands| list(commands, |value| list(value, text)));
         for key in keys {
@@ -285,7 +287,7 @@ pub async fn lost(address: &str, login: &Login, prefix: &str) -> Result<Vec<Lost
                     && command.get(1) == Some(&key)
             });
             let value = set.and_then(|command| command.get(2)).cloned().unwrap_or_default();
-            lost.push(LostWrite { key, value, reign: reign.clone() });
+            lost.push(LostWrite { key, value, group_term: group_term.clone() });
         }
     }
     Ok(lost)
@@ -296,16 +298,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_server_that_does_not_know_keyspaces_is_no_consort() {
-        let answered = |text: &str| read(&Value::error(text.to_owned()), false);
+    fn only_an_unknown_command_error_means_not_consort() {
+        let answered = |text: &str| parse_list(&Value::error(text.to_owned()), false);
         let foreign = answered("ERR unknown command 'KEYSPACE', with args beginning with: 'LIST' ");
         assert!(matches!(foreign, Ok(None)));
         let refused = answered("NOPERM User bob has no permissions to run the 'keyspace|list' command");
         assert!(refused.is_err_and(|reason| reason.contains("--user")));
     }
 
-    /// A row of `KEYSPACE LIST`, from `name=value` and so on.
-    fn row(fields: &str, user_says: bool) -> Keyspace {
+    /// Parses a `KEYSPACE LIST` row built from `name=value` pairs.
+    fn row(fields: &str, user_has_level: bool) -> Keyspace {
         let fields = fields.split(", ").map(|field| {
             let (name, value) = field.split_once('=').expect("a field has a value");
             let number = value.parse().map(Value::Integer);
@@ -313,11 +315,11 @@ mod tests {
         });
         let row =
             Value::Map([(Value::bulk("prefix"), Value::bulk("k:"))].into_iter().chain(fields).collect());
-        Keyspace::parse(&row, user_says).expect("a keyspace")
+        Keyspace::parse(&row, user_has_level).expect("a keyspace")
     }
 
     #[test]
-    fn reads_are_judged_at_the_level_that_the_keyspace_gives_them() {
+    fn freshness_follows_the_keyspace_read_level() {
         let freshness = |fields: &str| row(fields, false).freshness;
         for strategy in ["raft", "primary-replica", "leaderless, r_plus_w_above_n=yes"] {
             let at = |level: &str| freshness(&format!("strategy={strategy}, read={level}"));
@@ -337,16 +339,16 @@ mod tests {
     }
 
     #[test]
-    fn a_keyspace_says_itself_how_fresh_reads_are_whatever_the_user_does() {
-        let said = |fields: &str, user_says| row(fields, user_says).level;
-        assert_eq!(said("strategy=raft, read=strong", true).as_deref(), Some("strong"));
-        assert_eq!(said("strategy=raft, read=strong", false), None);
+    fn keyspace_read_level_overrides_the_user_default() {
+        let level_of = |fields: &str, user_has_level| row(fields, user_has_level).level;
+        assert_eq!(level_of("strategy=raft, read=strong", true).as_deref(), Some("strong"));
+        assert_eq!(level_of("strategy=raft, read=strong", false), None);
         let peers = row("strategy=leaderless, r_plus_w_above_n=yes, read=quorum", true);
         assert_eq!((peers.level.as_deref(), peers.freshness), (Some("session"), Some(Freshness::Session)));
     }
 
     #[test]
-    fn the_replicas_of_a_multi_primary_keyspace_are_those_that_take_part() {
+    fn multi_primary_replica_count_is_the_member_count() {
         assert_eq!(row("strategy=multi-primary, replicas=all-zones, take_part=3", false).replicas, 3);
         assert_eq!(row("strategy=raft, replicas=5", false).replicas, 5);
     }

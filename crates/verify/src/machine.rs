@@ -1,29 +1,29 @@
-//! A disk of its own for each node, so that its machine can lose power: an ext4 file system on an image that is mounted through
-//! a loop device (which needs root). What was not synced is in the memory of the mounted file system and not yet in the image,
-//! so a copy of the image is what a power cut leaves behind.
+//! Simulates power cuts by giving each node its own disk: an ext4 image mounted through a loop device, which
+//! needs root. Unsynced data is in the mounted file system's page cache and not yet in the image, so a copy
+//! of the image is the state after a power cut.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Images are sparse: they take what is written.
+/// Images are sparse, so they use only the space written.
 const IMAGE_BYTES: &str = "2G";
 
-/// The disk of a node's machine.
+/// A node's simulated machine.
 #[derive(Debug)]
 pub struct Machine {
     image: PathBuf,
     mount: PathBuf,
-    /// Tells the node which boot of its machine this is.
+    /// The file from which the node reads its boot id.
     pub boot: PathBuf,
     boots: u64,
 }
 
 impl Machine {
-    /// Makes and mounts the disk in `folder`.
+    /// Creates and mounts the disk in `folder`.
     ///
     /// # Errors
-    /// Not root, or no loop devices, or no `mkfs.ext4`; the text says which command failed.
+    /// Root, loop devices or `mkfs.ext4` are unavailable. The message names the command that failed.
     pub fn new(folder: &Path) -> Result<Machine, String> {
         let (image, mount) = (folder.join("disk.img"), folder.join("disk"));
         fs::create_dir_all(&mount).map_err(|error| format!("cannot write {}: {error}", mount.display()))?;
@@ -34,24 +34,24 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Where the node may put its data.
+    /// The node's data folder on the disk.
     pub fn data(folder: &Path) -> PathBuf {
         folder.join("disk").join("data")
     }
 
-    /// What is on the disk now is what the power cut leaves; the node must be frozen.
+    /// Captures the disk's state at the power cut. The node must be paused.
     ///
     /// # Errors
-    /// The copy fails.
+    /// The image cannot be copied.
     pub fn lose_power(&self) -> Result<(), String> {
         run(Command::new("cp").arg("--sparse=always").arg(&self.image).arg(self.image.with_extension("cut")))
     }
 
-    /// Begins anew from what the power cut left; the node must be gone.
+    /// Reboots from the captured image. The node's process must have exited.
     ///
     /// # Errors
-    /// The disk cannot be taken out or put back.
-    pub fn come_back(&mut self) -> Result<(), String> {
+    /// The disk cannot be unmounted or mounted.
+    pub fn reboot(&mut self) -> Result<(), String> {
         run(Command::new("umount").arg(&self.mount))?;
         fs::rename(self.image.with_extension("cut"), &self.image)
             .map_err(|error| format!("cannot replace {}: {error}", self.image.display()))?;
@@ -69,13 +69,13 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // Lazily: a process that was just killed may still hold it for a moment.
+        // Unmount lazily: a process that was just killed may still hold files open.
         let _ = Command::new("umount").arg("-l").arg(&self.mount).output();
     }
 }
 
-/// Takes out disks that an earlier run left in.
-pub fn take_out_leftovers(folder: &Path) {
+/// Unmounts the disks left by an earlier run.
+pub fn unmount_leftovers(folder: &Path) {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let mount = entry.path().join("disk");
         if mount.exists() {

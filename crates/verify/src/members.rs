@@ -1,4 +1,4 @@
-//! Which nodes a cluster has. `--cluster` may name some of them; all have to be asked, or nobody could say whether it is whole.
+//! Discovers a cluster's nodes. `--cluster` may list only some of them, but checking recovery needs all.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,23 +6,23 @@ use std::time::Duration;
 use consort_client::connection::{Connection, Login};
 use consort_client::status::{Node, Status};
 
-const LIMIT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An address of each node: as given, and for the others where they say that they take clients.
+/// Returns one address per node: the given ones, then the advertised client addresses of the others.
 ///
 /// # Errors
-/// A node does not answer; the text says what can be done.
+/// A node is unreachable. The message suggests a remedy.
 pub async fn addresses(given: &[String], login: &Login) -> Result<Vec<String>, String> {
-    let mut found = Found::default();
+    let mut discovery = Discovery::default();
     for address in given {
-        found.add(address, status(address, login).await?);
+        discovery.add(address, status(address, login).await?);
     }
-    while let Some(node) = found.missing() {
-        let asked = status(&node.client, login).await.and_then(|status| match status.id == node.id {
+    while let Some(node) = discovery.missing() {
+        let reply = status(&node.client, login).await.and_then(|status| match status.id == node.id {
             true => Ok(status),
             false => Err(format!("{} is there instead", status.node)),
         });
-        let asked = asked.map_err(|reason| {
+        let reply = reply.map_err(|reason| {
             format!(
                 "the cluster has a node {name} at {client}, and all have to be there: {reason}. Start it, or remove it (NODE REMOVE {name}); if it \
                  is to be reached at another address, name that one with --cluster, too",
@@ -30,39 +30,39 @@ pub async fn addresses(given: &[String], login: &Login) -> Result<Vec<String>, S
                 client = node.client
             )
         })?;
-        found.add(&node.client, asked);
+        discovery.add(&node.client, reply);
     }
-    Ok(found.addresses)
+    Ok(discovery.addresses)
 }
 
 async fn status(address: &str, login: &Login) -> Result<Status, String> {
-    let mut connection = Connection::open(address, login, LIMIT).await?;
-    Status::ask(&mut connection, LIMIT).await.map_err(|reason| format!("{address}: {reason}"))
+    let mut connection = Connection::open(address, login, REQUEST_TIMEOUT).await?;
+    Status::fetch(&mut connection, REQUEST_TIMEOUT).await.map_err(|reason| format!("{address}: {reason}"))
 }
 
 #[derive(Default)]
-struct Found {
+struct Discovery {
     addresses: Vec<String>,
-    /// By their ids: whether they were asked, and what others say of them.
+    /// By node id: whether the node was queried, and its description from a status reply.
     nodes: BTreeMap<String, (bool, Option<Node>)>,
 }
 
-impl Found {
-    /// Two addresses may lead to one node.
+impl Discovery {
+    /// Records a node's status. Two addresses may lead to the same node.
     fn add(&mut self, address: &str, status: Status) {
         for node in status.nodes {
             let known = self.nodes.entry(node.id.clone()).or_default();
             known.1 = Some(node);
         }
-        let was_asked = &mut self.nodes.entry(status.id).or_default().0;
-        if !std::mem::replace(was_asked, true) {
+        let was_queried = &mut self.nodes.entry(status.id).or_default().0;
+        if !std::mem::replace(was_queried, true) {
             self.addresses.push(address.to_owned());
         }
     }
 
-    /// One that was not asked.
+    /// A node that has not been queried yet.
     fn missing(&self) -> Option<Node> {
-        self.nodes.values().filter(|(was_asked, _)| !was_asked).find_map(|(_, node)| node.clone())
+        self.nodes.values().filter(|(was_queried, _)| !was_queried).find_map(|(_, node)| node.clone())
     }
 }
 
@@ -95,15 +95,15 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_were_not_named_are_found_and_none_counts_twice() {
-        let mut found = Found::default();
-        found.add("localhost:7001", status("1", &["1", "2", "3"]));
-        found.add("127.0.0.1:7001", status("1", &["1", "2", "3"]));
-        found.add("b:7000", status("2", &["1", "2", "3"]));
-        let missing = found.missing().expect("the third");
+    fn unlisted_nodes_are_discovered_without_duplicates() {
+        let mut discovery = Discovery::default();
+        discovery.add("localhost:7001", status("1", &["1", "2", "3"]));
+        discovery.add("127.0.0.1:7001", status("1", &["1", "2", "3"]));
+        discovery.add("b:7000", status("2", &["1", "2", "3"]));
+        let missing = discovery.missing().expect("the third");
         assert_eq!((missing.id.as_str(), missing.client.as_str()), ("3", "10.0.0.3:7000"));
-        found.add(&missing.client, status("3", &["1", "2", "3"]));
-        assert!(found.missing().is_none());
-        assert_eq!(found.addresses, ["localhost:7001", "b:7000", "10.0.0.3:7000"]);
+        discovery.add(&missing.client, status("3", &["1", "2", "3"]));
+        assert!(discovery.missing().is_none());
+        assert_eq!(discovery.addresses, ["localhost:7001", "b:7000", "10.0.0.3:7000"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Which faults come when: drawn from a seed, printed, and read back to be replayed.
+//! Fault plans: generated from a seed, and serialized so that they can be replayed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,18 +6,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A source of numbers that is the same everywhere for one seed (splitmix64).
+/// A deterministic, portable random number generator (splitmix64).
 #[derive(Clone, Debug)]
-pub struct Draw(u64);
+pub struct Rng(u64);
 
-impl Draw {
-    /// From a seed.
-    pub fn new(seed: u64) -> Draw {
-        Draw(seed)
+impl Rng {
+    pub fn new(seed: u64) -> Rng {
+        Rng(seed)
     }
 
-    /// Any number.
-    pub fn number(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut word = self.0;
         word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -25,124 +23,129 @@ impl Draw {
         word ^ (word >> 31)
     }
 
-    /// A number below `bound`.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.number() % bound.max(1)
+        self.next_u64() % bound.max(1)
     }
 
-    /// A number between two, both included.
+    /// A number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True once in so many times.
+    /// Returns true with a probability of 1 in `times`.
     pub fn one_in(&mut self, times: u64) -> bool {
         self.below(times) == 0
     }
 }
 
-/// A fault: nodes are named by their number from 0.
+/// A fault. Nodes are identified by their zero-based index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "fault", rename_all = "kebab-case")]
 pub enum Fault {
-    /// `kill -9`, started again at the end.
+    /// `kill -9`, with a restart at the end.
     Kill { node: usize },
-    /// `kill -9` of one that another has not heard for a moment, so that the other lacks its last writes; started again at the end.
+    /// Briefly cuts the link to `other` and then kills `node`, so that `other` lacks its last writes.
+    /// Restarts it at the end.
     KillAhead { node: usize, other: usize },
-    /// `kill -9` of all nodes at once, started again at the end.
+    /// `kill -9` of all nodes at once, with a restart at the end.
     KillAll,
-    /// Its machine loses power; started again at the end.
+    /// The node's machine loses power, and restarts at the end.
     PowerCut { node: usize },
-    /// All machines do, at once.
+    /// All machines lose power at once.
     PowerCutAll,
-    /// Frozen with SIGSTOP until the end.
+    /// The node is paused with `SIGSTOP` until the end.
     Pause { node: usize },
-    /// Frozen for so long again and again, with so much time between.
+    /// The node is repeatedly paused for `frozen_ms`, and runs for `between_ms` in between.
     Stutter { node: usize, frozen_ms: u64, between_ms: u64 },
-    /// One node is cut off. When the others have elected a leader, and that has led for so long, one of these two is killed and started
-    /// again at once, the other is cut off, and the first one is back; and so on. With `power` the machine of the one that is killed
-    /// loses power, and its disk was slow. All messages come so much later.
+    /// Isolates one node. Once the other two have had a leader for `reign_ms`, one of them is killed and
+    /// restarted immediately, the other is isolated, and the first is reconnected. This repeats. With
+    /// `power`, the killed node has a slow disk and loses power. All messages are delayed by `late_ms`.
     Overlap { node: usize, late_ms: u64, reign_ms: u64, power: bool },
-    /// Killed and started again at once every so often, with a slow disk: much is half done then.
+    /// The node has a slow disk and is killed and restarted every `every_ms`, which interrupts many
+    /// operations halfway.
     KillSlow { node: usize, every_ms: u64, milliseconds: u64 },
-    /// One node is cut off for so long. Then one other hears it again, on a thin line, and is killed when it has handed over what was missed for so
-    /// long, and started again at once. Then all hear each other, and the next one is cut off.
+    /// Isolates one node for `away_ms`, then reconnects it to one peer over a throttled link. After
+    /// `given_ms` of catch-up transfer, that peer is killed and restarted immediately. Then the network heals
+    /// and the next node is isolated.
     KillGiver { node: usize, away_ms: u64, given_ms: u64, kilobytes: u64 },
-    /// One after the other, from this one on, hears the others later and later, up to this, and then is not heard for a while.
+    /// Each node in turn, starting at `node`, gets an inbound delay that grows to `late_ms`, and then has its
+    /// outbound links cut for a while.
     LateEars { node: usize, late_ms: u64 },
-    /// Leaderships are handed to the one while the other, which may have some, hears so late.
+    /// Transfers leaderships to `node` while `other`, which may hold some, receives messages `late_ms` late.
     LateFailover { node: usize, other: usize, late_ms: u64 },
-    /// Stopped in order, started again at the end.
+    /// A graceful stop, with a restart at the end.
     Stop { node: usize },
-    /// Killed, its disk lost, started again as a new node in its place.
+    /// The node is killed, loses its disk, and is rebuilt under a new identity.
     Wipe { node: usize },
-    /// Of three nodes with the same partition one is cut off, and what the other two agree on meanwhile one of them loses with its disk. That one
-    /// starts again as a new node in its place when the first is back, and the third is cut off until the end.
+    /// Isolates one of a partition's three replicas. One of the other two then loses its disk, and with it
+    /// the writes committed meanwhile. It is rebuilt as the first node reconnects, while the third is
+    /// isolated until the end.
     WipeOverlap { away_ms: u64 },
-    /// Cut off from all others.
+    /// The node is cut off from all others.
     Isolate { node: usize },
-    /// What it says does not reach the others.
+    /// The node's outbound links are cut.
     Mute { node: usize },
-    /// What the others say does not reach it.
+    /// The node's inbound links are cut.
     Deaf { node: usize },
-    /// In two halves; the first `size` nodes from `node` on (in a ring) are one of them.
+    /// A network partition in which one side is `size` consecutive nodes starting at `node`, wrapping around.
     Halves { node: usize, size: usize },
-    /// Each node talks to its neighbours in a ring alone.
+    /// Each node can reach only its neighbours in a ring.
     Ring,
-    /// One pair cannot talk; all others can.
+    /// The link between two nodes is cut in both directions.
     CutPair { node: usize, other: usize },
-    /// All that it says and hears comes later.
+    /// All traffic to and from the node is delayed.
     Delay { node: usize, milliseconds: u64, jitter: u64 },
-    /// It is on a thin line.
+    /// The node's links are limited to `kilobytes` per second.
     Throttle { node: usize, kilobytes: u64 },
-    /// Its connections to the others break again and again.
+    /// The node's peer connections are reset.
     Drop { node: usize },
-    /// Bits turn on the way to and from it.
+    /// Bits are flipped in traffic to and from the node.
     Corrupt { node: usize, one_of: u64 },
-    /// Messages to and from it are lost, come twice, or out of order.
+    /// Messages to and from the node are dropped, duplicated or reordered.
     Mix { node: usize, one_of: u64 },
-    /// Its wall clock jumps.
+    /// The node's wall clock jumps.
     Jump { node: usize, milliseconds: i64 },
-    /// The wall clocks of all nodes are apart: that of this one is ahead by so much, that of the next one right, that of the one after behind;
-    /// and so on. All messages come so much later.
+    /// Skews all wall clocks in a cycle starting at `node`: ahead by `apart_ms`, correct, behind by
+    /// `apart_ms`. All messages are delayed by `late_ms`.
     ClocksApart { node: usize, apart_ms: u64, late_ms: u64 },
-    /// Its clocks run faster.
+    /// The node's clocks drift by `millionths` parts per million.
     Drift { node: usize, millionths: i64 },
-    /// No room on its disk.
+    /// The node's disk is full.
     DiskFull { node: usize },
-    /// Its `fsync` fails; a node that ended for that is started again at the end.
+    /// The node's `fsync` fails. If the node exits, it is restarted at the end.
     SyncFails { node: usize },
-    /// Its `fsync` is slow.
+    /// The node's `fsync` is slow.
     SyncSlow { node: usize, milliseconds: u64 },
-    /// All nodes' `fsync` is slow.
+    /// `fsync` is slow on all nodes.
     SyncSlowAll { milliseconds: u64 },
-    /// Keyspaces are handed to other primaries, partitions to other leaders, by order.
+    /// Admin commands transfer primary roles and partition leaderships to the node.
     Failover { node: usize },
     /// A partition is split.
     Split { partition: u64 },
-    /// A node joins, gets its share, and is removed.
+    /// A node joins, receives its share of replicas, and is removed.
     Member,
-    /// The same, and a leader whose partition gets other members then is cut off, with those that are new. All messages come so much later.
+    /// Like `Member`, but a leader is isolated together with its partition's new members during the change.
+    /// All messages are delayed by `late_ms`.
     CutMove { late_ms: u64 },
-    /// Partitions move away from two nodes at once, and back.
+    /// Two nodes are drained at once, then reactivated.
     Drain { node: usize, other: usize },
-    /// Partitions move away from one node and back while another one is cut off. When the first begins anew with them, these two hear each
-    /// other alone.
+    /// Drains and reactivates one node while another is isolated. When the first gets its new, empty
+    /// replicas, these two can reach only each other.
     MoveBack { node: usize, late_ms: u64 },
-    /// A keyspace is altered, and back.
+    /// A keyspace is altered, then restored.
     Alter,
-    /// Keyspaces are made, written to, read and dropped, again and again.
+    /// Keyspaces are repeatedly created, written, read and dropped.
     Keyspaces,
     /// A node is restarted with the new binary (`upgrades`) or the previous one.
     Swap { node: usize, upgrades: bool },
     /// The upgrade is finalized.
     Finalize,
-    /// A command of the user's.
+    /// A custom fault, given as shell commands.
     User { name: String, begin: String, end: Option<String> },
 }
 
 impl Fault {
-    /// Its kind, in a word.
+    /// The name of the fault's kind, as used in `--faults` and the report.
     pub fn kind(&self) -> &str {
         match self {
             Fault::Kill { .. } => "kill",
@@ -194,9 +197,10 @@ impl Fault {
         }
     }
 
-    /// Does it act on processes or membership? Two of these are not in force at once: what one kills the other could
-    /// not restart, and a disk that is lost while another node is away may be more than was promised to survive.
-    fn is_of_processes(&self) -> bool {
+    /// Whether the fault affects processes or membership. Two such faults never overlap: one could kill a
+    /// node that the other must restart, and losing a disk while another node is down may exceed the
+    /// guaranteed fault tolerance.
+    fn affects_processes(&self) -> bool {
         matches!(
             self,
             Fault::Kill { .. }
@@ -224,8 +228,8 @@ impl Fault {
         )
     }
 
-    /// Must nothing else be wrong meanwhile?
-    fn is_alone(&self) -> bool {
+    /// Whether the fault must not overlap with any other.
+    fn is_exclusive(&self) -> bool {
         matches!(
             self,
             Fault::Wipe { .. }
@@ -244,8 +248,8 @@ impl Fault {
         )
     }
 
-    /// In less time it does nothing.
-    fn least_ms(&self) -> u64 {
+    /// The minimum duration for the fault to have an effect.
+    fn min_duration_ms(&self) -> u64 {
         match self {
             Fault::LateEars { .. } => 6_800,
             Fault::Overlap { .. } | Fault::CutMove { .. } | Fault::WipeOverlap { .. } => 6_000,
@@ -369,125 +373,132 @@ impl fmt::Display for Fault {
     }
 }
 
-/// A fault and its time.
+/// A scheduled fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Planned {
-    /// When it begins, from the start of the load.
+    /// The start time, relative to the start of the workload.
     pub at_ms: u64,
-    /// How long it lasts (some take longer to undo).
+    /// The duration, not counting the time to undo the fault.
     pub lasts_ms: u64,
-    /// What it is.
     #[serde(flatten)]
     pub fault: Fault,
 }
 
 impl Planned {
-    /// When it is to end.
     pub fn end_ms(&self) -> u64 {
         self.at_ms + self.lasts_ms
     }
 }
 
-/// What can be done here.
+/// The environment's capabilities, which determine the possible faults.
 #[derive(Clone, Copy, Debug)]
-pub struct Means {
-    /// How many nodes there are.
+pub struct Capabilities {
     pub nodes: usize,
-    /// Can disk and clocks be made to fail?
+    /// Whether disk and clock faults can be injected.
     pub preload: bool,
-    /// Can machines lose power?
+    /// Whether power cuts can be simulated.
     pub machines: bool,
-    /// Are they our own processes, behind proxies?
+    /// Whether the nodes are local processes behind proxies.
     pub local: bool,
 }
 
-/// Draws the faults of a run: one after the other, with quiet times between, now and then one of the network on top of one
-/// of processes. Every kind comes once before any comes again, so a short run has many kinds.
+/// Generates a run's faults. They come one after another with pauses in between, and sometimes a second fault
+/// overlaps the first. Every kind occurs once before any repeats, so even a short run covers many kinds.
 ///
-/// With `only`, faults of other kinds are left out.
+/// A non-empty `only` restricts the kinds.
 ///
 /// # Errors
-/// `only` names a kind that there is not, or that cannot be had here.
-pub fn draw(
+/// `only` names a kind that is unknown or not possible here.
+pub fn generate(
     seed: u64,
     length: Duration,
-    means: Means,
+    capabilities: Capabilities,
     user: &[Fault],
     only: &[String],
 ) -> Result<Vec<Planned>, String> {
     if only == ["none"] {
         return Ok(Vec::new());
     }
-    let mut probe = Draw::new(1);
+    let mut probe = Rng::new(1);
     let total = KINDS as u64 + user.len() as u64;
     let mut possible: BTreeMap<String, u64> = BTreeMap::new();
     for kind in 0..total {
-        let fault = fault(kind, &mut probe, means, user);
+        let fault = fault(kind, &mut probe, capabilities, user);
         possible.extend(fault.map(|fault| (fault.kind().to_owned(), kind)));
     }
-    if let Some(wrong) = only.iter().find(|name| !possible.contains_key(*name)) {
+    if let Some(unknown) = only.iter().find(|name| !possible.contains_key(*name)) {
         let names: Vec<&str> = possible.keys().map(String::as_str).collect();
-        return Err(format!("--faults is \"{wrong}\"; accepted here: none, {}", names.join(", ")));
+        return Err(format!("--faults is \"{unknown}\"; accepted here: none, {}", names.join(", ")));
     }
     let kinds: Vec<u64> = possible
         .iter()
         .filter(|(name, _)| only.is_empty() || only.contains(name))
         .map(|(_, kind)| *kind)
         .collect();
-    Ok(if kinds.is_empty() { Vec::new() } else { deal(seed, length, means, user, &kinds) })
+    Ok(if kinds.is_empty() { Vec::new() } else { schedule(seed, length, capabilities, user, &kinds) })
 }
 
-fn deal(seed: u64, length: Duration, means: Means, user: &[Fault], kinds: &[u64]) -> Vec<Planned> {
-    let mut draw = Draw::new(seed);
+fn schedule(
+    seed: u64,
+    length: Duration,
+    capabilities: Capabilities,
+    user: &[Fault],
+    kinds: &[u64],
+) -> Vec<Planned> {
+    let mut rng = Rng::new(seed);
     let mut plan: Vec<Planned> = Vec::new();
     let mut deck: Vec<u64> = Vec::new();
     let length = length.as_millis() as u64;
-    let mut at = 2_000 + draw.below(2_000);
+    let mut at = 2_000 + rng.below(2_000);
     loop {
         if deck.is_empty() {
             deck = kinds.to_vec();
-            for place in (1..deck.len()).rev() {
-                deck.swap(place, draw.below(place as u64 + 1) as usize);
+            for index in (1..deck.len()).rev() {
+                deck.swap(index, rng.below(index as u64 + 1) as usize);
             }
         }
-        let Some(fault) = deck.pop().and_then(|kind| fault(kind, &mut draw, means, user)) else { continue };
-        let lasts = draw.between(1_500, 7_000).max(fault.least_ms());
-        // The end of the run is for healing.
+        let Some(fault) = deck.pop().and_then(|kind| fault(kind, &mut rng, capabilities, user)) else {
+            continue;
+        };
+        let lasts = rng.between(1_500, 7_000).max(fault.min_duration_ms());
+        // Leave time for healing at the end of the run.
         if at + lasts + 2_000 > length {
             return plan;
         }
-        let second = draw.one_in(3).then(|| deck.last().copied()).flatten();
-        let second = second.and_then(|kind| self::fault(kind, &mut draw, means, user));
+        let second = rng.one_in(3).then(|| deck.last().copied()).flatten();
+        let second = second.and_then(|kind| self::fault(kind, &mut rng, capabilities, user));
         let fits = |second: &Fault| {
-            !(fault.is_alone() || second.is_alone() || (fault.is_of_processes() && second.is_of_processes()))
+            !(fault.is_exclusive()
+                || second.is_exclusive()
+                || (fault.affects_processes() && second.affects_processes()))
         };
         let second = second.filter(fits);
         plan.push(Planned { at_ms: at, lasts_ms: lasts, fault });
         if let Some(second) = second {
             deck.pop();
-            let later = draw.below(lasts / 2 + 1);
+            let later = rng.below(lasts / 2 + 1);
             plan.push(Planned {
                 at_ms: at + later,
-                lasts_ms: draw.between(500, lasts - later),
+                lasts_ms: rng.between(500, lasts - later),
                 fault: second,
             });
         }
-        at += lasts + draw.between(2_000, 6_000);
+        at += lasts + rng.between(2_000, 6_000);
     }
 }
 
 const KINDS: usize = 42;
 
-fn fault(kind: u64, draw: &mut Draw, means: Means, user: &[Fault]) -> Option<Fault> {
+fn fault(kind: u64, rng: &mut Rng, capabilities: Capabilities, user: &[Fault]) -> Option<Fault> {
     if kind as usize >= KINDS {
         return user.get(kind as usize - KINDS).cloned();
     }
-    if !means.local {
+    if !capabilities.local {
         return None;
     }
-    let nodes = means.nodes as u64;
-    let node = draw.below(nodes) as usize;
-    let other = (node + 1 + draw.below(nodes.max(2) - 1) as usize) % means.nodes;
+    let nodes = capabilities.nodes as u64;
+    let node = rng.below(nodes) as usize;
+    let other = (node + 1 + rng.below(nodes.max(2) - 1) as usize) % capabilities.nodes;
     let fault = match kind {
         0 => Fault::Kill { node },
         1 => Fault::KillAll,
@@ -497,84 +508,86 @@ fn fault(kind: u64, draw: &mut Draw, means: Means, user: &[Fault]) -> Option<Fau
         5 => Fault::Isolate { node },
         6 => Fault::Mute { node },
         7 => Fault::Deaf { node },
-        8 => Fault::Halves { node, size: means.nodes / 2 },
+        8 => Fault::Halves { node, size: capabilities.nodes / 2 },
         9 => Fault::Ring,
         10 => Fault::CutPair { node, other },
-        11 => Fault::Delay { node, milliseconds: draw.between(5, 300), jitter: draw.between(0, 200) },
-        12 => Fault::Throttle { node, kilobytes: draw.between(8, 200) },
+        11 => Fault::Delay { node, milliseconds: rng.between(5, 300), jitter: rng.between(0, 200) },
+        12 => Fault::Throttle { node, kilobytes: rng.between(8, 200) },
         13 => Fault::Drop { node },
-        14 => Fault::Corrupt { node, one_of: draw.between(3, 60) },
+        14 => Fault::Corrupt { node, one_of: rng.between(3, 60) },
         15 => {
-            let ahead = draw.between(50, 20_000) as i64;
-            Fault::Jump { node, milliseconds: if draw.one_in(2) { -ahead } else { ahead } }
+            let ahead = rng.between(50, 20_000) as i64;
+            Fault::Jump { node, milliseconds: if rng.one_in(2) { -ahead } else { ahead } }
         }
         16 => {
-            let faster = draw.between(1_000, 20_000) as i64;
-            Fault::Drift { node, millionths: if draw.one_in(2) { -faster } else { faster } }
+            let faster = rng.between(1_000, 20_000) as i64;
+            Fault::Drift { node, millionths: if rng.one_in(2) { -faster } else { faster } }
         }
         17 => Fault::DiskFull { node },
         18 => Fault::SyncFails { node },
-        19 => Fault::SyncSlow { node, milliseconds: draw.between(10, 400) },
+        19 => Fault::SyncSlow { node, milliseconds: rng.between(10, 400) },
         20 => Fault::Failover { node },
-        21 => Fault::Split { partition: draw.below(6) },
+        21 => Fault::Split { partition: rng.below(6) },
         22 => Fault::Member,
         28 => Fault::KillAhead { node, other },
-        // About as long as it takes others to put another one in its place.
+        // About as long as a failover takes.
         29 => {
-            Fault::Stutter { node, frozen_ms: draw.between(300, 1_000), between_ms: draw.between(200, 1_500) }
+            Fault::Stutter { node, frozen_ms: rng.between(300, 1_000), between_ms: rng.between(200, 1_500) }
         }
-        // With messages on their way when a voter dies, or with none.
+        // With or without messages in flight when a voter crashes.
         30 | 31 => Fault::Overlap {
             node,
-            late_ms: if kind == 31 || draw.one_in(2) { 0 } else { draw.between(100, 200) },
-            reign_ms: if kind == 31 { draw.between(200, 500) } else { draw.between(400, 1_000) },
+            late_ms: if kind == 31 || rng.one_in(2) { 0 } else { rng.between(100, 200) },
+            reign_ms: if kind == 31 { rng.between(200, 500) } else { rng.between(400, 1_000) },
             power: kind == 31,
         },
-        32 => Fault::LateEars { node, late_ms: draw.between(450, 700) },
-        33 => Fault::LateFailover { node, other, late_ms: draw.between(200, 240) },
-        34 => Fault::CutMove { late_ms: draw.between(80, 180) },
-        // By more than messages take: what is written later, elsewhere, may have an earlier time.
-        35 => Fault::ClocksApart { node, apart_ms: draw.between(400, 1_000), late_ms: draw.between(80, 200) },
+        32 => Fault::LateEars { node, late_ms: rng.between(450, 700) },
+        33 => Fault::LateFailover { node, other, late_ms: rng.between(200, 240) },
+        34 => Fault::CutMove { late_ms: rng.between(80, 180) },
+        // The skew exceeds the message delay, so a later write on another node may get an earlier timestamp.
+        35 => Fault::ClocksApart { node, apart_ms: rng.between(400, 1_000), late_ms: rng.between(80, 200) },
         36 => Fault::KillGiver {
             node,
-            away_ms: draw.between(3_000, 5_000),
-            given_ms: draw.between(200, 900),
-            kilobytes: draw.between(200, 1_000),
+            away_ms: rng.between(3_000, 5_000),
+            given_ms: rng.between(200, 900),
+            kilobytes: rng.between(200, 1_000),
         },
-        37 => Fault::WipeOverlap { away_ms: draw.between(500, 2_500) },
-        38 => {
-            Fault::KillSlow { node, every_ms: draw.between(700, 2_000), milliseconds: draw.between(50, 400) }
-        }
-        39 => Fault::MoveBack { node, late_ms: draw.between(60, 140) },
+        37 => Fault::WipeOverlap { away_ms: rng.between(500, 2_500) },
+        38 => Fault::KillSlow { node, every_ms: rng.between(700, 2_000), milliseconds: rng.between(50, 400) },
+        39 => Fault::MoveBack { node, late_ms: rng.between(60, 140) },
         40 => Fault::Drain { node, other },
         41 => Fault::Keyspaces,
-        27 => Fault::SyncSlowAll { milliseconds: draw.between(10, 200) },
+        27 => Fault::SyncSlowAll { milliseconds: rng.between(10, 200) },
         25 => Fault::PowerCut { node },
         26 => Fault::PowerCutAll,
-        23 => Fault::Mix { node, one_of: draw.between(2, 40) },
+        23 => Fault::Mix { node, one_of: rng.between(2, 40) },
         _ => Fault::Alter,
     };
     let possible = match fault {
-        Fault::Jump { .. } | Fault::Drift { .. } | Fault::DiskFull { .. } => means.preload,
-        Fault::SyncFails { .. } | Fault::SyncSlow { .. } | Fault::SyncSlowAll { .. } => means.preload,
-        Fault::ClocksApart { .. } => means.preload && means.nodes >= 3,
-        Fault::KillSlow { .. } => means.preload,
-        Fault::PowerCut { .. } | Fault::PowerCutAll => means.machines,
-        Fault::Overlap { power: true, .. } => means.machines && means.preload && means.nodes >= 3,
+        Fault::Jump { .. } | Fault::Drift { .. } | Fault::DiskFull { .. } => capabilities.preload,
+        Fault::SyncFails { .. } | Fault::SyncSlow { .. } | Fault::SyncSlowAll { .. } => capabilities.preload,
+        Fault::ClocksApart { .. } => capabilities.preload && capabilities.nodes >= 3,
+        Fault::KillSlow { .. } => capabilities.preload,
+        Fault::PowerCut { .. } | Fault::PowerCutAll => capabilities.machines,
+        Fault::Overlap { power: true, .. } => {
+            capabilities.machines && capabilities.preload && capabilities.nodes >= 3
+        }
         Fault::Kill { .. } | Fault::KillAll | Fault::Stop { .. } => true,
         Fault::Pause { .. } | Fault::Stutter { .. } => true,
-        // In a ring of three everybody is a neighbour.
-        Fault::Ring => means.nodes > 3,
-        // With three, nothing can move away.
-        Fault::MoveBack { .. } => means.nodes > 3,
-        // Three have to be left for all copies.
-        Fault::Drain { .. } => means.nodes >= 5,
-        // Who comes back without its disk is let in by a majority, without the one that is cut off.
-        Fault::WipeOverlap { .. } => means.nodes >= 5,
-        Fault::Wipe { .. } | Fault::Member | Fault::KillAhead { .. } => means.nodes >= 3,
-        Fault::CutMove { .. } | Fault::KillGiver { .. } => means.nodes >= 3,
-        Fault::Overlap { .. } | Fault::LateEars { .. } | Fault::LateFailover { .. } => means.nodes >= 3,
-        _ => means.nodes >= 2,
+        // In a ring of three, all nodes are neighbours.
+        Fault::Ring => capabilities.nodes > 3,
+        // With three nodes, replicas have nowhere to move.
+        Fault::MoveBack { .. } => capabilities.nodes > 3,
+        // Three nodes must remain to hold all replicas.
+        Fault::Drain { .. } => capabilities.nodes >= 5,
+        // The rebuilt node must be admitted by a majority that excludes the isolated node.
+        Fault::WipeOverlap { .. } => capabilities.nodes >= 5,
+        Fault::Wipe { .. } | Fault::Member | Fault::KillAhead { .. } => capabilities.nodes >= 3,
+        Fault::CutMove { .. } | Fault::KillGiver { .. } => capabilities.nodes >= 3,
+        Fault::Overlap { .. } | Fault::LateEars { .. } | Fault::LateFailover { .. } => {
+            capabilities.nodes >= 3
+        }
+        _ => capabilities.nodes >= 2,
     };
     possible.then_some(fault)
 }
@@ -583,21 +596,21 @@ fn fault(kind: u64, draw: &mut Draw, means: Means, user: &[Fault]) -> Option<Fau
 mod tests {
     use super::*;
 
-    const MEANS: Means = Means { nodes: 3, preload: true, machines: false, local: true };
+    const CAPABILITIES: Capabilities = Capabilities { nodes: 3, preload: true, machines: false, local: true };
 
     #[test]
-    fn a_seed_is_a_plan_and_goes_through_text() {
-        let plan = draw(7, Duration::from_secs(600), MEANS, &[], &[]).expect("a plan");
-        assert_eq!(plan, draw(7, Duration::from_secs(600), MEANS, &[], &[]).expect("a plan"));
-        assert_ne!(plan, draw(8, Duration::from_secs(600), MEANS, &[], &[]).expect("a plan"));
+    fn plan_is_deterministic_and_round_trips() {
+        let plan = generate(7, Duration::from_secs(600), CAPABILITIES, &[], &[]).expect("a plan");
+        assert_eq!(plan, generate(7, Duration::from_secs(600), CAPABILITIES, &[], &[]).expect("a plan"));
+        assert_ne!(plan, generate(8, Duration::from_secs(600), CAPABILITIES, &[], &[]).expect("a plan"));
         let text = serde_json::to_string(&plan).expect("text");
         assert_eq!(serde_json::from_str::<Vec<Planned>>(&text).expect("a plan"), plan);
     }
 
     #[test]
-    fn ten_minutes_have_thirty_faults_of_many_kinds() {
+    fn ten_minutes_cover_many_faults_and_kinds() {
         for seed in 0..50 {
-            let plan = draw(seed, Duration::from_secs(600), MEANS, &[], &[]).expect("a plan");
+            let plan = generate(seed, Duration::from_secs(600), CAPABILITIES, &[], &[]).expect("a plan");
             let kinds: std::collections::BTreeSet<&str> =
                 plan.iter().map(|planned| planned.fault.kind()).collect();
             assert!(
@@ -611,39 +624,40 @@ mod tests {
     }
 
     #[test]
-    fn what_operators_order_is_among_the_faults() {
-        let plan = draw(1, Duration::from_secs(1200), MEANS, &[], &[]).expect("a plan");
+    fn plan_includes_admin_operations() {
+        let plan = generate(1, Duration::from_secs(1200), CAPABILITIES, &[], &[]).expect("a plan");
         for kind in ["failover", "split", "member", "alter", "keyspaces"] {
             assert!(plan.iter().any(|planned| planned.fault.kind() == kind), "{kind}");
         }
-        let alone = draw(1, Duration::from_secs(60), MEANS, &[], &["keyspaces".into()]).expect("a plan");
+        let alone =
+            generate(1, Duration::from_secs(60), CAPABILITIES, &[], &["keyspaces".into()]).expect("a plan");
         assert!(alone.len() > 3 && alone.iter().all(|planned| planned.fault == Fault::Keyspaces));
     }
 
     #[test]
-    fn what_cannot_be_had_is_left_out() {
-        let means = Means { nodes: 1, preload: false, machines: false, local: true };
-        for planned in draw(3, Duration::from_secs(300), means, &[], &[]).expect("a plan") {
+    fn impossible_faults_are_skipped() {
+        let capabilities = Capabilities { nodes: 1, preload: false, machines: false, local: true };
+        for planned in generate(3, Duration::from_secs(300), capabilities, &[], &[]).expect("a plan") {
             let kind = planned.fault.kind().to_owned();
             assert!(["kill", "kill all", "pause", "stutter", "stop"].contains(&kind.as_str()), "{kind}");
         }
-        let elsewhere = Means { nodes: 3, preload: false, machines: false, local: false };
-        assert!(draw(3, Duration::from_secs(60), elsewhere, &[], &[]).expect("a plan").is_empty());
+        let external = Capabilities { nodes: 3, preload: false, machines: false, local: false };
+        assert!(generate(3, Duration::from_secs(60), external, &[], &[]).expect("a plan").is_empty());
         let own = Fault::User { name: "mine".into(), begin: "true".into(), end: None };
         let plan =
-            draw(3, Duration::from_secs(60), elsewhere, std::slice::from_ref(&own), &[]).expect("a plan");
+            generate(3, Duration::from_secs(60), external, std::slice::from_ref(&own), &[]).expect("a plan");
         assert!(plan.len() > 3 && plan.iter().all(|planned| planned.fault == own));
     }
 
     #[test]
-    fn faults_of_processes_are_not_mixed() {
+    fn process_faults_do_not_overlap() {
         for seed in 0..200 {
-            let plan = draw(seed, Duration::from_secs(300), MEANS, &[], &[]).expect("a plan");
+            let plan = generate(seed, Duration::from_secs(300), CAPABILITIES, &[], &[]).expect("a plan");
             for (index, one) in plan.iter().enumerate() {
                 for two in &plan[index + 1..] {
                     let both = two.at_ms < one.end_ms() && one.at_ms < two.end_ms();
-                    assert!(!(both && one.fault.is_of_processes() && two.fault.is_of_processes()));
-                    assert!(!both || !(one.fault.is_alone() || two.fault.is_alone()));
+                    assert!(!(both && one.fault.affects_processes() && two.fault.affects_processes()));
+                    assert!(!both || !(one.fault.is_exclusive() || two.fault.is_exclusive()));
                 }
             }
         }

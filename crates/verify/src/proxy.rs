@@ -1,13 +1,13 @@
-//! What stands between the nodes: every byte that one says to another goes through here, and may be held up, held back or
-//! damaged.
+//! Fault-injecting proxies between the nodes. All peer traffic passes through them and can be delayed,
+//! blocked or corrupted.
 //!
-//! A node dials every other and sends on the connection that it dialed, so a link is one direction of one pair. Whose
-//! connection it is a proxy learns from the first frame (`server::dialer`). What is *cut* from a to b: nothing that a says
-//! reaches b, neither on the connection that a dialed nor as an answer on the one that b dialed. The connections stay, as in a
-//! network that loses everything, until `drop_connections`, or until one side gives up.
+//! Each node dials every other node and sends on that connection, so a link is one direction of one pair. A
+//! proxy identifies the dialer from the first frame (`server::dialer`). When the link from a to b is *cut*,
+//! no bytes from a reach b, neither on a's connection nor as replies on b's. As in a network that drops all
+//! packets, the connections stay open until `drop_connections` is called or one side times out.
 //!
-//! The proxies have a thread of their own: what they are busy with must not delay the clients, whose clocks are those of
-//! the history.
+//! The proxies run on their own thread so that they do not delay the clients, whose timestamps form the
+//! history.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,61 +21,61 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-/// What is wrong with one direction of one pair of nodes.
+/// The faults on one direction of a pair of nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkFault {
-    /// Nothing gets through.
+    /// Blocks all traffic.
     pub cut: bool,
-    /// Everything comes later by this.
     pub delay: Duration,
-    /// And by up to this, drawn for each piece; the order stays.
+    /// The maximum random extra delay per chunk. Order is preserved.
     pub jitter: Duration,
-    /// So many bytes a second; 0: no limit.
+    /// The bandwidth limit; 0 means unlimited.
     pub bytes_per_second: u64,
-    /// One piece of so many has a bit turned; 0: none.
+    /// Flips a bit in one of this many chunks; 0 disables it.
     pub corrupt_one_of: u64,
-    /// One message of so many is lost, comes twice, or after the next one (a third each); 0: none.
+    /// Drops, duplicates or reorders one of this many messages, each with equal probability; 0 disables it.
     pub mix_one_of: u64,
 }
 
-/// Messages of one direction of a connection, as they come in pieces.
+/// Reassembles the messages of one direction of a connection from chunks.
 #[derive(Debug, Default)]
-struct Messages {
+struct MessageMixer {
     /// See [`PeerFraming::header_bytes`].
     header_bytes: usize,
-    /// What is not whole yet.
+    /// The bytes of an incomplete frame.
     rest: Vec<u8>,
-    /// Frames of the handshake to come before there are messages; they go through as they are.
-    introductions: u8,
-    /// Overtaken by the next one.
+    /// The number of handshake frames still expected. They pass through unchanged.
+    handshake_frames: u8,
+    /// A message held back until the next one has passed.
     late: Option<Vec<u8>>,
 }
 
-impl Messages {
-    /// What goes out for a piece that came in. `mixed` says what is done to a message, if anything.
-    fn through(&mut self, piece: &[u8], mut mixed: impl FnMut() -> Option<Mixed>) -> Vec<u8> {
-        self.rest.extend_from_slice(piece);
-        let mut out = Vec::with_capacity(piece.len());
+impl MessageMixer {
+    /// Returns the bytes to forward for an incoming chunk. `pick_fault` picks the fault for each message, if
+    /// any.
+    fn process(&mut self, chunk: &[u8], mut pick_fault: impl FnMut() -> Option<MessageFault>) -> Vec<u8> {
+        self.rest.extend_from_slice(chunk);
+        let mut out = Vec::with_capacity(chunk.len());
         loop {
-            let header = if self.introductions > 0 { 4 } else { self.header_bytes };
+            let header = if self.handshake_frames > 0 { 4 } else { self.header_bytes };
             let Some(length) = self.rest.first_chunk::<4>() else { return out };
             let length = header + u32::from_le_bytes(*length) as usize;
             if self.rest.len() < length {
                 return out;
             }
             let message: Vec<u8> = self.rest.drain(..length).collect();
-            if self.introductions > 0 {
-                self.introductions -= 1;
+            if self.handshake_frames > 0 {
+                self.handshake_frames -= 1;
                 out.extend(message);
                 continue;
             }
-            match mixed() {
-                Some(Mixed::Lost) => {}
-                Some(Mixed::Twice) => {
+            match pick_fault() {
+                Some(MessageFault::Drop) => {}
+                Some(MessageFault::Duplicate) => {
                     out.extend_from_slice(&message);
                     out.extend(message);
                 }
-                Some(Mixed::Late) if self.late.is_none() => {
+                Some(MessageFault::Reorder) if self.late.is_none() => {
                     self.late = Some(message);
                     continue;
                 }
@@ -86,16 +86,15 @@ impl Messages {
     }
 }
 
-/// What is done to a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mixed {
-    Lost,
-    Twice,
-    Late,
+enum MessageFault {
+    Drop,
+    Duplicate,
+    Reorder,
 }
 
-/// The parts of the peer protocol that a proxy needs. The binary supplies them, so that this crate does not depend
-/// on the server.
+/// The parts of the peer protocol that a proxy needs. The binary supplies them, so that this crate does not
+/// depend on the server.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerFraming {
     /// The size of a message header, which starts with the length of the body.
@@ -104,45 +103,46 @@ pub struct PeerFraming {
     pub dialer: fn(&[u8]) -> Result<Option<String>, String>,
 }
 
-/// What a proxy stands before.
+/// A node behind a proxy.
 #[derive(Clone, Debug)]
 pub struct Backend {
     /// The node's name.
     pub name: String,
-    /// Where the others look for it.
+    /// The proxy's port, which the other nodes dial.
     pub listen: u16,
-    /// Where it is.
+    /// The node's real peer port.
     pub to: u16,
 }
 
-/// A pair: who says, who hears.
+/// The sender and receiver of a link.
 type Pair = (String, String);
 
 /// The proxies of a cluster.
 pub struct Proxies {
     shared: Arc<Shared>,
     runtime: Handle,
-    /// Ends the thread when it is dropped.
+    /// Stops the thread when dropped.
     _alive: watch::Sender<()>,
 }
 
 struct Shared {
     framing: PeerFraming,
     faults: Mutex<BTreeMap<Pair, LinkFault>>,
-    /// How often all connections had to end, and those of each pair.
+    /// Counts the requests to reset all connections, and those of each pair.
     drops: watch::Sender<(u64, BTreeMap<Pair, u64>)>,
     listeners: Mutex<BTreeMap<String, (Backend, tokio::task::AbortHandle)>>,
-    /// For decisions about single pieces, which no seed can reproduce: which bytes make up a piece depends on timing.
+    /// The RNG state for per-chunk decisions. They cannot be reproduced from a seed, because chunk boundaries
+    /// depend on timing.
     random: AtomicU64,
-    /// Pieces that were damaged.
-    damaged: AtomicU64,
+    /// The number of corrupted chunks.
+    corrupted: AtomicU64,
 }
 
 impl Proxies {
-    /// Starts their thread.
+    /// Starts the proxy thread.
     ///
     /// # Errors
-    /// The system gives none.
+    /// The thread or its runtime cannot be created.
     pub fn start(framing: PeerFraming) -> Result<Proxies, String> {
         let failed = |error: std::io::Error| format!("cannot start the proxies: {error}");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
@@ -158,15 +158,15 @@ impl Proxies {
             drops: watch::channel((0, BTreeMap::new())).0,
             listeners: Mutex::default(),
             random: AtomicU64::new(0x9e37_79b9_7f4a_7c15),
-            damaged: AtomicU64::new(0),
+            corrupted: AtomicU64::new(0),
         };
         Ok(Proxies { shared: Arc::new(shared), runtime: handle, _alive: alive })
     }
 
-    /// Stands before a node.
+    /// Starts a proxy in front of a node.
     ///
     /// # Errors
-    /// The port is taken.
+    /// The port is in use.
     pub fn listen(&self, backend: Backend) -> Result<(), String> {
         let failed = |error: std::io::Error| format!("cannot listen at port {}: {error}", backend.listen);
         let listener = std::net::TcpListener::bind(("127.0.0.1", backend.listen)).map_err(failed)?;
@@ -182,8 +182,8 @@ impl Proxies {
         Ok(())
     }
 
-    /// Stands before a node no longer.
-    pub fn forget(&self, name: &str) {
+    /// Stops a node's proxy.
+    pub fn remove(&self, name: &str) {
         if let Some((_, task)) = lock(&self.shared.listeners).remove(name) {
             task.abort();
         }
@@ -191,32 +191,32 @@ impl Proxies {
         self.shared.drop_connections(None);
     }
 
-    /// Where some other node is to be found.
+    /// The proxy address of any node other than `name`.
     pub fn address_of_any_but(&self, name: &str) -> Option<String> {
         let listeners = lock(&self.shared.listeners);
         let (_, (backend, _)) = listeners.iter().find(|(other, _)| *other != name)?;
         Some(format!("127.0.0.1:{}", backend.listen))
     }
 
-    /// Changes what is wrong with what `from` says to `to`.
+    /// Changes the faults on the link from `from` to `to`.
     pub fn change(&self, from: &str, to: &str, change: impl FnOnce(&mut LinkFault)) {
         let mut faults = lock(&self.shared.faults);
         change(faults.entry((from.to_owned(), to.to_owned())).or_default());
     }
 
-    /// Ends the connections between two nodes; they will dial again.
+    /// Resets the connections that `from` dialed to `to`. The node will redial.
     pub fn drop_connections(&self, from: &str, to: &str) {
         self.shared.drop_connections(Some((from.to_owned(), to.to_owned())));
     }
 
-    /// Everything is right again.
+    /// Clears all link faults.
     pub fn heal(&self) {
         lock(&self.shared.faults).clear();
     }
 
-    /// How many pieces were damaged so far.
-    pub fn damaged(&self) -> u64 {
-        self.shared.damaged.load(Ordering::Relaxed)
+    /// The number of chunks corrupted so far.
+    pub fn corrupted(&self) -> u64 {
+        self.shared.corrupted.load(Ordering::Relaxed)
     }
 }
 
@@ -236,7 +236,7 @@ impl Shared {
         lock(&self.faults).get(pair).copied().unwrap_or_default()
     }
 
-    /// A number below `bound`.
+    /// A random number below `bound`.
     fn below(&self, bound: u64) -> u64 {
         let mut word = self.random.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
         word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -245,33 +245,32 @@ impl Shared {
     }
 }
 
-/// How long a dialer may take to say who it is.
-const INTRODUCTION: Duration = Duration::from_secs(5);
-/// Pieces that may be on their way.
-const QUEUE: usize = 256;
-/// A piece.
-const PIECE_BYTES: usize = 64 << 10;
-/// In how many steps a second pieces go out where there is a limit.
-const STEPS_A_SECOND: usize = 50;
-/// How often what is cut is looked at again.
-const PATIENCE: Duration = Duration::from_millis(5);
+/// How long a dialer may take to identify itself.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of chunks in flight per direction.
+const QUEUE_CHUNKS: usize = 256;
+const CHUNK_BYTES: usize = 64 << 10;
+/// The number of writes per second on a throttled link.
+const WRITES_PER_SECOND: usize = 50;
+/// How often a cut link is checked for healing.
+const CUT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 async fn serve(shared: Arc<Shared>, backend: Backend, mut stream: TcpStream) {
     let mut first = Vec::new();
-    let introduced = tokio::time::timeout(INTRODUCTION, async {
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, async {
         loop {
-            let mut piece = [0; 4096];
-            let count = stream.read(&mut piece).await.ok().filter(|count| *count > 0)?;
-            first.extend_from_slice(&piece[..count]);
+            let mut chunk = [0; 4096];
+            let count = stream.read(&mut chunk).await.ok().filter(|count| *count > 0)?;
+            first.extend_from_slice(&chunk[..count]);
             match (shared.framing.dialer)(&first) {
                 Ok(None) => {}
                 Ok(Some(name)) => return Some(name),
-                // Another version of the protocol: what is said of everybody holds for it, too.
+                // Another protocol version: the dialer cannot be identified.
                 Err(_) => return Some("?".to_owned()),
             }
         }
     });
-    let Ok(Some(from)) = introduced.await else { return };
+    let Ok(Some(from)) = handshake.await else { return };
     let Ok(other) = TcpStream::connect(("127.0.0.1", backend.to)).await else { return };
     let _ = (stream.set_nodelay(true), other.set_nodelay(true));
     let pair = (from.clone(), backend.name.clone());
@@ -279,75 +278,79 @@ async fn serve(shared: Arc<Shared>, backend: Backend, mut stream: TcpStream) {
     let mut drops = shared.drops.subscribe();
     let (from_dialer, to_dialer) = stream.into_split();
     let (from_node, to_node) = other.into_split();
-    // Only what the dialer says are messages, after its two frames of the handshake.
-    let messages = (pair.0 != "?").then(|| Messages {
+    // Only the dialer sends messages, after its two handshake frames.
+    let messages = (pair.0 != "?").then(|| MessageMixer {
         header_bytes: shared.framing.header_bytes,
-        introductions: 2,
-        ..Messages::default()
+        handshake_frames: 2,
+        ..MessageMixer::default()
     });
-    let there = carry(shared.clone(), pair.clone(), from_dialer, to_node, first, messages);
-    let again = carry(shared.clone(), back, from_node, to_dialer, Vec::new(), None);
+    let forward = relay(shared.clone(), pair.clone(), from_dialer, to_node, first, messages);
+    let backward = relay(shared.clone(), back, from_node, to_dialer, Vec::new(), None);
     let dropped = async {
         let count = |drops: &(u64, BTreeMap<Pair, u64>)| (drops.0, drops.1.get(&pair).copied());
         let before = count(&drops.borrow());
         let _ = drops.wait_for(|drops| count(drops) != before).await;
     };
-    // When one direction ends the connection does.
+    // The connection ends when either direction does.
     tokio::select! {
-        () = there => {}
-        () = again => {}
+        () = forward => {}
+        () = backward => {}
         () = dropped => {}
     }
 }
 
-/// Carries what one side says to the other, however late.
-async fn carry(
+/// Forwards one direction of a connection and applies the link's faults.
+async fn relay(
     shared: Arc<Shared>,
     pair: Pair,
     mut reader: OwnedReadHalf,
     writer: OwnedWriteHalf,
     first: Vec<u8>,
-    mut messages: Option<Messages>,
+    mut messages: Option<MessageMixer>,
 ) {
-    let (sender, receiver) = mpsc::channel::<(Instant, Vec<u8>)>(QUEUE);
-    let (of_reader, pair_of_reader) = (shared.clone(), pair.clone());
-    // It owns the sender: when there is no more to read, what is under way is delivered and then the connection ends.
+    let (sender, receiver) = mpsc::channel::<(Instant, Vec<u8>)>(QUEUE_CHUNKS);
+    let (reader_shared, reader_pair) = (shared.clone(), pair.clone());
+    // The reader owns the sender, so at end of input the queued chunks are delivered before the connection
+    // ends.
     let read = async move {
-        let (shared, pair) = (of_reader, pair_of_reader);
+        let (shared, pair) = (reader_shared, reader_pair);
         let mut last = Instant::now();
-        let mut piece = first;
+        let mut chunk = first;
         loop {
-            if !piece.is_empty() {
+            if !chunk.is_empty() {
                 let fault = shared.fault(&pair);
                 if let Some(messages) = &mut messages {
-                    let mixed = || {
+                    let pick_fault = || {
                         let hit = fault.mix_one_of > 0 && shared.below(fault.mix_one_of) == 0;
-                        hit.then(|| [Mixed::Lost, Mixed::Twice, Mixed::Late][shared.below(3) as usize])
+                        hit.then(|| {
+                            [MessageFault::Drop, MessageFault::Duplicate, MessageFault::Reorder]
+                                [shared.below(3) as usize]
+                        })
                     };
-                    piece = messages.through(&piece, mixed);
+                    chunk = messages.process(&chunk, pick_fault);
                 }
-                if piece.is_empty() {
-                    piece = vec![0; PIECE_BYTES];
-                    match reader.read(&mut piece).await {
-                        Ok(count) if count > 0 => piece.truncate(count),
+                if chunk.is_empty() {
+                    chunk = vec![0; CHUNK_BYTES];
+                    match reader.read(&mut chunk).await {
+                        Ok(count) if count > 0 => chunk.truncate(count),
                         _ => return,
                     }
                     continue;
                 }
                 if fault.corrupt_one_of > 0 && shared.below(fault.corrupt_one_of) == 0 {
-                    let bit = shared.below(8 * piece.len() as u64) as usize;
-                    piece[bit / 8] ^= 1 << (bit % 8);
-                    shared.damaged.fetch_add(1, Ordering::Relaxed);
+                    let bit = shared.below(8 * chunk.len() as u64) as usize;
+                    chunk[bit / 8] ^= 1 << (bit % 8);
+                    shared.corrupted.fetch_add(1, Ordering::Relaxed);
                 }
                 let jitter = Duration::from_micros(shared.below(fault.jitter.as_micros() as u64 + 1));
                 last = last.max(Instant::now() + fault.delay + jitter);
-                if sender.send((last, piece)).await.is_err() {
+                if sender.send((last, chunk)).await.is_err() {
                     return;
                 }
             }
-            piece = vec![0; PIECE_BYTES];
-            match reader.read(&mut piece).await {
-                Ok(count) if count > 0 => piece.truncate(count),
+            chunk = vec![0; CHUNK_BYTES];
+            match reader.read(&mut chunk).await {
+                Ok(count) if count > 0 => chunk.truncate(count),
                 _ => return,
             }
         }
@@ -362,22 +365,22 @@ async fn carry(
 async fn deliver(
     shared: &Shared,
     pair: &Pair,
-    mut pieces: mpsc::Receiver<(Instant, Vec<u8>)>,
+    mut chunks: mpsc::Receiver<(Instant, Vec<u8>)>,
     mut writer: OwnedWriteHalf,
 ) {
-    while let Some((due, piece)) = pieces.recv().await {
+    while let Some((due, chunk)) = chunks.recv().await {
         tokio::time::sleep_until(due).await;
         let mut fault = shared.fault(pair);
         while fault.cut {
-            tokio::time::sleep(PATIENCE).await;
+            tokio::time::sleep(CUT_POLL_INTERVAL).await;
             fault = shared.fault(pair);
         }
-        let mut rest = piece.as_slice();
+        let mut rest = chunk.as_slice();
         while !rest.is_empty() {
-            // On a thin line a piece comes little by little.
+            // On a throttled link, send the chunk in small slices.
             let rate = shared.fault(pair).bytes_per_second;
-            let most = if rate == 0 { rest.len() } else { (rate as usize / STEPS_A_SECOND).max(1) };
-            let (now, after) = rest.split_at(most.min(rest.len()));
+            let max_bytes = if rate == 0 { rest.len() } else { (rate as usize / WRITES_PER_SECOND).max(1) };
+            let (now, after) = rest.split_at(max_bytes.min(rest.len()));
             if writer.write_all(now).await.is_err() {
                 return;
             }
@@ -401,19 +404,26 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_mixed_and_introductions_are_not() {
+    fn message_faults_skip_the_handshake() {
         let header = 12;
         let mut sent = [frame(4, b"hello"), frame(4, b"")].concat();
         let messages: Vec<Vec<u8>> =
             [&b"a"[..], b"", b"ccc", b"d", b"e"].map(|body| frame(header, body)).to_vec();
         sent.extend(messages.concat());
         for step in 1..sent.len() {
-            let mut orders =
-                [None, Some(Mixed::Late), Some(Mixed::Twice), Some(Mixed::Lost), None].into_iter();
-            let mut through = Messages { header_bytes: header, introductions: 2, ..Messages::default() };
+            let mut faults = [
+                None,
+                Some(MessageFault::Reorder),
+                Some(MessageFault::Duplicate),
+                Some(MessageFault::Drop),
+                None,
+            ]
+            .into_iter();
+            let mut mixer =
+                MessageMixer { header_bytes: header, handshake_frames: 2, ..MessageMixer::default() };
             let out: Vec<u8> = sent
                 .chunks(step)
-                .flat_map(|piece| through.through(piece, || orders.next().flatten()))
+                .flat_map(|chunk| mixer.process(chunk, || faults.next().flatten()))
                 .collect();
             let [a, late, twice, _, last] = messages.as_slice() else { panic!("five") };
             let expected = [&frame(4, b"hello"), &frame(4, b""), a, twice, twice, late, last]

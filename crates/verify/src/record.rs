@@ -1,48 +1,41 @@
-//! What is recorded beside the histories: when each operation was sent and answered and how it ended, for availability and
-//! latency.
+//! Records the timing and outcome of every operation, for availability and latency figures.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::client::Answer;
+use crate::client::CommandOutcome;
 
-/// How an operation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
-    /// It was done.
+pub enum SampleOutcome {
     Done,
-    /// It was refused.
     Refused,
-    /// Nobody knows.
     Unknown,
 }
 
-/// One operation.
+/// The timing and outcome of one operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
-    /// When it was sent, in microseconds since the beginning.
+    /// When the request was sent, in microseconds since the start of the run.
     pub from: u64,
-    /// When its answer came.
+    /// When the outcome arrived.
     pub to: u64,
-    /// The number of the node that was asked.
+    /// The index of the node that received the request.
     pub node: usize,
-    /// Does it write?
-    pub writes: bool,
-    /// How it ended.
-    pub ended: Ended,
+    pub is_write: bool,
+    pub outcome: SampleOutcome,
 }
 
-/// The samples of one keyspace, and why operations were refused.
+/// The samples of one keyspace, and the reasons for refusals.
 #[derive(Debug, Default)]
 pub struct Samples {
-    /// In the order in which they ended.
+    /// In order of completion.
     pub all: Vec<Sample>,
-    /// By the first word of the reason.
+    /// Counts by error code.
     pub refusals: BTreeMap<String, u64>,
 }
 
-/// Takes the samples of one keyspace.
+/// Collects the samples of one keyspace.
 #[derive(Clone, Debug, Default)]
 pub struct Recorder {
     samples: Arc<Mutex<Samples>>,
@@ -50,34 +43,33 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Notes an operation.
-    pub fn sample(&self, (from, to): (u64, u64), node: usize, writes: bool, answer: &Answer) {
+    /// Records an operation.
+    pub fn sample(&self, (from, to): (u64, u64), node: usize, is_write: bool, result: &CommandOutcome) {
         let mut samples = self.lock();
-        let ended = match answer {
-            Answer::Done(_) => Ended::Done,
-            Answer::Unknown => Ended::Unknown,
-            Answer::Refused(text) => {
+        let outcome = match result {
+            CommandOutcome::Done(_) => SampleOutcome::Done,
+            CommandOutcome::Unknown => SampleOutcome::Unknown,
+            CommandOutcome::Refused(text) => {
                 let word = text.split_whitespace().next().unwrap_or("?");
                 let reason = match word.chars().all(|letter| letter.is_ascii_uppercase()) {
                     true => word,
                     false => "(no connection)",
                 };
                 *samples.refusals.entry(reason.to_owned()).or_default() += 1;
-                Ended::Refused
+                SampleOutcome::Refused
             }
         };
-        if ended == Ended::Done {
+        if outcome == SampleOutcome::Done {
             self.done.fetch_add(1, Ordering::Relaxed);
         }
-        samples.all.push(Sample { from, to, node, writes, ended });
+        samples.all.push(Sample { from, to, node, is_write, outcome });
     }
 
-    /// How many operations were done so far.
+    /// The number of successful operations so far.
     pub fn done(&self) -> u64 {
         self.done.load(Ordering::Relaxed)
     }
 
-    /// What was recorded.
     pub fn lock(&self) -> MutexGuard<'_, Samples> {
         self.samples.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }

@@ -1,8 +1,8 @@
-//! Signals that end a run before its time.
+//! Handles the signals that interrupt a run.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Ctrl-C, SIGTERM, and the end of the terminal.
+/// Listeners for `SIGINT`, `SIGTERM` and `SIGHUP`.
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -10,10 +10,10 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// From now on they do not end the process by themselves.
+    /// Installs the handlers, so that these signals no longer kill the process.
     ///
     /// # Errors
-    /// The system does not let us.
+    /// A handler cannot be installed.
     pub fn listen() -> Result<Signals, String> {
         let listen = |kind| signal(kind).map_err(|error| format!("cannot listen for signals: {error}"));
         Ok(Signals {
@@ -23,7 +23,7 @@ impl Signals {
         })
     }
 
-    /// Waits for the next one: the exit code of a process that it ended.
+    /// Waits for the next signal, and returns the conventional exit code for it.
     pub async fn next(&mut self) -> u8 {
         let hangup = async {
             match &mut self.hangup {
@@ -40,7 +40,7 @@ impl Signals {
     }
 }
 
-/// Whoever started us with `nohup` wants the run to go on without the terminal.
+/// Whether `SIGHUP` is ignored, as under `nohup`. The run must then survive the loss of its terminal.
 fn ignores_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -1,37 +1,41 @@
-//! How stale reads are where R + W <= N: measured, and predicted from latencies alone (probabilistically bounded staleness: Bailis et al.,
-//! VLDB 2012).
+//! Read staleness when R + W <= N: measured, and predicted from latencies (probabilistically bounded
+//! staleness: Bailis et al., VLDB 2012).
 //!
-//! *Measured*: a value is written at one node; at another one it is read so long after the write was acknowledged. Nobody else writes the key, so an older value is
-//! stale.
+//! *Measured*: a value is written on one node, and read on another a chosen time after the acknowledgement.
+//! The key has a single writer, so any older value is stale.
 //!
-//! *Predicted*: a read misses a write if the write comes to its replica later than the read does (WARS, section 4 there). With W = 1 the write is
-//! acknowledged when it is durable at one replica; that it is at all of them is known later by what an acknowledgement by `ALL` takes longer than one by `ONE`. Of
-//! N - 1 others that is the slowest; any of them is as fast with a chance that is the (N - 1)th root. In it are, besides the way there, the disk of the other replica, which
-//! a read there does not miss the write for (it waits for it), and the way back: that is about what a write of `ONE` takes longer than a read of `ONE`, and half
-//! of what a read of `ALL` takes longer. A read comes later than the acknowledgement by what is
-//! chosen, and by the way of both through the client, which takes about as long as a read of `ONE`. All four latencies are measured in the same run, when nothing is broken.
+//! *Predicted*: a read misses a write if it reaches the replica before the write does (the WARS model,
+//! section 4 of the paper). With W = 1, a write is acknowledged once it is durable on one replica. The
+//! latency of an `ALL` write minus that of a `ONE` write gives the delay until the slowest of the other N - 1
+//! replicas has confirmed it; the distribution for a single replica is the (N - 1)th root of that one.
+//!
+//! That delay includes two parts during which a read no longer misses the write: the replica's disk write,
+//! which a read waits for, and the return trip. The first is estimated as a `ONE` write minus a `ONE` read,
+//! the second as half of an `ALL` read minus a `ONE` read. The read arrives after the chosen pause plus the
+//! trip through the client, which takes about as long as a `ONE` read. All four latencies are measured in the
+//! same run, while no fault is active.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value as Json, json};
 
-use crate::faults::Happened;
+use crate::faults::FaultRecord;
 
-/// A write and a read of it.
+/// A write followed by a read of the same key.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Trial {
-    /// When the read was sent, in microseconds since the beginning.
+    /// When the read was sent, in microseconds since the start of the run.
     pub at: u64,
-    /// How long after the write was acknowledged.
+    /// Microseconds between the write's acknowledgement and the read.
     pub after: u64,
-    /// It saw an older value.
+    /// Whether the read returned an older value.
     pub stale: bool,
 }
 
-/// What four operations took one after the other, in microseconds.
+/// The latencies of four consecutive operations, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Took {
-    /// When they began.
+pub struct LatencySample {
+    /// When the first operation began.
     pub at: u64,
     /// A write with W = 1, and with W = ALL.
     pub writes: [u64; 2],
@@ -39,99 +43,99 @@ pub struct Took {
     pub reads: [u64; 2],
 }
 
-/// What was measured.
+/// The staleness measurements of a keyspace.
 #[derive(Clone, Debug, Default)]
-pub struct Measured {
-    /// Reads of what was written.
+pub struct Measurements {
     pub trials: Vec<Trial>,
-    /// Latencies.
-    pub took: Vec<Took>,
-    /// The keys that were used.
+    pub latencies: Vec<LatencySample>,
+    /// The keys used, for cleanup.
     pub keys: BTreeSet<String>,
 }
 
 /// The pauses between a write and its read, in microseconds.
 pub const PAUSES: [u64; 10] = [0, 250, 500, 1_000, 1_500, 2_000, 3_000, 5_000, 10_000, 20_000];
-/// For so long after a fault its end is felt.
-const FELT: u64 = 3_000_000;
+/// Microseconds after a fault during which measurements are still discarded.
+const FAULT_MARGIN_US: u64 = 3_000_000;
 
-/// Of how many reads so long after the write how many were stale.
+/// The staleness of reads at one delay after the write.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Point {
-    /// Microseconds after the acknowledgement, on average.
+    /// The mean delay after the acknowledgement, in microseconds.
     pub after: f64,
-    /// Reads.
     pub reads: usize,
-    /// Stale ones among them.
+    /// The number of stale reads.
     pub stale: usize,
-    /// The share that is predicted, if latencies were measured.
+    /// The predicted stale fraction, if latencies were measured.
     pub predicted: Option<f64>,
 }
 
 impl Point {
-    /// The share that was stale.
-    pub fn share(&self) -> f64 {
+    /// The fraction of reads that were stale.
+    pub fn stale_fraction(&self) -> f64 {
         self.stale as f64 / self.reads.max(1) as f64
     }
 
-    /// The bounds between which the share is with a chance of 95 % (Wilson 1927).
+    /// The 95% confidence interval of the stale fraction (Wilson 1927).
     fn bounds(&self) -> (f64, f64) {
-        let (n, p, z) = (self.reads.max(1) as f64, self.share(), 1.96);
+        let (n, p, z) = (self.reads.max(1) as f64, self.stale_fraction(), 1.96);
         let middle = (p + z * z / (2.0 * n)) / (1.0 + z * z / n);
         let half = z * (p * (1.0 - p) / n + z * z / (4.0 * n * n)).sqrt() / (1.0 + z * z / n);
         ((middle - half).max(0.0), (middle + half).min(1.0))
     }
 }
 
-impl Measured {
-    /// What was measured while nothing was broken.
-    pub fn while_quiet(&self, happened: &[Happened]) -> Measured {
-        let is_quiet = |at: u64| !happened.iter().any(|fault| (fault.from..fault.to + FELT).contains(&at));
-        Measured {
+impl Measurements {
+    /// The measurements taken while no fault was active.
+    pub fn without_faults(&self, faults: &[FaultRecord]) -> Measurements {
+        let is_quiet =
+            |at: u64| !faults.iter().any(|fault| (fault.from..fault.to + FAULT_MARGIN_US).contains(&at));
+        Measurements {
             trials: self.trials.iter().copied().filter(|trial| is_quiet(trial.at)).collect(),
-            took: self.took.iter().copied().filter(|took| is_quiet(took.at)).collect(),
+            latencies: self.latencies.iter().copied().filter(|latencies| is_quiet(latencies.at)).collect(),
             keys: BTreeSet::new(),
         }
     }
 
-    /// The curve, where each key has so many replicas.
+    /// The staleness curve for keys with `replicas` replicas.
     pub fn curve(&self, replicas: usize) -> Vec<Point> {
-        // A read goes with the pause that it was meant to have, which it cannot fall short of.
-        let place = |trial: &&Trial| PAUSES.iter().rposition(|pause| *pause <= trial.after).unwrap_or(0);
-        let of_pause = |number: usize| self.trials.iter().filter(move |trial| place(trial) == number);
+        // Assign each read to the longest pause that does not exceed its actual delay.
+        let bucket = |trial: &&Trial| PAUSES.iter().rposition(|pause| *pause <= trial.after).unwrap_or(0);
+        let trials_in = |number: usize| self.trials.iter().filter(move |trial| bucket(trial) == number);
         (0..PAUSES.len())
             .filter_map(|number| {
-                let reads = of_pause(number).count();
-                let after = of_pause(number).map(|trial| trial.after as f64).sum::<f64>() / reads as f64;
-                let stale = of_pause(number).filter(|trial| trial.stale).count();
+                let reads = trials_in(number).count();
+                let after = trials_in(number).map(|trial| trial.after as f64).sum::<f64>() / reads as f64;
+                let stale = trials_in(number).filter(|trial| trial.stale).count();
                 let predicted = self.predicted(after, replicas);
                 (reads > 0).then_some(Point { after, reads, stale, predicted })
             })
             .collect()
     }
 
-    /// The chance that a read is stale so long after the write, by latencies alone.
+    /// The predicted probability that a read `after` microseconds after the write is stale.
     fn predicted(&self, after: f64, replicas: usize) -> Option<f64> {
-        if self.took.is_empty() || replicas < 2 {
+        if self.latencies.is_empty() || replicas < 2 {
             return None;
         }
-        let mut later: Vec<f64> =
-            self.took.iter().map(|took| took.writes[1] as f64 - took.writes[0] as f64).collect();
-        later.sort_unstable_by(f64::total_cmp);
-        let chance = |took: &Took| {
-            let way_back = (took.reads[1] as f64 - took.reads[0] as f64).max(0.0) / 2.0;
-            let disk = took.writes[0] as f64 - took.reads[0] as f64;
-            let comes = after + took.reads[0] as f64 + disk.max(0.0) + way_back;
-            let in_time = later.partition_point(|later| *later <= comes) as f64 / later.len() as f64;
+        let mut delays: Vec<f64> = self
+            .latencies
+            .iter()
+            .map(|latencies| latencies.writes[1] as f64 - latencies.writes[0] as f64)
+            .collect();
+        delays.sort_unstable_by(f64::total_cmp);
+        let chance = |latencies: &LatencySample| {
+            let return_trip = (latencies.reads[1] as f64 - latencies.reads[0] as f64).max(0.0) / 2.0;
+            let disk = latencies.writes[0] as f64 - latencies.reads[0] as f64;
+            let arrival = after + latencies.reads[0] as f64 + disk.max(0.0) + return_trip;
+            let in_time = delays.partition_point(|delays| *delays <= arrival) as f64 / delays.len() as f64;
             1.0 - in_time.powf(1.0 / (replicas - 1) as f64)
         };
-        Some(self.took.iter().map(chance).sum::<f64>() / self.took.len() as f64)
+        Some(self.latencies.iter().map(chance).sum::<f64>() / self.latencies.len() as f64)
     }
 }
 
-/// The curve for programs.
 pub fn as_json(curve: &[Point]) -> Json {
-    let of = |point: &Point| {
+    let to_json = |point: &Point| {
         json!({
             "after_ms": point.after / 1e3,
             "reads": point.reads,
@@ -139,16 +143,16 @@ pub fn as_json(curve: &[Point]) -> Json {
             "predicted": point.predicted,
         })
     };
-    curve.iter().map(of).collect()
+    curve.iter().map(to_json).collect()
 }
 
-/// The curve for people: measured shares with their bounds, and the predicted line.
-pub fn picture(curve: &[Point]) -> String {
+/// Draws the curve as SVG: measured fractions with confidence intervals, and the predicted line.
+pub fn to_svg(curve: &[Point]) -> String {
     use std::fmt::Write;
     let (width, height, left, bottom) = (560.0, 240.0, 52.0, 36.0);
-    // The pauses are closer together at the beginning.
-    let most = PAUSES[PAUSES.len() - 1] as f64 * 1.05;
-    let x = |after: f64| left + (after.min(most) / most).sqrt() * (width - left - 8.0);
+    // Use a square-root scale, because the short pauses are close together.
+    let max_delay = PAUSES[PAUSES.len() - 1] as f64 * 1.05;
+    let x = |after: f64| left + (after.min(max_delay) / max_delay).sqrt() * (width - left - 8.0);
     let highest = curve.iter().map(|point| point.bounds().1.max(point.predicted.unwrap_or(0.0)));
     let top = (highest.fold(0.01_f64, f64::max) * 1.08).min(1.0);
     let y = |share: f64| height - bottom - share / top * (height - bottom - 8.0);
@@ -203,7 +207,7 @@ pub fn picture(curve: &[Point]) -> String {
              <circle cx=\"{at:.1}\" cy=\"{:.1}\" r=\"4\" fill=\"#d62828\"><title>{:.2} ms: {} of {} stale</title></circle>",
             y(low),
             y(high),
-            y(point.share()),
+            y(point.stale_fraction()),
             point.after / 1e3,
             point.stale,
             point.reads
@@ -217,41 +221,44 @@ pub fn picture(curve: &[Point]) -> String {
 mod tests {
     use super::*;
 
-    fn measured() -> Measured {
-        // Writes come to the slowest of two others after 1 to 4 ms, with the same chance.
-        let took =
-            (0..4).map(|number| Took { at: 0, writes: [1_000, 2_000 + 1_000 * number], reads: [500, 500] });
+    fn measured() -> Measurements {
+        // Writes reach the slower of two other replicas after 1 to 4 ms, uniformly.
+        let latencies = (0..4).map(|number| LatencySample {
+            at: 0,
+            writes: [1_000, 2_000 + 1_000 * number],
+            reads: [500, 500],
+        });
         let trial = |after: u64, stale: bool| Trial { at: 0, after, stale };
         let trials = vec![trial(0, true), trial(100, false), trial(2_100, false), trial(2_300, false)];
-        Measured { trials, took: took.collect(), ..Measured::default() }
+        Measurements { trials, latencies: latencies.collect(), ..Measurements::default() }
     }
 
     #[test]
-    fn what_is_predicted_follows_from_latencies() {
+    fn prediction_follows_from_latencies() {
         let measured = measured();
         let near = |share: Option<f64>, wanted: f64| {
             let share = share.expect("latencies were measured");
             assert!((share - wanted).abs() < 1e-9, "{share}, not {wanted}");
         };
-        // The disk takes half a millisecond, and so does the way of a client.
+        // The disk write and the client's round trip take 0.5 ms each.
         near(measured.predicted(0.0, 3), 1.0 - 0.25_f64.sqrt());
         near(measured.predicted(2_000.0, 3), 1.0 - 0.75_f64.sqrt());
         near(measured.predicted(3_000.0, 3), 0.0);
         near(measured.predicted(2_000.0, 2), 0.25);
         assert_eq!(measured.predicted(0.0, 1), None, "nobody else has it");
-        assert_eq!(Measured::default().predicted(0.0, 3), None);
+        assert_eq!(Measurements::default().predicted(0.0, 3), None);
     }
 
     #[test]
-    fn the_curve_has_a_point_for_each_pause_and_leaves_faults_out() {
+    fn curve_has_a_point_per_pause_and_excludes_faults() {
         let measured = measured();
         let curve = measured.curve(3);
         let seen: Vec<_> = curve.iter().map(|point| (point.after, point.reads, point.stale)).collect();
         assert_eq!(seen, [(50.0, 2, 1), (2_200.0, 2, 0)]);
         let (low, high) = curve[0].bounds();
         assert!(low > 0.05 && low < 0.5 && high > 0.5 && high < 0.95, "{low} to {high}");
-        assert!(picture(&curve).contains("1 of 2 stale"));
-        let fault = Happened { from: 0, to: 10, ..Happened::default() };
-        assert!(measured.while_quiet(&[fault]).trials.is_empty());
+        assert!(to_svg(&curve).contains("1 of 2 stale"));
+        let fault = FaultRecord { from: 0, to: 10, ..FaultRecord::default() };
+        assert!(measured.without_faults(&[fault]).trials.is_empty());
     }
 }

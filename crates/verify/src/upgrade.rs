@@ -1,21 +1,21 @@
-//! `--upgrade-from`: plans a rolling upgrade, a rollback and a second upgrade, and judges the outcome.
+//! `--upgrade-from`: plans a rolling upgrade, a rollback and a second upgrade, and checks the outcome.
 //!
-//! The steps themselves are carried out by `faults::upgrade`.
+//! The fault injector carries out the steps.
 
 use std::time::Duration;
 
 use consort_check::Finding;
 
 use crate::checker;
-use crate::checker::{Judged, Verdict};
-use crate::faults::Happened;
+use crate::checker::{CheckedKeyspace, Verdict};
+use crate::faults::FaultRecord;
 use crate::plan::{Fault, Planned};
-use crate::record::{Ended, Sample};
+use crate::record::{Sample, SampleOutcome};
 
-/// The time that the plan gives to one step.
+/// The time that the plan allots to one step.
 const STEP_MS: u64 = 3_000;
 
-/// Is a step of the upgrade still to come?
+/// Whether any upgrade step remains in the plan.
 pub fn is_pending(plan: &[Planned]) -> bool {
     plan.iter().any(|planned| is_step(&planned.fault))
 }
@@ -34,8 +34,8 @@ pub fn time_for_faults(length: Duration, nodes: usize) -> Duration {
     length.saturating_sub(Duration::from_millis(STEP_MS * steps(nodes).len() as u64))
 }
 
-/// Spreads the steps between the faults of a plan that takes `length`. Faults meet every mix of binaries,
-/// but no step overlaps a fault: operators upgrade a healthy cluster.
+/// Spreads the steps between the faults of a plan that takes `length`. Faults hit every mix of binaries, but
+/// no step overlaps a fault, because operators upgrade a healthy cluster.
 pub fn interleave(faults: Vec<Planned>, length: Duration, nodes: usize) -> Vec<Planned> {
     let steps = steps(nodes);
     let spacing = length.as_millis() as u64 / (steps.len() as u64 + 1);
@@ -54,52 +54,55 @@ pub fn interleave(faults: Vec<Planned>, length: Duration, nodes: usize) -> Vec<P
     plan
 }
 
-/// Every step succeeded and no node met a message that it cannot read. The note gives the longest pause.
-pub fn verdict(happened: &[Happened], unreadable: Vec<String>, keyspaces: &[Judged]) -> Verdict {
+/// Checks that every step succeeded and that no node received a message it cannot decode. The note gives the
+/// longest pause.
+pub fn verdict(records: &[FaultRecord], unreadable: Vec<String>, keyspaces: &[CheckedKeyspace]) -> Verdict {
     let kinds =
         [Fault::Swap { node: 0, upgrades: true }, Fault::Swap { node: 0, upgrades: false }, Fault::Finalize];
-    let steps: Vec<&Happened> =
-        happened.iter().filter(|step| kinds.iter().any(|kind| kind.kind() == step.kind)).collect();
+    let steps: Vec<&FaultRecord> =
+        records.iter().filter(|step| kinds.iter().any(|kind| kind.kind() == step.kind)).collect();
     let failed = steps.iter().filter_map(|step| Some(format!("{}: {}", step.what, step.note.as_ref()?)));
     let problems: Vec<String> = failed.chain(unreadable).collect();
     let finding = match problems.is_empty() {
         true => Finding::Valid,
         false => checker::invalid("failed upgrade", problems.join("\n")),
     };
-    let pauses = keyspaces.iter().flat_map(|judged| {
-        let samples = judged.recorder.lock();
+    let pauses = keyspaces.iter().flat_map(|checked| {
+        let samples = checked.recorder.lock();
         let pauses = steps.iter().map(|step| longest_pause(&samples.all, step.from, step.to));
-        pauses.max().map(|pause| (pause, judged.name()))
+        pauses.max().map(|pause| (pause, checked.name()))
     });
     let note = pauses.max().map(|(pause, name)| format!("longest pause {} ms, in {name}", pause / 1000));
     Verdict {
         note,
-        ..checker::plain("nodes upgrade, roll back and finalize", "upgrade", finding, steps.len())
+        ..checker::simple_verdict("nodes upgrade, roll back and finalize", "upgrade", finding, steps.len())
     }
 }
 
-/// The longest that an operation sent between `from` and `to` took, or that no write was acknowledged.
+/// The longest latency of an operation sent between `from` and `to`, or the longest gap between acknowledged
+/// writes, whichever is greater.
 fn longest_pause(samples: &[Sample], from: u64, to: u64) -> u64 {
     let sent = samples.iter().filter(|sample| (from..to).contains(&sample.from));
     let slowest = sent.map(|sample| sample.to - sample.from).max().unwrap_or(0);
-    let acknowledged = samples.iter().filter(|sample| sample.writes && sample.ended == Ended::Done);
-    let mut moments: Vec<u64> =
+    let acknowledged =
+        samples.iter().filter(|sample| sample.is_write && sample.outcome == SampleOutcome::Done);
+    let mut times: Vec<u64> =
         acknowledged.map(|sample| sample.to).filter(|at| (from..to).contains(at)).chain([from, to]).collect();
-    moments.sort_unstable();
-    moments.windows(2).map(|pair| pair[1] - pair[0]).fold(slowest, u64::max)
+    times.sort_unstable();
+    times.windows(2).map(|pair| pair[1] - pair[0]).fold(slowest, u64::max)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::{Means, draw};
+    use crate::plan::{Capabilities, generate};
 
     #[test]
-    fn every_step_is_planned_in_order_and_overlaps_nothing() {
-        let means = Means { nodes: 3, preload: true, machines: false, local: true };
+    fn steps_are_in_order_and_overlap_no_fault() {
+        let capabilities = Capabilities { nodes: 3, preload: true, machines: false, local: true };
         for (seed, seconds) in (0..200).zip([10, 60, 180].into_iter().cycle()) {
             let length = time_for_faults(Duration::from_secs(seconds), 3);
-            let faults = draw(seed, length, means, &[], &[]).unwrap();
+            let faults = generate(seed, length, capabilities, &[], &[]).unwrap();
             let plan = interleave(faults.clone(), length, 3);
             assert!(plan.is_sorted_by_key(|planned| planned.at_ms), "{plan:?}");
             let planned_steps: Vec<&Planned> =
@@ -115,10 +118,21 @@ mod tests {
 
     #[test]
     fn a_pause_is_a_slow_operation_or_a_gap_between_writes() {
-        let write = |from, to, ended| Sample { from, to, node: 0, writes: true, ended };
-        let steady: Vec<Sample> = (1..10).map(|step| write(step * 10 - 1, step * 10, Ended::Done)).collect();
+        let write = |from, to, ended| Sample { from, to, node: 0, is_write: true, outcome: ended };
+        let steady: Vec<Sample> =
+            (1..10).map(|step| write(step * 10 - 1, step * 10, SampleOutcome::Done)).collect();
         assert_eq!(longest_pause(&steady, 0, 100), 10);
-        assert_eq!(longest_pause(&[&steady[..], &[write(50, 400, Ended::Done)]].concat(), 0, 100), 350);
-        assert_eq!(longest_pause(&[write(1, 20, Ended::Done), write(50, 51, Ended::Refused)], 0, 100), 80);
+        assert_eq!(
+            longest_pause(&[&steady[..], &[write(50, 400, SampleOutcome::Done)]].concat(), 0, 100),
+            350
+        );
+        assert_eq!(
+            longest_pause(
+                &[write(1, 20, SampleOutcome::Done), write(50, 51, SampleOutcome::Refused)],
+                0,
+                100
+            ),
+            80
+        );
     }
 }

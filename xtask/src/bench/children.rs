@@ -1,10 +1,10 @@
-//! The processes that a measurement starts, and its temporary folder: none outlives it.
+//! Ensures that a benchmark's processes and temporary folder do not outlive it.
 //!
-//! A *keeper* (this program again, `bench-keeper`) is told every process and folder over a pipe. When the pipe closes -
-//! because the measurement ended, panicked, was interrupted or was killed outright - the keeper kills the processes by
-//! their ids and removes the folders. It runs in a process group of its own, as the servers do, so an interrupt from the
-//! terminal reaches only the measurement. A process that was stopped in good order is taken off the list, so that its id,
-//! which may belong to somebody else by then, is not touched.
+//! A reaper process (this program, run as `bench-keeper`) receives every process id and folder over a pipe.
+//! When the pipe closes, because the benchmark finished, panicked, was interrupted or was killed, the reaper
+//! kills those processes by id and removes the folders. Like the servers it runs in its own process group, so
+//! Ctrl-C reaches only the benchmark. A process that has exited is removed from the list, because its id may
+//! be reused.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -17,14 +17,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
-/// Where servers are started, and who ends them. Clones share one keeper.
+/// Starts servers and ensures their cleanup. Clones share one reaper.
 #[derive(Clone)]
-pub struct Nursery {
-    keeper: Arc<Mutex<Keeper>>,
+pub struct Supervisor {
+    reaper: Arc<Mutex<Reaper>>,
     folder: PathBuf,
 }
 
-struct Keeper {
+struct Reaper {
     child: Child,
     pipe: Option<ChildStdin>,
 }
@@ -34,14 +34,14 @@ pub struct Server {
     child: Child,
     name: String,
     log: PathBuf,
-    keeper: Arc<Mutex<Keeper>>,
+    reaper: Arc<Mutex<Reaper>>,
 }
 
-impl Nursery {
-    /// Makes a temporary folder below `parent` and starts the keeper.
+impl Supervisor {
+    /// Creates a temporary folder under `parent` and starts the reaper.
     ///
     /// # Errors
-    /// The folder or the keeper could not be made.
+    /// The folder cannot be created or the reaper cannot be started.
     pub fn new(parent: &Path) -> Result<Self, String> {
         let folder = parent.join(format!("run-{}", std::process::id()));
         fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
@@ -53,25 +53,25 @@ impl Nursery {
             .spawn()
             .map_err(|error| format!("keeper: {error}"))?;
         let pipe = child.stdin.take();
-        let mut keeper = Keeper { child, pipe };
-        keeper.tell("folder", &folder.display().to_string())?;
-        Ok(Nursery { keeper: Arc::new(Mutex::new(keeper)), folder })
+        let mut reaper = Reaper { child, pipe };
+        reaper.send("folder", &folder.display().to_string())?;
+        Ok(Supervisor { reaper: Arc::new(Mutex::new(reaper)), folder })
     }
 
-    /// A new empty folder for one server.
+    /// Creates an empty folder for one server.
     ///
     /// # Errors
-    /// It could not be made.
+    /// The folder cannot be created.
     pub fn folder(&self, name: &str) -> Result<PathBuf, String> {
         let folder = self.folder.join(name);
         fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
         Ok(folder)
     }
 
-    /// Starts a server; what it prints goes to a file in the temporary folder.
+    /// Starts a server, with its output going to a log file in the temporary folder.
     ///
     /// # Errors
-    /// It could not be started.
+    /// The process cannot be spawned.
     pub fn start(&self, name: &str, command: &mut Command) -> Result<Server, String> {
         let log = self.folder.join(format!("{name}.log"));
         let output = File::options().create(true).append(true).open(&log);
@@ -84,21 +84,20 @@ impl Nursery {
             .process_group(0)
             .spawn()
             .map_err(|error| format!("{name} ({}): {error}", command.get_program().to_string_lossy()))?;
-        lock(&self.keeper).tell("process", &child.id().to_string())?;
-        Ok(Server { child, name: name.into(), log, keeper: self.keeper.clone() })
+        lock(&self.reaper).send("process", &child.id().to_string())?;
+        Ok(Server { child, name: name.into(), log, reaper: self.reaper.clone() })
     }
 }
 
 impl Server {
-    /// The process id.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Fails with the end of what the server printed if it is not running any more.
+    /// Checks that the server is still running.
     ///
     /// # Errors
-    /// The server ended.
+    /// The server has exited. The message includes the end of its log.
     pub fn check(&mut self) -> Result<(), String> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
@@ -107,23 +106,23 @@ impl Server {
         }
     }
 
-    /// What the server printed last.
-    pub fn printed(&self) -> String {
+    /// The last lines of the server's log.
+    pub fn log_tail(&self) -> String {
         tail(&self.log)
     }
 }
 
 impl Server {
-    /// Asks it to end in good order, as a supervisor does, and waits until it has.
+    /// Stops the server with `SIGTERM` and waits for it to exit.
     ///
     /// # Errors
-    /// It did not, or it failed; with what it printed last.
+    /// The server fails or does not exit in time. The message includes the end of its log.
     pub fn stop(mut self) -> Result<(), String> {
-        const PATIENCE: Duration = Duration::from_secs(30);
-        let told = Command::new("sh").args(["-c", &format!("kill -TERM {}", self.id())]).status();
-        told.map_err(|error| format!("{}: {error}", self.name))?;
-        let begin = Instant::now();
-        while begin.elapsed() < PATIENCE {
+        const TIMEOUT: Duration = Duration::from_secs(30);
+        let signalled = Command::new("sh").args(["-c", &format!("kill -TERM {}", self.id())]).status();
+        signalled.map_err(|error| format!("{}: {error}", self.name))?;
+        let started = Instant::now();
+        while started.elapsed() < TIMEOUT {
             match self.child.try_wait() {
                 Ok(Some(status)) if status.success() => return Ok(()),
                 Ok(None) => thread::sleep(Duration::from_millis(20)),
@@ -137,32 +136,32 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Both fail only if the process is gone, which is what is wanted.
+        // Both calls fail only if the process is already gone.
         let _ = self.child.kill();
         let _ = self.child.wait();
-        let _ = lock(&self.keeper).tell("gone", &self.child.id().to_string());
+        let _ = lock(&self.reaper).send("gone", &self.child.id().to_string());
     }
 }
 
-impl Keeper {
-    fn tell(&mut self, what: &str, name: &str) -> Result<(), String> {
+impl Reaper {
+    fn send(&mut self, kind: &str, name: &str) -> Result<(), String> {
         let Some(pipe) = &mut self.pipe else { return Ok(()) };
-        writeln!(pipe, "{what} {name}").map_err(|error| format!("keeper: {error}"))
+        writeln!(pipe, "{kind} {name}").map_err(|error| format!("keeper: {error}"))
     }
 }
 
-impl Drop for Keeper {
+impl Drop for Reaper {
     fn drop(&mut self) {
         self.pipe = None;
         let _ = self.child.wait();
     }
 }
 
-/// What the keeper process does: reads until the pipe closes, then cleans up.
+/// The reaper's main function: reads until the pipe closes, then cleans up.
 ///
 /// # Errors
-/// The pipe could not be read.
-pub fn keep() -> Result<(), String> {
+/// The pipe cannot be read.
+pub fn run_reaper() -> Result<(), String> {
     let (mut processes, mut folders) = (BTreeSet::new(), BTreeSet::new());
     for line in io::stdin().lock().lines() {
         let line = line.map_err(|error| format!("keeper: {error}"))?;
@@ -174,7 +173,7 @@ pub fn keep() -> Result<(), String> {
         };
     }
     for id in &processes {
-        // The shell's own `kill`: the program of that name is not everywhere.
+        // Use the shell's builtin `kill`, since the program is not installed everywhere.
         let _ = Command::new("sh").args(["-c", &format!("kill -KILL {id} 2>/dev/null")]).status();
     }
     for folder in &folders {
@@ -183,7 +182,7 @@ pub fn keep() -> Result<(), String> {
     Ok(())
 }
 
-/// Removes a folder, again if a process that was just killed still wrote into it.
+/// Removes a folder, retrying in case a process that was just killed is still writing to it.
 fn remove(folder: &Path) {
     for _ in 0..50 {
         if fs::remove_dir_all(folder).is_ok() || !folder.exists() {
@@ -193,8 +192,8 @@ fn remove(folder: &Path) {
     }
 }
 
-fn lock(keeper: &Mutex<Keeper>) -> std::sync::MutexGuard<'_, Keeper> {
-    keeper.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+fn lock(reaper: &Mutex<Reaper>) -> std::sync::MutexGuard<'_, Reaper> {
+    reaper.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 fn tail(log: &Path) -> String {
@@ -204,10 +203,10 @@ fn tail(log: &Path) -> String {
     lines[lines.len().saturating_sub(20)..].join("\n")
 }
 
-/// Ports on loopback that nobody listens on right now.
+/// Loopback ports that are currently free.
 ///
 /// # Errors
-/// The system has none.
+/// No port is available.
 pub fn free_ports(count: usize) -> Result<Vec<u16>, String> {
     let listeners: Result<Vec<_>, _> = (0..count).map(|_| TcpListener::bind(("127.0.0.1", 0))).collect();
     let listeners = listeners.map_err(|error| format!("no free port: {error}"))?;
@@ -215,17 +214,17 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>, String> {
     ports.collect::<Result<_, _>>().map_err(|error| format!("no free port: {error}"))
 }
 
-/// Calls `ready` until it succeeds, while `servers` run.
+/// Calls `ready` until it succeeds, checking that `servers` keep running.
 ///
 /// # Errors
-/// A server ended, or `ready` did not succeed in time; then with its last error.
+/// A server exited, or `ready` timed out. The message includes its last error.
 pub fn wait_until<T>(
-    what: &str,
+    name: &str,
     servers: &mut [Server],
     mut ready: impl FnMut() -> Result<T, String>,
 ) -> Result<T, String> {
-    const PATIENCE: Duration = Duration::from_secs(60);
-    let begin = Instant::now();
+    const TIMEOUT: Duration = Duration::from_secs(60);
+    let started = Instant::now();
     loop {
         let error = match ready() {
             Ok(value) => return Ok(value),
@@ -234,9 +233,9 @@ pub fn wait_until<T>(
         for server in servers.iter_mut() {
             server.check()?;
         }
-        if begin.elapsed() > PATIENCE {
-            let printed: Vec<String> = servers.iter().map(Server::printed).collect();
-            return Err(format!("{what} is not ready: {error}\n{}", printed.join("\n")));
+        if started.elapsed() > TIMEOUT {
+            let logs: Vec<String> = servers.iter().map(Server::log_tail).collect();
+            return Err(format!("{name} is not ready: {error}\n{}", logs.join("\n")));
         }
         thread::sleep(Duration::from_millis(20));
     }

@@ -1,7 +1,9 @@
-//! How long writes stand still when a node dies: from `kill -9` until every group has acknowledged a write again.
+//! Measures the write outage when a node dies: from `kill -9` until every group has acknowledged a write
+//! again.
 //!
-//! One client writes all the time, through a node that survives, to keys of all groups; the node that is killed leads a third of them. So a
-//! write is under way at that moment, and whatever it has to wait for is counted. Each time has a cluster of its own, with default settings.
+//! One client writes continuously through a surviving node to keys of all groups, a third of which the killed
+//! node leads. A write is therefore in flight at the kill, and its whole wait is counted. Each trial uses a
+//! fresh cluster with default settings.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -11,39 +13,38 @@ use std::time::{Duration, Instant};
 
 use consort_resp::Value;
 
-use super::children::Nursery;
+use super::children::Supervisor;
 use super::keys::{key, value};
 use super::systems::{Keyspace, Route, System};
 use super::wire::resp::Client;
 
-/// Enough that each group has some.
+/// Enough for every group to get some.
 const KEYS: u32 = 200;
-/// For how long it is written before.
-const BEFORE: Duration = Duration::from_secs(1);
-/// After a batch of which something failed.
-const PAUSE: Duration = Duration::from_millis(5);
-/// How long it may take before it counts as not going on.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long the client writes before the kill.
+const WARM_UP: Duration = Duration::from_secs(1);
+/// The pause after a batch with a failed write.
+const RETRY_PAUSE: Duration = Duration::from_millis(5);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Kills a node so many times for each keyspace, and prints how long it took.
+/// Kills a node `times` times per keyspace, and prints each outage.
 ///
 /// # Errors
-/// A node could not be started, or writes did not go on.
+/// A node cannot be started, or writes do not resume.
 pub fn measure(folder: &Path, program: &Path, keyspaces: &[Keyspace], times: u32) -> Result<(), String> {
     println!("\nFrom kill -9 of one node of three until all groups have acknowledged a write");
     for &keyspace in keyspaces {
-        let (name, ..) = keyspace.described();
+        let (name, ..) = keyspace.describe();
         for _ in 0..times {
-            let nursery = Nursery::new(folder)?;
-            let mut system = System::consort(&nursery, name, program, Route::Any, KEYS, keyspace, "")?;
+            let supervisor = Supervisor::new(folder)?;
+            let mut system = System::consort(&supervisor, name, program, Route::Any, KEYS, keyspace, "")?;
             let (survivor, killed) = (system.addresses()[0], OnceLock::new());
             let pause = thread::scope(|scope| {
                 let writer = scope.spawn(|| write(survivor, &killed));
-                thread::sleep(BEFORE);
-                let begun = Instant::now();
+                thread::sleep(WARM_UP);
+                let started = Instant::now();
                 system.kill_last();
                 killed.get_or_init(Instant::now);
-                Ok::<_, String>(writer.join().map_err(|_| "the writer panicked")?? - begun)
+                Ok::<_, String>(writer.join().map_err(|_| "the writer panicked")?? - started)
             })?;
             println!("  {name:18} {:.2} s", pause.as_secs_f64());
         }
@@ -51,7 +52,7 @@ pub fn measure(folder: &Path, program: &Path, keyspaces: &[Keyspace], times: u32
     Ok(())
 }
 
-/// Returns when all writes of a batch were acknowledged that was sent after the node was dead.
+/// Returns the time at which a batch sent after the kill was first fully acknowledged.
 fn write(address: SocketAddr, killed: &OnceLock<Instant>) -> Result<Instant, String> {
     let mut client = Client::connect(address)?;
     let set = |index| vec![b"SET".to_vec(), key(index).to_vec(), value(index.into()).to_vec()];
@@ -62,10 +63,10 @@ fn write(address: SocketAddr, killed: &OnceLock<Instant>) -> Result<Instant, Str
         match (failure, dead_since) {
             (None, Some(_)) => return Ok(Instant::now()),
             (None, None) => {}
-            (Some(failure), Some(since)) if since.elapsed() > PATIENCE => {
+            (Some(failure), Some(since)) if since.elapsed() > TIMEOUT => {
                 return Err(format!("writes do not go on: {failure:?}"));
             }
-            (Some(_), _) => thread::sleep(PAUSE),
+            (Some(_), _) => thread::sleep(RETRY_PAUSE),
         }
     }
 }

@@ -1,10 +1,10 @@
-//! What clients see while a cluster grows from three nodes to six: one second of load after the other, before, during and
-//! after. Somebody asks for the slots all the time, and every answer has to cover all of them.
+//! Measures throughput and latency in one-second rounds before, while and after a cluster grows from three
+//! nodes to six. Another client polls `CLUSTER SLOTS` throughout, and every reply must cover all slots.
 //!
-//! All nodes share this machine, so a part of what is lost is lost to three more processes, which take the same share of
-//! the processors when the moves are long over. That part is told apart: what the larger cluster does at rest is measured
-//! as well. Or each node is held to a share of a processor ([`super::share`]), so that none takes anything from another: then
-//! what is lost is what the moves cost.
+//! All nodes share this machine, so some throughput is lost simply to three more processes, even after the
+//! moves end. To separate that from the cost of the moves, the larger cluster is also measured in its steady
+//! state. Alternatively, each node is limited to a CPU share ([`super::share`]), so that the whole loss is
+//! due to the moves.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 
 use consort_resp::Value;
 
-use super::children::Nursery;
-use super::load::{self, Order, Outcome, new_histogram};
-use super::share::Shares;
+use super::children::Supervisor;
+use super::load::{self, KeyOrder, Outcome, new_histogram};
+use super::share::CpuLimits;
 use super::systems::{Keyspace, Route, System};
 use super::wire::Operation;
 use super::wire::resp::Client;
@@ -26,16 +26,16 @@ const KEYS: u32 = 400_000;
 const CONNECTIONS: usize = 50;
 const NEW_NODES: usize = 3;
 const ROUND: Duration = Duration::from_secs(1);
-/// Seconds before the first node joins, and after everything is where it ought to be.
+/// The number of rounds before the first node joins, and after the moves end.
 const ROUNDS: usize = 8;
 /// How long the moves may take before they count as stuck.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 const SLOTS: i64 = 16_384;
 
-/// Runs the load and prints what it saw.
+/// Runs the benchmark and prints the results.
 ///
 /// # Errors
-/// A node could not be started, the moves did not end, or a slot was not covered.
+/// A node cannot be started, the moves do not finish, or a slot is not covered.
 pub fn measure(
     folder: &Path,
     program: &Path,
@@ -51,10 +51,10 @@ pub fn measure(
         0 => println!("all nodes share the processors: six of them at rest do less than three"),
         share => println!("each node has {share} % of a processor"),
     }
-    let mut shares = Shares::new(node_share);
-    let nursery = Nursery::new(folder)?;
-    let mut system = System::consort(&nursery, "consort", program, route, KEYS, Keyspace::Raft, "")?;
-    shares.hold(system.processes())?;
+    let mut shares = CpuLimits::new(node_share);
+    let supervisor = Supervisor::new(folder)?;
+    let mut system = System::consort(&supervisor, "consort", program, route, KEYS, Keyspace::Raft, "")?;
+    shares.apply(system.processes())?;
     super::fill(&system, Duration::from_secs(120))?;
     let first = system.addresses()[0];
     if let Some(speed) = move_speed {
@@ -63,19 +63,19 @@ pub fn measure(
     let (stop, polls) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
         let poll = scope.spawn(|| poll_slots(first, &stop, &polls));
-        let told = rounds(&nursery, &mut system, &mut shares, program, pipeline, route);
+        let result = rounds(&supervisor, &mut system, &mut shares, program, pipeline, route);
         stop.store(true, Relaxed);
         poll.join().map_err(|_| "the one who asked for slots panicked")??;
-        told
+        result
     })?;
     println!("  CLUSTER SLOTS was asked for {} times, and covered every slot each time", polls.load(Relaxed));
     Ok(())
 }
 
 fn rounds(
-    nursery: &Nursery,
+    supervisor: &Supervisor,
     system: &mut System,
-    shares: &mut Shares,
+    shares: &mut CpuLimits,
     program: &Path,
     pipeline: usize,
     route: Route,
@@ -85,42 +85,42 @@ fn rounds(
         if route == Route::Leader {
             system.follow_leaders(KEYS)?;
         }
-        load::run(system.plans(Operation::Set, CONNECTIONS), pipeline, ROUND, Order::Random, seed)
+        load::run(system.plans(Operation::Set, CONNECTIONS), pipeline, ROUND, KeyOrder::Random, seed)
     };
-    round(system, 0)?; // to warm up
+    round(system, 0)?; // Warm up.
     let before = (0..ROUNDS).map(|seed| round(system, seed as u64)).collect::<Result<Vec<_>, _>>()?;
-    let base = Row::of("before", &before)?;
+    let base = Row::new("before", &before)?;
     println!("{}", base.line(None));
-    let begin = Instant::now();
+    let started = Instant::now();
     for index in 0..NEW_NODES {
-        system.join(nursery, program, index)?;
-        shares.hold(system.processes())?;
+        system.join(supervisor, program, index)?;
+        shares.apply(system.processes())?;
     }
     let mut during = Vec::new();
     while !has_settled(first)? {
         let outcome = round(system, during.len() as u64)?;
         println!(
             "{}",
-            Row::of(&format!("{:4.0} s", begin.elapsed().as_secs_f64()), [&outcome])?.line(Some(&base))
+            Row::new(&format!("{:4.0} s", started.elapsed().as_secs_f64()), [&outcome])?.line(Some(&base))
         );
         during.push(outcome);
         system.check()?;
-        if begin.elapsed() > PATIENCE {
+        if started.elapsed() > TIMEOUT {
             return Err("the partitions are still moving".into());
         }
     }
-    println!("{}", Row::of("all of these", &during)?.line(Some(&base)));
+    println!("{}", Row::new("all of these", &during)?.line(Some(&base)));
     let after = (0..ROUNDS).map(|seed| round(system, seed as u64)).collect::<Result<Vec<_>, _>>()?;
-    println!("{}", Row::of("after", &after)?.line(Some(&base)));
+    println!("{}", Row::new("after", &after)?.line(Some(&base)));
     Ok(())
 }
 
-/// What some rounds gave together.
+/// The combined results of several rounds.
 struct Row {
     name: String,
     per_second: f64,
-    /// Of its worst second.
-    least: f64,
+    /// The throughput of the worst second.
+    min_per_second: f64,
     p50: f64,
     p99: f64,
     longest: f64,
@@ -129,22 +129,23 @@ struct Row {
 }
 
 impl Row {
-    fn of<'a>(name: &str, outcomes: impl IntoIterator<Item = &'a Outcome>) -> Result<Row, String> {
+    fn new<'a>(name: &str, outcomes: impl IntoIterator<Item = &'a Outcome>) -> Result<Row, String> {
         let mut latency = new_histogram()?;
-        let (mut operations, mut seconds, mut least) = (0, 0.0, f64::MAX);
+        let (mut operations, mut seconds, mut min_per_second) = (0, 0.0, f64::MAX);
         let (mut failures, mut failure) = (0, None);
         for outcome in outcomes {
             latency.add(&outcome.latency).map_err(|error| error.to_string())?;
             operations += outcome.operations;
             seconds += outcome.elapsed.as_secs_f64();
-            least = f64::min(least, outcome.operations as f64 / outcome.elapsed.as_secs_f64());
+            min_per_second =
+                f64::min(min_per_second, outcome.operations as f64 / outcome.elapsed.as_secs_f64());
             failures += outcome.failures;
             failure = failure.or(outcome.failure.clone());
         }
         let ms = |quantile: f64| latency.value_at_quantile(quantile) as f64 / 1e6;
         let (p50, p99, longest) = (ms(0.5), ms(0.99), latency.max() as f64 / 1e6);
         let per_second = operations as f64 / f64::max(seconds, 1e-9);
-        Ok(Row { name: name.to_string(), per_second, least, p50, p99, longest, failures, failure })
+        Ok(Row { name: name.to_string(), per_second, min_per_second, p50, p99, longest, failures, failure })
     }
 
     fn line(&self, base: Option<&Row>) -> String {
@@ -157,19 +158,19 @@ impl Row {
         };
         format!(
             "  {:13} {:7.0} /s (worst second {:6.0}), p50 {:5.2} ms, p99 {:6.2} ms, longest {:6.1} ms{ratios}{failures}",
-            self.name, self.per_second, self.least, self.p50, self.p99, self.longest
+            self.name, self.per_second, self.min_per_second, self.p50, self.p99, self.longest
         )
     }
 }
 
-/// Are all nodes members, with nothing on its way?
+/// Whether all nodes are members and no moves are in progress.
 fn has_settled(address: SocketAddr) -> Result<bool, String> {
     let reply = Client::connect(address)?.call(&["NODE", "LIST"])?;
     let Value::Array(members) = &reply else { return Err(format!("NODE LIST: {reply:?}")) };
     let number = |member: &Value, name: &str| {
         let Value::Array(fields) = member else { return None };
-        let place = fields.iter().position(|field| *field == Value::Bulk(name.to_string().into()))?;
-        match fields.get(place + 1)? {
+        let index = fields.iter().position(|field| *field == Value::Bulk(name.to_string().into()))?;
+        match fields.get(index + 1)? {
             Value::Integer(number) => Some(*number),
             _ => None,
         }
@@ -182,7 +183,7 @@ fn has_settled(address: SocketAddr) -> Result<bool, String> {
     Ok(members.len() == 3 + NEW_NODES && members.iter().all(is_settled))
 }
 
-/// Asks for the slots until it is told to stop.
+/// Polls `CLUSTER SLOTS` until `stop` is set.
 fn poll_slots(address: SocketAddr, stop: &AtomicBool, polls: &AtomicU64) -> Result<(), String> {
     let mut client = Client::connect(address)?;
     while !stop.load(Relaxed) {

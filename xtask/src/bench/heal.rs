@@ -1,8 +1,10 @@
-//! How long it takes until three replicas that all take writes have the same again, after one of them was cut off while clients wrote to all.
+//! Measures how long three multi-primary replicas take to converge after one was isolated while clients wrote
+//! to all.
 //!
-//! Each node has its own clients, which go on all the time, also while the cut heals: a rate of writes, in batches, that the machine can do. `SET` of many
-//! keys, counters and sets. Counted from the moment at which the cut is taken back until each replica has applied as much as each other, but for
-//! what came within the last looks; connections have to come back within that, too.
+//! Each node has its own clients, which keep writing batches at a sustainable rate, including during
+//! recovery: `SET` on many keys, counters and sets. The time runs from the end of the isolation, so it
+//! includes reconnecting, until all replicas have applied the same number of mutations, apart from those
+//! still in flight.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,46 +15,44 @@ use std::time::{Duration, Instant};
 
 use consort_resp::Value;
 
-use super::children::Nursery;
-use super::systems::{FAULTS, Keyspace, Route, System};
+use super::children::Supervisor;
+use super::systems::{FAULT_SETTINGS, Keyspace, Route, System};
 use super::wire::resp::{Client, field};
 
 const NODES: u64 = 3;
-const BATCH_EVERY: Duration = Duration::from_millis(20);
-/// Of each kind.
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// The number of keys of each kind.
 const KEYS: u64 = 100_000;
 const SETS: u64 = 2_000;
 const MEMBERS: u64 = 50;
-/// How often it is looked.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// What one replica may lack of another: what was written between two looks and is on its way, in this part of a second.
-const ON_ITS_WAY: u64 = 10;
-/// How long it may take before it counts as not converging.
-const PATIENCE: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Replicas count as converged when they differ by at most the writes of one second divided by this.
+const IN_FLIGHT_DIVISOR: u64 = 10;
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Writes a second to all nodes together.
+/// Writes per second, summed over all nodes.
 #[derive(Clone, Copy)]
 pub struct Rates {
-    /// While one of them is cut off.
-    pub cut: u64,
-    /// While it heals.
-    pub heals: u64,
+    /// While one node is isolated.
+    pub isolated: u64,
+    /// During recovery.
+    pub healing: u64,
 }
 
-/// Cuts the last node off for so long, heals, and prints what was seen.
+/// Isolates the last node for `cut_for`, heals the network, and prints the results.
 ///
 /// # Errors
-/// A node could not be started, a write failed, or the replicas did not become the same.
+/// A node cannot be started, a write fails, or the replicas do not converge.
 pub fn measure(folder: &Path, program: &Path, cut_for: Duration, rates: Rates) -> Result<(), String> {
     println!(
         "\nOne of three replicas cut off for {cut_for:?}: {} writes a second to all of them, multi-primary",
-        rates.cut
+        rates.isolated
     );
-    let nursery = Nursery::new(folder)?;
+    let supervisor = Supervisor::new(folder)?;
     let (route, keyspace) = (Route::Any, Keyspace::Multi);
-    let system = System::consort(&nursery, "consort-multi", program, route, 1, keyspace, FAULTS)?;
+    let system = System::consort(&supervisor, "consort-multi", program, route, 1, keyspace, FAULT_SETTINGS)?;
     let addresses = system.addresses();
-    let (stop, written, rate) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(rates.cut));
+    let (stop, written, rate) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(rates.isolated));
     thread::scope(|scope| {
         let writers: Vec<_> = addresses
             .iter()
@@ -62,12 +62,12 @@ pub fn measure(folder: &Path, program: &Path, cut_for: Duration, rates: Rates) -
                 scope.spawn(move || write(*address, seed, rate, stop, written))
             })
             .collect();
-        let told = cut_and_heal(&system, cut_for, rates, &rate, &written);
+        let result = cut_and_heal(&system, cut_for, rates, &rate, &written);
         stop.store(true, Relaxed);
         for writer in writers {
             writer.join().map_err(|_| "a writer panicked")??;
         }
-        told
+        result
     })
 }
 
@@ -80,49 +80,49 @@ fn cut_and_heal(
 ) -> Result<(), String> {
     let mut clients = system.addresses().into_iter().map(Client::connect).collect::<Result<Vec<_>, _>>()?;
     thread::sleep(Duration::from_secs(3));
-    system.cut_off_last()?;
-    let (begun, before) = (Instant::now(), written.load(Relaxed));
-    while begun.elapsed() < cut_for {
-        thread::sleep(Duration::from_secs(10).min(cut_for.saturating_sub(begun.elapsed())));
-        let each_second = (written.load(Relaxed) - before) as f64 / begun.elapsed().as_secs_f64();
-        println!("  {:4.0} s cut off, {each_second:5.0} writes a second", begun.elapsed().as_secs_f64());
+    system.isolate_last()?;
+    let (started, before) = (Instant::now(), written.load(Relaxed));
+    while started.elapsed() < cut_for {
+        thread::sleep(Duration::from_secs(10).min(cut_for.saturating_sub(started.elapsed())));
+        let per_second = (written.load(Relaxed) - before) as f64 / started.elapsed().as_secs_f64();
+        println!("  {:4.0} s cut off, {per_second:5.0} writes a second", started.elapsed().as_secs_f64());
     }
-    rate.store(rates.heals, Relaxed);
-    let apart = applied(&mut clients)?;
+    rate.store(rates.healing, Relaxed);
+    let applied_at_heal = applied(&mut clients)?;
     system.heal_last()?;
     let healed = Instant::now();
-    println!("  applied when it healed: {apart:?}");
+    println!("  applied when it healed: {applied_at_heal:?}");
     loop {
         let now = applied(&mut clients)?;
         let (least, most) = (now.iter().min().copied(), now.iter().max().copied());
         let (least, most) = (least.unwrap_or_default(), most.unwrap_or_default());
         let elapsed = healed.elapsed();
-        if most - least <= rates.heals / ON_ITS_WAY {
+        if most - least <= rates.healing / IN_FLIGHT_DIVISOR {
             println!(
                 "  all the same, but for what is on its way, after {:.2} s: {now:?}",
                 elapsed.as_secs_f64()
             );
             return Ok(());
         }
-        if elapsed > PATIENCE {
+        if elapsed > TIMEOUT {
             return Err(format!("the replicas do not become the same: {now:?}"));
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// How many mutations each node has applied, of all origins.
+/// The number of mutations that each node has applied, from all origins.
 fn applied(clients: &mut [Client]) -> Result<Vec<u64>, String> {
-    let of = |client: &mut Client| {
+    let applied_by = |client: &mut Client| {
         let info = client.info()?;
         let rows = info.lines().filter(|line| line.contains("strategy=multi-primary"));
         let applied = rows.filter_map(|row| field(row, "applied")?.parse::<u64>().ok());
         Ok(applied.sum::<u64>())
     };
-    clients.iter_mut().map(of).collect()
+    clients.iter_mut().map(applied_by).collect()
 }
 
-/// Writes to one node until it is told to stop.
+/// Writes to one node until `stop` is set.
 fn write(
     address: SocketAddr,
     seed: u64,
@@ -132,15 +132,15 @@ fn write(
 ) -> Result<(), String> {
     let mut client = Client::connect(address)?;
     let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let mut draw = move |most: u64| {
+    let mut draw = move |bound: u64| {
         random ^= random << 13;
         random ^= random >> 7;
         random ^= random << 17;
-        random % most
+        random % bound
     };
     let mut due = Instant::now();
     while !stop.load(Relaxed) {
-        let batch = rate.load(Relaxed) / NODES * BATCH_EVERY.as_millis() as u64 / 1000;
+        let batch = rate.load(Relaxed) / NODES * BATCH_INTERVAL.as_millis() as u64 / 1000;
         let commands: Vec<Vec<String>> = (0..batch)
             .map(|_| match draw(4) {
                 0 => vec!["INCR".into(), format!("bench:counter:{}", draw(KEYS))],
@@ -156,10 +156,10 @@ fn write(
             }
         }
         written.fetch_add(batch, Relaxed);
-        due += BATCH_EVERY;
+        due += BATCH_INTERVAL;
         match due.checked_duration_since(Instant::now()) {
             Some(wait) => thread::sleep(wait),
-            // What is behind does not come all at once.
+            // After falling behind, do not catch up in a burst.
             None => due = Instant::now(),
         }
     }

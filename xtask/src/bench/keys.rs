@@ -1,13 +1,10 @@
-//! The keys that are written and read: 16 bytes each, evenly spread over the slots.
+//! Benchmark keys and values. Keys are 16 bytes and evenly spread over the slots.
 
 use consort_data::slot::{SLOTS, key_slot};
 
-/// Bytes of a key.
 pub const KEY_BYTES: usize = 16;
-/// Bytes of a value.
 pub const VALUE_BYTES: usize = 64;
 
-/// A key.
 pub type Key = [u8; KEY_BYTES];
 
 /// The `index`th key.
@@ -21,19 +18,19 @@ pub fn key(index: u32) -> Key {
     key
 }
 
-/// A value that differs from one write to the next.
+/// A pseudo-random value derived from `number`.
 pub fn value(number: u64) -> [u8; VALUE_BYTES] {
     let mut random = Random::new(number);
     let mut value = [0; VALUE_BYTES];
     for chunk in value.chunks_mut(8) {
-        // Printable, so that a value can be looked at.
+        // Keep values printable, so that they can be inspected.
         let word = random.next() & 0x0f0f_0f0f_0f0f_0f0f | 0x6060_6060_6060_6060;
         chunk.copy_from_slice(&(word + 0x0101_0101_0101_0101).to_le_bytes()[..chunk.len()]);
     }
     value
 }
 
-/// The keys below `count` whose slot `belongs`, shuffled by `seed`.
+/// The keys with an index below `count` whose slot satisfies `belongs`, shuffled by `seed`.
 pub fn keys_of(count: u32, seed: u64, belongs: impl Fn(u16) -> bool) -> Vec<Key> {
     let mut keys: Vec<Key> = (0..count).map(key).filter(|key| belongs(key_slot(key))).collect();
     let mut random = Random::new(seed);
@@ -43,25 +40,23 @@ pub fn keys_of(count: u32, seed: u64, belongs: impl Fn(u16) -> bool) -> Vec<Key>
     keys
 }
 
-/// One key below `count` for every slot that has one.
+/// One key with an index below `count` for every slot that has one.
 pub fn key_of_every_slot(count: u32) -> Vec<Key> {
-    let mut of_slot: Vec<Option<Key>> = vec![None; usize::from(SLOTS)];
+    let mut by_slot: Vec<Option<Key>> = vec![None; usize::from(SLOTS)];
     for key in (0..count).map(key) {
-        of_slot[usize::from(key_slot(&key))].get_or_insert(key);
+        by_slot[usize::from(key_slot(&key))].get_or_insert(key);
     }
-    of_slot.into_iter().flatten().collect()
+    by_slot.into_iter().flatten().collect()
 }
 
-/// A small seeded generator (splitmix64, Steele et al. 2014): loads are the same in every run.
+/// A small seeded generator (splitmix64, Steele et al. 2014), so that every run has the same load.
 pub struct Random(u64);
 
 impl Random {
-    /// A generator of the sequence `seed`.
     pub fn new(seed: u64) -> Self {
         Random(seed)
     }
 
-    /// The next number.
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -89,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn the_owners_share_all_keys() {
+    fn slot_ranges_cover_all_keys() {
         let (low, high) = (keys_of(1000, 1, |slot| slot < 8192), keys_of(1000, 1, |slot| slot >= 8192));
         assert_eq!(low.len() + high.len(), 1000);
         assert!(low.len() > 300 && high.len() > 300);

@@ -1,8 +1,9 @@
-//! The load: connections that each send a batch of requests, wait for all answers, and send the next (a closed loop).
+//! A closed-loop load generator: each connection sends a batch of requests, waits for all replies, and
+//! repeats.
 //!
-//! One thread over `epoll`, so that the generator takes as little as possible of the machine that it shares with the
-//! servers. The latency of an operation is the time from handing its batch to the kernel to reading its answer. What it
-//! does not measure: an open loop, where requests arrive however slow the answers are.
+//! It uses one thread and `epoll`, to take as little CPU as possible from the servers on the same machine. An
+//! operation's latency runs from handing its batch to the kernel until reading its reply. Open-loop load,
+//! where requests arrive regardless of reply speed, is not measured.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -14,42 +15,39 @@ use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 
 use super::keys::{self, Key, Random};
-use super::wire::{Answer, Wire};
+use super::wire::{OpResult, Wire};
 
-/// How long answers are waited for after the last request.
-const DRAIN: Duration = Duration::from_secs(10);
+/// How long to wait for replies after the last request.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_BYTES: usize = 256 << 10;
 
-/// Where one connection goes, what it speaks, and which keys it uses.
+/// The address, protocol and keys of one connection.
 pub struct Plan<'a> {
-    /// The server's address.
     pub address: SocketAddr,
-    /// Its protocol.
     pub wire: Box<dyn Wire>,
-    /// The keys to choose from; not empty.
+    /// The keys to choose from. Must not be empty.
     pub keys: &'a [Key],
 }
 
-/// In which order the keys are used, and when a run ends.
+/// The order in which keys are used, which also decides when a run ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
-    /// At random, until the time is over.
+pub enum KeyOrder {
+    /// Random keys, until the time is up.
     Random,
     /// Each connection goes through its keys once.
     Once,
 }
 
-/// What a run gave.
+/// The results of a run.
 pub struct Outcome {
-    /// Operations that did what they should, within the time.
+    /// The number of operations that succeeded before the deadline.
     pub operations: u64,
-    /// Operations that were answered otherwise.
+    /// The number of operations that failed.
     pub failures: u64,
-    /// The first of those answers.
+    /// The first failure.
     pub failure: Option<String>,
-    /// How long the run took.
     pub elapsed: Duration,
-    /// Latency of the operations that succeeded, in nanoseconds.
+    /// The latency of successful operations, in nanoseconds.
     pub latency: Histogram<u64>,
 }
 
@@ -60,10 +58,10 @@ impl Outcome {
     }
 }
 
-/// An empty histogram of nanoseconds, from 1 us to 2 minutes.
+/// An empty histogram of nanoseconds, covering 1 us to 2 minutes.
 ///
 /// # Errors
-/// Never in practice: the bounds are fixed.
+/// Never in practice, since the bounds are fixed.
 pub fn new_histogram() -> Result<Histogram<u64>, String> {
     Histogram::new_with_bounds(1_000, 120_000_000_000, 3).map_err(|error| error.to_string())
 }
@@ -73,33 +71,33 @@ struct Connection<'a> {
     plan: Plan<'a>,
     input: BytesMut,
     out: Vec<u8>,
-    /// How much of `out` was written.
+    /// The number of bytes of `out` already written.
     written: usize,
-    /// When the batch under way was sent, and how many answers it still lacks.
+    /// When the current batch was sent, and how many of its replies are outstanding.
     sent: Instant,
-    missing: usize,
-    /// How many requests were begun.
-    begun: usize,
+    outstanding: usize,
+    /// The number of requests issued.
+    issued: usize,
 }
 
-/// Runs the load for `duration`, or less in [`Order::Once`].
+/// Runs the load for `duration`, or less with [`KeyOrder::Once`].
 ///
 /// # Errors
-/// A connection broke.
+/// A connection failed.
 pub fn run(
     plans: Vec<Plan<'_>>,
     pipeline: usize,
     duration: Duration,
-    order: Order,
+    order: KeyOrder,
     seed: u64,
 ) -> Result<Outcome, String> {
-    let fault = |error: io::Error| format!("load: {error}");
-    let mut poll = Poll::new().map_err(fault)?;
+    let io_error = |error: io::Error| format!("load: {error}");
+    let mut poll = Poll::new().map_err(io_error)?;
     let mut connections = Vec::with_capacity(plans.len());
     for (index, plan) in plans.into_iter().enumerate() {
         let mut connection = Connection::open(plan)?;
         let interest = Interest::READABLE | Interest::WRITABLE;
-        poll.registry().register(&mut connection.stream, Token(index), interest).map_err(fault)?;
+        poll.registry().register(&mut connection.stream, Token(index), interest).map_err(io_error)?;
         connections.push(connection);
     }
     let mut generator = Generator {
@@ -108,22 +106,22 @@ pub fn run(
         order,
         end: Instant::now() + duration,
         outcome: Outcome::new()?,
-        piece: vec![0; READ_BYTES],
-        answers: Vec::new(),
+        buffer: vec![0; READ_BYTES],
+        results: Vec::new(),
     };
-    let begin = Instant::now();
-    generator.end = begin + duration;
+    let started = Instant::now();
+    generator.end = started + duration;
     for connection in &mut connections {
         generator.next_batch(connection)?;
     }
     let mut events = Events::with_capacity(1024);
-    while connections.iter().any(|connection| connection.missing > 0) {
-        if Instant::now() > generator.end + DRAIN {
-            return Err(generator.silent(&connections));
+    while connections.iter().any(|connection| connection.outstanding > 0) {
+        if Instant::now() > generator.end + DRAIN_TIMEOUT {
+            return Err(generator.timeout_error(&connections));
         }
         poll.poll(&mut events, Some(Duration::from_millis(100)))
             .or_else(ignore_interruption)
-            .map_err(fault)?;
+            .map_err(io_error)?;
         for event in &events {
             let connection = &mut connections[event.token().0];
             if event.is_writable() {
@@ -132,7 +130,7 @@ pub fn run(
             generator.on_readable(connection)?;
         }
     }
-    generator.outcome.elapsed = begin.elapsed().min(duration);
+    generator.outcome.elapsed = started.elapsed().min(duration);
     Ok(generator.outcome)
 }
 
@@ -143,47 +141,47 @@ fn ignore_interruption(error: io::Error) -> io::Result<()> {
 struct Generator {
     random: Random,
     pipeline: usize,
-    order: Order,
+    order: KeyOrder,
     end: Instant,
     outcome: Outcome,
-    piece: Vec<u8>,
-    answers: Vec<Answer>,
+    buffer: Vec<u8>,
+    results: Vec<OpResult>,
 }
 
 impl Generator {
     fn next_batch(&mut self, connection: &mut Connection<'_>) -> Result<(), String> {
         let keys = connection.plan.keys;
         let size = match self.order {
-            Order::Random => self.pipeline,
-            Order::Once => self.pipeline.min(keys.len() - connection.begun),
+            KeyOrder::Random => self.pipeline,
+            KeyOrder::Once => self.pipeline.min(keys.len() - connection.issued),
         };
         for _ in 0..size {
             let number = self.random.next();
             let key = match self.order {
-                Order::Random => &keys[(number >> 32) as usize % keys.len()],
-                Order::Once => &keys[connection.begun],
+                KeyOrder::Random => &keys[(number >> 32) as usize % keys.len()],
+                KeyOrder::Once => &keys[connection.issued],
             };
             connection.plan.wire.request(key, &keys::value(number), &mut connection.out)?;
-            connection.begun += 1;
+            connection.issued += 1;
         }
-        connection.missing = size;
+        connection.outstanding = size;
         connection.sent = Instant::now();
         connection.flush()
     }
 
     fn on_readable(&mut self, connection: &mut Connection<'_>) -> Result<(), String> {
         loop {
-            match connection.stream.read(&mut self.piece) {
+            match connection.stream.read(&mut self.buffer) {
                 Ok(0) => return Err(format!("{} closed the connection", connection.plan.address)),
-                Ok(length) => connection.input.extend_from_slice(&self.piece[..length]),
+                Ok(length) => connection.input.extend_from_slice(&self.buffer[..length]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(format!("{}: {error}", connection.plan.address)),
             }
             let Connection { plan, input, out, .. } = connection;
-            plan.wire.receive(input, out, &mut self.answers)?;
+            plan.wire.receive(input, out, &mut self.results)?;
             self.count(connection);
-            if connection.missing == 0 && Instant::now() < self.end {
+            if connection.outstanding == 0 && Instant::now() < self.end {
                 self.next_batch(connection)?;
             } else {
                 connection.flush()?;
@@ -194,9 +192,9 @@ impl Generator {
     fn count(&mut self, connection: &mut Connection<'_>) {
         let now = Instant::now();
         let latency = (now - connection.sent).as_nanos() as u64;
-        connection.missing = connection.missing.saturating_sub(self.answers.len());
-        for answer in self.answers.drain(..) {
-            match answer {
+        connection.outstanding = connection.outstanding.saturating_sub(self.results.len());
+        for result in self.results.drain(..) {
+            match result {
                 Err(error) => {
                     self.outcome.failures += 1;
                     self.outcome.failure.get_or_insert(error);
@@ -210,8 +208,8 @@ impl Generator {
         }
     }
 
-    fn silent(&self, connections: &[Connection<'_>]) -> String {
-        let waiting: Vec<_> = connections.iter().filter(|connection| connection.missing > 0).collect();
+    fn timeout_error(&self, connections: &[Connection<'_>]) -> String {
+        let waiting: Vec<_> = connections.iter().filter(|connection| connection.outstanding > 0).collect();
         let address = waiting.first().map(|connection| connection.plan.address.to_string());
         format!(
             "{} connections got no answer, one of them from {}",
@@ -223,10 +221,10 @@ impl Generator {
 
 impl<'a> Connection<'a> {
     fn open(mut plan: Plan<'a>) -> Result<Self, String> {
-        let fault = |error: io::Error| format!("{}: {error}", plan.address);
-        let stream = std::net::TcpStream::connect(plan.address).map_err(fault)?;
-        stream.set_nodelay(true).map_err(fault)?;
-        stream.set_nonblocking(true).map_err(fault)?;
+        let io_error = |error: io::Error| format!("{}: {error}", plan.address);
+        let stream = std::net::TcpStream::connect(plan.address).map_err(io_error)?;
+        stream.set_nodelay(true).map_err(io_error)?;
+        stream.set_nonblocking(true).map_err(io_error)?;
         let mut out = Vec::new();
         plan.wire.open(&mut out);
         Ok(Connection {
@@ -236,8 +234,8 @@ impl<'a> Connection<'a> {
             out,
             written: 0,
             sent: Instant::now(),
-            missing: 0,
-            begun: 0,
+            outstanding: 0,
+            issued: 0,
         })
     }
 

@@ -1,5 +1,5 @@
-//! What a million keys cost: memory, the time until all of them are served again after every process was killed, and the
-//! time until a node that comes back with nothing holds all of them again.
+//! Measures, with a million keys: memory use, the time to serve all keys after every process was killed, and
+//! the time to rebuild a node from an empty disk.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use consort_resp::Value;
 
-use super::children::Nursery;
+use super::children::Supervisor;
 use super::keys::{Key, VALUE_BYTES, key_of_every_slot};
 use super::report::{Footprint, Report};
 use super::systems::{Keyspace, Peer, Route, System};
@@ -15,12 +15,12 @@ use super::wire::resp::{Client, field};
 
 const KEYS: u32 = 1_000_000;
 /// How long a restart may take before it counts as failed.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Measures Consort, and Redis if it is among the peers. Each runs alone.
 ///
 /// # Errors
-/// A system could not be started, or lost a key.
+/// A system cannot be started, or loses a key.
 pub fn measure(
     folder: &Path,
     program: Option<&Path>,
@@ -31,71 +31,71 @@ pub fn measure(
     println!("\nMemory and restart");
     for &keyspace in program.iter().flat_map(|_| keyspaces) {
         let Some(program) = program else { break };
-        let nursery = Nursery::new(folder)?;
-        let (name, ..) = keyspace.described();
-        let system = System::consort(&nursery, name, program, Route::Leader, KEYS, keyspace, "")?;
-        // Only of partitions is told how much a node holds while it is rebuilt.
-        report.footprints.push(footprint(&nursery, system, keyspace == Keyspace::Raft)?);
+        let supervisor = Supervisor::new(folder)?;
+        let (name, ..) = keyspace.describe();
+        let system = System::consort(&supervisor, name, program, Route::Leader, KEYS, keyspace, "")?;
+        // Rebuild progress is reported only for raft partitions.
+        report.footprints.push(footprint(&supervisor, system, keyspace == Keyspace::Raft)?);
     }
     if peers.contains(&Peer::Redis) {
-        let nursery = Nursery::new(folder)?;
-        let system = System::peer(&nursery, Peer::Redis, Route::Leader, KEYS)?;
-        report.footprints.push(footprint(&nursery, system, true)?);
+        let supervisor = Supervisor::new(folder)?;
+        let system = System::peer(&supervisor, Peer::Redis, Route::Leader, KEYS)?;
+        report.footprints.push(footprint(&supervisor, system, true)?);
     }
     Ok(())
 }
 
-fn footprint(nursery: &Nursery, mut system: System, rebuilds: bool) -> Result<Footprint, String> {
+fn footprint(supervisor: &Supervisor, mut system: System, rebuilds: bool) -> Result<Footprint, String> {
     let before = system.resident_bytes()?;
-    super::fill(&system, PATIENCE)?;
+    super::fill(&system, TIMEOUT)?;
     let after = system.resident_bytes()?;
     let probes = key_of_every_slot(KEYS);
     let first = system.addresses().first().copied().ok_or("no address")?;
-    served(first, &probes)?;
-    let begin = Instant::now();
-    system.restart(nursery)?;
-    while let Err(error) = served(first, &probes) {
+    check_serving(first, &probes)?;
+    let started = Instant::now();
+    system.restart(supervisor)?;
+    while let Err(error) = check_serving(first, &probes) {
         system.check()?;
-        if begin.elapsed() > PATIENCE {
+        if started.elapsed() > TIMEOUT {
             return Err(format!("{} does not serve after a restart: {error}", system.name));
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    let restart_ms = begin.elapsed().as_secs_f64() * 1000.0;
+    let restart_ms = started.elapsed().as_secs_f64() * 1000.0;
     let rebuild_ms = match rebuilds && system.can_rebuild() {
-        true => Some(rebuild(nursery, &mut system)?.as_secs_f64() * 1000.0),
+        true => Some(rebuild(supervisor, &mut system)?.as_secs_f64() * 1000.0),
         false => None,
     };
-    let each = |(after, before): (&u64, &u64)| (*after as f64 - *before as f64) / f64::from(KEYS);
-    let bytes_per_key = after.iter().zip(&before).map(each).collect();
+    let per_key = |(after, before): (&u64, &u64)| (*after as f64 - *before as f64) / f64::from(KEYS);
+    let bytes_per_key = after.iter().zip(&before).map(per_key).collect();
     let footprint = Footprint { system: system.name, keys: KEYS, bytes_per_key, restart_ms, rebuild_ms };
     print!("{}", footprint.line());
     Ok(footprint)
 }
 
-/// The last node loses its disk and comes back, while the others go on. Returns how long it takes until it is a member
-/// of every partition and holds every key.
-fn rebuild(nursery: &Nursery, system: &mut System) -> Result<Duration, String> {
-    // Until the others have settled who leads, and have given back what the restart took.
+/// Rebuilds the last node from an empty disk while the others keep running. Returns the time until it is a
+/// voter in every partition and holds every key.
+fn rebuild(supervisor: &Supervisor, system: &mut System) -> Result<Duration, String> {
+    // Wait until leadership has settled and the memory used by the restart has been released.
     std::thread::sleep(Duration::from_secs(6));
     let address = system.addresses().last().copied().ok_or("no address")?;
-    let begin = Instant::now();
-    system.rebuild_last(nursery)?;
+    let started = Instant::now();
+    system.rebuild_last(supervisor)?;
     loop {
-        let reason = match holds_everything(address) {
-            Ok(()) => return Ok(begin.elapsed()),
+        let reason = match check_rebuilt(address) {
+            Ok(()) => return Ok(started.elapsed()),
             Err(reason) => reason,
         };
         system.check()?;
-        if begin.elapsed() > PATIENCE {
+        if started.elapsed() > TIMEOUT {
             return Err(format!("{} is not rebuilt: {reason}", system.name));
         }
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// Whether a node has a vote in every partition and all keys.
-fn holds_everything(address: SocketAddr) -> Result<(), String> {
+/// Checks that a node is a voter in every partition and holds all keys.
+fn check_rebuilt(address: SocketAddr) -> Result<(), String> {
     let info = Client::connect(address)?.info()?;
     let rows: Vec<&str> = info.lines().filter(|line| line.contains(":role=")).collect();
     let votes = rows.iter().filter(|row| matches!(field(row, "role"), Some("leader" | "follower")));
@@ -107,8 +107,8 @@ fn holds_everything(address: SocketAddr) -> Result<(), String> {
     }
 }
 
-/// Whether one node gives the values of a key in every slot.
-fn served(address: SocketAddr, probes: &[Key]) -> Result<(), String> {
+/// Checks that a node serves one key in every slot.
+fn check_serving(address: SocketAddr, probes: &[Key]) -> Result<(), String> {
     let mut client = Client::connect(address)?;
     for keys in probes.chunks(512) {
         let commands: Vec<Vec<&[u8]>> = keys.iter().map(|key| vec![&b"GET"[..], &key[..]]).collect();

@@ -1,12 +1,10 @@
-//! `cargo xtask bench`: throughput, latency and processor time of Consort beside etcd, Redis and the machine's limit.
+//! `cargo xtask bench`: the throughput, latency and CPU time of Consort, compared with etcd, Redis and the
+//! hardware limit.
 //!
-//! All systems run on this machine at the same time, with data on the same disk; the load goes to one after the other in
-//! short rounds, in an order that changes from round to round, so that whatever else the machine does hits all alike. A
-//! measurement is a load (operation, connections, pipeline) for each system; the figure for throughput is the median of
-//! its rounds, latencies are those of all rounds together. Nothing here asserts a time.
-//!
-//! Where to read next: [`systems`] (what is started, and how), [`load`] (the closed loop), [`wire`] (the protocols),
-//! [`limit`] (the bare server), [`report`], [`memory`], [`growth`], [`heal`], [`failover`], [`rejoin`], [`children`] (that nothing is left behind).
+//! All systems run on this machine at once, with their data on the same disk. They are loaded one after
+//! another in short rounds, in an order that rotates, so that background activity affects all alike. A
+//! measurement applies one load (operation, connections, pipeline) to each system. Throughput is the median
+//! over rounds; latencies are pooled from all rounds. No timing is ever asserted.
 
 mod children;
 mod failover;
@@ -29,107 +27,110 @@ use std::process::Command;
 use std::time::Duration;
 use std::{env, fs, thread};
 
-use children::Nursery;
-pub use children::keep;
+use children::Supervisor;
+pub use children::run_reaper;
 pub use limit::{Arguments as LimitArguments, run as run_limit};
-use load::Order;
+use load::KeyOrder;
 use report::{Load, Measurement, Report, Round};
-use share::Shares;
+use share::CpuLimits;
 use systems::{Keyspace, Peer, Route, System};
 pub use train::train;
 use wire::Operation;
 
-/// Keys that the loads choose from.
+/// The number of distinct keys.
 const KEYS: u32 = 100_000;
 
-/// What to measure.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Seconds of load for each system in each measurement, all rounds together
+    /// Seconds of load per system and measurement, summed over all rounds
     #[arg(long, default_value_t = 12)]
     seconds: u32,
-    /// Into how many rounds they are cut
+    /// Number of rounds to split them into
     #[arg(long, default_value_t = 3)]
     rounds: u32,
-    /// Numbers of connections
+    /// Connection counts to measure
     #[arg(long, value_delimiter = ',', default_value = "1,50,256")]
     connections: Vec<usize>,
-    /// Requests that a connection sends before it waits for answers
+    /// Pipeline depths to measure
     #[arg(long, value_delimiter = ',', default_value = "1,16")]
     pipeline: Vec<usize>,
-    /// What the connections do
+    /// Operations to measure
     #[arg(long, value_enum, value_delimiter = ',', default_value = "set,get")]
     operations: Vec<Operation>,
-    /// How Consort's keys are replicated; each is a cluster of its own
+    /// Consort replication strategies to measure; each gets its own cluster
     #[arg(long, value_enum, value_delimiter = ',', default_value = "raft")]
     keyspaces: Vec<Keyspace>,
-    /// Into how many partitions Consort cuts its keys: with 1 it has one leader, as etcd and Redis have [default: its default]
+    /// Number of Consort partitions; 1 gives a single leader, like etcd and Redis [default: the server's
+    /// default]
     #[arg(long)]
     partitions: Option<u16>,
-    /// What to measure beside Consort
+    /// Other systems to measure
     #[arg(long, value_enum, value_delimiter = ',', default_value = "etcd,redis,redis-replicas,limit")]
     peers: Vec<Peer>,
-    /// Where connections to clusters go
+    /// Which nodes of a cluster the clients connect to
     #[arg(long, value_enum, default_value = "leader")]
     route: Route,
-    /// One second for each measurement, in one round
+    /// Run each measurement as a single one-second round
     #[arg(long)]
     quick: bool,
-    /// Also: memory per key, and the time that a restart takes, with a million keys
+    /// Also measure memory per key and restart time, with a million keys
     #[arg(long)]
     memory: bool,
-    /// Also: what clients see while the cluster grows from three nodes to six
+    /// Also measure throughput and latency while the cluster grows from three nodes to six
     #[arg(long)]
     growth: bool,
-    /// Requests that a connection sends meanwhile before it waits for answers
+    /// Pipeline depth for --growth
     #[arg(long, default_value_t = 1)]
     growth_pipeline: usize,
-    /// Where they go meanwhile: to those who lead at that moment, or to the first three nodes
+    /// Which nodes clients connect to for --growth: the current leaders, or the first three nodes
     #[arg(long, value_enum, default_value = "any")]
     growth_route: Route,
-    /// Also: for how long writes stand still when a node is killed, so many times for each of the keyspaces
+    /// Also measure the write outage after a node is killed, this many times per keyspace
     #[arg(long, value_name = "TIMES")]
     failover: Option<u32>,
-    /// Also: how a replica of `ACK async` gets in sync again after it was cut off for so many seconds under 20 MB/s of writes
+    /// Also measure how an `ACK async` replica catches up after being isolated for this many seconds under 20
+    /// MB/s of writes
     #[arg(long, value_name = "SECONDS")]
     rejoin: Option<u64>,
-    /// Also: how long replicas that all take writes need to become the same after one was cut off for so many seconds
+    /// Also measure how long multi-primary replicas take to converge after one was isolated for this many
+    /// seconds
     #[arg(long)]
     heal: Option<u64>,
-    /// So many writes a second to all of them together meanwhile
+    /// Total writes per second during the isolation of --heal
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u64).range(500..))]
     heal_rate: u64,
-    /// And so many once it heals; as many, if this is not said
+    /// Total writes per second once the network has healed [default: same as --heal-rate]
     #[arg(long, value_parser = clap::value_parser!(u64).range(500..))]
     heal_rate_then: Option<u64>,
-    /// How fast partitions are copied meanwhile, as `NODE SETTING move-bytes-per-second` takes it [default: the default]
+    /// Copy speed for --growth, as for `NODE SETTING move-bytes-per-second` [default: the server's default]
     #[arg(long)]
     move_speed: Option<String>,
-    /// Each node, of the peers too, is held to this many percent of a processor, as if it had a machine of its own (needs root); 0: all share what there is
-    /// [default: 0, but 20 while a cluster grows, where that is allowed]
+    /// Limit every node, including those of other systems, to this percentage of a CPU, as if it had its own
+    /// machine (needs root); 0 means no limit [default: 0, or 20 for --growth if permitted]
     #[arg(long)]
     node_share: Option<u64>,
-    /// Which binary of Consort to measure [default: it is built]
+    /// The Consort binary to measure [default: build it]
     #[arg(long)]
     program: Option<PathBuf>,
-    /// Other binaries of Consort, from before a change say, to measure in the same run with the first of the keyspaces
+    /// Other Consort binaries, such as one from before a change, to measure in the same run with the first
+    /// keyspace
     #[arg(long, value_delimiter = ',')]
     baseline: Vec<PathBuf>,
-    /// Leave Consort out (to measure the peers alone)
+    /// Skip Consort and measure only the other systems
     #[arg(long)]
     without_consort: bool,
-    /// Where to write all figures as JSON
+    /// Write all results to this file as JSON
     #[arg(long)]
     json: Option<PathBuf>,
-    /// Where the servers keep their data, below a temporary folder [default: target/bench]
+    /// Parent of the temporary folder for the servers' data [default: target/bench]
     #[arg(long)]
     folder: Option<PathBuf>,
 }
 
-/// Runs the measurements and prints the table.
+/// Runs the measurements and prints the results.
 ///
 /// # Errors
-/// A system could not be built or started, or broke under load.
+/// A system could not be built or started, or failed under load.
 pub fn run(arguments: &Arguments) -> Result<(), String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("."));
     let folder = arguments.folder.clone().unwrap_or_else(|| target_folder(root).join("bench"));
@@ -140,10 +141,10 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     };
     let mut report = Report::new();
     if !arguments.connections.is_empty() && arguments.seconds > 0 {
-        let nursery = Nursery::new(&folder)?;
-        let mut systems = start(&nursery, program.as_deref(), arguments)?;
-        let mut shares = Shares::new(arguments.node_share.unwrap_or(0));
-        shares.hold(systems.iter().flat_map(System::processes))?;
+        let supervisor = Supervisor::new(&folder)?;
+        let mut systems = start(&supervisor, program.as_deref(), arguments)?;
+        let mut shares = CpuLimits::new(arguments.node_share.unwrap_or(0));
+        shares.apply(systems.iter().flat_map(System::processes))?;
         measure_all(&mut systems, arguments, &mut report)?;
     }
     if arguments.memory {
@@ -154,7 +155,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
             &folder,
             program,
             arguments.move_speed.as_deref(),
-            arguments.node_share.unwrap_or_else(share::while_growing),
+            arguments.node_share.unwrap_or_else(share::default_for_growth),
             arguments.growth_pipeline,
             arguments.growth_route,
         )?;
@@ -167,7 +168,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     }
     if let (Some(seconds), Some(program)) = (arguments.heal, &program) {
         let cut = arguments.heal_rate;
-        let rates = heal::Rates { cut, heals: arguments.heal_rate_then.unwrap_or(cut) };
+        let rates = heal::Rates { isolated: cut, healing: arguments.heal_rate_then.unwrap_or(cut) };
         heal::measure(&folder, program, Duration::from_secs(seconds), rates)?;
     }
     if let Some(path) = &arguments.json {
@@ -176,7 +177,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     Ok(())
 }
 
-/// Where cargo puts what it builds.
+/// Cargo's target directory.
 pub fn target_folder(root: &Path) -> PathBuf {
     env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from)
 }
@@ -193,15 +194,19 @@ fn build(root: &Path) -> Result<PathBuf, String> {
     Ok(target_folder(root).join("release").join("consort"))
 }
 
-fn start(nursery: &Nursery, program: Option<&Path>, arguments: &Arguments) -> Result<Vec<System>, String> {
+fn start(
+    supervisor: &Supervisor,
+    program: Option<&Path>,
+    arguments: &Arguments,
+) -> Result<Vec<System>, String> {
     let mut systems = Vec::new();
     let settings = arguments.partitions.map_or_else(String::new, |number| format!("partitions = {number}\n"));
     let consort = |name, program, keyspace| {
-        System::consort(nursery, name, program, arguments.route, KEYS, keyspace, &settings)
+        System::consort(supervisor, name, program, arguments.route, KEYS, keyspace, &settings)
     };
     if let Some(program) = program {
         for &keyspace in &arguments.keyspaces {
-            let (name, ..) = keyspace.described();
+            let (name, ..) = keyspace.describe();
             systems.push(consort(name, program, keyspace)?);
         }
     }
@@ -210,19 +215,19 @@ fn start(nursery: &Nursery, program: Option<&Path>, arguments: &Arguments) -> Re
         systems.push(consort(format!("baseline-{number}").leak(), program, keyspace)?);
     }
     for peer in &arguments.peers {
-        systems.push(System::peer(nursery, *peer, arguments.route, KEYS)?);
+        systems.push(System::peer(supervisor, *peer, arguments.route, KEYS)?);
     }
     for system in &systems {
-        println!("{:15} {}", system.name, system.promise);
+        println!("{:15} {}", system.name, system.guarantee);
         fill(system, Duration::from_secs(120))?;
     }
     Ok(systems)
 }
 
 /// Writes every key once.
-fn fill(system: &System, patience: Duration) -> Result<(), String> {
+fn fill(system: &System, timeout: Duration) -> Result<(), String> {
     const PIPELINE: usize = 256;
-    let outcome = load::run(system.filling_plans(), PIPELINE, patience, Order::Once, 0)?;
+    let outcome = load::run(system.filling_plans(), PIPELINE, timeout, KeyOrder::Once, 0)?;
     match outcome.failure {
         Some(failure) => Err(format!("{}: {failure}", system.name)),
         None => Ok(()),
@@ -245,16 +250,16 @@ fn measure_all(systems: &mut [System], arguments: &Arguments, report: &mut Repor
     Ok(())
 }
 
-/// Writes a few single keys, some time apart, before reads are measured after many writes. etcd 3.4 keeps the buffer of
-/// its last large batch until later batches were committed, and copies it for every read: a cost that a cluster under
-/// mixed load does not have.
+/// Writes a few single keys, spaced out, before reads are measured after heavy writes. etcd 3.4 keeps the
+/// buffer of its last large batch until later batches commit, and copies it for every read. A cluster under
+/// mixed load does not pay that cost.
 fn settle(systems: &[System]) -> Result<(), String> {
     const PAUSE: Duration = Duration::from_millis(300);
     for _ in 0..3 {
         for system in systems {
             let mut plans = system.filling_plans();
             plans.iter_mut().for_each(|plan| plan.keys = &plan.keys[..1]);
-            load::run(plans, 1, PAUSE, Order::Once, 0)
+            load::run(plans, 1, PAUSE, KeyOrder::Once, 0)
                 .map_err(|error| format!("{}: {error}", system.name))?;
         }
         thread::sleep(PAUSE);
@@ -277,12 +282,12 @@ fn measure(
             let index = (round + turn) % systems.len();
             let system = &mut systems[index];
             let failed = |error| format!("{} ({}): {error}", system.name, load.name());
-            let (own, servers) = (process::cpu_time(std::process::id())?, system.cpu_time()?);
+            let (client_before, server_before) = (process::cpu_time(std::process::id())?, system.cpu_time()?);
             let plans = system.plans(operation, load.connections);
             let outcome =
-                load::run(plans, load.pipeline, duration, Order::Random, round as u64).map_err(failed)?;
-            let client_cpu = process::cpu_time(std::process::id())?.saturating_sub(own);
-            let server_cpu = system.cpu_time()?.saturating_sub(servers);
+                load::run(plans, load.pipeline, duration, KeyOrder::Random, round as u64).map_err(failed)?;
+            let client_cpu = process::cpu_time(std::process::id())?.saturating_sub(client_before);
+            let server_cpu = system.cpu_time()?.saturating_sub(server_before);
             measurement.add(index, Round { outcome, client_cpu, server_cpu });
             system.check()?;
         }

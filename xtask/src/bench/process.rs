@@ -1,19 +1,19 @@
-//! What a process cost so far, as the kernel counts it in `/proc`.
+//! Reads a process's CPU time and memory use from `/proc`.
 
 use std::fs;
 use std::time::Duration;
 
-/// The unit of times in `/proc/<pid>/stat` as user space sees it, which is the same on every Linux.
+/// The time unit of `/proc/<pid>/stat` (`USER_HZ`), which is fixed on Linux.
 const TICK: Duration = Duration::from_millis(10);
 
-/// User and system time of a process, all its threads together.
+/// The user and system time of all threads of a process.
 ///
 /// # Errors
-/// The process is gone.
+/// The process has exited.
 pub fn cpu_time(id: u32) -> Result<Duration, String> {
     let path = format!("/proc/{id}/stat");
     let text = fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))?;
-    // The second field, the name in parentheses, may contain anything; what follows it is regular.
+    // The second field, the name in parentheses, may contain any character, so parse from its end.
     let fields = text.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().collect::<Vec<_>>());
     let ticks = fields.and_then(|fields| {
         let number = |index: usize| fields.get(index)?.parse::<u32>().ok();
@@ -22,10 +22,10 @@ pub fn cpu_time(id: u32) -> Result<Duration, String> {
     ticks.map(|ticks| TICK * ticks).ok_or_else(|| format!("{path} is not understood"))
 }
 
-/// Resident memory of a process, in bytes.
+/// The resident memory of a process, in bytes.
 ///
 /// # Errors
-/// The process is gone.
+/// The process has exited.
 pub fn resident_bytes(id: u32) -> Result<u64, String> {
     let path = format!("/proc/{id}/status");
     let text = fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))?;
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_process_has_a_cost() {
+    fn reads_usage_of_the_current_process() {
         let own = std::process::id();
         assert!(cpu_time(own).is_ok());
         assert!(resident_bytes(own).unwrap() > 100_000);

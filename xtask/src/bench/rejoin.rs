@@ -1,7 +1,8 @@
-//! What a replica needs to be in sync again after it was cut off while much was written: how long, and how many full copies.
+//! Measures the time and the number of snapshots that a replica needs to get back in sync after being
+//! isolated under heavy writes.
 //!
-//! A keyspace of `ACK async` takes 20 MB a second through a node that stays, also while the cut heals and for a while after that: a replica that
-//! cannot keep up would fall out again, and be sent one copy after the other.
+//! An `ACK async` keyspace receives 20 MB/s through a connected node, including during and after recovery. A
+//! replica that could not keep up would leave the in-sync set again and need one snapshot after another.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,63 +13,70 @@ use std::time::{Duration, Instant};
 
 use consort_resp::Value;
 
-use super::children::Nursery;
+use super::children::Supervisor;
 use super::keys::{Random, key};
-use super::systems::{FAULTS, Keyspace, Route, System};
+use super::systems::{FAULT_SETTINGS, Keyspace, Route, System};
 use super::wire::resp::{Client, field};
 
-/// 100 MB in all.
+/// 100 MB in total.
 const KEYS: u32 = 10_000;
 const VALUE_BYTES: usize = 10_000;
-/// 20 MB a second.
+/// 20 MB/s.
 const BATCH: usize = 100;
-const BATCH_EVERY: Duration = Duration::from_millis(50);
-/// For how long it is written before the cut.
-const BEFORE: Duration = Duration::from_secs(5);
-/// For how long all have to stay in sync.
-const STAYS: Duration = Duration::from_secs(20);
-/// How often it is looked, and how often something is printed during the cut.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-const TELL_EVERY: Duration = Duration::from_secs(30);
-/// How long it may take before it counts as not coming back.
-const PATIENCE: Duration = Duration::from_secs(180);
+const BATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// How long the client writes before the isolation.
+const WARM_UP: Duration = Duration::from_secs(5);
+/// How long all replicas must stay in sync.
+const STABLE_FOR: Duration = Duration::from_secs(20);
+/// The polling interval, and the interval between progress lines during the isolation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// What became of the writes so far.
+/// Counts write outcomes.
 #[derive(Default)]
 struct Writes {
     done: AtomicU64,
     failed: AtomicU64,
 }
 
-/// Cuts the last node off for so long, heals, and prints what was seen.
+/// Isolates the last node for `cut_for`, heals the network, and prints the results.
 ///
 /// # Errors
-/// A node could not be started, or the replica did not get in sync and stay so.
+/// A node cannot be started, or the replica does not get in sync and stay in sync.
 pub fn measure(folder: &Path, program: &Path, cut_for: Duration) -> Result<(), String> {
     println!("\nOne of three nodes cut off for {cut_for:?}: 20 MB a second to the others, ACK async");
-    let nursery = Nursery::new(folder)?;
-    let system = System::consort(&nursery, "consort-async", program, Route::Any, 1, Keyspace::Async, FAULTS)?;
+    let supervisor = Supervisor::new(folder)?;
+    let system = System::consort(
+        &supervisor,
+        "consort-async",
+        program,
+        Route::Any,
+        1,
+        Keyspace::Async,
+        FAULT_SETTINGS,
+    )?;
     let (first, stop, writes) = (system.addresses()[0], AtomicBool::new(false), Writes::default());
     thread::scope(|scope| {
         let writer = scope.spawn(|| write(first, &stop, &writes));
-        let told = cut(&system, cut_for, &writes).and_then(|()| heal(&system, &writes));
+        let result = cut(&system, cut_for, &writes).and_then(|()| heal(&system, &writes));
         stop.store(true, Relaxed);
         writer.join().map_err(|_| "the writer panicked")??;
-        told
+        result
     })
 }
 
 fn cut(system: &System, cut_for: Duration, writes: &Writes) -> Result<(), String> {
-    thread::sleep(BEFORE);
-    system.cut_off_last()?;
-    let (begun, before) = (Instant::now(), writes.done.load(Relaxed));
-    while begun.elapsed() < cut_for {
-        thread::sleep(TELL_EVERY.min(cut_for.saturating_sub(begun.elapsed())));
+    thread::sleep(WARM_UP);
+    system.isolate_last()?;
+    let (started, before) = (Instant::now(), writes.done.load(Relaxed));
+    while started.elapsed() < cut_for {
+        thread::sleep(PROGRESS_INTERVAL.min(cut_for.saturating_sub(started.elapsed())));
         let megabytes: Vec<u64> = system.resident_bytes()?.iter().map(|bytes| bytes / 1_000_000).collect();
         println!(
             "  {:4.0} s cut off, {:.1} MB a second, {} writes failed so far; MB of memory: {megabytes:?}",
-            begun.elapsed().as_secs_f64(),
-            megabytes_a_second(writes.done.load(Relaxed) - before, begun),
+            started.elapsed().as_secs_f64(),
+            megabytes_per_second(writes.done.load(Relaxed) - before, started),
             writes.failed.load(Relaxed),
         );
     }
@@ -81,7 +89,7 @@ fn heal(system: &System, writes: &Writes) -> Result<(), String> {
     if groups_in_sync(&mut clients)?.is_some() {
         return Err("the node that is cut off still counts as in sync: cut it off for longer".into());
     }
-    let copies = copies_installed(&mut clients[last])?;
+    let snapshots = snapshots_installed(&mut clients[last])?;
     let (done, failed) = (writes.done.load(Relaxed), writes.failed.load(Relaxed));
     system.heal_last()?;
     let (healed, mut in_sync_since) = (Instant::now(), None);
@@ -89,30 +97,30 @@ fn heal(system: &System, writes: &Writes) -> Result<(), String> {
         match groups_in_sync(&mut clients)? {
             Some(groups) => {
                 let since = *in_sync_since.get_or_insert_with(Instant::now);
-                if since.elapsed() >= STAYS {
+                if since.elapsed() >= STABLE_FOR {
                     break (groups, since);
                 }
             }
-            None if healed.elapsed() > PATIENCE => return Err("the replica does not stay in sync".into()),
+            None if healed.elapsed() > TIMEOUT => return Err("the replica does not stay in sync".into()),
             None => in_sync_since = None,
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     };
     println!(
-        "  in sync after {:.1} s and for {STAYS:?} since, by {} full copies for {groups} groups; meanwhile {:.1} MB a second, {} writes failed",
+        "  in sync after {:.1} s and for {STABLE_FOR:?} since, by {} full copies for {groups} groups; meanwhile {:.1} MB a second, {} writes failed",
         (since - healed).as_secs_f64(),
-        copies_installed(&mut clients[last])? - copies,
-        megabytes_a_second(writes.done.load(Relaxed) - done, healed),
+        snapshots_installed(&mut clients[last])? - snapshots,
+        megabytes_per_second(writes.done.load(Relaxed) - done, healed),
         writes.failed.load(Relaxed) - failed,
     );
     Ok(())
 }
 
-fn megabytes_a_second(writes: u64, since: Instant) -> f64 {
+fn megabytes_per_second(writes: u64, since: Instant) -> f64 {
     writes as f64 * VALUE_BYTES as f64 / 1e6 / since.elapsed().as_secs_f64()
 }
 
-/// How many groups have a primary; `None`: not all nodes are in sync in each of them.
+/// The number of groups with a primary, or `None` if any of them has a node out of sync.
 fn groups_in_sync(clients: &mut [Client]) -> Result<Option<u64>, String> {
     let (nodes, mut groups) = (clients.len() as u64, 0);
     for client in clients {
@@ -129,13 +137,13 @@ fn groups_in_sync(clients: &mut [Client]) -> Result<Option<u64>, String> {
     Ok(Some(groups))
 }
 
-fn copies_installed(client: &mut Client) -> Result<u64, String> {
+fn snapshots_installed(client: &mut Client) -> Result<u64, String> {
     let info = client.info()?;
     let count = info.lines().find_map(|row| row.strip_prefix("snapshots_installed:")?.parse().ok());
     count.ok_or_else(|| format!("INFO does not count snapshots: {info}"))
 }
 
-/// Writes to one node until it is told to stop.
+/// Writes to one node until `stop` is set.
 fn write(address: SocketAddr, stop: &AtomicBool, writes: &Writes) -> Result<(), String> {
     let (mut client, mut random) = (Client::connect(address)?, Random::new(1));
     let (mut indices, mut due) = ((0..KEYS).cycle(), Instant::now());
@@ -146,8 +154,8 @@ fn write(address: SocketAddr, stop: &AtomicBool, writes: &Writes) -> Result<(), 
         for reply in client.pipeline(&batch)? {
             if reply == Value::OK { &writes.done } else { &writes.failed }.fetch_add(1, Relaxed);
         }
-        // What is behind is made up for, so that the rate holds on the whole.
-        due += BATCH_EVERY;
+        // Catch up after falling behind, so that the average rate holds.
+        due += BATCH_INTERVAL;
         thread::sleep(due.saturating_duration_since(Instant::now()));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! What is told: a table for each measurement, and everything as JSON.
+//! Benchmark output: a table per measurement, and all results as JSON.
 
 use std::fmt::Write as _;
 use std::process::Command;
@@ -10,19 +10,19 @@ use serde::Serialize;
 
 use super::load::{Outcome, new_histogram};
 
-/// What the connections do.
+/// The parameters of a load.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Load {
     /// `SET` or `GET`.
     pub operation: &'static str,
-    /// Connections at once.
+    /// The number of concurrent connections.
     pub connections: usize,
-    /// Requests that each sends before it waits.
+    /// The pipeline depth.
     pub pipeline: usize,
 }
 
 impl Load {
-    /// In words.
+    /// A description for headings.
     pub fn name(&self) -> String {
         let connections = if self.connections == 1 { "connection" } else { "connections" };
         format!("{}, {} {connections}, pipeline {}", self.operation, self.connections, self.pipeline)
@@ -31,15 +31,14 @@ impl Load {
 
 /// One round of one system.
 pub struct Round {
-    /// What the load saw.
     pub outcome: Outcome,
-    /// What the load generator took from the processors.
+    /// The CPU time of the load generator.
     pub client_cpu: Duration,
-    /// What the system's processes took.
+    /// The CPU time of the system's processes.
     pub server_cpu: Duration,
 }
 
-/// One load on all systems.
+/// The results of one load on all systems.
 pub struct Measurement {
     load: Load,
     results: Vec<Collected>,
@@ -49,35 +48,35 @@ struct Collected {
     system: &'static str,
     throughput: Vec<f64>,
     latency: Histogram<u64>,
-    /// Operations of any outcome, for the cost of one.
-    answered: u64,
+    /// The number of operations with any outcome, used for per-operation costs.
+    completed: u64,
     failures: u64,
     failure: Option<String>,
     client_cpu: Duration,
     server_cpu: Duration,
 }
 
-/// A system under one load, in figures.
+/// The summary of one system under one load.
 #[derive(Debug, Serialize)]
 struct Figures {
     system: &'static str,
-    /// Operations a second: the median of the rounds.
+    /// Operations per second: the median over rounds.
     throughput: f64,
-    /// The same for each round.
+    /// The throughput of each round.
     rounds: Vec<f64>,
     p50_us: f64,
     p99_us: f64,
     p999_us: f64,
-    /// Processor time of the system's processes for one operation.
+    /// The system's CPU time per operation.
     server_cpu_us: f64,
-    /// Processor time of the load generator for one operation.
+    /// The load generator's CPU time per operation.
     client_cpu_us: f64,
     failures: u64,
     failure: Option<String>,
 }
 
 impl Measurement {
-    /// Without any round.
+    /// Creates a measurement with no rounds.
     ///
     /// # Errors
     /// Never in practice.
@@ -87,7 +86,7 @@ impl Measurement {
                 system,
                 throughput: Vec::new(),
                 latency: new_histogram()?,
-                answered: 0,
+                completed: 0,
                 failures: 0,
                 failure: None,
                 client_cpu: Duration::ZERO,
@@ -103,7 +102,7 @@ impl Measurement {
         result.throughput.push(outcome.operations as f64 / outcome.elapsed.as_secs_f64().max(1e-9));
         // Both histograms have the same bounds, so this cannot fail.
         let _ = result.latency.add(&outcome.latency);
-        result.answered += outcome.operations + outcome.failures;
+        result.completed += outcome.operations + outcome.failures;
         result.failures += outcome.failures;
         if result.failure.is_none() {
             result.failure = outcome.failure;
@@ -112,7 +111,7 @@ impl Measurement {
         result.server_cpu += round.server_cpu;
     }
 
-    /// For people.
+    /// Formats the results as a table.
     pub fn table(&self) -> String {
         let mut out = format!("\n{}\n", self.load.name());
         let _ = writeln!(
@@ -152,7 +151,7 @@ impl Measurement {
 impl Collected {
     fn figures(&self) -> Figures {
         let quantile = |quantile| self.latency.value_at_quantile(quantile) as f64 / 1000.0;
-        let each = |time: Duration| time.as_secs_f64() * 1e6 / self.answered.max(1) as f64;
+        let per_operation = |time: Duration| time.as_secs_f64() * 1e6 / self.completed.max(1) as f64;
         Figures {
             system: self.system,
             throughput: median(&self.throughput),
@@ -160,8 +159,8 @@ impl Collected {
             p50_us: quantile(0.5),
             p99_us: quantile(0.99),
             p999_us: quantile(0.999),
-            server_cpu_us: each(self.server_cpu),
-            client_cpu_us: each(self.client_cpu),
+            server_cpu_us: per_operation(self.server_cpu),
+            client_cpu_us: per_operation(self.client_cpu),
             failures: self.failures,
             failure: self.failure.clone(),
         }
@@ -178,14 +177,14 @@ fn median(values: &[f64]) -> f64 {
     }
 }
 
-/// How far apart the rounds are, as a part of their median.
+/// The range of the values, as a fraction of their median.
 fn spread(values: &[f64]) -> f64 {
     let largest = values.iter().copied().fold(f64::MIN, f64::max);
     let smallest = values.iter().copied().fold(f64::MAX, f64::min);
     if values.is_empty() { 0.0 } else { (largest - smallest) / median(values).max(1e-9) }
 }
 
-/// A line for each cluster of Consort: its throughput as a multiple of each other system's.
+/// One line per Consort cluster, giving its throughput as a multiple of each other system's.
 fn ratios(figures: &[Figures]) -> Vec<String> {
     let (own, others): (Vec<_>, Vec<_>) = figures.iter().partition(|row| row.system.starts_with("consort"));
     let line = |own: &Figures| {
@@ -197,23 +196,21 @@ fn ratios(figures: &[Figures]) -> Vec<String> {
     own.into_iter().map(line).filter(|line| !line.is_empty()).collect()
 }
 
-/// Memory and restart of one system with many keys.
+/// The memory use and restart time of one system with many keys.
 #[derive(Debug, Serialize)]
 pub struct Footprint {
-    /// Its name.
     pub system: &'static str,
-    /// How many keys it held.
     pub keys: u32,
-    /// Resident memory that each key added, in bytes, for each process.
+    /// The resident memory added per key, for each process.
     pub bytes_per_key: Vec<f64>,
-    /// From the start of all its processes after all were killed until every slot gave its value.
+    /// The time from restarting all killed processes until every slot is served.
     pub restart_ms: f64,
-    /// From the start of a node that has nothing until it has a vote in every partition and every key.
+    /// The time from starting an empty node until it is a voter in every partition and holds every key.
     pub rebuild_ms: Option<f64>,
 }
 
 impl Footprint {
-    /// For people.
+    /// Formats the results as one line.
     pub fn line(&self) -> String {
         let bytes: Vec<String> = self.bytes_per_key.iter().map(|bytes| format!("{bytes:.0}")).collect();
         format!(
@@ -228,11 +225,9 @@ impl Footprint {
     }
 }
 
-/// Everything that was measured.
+/// All results of a benchmark run.
 pub struct Report {
-    /// Loads.
     pub measurements: Vec<Measurement>,
-    /// Memory and restarts.
     pub footprints: Vec<Footprint>,
 }
 
@@ -258,12 +253,11 @@ struct Machine {
 }
 
 impl Report {
-    /// An empty one.
     pub fn new() -> Self {
         Report { measurements: Vec::new(), footprints: Vec::new() }
     }
 
-    /// For programs.
+    /// Serializes all results as JSON.
     ///
     /// # Errors
     /// Never in practice.
@@ -304,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_of_the_rounds_is_told_beside_the_others() {
+    fn table_shows_median_throughput_and_ratios() {
         let load = Load { operation: "SET", connections: 1, pipeline: 1 };
         let mut measurement = Measurement::new(load, ["consort", "etcd"].into_iter()).unwrap();
         for operations in [100, 3000, 200] {
@@ -325,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn no_rounds_are_no_figures() {
+    fn median_and_spread_handle_empty_input() {
         assert_eq!(median(&[]), 0.0);
         assert_eq!(median(&[1.0, 3.0]), 2.0);
         assert_eq!(spread(&[]), 0.0);

@@ -1,65 +1,65 @@
-//! Holds processes to a share of a processor, each by a control group of its own (needs root).
+//! Limits each process to a CPU share with its own control group (needs root).
 //!
-//! Nodes that share one machine take time from each other, which those of a real cluster do not: with six of them on two
-//! processors each has half of what it had among three. Held to a share that the machine can give to all, each has as much
-//! whoever else is there.
+//! Nodes on one machine compete for CPU, unlike those of a real cluster: six nodes on two CPUs each get half
+//! of what three would. With a limit that the machine can grant to all, each node gets the same regardless of
+//! the others.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A share is given out anew this often: short, so that whoever has used up its own does not stand still for long.
+/// The quota period. It is short, so that a process that has used its quota is not throttled for long.
 const PERIOD_US: u64 = 10_000;
 
-/// Percent of a processor for each of six nodes, so that two processors have time for all and for the load.
+/// The percentage of a CPU per node that lets two CPUs run six nodes and the load generator.
 const SHARE_OF_SIX: u64 = 20;
 
-/// The share of each node while a cluster grows from three to six, unless it was said: 0 if this process may not give out any.
-pub fn while_growing() -> u64 {
-    let places = ["/sys/fs/cgroup/cgroup.subtree_control", "/sys/fs/cgroup/cpu/cgroup.procs"];
-    let may = |place: &&str| fs::OpenOptions::new().write(true).open(place).is_ok();
-    if places.iter().any(may) { SHARE_OF_SIX } else { 0 }
+/// The default share per node for the growth benchmark, or 0 if this process may not create control groups.
+pub fn default_for_growth() -> u64 {
+    let paths = ["/sys/fs/cgroup/cgroup.subtree_control", "/sys/fs/cgroup/cpu/cgroup.procs"];
+    let is_writable = |path: &&str| fs::OpenOptions::new().write(true).open(path).is_ok();
+    if paths.iter().any(is_writable) { SHARE_OF_SIX } else { 0 }
 }
 
-/// Control groups, which go when this is dropped and their processes are gone.
+/// Control groups that are removed on drop, provided that their processes have exited.
 #[derive(Debug)]
-pub struct Shares {
+pub struct CpuLimits {
     percent: u64,
     groups: Vec<(u32, PathBuf)>,
 }
 
-impl Shares {
-    /// `percent` of one processor for each process; 0: as much as it gets.
-    pub fn new(percent: u64) -> Shares {
-        Shares { percent, groups: Vec::new() }
+impl CpuLimits {
+    /// Gives each process `percent` of one CPU; 0 means no limit.
+    pub fn new(percent: u64) -> CpuLimits {
+        CpuLimits { percent, groups: Vec::new() }
     }
 
-    /// Holds these processes to their share, where they are not yet.
+    /// Applies the limit to any of `processes` that do not have it yet.
     ///
     /// # Errors
-    /// There are no control groups for processors, or no right to make one.
-    pub fn hold(&mut self, processes: impl IntoIterator<Item = u32>) -> Result<(), String> {
+    /// The CPU controller is unavailable, or permission is denied.
+    pub fn apply(&mut self, processes: impl IntoIterator<Item = u32>) -> Result<(), String> {
         if self.percent == 0 {
             return Ok(());
         }
         for process in processes {
-            if self.groups.iter().all(|(held, _)| *held != process) {
-                self.groups.push((process, hold(process, self.percent)?));
+            if self.groups.iter().all(|(limited, _)| *limited != process) {
+                self.groups.push((process, limit_process(process, self.percent)?));
             }
         }
         Ok(())
     }
 }
 
-impl Drop for Shares {
+impl Drop for CpuLimits {
     fn drop(&mut self) {
         for (_, group) in &self.groups {
-            // Fails if its process still runs: then the group goes with the machine.
+            // This fails if the process is still running. The group then remains until reboot.
             let _ = fs::remove_dir(group);
         }
     }
 }
 
-fn hold(process: u32, percent: u64) -> Result<PathBuf, String> {
+fn limit_process(process: u32, percent: u64) -> Result<PathBuf, String> {
     let quota = PERIOD_US * percent / 100;
     let name = format!("consort-bench-{process}");
     let (group, limits) = match Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {

@@ -1,13 +1,13 @@
-//! What a build that counts is to count ([`crate::pgo`]): all that servers mostly do.
+//! The training workload for profile-guided optimisation ([`crate::pgo`]).
 //!
-//! What is never run is taken for what never matters, and made small instead of fast. So there is a cluster for each strategy, its nodes forward and
-//! answer themselves, requests come alone and in pipelines, commands are of all types, and all of it is read back from disk once.
+//! Code that never runs is optimised for size instead of speed. The workload therefore covers every strategy,
+//! forwarded and local requests, single and pipelined commands, all data types, and one recovery from disk.
 
 use std::path::Path;
 use std::time::Duration;
 
-use super::children::Nursery;
-use super::load::{self, Order};
+use super::children::Supervisor;
+use super::load::{self, KeyOrder};
 use super::systems::{Keyspace, Route, System};
 use super::wire::Operation;
 use super::wire::resp::Client;
@@ -22,11 +22,11 @@ const KEYSPACES: [Keyspace; 6] = [
 ];
 const KEYS: u32 = 100_000;
 const CONNECTIONS: usize = 50;
-const EACH: Duration = Duration::from_secs(3);
-/// How often each of [`COMMANDS`] is sent.
-const TIMES: u32 = 2_000;
+const LOAD_DURATION: Duration = Duration::from_secs(3);
+/// How many times each of [`COMMANDS`] is sent.
+const REPETITIONS: u32 = 2_000;
 
-/// `#` is a number that changes.
+/// `#` is replaced by a counter.
 const COMMANDS: &[&str] = &[
     "INCR train:n#",
     "APPEND train:s# more",
@@ -48,36 +48,43 @@ const COMMANDS: &[&str] = &[
     "DEL train:n#",
 ];
 
-/// Puts clusters of the binary at `program` under load, one after the other, and ends them in good order: only then are their counts written.
+/// Runs the workload on one cluster after another, built from the binary at `program`. Nodes are stopped
+/// gracefully, because they write their profiles only on a clean exit.
 ///
 /// # Errors
-/// A node could not be started, broke, or did not end.
+/// A node cannot be started, fails, or does not exit.
 pub fn train(program: &Path, folder: &Path) -> Result<(), String> {
-    let nursery = Nursery::new(folder)?;
+    let supervisor = Supervisor::new(folder)?;
     for keyspace in KEYSPACES {
-        let (name, promise, _) = keyspace.described();
-        println!("{name:20} {promise}");
-        let mut system = System::consort(&nursery, name, program, Route::Any, KEYS, keyspace, "")?;
+        let (name, guarantee, _) = keyspace.describe();
+        println!("{name:20} {guarantee}");
+        let mut system = System::consort(&supervisor, name, program, Route::Any, KEYS, keyspace, "")?;
         super::fill(&system, Duration::from_secs(120))?;
         for operation in [Operation::Set, Operation::Get] {
             for pipeline in [1, 16] {
-                load::run(system.plans(operation, CONNECTIONS), pipeline, EACH, Order::Random, 0)?;
+                load::run(
+                    system.plans(operation, CONNECTIONS),
+                    pipeline,
+                    LOAD_DURATION,
+                    KeyOrder::Random,
+                    0,
+                )?;
                 system.check()?;
             }
         }
         let mut client = Client::connect(system.addresses()[0])?;
-        for batch in 0..TIMES / 100 {
+        for batch in 0..REPETITIONS / 100 {
             let numbers = batch * 100..(batch + 1) * 100;
-            let of = |number: u32| {
+            let commands_for = |number: u32| {
                 COMMANDS.iter().map(move |command| {
                     command.replace('#', &number.to_string()).split(' ').map(str::to_owned).collect()
                 })
             };
-            client.pipeline(&numbers.flat_map(of).collect::<Vec<Vec<String>>>())?;
+            client.pipeline(&numbers.flat_map(commands_for).collect::<Vec<Vec<String>>>())?;
         }
         system.stop()?;
-        system.restart(&nursery)?;
-        std::thread::sleep(EACH);
+        system.restart(&supervisor)?;
+        std::thread::sleep(LOAD_DURATION);
         system.stop()?;
     }
     Ok(())

@@ -1,27 +1,29 @@
-//! The four session guarantees (Terry et al.: Session guarantees for weakly consistent replicated data, PDIS 1994).
+//! The four session guarantees (Terry et al.: Session guarantees for weakly consistent replicated data,
+//! PDIS 1994).
 //!
-//! Each is judged by itself: a read must not return less than what the guarantee says that it follows. One write is known
-//! to be older than another where it causally precedes it, and nothing is older than every write; of two concurrent
-//! writes either may win, so no read is blamed for that.
+//! Each is checked independently: a read must not return a value older than one that the guarantee
+//! requires it to observe. A write is older than another if it causally precedes it, and the initial
+//! value is older than every write. Either of two concurrent writes may win, so neither choice is a
+//! violation.
 
 use std::fmt;
 
-use super::order::{Order, Without};
-use super::patterns::told;
+use super::order::{Order, OrderError};
+use super::patterns::format_operations;
 use crate::finding::Finding;
 use crate::map::Map;
 use crate::values::{Registers, Source, Values};
 
-/// What a session may rely on.
+/// A session guarantee.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Guarantee {
     /// A session's reads return nothing older than its own writes.
     ReadYourWrites,
     /// A session's reads return nothing older than its earlier reads.
     MonotonicReads,
-    /// Whoever sees a session's write sees its earlier writes.
+    /// Any session that observes a write also observes its writer's earlier writes.
     MonotonicWrites,
-    /// Whoever sees a session's write sees what that session had read before.
+    /// Any session that observes a write also observes what its writer had read before.
     WritesFollowReads,
 }
 
@@ -34,7 +36,7 @@ impl Guarantee {
         Guarantee::WritesFollowReads,
     ];
 
-    /// The field's name.
+    /// The guarantee's name in the literature.
     pub fn name(self) -> &'static str {
         match self {
             Guarantee::ReadYourWrites => "read your writes",
@@ -51,34 +53,34 @@ impl fmt::Display for Guarantee {
     }
 }
 
-/// Does the history keep the guarantee?
+/// Checks that the history satisfies `guarantee`.
 pub fn session(history: &Registers, guarantee: Guarantee) -> Finding {
-    let order = match Values::new(history).map_err(Without::Unfit).and_then(Order::new) {
+    let order = match Values::new(history).map_err(OrderError::InvalidHistory).and_then(Order::new) {
         Ok(order) => order,
-        Err(Without::Cycle(_)) => {
+        Err(OrderError::Cycle(_)) => {
             return Finding::Unknown("causality is cyclic: see the check of causal consistency".to_owned());
         }
-        Err(without) => return without.finding(history),
+        Err(error) => return error.finding(history),
     };
     (0..order.sessions.len())
-        .find_map(|session| Walk::new(&order, session, guarantee).violation())
+        .find_map(|session| SessionChecker::new(&order, session, guarantee).violation())
         .unwrap_or(Finding::Valid)
 }
 
-/// The writes to one key that a session has to respect, and everything older than one of them.
+/// The writes to one key that a session must observe, and their causal past.
 #[derive(Clone, Default)]
-struct Respected {
-    /// In the order in which they came to be respected.
+struct RequiredWrites {
+    /// In the order in which they became required.
     writes: Vec<usize>,
-    /// Of each session, how many of its operations are older than one of them.
+    /// For each session, the number of its operations that precede one of `writes`.
     older: Vec<u32>,
 }
 
-impl Respected {
+impl RequiredWrites {
     fn add(&mut self, order: &Order<'_>, write: usize) {
         let clock = order.clock(write);
         self.older.resize(clock.len(), 0);
-        let (own, _) = order.place(write);
+        let (own, _) = order.position(write);
         for (session, (mine, theirs)) in self.older.iter_mut().zip(clock).enumerate() {
             // A write is not older than itself.
             *mine = (*mine).max(theirs - u32::from(session == own as usize));
@@ -86,35 +88,35 @@ impl Respected {
         self.writes.push(write);
     }
 
-    /// The first of them that `source` is older than.
-    fn broken_by(&self, order: &Order<'_>, source: Source) -> Option<usize> {
+    /// Returns the first required write that is newer than `source`.
+    fn violated_by(&self, order: &Order<'_>, source: Source) -> Option<usize> {
         match source {
             Source::Initial => self.writes.first().copied(),
             Source::ThinAir => None,
             Source::Write(write) => {
-                let (session, place) = order.place(write);
+                let (session, position) = order.position(write);
                 let known = *self.older.get(session as usize)?;
-                (known >= place)
+                (known >= position)
                     .then(|| self.writes.iter().copied().find(|&newer| order.precedes(write, newer)))?
             }
         }
     }
 }
 
-/// Goes through one session.
-struct Walk<'w, 'a> {
+/// Checks the operations of one session in order.
+struct SessionChecker<'w, 'a> {
     order: &'w Order<'a>,
     session: usize,
     guarantee: Guarantee,
     /// By key.
-    respected: Map<u32, Respected>,
-    /// How far into each other session this one has to respect what that did.
+    required: Map<u32, RequiredWrites>,
+    /// For each other session, the position up to which its operations have been required.
     followed: Map<u32, u32>,
 }
 
-impl<'w, 'a> Walk<'w, 'a> {
+impl<'w, 'a> SessionChecker<'w, 'a> {
     fn new(order: &'w Order<'a>, session: usize, guarantee: Guarantee) -> Self {
-        Walk { order, session, guarantee, respected: Map::default(), followed: Map::default() }
+        SessionChecker { order, session, guarantee, required: Map::default(), followed: Map::default() }
     }
 
     fn violation(mut self) -> Option<Finding> {
@@ -122,64 +124,65 @@ impl<'w, 'a> Walk<'w, 'a> {
             let key = self.order.values.keys[index];
             let Some(source) = self.order.values.source(index) else {
                 if self.guarantee == Guarantee::ReadYourWrites {
-                    self.respect(key, index);
+                    self.require(key, index);
                 }
                 continue;
             };
             if let Some(newer) =
-                self.respected.get(&key).and_then(|known| known.broken_by(self.order, source))
+                self.required.get(&key).and_then(|known| known.violated_by(self.order, source))
             {
-                return Some(self.found(source, newer, index));
+                return Some(self.counterexample(source, newer, index));
             }
             if let Source::Write(write) = source {
-                self.saw(key, write);
+                self.on_read(key, write);
             }
         }
         None
     }
 
-    fn respect(&mut self, key: u32, write: usize) {
-        self.respected.entry(key).or_default().add(self.order, write);
+    fn require(&mut self, key: u32, write: usize) {
+        self.required.entry(key).or_default().add(self.order, write);
     }
 
-    /// The session has read this write.
-    fn saw(&mut self, key: u32, write: usize) {
+    /// Records that the session has read `write`.
+    fn on_read(&mut self, key: u32, write: usize) {
         match self.guarantee {
             Guarantee::ReadYourWrites => {}
-            Guarantee::MonotonicReads => self.respect(key, write),
+            Guarantee::MonotonicReads => self.require(key, write),
             Guarantee::MonotonicWrites | Guarantee::WritesFollowReads => self.follow(write),
         }
     }
 
-    /// What the session of `write` had done before it is to be respected from now on.
+    /// Requires the operations that preceded `write` in its session.
     fn follow(&mut self, write: usize) {
-        let (mut session, mut place) = self.order.place(write);
-        if place == 1 {
-            // A write of unknown outcome stands alone, after what its process had done.
+        let (mut session, mut position) = self.order.position(write);
+        if position == 1 {
+            // A write with unknown outcome has its own session, which follows its process's earlier
+            // operations.
             let Some(last) = self.order.last_before(write) else { return };
-            (session, place) = self.order.place(last);
-            place += 1;
+            (session, position) = self.order.position(last);
+            position += 1;
         }
         if session as usize == self.session {
             return;
         }
-        let from = self.followed.insert(session, place).unwrap_or(1);
-        if from >= place {
+        let from = self.followed.insert(session, position).unwrap_or(1);
+        if from >= position {
             self.followed.insert(session, from);
             return;
         }
-        let earlier = &self.order.sessions[session as usize][from as usize - 1..place as usize - 1];
+        let earlier = &self.order.sessions[session as usize][from as usize - 1..position as usize - 1];
         for &index in earlier {
             let key = self.order.values.keys[index];
             match (self.guarantee, self.order.values.source(index)) {
-                (Guarantee::MonotonicWrites, None) => self.respect(key, index),
-                (Guarantee::WritesFollowReads, Some(Source::Write(read))) => self.respect(key, read),
+                (Guarantee::MonotonicWrites, None) => self.require(key, index),
+                (Guarantee::WritesFollowReads, Some(Source::Write(read))) => self.require(key, read),
                 _ => {}
             }
         }
     }
 
-    fn found(&self, source: Source, newer: usize, read: usize) -> Finding {
+    fn counterexample(&self, source: Source, newer: usize, read: usize) -> Finding {
         let mut operations = match source {
             Source::Write(older) => vec![older],
             Source::Initial | Source::ThinAir => Vec::new(),
@@ -188,7 +191,7 @@ impl<'w, 'a> Walk<'w, 'a> {
         operations.sort_by_key(|&index| self.order.values.operations[index].invoked_at);
         let text = format!(
             "the last of these returned less than the session had to see:\n{}",
-            told(&self.order.values, &operations)
+            format_operations(&self.order.values, &operations)
         );
         Finding::invalid(self.guarantee.name(), operations, text)
     }

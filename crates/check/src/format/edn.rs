@@ -1,7 +1,7 @@
-//! Histories for the checkers of others: Knossos (registers) and Elle (lists that are appended to), as Jepsen writes them.
+//! Exports histories in Jepsen's format for Knossos (registers) and Elle (list append).
 //!
-//! A line is an EDN map; lines are in the order of time. A process of which an operation ended unknown is not used again, as
-//! Jepsen wants it: it goes on under another number.
+//! Each line is an EDN map, in chronological order. As Jepsen requires, a process continues under a new
+//! number after an operation with unknown outcome.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -10,8 +10,8 @@ use crate::history::{History, Operation, Outcome};
 use crate::model::{RegisterInput, RegisterOutput, StringsInput, StringsOutput};
 use crate::{Registers, Text};
 
-/// An operation on registers for Knossos: `:f` is `:read`, `:write` or `:cas`, and values are pairs of key and value
-/// (`jepsen.independent`).
+/// Exports a register history for Knossos. `:f` is `:read`, `:write` or `:cas`, and values are key-value
+/// pairs (`jepsen.independent`).
 pub fn registers(history: &Registers) -> String {
     let value = |text: &Option<Text>| text.as_ref().map_or("nil".to_owned(), |text| quoted(text.as_str()));
     events(history.operations(), |operation, answered| {
@@ -28,13 +28,14 @@ pub fn registers(history: &Registers) -> String {
                 (":cas", format!("[{} {}]", value(expected), value(new)))
             }
         };
-        // Knossos knows a failed compare-and-set as an operation that did not happen.
+        // Knossos treats a failed compare-and-set as an operation that did not happen.
         let failed = matches!(output, Some(RegisterOutput::Swapped(false)));
         (format!(":f {function}, :value [{key} {value}]"), failed)
     })
 }
 
-/// Strings that are appended to, for Elle's list-append: every piece is a number followed by a space.
+/// Exports string appends for Elle's list-append checker. Every appended piece must be a number followed by a
+/// space.
 pub fn lists(history: &History<StringsInput, StringsOutput>) -> String {
     events(history.operations(), |operation, answered| {
         let key = quoted(&operation.key);
@@ -50,8 +51,8 @@ pub fn lists(history: &History<StringsInput, StringsOutput>) -> String {
     })
 }
 
-/// Invocations and ends in the order of time. `describe` gives function and value of an invocation (`false`) or an end
-/// (`true`), and whether the end means that nothing happened.
+/// Formats invocations and completions in chronological order. `describe` returns the function and value of
+/// an invocation (`false`) or completion (`true`), and whether the completion had no effect.
 fn events<I, O>(
     operations: &[Operation<I, O>],
     describe: impl Fn(&Operation<I, O>, bool) -> (String, bool),
@@ -59,7 +60,8 @@ fn events<I, O>(
     let mut order: Vec<(u64, u8, usize)> = Vec::with_capacity(2 * operations.len());
     for (index, operation) in operations.iter().enumerate() {
         order.push((operation.invoked_at, 1, index));
-        // At one time, ends stand before invocations: a process has one operation under way.
+        // At equal times, completions precede invocations, so that a process has only one operation in
+        // flight.
         match operation.outcome {
             Outcome::Done { at, .. } if at > operation.invoked_at => order.push((at, 0, index)),
             Outcome::Done { .. } | Outcome::Refused | Outcome::Unknown => {
@@ -69,25 +71,25 @@ fn events<I, O>(
     }
     order.sort_unstable();
     let processes = operations.iter().map(|operation| operation.process).max().unwrap_or_default() + 1;
-    let mut lives: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut incarnations: BTreeMap<u64, u64> = BTreeMap::new();
     let mut numbers: BTreeMap<usize, u64> = BTreeMap::new();
     let mut text = String::new();
     for (line, (time, kind, index)) in order.into_iter().enumerate() {
         let operation = &operations[index];
-        let life = lives.entry(operation.process).or_default();
-        let process = *numbers.entry(index).or_insert(operation.process + *life * processes);
-        let (what, failed) = describe(operation, kind != 1);
+        let incarnation = incarnations.entry(operation.process).or_default();
+        let process = *numbers.entry(index).or_insert(operation.process + *incarnation * processes);
+        let (fields, failed) = describe(operation, kind != 1);
         let kind = match (kind, &operation.outcome) {
             (1, _) => ":invoke",
             (_, Outcome::Refused) => ":fail",
             (_, Outcome::Unknown) => {
-                *life += 1;
+                *incarnation += 1;
                 ":info"
             }
             (_, Outcome::Done { .. }) if failed => ":fail",
             (_, Outcome::Done { .. }) => ":ok",
         };
-        let _ = writeln!(text, "{{:index {line}, :time {time}, :type {kind}, :process {process}, {what}}}");
+        let _ = writeln!(text, "{{:index {line}, :time {time}, :type {kind}, :process {process}, {fields}}}");
     }
     text
 }

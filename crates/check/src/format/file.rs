@@ -1,7 +1,7 @@
-//! Files that say what is to be checked.
+//! History files that specify their own checks.
 //!
-//! The first line names the model and the checks; the other lines are operations ([`json_lines`](super::json_lines)), or,
-//! for two checks that are not about operations:
+//! The first line names the model and the checks. The remaining lines are operations
+//! ([`json_lines`](super::json_lines)), except for two checks that have their own line formats:
 //!
 //! ```json
 //! {"history":"consort","version":1,"model":"writes","checks":["durable"]}
@@ -25,7 +25,7 @@ use super::ReadError;
 use super::json_lines::{complete_lines, header, header_line, json, read, read_as};
 use crate::causal::{Guarantee, Level, causal, session};
 use crate::convergent::{ReplicaState, convergent};
-use crate::durable::{Ended, durable};
+use crate::durable::{WriteOutcome, durable};
 use crate::expiry::{ExpiringInput, expiring};
 use crate::finding::Finding;
 use crate::history::{History, Outcome};
@@ -33,35 +33,35 @@ use crate::linearizable::{Budget, check};
 use crate::model::{Counter, Model, Register, RegisterOutput, Strings, Transactions};
 use crate::{counters, freshness};
 
-/// What a file may ask to be checked.
+/// A check that a file can request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Check {
-    /// Of any model with operations but `expiring`.
+    /// Linearizability, for any operation model except `expiring`.
     Linearizable,
-    /// Of `register`: read your writes.
+    /// Read your writes (`register`).
     ReadYourWrites,
-    /// Of `register`: monotonic reads.
+    /// Monotonic reads (`register`).
     MonotonicReads,
-    /// Of `register`: monotonic writes.
+    /// Monotonic writes (`register`).
     MonotonicWrites,
-    /// Of `register`: writes follow reads.
+    /// Writes follow reads (`register`).
     WritesFollowReads,
-    /// Of `register`: causal consistency.
+    /// Causal consistency (`register`).
     Causal,
-    /// Of `register`: causal consistency with convergence.
+    /// Causal consistency with convergence (`register`).
     CausalConvergent,
-    /// Of `register`: a regular register.
+    /// Regular register semantics (`register`).
     Regular,
-    /// Of `register`: no read is staler than this, in the file's unit of time.
+    /// No read is staler than this bound, in the file's time unit (`register`).
     Bounded(u64),
-    /// Of `counter`: sums that only grow.
+    /// Sums never decrease (`counter`).
     Monotonic,
-    /// Of `expiring`: keys live as long as they should, give or take this.
+    /// Keys expire on time, within this tolerance (`expiring`).
     Expiring(u64),
-    /// Of `writes`: nothing acknowledged is lost that is not listed.
+    /// Every acknowledged write is present or listed as lost (`writes`).
     Durable,
-    /// Of `replicas`: all hold the same.
+    /// All replicas have the same state (`replicas`).
     Convergent,
 }
 
@@ -87,27 +87,27 @@ impl fmt::Display for Check {
     }
 }
 
-/// A line about writes.
+/// A line of a `writes` file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WriteLine {
-    /// A client sent it.
+    /// A write that a client sent.
     Write {
         /// The key.
         key: String,
         /// The value.
         value: String,
-        /// How it ended.
-        ended: Ended,
+        /// The write's outcome.
+        ended: WriteOutcome,
     },
-    /// It is there in the end.
+    /// A value in the final state.
     Held {
         /// The key.
         key: String,
         /// The value.
         value: String,
     },
-    /// The system says that it lost it.
+    /// A write that the system lists as lost.
     Listed {
         /// The key.
         key: String,
@@ -116,23 +116,23 @@ pub enum WriteLine {
     },
 }
 
-/// The lines as a file.
+/// Formats a `writes` file.
 pub fn write_writes(lines: &[WriteLine]) -> String {
     header_line("writes", &[Check::Durable]) + &lines.iter().map(json).collect::<String>()
 }
 
-/// The states of replicas as a file.
+/// Formats a `replicas` file.
 pub fn write_replicas(states: &[ReplicaState]) -> String {
     header_line("replicas", &[Check::Convergent]) + &states.iter().map(json).collect::<String>()
 }
 
-/// Checks what the first line of a file asks for, in that order. A file that holds nothing to check, such as
-/// one without a completed operation, is [unknown](Finding::Unknown) and never valid.
+/// Runs the checks named in the file's first line, in order. A file with nothing to check, such as one
+/// without a completed operation, is [unknown](Finding::Unknown) and never valid.
 ///
 /// # Errors
-/// The first line names another format, version or model, or a check that is not of this model; or a line is not as it
-/// should be.
-pub fn judge(text: &str, budget: Budget) -> Result<Vec<(Check, Finding)>, ReadError> {
+/// The header names an unsupported format, version or model, or a check that does not apply to the model; or
+/// a line is malformed.
+pub fn run_checks(text: &str, budget: Budget) -> Result<Vec<(Check, Finding)>, ReadError> {
     let header = header(text)?;
     let checks = if header.checks.is_empty() { vec![Check::Linearizable] } else { header.checks };
     let each = |missing: Option<&str>, one: &dyn Fn(Check) -> Option<Finding>| {
@@ -140,46 +140,47 @@ pub fn judge(text: &str, budget: Budget) -> Result<Vec<(Check, Finding)>, ReadEr
             (Finding::Valid, Some(missing)) => Finding::Unknown(format!("nothing to check: {missing}")),
             (finding, _) => finding,
         };
-        let judged = |check: Check| {
+        let run_one = |check: Check| {
             let reason = || format!("{check} is no check of the model {:?}", header.model);
             one(check)
                 .map(|finding| (check, unless_empty(finding)))
                 .ok_or_else(|| ReadError { line: 1, reason: reason() })
         };
-        checks.iter().copied().map(judged).collect::<Result<Vec<_>, _>>()
+        checks.iter().copied().map(run_one).collect::<Result<Vec<_>, _>>()
     };
     match header.model.as_str() {
         Register::NAME => {
             let history = read::<Register>(text)?;
-            each(missing_in(&history), &|check| of_registers(check, &history, budget))
+            each(empty_reason(&history), &|check| check_registers(check, &history, budget))
         }
         Counter::NAME => {
             let history = read::<Counter>(text)?;
-            each(missing_in(&history), &|check| match check {
+            each(empty_reason(&history), &|check| match check {
                 Check::Monotonic => Some(counters::monotonic(&history)),
                 _ => linearizable::<Counter>(check, &history, budget),
             })
         }
         Strings::NAME => {
             let history = read::<Strings>(text)?;
-            each(missing_in(&history), &|check| linearizable::<Strings>(check, &history, budget))
+            each(empty_reason(&history), &|check| linearizable::<Strings>(check, &history, budget))
         }
         Transactions::NAME => {
             let history = read::<Transactions>(text)?;
-            each(missing_in(&history), &|check| linearizable::<Transactions>(check, &history, budget))
+            each(empty_reason(&history), &|check| linearizable::<Transactions>(check, &history, budget))
         }
         EXPIRING => {
             let history = read_as::<ExpiringInput, RegisterOutput>(EXPIRING, text)?;
-            each(missing_in(&history), &|check| match check {
+            each(empty_reason(&history), &|check| match check {
                 Check::Expiring(tolerance) => Some(expiring(&history, tolerance)),
                 _ => None,
             })
         }
         "writes" => {
             let lines: Vec<WriteLine> = lines(text)?;
-            let is_acknowledged = |line| matches!(line, &WriteLine::Write { ended: Ended::Acknowledged, .. });
+            let is_acknowledged =
+                |line| matches!(line, &WriteLine::Write { ended: WriteOutcome::Acknowledged, .. });
             let missing = (!lines.iter().any(is_acknowledged)).then_some("no write was acknowledged");
-            each(missing, &|check| (check == Check::Durable).then(|| of_writes(&lines)))
+            each(missing, &|check| (check == Check::Durable).then(|| check_writes(&lines)))
         }
         "replicas" => {
             let states: Vec<ReplicaState> = lines(text)?;
@@ -191,13 +192,13 @@ pub fn judge(text: &str, budget: Budget) -> Result<Vec<(Check, Finding)>, ReadEr
     }
 }
 
-/// Why a history holds nothing to check, if it does not.
-fn missing_in<I, O>(history: &History<I, O>) -> Option<&'static str> {
+/// Returns the reason if a history contains nothing to check.
+fn empty_reason<I, O>(history: &History<I, O>) -> Option<&'static str> {
     let mut outcomes = history.operations().iter().map(|operation| &operation.outcome);
     (!outcomes.any(|outcome| matches!(outcome, Outcome::Done { .. }))).then_some("no operation was completed")
 }
 
-/// The model of keys that expire.
+/// Name of the model for expiring keys.
 pub const EXPIRING: &str = "expiring";
 
 fn lines<T: DeserializeOwned>(text: &str) -> Result<Vec<T>, ReadError> {
@@ -211,16 +212,16 @@ fn lines<T: DeserializeOwned>(text: &str) -> Result<Vec<T>, ReadError> {
 }
 
 fn linearizable<M: Model>(
-    asked: Check,
+    requested: Check,
     history: &History<M::Input, M::Output>,
     budget: Budget,
 ) -> Option<Finding> {
-    (asked == Check::Linearizable).then(|| check::<M>(history, budget).into())
+    (requested == Check::Linearizable).then(|| check::<M>(history, budget).into())
 }
 
-/// One check of a history of registers; `None` for a check that is of another model.
-pub fn of_registers(asked: Check, history: &crate::Registers, budget: Budget) -> Option<Finding> {
-    Some(match asked {
+/// Runs one check on a register history, or returns `None` if the check is for another model.
+pub fn check_registers(requested: Check, history: &crate::Registers, budget: Budget) -> Option<Finding> {
+    Some(match requested {
         Check::Linearizable => check::<Register>(history, budget).into(),
         Check::ReadYourWrites => session(history, Guarantee::ReadYourWrites),
         Check::MonotonicReads => session(history, Guarantee::MonotonicReads),
@@ -234,7 +235,7 @@ pub fn of_registers(asked: Check, history: &crate::Registers, budget: Budget) ->
     })
 }
 
-fn of_writes(lines: &[WriteLine]) -> Finding {
+fn check_writes(lines: &[WriteLine]) -> Finding {
     let report = durable(
         lines.iter().filter_map(|line| match line {
             WriteLine::Write { key, value, ended } => Some((key.as_str(), value.as_str(), *ended)),

@@ -1,22 +1,23 @@
-//! Logs of Jepsen's etcd test: one register with read, write and compare-and-set.
+//! Reads logs of Jepsen's etcd test: one register with read, write and compare-and-set.
 //!
-//! A line is a log prefix, ` - `, then process, type, function and value, parted by blanks:
-//! `INFO  jepsen.util - 3  :ok  :cas  [1 2]`. `nil` is the empty register. `:info` means unknown. A failed
-//! compare-and-set did compare: the register did not hold the expected value. A failed read says nothing.
+//! A line is a log prefix, ` - `, and then process, type, function and value separated by whitespace: `INFO
+//! jepsen.util - 3  :ok  :cas  [1 2]`. `nil` is the empty register and `:info` is an unknown outcome. A
+//! failed compare-and-set means that the register did not hold the expected value. A failed read carries no
+//! information.
 
-use super::{ByProcess, ReadError};
+use super::{HistoryBuilder, ReadError};
 use crate::history::History;
 use crate::model::{RegisterInput, RegisterOutput};
 
-/// The key under which the one register is reported.
+/// The key used for the single register.
 const KEY: &str = "register";
 
-/// Reads a log. Lines that are not about an operation are skipped.
+/// Reads a log, skipping lines that do not describe an operation.
 ///
 /// # Errors
-/// A line is about an operation but not as described above, or does not fit the lines before it.
+/// An operation line is malformed or inconsistent with earlier lines.
 pub fn read(text: &str) -> Result<History<RegisterInput, RegisterOutput>, ReadError> {
-    let mut log = ByProcess::new();
+    let mut log = HistoryBuilder::new();
     for (number, line) in text.lines().enumerate() {
         if let Some((_, event)) = line.split_once(" - ") {
             read_event(&mut log, event, number + 1)
@@ -27,7 +28,7 @@ pub fn read(text: &str) -> Result<History<RegisterInput, RegisterOutput>, ReadEr
 }
 
 fn read_event(
-    log: &mut ByProcess<RegisterInput, RegisterOutput>,
+    log: &mut HistoryBuilder<RegisterInput, RegisterOutput>,
     event: &str,
     line: usize,
 ) -> Result<(), String> {
@@ -35,7 +36,7 @@ fn read_event(
     let (Some(process), Some(kind), Some(function)) = (words.next(), words.next(), words.next()) else {
         return Ok(());
     };
-    // A nemesis and other narrators have no number.
+    // The nemesis and other non-client processes have no number.
     let Ok(process) = process.parse() else { return Ok(()) };
     let values: Vec<&str> = words.map(|word| word.trim_matches(['[', ']'])).collect();
     if kind == ":invoke" {

@@ -1,4 +1,4 @@
-//! Our own format: one JSON object a line.
+//! Our own history format: one JSON object per line.
 //!
 //! The first line names the format, its version and the [`Model`]:
 //!
@@ -6,10 +6,11 @@
 //! {"history":"consort","version":1,"model":"register"}
 //! ```
 //!
-//! Every other line is an event. `id` joins an invocation with its end; it is unique in the file. `time` is in any unit,
-//! the same for all lines; lines may stand in any order, but an invocation before its end. An operation without an end is
-//! of unknown outcome, so a log that was cut off is still a log; a last line that breaks off in the middle is
-//! dropped ([`truncated_line`]). A byte-order mark is ignored.
+//! Every other line is an event. `id` is unique in the file and links an invocation to its completion. `time`
+//! can be in any unit, as long as all lines use the same. Lines may be in any order, except that an
+//! invocation must precede its completion. An operation without a completion has an unknown outcome, so a
+//! truncated log is still valid, and a partial last line is dropped ([`truncated_line`]). A byte-order mark
+//! is ignored.
 //!
 //! ```json
 //! {"event":"invoke","id":0,"process":3,"time":100,"key":"a","input":{"write":"x"}}
@@ -25,11 +26,11 @@
 //! | `register` | `"read"`, `{"write":"x"}` (or `null`), `{"compare_and_set":{"expected":"x","new":"y"}}` | `{"value":"x"}` (or `null`), `"written"`, `{"swapped":true}` |
 //! | `strings` | `"get"`, `{"put":"x"}`, `{"append":"x"}` | `{"value":"x"}` (or `null`), `"written"`, `{"length":3}` |
 //! | `counter` | `"get"`, `{"add":1}` | the sum, as a number |
-//! | `transactions` | steps: `[["name","get"],["name",{"append":"x"}]]` | an answer for each step, as of `strings` |
-//! | `expiring` | `"get"`, `{"set":{"value":"x","lives":500}}` | as of `register` |
+//! | `transactions` | steps: `[["name","get"],["name",{"append":"x"}]]` | one output per step, as for `strings` |
+//! | `expiring` | `"get"`, `{"set":{"value":"x","lives":500}}` | as for `register` |
 //!
-//! The first line may say what is to be checked (`"checks":["causal","read_your_writes"]`, see [`Check`]); files with other
-//! content than operations are described there, too.
+//! The first line may list the checks to run (`"checks":["causal","read_your_writes"]`, see [`Check`]). That
+//! module also describes files that do not contain operations.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -42,7 +43,7 @@ use super::file::Check;
 use crate::history::{History, OperationId, Outcome};
 use crate::model::Model;
 
-/// The version written; every version ever written is read.
+/// The version that is written. All earlier versions must remain readable.
 const VERSION: u32 = 1;
 
 /// The first line.
@@ -51,12 +52,12 @@ pub(super) struct Header {
     history: String,
     version: u32,
     pub model: String,
-    /// What to check; nothing: linearizability, as in the files of before there was a choice.
+    /// The checks to run. Empty means linearizability, as in files that predate this field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checks: Vec<Check>,
 }
 
-/// Every other line.
+/// A line after the header.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 enum Event<I, O> {
@@ -66,12 +67,13 @@ enum Event<I, O> {
     Unknown { id: u64, time: u64 },
 }
 
-/// The history as text, each operation's end after its invocation, to be checked for linearizability.
+/// Formats a history to be checked for linearizability. Each completion follows its invocation.
 pub fn write<M: Model>(history: &History<M::Input, M::Output>) -> String {
     write_as(M::NAME, &[], history)
 }
 
-/// The history as text, with what is to be checked ([`Check`](super::file::Check); nothing: linearizability).
+/// Formats a history with the given checks ([`Check`](super::file::Check)). An empty list means
+/// linearizability.
 pub fn write_as<I: Clone + Serialize, O: Clone + Serialize>(
     model: &str,
     checks: &[Check],
@@ -99,29 +101,29 @@ pub fn write_as<I: Clone + Serialize, O: Clone + Serialize>(
     text
 }
 
-/// The first line of a file that is no history of operations.
+/// Formats the header of a file that does not contain operations.
 pub(super) fn header_line(model: &str, checks: &[Check]) -> String {
     let (history, model, checks) = ("consort".to_owned(), model.to_owned(), checks.to_vec());
     json(&Header { history, version: VERSION, model, checks })
 }
 
 pub(super) fn json(line: &impl Serialize) -> String {
-    // The types above hold nothing that JSON cannot say.
+    // These types always serialise to JSON.
     serde_json::to_string(line).unwrap_or_default() + "\n"
 }
 
 /// Reads a history of the model `M`.
 ///
 /// # Errors
-/// The first line names another format, version or model, or a line is not as described above.
+/// The header names a different format, version or model, or a line is malformed.
 pub fn read<M: Model>(text: &str) -> Result<History<M::Input, M::Output>, ReadError> {
     read_as(M::NAME, text)
 }
 
-/// Reads a history of operations on the model named so.
+/// Reads a history of the named model.
 ///
 /// # Errors
-/// As [`read`].
+/// As for [`read`].
 pub fn read_as<I: DeserializeOwned, O: DeserializeOwned>(
     model: &str,
     text: &str,
@@ -143,15 +145,15 @@ pub fn read_as<I: DeserializeOwned, O: DeserializeOwned>(
     Ok(history)
 }
 
-/// Splits off a last line that has no line end and is incomplete JSON.
+/// Splits off the last line if it is unterminated and incomplete JSON.
 fn split_truncated(text: &str) -> (&str, Option<&str>) {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let (before, last) = text.split_at(text.rfind('\n').map_or(0, |end| end + 1));
-    let breaks_off = serde_json::from_str::<IgnoredAny>(last).is_err_and(|error| error.is_eof());
-    if breaks_off && !last.trim().is_empty() { (before, Some(last)) } else { (text, None) }
+    let is_incomplete = serde_json::from_str::<IgnoredAny>(last).is_err_and(|error| error.is_eof());
+    if is_incomplete && !last.trim().is_empty() { (before, Some(last)) } else { (text, None) }
 }
 
-/// The number of the last line, if the file was cut off within it. Readers leave that line out.
+/// Returns the number of the last line if it is truncated. Readers skip that line.
 pub fn truncated_line(text: &str) -> Option<usize> {
     let (before, truncated) = split_truncated(text);
     truncated.map(|_| before.lines().count() + 1)
@@ -187,7 +189,7 @@ fn read_event<I, O>(
             history.done(operation, time, output);
         }
         Event::Refused { id, .. } => history.refused(end(id)?),
-        // That is what an operation is until it ends otherwise.
+        // An operation's outcome is unknown by default.
         Event::Unknown { id, .. } => drop(end(id)?),
         Event::Invoke { id, process, time, key, input } => {
             if ids.insert(id, history.invoke(process, key, input, time)).is_some() {

@@ -1,8 +1,8 @@
-//! Histories as text.
+//! Text formats for histories.
 //!
-//! [`json_lines`] is our own format, written by the simulator and by `consort verify`, and [`file`] checks whatever such a
-//! file holds; [`edn`] is for the checkers of others (Knossos, Elle); [`jepsen_etcd`] and
-//! [`porcupine_kv`] read recorded histories of others, whose verdicts are known, to check the checker.
+//! [`json_lines`] is our own format, written by the simulator and `consort verify`, and [`file`] runs the
+//! checks that such a file requests. [`edn`] exports to external checkers (Knossos, Elle). [`jepsen_etcd`]
+//! and [`porcupine_kv`] read external histories with known verdicts, to validate our checker.
 
 pub mod edn;
 pub mod file;
@@ -15,12 +15,12 @@ use std::fmt;
 
 use crate::history::{History, OperationId};
 
-/// A line that is not of the format.
+/// A malformed line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadError {
-    /// The number of the line, from 1.
+    /// The 1-based line number.
     pub line: usize,
-    /// What is wrong with it.
+    /// Description of the error.
     pub reason: String,
 }
 
@@ -32,28 +32,27 @@ impl fmt::Display for ReadError {
 
 impl std::error::Error for ReadError {}
 
-/// Builds a history from a log in which a process has one operation under way at a time and lines stand in the order
-/// of time.
-struct ByProcess<I, O> {
+/// Builds a history from a chronological log in which each process has at most one operation in flight.
+struct HistoryBuilder<I, O> {
     history: History<I, O>,
-    under_way: BTreeMap<u64, OperationId>,
+    in_flight: BTreeMap<u64, OperationId>,
 }
 
-impl<I, O> ByProcess<I, O> {
+impl<I, O> HistoryBuilder<I, O> {
     fn new() -> Self {
-        ByProcess { history: History::new(), under_way: BTreeMap::new() }
+        HistoryBuilder { history: History::new(), in_flight: BTreeMap::new() }
     }
 
     fn invoke(&mut self, process: u64, key: &str, input: I, line: usize) -> Result<(), String> {
         let id = self.history.invoke(process, key, input, line as u64);
-        match self.under_way.insert(process, id) {
+        match self.in_flight.insert(process, id) {
             None => Ok(()),
             Some(_) => Err(format!("process {process} invokes while its last operation is under way")),
         }
     }
 
     fn end(&mut self, process: u64) -> Result<OperationId, String> {
-        self.under_way
+        self.in_flight
             .remove(&process)
             .ok_or_else(|| format!("process {process} ends what it did not invoke"))
     }

@@ -1,20 +1,21 @@
-//! Logs of porcupine's key-value tests: string keys with put, get and append.
+//! Reads logs of Porcupine's key-value tests: string keys with put, get and append.
 //!
-//! A line is an EDN map: `{:process 0, :type :invoke, :f :append, :key "8", :value "x 1 y"}`; `:type` is `:invoke` or
-//! `:ok`. A key that was never written reads as the empty string; no client writes that, so here it means no value.
+//! Each line is an EDN map such as `{:process 0, :type :invoke, :f :append, :key "8", :value "x 1 y"}`, where
+//! `:type` is `:invoke` or `:ok`. An unwritten key reads as the empty string. No client writes that, so it is
+//! treated as no value.
 
 use std::collections::BTreeMap;
 
-use super::{ByProcess, ReadError};
+use super::{HistoryBuilder, ReadError};
 use crate::history::History;
 use crate::model::{StringsInput, StringsOutput};
 
 /// Reads a log.
 ///
 /// # Errors
-/// A line is not as described above, or does not fit the lines before it.
+/// A line is malformed or inconsistent with earlier lines.
 pub fn read(text: &str) -> Result<History<StringsInput, StringsOutput>, ReadError> {
-    let mut log = ByProcess::new();
+    let mut log = HistoryBuilder::new();
     for (number, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
         let event = fields(line).ok_or_else(|| "not a map of fields".to_owned());
         event
@@ -25,7 +26,7 @@ pub fn read(text: &str) -> Result<History<StringsInput, StringsOutput>, ReadErro
 }
 
 fn read_event(
-    log: &mut ByProcess<StringsInput, StringsOutput>,
+    log: &mut HistoryBuilder<StringsInput, StringsOutput>,
     event: &BTreeMap<&str, String>,
     line: usize,
 ) -> Result<(), String> {
@@ -56,7 +57,7 @@ fn read_event(
     }
 }
 
-/// The fields of an EDN map of keywords to keywords, numbers, strings and `nil`.
+/// Parses an EDN map whose keys are keywords and whose values are keywords, numbers, strings or `nil`.
 fn fields(line: &str) -> Option<BTreeMap<&str, String>> {
     let mut rest = line.trim().strip_prefix('{')?.strip_suffix('}')?;
     let mut fields = BTreeMap::new();
@@ -75,7 +76,7 @@ fn fields(line: &str) -> Option<BTreeMap<&str, String>> {
     Some(fields)
 }
 
-/// The string whose opening quote was taken off, and what follows its closing quote.
+/// Parses a string after its opening quote. Returns the string and the text after its closing quote.
 fn quoted(text: &str) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut characters = text.char_indices();

@@ -1,9 +1,10 @@
-//! Why a history is not linearizable, for people.
+//! Builds a human-readable explanation of a linearizability violation.
 //!
-//! The search knows the first return that no order gets past. Everything that was invoked after it is innocent: it could
-//! be left out and the rest would still be impossible. And everything before the last moment at which no operation was
-//! under way only matters through the states that were possible at that moment. What is left between is the window. On a
-//! busy key that moment may be long ago; then the window begins when the operation was invoked that could not be placed.
+//! The search finds the first return event that no order gets past. Operations invoked after it are
+//! irrelevant, since the history is invalid without them. Operations before the last quiescent point matter
+//! only through the states possible at that point. The operations in between form the *window*. On a busy key
+//! the quiescent point may be far back, in which case the window starts at the invocation of the blocked
+//! operation.
 
 use std::fmt;
 
@@ -14,23 +15,23 @@ use crate::history::{Operation, Outcome};
 use crate::model::Model;
 
 /// At most this many operations and states are printed.
-const PRINTED: usize = 40;
+const MAX_PRINTED: usize = 40;
 
-/// The smallest part of a history found that cannot be explained.
+/// The smallest non-linearizable part of a history that was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// The key; the other keys do not matter.
+    /// The affected key.
     pub key: String,
-    /// Places in [`History::operations`](crate::History::operations): the operation whose answer no order explains
-    /// together with those of the others. (It is the first to end too early, not always the culprit.)
+    /// Index in [`History::operations`](crate::History::operations) of the operation that no order can place.
+    /// It is the first to return without an explanation, which is not always the culprit.
     pub blocked: usize,
-    /// The shortest prefix of the key's operations that cannot be explained: everything invoked before `blocked` ended.
+    /// The shortest non-linearizable prefix of the key's operations: those invoked before `blocked` returned.
     pub prefix: Vec<usize>,
-    /// The end of the prefix that matters: what was under way or invoked since the window began.
+    /// The relevant end of the prefix: operations in flight at the start of the window or invoked since.
     pub window: Vec<usize>,
-    /// Every state in which the key may have been when the window began.
+    /// All possible states of the key at the start of the window.
     pub states: Vec<String>,
-    /// All of this as a readable text.
+    /// The formatted explanation.
     pub text: String,
 }
 
@@ -49,18 +50,18 @@ pub(super) fn failure<M: Model>(
     let Event::Return(blocked) = problem.events[event] else {
         unreachable!("only a return stops the search");
     };
-    let quiet = last_quiet_position(problem, event);
-    let mut part = Part::new(problem, quiet, event);
-    if part.window.len() > PRINTED {
+    let quiescent = last_quiescent_position(problem, event);
+    let mut split = WindowSplit::new(problem, quiescent, event);
+    if split.window.len() > MAX_PRINTED {
         let invoked = problem.events.iter().position(|&event| event == Event::Call(blocked));
-        part = Part::new(problem, invoked.unwrap_or(quiet), event);
+        split = WindowSplit::new(problem, invoked.unwrap_or(quiescent), event);
     }
-    let sets: Vec<SetHash> = possible_sets(&part).collect();
+    let sets: Vec<SetHash> = possible_sets(&split).collect();
     let mut states: Vec<String> =
         search.memo.states(&sets).map(|state| search.model.describe_state(state)).collect();
     states.sort();
     states.dedup();
-    let Part { earlier, window, .. } = part;
+    let WindowSplit { earlier, window, .. } = split;
     let blocked = problem.definite[blocked].index;
     let key = problem.operations[blocked].key.clone();
     let text = [
@@ -74,68 +75,69 @@ pub(super) fn failure<M: Model>(
     Failure { key, blocked, prefix, window, states, text }
 }
 
-/// Where the events begin that follow the last moment before `event` at which no definite operation was under way.
-fn last_quiet_position<I: Ord, O>(problem: &Problem<'_, I, O>, event: usize) -> usize {
-    let (mut under_way, mut quiet) = (0, 0);
+/// Returns the index of the first event after the last point before `event` with no definite operation in
+/// flight.
+fn last_quiescent_position<I: Ord, O>(problem: &Problem<'_, I, O>, event: usize) -> usize {
+    let (mut in_flight, mut quiescent) = (0, 0);
     for (position, event) in problem.events[..event].iter().enumerate() {
         match event {
-            Event::Call(_) => under_way += 1,
-            Event::Return(_) => under_way -= 1,
+            Event::Call(_) => in_flight += 1,
+            Event::Return(_) => in_flight -= 1,
         }
-        if under_way == 0 {
-            quiet = position + 1;
+        if in_flight == 0 {
+            quiescent = position + 1;
         }
     }
-    quiet
+    quiescent
 }
 
-/// The operations that were invoked before an event, parted at an earlier event.
-struct Part {
-    /// Those that ended before, or began before with an unknown outcome.
+/// The operations invoked before an event, split at the start of the window.
+struct WindowSplit {
+    /// Operations that completed before the window, or began before it and have an unknown outcome.
     earlier: Vec<usize>,
-    /// The others.
+    /// The remaining operations.
     window: Vec<usize>,
-    /// The definite ones among the earlier.
-    ended: SetHash,
-    /// The definite ones in the window that were under way already: some may have taken effect.
-    under_way: Vec<usize>,
+    /// The definite operations in `earlier`.
+    completed: SetHash,
+    /// Definite operations in flight at the start of the window. Any of them may already have taken effect.
+    in_flight: Vec<usize>,
 }
 
-impl Part {
+impl WindowSplit {
     fn new<I: Ord, O>(problem: &Problem<'_, I, O>, begin: usize, end: usize) -> Self {
         let (last_earlier, end_time) =
             (begin.checked_sub(1).map(|last| problem.time(last)), problem.time(end));
-        let (mut ended, mut under_way) = (SetHash::default(), Vec::new());
+        let (mut completed, mut in_flight) = (SetHash::default(), Vec::new());
         for event in &problem.events[..begin] {
             match *event {
-                Event::Call(operation) => under_way.push(operation),
+                Event::Call(operation) => in_flight.push(operation),
                 Event::Return(operation) => {
-                    under_way.retain(|other| *other != operation);
-                    ended.toggle(operation);
+                    in_flight.retain(|other| *other != operation);
+                    completed.toggle(operation);
                 }
             }
         }
         let is_earlier = |index: &usize| {
             let operation = &problem.operations[*index];
             last_earlier.is_some_and(|last| operation.invoked_at <= last)
-                && !under_way.iter().any(|&other| problem.definite[other].index == *index)
+                && !in_flight.iter().any(|&other| problem.definite[other].index == *index)
         };
         let invoked =
             problem.indices.iter().filter(|index| problem.operations[**index].invoked_at <= end_time);
         let (earlier, window) = invoked.partition(|index| is_earlier(index));
-        Part { earlier, window, ended, under_way }
+        WindowSplit { earlier, window, completed, in_flight }
     }
 }
 
-/// Every set of operations that may have taken effect when the window began.
-fn possible_sets(part: &Part) -> impl Iterator<Item = SetHash> {
-    // Beyond this many under way at once the states are not listed in full.
-    let choices = part.under_way.len().min(12);
+/// Iterates over the sets of operations that may have taken effect before the window.
+fn possible_sets(split: &WindowSplit) -> impl Iterator<Item = SetHash> {
+    // With more operations in flight than this, the list of states is incomplete.
+    let choices = split.in_flight.len().min(12);
     (0..1_usize << choices).map(move |chosen| {
-        let mut placed = part.ended;
+        let mut placed = split.completed;
         (0..choices)
             .filter(|bit| chosen & (1 << bit) != 0)
-            .for_each(|bit| placed.toggle(part.under_way[bit]));
+            .for_each(|bit| placed.toggle(split.in_flight[bit]));
         placed
     })
 }
@@ -148,7 +150,7 @@ fn heading(key: &str, prefix: usize, window: usize, states: &[String]) -> String
     )
 }
 
-/// Operations before the window that may have taken effect within it.
+/// Describes earlier operations that may have taken effect within the window.
 fn pending<M: Model>(problem: &Problem<'_, M::Input, M::Output>, earlier: &[usize]) -> String {
     let pending: Vec<String> = earlier
         .iter()
@@ -171,7 +173,7 @@ fn table<M: Model>(
 ) -> String {
     let mut lines =
         vec!["No order explains these answers (> could not be placed before its end):".to_owned()];
-    let hidden = window.len().saturating_sub(PRINTED);
+    let hidden = window.len().saturating_sub(MAX_PRINTED);
     if hidden > 0 {
         lines.push(format!("  ... {hidden} before"));
     }
@@ -182,24 +184,24 @@ fn table<M: Model>(
     lines.join("\n")
 }
 
-/// One operation, for people.
+/// Formats one operation.
 pub(crate) fn operation_line<M: Model>(operation: &Operation<M::Input, M::Output>, with_key: bool) -> String {
     let Operation { process, key, input, invoked_at, outcome } = operation;
-    let (end, what) = match outcome {
+    let (end, description) = match outcome {
         Outcome::Done { at, output } => (at.to_string(), M::describe(input, Some(output))),
         Outcome::Unknown => ("?".to_owned(), M::describe(input, None)),
         Outcome::Refused => {
-            let asked = M::describe(input, None).replace("outcome unknown", "refused");
-            ("refused".to_owned(), asked)
+            let request = M::describe(input, None).replace("outcome unknown", "refused");
+            ("refused".to_owned(), request)
         }
     };
-    let on = if with_key { format!("{key:?} ") } else { String::new() };
-    format!("process {process}, {invoked_at} to {end}: {on}{what}")
+    let key_label = if with_key { format!("{key:?} ") } else { String::new() };
+    format!("process {process}, {invoked_at} to {end}: {key_label}{description}")
 }
 
 fn list(items: &[String], separator: &str) -> String {
-    let shown = items[..items.len().min(PRINTED)].join(separator);
-    match items.len().saturating_sub(PRINTED) {
+    let shown = items[..items.len().min(MAX_PRINTED)].join(separator);
+    match items.len().saturating_sub(MAX_PRINTED) {
         0 => shown,
         more => format!("{shown} and {more} more"),
     }

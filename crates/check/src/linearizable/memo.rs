@@ -1,9 +1,9 @@
-//! Configurations that were seen: nothing good can come of seeing one again.
+//! Memoisation of visited search configurations.
 //!
-//! A configuration is the set of definite operations that were placed, the set of optional ones that were used, and the
-//! state. One that used *more* optional operations than another, all else equal, can do nothing that the other cannot.
-//! So of each pair of definite set and state only the smallest sets of used operations are kept, and whatever includes
-//! one of them is pruned. This is what keeps hundreds of unknown outcomes from doubling the work with each of them.
+//! A configuration is the set of placed definite operations, the set of used optional operations, and the
+//! state. All else being equal, a configuration that has used a superset of another's optional operations is
+//! dominated by it. For each definite set and state, only the minimal used sets are kept and their supersets
+//! are pruned. This stops each of hundreds of unknown outcomes from doubling the work.
 
 use std::hash::Hash;
 
@@ -11,8 +11,8 @@ use hashbrown::hash_map::Entry;
 
 use crate::map::{Map, mix};
 
-/// Identifies a set of definite operations: the exclusive or of one 128-bit number for each of them, so that adding and
-/// removing one costs the same however many there are.
+/// Identifies a set of definite operations by the XOR of a 128-bit hash of each, so insertion and removal
+/// take constant time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct SetHash([u64; 2]);
 
@@ -27,9 +27,9 @@ impl SetHash {
 
 /// A set of optional operations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Used(Vec<u64>);
+pub(super) struct UsedSet(Vec<u64>);
 
-impl Used {
+impl UsedSet {
     pub fn contains(&self, operation: usize) -> bool {
         self.0.get(operation / 64).is_some_and(|word| word & (1 << (operation % 64)) != 0)
     }
@@ -46,26 +46,26 @@ impl Used {
         if let Some(word) = self.0.get_mut(operation / 64) {
             *word &= !(1 << (operation % 64));
         }
-        // Without trailing zeros, so that equal sets are equal and small sets are short.
+        // Strip trailing zeros, so that equal sets compare equal and small sets stay short.
         while self.0.last() == Some(&0) {
             self.0.pop();
         }
     }
 
-    fn is_subset(&self, other: &Used) -> bool {
+    fn is_subset(&self, other: &UsedSet) -> bool {
         self.0.len() <= other.0.len() && self.0.iter().zip(&other.0).all(|(a, b)| a & !b == 0)
     }
 }
 
-/// Sets of which none includes another. Nearly always there is one, and it is empty: that costs no allocation.
-struct Smallest {
-    first: Used,
-    others: Vec<Used>,
+/// An antichain of sets. There is nearly always just the empty set, which needs no allocation.
+struct MinimalSets {
+    first: UsedSet,
+    others: Vec<UsedSet>,
 }
 
-impl Smallest {
-    /// Adds a set and drops those that include it; `false` where it includes one itself.
-    fn insert(&mut self, used: &Used) -> bool {
+impl MinimalSets {
+    /// Adds a set and removes its supersets. Returns `false` if a subset of it is already present.
+    fn insert(&mut self, used: &UsedSet) -> bool {
         if self.first.is_subset(used) || self.others.iter().any(|seen| seen.is_subset(used)) {
             return false;
         }
@@ -79,9 +79,9 @@ impl Smallest {
     }
 }
 
-/// The configurations that were seen.
+/// The visited configurations.
 pub(super) struct Memo<S> {
-    seen: Map<(SetHash, S), Smallest>,
+    seen: Map<(SetHash, S), MinimalSets>,
     bytes: usize,
 }
 
@@ -90,32 +90,32 @@ impl<S: Eq + Hash> Memo<S> {
         Memo { seen: Map::default(), bytes: 0 }
     }
 
-    /// Notes a configuration; `false` where it or a better one was seen before.
-    pub fn insert(&mut self, placed: SetHash, state: S, used: &Used) -> bool {
-        // What a full table and its reserve cost for each entry, about.
-        let entry_bytes = 2 * size_of::<((SetHash, S), Smallest)>();
+    /// Records a configuration. Returns `false` if it, or one that dominates it, was already visited.
+    pub fn insert(&mut self, placed: SetHash, state: S, used: &UsedSet) -> bool {
+        // Approximate cost per entry, including the table's spare capacity.
+        let entry_bytes = 2 * size_of::<((SetHash, S), MinimalSets)>();
         match self.seen.entry((placed, state)) {
             Entry::Occupied(mut seen) => {
                 if !seen.get_mut().insert(used) {
                     return false;
                 }
             }
-            Entry::Vacant(place) => {
-                place.insert(Smallest { first: used.clone(), others: Vec::new() });
+            Entry::Vacant(vacant) => {
+                vacant.insert(MinimalSets { first: used.clone(), others: Vec::new() });
                 self.bytes += entry_bytes;
             }
         }
-        // Two words of bookkeeping for each allocation. Memory of sets that were dropped stays counted: they are few.
-        self.bytes += size_of::<Used>() + 8 * (used.0.len() + 2);
+        // Allow two words of overhead per allocation. Removed sets are few and stay counted.
+        self.bytes += size_of::<UsedSet>() + 8 * (used.0.len() + 2);
         true
     }
 
-    /// About how much memory it holds.
+    /// Approximate memory use.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The states in which exactly the operations of one of the sets had been placed.
+    /// Returns the visited states whose set of placed operations is one of `sets`.
     pub fn states(&self, sets: &[SetHash]) -> impl Iterator<Item = &S> {
         let sets: Map<SetHash, ()> = sets.iter().map(|set| (*set, ())).collect();
         self.seen.keys().filter(move |(set, _)| sets.contains_key(set)).map(|(_, state)| state)
@@ -126,14 +126,14 @@ impl<S: Eq + Hash> Memo<S> {
 mod tests {
     use super::*;
 
-    fn used(operations: &[usize]) -> Used {
-        let mut used = Used::default();
+    fn used(operations: &[usize]) -> UsedSet {
+        let mut used = UsedSet::default();
         operations.iter().for_each(|&operation| used.insert(operation));
         used
     }
 
     #[test]
-    fn only_the_smallest_sets_count() {
+    fn supersets_of_visited_sets_are_pruned() {
         let mut memo = Memo::new();
         let mut insert = |operations: &[usize]| memo.insert(SetHash::default(), 0, &used(operations));
         assert!(insert(&[1, 70]));
@@ -147,12 +147,12 @@ mod tests {
     }
 
     #[test]
-    fn used_forgets_what_is_removed() {
+    fn removal_restores_set_equality() {
         let mut set = used(&[3, 130]);
         set.remove(130);
         assert_eq!(set, used(&[3]));
         set.remove(3);
-        assert_eq!(set, Used::default());
+        assert_eq!(set, UsedSet::default());
         assert!(!set.contains(3));
     }
 }

@@ -1,19 +1,20 @@
-//! Linearizability: is there one order of all operations, each at one moment between its invocation and its answer, that
-//! explains every answer?
+//! Linearizability checker. It searches for a total order that explains every reply, with each operation
+//! taking effect between its invocation and its reply.
 //!
-//! Keys are independent, so each is checked by itself (Herlihy and Wing 1990: linearizability is local). The search is
-//! that of Wing and Gong (1993) with the memory of Lowe (2017): a configuration seen before is not explored again; see
-//! `search`. What it means for outcomes:
+//! Each key is checked separately, because linearizability is local (Herlihy and Wing 1990). The algorithm is
+//! that of Wing and Gong (1993) with Lowe's memoisation of visited configurations (2017); see `search`.
+//! Outcomes are treated as follows:
 //!
-//! * *done*: took effect between invocation and answer, and the answer must fit;
-//! * *refused*: never happened;
-//! * *unknown*: took effect at any moment after its invocation, even long after later operations, or never. A read of
-//!   unknown outcome says nothing.
+//! * *done*: took effect between invocation and reply, and the reply must match the model.
+//! * *refused*: never happened.
+//! * *unknown*: took effect at any time after its invocation, even long after later operations, or never.
+//!   Such reads are ignored.
 //!
-//! The problem is NP-complete, so the search has a [`Budget`]; within it the verdict is certain, but for collisions of
-//! fingerprints of 100 bits and more. Ten thousand operations on a key, ten at a time, take well under a second while unknown
-//! outcomes are few. What costs is many unknown writes on *one* key, the more so where they are alike or are blind
-//! appends mixed with puts: spread such a workload over more keys, and let writes be unique.
+//! The problem is NP-complete, so the search has a [`Budget`]. Within it the verdict is exact, barring
+//! collisions of fingerprints of at least 100 bits. Ten thousand operations on a key with a concurrency of
+//! ten take well under a second if few outcomes are unknown. Many unknown writes on *one* key are expensive,
+//! especially if they are identical or mix blind appends with puts. Spread such a workload over more keys and
+//! make writes unique.
 //!
 //! ```
 //! use check::model::{Counter, CounterInput, CounterOutput};
@@ -40,17 +41,17 @@ use std::fmt;
 pub use explain::Failure;
 pub(crate) use explain::operation_line;
 use problem::Problem;
-use search::{Finding, Search};
+use search::{Search, SearchResult};
 
 use crate::history::History;
 use crate::model::Model;
 
-/// What the check of one key may cost.
+/// Resource limits for checking one key.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
-    /// Operations that are tried, those tried again in another order included. Ten million take some seconds.
+    /// Maximum number of search steps, including retries in other orders. Ten million take a few seconds.
     pub steps: u64,
-    /// Memory for configurations seen before, about, in bytes.
+    /// Approximate memory limit for visited configurations, in bytes.
     pub memory_bytes: usize,
 }
 
@@ -60,27 +61,27 @@ impl Default for Budget {
     }
 }
 
-/// What a check found.
+/// The result of a linearizability check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Every answer is explained.
+    /// The history is linearizable.
     Valid,
-    /// No order of the operations on a key explains their answers.
+    /// The operations on one key cannot be linearized.
     Invalid(Box<Failure>),
-    /// The budget was not enough for this key, and no other key is invalid.
+    /// The budget ran out for a key, and no other key is invalid.
     Unknown {
-        /// The first key whose search gave up.
+        /// The first key that exhausted the budget.
         key: String,
     },
 }
 
 impl Verdict {
-    /// Is every answer explained?
+    /// Whether the history is linearizable.
     pub fn is_valid(&self) -> bool {
         matches!(self, Verdict::Valid)
     }
 
-    /// Is there an answer that cannot be explained?
+    /// Whether the history is proven not to be linearizable.
     pub fn is_invalid(&self) -> bool {
         matches!(self, Verdict::Invalid(_))
     }
@@ -98,7 +99,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Checks every key of `history` against the model `M`, keys in their order.
+/// Checks every key of `history` against the model `M`, in key order.
 pub fn check<M: Model>(history: &History<M::Input, M::Output>, budget: Budget) -> Verdict {
     let mut keys: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (index, operation) in history.operations().iter().enumerate() {
@@ -109,10 +110,12 @@ pub fn check<M: Model>(history: &History<M::Input, M::Output>, budget: Budget) -
         let problem = Problem::new::<M>(history.operations(), &indices);
         let mut search = Search::<M>::new(&problem, budget);
         match search.run() {
-            Finding::Linearizable => {}
-            Finding::Exhausted if verdict.is_valid() => verdict = Verdict::Unknown { key: key.to_owned() },
-            Finding::Exhausted => {}
-            Finding::Blocked { event } => {
+            SearchResult::Linearizable => {}
+            SearchResult::Exhausted if verdict.is_valid() => {
+                verdict = Verdict::Unknown { key: key.to_owned() }
+            }
+            SearchResult::Exhausted => {}
+            SearchResult::Blocked { event } => {
                 return Verdict::Invalid(Box::new(explain::failure(&problem, &search, event)));
             }
         }

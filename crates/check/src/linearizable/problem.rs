@@ -1,13 +1,13 @@
-//! The operations of one key, laid out for the search.
+//! The operations of one key, prepared for the search.
 
 use std::collections::BTreeMap;
 
 use crate::history::{Operation, Outcome};
 use crate::model::Model;
 
-/// An operation that took effect, with its answer.
+/// An operation that took effect, with its reply.
 pub(super) struct Definite<'a, I, O> {
-    /// Its place in the history.
+    /// Index in the history.
     pub index: usize,
     pub input: &'a I,
     pub output: &'a O,
@@ -19,35 +19,36 @@ pub(super) struct Definite<'a, I, O> {
 pub(super) struct Optional<'a, I> {
     pub input: &'a I,
     pub invoked_at: u64,
-    /// The last optional operation before it that asks the same. As neither ever ends, the earlier one can stand
-    /// wherever the later one could: a search needs to try the later one only after the earlier one.
+    /// The latest earlier optional operation with the same input. Neither ever returns, so the earlier can
+    /// stand in for the later, and the search tries the later only after using the earlier.
     pub twin: Option<usize>,
 }
 
-/// The invocation or the end of a definite operation.
+/// The invocation or return of a definite operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
     Call(usize),
     Return(usize),
 }
 
-/// The operations of one key. Refused ones, and reads of unknown outcome, say nothing and are left out.
+/// The operations of one key. Refused operations and reads with unknown outcome carry no information and are
+/// omitted.
 pub(super) struct Problem<'a, I, O> {
     /// Every operation of the history.
     pub operations: &'a [Operation<I, O>],
-    /// Those on this key: places in the history, by their invocation.
+    /// History indexes of this key's operations, sorted by invocation time.
     pub indices: Vec<usize>,
-    /// By their invocation.
+    /// Sorted by invocation time.
     pub definite: Vec<Definite<'a, I, O>>,
-    /// By their invocation.
+    /// Sorted by invocation time.
     pub optional: Vec<Optional<'a, I>>,
-    /// Calls and returns of the definite operations in the order of time; at equal times calls come first, which makes
-    /// the operations concurrent.
+    /// Calls and returns of the definite operations in time order. At equal times calls come first, which
+    /// makes the operations concurrent.
     pub events: Vec<Event>,
 }
 
 impl<'a, I: Ord, O> Problem<'a, I, O> {
-    /// The problem of the operations at `indices`, which are on one key.
+    /// Builds the problem for the operations at `indices`, which must share a key.
     pub fn new<M: Model<Input = I, Output = O>>(
         operations: &'a [Operation<I, O>],
         indices: &[usize],
@@ -60,7 +61,7 @@ impl<'a, I: Ord, O> Problem<'a, I, O> {
             let Operation { input, invoked_at, outcome, .. } = &operations[index];
             match outcome {
                 Outcome::Done { at, output } => {
-                    // A clock that ran backwards must not make an operation end before it began.
+                    // A clock that ran backwards must not make an operation return before its invocation.
                     let returned_at = (*at).max(*invoked_at);
                     definite.push(Definite { index, input, output, invoked_at: *invoked_at, returned_at });
                 }
@@ -71,42 +72,45 @@ impl<'a, I: Ord, O> Problem<'a, I, O> {
                 Outcome::Unknown | Outcome::Refused => {}
             }
         }
-        if let Some(last) = last_of_all(&definite)
-            && indices.iter().all(|&index| M::only_grows(&operations[index].input))
+        if let Some(last) = final_operation(&definite)
+            && indices.iter().all(|&index| M::is_monotonic(&operations[index].input))
         {
-            // What it does not show had not happened by then, and what happens after it nobody sees. What was seen before and is not
-            // any more is kept: it is needed to tell what is wrong.
-            let is_seen = |optional: &Optional<'_, I>| {
-                let shown_by = |by: &Definite<'_, I, O>| M::shown_by(optional.input, by.input, by.output);
-                shown_by(last) != Some(false) || definite.iter().any(|by| shown_by(by) == Some(true))
+            // An operation missing from the last reply had not happened by then, and nothing observes later
+            // effects. Keep it if an earlier reply showed it, since it is needed to explain that violation.
+            let is_observed = |optional: &Optional<'_, I>| {
+                let observed_by = |observer: &Definite<'_, I, O>| {
+                    M::observed_by(optional.input, observer.input, observer.output)
+                };
+                observed_by(last) != Some(false)
+                    || definite.iter().any(|observer| observed_by(observer) == Some(true))
             };
-            if !optional.iter().all(is_seen) {
-                let left: Vec<_> = optional.into_iter().filter(is_seen).collect();
-                return Problem::without(operations, indices, definite, left);
+            if !optional.iter().all(is_observed) {
+                let remaining: Vec<_> = optional.into_iter().filter(is_observed).collect();
+                return Problem::with_optional(operations, indices, definite, remaining);
             }
         }
         let events = events(&definite);
         Problem { operations, indices, definite, optional, events }
     }
 
-    /// The same with these optional operations alone, whose twins are found anew.
-    fn without(
+    /// Builds the problem with a subset of the optional operations, recomputing their twins.
+    fn with_optional(
         operations: &'a [Operation<I, O>],
         indices: Vec<usize>,
         definite: Vec<Definite<'a, I, O>>,
-        left: Vec<Optional<'a, I>>,
+        remaining: Vec<Optional<'a, I>>,
     ) -> Self {
         let mut twins: BTreeMap<&I, usize> = BTreeMap::new();
-        let left = left.into_iter().enumerate().map(|(place, optional)| {
-            let twin = twins.insert(optional.input, place);
+        let remaining = remaining.into_iter().enumerate().map(|(index, optional)| {
+            let twin = twins.insert(optional.input, index);
             Optional { twin, ..optional }
         });
-        let optional = left.collect();
+        let optional = remaining.collect();
         let events = events(&definite);
         Problem { operations, indices, definite, optional, events }
     }
 
-    /// When an event happened.
+    /// The time of an event.
     pub fn time(&self, event: usize) -> u64 {
         match self.events[event] {
             Event::Call(operation) => self.definite[operation].invoked_at,
@@ -114,15 +118,15 @@ impl<'a, I: Ord, O> Problem<'a, I, O> {
         }
     }
 
-    /// How many optional operations (the first ones) were invoked before `event`, or at the same time.
+    /// Number of optional operations invoked no later than `event`. They form a prefix of `optional`.
     pub fn optional_before(&self, event: usize) -> usize {
         let time = self.time(event);
         self.optional.partition_point(|operation| operation.invoked_at <= time)
     }
 }
 
-/// The operation that began when all others had ended.
-fn last_of_all<'p, 'a, I, O>(definite: &'p [Definite<'a, I, O>]) -> Option<&'p Definite<'a, I, O>> {
+/// Returns the operation invoked after all others had returned, if there is one.
+fn final_operation<'p, 'a, I, O>(definite: &'p [Definite<'a, I, O>]) -> Option<&'p Definite<'a, I, O>> {
     let (last, others) = definite.split_last()?;
     others.iter().all(|other| other.returned_at < last.invoked_at).then_some(last)
 }

@@ -1,26 +1,26 @@
-//! The search for an order, depth first, without recursion.
+//! Iterative depth-first search for a linearization.
 //!
-//! The events of the definite operations that are not placed yet form a linked list in the order of time. Any operation
-//! whose call stands before the first return of the list may be placed next: everything that ended before it was invoked
-//! is placed. Placing it takes its call and return out of the list; undoing puts them back. When the list is empty, the
-//! order is found. When no operation before the first return leads anywhere, the last placement is undone.
+//! The events of the unplaced definite operations form a linked list in time order. Any operation whose call
+//! precedes the list's first return may be placed next, because everything that returned before its
+//! invocation is already placed. Placing it unlinks its call and return, and undoing relinks them. The search
+//! succeeds when the list is empty, and backtracks when no candidate before the first return succeeds.
 //!
-//! Optional operations are not in the list, as they never return. They are tried after the definite ones, because most
-//! are never needed, and only where they change the state to one that is of use next. Invariant: `placed`, `used`, `list` and `state` are always
-//! those of the operations in `stack`, in its order.
+//! Optional operations never return, so they are not in the list. Most are never needed, so they are tried
+//! after the definite ones, and only if they produce a state that a following operation can use. Invariant:
+//! `placed`, `used`, `list` and `state` always reflect the operations in `stack`, in order.
 
 use super::Budget;
-use super::memo::{Memo, SetHash, Used};
+use super::memo::{Memo, SetHash, UsedSet};
 use super::problem::{Definite, Event, Problem};
 use crate::model::Model;
 
-/// What a search found.
-pub(super) enum Finding {
-    /// There is an order.
+/// The result of a search.
+pub(super) enum SearchResult {
+    /// A linearization exists.
     Linearizable,
-    /// There is none: no order gets past this event, and some order reaches it.
+    /// No linearization exists: some order reaches this event, but none gets past it.
     Blocked { event: usize },
-    /// The budget was not enough.
+    /// The budget ran out.
     Exhausted,
 }
 
@@ -31,14 +31,14 @@ enum Candidate {
     Optional(usize),
 }
 
-/// Where the search for candidates goes on.
+/// Where the enumeration of candidates resumes.
 #[derive(Clone, Copy)]
 enum Cursor {
-    /// At the beginning: nothing was tried yet.
+    /// No candidate has been tried yet.
     Fresh,
     /// At an event of the list.
     Definite { event: usize },
-    /// At an optional operation; none that was invoked after the first return may be placed before it.
+    /// At an optional operation. Those invoked after `first_return` are not candidates.
     Optional { from: usize, first_return: usize },
 }
 
@@ -46,11 +46,11 @@ enum Cursor {
 struct Placement<S> {
     candidate: Candidate,
     state_before: S,
-    /// What to try instead, if anything.
+    /// The next alternative to try, if any.
     next: Option<Cursor>,
 }
 
-/// The search for an order of one key's operations.
+/// The search for a linearization of one key's operations.
 pub(super) struct Search<'p, 'a, M: Model> {
     problem: &'p Problem<'a, M::Input, M::Output>,
     budget: Budget,
@@ -58,10 +58,10 @@ pub(super) struct Search<'p, 'a, M: Model> {
     state: M::State,
     stack: Vec<Placement<M::State>>,
     list: List,
-    /// Where the call and the return of each definite operation stand.
+    /// Event indexes of each definite operation's call and return.
     positions: Vec<(usize, usize)>,
     placed: SetHash,
-    used: Used,
+    used: UsedSet,
     pub memo: Memo<M::State>,
 }
 
@@ -71,7 +71,7 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
         problem.indices.iter().for_each(|&index| model.prepare(&problem.operations[index].input));
         let state = model.initial();
         let mut memo = Memo::new();
-        memo.insert(SetHash::default(), state.clone(), &Used::default());
+        memo.insert(SetHash::default(), state.clone(), &UsedSet::default());
         Search {
             problem,
             budget,
@@ -81,22 +81,22 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
             list: List::new(problem.events.len()),
             positions: positions(&problem.events),
             placed: SetHash::default(),
-            used: Used::default(),
+            used: UsedSet::default(),
             memo,
         }
     }
 
     /// Searches until there is a verdict.
-    pub fn run(&mut self) -> Finding {
+    pub fn run(&mut self) -> SearchResult {
         let mut steps = 0;
         let mut furthest = 0;
         let mut cursor = Cursor::Fresh;
         while !self.list.is_empty() {
             if steps >= self.budget.steps || self.memo.bytes() > self.budget.memory_bytes {
-                return Finding::Exhausted;
+                return SearchResult::Exhausted;
             }
             steps += 1;
-            let go_on = match self.next_candidate(cursor) {
+            let resume = match self.next_candidate(cursor) {
                 Ok((candidate, next)) => {
                     if self.place(candidate, next) {
                         Some(Cursor::Fresh)
@@ -109,20 +109,20 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
                     None
                 }
             };
-            cursor = match go_on.or_else(|| self.undo()) {
+            cursor = match resume.or_else(|| self.undo()) {
                 Some(cursor) => cursor,
-                None => return Finding::Blocked { event: furthest },
+                None => return SearchResult::Blocked { event: furthest },
             };
         }
-        Finding::Linearizable
+        SearchResult::Linearizable
     }
 
-    /// The first candidate from the cursor on, and where to look for the one after it (nowhere, where no other is worth
-    /// trying); the first return where there is no candidate.
+    /// Returns the first candidate from `cursor` and the cursor after it (`None` if no alternative is worth
+    /// trying). If there is no candidate, returns the first return event as the error.
     fn next_candidate(&mut self, cursor: Cursor) -> Result<(Candidate, Option<Cursor>), usize> {
         let (from, first_return) = match cursor {
             Cursor::Fresh => {
-                if let Some(read) = self.fitting_read() {
+                if let Some(read) = self.matching_read() {
                     return Ok((Candidate::Definite(read), None));
                 }
                 return self.next_candidate(Cursor::Definite { event: self.list.first() });
@@ -149,9 +149,9 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
         }
     }
 
-    /// A definite operation that may be placed next, fits, and never changes the state. Whatever order there is from
-    /// here on, moving this operation to its beginning gives another: nothing else is worth trying.
-    fn fitting_read(&mut self) -> Option<usize> {
+    /// Returns a read-only definite operation that can be placed next and matches the state. Moving it to the
+    /// front of any valid order gives another valid order, so no alternative needs to be tried.
+    fn matching_read(&mut self) -> Option<usize> {
         let mut event = self.list.first();
         while let Some(&Event::Call(operation)) = self.problem.events.get(event) {
             let Definite { input, output, .. } = self.problem.definite[operation];
@@ -164,7 +164,8 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
         None
     }
 
-    /// Places an operation, unless its answer is impossible now or the configuration was seen before.
+    /// Places an operation, unless its reply is impossible in this state or the configuration was already
+    /// visited.
     fn place(&mut self, candidate: Candidate, next: Option<Cursor>) -> bool {
         let (input, output) = match candidate {
             Candidate::Definite(i) => (self.problem.definite[i].input, Some(self.problem.definite[i].output)),
@@ -172,7 +173,7 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
         };
         let Some(state) = self.model.step(&self.state, input, output) else { return false };
         if let Candidate::Optional(operation) = candidate
-            && (state == self.state || !self.is_of_use(operation, &state, next))
+            && (state == self.state || !self.is_useful(operation, &state, next))
         {
             return false;
         }
@@ -186,14 +187,14 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
         true
     }
 
-    /// Can anything that may be placed after the optional `operation` make use of the state it leaves? If not, an order
-    /// with it is also one without it.
-    fn is_of_use(&self, operation: usize, state: &M::State, next: Option<Cursor>) -> bool {
+    /// Whether an operation placed after the optional `operation` could use the resulting state. If not, any
+    /// valid order is also valid without `operation`.
+    fn is_useful(&self, operation: usize, state: &M::State, next: Option<Cursor>) -> bool {
         let Some(Cursor::Optional { first_return, .. }) = next else { return true };
         let Event::Return(first) = self.problem.events[first_return] else { return true };
         let first = &self.problem.definite[first];
         let uses = |state: &M::State, other: &Definite<'_, M::Input, M::Output>| {
-            self.model.makes_use_of(state, other.input, Some(other.output))
+            self.model.may_depend_on(state, other.input, Some(other.output))
         };
         let optional = || {
             let free = |other: &usize| *other != operation && !self.used.contains(*other);
@@ -201,8 +202,9 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
                 .filter(free)
                 .map(|i| self.problem.optional[i].input)
         };
-        // The first to return has to be placed before anything new is invoked. If it looks at the state, and nobody can
-        // overwrite that with another which suits it, then this state must suit it.
+        // The first operation to return must be placed before anything new is invoked. If it depends on the
+        // state, and no other operation can overwrite the state with one that suits it, then this state must
+        // suit it.
         let replaces = |input: &M::Input| M::overwrites(input).is_some_and(|state| uses(&state, first));
         let must_suit = M::overwrites(first.input).is_none()
             && !self.calls().any(|other| replaces(other.input))
@@ -211,7 +213,7 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
             return uses(state, first);
         }
         self.calls().any(|other| uses(state, other))
-            || optional().any(|input| self.model.makes_use_of(state, input, None))
+            || optional().any(|input| self.model.may_depend_on(state, input, None))
     }
 
     /// The definite operations that may be placed next.
@@ -226,7 +228,7 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
         })
     }
 
-    /// Takes the last placement back, and those before it while there is nothing to try instead; returns what to try.
+    /// Undoes placements until one has an alternative, and returns its cursor.
     fn undo(&mut self) -> Option<Cursor> {
         loop {
             let Placement { candidate, state_before, next } = self.stack.pop()?;
@@ -238,14 +240,14 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
         }
     }
 
-    /// Puts an operation into the sets, or takes it out of them. The links of the list are restored exactly only in the
-    /// reverse order of their removal, which the stack guarantees.
-    fn toggle(&mut self, candidate: Candidate, place: bool) {
+    /// Adds an operation to the sets or removes it. List links are restored correctly only in reverse order
+    /// of removal, which the stack guarantees.
+    fn toggle(&mut self, candidate: Candidate, is_placed: bool) {
         match candidate {
             Candidate::Definite(operation) => {
                 let (call, end) = self.positions[operation];
                 self.placed.toggle(operation);
-                if place {
+                if is_placed {
                     self.list.remove(call);
                     self.list.remove(end);
                 } else {
@@ -253,7 +255,7 @@ impl<'p, 'a, M: Model> Search<'p, 'a, M> {
                     self.list.restore(call);
                 }
             }
-            Candidate::Optional(operation) if place => self.used.insert(operation),
+            Candidate::Optional(operation) if is_placed => self.used.insert(operation),
             Candidate::Optional(operation) => self.used.remove(operation),
         }
     }
@@ -270,7 +272,7 @@ fn positions(events: &[Event]) -> Vec<(usize, usize)> {
     positions
 }
 
-/// A doubly linked list of the numbers below its length; the last link of the ring stands for its ends.
+/// A circular doubly linked list of indexes. The last link is the sentinel.
 struct List {
     links: Vec<(usize, usize)>,
 }

@@ -1,27 +1,27 @@
-//! A counter: add and learn the sum, or read it.
+//! The counter model: add and return the sum, or read it.
 
 use serde::{Deserialize, Serialize};
 
 use super::Model;
 
-/// A sum that begins at zero.
+/// A counter that starts at zero.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counter {
-    /// Does anybody add less than zero? If not, a sum that was passed never comes back.
-    falls: bool,
+    /// Whether any operation adds a negative amount. If not, the sum never returns to an earlier value.
+    has_decrements: bool,
 }
 
-/// What a client asks of a counter.
+/// A counter operation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CounterInput {
-    /// Answers the sum.
+    /// Returns the sum.
     Get,
-    /// Adds, and answers the sum after it. Past the range of 64 bits it is impossible.
+    /// Adds an amount and returns the new sum. An addition that overflows 64 bits is impossible.
     Add(i64),
 }
 
-/// The sum that a counter answers.
+/// The sum that a counter operation returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CounterOutput(pub i64);
 
@@ -48,15 +48,15 @@ impl Model for Counter {
     }
 
     fn prepare(&mut self, input: &CounterInput) {
-        self.falls |= matches!(input, CounterInput::Add(..0));
+        self.has_decrements |= matches!(input, CounterInput::Add(..0));
     }
 
     fn overwrites(_input: &CounterInput) -> Option<i64> {
         None
     }
 
-    fn makes_use_of(&self, state: &i64, _input: &CounterInput, output: Option<&CounterOutput>) -> bool {
-        self.falls || output.is_some_and(|sum| *state <= sum.0)
+    fn may_depend_on(&self, state: &i64, _input: &CounterInput, output: Option<&CounterOutput>) -> bool {
+        self.has_decrements || output.is_some_and(|sum| *state <= sum.0)
     }
 
     fn describe_state(&self, state: &i64) -> String {
@@ -64,13 +64,13 @@ impl Model for Counter {
     }
 
     fn describe(input: &CounterInput, output: Option<&CounterOutput>) -> String {
-        let asked = match input {
+        let request = match input {
             CounterInput::Get => "get".to_owned(),
             CounterInput::Add(amount) => format!("add {amount}"),
         };
         match output {
-            Some(CounterOutput(sum)) => format!("{asked} -> {sum}"),
-            None => format!("{asked} (outcome unknown)"),
+            Some(CounterOutput(sum)) => format!("{request} -> {sum}"),
+            None => format!("{request} (outcome unknown)"),
         }
     }
 }

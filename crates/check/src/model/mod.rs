@@ -1,4 +1,4 @@
-//! What a key may do when nobody interferes: the sequential specifications that linearizability is checked against.
+//! The sequential specifications against which linearizability is checked.
 
 mod counter;
 mod register;
@@ -15,22 +15,23 @@ use serde::de::DeserializeOwned;
 pub use strings::{Strings, StringsInput, StringsOutput};
 pub use transactions::{Step, Transactions};
 
-/// A sequential object. A model may keep notes (to describe states later), which never change what a step gives.
+/// A sequential specification of an object. A model may record data for describing states, but that must not
+/// affect the result of a step.
 pub trait Model: Default {
-    /// Names the model in files.
+    /// The model's name in history files.
     const NAME: &'static str;
-    /// All that the next answers depend on.
+    /// Everything that future replies depend on.
     type State: Clone + Eq + Hash;
-    /// What a client asks.
+    /// A client request.
     type Input: Clone + Debug + Ord + Serialize + DeserializeOwned;
-    /// What it is answered.
+    /// The reply to a request.
     type Output: Clone + Debug + PartialEq + Serialize + DeserializeOwned;
 
-    /// The state of a key that was never touched.
+    /// The state of a key that was never written.
     fn initial(&self) -> Self::State;
 
-    /// The state after `input` took effect and answered `output` (`None`: nobody heard the answer), or `None` where
-    /// that answer is impossible in `state`.
+    /// Returns the state after applying `input` with reply `output` (`None` if unknown), or `None` if that
+    /// reply is impossible in `state`.
     fn step(
         &mut self,
         state: &Self::State,
@@ -38,22 +39,23 @@ pub trait Model: Default {
         output: Option<&Self::Output>,
     ) -> Option<Self::State>;
 
-    /// Can `input` with this answer (`None`: nobody heard it) never change the state? Such an operation says nothing
-    /// when its outcome is unknown.
+    /// Whether `input` with this reply (`None` if unknown) never changes the state. Such an operation carries
+    /// no information if its outcome is unknown.
     fn is_read(input: &Self::Input, output: Option<&Self::Output>) -> bool;
 
-    /// Tells the model of an operation that the search is about, before the first step.
+    /// Called with each operation of the search before the first step.
     fn prepare(&mut self, _input: &Self::Input) {}
 
-    /// The state that `input` makes whatever the one before, if it takes effect; `None` where the state after depends on
-    /// the state before. See [`makes_use_of`](Self::makes_use_of).
+    /// Returns the state that `input` produces if it takes effect, or `None` if that depends on the previous
+    /// state. See [`may_depend_on`](Self::may_depend_on).
     fn overwrites(input: &Self::Input) -> Option<Self::State>;
 
-    /// An operation of unknown outcome would make `state`. Could the operation here, placed next or after more
-    /// that do not [overwrite](Self::overwrites), be the reason that it is needed? Not where it overwrites the state
-    /// without looking, and not where its answer (`None`: nobody heard it) rules out that `state` came before it.
-    /// Saying yes is always right; saying no keeps a search from trying every order of what was never seen.
-    fn makes_use_of(
+    /// Whether this operation could depend on `state`, which an operation with unknown outcome would produce.
+    /// It may be placed next or after others that do not [overwrite](Self::overwrites) the state. Returns
+    /// false if it overwrites the state blindly, or if its reply (`None` if unknown) rules out that `state`
+    /// preceded it. Returning true is always safe. Returning false saves the search from trying every order
+    /// of unobserved operations.
+    fn may_depend_on(
         &self,
         _state: &Self::State,
         _input: &Self::Input,
@@ -62,25 +64,26 @@ pub trait Model: Default {
         true
     }
 
-    /// Whatever this operation does stays to be seen: nothing that another one may do takes it back. See
-    /// [`shown_by`](Self::shown_by).
-    fn only_grows(_input: &Self::Input) -> bool {
+    /// Whether this operation never undoes the effect of another, so that effects stay observable. See
+    /// [`observed_by`](Self::observed_by).
+    fn is_monotonic(_input: &Self::Input) -> bool {
         false
     }
 
-    /// Does this answer show that the operation, of unknown outcome, had taken effect before, or that it had not? `None`: neither.
-    fn shown_by(_input: &Self::Input, _asked: &Self::Input, _answer: &Self::Output) -> Option<bool> {
+    /// Whether a reply shows that an operation with unknown outcome had taken effect before it. Returns
+    /// `None` if the reply shows neither.
+    fn observed_by(_input: &Self::Input, _observer: &Self::Input, _output: &Self::Output) -> Option<bool> {
         None
     }
 
-    /// The state, for people.
+    /// Formats a state for display.
     fn describe_state(&self, state: &Self::State) -> String;
 
-    /// An operation, for people; `None` where its outcome is unknown.
+    /// Formats an operation for display. `output` is `None` if the outcome is unknown.
     fn describe(input: &Self::Input, output: Option<&Self::Output>) -> String;
 }
 
-/// A value that may be absent, for people.
+/// Formats an optional value for display.
 fn describe_value(value: Option<&str>) -> String {
     match value {
         Some(text) => shortened(text),
@@ -88,14 +91,14 @@ fn describe_value(value: Option<&str>) -> String {
     }
 }
 
-/// A text in quotes, its middle cut out where it is long.
+/// Quotes a text, eliding its middle if it is long.
 fn shortened(text: &str) -> String {
-    const ENDS: usize = 30;
+    const EDGE_CHARS: usize = 30;
     let length = text.chars().count();
-    if length <= 3 * ENDS {
+    if length <= 3 * EDGE_CHARS {
         return format!("{text:?}");
     }
-    let head: String = text.chars().take(ENDS).collect();
-    let tail: String = text.chars().skip(length - ENDS).collect();
-    format!("{head:?} ({} more) {tail:?}", length - 2 * ENDS)
+    let head: String = text.chars().take(EDGE_CHARS).collect();
+    let tail: String = text.chars().skip(length - EDGE_CHARS).collect();
+    format!("{head:?} ({} more) {tail:?}", length - 2 * EDGE_CHARS)
 }

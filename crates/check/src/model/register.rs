@@ -1,40 +1,40 @@
-//! A register: read, write, compare-and-set.
+//! The register model: read, write and compare-and-set.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Model, describe_value};
 use crate::Text;
 
-/// One value or none.
+/// A register that holds an optional value.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Register;
 
-/// What a client asks of a register.
+/// A register operation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RegisterInput {
-    /// Answers [`RegisterOutput::Value`].
+    /// Returns [`RegisterOutput::Value`].
     Read,
-    /// Sets the value, or removes it. Answers [`RegisterOutput::Written`].
+    /// Sets or removes the value. Returns [`RegisterOutput::Written`].
     Write(Option<Text>),
-    /// Sets the value if it is the expected one. Answers [`RegisterOutput::Swapped`].
+    /// Sets the value if it equals the expected one. Returns [`RegisterOutput::Swapped`].
     CompareAndSet {
-        /// What must be there.
+        /// The value to compare with.
         expected: Option<Text>,
-        /// What takes its place.
+        /// The replacement value.
         new: Option<Text>,
     },
 }
 
-/// What a register answers.
+/// The reply to a register operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RegisterOutput {
-    /// What was read.
+    /// The value read.
     Value(Option<Text>),
     /// The write took effect.
     Written,
-    /// Was the expected value there, and replaced?
+    /// Whether the value matched and was replaced.
     Swapped(bool),
 }
 
@@ -80,7 +80,7 @@ impl Model for Register {
         }
     }
 
-    fn makes_use_of(
+    fn may_depend_on(
         &self,
         state: &Self::State,
         input: &RegisterInput,
@@ -105,7 +105,7 @@ impl Model for Register {
 
     fn describe(input: &RegisterInput, output: Option<&RegisterOutput>) -> String {
         let value = |value: &Option<Text>| describe_value(value.as_ref().map(Text::as_str));
-        let asked = match input {
+        let request = match input {
             RegisterInput::Read => "read".to_owned(),
             RegisterInput::Write(new) => format!("write {}", value(new)),
             RegisterInput::CompareAndSet { expected, new } => {
@@ -113,11 +113,11 @@ impl Model for Register {
             }
         };
         match output {
-            Some(RegisterOutput::Value(read)) => format!("{asked} -> {}", value(read)),
-            Some(RegisterOutput::Swapped(true)) => format!("{asked} -> swapped"),
-            Some(RegisterOutput::Swapped(false)) => format!("{asked} -> not swapped"),
-            Some(RegisterOutput::Written) => asked,
-            None => format!("{asked} (outcome unknown)"),
+            Some(RegisterOutput::Value(read)) => format!("{request} -> {}", value(read)),
+            Some(RegisterOutput::Swapped(true)) => format!("{request} -> swapped"),
+            Some(RegisterOutput::Swapped(false)) => format!("{request} -> not swapped"),
+            Some(RegisterOutput::Written) => request,
+            None => format!("{request} (outcome unknown)"),
         }
     }
 }

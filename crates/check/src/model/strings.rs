@@ -1,7 +1,7 @@
-//! Strings that grow: get, put, append.
+//! The string model: get, put and append.
 //!
-//! A state is the fingerprint of the string, so a step costs the same however long the string has grown. How each string
-//! came about is noted beside the search, only to describe a state to people.
+//! The state is the string's fingerprint, so a step takes constant time however long the string is. How each
+//! string was built is recorded separately, only to describe states.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,52 +10,52 @@ use crate::Text;
 use crate::map::Map;
 use crate::text::Fingerprint;
 
-/// A string or nothing; appending to nothing is writing.
+/// An optional string. Appending to an absent string creates it.
 #[derive(Clone, Debug, Default)]
 pub struct Strings {
-    /// How a string came about: what was appended to which string.
+    /// How each string was built: the previous string and the appended piece.
     origins: Map<Fingerprint, (Option<Fingerprint>, Text)>,
 }
 
-/// What a client asks of a string.
+/// A string operation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StringsInput {
-    /// Answers [`StringsOutput::Value`].
+    /// Returns [`StringsOutput::Value`].
     Get,
-    /// Replaces the string. Answers [`StringsOutput::Written`].
+    /// Replaces the string. Returns [`StringsOutput::Written`].
     Put(Text),
-    /// Extends the string. Answers [`StringsOutput::Written`] or [`StringsOutput::Length`].
+    /// Extends the string. Returns [`StringsOutput::Written`] or [`StringsOutput::Length`].
     Append(Text),
 }
 
-/// What a string answers.
+/// The reply to a string operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StringsOutput {
-    /// What was read.
+    /// The value read.
     Value(Option<Text>),
-    /// It took effect.
+    /// The write took effect.
     Written,
-    /// It took effect, and this is the length of the string after it, in bytes.
+    /// The write took effect, and the string now has this length in bytes.
     Length(u64),
 }
 
 impl Strings {
-    fn note(&mut self, before: Option<Fingerprint>, piece: &Text) -> Fingerprint {
+    fn record(&mut self, before: Option<Fingerprint>, piece: &Text) -> Fingerprint {
         let after = before.map_or(piece.fingerprint(), |before| before.append(piece.fingerprint()));
         self.origins.entry(after).or_insert_with(|| (before, piece.clone()));
         after
     }
 
-    fn spell(&self, state: Fingerprint) -> String {
+    fn reconstruct(&self, state: Fingerprint) -> String {
         let mut pieces = Vec::new();
         let mut at = Some(state);
-        // Appending nothing leads from a string to itself: the first note of a string is of another origin, unless
-        // the string is empty.
-        while let Some(note) = at.and_then(|at| self.origins.get(&at)) {
-            pieces.push(note.1.as_str());
-            at = note.0.filter(|before| Some(*before) != at);
+        // An empty append maps a string to itself. Only the first derivation is recorded, so such a loop
+        // occurs only for the empty string.
+        while let Some(origin) = at.and_then(|at| self.origins.get(&at)) {
+            pieces.push(origin.1.as_str());
+            at = origin.0.filter(|before| Some(*before) != at);
         }
         pieces.reverse();
         pieces.concat()
@@ -85,17 +85,17 @@ impl Model for Strings {
                 (value.as_ref().map(Text::fingerprint) == *state).then_some(*state)
             }
             (In::Get, None) => Some(*state),
-            (In::Put(value), Some(Out::Written) | None) => Some(Some(self.note(None, value))),
-            (In::Append(piece), Some(Out::Written) | None) => Some(Some(self.note(*state, piece))),
+            (In::Put(value), Some(Out::Written) | None) => Some(Some(self.record(None, value))),
+            (In::Append(piece), Some(Out::Written) | None) => Some(Some(self.record(*state, piece))),
             (In::Append(piece), Some(Out::Length(length))) => {
-                let after = self.note(*state, piece);
+                let after = self.record(*state, piece);
                 (after.length() == *length).then_some(Some(after))
             }
             _ => None,
         }
     }
 
-    fn makes_use_of(
+    fn may_depend_on(
         &self,
         state: &Self::State,
         input: &StringsInput,
@@ -110,7 +110,7 @@ impl Model for Strings {
             (StringsInput::Append(piece), Some(StringsOutput::Length(after))) => {
                 length + piece.fingerprint().length() <= *after
             }
-            // Nobody knows where it was appended.
+            // The reply does not show where the piece was appended.
             (StringsInput::Append(_), Some(StringsOutput::Written)) => true,
             _ => false,
         }
@@ -127,11 +127,11 @@ impl Model for Strings {
         }
     }
 
-    fn only_grows(input: &StringsInput) -> bool {
+    fn is_monotonic(input: &StringsInput) -> bool {
         !matches!(input, StringsInput::Put(_))
     }
 
-    fn shown_by(input: &StringsInput, _asked: &StringsInput, answer: &StringsOutput) -> Option<bool> {
+    fn observed_by(input: &StringsInput, _observer: &StringsInput, answer: &StringsOutput) -> Option<bool> {
         match (input, answer) {
             (StringsInput::Append(piece), StringsOutput::Value(value)) => {
                 Some(value.as_ref().map_or("", Text::as_str).contains(piece.as_str()))
@@ -141,22 +141,22 @@ impl Model for Strings {
     }
 
     fn describe_state(&self, state: &Self::State) -> String {
-        describe_value(state.map(|state| self.spell(state)).as_deref())
+        describe_value(state.map(|state| self.reconstruct(state)).as_deref())
     }
 
     fn describe(input: &StringsInput, output: Option<&StringsOutput>) -> String {
-        let asked = match input {
+        let request = match input {
             StringsInput::Get => "get".to_owned(),
             StringsInput::Put(value) => format!("put {}", describe_value(Some(value.as_str()))),
             StringsInput::Append(piece) => format!("append {}", describe_value(Some(piece.as_str()))),
         };
         match output {
             Some(StringsOutput::Value(value)) => {
-                format!("{asked} -> {}", describe_value(value.as_ref().map(Text::as_str)))
+                format!("{request} -> {}", describe_value(value.as_ref().map(Text::as_str)))
             }
-            Some(StringsOutput::Length(length)) => format!("{asked} -> length {length}"),
-            Some(StringsOutput::Written) => asked,
-            None => format!("{asked} (outcome unknown)"),
+            Some(StringsOutput::Length(length)) => format!("{request} -> length {length}"),
+            Some(StringsOutput::Written) => request,
+            None => format!("{request} (outcome unknown)"),
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Transactions over a few strings: every step of a transaction is of the same moment.
+//! The transaction model: atomic multi-step operations on a few strings.
 //!
-//! The object is all the strings together (a slot), so that linearizability of it is strict serializability of the
+//! The object is all strings of a slot together, so its linearizability is strict serializability of the
 //! transactions.
 
 use std::collections::BTreeMap;
@@ -9,19 +9,19 @@ use super::{Model, Strings, StringsInput, StringsOutput};
 use crate::Text;
 use crate::text::Fingerprint;
 
-/// Strings by name.
+/// A set of named strings.
 #[derive(Clone, Debug, Default)]
 pub struct Transactions {
     strings: Strings,
     names: BTreeMap<Fingerprint, String>,
 }
 
-/// One step of a transaction: a string's name and what is asked of it.
+/// One step of a transaction: a string's name and the operation on it.
 pub type Step = (Text, StringsInput);
 
 impl Model for Transactions {
     const NAME: &'static str = "transactions";
-    /// The strings that are there, by name.
+    /// The existing strings, sorted by name fingerprint.
     type State = Vec<(Fingerprint, Fingerprint)>;
     type Input = Vec<Step>;
     type Output = Vec<StringsOutput>;
@@ -40,15 +40,15 @@ impl Model for Transactions {
             return None;
         }
         let mut after = state.clone();
-        for (at, (name, asked)) in input.iter().enumerate() {
+        for (at, (name, request)) in input.iter().enumerate() {
             let name = name.fingerprint();
-            let place = after.binary_search_by_key(&name, |(name, _)| *name);
-            let before = place.ok().map(|place| after[place].1);
+            let index = after.binary_search_by_key(&name, |(name, _)| *name);
+            let before = index.ok().map(|index| after[index].1);
             let answer = output.map(|output| &output[at]);
-            match (self.strings.step(&before, asked, answer)?, place) {
-                (Some(value), Ok(place)) => after[place].1 = value,
-                (Some(value), Err(place)) => after.insert(place, (name, value)),
-                (None, Ok(place)) => drop(after.remove(place)),
+            match (self.strings.step(&before, request, answer)?, index) {
+                (Some(value), Ok(index)) => after[index].1 = value,
+                (Some(value), Err(index)) => after.insert(index, (name, value)),
+                (None, Ok(index)) => drop(after.remove(index)),
                 (None, Err(_)) => {}
             }
         }
@@ -56,13 +56,13 @@ impl Model for Transactions {
     }
 
     fn is_read(input: &Vec<Step>, _output: Option<&Vec<StringsOutput>>) -> bool {
-        input.iter().all(|(_, asked)| Strings::is_read(asked, None))
+        input.iter().all(|(_, request)| Strings::is_read(request, None))
     }
 
     fn prepare(&mut self, input: &Vec<Step>) {
-        for (name, asked) in input {
+        for (name, request) in input {
             self.names.entry(name.fingerprint()).or_insert_with(|| name.as_str().to_owned());
-            self.strings.prepare(asked);
+            self.strings.prepare(request);
         }
     }
 
@@ -70,16 +70,16 @@ impl Model for Transactions {
         None
     }
 
-    fn only_grows(input: &Vec<Step>) -> bool {
-        input.iter().all(|(_, asked)| Strings::only_grows(asked))
+    fn is_monotonic(input: &Vec<Step>) -> bool {
+        input.iter().all(|(_, request)| Strings::is_monotonic(request))
     }
 
-    fn shown_by(input: &Vec<Step>, asked: &Vec<Step>, answer: &Vec<StringsOutput>) -> Option<bool> {
+    fn observed_by(input: &Vec<Step>, request: &Vec<Step>, answer: &Vec<StringsOutput>) -> Option<bool> {
         let steps = input.iter().flat_map(|(name, step)| {
-            let answers = asked.iter().zip(answer).filter(move |((other, _), _)| other == name);
-            answers.filter_map(move |((_, asked), answer)| Strings::shown_by(step, asked, answer))
+            let answers = request.iter().zip(answer).filter(move |((other, _), _)| other == name);
+            answers.filter_map(move |((_, request), answer)| Strings::observed_by(step, request, answer))
         });
-        // All steps are of one moment, so what one shows holds for all.
+        // All steps are atomic, so if one is observed, all took effect.
         steps.fold(None, |shown, step| Some(shown.unwrap_or(false) || step))
     }
 
@@ -93,9 +93,9 @@ impl Model for Transactions {
     }
 
     fn describe(input: &Vec<Step>, output: Option<&Vec<StringsOutput>>) -> String {
-        let step = |(at, (name, asked)): (usize, &Step)| {
-            let told = Strings::describe(asked, output.and_then(|output| output.get(at)));
-            format!("{} {}", name.as_str().escape_debug(), told.replace(" (outcome unknown)", ""))
+        let step = |(at, (name, request)): (usize, &Step)| {
+            let description = Strings::describe(request, output.and_then(|output| output.get(at)));
+            format!("{} {}", name.as_str().escape_debug(), description.replace(" (outcome unknown)", ""))
         };
         let steps: Vec<String> = input.iter().enumerate().map(step).collect();
         let end = if output.is_none() { " (outcome unknown)" } else { "" };

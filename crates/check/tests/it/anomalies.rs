@@ -1,29 +1,29 @@
-//! A hand-made history for every anomaly that has a name: the check that is about it finds it, by that name, and the checks
-//! that allow it do not.
+//! An example history for every named anomaly. The relevant checker must report it by that name, and checkers
+//! that permit it must pass.
 
 use std::collections::BTreeMap;
 
 use consort_check::causal::{Guarantee, Level, causal, session};
 use consort_check::convergent::{ReplicaState, convergent};
-use consort_check::expiry::{ExpiringInput, Leeway, expiring};
+use consort_check::expiry::{ExpiringInput, Tolerance, expiring};
 use consort_check::freshness::{bounded, regular};
 use consort_check::model::{CounterInput, CounterOutput, RegisterInput, RegisterOutput};
 use consort_check::{Budget, Finding, History, Outcome, Registers, counters};
 
-/// Sessions and what they do, one after the other, two moments each: `x=1` writes, `x?1` reads 1, `x?` reads nothing,
-/// `x!1` writes with unknown outcome, `x#1` is a write that is refused.
+/// Builds a sequential history from sessions and their operations: `x=1` writes, `x?1` reads 1, `x?` reads no
+/// value, `x!1` writes with unknown outcome, and `x#1` is a refused write.
 fn registers(lines: &[(u64, &str)]) -> Registers {
     let mut history = History::new();
-    for (at, (process, what)) in (0..).step_by(10).zip(lines) {
-        let place = what.find(['=', '?', '!', '#']).expect("an operation");
-        let (key, value) = (&what[..place], &what[place + 1..]);
+    for (at, (process, spec)) in (0..).step_by(10).zip(lines) {
+        let split_at = spec.find(['=', '?', '!', '#']).expect("an operation");
+        let (key, value) = (&spec[..split_at], &spec[split_at + 1..]);
         let value = (!value.is_empty()).then(|| value.into());
-        let input = match &what[place..=place] {
+        let input = match &spec[split_at..=split_at] {
             "?" => RegisterInput::Read,
             _ => RegisterInput::Write(value.clone()),
         };
         let id = history.invoke(*process, key, input, at);
-        match &what[place..=place] {
+        match &spec[split_at..=split_at] {
             "=" => history.done(id, at + 5, RegisterOutput::Written),
             "?" => history.done(id, at + 5, RegisterOutput::Value(value)),
             "#" => history.refused(id),
@@ -44,8 +44,8 @@ fn pattern(finding: &Finding) -> Option<&'static str> {
     }
 }
 
-/// Which guarantees are broken.
-fn broken(history: &Registers) -> Vec<&'static str> {
+/// Returns the names of the violated session guarantees.
+fn violated(history: &Registers) -> Vec<&'static str> {
     Guarantee::ALL.iter().filter_map(|guarantee| pattern(&session(history, *guarantee))).collect()
 }
 
@@ -54,7 +54,7 @@ fn is_linearizable(history: &Registers) -> bool {
 }
 
 #[test]
-fn what_is_fine() {
+fn valid_history_passes_all_checks() {
     let lines = [
         (1, "x?"),
         (1, "x=1"),
@@ -68,7 +68,7 @@ fn what_is_fine() {
         (1, "x?2"),
     ];
     let history = registers(&lines);
-    assert!(broken(&history).is_empty());
+    assert!(violated(&history).is_empty());
     assert!(causal(&history, Level::Convergent).is_valid());
     assert!(regular(&history).is_valid());
     assert!(is_linearizable(&history));
@@ -78,50 +78,50 @@ fn what_is_fine() {
 fn read_your_writes() {
     for lines in [vec![(1, "x=1"), (1, "x?")], vec![(1, "x=1"), (2, "x?1"), (2, "x=2"), (2, "x?1")]] {
         let history = registers(&lines);
-        assert_eq!(broken(&history), ["read your writes"]);
+        assert_eq!(violated(&history), ["read your writes"]);
         assert!(causal(&history, Level::Causal).is_invalid());
         assert!(!is_linearizable(&history));
     }
-    // Of concurrent writes either may win.
-    assert!(broken(&registers(&[(1, "x=1"), (2, "x=2"), (2, "x?1")])).is_empty());
-    // Nothing is owed for what was refused or may not have happened.
-    assert!(broken(&registers(&[(1, "x#1"), (1, "x!2"), (1, "x?")])).is_empty());
+    // Either of two concurrent writes may win.
+    assert!(violated(&registers(&[(1, "x=1"), (2, "x=2"), (2, "x?1")])).is_empty());
+    // Refused and unknown writes need not be observed.
+    assert!(violated(&registers(&[(1, "x#1"), (1, "x!2"), (1, "x?")])).is_empty());
 }
 
 #[test]
 fn monotonic_reads() {
     let history = registers(&[(1, "x=1"), (1, "x=2"), (2, "x?2"), (2, "x?1")]);
-    // Whoever saw the second write knows of the first, but that it replaced it says only its session's order.
-    assert_eq!(broken(&history), ["monotonic reads"]);
+    // The first write is older than the second only through the writer's session order.
+    assert_eq!(violated(&history), ["monotonic reads"]);
     let history = registers(&[(1, "x=1"), (2, "x?1"), (2, "x?")]);
-    assert_eq!(broken(&history), ["monotonic reads"]);
+    assert_eq!(violated(&history), ["monotonic reads"]);
     // Another session may be behind.
-    assert!(broken(&registers(&[(1, "x=1"), (1, "x=2"), (2, "x?2"), (3, "x?1")])).is_empty());
+    assert!(violated(&registers(&[(1, "x=1"), (1, "x=2"), (2, "x?2"), (3, "x?1")])).is_empty());
 }
 
 #[test]
 fn monotonic_writes() {
     let history = registers(&[(1, "x=1"), (1, "y=1"), (2, "y?1"), (2, "x?")]);
-    assert_eq!(broken(&history), ["monotonic writes"]);
+    assert_eq!(violated(&history), ["monotonic writes"]);
     assert_eq!(pattern(&causal(&history, Level::Causal)), Some("write co init read"));
     let history = registers(&[(1, "x=1"), (1, "x=2"), (1, "y!1"), (2, "y?1"), (2, "x?1")]);
-    assert_eq!(broken(&history), ["monotonic writes"]);
+    assert_eq!(violated(&history), ["monotonic writes"]);
 }
 
 #[test]
 fn writes_follow_reads() {
     let lines = [(1, "x=1"), (2, "x?1"), (2, "x=2"), (3, "x?2"), (3, "y=1"), (4, "y?1"), (4, "x?1")];
     let history = registers(&lines);
-    assert_eq!(broken(&history), ["writes follow reads"]);
+    assert_eq!(violated(&history), ["writes follow reads"]);
     assert_eq!(pattern(&causal(&history, Level::Causal)), Some("write co read"));
 }
 
-/// Longer chains than the guarantees speak of.
+/// Covers causal chains that are longer than the session guarantees constrain.
 #[test]
 fn causality_beyond_sessions() {
     let lines = [(1, "x=1"), (1, "y=1"), (2, "y?1"), (2, "z=1"), (3, "z?1"), (3, "x?")];
     let history = registers(&lines);
-    assert!(broken(&history).is_empty());
+    assert!(violated(&history).is_empty());
     let Finding::Invalid(example) = causal(&history, Level::Causal) else { panic!("should be invalid") };
     assert_eq!(example.pattern, "write co init read");
     assert_eq!(example.operations, [0, 1, 2, 3, 4, 5]);
@@ -146,17 +146,17 @@ fn cyclic_causality() {
     assert!(matches!(session(&history, Guarantee::MonotonicReads), Finding::Unknown(_)));
 }
 
-/// Two sessions see two concurrent writes end in different orders: causal, but not convergent.
+/// Two sessions order two concurrent writes differently, which is causal but not convergent.
 #[test]
 fn cyclic_conflicts() {
     let history = registers(&[(1, "x=1"), (2, "x=2"), (1, "x?2"), (2, "x?1")]);
-    assert!(broken(&history).is_empty());
+    assert!(violated(&history).is_empty());
     assert!(causal(&history, Level::Causal).is_valid());
     assert_eq!(pattern(&causal(&history, Level::Convergent)), Some("cyclic conflicts"));
 }
 
 #[test]
-fn what_cannot_be_judged() {
+fn invalid_histories_yield_unknown() {
     let twice = registers(&[(1, "x=1"), (2, "x=1")]);
     assert!(matches!(causal(&twice, Level::Causal), Finding::Unknown(_)));
     assert!(matches!(regular(&twice), Finding::Unknown(_)));
@@ -177,11 +177,11 @@ fn staleness() {
     assert_eq!((staleness.ages.as_slice(), staleness.stale()), (&[0, 15][..], 1));
     assert_eq!((staleness.quantile(0.0), staleness.quantile(1.0)), (0, 15));
     assert_eq!(staleness.worst, Some((3, Some(0), 1)));
-    // Nothing read, though written.
+    // A read returns no value after a write.
     assert_eq!(pattern(&regular(&registers(&[(1, "x=1"), (2, "x?")]))), Some("stale read"));
-    // A write of unknown outcome may come last.
+    // A write with unknown outcome may take effect last.
     assert!(regular(&registers(&[(1, "x!1"), (1, "x=2"), (2, "x?1")])).is_valid());
-    // Regular but not linearizable: of two writes under way, two reads see one after the other, then back.
+    // Regular but not linearizable: reads alternate between two writes that are in flight.
     let mut history = Registers::new();
     for value in ["1", "2"] {
         let id = history.invoke(
@@ -215,7 +215,7 @@ fn counter(lines: &[(u64, CounterInput, Outcome<CounterOutput>)]) -> History<Cou
 }
 
 #[test]
-fn counters_that_grow() {
+fn grow_only_counters() {
     use consort_check::model::CounterInput::{Add, Get};
     let done = |at: u64, sum: i64| Outcome::Done { at, output: CounterOutput(sum) };
     let verdict = |lines: &[_]| pattern(&counters::monotonic(&counter(lines)));
@@ -236,15 +236,16 @@ fn counters_that_grow() {
 
     let history =
         counter(&[(1, Add(2), done(5, 2)), (1, Add(4), Outcome::Unknown), (1, Add(8), Outcome::Refused)]);
-    let settled = |sum: i64| pattern(&counters::settled(&history, &BTreeMap::from([("c".to_owned(), sum)])));
+    let settled =
+        |sum: i64| pattern(&counters::final_sums(&history, &BTreeMap::from([("c".to_owned(), sum)])));
     assert_eq!((settled(2), settled(6)), (None, None));
     assert_eq!(settled(1), Some("an addition is missing"));
     assert_eq!(settled(7), Some("added more than once"));
-    assert_eq!(pattern(&counters::settled(&history, &BTreeMap::new())), Some("an addition is missing"));
+    assert_eq!(pattern(&counters::final_sums(&history, &BTreeMap::new())), Some("an addition is missing"));
 }
 
 #[test]
-fn counters_that_have_a_bound() {
+fn bounded_counters() {
     use consort_check::model::CounterInput::{Add, Get};
     let done = |at: u64, sum: i64| Outcome::Done { at, output: CounterOutput(sum) };
     let verdict = |lines: &[_], sum: i64| {
@@ -259,8 +260,8 @@ fn counters_that_have_a_bound() {
 }
 
 #[test]
-fn keys_that_expire() {
-    let verdict_with = |leeway: Leeway, reads: &[(u64, Option<&str>)]| {
+fn expiring_keys() {
+    let verdict_with = |leeway: Tolerance, reads: &[(u64, Option<&str>)]| {
         let mut history = History::new();
         let set = ExpiringInput::Set { value: "v".into(), lives: 100, leeway };
         let id = history.invoke(1, "k", set, 0);
@@ -271,14 +272,14 @@ fn keys_that_expire() {
         }
         pattern(&expiring(&history, 5))
     };
-    let verdict = |reads: &[(u64, Option<&str>)]| verdict_with(Leeway::default(), reads);
+    let verdict = |reads: &[(u64, Option<&str>)]| verdict_with(Tolerance::default(), reads);
     assert_eq!(verdict(&[(5, None), (20, Some("v")), (98, None), (120, None)]), None);
     assert_eq!(verdict(&[(90, None)]), Some("gone too early"));
     assert_eq!(verdict(&[(116, Some("v"))]), Some("outlived"));
     assert_eq!(verdict(&[(100, None), (105, Some("v"))]), Some("came back"));
     assert_eq!(verdict(&[(50, Some("w"))]), Some("thin air read"));
-    // Something was wrong meanwhile.
-    let leeway = Leeway { early: 30, late: 90 };
+    // With extra tolerance for faults.
+    let leeway = Tolerance { early: 30, late: 90 };
     assert_eq!(verdict_with(leeway, &[(65, None), (120, None)]), None);
     assert_eq!(verdict_with(leeway, &[(60, None)]), Some("gone too early"));
     assert_eq!(verdict_with(leeway, &[(116, Some("v")), (200, Some("v")), (210, None)]), None);
@@ -287,7 +288,7 @@ fn keys_that_expire() {
 }
 
 #[test]
-fn replicas() {
+fn replica_convergence() {
     let state = |group: &str, replica: &str, digest: &str| ReplicaState {
         group: group.to_owned(),
         replica: replica.to_owned(),

@@ -1,4 +1,4 @@
-//! A plain twin of the checker, which tries every order by recursion, agrees with it on small random histories.
+//! Compares the linearizability checker with a brute-force search on small random histories.
 
 use consort_check::model::{
     Counter, CounterInput, CounterOutput, Register, RegisterInput, RegisterOutput, Strings, StringsInput,
@@ -9,8 +9,12 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-/// Is there an order of the operations of `rest` that may follow `state`?
-fn some_order<M: Model>(model: &mut M, state: &M::State, rest: &[&Operation<M::Input, M::Output>]) -> bool {
+/// Whether the operations in `rest` can be linearized starting from `state`.
+fn is_linearizable<M: Model>(
+    model: &mut M,
+    state: &M::State,
+    rest: &[&Operation<M::Input, M::Output>],
+) -> bool {
     let is_done =
         |operation: &Operation<M::Input, M::Output>| matches!(operation.outcome, Outcome::Done { .. });
     if !rest.iter().any(|operation| is_done(operation)) {
@@ -30,7 +34,7 @@ fn some_order<M: Model>(model: &mut M, state: &M::State, rest: &[&Operation<M::I
         !too_late
             && model
                 .step(state, &operation.input, output)
-                .is_some_and(|after| some_order(model, &after, &others))
+                .is_some_and(|after| is_linearizable(model, &after, &others))
     })
 }
 
@@ -40,11 +44,11 @@ fn brute_force<M: Model>(history: &History<M::Input, M::Output>) -> bool {
             history.operations().iter().filter(|operation| operation.key == key).collect();
         let mut model = M::default();
         let initial = model.initial();
-        some_order(&mut model, &initial, &operations)
+        is_linearizable(&mut model, &initial, &operations)
     })
 }
 
-/// A history of up to six operations on each of two keys; each operation comes with an answer that may be wrong.
+/// Generates up to nine operations on two keys. Their outputs are random and may be wrong.
 fn history<M: Model>(
     operation: impl Strategy<Value = (M::Input, M::Output)>,
 ) -> impl Strategy<Value = History<M::Input, M::Output>> {
@@ -63,8 +67,8 @@ fn history<M: Model>(
     })
 }
 
-/// Both agree on every history, and enough of either verdict was seen.
-fn agree<M: Model>(operation: impl Strategy<Value = (M::Input, M::Output)>)
+/// Asserts that both checkers agree on every history, and that both verdicts occur often enough.
+fn assert_agreement<M: Model>(operation: impl Strategy<Value = (M::Input, M::Output)>)
 where
     M::Input: std::fmt::Debug,
 {
@@ -87,8 +91,7 @@ where
     assert!(valid > 400 && invalid > 400, "{valid} valid, {invalid} invalid");
 }
 
-/// The prefix alone is impossible, and without the blocked operation and what began after the others had ended, or with
-/// less of it, it is possible.
+/// Asserts that the reported prefix is not linearizable, and that it is minimal.
 fn assert_smallest_prefix<M: Model>(
     history: &History<M::Input, M::Output>,
     failure: &consort_check::Failure,
@@ -97,8 +100,9 @@ fn assert_smallest_prefix<M: Model>(
     let prefix: Vec<_> = failure.prefix.iter().map(|&index| &operations[index]).collect();
     let mut model = M::default();
     let initial = model.initial();
-    assert!(!some_order(&mut model, &initial, &prefix), "{failure}");
-    // Let every operation that ends at or after the blocked one have an unknown outcome: the rest can be explained.
+    assert!(!is_linearizable(&mut model, &initial, &prefix), "{failure}");
+    // The prefix becomes linearizable if every operation that ends at or after the blocked one has an unknown
+    // outcome.
     let Outcome::Done { at: end, .. } = operations[failure.blocked].outcome else {
         panic!("only an answer blocks")
     };
@@ -112,7 +116,7 @@ fn assert_smallest_prefix<M: Model>(
             operation
         })
         .collect();
-    assert!(some_order(&mut model, &initial, &before.iter().collect::<Vec<_>>()), "{failure}");
+    assert!(is_linearizable(&mut model, &initial, &before.iter().collect::<Vec<_>>()), "{failure}");
 }
 
 #[test]
@@ -121,7 +125,7 @@ fn registers() {
         prop::sample::select(vec![None, Some("1"), Some("2")])
             .prop_map(|value| value.map(consort_check::Text::from))
     };
-    agree::<Register>(prop_oneof![
+    assert_agreement::<Register>(prop_oneof![
         value().prop_map(|value| (RegisterInput::Read, RegisterOutput::Value(value))),
         value().prop_map(|value| (RegisterInput::Write(value), RegisterOutput::Written)),
         (value(), value(), any::<bool>()).prop_map(|(expected, new, swapped)| {
@@ -134,7 +138,7 @@ fn registers() {
 fn strings() {
     let read = prop::sample::select(vec![None, Some("x"), Some("y"), Some("xy"), Some("yx"), Some("xx")]);
     let piece = || prop::sample::select(vec!["x", "y"]).prop_map(consort_check::Text::from);
-    agree::<Strings>(prop_oneof![
+    assert_agreement::<Strings>(prop_oneof![
         read.prop_map(|value| (
             StringsInput::Get,
             StringsOutput::Value(value.map(consort_check::Text::from))
@@ -146,12 +150,12 @@ fn strings() {
     ]);
 }
 
-/// Where nothing is replaced, what the last answer does not show is left out of the search.
+/// Without overwrites, the search prunes appends that the last reply does not contain.
 #[test]
-fn strings_that_only_grow() {
+fn append_only_strings() {
     let read = prop::sample::select(vec![None, Some("x"), Some("y"), Some("xy"), Some("yx"), Some("xx")]);
     let piece = || prop::sample::select(vec!["x", "y"]).prop_map(consort_check::Text::from);
-    agree::<Strings>(prop_oneof![
+    assert_agreement::<Strings>(prop_oneof![
         3 => read.prop_map(|value| (StringsInput::Get, StringsOutput::Value(value.map(consort_check::Text::from)))),
         2 => piece().prop_map(|piece| (StringsInput::Append(piece), StringsOutput::Written)),
         1 => (piece(), 1..3_u64)
@@ -159,9 +163,9 @@ fn strings_that_only_grow() {
     ]);
 }
 
-/// The answer that began last shows nothing of what happened after it, if others had not ended.
+/// The read that started last cannot be used for pruning while other operations are still in flight.
 #[test]
-fn what_the_last_answer_does_not_show_may_have_been_seen_by_one_beside_it() {
+fn append_missed_by_last_read_may_be_seen_by_a_concurrent_operation() {
     let mut history: History<StringsInput, StringsOutput> = History::new();
     let mut put = |process, input, invoked_at, outcome| {
         history.push(consort_check::Operation { process, key: "k".to_owned(), input, invoked_at, outcome });
@@ -175,7 +179,7 @@ fn what_the_last_answer_does_not_show_may_have_been_seen_by_one_beside_it() {
 
 #[test]
 fn counters() {
-    agree::<Counter>(prop_oneof![
+    assert_agreement::<Counter>(prop_oneof![
         (0..3_i64).prop_map(|sum| (CounterInput::Get, CounterOutput(sum))),
         (-1..3_i64, -1..5_i64).prop_map(|(amount, sum)| (CounterInput::Add(amount), CounterOutput(sum))),
     ]);

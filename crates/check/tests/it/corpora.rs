@@ -1,4 +1,4 @@
-//! Recorded histories with known verdicts: a few beside this file, and the whole corpora where they are at hand.
+//! Checks recorded histories with known verdicts: a few fixtures, and the full corpora if available.
 
 use std::path::{Path, PathBuf};
 
@@ -13,13 +13,13 @@ fn read(path: &Path) -> String {
 fn verdict(path: &Path) -> Verdict {
     let text = read(path);
     if path.extension().is_some_and(|extension| extension == "log") {
-        check::<Register>(&readable(path, jepsen_etcd::read(&text)), Budget::default())
+        check::<Register>(&unwrap_history(path, jepsen_etcd::read(&text)), Budget::default())
     } else {
-        check::<Strings>(&readable(path, porcupine_kv::read(&text)), Budget::default())
+        check::<Strings>(&unwrap_history(path, porcupine_kv::read(&text)), Budget::default())
     }
 }
 
-fn readable<T>(path: &Path, history: Result<T, ReadError>) -> T {
+fn unwrap_history<T>(path: &Path, history: Result<T, ReadError>) -> T {
     history.unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
@@ -42,11 +42,11 @@ fn fixtures() {
     assert_verdict(&folder.join("kv_c01_bad.txt"), "bad");
 }
 
-/// The folder in the environment variable `CONSORT_CORPORA`, else `../shared/corpora` beside the workspace.
+/// Reads the corpora from `CONSORT_CORPORA`, or from `../shared/corpora` relative to the workspace.
 #[test]
 fn corpora() {
-    let beside = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/corpora");
-    let folder = std::env::var_os("CONSORT_CORPORA").map_or_else(beside, PathBuf::from);
+    let default_folder = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/corpora");
+    let folder = std::env::var_os("CONSORT_CORPORA").map_or_else(default_folder, PathBuf::from);
     if !folder.join("VERDICTS.tsv").exists() {
         println!("skipped: no corpora in {}; set CONSORT_CORPORA", folder.display());
         return;

@@ -1,6 +1,6 @@
-//! Our own format: a file as documented, every history through text and back, and what is refused.
+//! Tests of the JSON Lines history format: the documented example, round trips and invalid input.
 
-use consort_check::format::file::{Check, judge};
+use consort_check::format::file::{Check, run_checks};
 use consort_check::format::json_lines::{read, truncated_line, write};
 use consort_check::model::{
     Counter, CounterInput, CounterOutput, Register, RegisterInput, RegisterOutput, Strings, StringsInput,
@@ -11,15 +11,15 @@ use consort_check::{Budget, Finding, History};
 const HEADER: &str = "{\"history\":\"consort\",\"version\":1,\"model\":\"register\"}\n";
 
 fn verdict(text: &str) -> Finding {
-    let mut judged = judge(text, Budget::default()).unwrap_or_else(|error| panic!("{error}"));
-    let (check, finding) = judged.pop().expect("one check");
-    assert_eq!((check, judged.len()), (Check::Linearizable, 0));
+    let mut findings = run_checks(text, Budget::default()).unwrap_or_else(|error| panic!("{error}"));
+    let (check, finding) = findings.pop().expect("one check");
+    assert_eq!((check, findings.len()), (Check::Linearizable, 0));
     finding
 }
 
-/// Version 1 as it was first written; it must stay readable.
+/// Files written in version 1 must stay readable.
 #[test]
-fn a_file_of_version_1() {
+fn reads_version_1() {
     let text = format!(
         "{HEADER}{}",
         r#"{"event":"invoke","id":0,"process":3,"time":100,"key":"a","input":{"write":"x"}}
@@ -44,7 +44,7 @@ fn a_file_of_version_1() {
 }
 
 #[test]
-fn through_text_and_back() {
+fn round_trip() {
     let mut registers = History::new();
     let id = registers.invoke(
         1,
@@ -75,7 +75,7 @@ fn through_text_and_back() {
 }
 
 #[test]
-fn refused() {
+fn rejects_invalid_input() {
     let invoke = r#"{"event":"invoke","id":0,"process":3,"time":1,"key":"a","input":"read"}"#;
     let table = [
         (String::new(), 1, "the header is missing"),
@@ -103,7 +103,7 @@ fn refused() {
         ),
     ];
     for (text, line, reason) in table {
-        let error = judge(&text, Budget::default()).expect_err(&text);
+        let error = run_checks(&text, Budget::default()).expect_err(&text);
         assert_eq!(error.line, line, "{error}");
         assert!(error.reason.contains(reason), "{error}");
     }
@@ -116,12 +116,12 @@ const REPLICAS: &str = r#"{"history":"consort","version":1,"model":"replicas","c
 const WRITE: &str = r#"{"event":"invoke","id":0,"process":1,"time":1,"key":"a","input":{"write":"x"}}"#;
 
 fn verdict_name(text: &str) -> &'static str {
-    judge(text, Budget::default()).unwrap_or_else(|error| panic!("{error}"))[0].1.name()
+    run_checks(text, Budget::default()).unwrap_or_else(|error| panic!("{error}"))[0].1.name()
 }
 
 /// In each file the last line decides the verdict.
 #[test]
-fn line_ends_and_a_byte_order_mark_do_not_change_the_verdict() {
+fn line_endings_and_bom_do_not_change_the_verdict() {
     let stale_read = [
         HEADER.trim_end(),
         WRITE,

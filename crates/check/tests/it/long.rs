@@ -1,5 +1,6 @@
-//! Long histories of a simulated object: thousands of operations on one key, ten clients at a time, some of them crashing.
-//! The verdict must come within a budget that is linear in the length, before and after a violation is planted.
+//! Long histories of a simulated object: thousands of operations on one key from ten clients, some of which
+//! crash. With and without a planted violation, the checker must finish within a budget linear in the
+//! history's length.
 
 use std::collections::BTreeMap;
 
@@ -24,24 +25,24 @@ impl Random {
     }
 }
 
-/// An operation under way: whether it took effect, and what it will answer.
-struct UnderWay<M: Model> {
+/// An operation in flight. `output` is set once it has taken effect.
+struct InFlight<M: Model> {
     id: OperationId,
     input: M::Input,
     output: Option<M::Output>,
 }
 
-/// Runs clients against one object that takes each operation at one moment. A client may crash: its operation ends
-/// unknown, and took effect already, does so much later, or never.
+/// Runs clients against an object that applies each operation atomically. If a client crashes, the outcome is
+/// unknown: the operation took effect already, takes effect much later, or never does.
 fn simulate<M: Model>(
     seed: u64,
     (operations, crash_one_in): (usize, u64),
-    mut ask: impl FnMut(&mut Random, usize) -> M::Input,
-    mut take: impl FnMut(&M::Input) -> M::Output,
+    mut next_input: impl FnMut(&mut Random, usize) -> M::Input,
+    mut apply: impl FnMut(&M::Input) -> M::Output,
 ) -> History<M::Input, M::Output> {
     let mut random = Random(seed);
     let mut history = History::new();
-    let mut clients: BTreeMap<u64, UnderWay<M>> = BTreeMap::new();
+    let mut clients: BTreeMap<u64, InFlight<M>> = BTreeMap::new();
     let mut late: Vec<M::Input> = Vec::new();
     let mut time = 0;
     while history.operations().len() < operations {
@@ -49,38 +50,38 @@ fn simulate<M: Model>(
         let process = random.below(PROCESSES);
         match clients.remove(&process) {
             None => {
-                let input = ask(&mut random, history.operations().len());
+                let input = next_input(&mut random, history.operations().len());
                 let id = history.invoke(process, "key", input.clone(), time);
-                clients.insert(process, UnderWay { id, input, output: None });
+                clients.insert(process, InFlight { id, input, output: None });
             }
-            Some(UnderWay { input, output: None, .. }) if random.below(crash_one_in) == 0 => {
+            Some(InFlight { input, output: None, .. }) if random.below(crash_one_in) == 0 => {
                 if random.below(2) == 0 {
                     late.push(input);
                 }
             }
-            // The operation took effect, and its client will never know.
-            Some(UnderWay { output: Some(_), .. }) if random.below(crash_one_in) == 0 => {}
-            Some(UnderWay { id, input, output: None }) => {
-                let output = Some(take(&input));
-                clients.insert(process, UnderWay { id, input, output });
+            // The client crashes after the operation took effect.
+            Some(InFlight { output: Some(_), .. }) if random.below(crash_one_in) == 0 => {}
+            Some(InFlight { id, input, output: None }) => {
+                let output = Some(apply(&input));
+                clients.insert(process, InFlight { id, input, output });
             }
-            Some(UnderWay { id, output: Some(output), .. }) => history.done(id, time, output),
+            Some(InFlight { id, output: Some(output), .. }) => history.done(id, time, output),
         }
         if random.below(50) == 0
             && let Some(input) = late.pop()
         {
-            take(&input);
+            apply(&input);
         }
     }
     history
 }
 
-/// How many operations, and how many of them end without a crash for one that does not. An unknown outcome stays possible
-/// to the end of the history, so the second run is shorter and yet harder.
+/// The number of operations, and N for a crash probability of 1 in N. An operation with an unknown outcome
+/// stays pending until the history ends, so the second run is harder despite being shorter.
 const RUNS: [(usize, u64); 2] = [(10_000, 1000), (3_000, 100)];
 
-/// Within the budget the history is valid; with the answer of one operation in its last quarter replaced by `wrong` it
-/// is not, and the explanation leads there.
+/// Asserts that the history is valid within the budget. Then replaces one output in its last quarter with
+/// `wrong`, and asserts that the history is invalid and that the failure points at that operation.
 fn assert_verdicts<M: Model>(
     history: &History<M::Input, M::Output>,
     is_read: impl Fn(&M::Output) -> bool,
@@ -123,7 +124,7 @@ fn register() {
             run,
             |random, number| match random.below(4) {
                 0 => RegisterInput::Write(Some(number.to_string().into())),
-                // Written shortly before, so that some comparisons succeed.
+                // Expect a recently written value, so that some comparisons succeed.
                 1 => RegisterInput::CompareAndSet {
                     expected: Some(number.saturating_sub(random.below(20) as usize).to_string().into()),
                     new: Some(number.to_string().into()),
@@ -145,7 +146,7 @@ fn register() {
                 }
             },
         );
-        // The value that was there a thousand operations ago.
+        // Plant a value that is a thousand operations old.
         assert_verdicts::<Register>(
             &history,
             |output| matches!(output, RegisterOutput::Value(_)),
@@ -190,7 +191,7 @@ fn strings() {
                 }
             },
         );
-        // The string without its first byte.
+        // Plant the string without its first byte.
         assert_verdicts::<Strings>(
             &history,
             |output| matches!(output, StringsOutput::Value(Some(_))),
@@ -219,12 +220,12 @@ fn counter() {
                 CounterOutput(sum)
             },
         );
-        // An update is lost: a sum that was left behind long ago.
+        // Plant a lost update: a sum that was passed long ago.
         assert_verdicts::<Counter>(&history, |_| true, |_, _| CounterOutput(100));
     }
 }
 
-/// Fifty clients write at once, for ever, and nobody reads: any order will do, and the search must take the first.
+/// Fifty clients write concurrently and none reads. Every order is valid, so the search must not backtrack.
 #[test]
 fn many_concurrent_writes() {
     let mut history = History::new();
@@ -239,9 +240,8 @@ fn many_concurrent_writes() {
     assert!(verdict.is_valid(), "{verdict}");
 }
 
-/// A search that is not done within its budget says so.
 #[test]
-fn an_exhausted_budget_is_no_verdict() {
+fn exhausted_budget_gives_unknown() {
     let mut history = History::new();
     for process in 0..20 {
         let add = history.invoke(process, "key", CounterInput::Add(1 << process), 0);

@@ -1,12 +1,12 @@
-//! Planted violations of each kind, for each model: the checker must find every one, and must not cry wolf on the
-//! harmless history beside it.
+//! Planted violations of each kind for each model. The checker must find every one, and must accept the
+//! similar valid history.
 
 use consort_check::model::{
     Counter, CounterOutput, Register, RegisterInput, RegisterOutput, Strings, StringsInput, StringsOutput,
 };
 use consort_check::{Budget, Failure, History, Model, Outcome, Verdict, check};
 
-/// One operation: process, input, when invoked, how it ended.
+/// One operation: process, input, invocation time and outcome.
 type Line<M> = (u64, <M as Model>::Input, u64, Outcome<<M as Model>::Output>);
 
 fn verdict<M: Model>(lines: &[Line<M>]) -> Verdict {
@@ -14,7 +14,7 @@ fn verdict<M: Model>(lines: &[Line<M>]) -> Verdict {
     for (process, input, invoked_at, outcome) in lines.iter().cloned() {
         history.push(consort_check::Operation { process, key: "k".to_owned(), input, invoked_at, outcome });
     }
-    // Another key, which is fine, must not matter.
+    // A valid history on another key must not affect the verdict.
     for (process, input, invoked_at, _) in lines.iter().cloned() {
         history.invoke(process, "other", input, invoked_at);
     }
@@ -30,7 +30,7 @@ fn assert_valid<M: Model>(lines: &[Line<M>]) {
     assert!(verdict.is_valid(), "{verdict}");
 }
 
-/// The history is invalid, and becomes so with the operation in line `blocked`.
+/// Asserts that the history becomes invalid at the operation with index `blocked`.
 fn assert_invalid<M: Model>(blocked: usize, lines: &[Line<M>]) -> Failure {
     match verdict::<M>(lines) {
         Verdict::Invalid(failure) => {
@@ -106,7 +106,7 @@ mod register {
                 (2, swap("0", "2"), 12, done(31, Swapped(true))),
             ],
         );
-        // A swap that failed says that another value was there.
+        // A failed swap implies that the register held another value.
         assert_invalid::<Register>(
             1,
             &[(1, write("0"), 0, done(5, Written)), (1, swap("0", "1"), 10, done(30, Swapped(false)))],
@@ -114,7 +114,7 @@ mod register {
     }
 
     #[test]
-    fn an_unknown_write_happens_once_or_never() {
+    fn unknown_write_applies_at_most_once() {
         let history = |reads: [&str; 3]| {
             [
                 (1, write("a"), 0, done(5, Written)),
@@ -158,7 +158,7 @@ mod register {
     }
 
     #[test]
-    fn a_failed_read_says_nothing() {
+    fn failed_read_is_ignored() {
         assert_valid::<Register>(&[
             (1, write("a"), 0, done(5, Written)),
             (2, Read, 10, Unknown),
@@ -222,7 +222,7 @@ mod strings {
     }
 
     #[test]
-    fn an_unknown_append_happens_once_or_never() {
+    fn unknown_append_applies_at_most_once() {
         let history = |last: &str| {
             [
                 (1, append("a"), 0, done(9, Written)),

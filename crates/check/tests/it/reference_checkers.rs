@@ -1,5 +1,6 @@
-//! Plain twins of the checks of causality, sessions and freshness, written from the definitions, agree with them on small
-//! random histories. They try every order, or every path, and know nothing of clocks.
+//! Compares the causality, session and freshness checks with reference implementations on small random
+//! histories. The references follow the definitions directly: they try every order or path and use no vector
+//! clocks.
 
 use consort_check::causal::{Guarantee, Level, causal, session};
 use consort_check::freshness::bounded;
@@ -9,20 +10,20 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-/// An operation that counts.
+/// An operation that constrains the history.
 #[derive(Clone, Debug)]
-struct Act {
+struct Op {
     process: u64,
     key: String,
-    /// The value written, or none for a read.
+    /// The value written, or `None` for a read.
     writes: Option<String>,
     reads: Option<Option<String>>,
     invoked_at: u64,
-    /// `None`: a write of unknown outcome.
+    /// `None` for a write with an unknown outcome.
     ended_at: Option<u64>,
 }
 
-fn acts(history: &Registers) -> Vec<Act> {
+fn ops(history: &Registers) -> Vec<Op> {
     let text = |text: &consort_check::Text| text.as_str().to_owned();
     let all = history.operations().iter().filter_map(|operation| {
         let writes = match &operation.input {
@@ -39,14 +40,15 @@ fn acts(history: &Registers) -> Vec<Act> {
             Outcome::Done { at, .. } => (None, Some(*at)),
         };
         let (process, key, invoked_at) = (operation.process, operation.key.clone(), operation.invoked_at);
-        Some(Act { process, key, writes, reads, invoked_at, ended_at })
+        Some(Op { process, key, writes, reads, invoked_at, ended_at })
     });
     all.collect()
 }
 
-/// What each act directly follows: `so` in its session, `wr` what it read.
+/// Relations between operations: session order (`so`), reads-from (`wr`), and their transitive closure,
+/// causal order (`co`).
 struct Relations {
-    acts: Vec<Act>,
+    ops: Vec<Op>,
     so: Vec<Vec<bool>>,
     wr: Vec<Vec<bool>>,
     co: Vec<Vec<bool>>,
@@ -54,8 +56,8 @@ struct Relations {
 
 impl Relations {
     fn new(history: &Registers) -> Relations {
-        let acts = acts(history);
-        let relation = |related: &dyn Fn(&Act, &Act) -> bool| -> Vec<Vec<bool>> {
+        let acts = ops(history);
+        let relation = |related: &dyn Fn(&Op, &Op) -> bool| -> Vec<Vec<bool>> {
             acts.iter().map(|a| acts.iter().map(|b| related(a, b)).collect()).collect()
         };
         let so =
@@ -75,30 +77,36 @@ impl Relations {
                 }
             }
         }
-        Relations { acts, so, wr, co }
+        Relations { ops: acts, so, wr, co }
     }
 
     fn is_thin_air(&self) -> bool {
-        let from = |read: usize| (0..self.acts.len()).any(|write| self.wr[write][read]);
-        (0..self.acts.len()).any(|read| matches!(self.acts[read].reads, Some(Some(_))) && !from(read))
+        let from = |read: usize| (0..self.ops.len()).any(|write| self.wr[write][read]);
+        (0..self.ops.len()).any(|read| matches!(self.ops[read].reads, Some(Some(_))) && !from(read))
     }
 
     fn is_cyclic(&self) -> bool {
-        (0..self.acts.len()).any(|act| self.co[act][act])
+        (0..self.ops.len()).any(|op| self.co[op][op])
     }
 
-    /// Can the acts of `past` stand in an order that `before` agrees with, in which each of `judged` reads the last write
-    /// on its key (of those that causally precede it)?
-    fn ordered(&self, placed: &mut Vec<usize>, past: &[usize], judged: &[usize], whole: bool) -> bool {
+    /// Whether `past` has a total order, consistent with causal order, in which each read in `checked_reads`
+    /// returns the last causally preceding write to its key.
+    fn has_valid_order(
+        &self,
+        placed: &mut Vec<usize>,
+        past: &[usize],
+        checked_reads: &[usize],
+        whole: bool,
+    ) -> bool {
         if placed.len() == past.len() {
-            return judged.iter().all(|&read| {
-                let before = placed.iter().take_while(|&&act| whole || act != read);
+            return checked_reads.iter().all(|&read| {
+                let before = placed.iter().take_while(|&&op| whole || op != read);
                 let last = before
-                    .filter(|&&act| self.co[act][read] && self.acts[act].key == self.acts[read].key)
-                    .filter(|&&act| self.acts[act].writes.is_some())
+                    .filter(|&&op| self.co[op][read] && self.ops[op].key == self.ops[read].key)
+                    .filter(|&&op| self.ops[op].writes.is_some())
                     .last();
-                let found = last.and_then(|&write| self.acts[write].writes.clone());
-                self.acts[read].reads == Some(found)
+                let found = last.and_then(|&write| self.ops[write].writes.clone());
+                self.ops[read].reads == Some(found)
             });
         }
         past.iter().any(|&next| {
@@ -108,14 +116,14 @@ impl Relations {
                 return false;
             }
             placed.push(next);
-            let fits = self.ordered(placed, past, judged, whole);
+            let fits = self.has_valid_order(placed, past, checked_reads, whole);
             placed.pop();
             fits
         })
     }
 
     fn reads(&self) -> Vec<usize> {
-        (0..self.acts.len()).filter(|&act| self.acts[act].reads.is_some()).collect()
+        (0..self.ops.len()).filter(|&op| self.ops[op].reads.is_some()).collect()
     }
 
     fn is_causal(&self) -> bool {
@@ -123,26 +131,25 @@ impl Relations {
             && !self.is_cyclic()
             && self.reads().into_iter().all(|read| {
                 let past: Vec<usize> =
-                    (0..self.acts.len()).filter(|&act| act == read || self.co[act][read]).collect();
-                self.ordered(&mut Vec::new(), &past, &[read], false)
+                    (0..self.ops.len()).filter(|&op| op == read || self.co[op][read]).collect();
+                self.has_valid_order(&mut Vec::new(), &past, &[read], false)
             })
     }
 
-    /// One order of all writes explains every read.
+    /// Whether a single order of all writes explains every read.
     fn is_convergent(&self) -> bool {
-        let writes: Vec<usize> =
-            (0..self.acts.len()).filter(|&act| self.acts[act].writes.is_some()).collect();
+        let writes: Vec<usize> = (0..self.ops.len()).filter(|&op| self.ops[op].writes.is_some()).collect();
         !self.is_thin_air()
             && !self.is_cyclic()
-            && self.ordered(&mut Vec::new(), &writes, &self.reads(), true)
+            && self.has_valid_order(&mut Vec::new(), &writes, &self.reads(), true)
     }
 
-    /// Does a read return less than a write that `guarantee` says it follows?
-    fn keeps(&self, guarantee: Guarantee) -> bool {
-        let all = 0..self.acts.len();
+    /// Whether no read returns a value older than a write that `guarantee` requires it to see.
+    fn satisfies(&self, guarantee: Guarantee) -> bool {
+        let all = 0..self.ops.len();
         self.reads().into_iter().all(|read| {
-            all.clone().filter(|&newer| self.acts[newer].writes.is_some()).all(|newer| {
-                let follows = self.acts[newer].key == self.acts[read].key
+            all.clone().filter(|&newer| self.ops[newer].writes.is_some()).all(|newer| {
+                let follows = self.ops[newer].key == self.ops[read].key
                     && match guarantee {
                         Guarantee::ReadYourWrites => self.so[newer][read],
                         Guarantee::MonotonicReads => {
@@ -153,7 +160,7 @@ impl Relations {
                             all.clone().any(|seen| self.wr[newer][seen] && self.so[seen][write])
                         }),
                     };
-                let older = match &self.acts[read].reads {
+                let older = match &self.ops[read].reads {
                     Some(None) => true,
                     _ => all.clone().any(|write| self.wr[write][read] && self.co[write][newer]),
                 };
@@ -162,21 +169,22 @@ impl Relations {
         })
     }
 
-    /// Did the session of `read` see, before it, a write of another session that `wanted` holds of?
-    fn seen_before(&self, read: usize, wanted: impl Fn(usize) -> bool) -> bool {
-        (0..self.acts.len()).any(|write| {
-            self.acts[write].process != self.acts[read].process
-                && self.acts[write].writes.is_some()
-                && wanted(write)
-                && (0..self.acts.len()).any(|seen| self.wr[write][seen] && self.so[seen][read])
+    /// Whether the session of `read` had already read another session's write that satisfies `predicate`.
+    fn seen_before(&self, read: usize, predicate: impl Fn(usize) -> bool) -> bool {
+        (0..self.ops.len()).any(|write| {
+            self.ops[write].process != self.ops[read].process
+                && self.ops[write].writes.is_some()
+                && predicate(write)
+                && (0..self.ops.len()).any(|seen| self.wr[write][seen] && self.so[seen][read])
         })
     }
 }
 
-/// Less than `most` operations in up to three sessions on two keys. Values are unique; reads return any of them, or nothing.
-fn registers(most: usize) -> impl Strategy<Value = Registers> {
+/// Generates fewer than `max_len` operations in up to three sessions on two keys. Written values are unique;
+/// a read returns any of them, or nil.
+fn registers(max_len: usize) -> impl Strategy<Value = Registers> {
     let line = (0..3_u64, prop::sample::select(vec!["x", "x", "y"]), 0..10_u8, any::<prop::sample::Index>());
-    prop::collection::vec(line, 2..most).prop_map(|lines| {
+    prop::collection::vec(line, 2..max_len).prop_map(|lines| {
         let mut history = Registers::new();
         let values_of = |key: &str| -> Vec<String> {
             let writes = lines.iter().enumerate().filter(|(_, line)| line.1 == key && line.2 >= 5);
@@ -204,20 +212,20 @@ fn registers(most: usize) -> impl Strategy<Value = Registers> {
     })
 }
 
-fn agree(
+fn assert_agreement(
     cases: usize,
-    most: usize,
-    checked: impl Fn(&Registers) -> Finding,
-    plain: impl Fn(&Relations) -> Option<bool>,
+    max_len: usize,
+    checker: impl Fn(&Registers) -> Finding,
+    reference: impl Fn(&Relations) -> Option<bool>,
 ) {
-    let strategy = registers(most);
+    let strategy = registers(max_len);
     let mut runner = TestRunner::deterministic();
     let (mut valid, mut invalid) = (0, 0);
     for _ in 0..cases {
         let history = strategy.new_tree(&mut runner).expect("a history").current();
         let relations = Relations::new(&history);
-        let finding = checked(&history);
-        match plain(&relations) {
+        let finding = checker(&history);
+        match reference(&relations) {
             None => assert!(!finding.is_valid(), "{history:#?}"),
             Some(true) => {
                 valid += 1;
@@ -234,25 +242,36 @@ fn agree(
 
 #[test]
 fn causality() {
-    agree(8000, 8, |history| causal(history, Level::Causal), |plain| Some(plain.is_causal()));
+    assert_agreement(
+        8000,
+        8,
+        |history| causal(history, Level::Causal),
+        |reference| Some(reference.is_causal()),
+    );
 }
 
 #[test]
 fn convergence() {
-    agree(8000, 8, |history| causal(history, Level::Convergent), |plain| Some(plain.is_convergent()));
+    assert_agreement(
+        8000,
+        8,
+        |history| causal(history, Level::Convergent),
+        |reference| Some(reference.is_convergent()),
+    );
 }
 
 #[test]
 fn guarantees() {
     for guarantee in Guarantee::ALL {
-        // With causality in a circle there is no telling what is older.
-        let plain =
-            |plain: &Relations| (!plain.is_thin_air() && !plain.is_cyclic()).then(|| plain.keeps(guarantee));
-        agree(20000, 12, |history| session(history, guarantee), plain);
+        // With a causal cycle, "older" is undefined.
+        let reference = |reference: &Relations| {
+            (!reference.is_thin_air() && !reference.is_cyclic()).then(|| reference.satisfies(guarantee))
+        };
+        assert_agreement(20000, 12, |history| session(history, guarantee), reference);
     }
 }
 
-/// Staleness by looking at every pair of writes.
+/// The reference computes staleness by comparing every pair of writes.
 #[test]
 fn freshness() {
     let line = (0..3_u64, 0..8_u8, 0..60_u64, 0..20_u64, any::<prop::sample::Index>());
@@ -263,28 +282,28 @@ fn freshness() {
         let lines = strategy.new_tree(&mut runner).expect("a history").current();
         let writes: Vec<usize> = (0..lines.len()).filter(|&line| lines[line].1 >= 4).collect();
         let mut history = Registers::new();
-        for (number, (process, kind, at, takes, pick)) in lines.iter().enumerate() {
+        for (number, (process, kind, at, duration, pick)) in lines.iter().enumerate() {
             if *kind >= 4 {
                 let input = RegisterInput::Write(Some(number.to_string().as_str().into()));
                 let id = history.invoke(*process, "x", input, *at);
                 if *kind > 4 {
-                    history.done(id, at + takes, RegisterOutput::Written);
+                    history.done(id, at + duration, RegisterOutput::Written);
                 }
             } else {
                 let chosen = writes.get(pick.index(writes.len() + 1));
                 let value = chosen.map(|number| number.to_string().as_str().into());
                 let id = history.invoke(*process, "x", RegisterInput::Read, *at);
-                history.done(id, at + takes, RegisterOutput::Value(value));
+                history.done(id, at + duration, RegisterOutput::Value(value));
             }
         }
-        let all = acts(&history);
-        let stale_by = |read: &Act, bound: u64| {
+        let all = ops(&history);
+        let stale_by = |read: &Op, bound: u64| {
             let found = read.reads.clone().flatten();
-            let source = all.iter().find(|act| found.is_some() && act.writes == found);
+            let source = all.iter().find(|op| found.is_some() && op.writes == found);
             if source.is_some_and(|write| Some(write.invoked_at) > read.ended_at) {
                 return true;
             }
-            all.iter().filter(|act| act.writes.is_some()).any(|newer| {
+            all.iter().filter(|op| op.writes.is_some()).any(|newer| {
                 let acknowledged = newer.ended_at.is_some_and(|end| end + bound < read.invoked_at);
                 let after =
                     source.is_none_or(|write| write.ended_at.is_some_and(|end| end < newer.invoked_at));
@@ -292,7 +311,7 @@ fn freshness() {
             })
         };
         for bound in [0, 10] {
-            let expected = !all.iter().filter(|act| act.reads.is_some()).any(|read| stale_by(read, bound));
+            let expected = !all.iter().filter(|op| op.reads.is_some()).any(|read| stale_by(read, bound));
             let (finding, _) = bounded(&history, bound);
             assert_eq!(finding.is_valid(), expected, "{bound}: {finding}\n{history:#?}");
             seen[usize::from(expected)] += 1;

@@ -1,29 +1,29 @@
-//! The catalogue as `consort ctl` shows it.
+//! Parses and formats the catalogue for `consort ctl`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_client::connection::Connection;
-use consort_client::status::{asked, field, list, number, text};
+use consort_client::status::{field, list, number, query, text};
 use consort_resp::Value;
 
 use crate::ctl::table;
 
-/// What a node knows of the catalogue.
+/// One node's view of the catalogue.
 #[derive(Debug)]
 pub struct Catalogue {
-    /// Rises with every change.
+    /// Increases with every change.
     pub epoch: u64,
     members: Vec<Member>,
     keyspaces: Vec<(String, String)>,
     partitions: Vec<Partition>,
-    readers: Vec<Reader>,
-    /// How many there are to be.
+    read_replicas: Vec<ReadReplica>,
+    /// The target partition count.
     partitions_wanted: u64,
     split: Option<Split>,
 }
 
-/// The split under way.
+/// A split in progress.
 #[derive(Debug)]
 struct Split {
     partition: u64,
@@ -35,7 +35,7 @@ struct Split {
 struct Member {
     name: String,
     id: String,
-    /// As `NODE LIST` gives them, in the order of [`COLUMNS`].
+    /// The values from `NODE LIST`, in the order of [`COLUMNS`].
     cells: Vec<String>,
 }
 
@@ -47,15 +47,14 @@ struct Partition {
     moving_to: Vec<String>,
 }
 
-/// A copy for reads alone.
 #[derive(Debug)]
-struct Reader {
+struct ReadReplica {
     partition: u64,
     node: String,
     ready: bool,
 }
 
-/// What is shown of a member beside its name: the field, and the heading.
+/// The columns shown after a member's name, as (field, heading).
 const COLUMNS: [(&str, &str); 10] = [
     ("state", "state"),
     ("zone", "zone"),
@@ -70,12 +69,12 @@ const COLUMNS: [(&str, &str); 10] = [
 ];
 
 impl Catalogue {
-    /// Asks a node.
+    /// Fetches the catalogue from a node.
     ///
     /// # Errors
-    /// No answer, or one that is not understood.
-    pub async fn ask(connection: &mut Connection, limit: Duration) -> Result<Catalogue, String> {
-        asked(connection, "CATALOGUE", limit, Catalogue::parse).await
+    /// The request failed or the reply is malformed.
+    pub async fn fetch(connection: &mut Connection, timeout: Duration) -> Result<Catalogue, String> {
+        query(connection, "CATALOGUE", timeout, Catalogue::parse).await
     }
 
     fn parse(reply: &Value) -> Option<Catalogue> {
@@ -89,7 +88,7 @@ impl Catalogue {
                 ))
             })?,
             partitions: list(field(reply, "partitions")?, Partition::parse)?,
-            readers: list(field(reply, "readers")?, Reader::parse)?,
+            read_replicas: list(field(reply, "readers")?, ReadReplica::parse)?,
             partitions_wanted: number(field(reply, "partitions_wanted")?)?,
             split: match field(reply, "split")? {
                 Value::Null | Value::NullArray => None,
@@ -98,7 +97,7 @@ impl Catalogue {
         })
     }
 
-    /// For people.
+    /// Formats the catalogue as tables.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = vec![format!("epoch {}", self.epoch), String::new()];
         let headings: Vec<&str> = ["node"].into_iter().chain(COLUMNS.map(|(_, heading)| heading)).collect();
@@ -119,30 +118,30 @@ impl Catalogue {
             vec![
                 partition.number.to_string(),
                 format!("{first}-{last}"),
-                joined(&names, &partition.replicas),
-                joined(&names, &partition.moving_to),
+                join_names(&names, &partition.replicas),
+                join_names(&names, &partition.moving_to),
             ]
         };
         let rows: Vec<Vec<String>> = self.partitions.iter().map(row).collect();
         lines.extend(table::table(&["partition", "slots", "nodes", "moving to"], &rows));
-        let row = |reader: &Reader| {
+        let row = |reader: &ReadReplica| {
             let state = if reader.ready { "answers reads" } else { "is filled" };
-            // Groups of keyspaces have the number of the keyspace in the upper half.
+            // A keyspace's group has the keyspace number in the upper half of its id.
             vec![
                 reader.partition.to_string(),
-                joined(&names, std::slice::from_ref(&reader.node)),
+                join_names(&names, std::slice::from_ref(&reader.node)),
                 state.into(),
             ]
         };
-        if !self.readers.is_empty() {
+        if !self.read_replicas.is_empty() {
             lines.push(String::new());
-            let rows: Vec<Vec<String>> = self.readers.iter().map(row).collect();
+            let rows: Vec<Vec<String>> = self.read_replicas.iter().map(row).collect();
             lines.extend(table::table(&["partition or group", "copy for reads", "state"], &rows));
         }
         lines
     }
 
-    /// What is under way, a line for each partition that moves, for members that have some to give away, and for splits.
+    /// Describes the changes in progress: one line per moving partition, draining member and split.
     pub fn moves(&self) -> Vec<String> {
         let names = self.names();
         let moving = self.partitions.iter().filter(|partition| !partition.moving_to.is_empty());
@@ -150,12 +149,12 @@ impl Catalogue {
             format!(
                 "partition {}: {} -> {}",
                 partition.number,
-                joined(&names, &partition.replicas),
-                joined(&names, &partition.moving_to)
+                join_names(&names, &partition.replicas),
+                join_names(&names, &partition.moving_to)
             )
         };
         let mut lines: Vec<String> = moving.map(line).collect();
-        lines.extend(self.members.iter().filter_map(Member::gives_away));
+        lines.extend(self.members.iter().filter_map(Member::drain_status));
         lines.extend(self.split.as_ref().map(|split| {
             let Split { partition, child, first_slot } = split;
             format!(
@@ -174,7 +173,7 @@ impl Catalogue {
     }
 }
 
-fn joined(names: &BTreeMap<&str, &str>, ids: &[String]) -> String {
+fn join_names(names: &BTreeMap<&str, &str>, ids: &[String]) -> String {
     let name = |id: &String| names.get(id.as_str()).map_or_else(|| id.clone(), |name| (*name).to_string());
     ids.iter().map(name).collect::<Vec<_>>().join(" ")
 }
@@ -205,15 +204,15 @@ impl Member {
 }
 
 impl Member {
-    /// Is it to hold nothing, and still does?
-    fn gives_away(&self) -> Option<String> {
+    /// Describes the member if it is draining or leaving and still holds replicas.
+    fn drain_status(&self) -> Option<String> {
         let cell = |name: &str| {
-            let place = COLUMNS.iter().position(|(column, _)| *column == name)?;
-            self.cells.get(place).map(String::as_str)
+            let index = COLUMNS.iter().position(|(column, _)| *column == name)?;
+            self.cells.get(index).map(String::as_str)
         };
         let (state, partitions, groups) = (cell("state")?, cell("partitions")?, cell("groups")?);
-        let gives = ["draining", "leaving"].contains(&state) && [partitions, groups] != ["0"; 2];
-        gives.then(|| {
+        let is_draining = ["draining", "leaving"].contains(&state) && [partitions, groups] != ["0"; 2];
+        is_draining.then(|| {
             format!(
                 "{} is {state} and holds {partitions} partitions and {groups} groups of keyspaces",
                 self.name
@@ -222,9 +221,9 @@ impl Member {
     }
 }
 
-impl Reader {
-    fn parse(value: &Value) -> Option<Reader> {
-        Some(Reader {
+impl ReadReplica {
+    fn parse(value: &Value) -> Option<ReadReplica> {
+        Some(ReadReplica {
             partition: number(field(value, "partition")?)?,
             node: text(field(value, "node")?)?,
             ready: matches!(field(value, "ready")?, Value::Boolean(true) | Value::Integer(1)),

@@ -1,4 +1,4 @@
-//! `consort ctl`: what a cluster says of itself, and orders to it. Everything goes over the client port.
+//! `consort ctl`: inspects and administers a cluster through its client port.
 
 pub(crate) mod catalogue;
 mod clocks;
@@ -19,57 +19,57 @@ use crate::terminal;
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Any node of the cluster. Default: the first of consort dev, else port 7000 of this machine
+    /// Any node of the cluster (default: 127.0.0.1:7001, the first node of consort dev, then 127.0.0.1:7000)
     #[arg(long, global = true, env = "CONSORT_ADDR", value_name = "HOST:PORT")]
     addr: Option<String>,
     #[command(flatten)]
     login: Login,
     #[command(subcommand)]
-    order: Order,
+    order: CtlCommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Order {
-    /// Partitions, leaders, terms, logs, digests; nodes. Exits with 1 on an alarm
+enum CtlCommand {
+    /// Show nodes, partitions, leaders, terms, log positions and digests. Exits with 1 if there is an alarm
     Status {
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Hand the leadership of a partition to a node
+    /// Transfer the leadership of a partition to a node
     Transfer {
-        /// The partition's number
+        /// The partition number
         partition: u64,
         /// The node's name or id
         node: String,
     },
-    /// Members, keyspaces, and where partitions live, as the node that is asked knows it
+    /// Show members, keyspaces and partition placement, as seen by the contacted node
     Catalogue,
-    /// The copies that are incomplete or on their way to other nodes; with --wait until there are none
+    /// List replicas that are incomplete or moving to other nodes
     Moves {
-        /// Look again until nothing is under way
+        /// Wait until no moves are in progress
         #[arg(long)]
         wait: bool,
     },
 }
 
-/// Where a cluster is looked for if nobody says.
+/// Tried in order when `--addr` is not given.
 const DEFAULT_ADDRESSES: [&str; 2] = ["127.0.0.1:7001", "127.0.0.1:7000"];
-/// How long a node may take to answer.
-const LIMIT: Duration = Duration::from_secs(3);
-/// How often it is looked what is under way, and how often in a row nothing has to be: the next move is decided on within a quarter of a second.
-const LOOK: Duration = Duration::from_millis(300);
-const QUIET: u32 = 5;
-/// Orders wait for the partition's leader, which has its own time limit (4 s by default).
-const ORDER_LIMIT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// `moves --wait` polls at this interval until `QUIET` consecutive polls find nothing in progress. The
+/// controller schedules the next move within 250 ms.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+const IDLE_POLLS: u32 = 5;
+/// Admin commands wait for the partition's leader, which has its own timeout (4 s by default).
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// `consort ctl`
+/// Runs `consort ctl`.
 pub async fn run(options: Options) -> Result<ExitCode, String> {
     let login = &options.login;
     let (address, mut connection) = connect(options.addr.as_deref(), login).await?;
     match options.order {
-        Order::Status { json } => {
-            let report = Report::gather(&address, connection, login).await?;
+        CtlCommand::Status { json } => {
+            let report = Report::collect(&address, connection, login).await?;
             match json {
                 true => {
                     terminal::lines(serde_json::to_string_pretty(&report).map_err(|error| error.to_string())?)
@@ -78,64 +78,66 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
             }
             Ok(if report.alarms.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
-        Order::Transfer { partition, node } => transfer(&mut connection, partition, &node).await,
-        Order::Catalogue => {
-            Catalogue::ask(&mut connection, LIMIT).await?.lines().iter().for_each(terminal::line);
+        CtlCommand::Transfer { partition, node } => transfer(&mut connection, partition, &node).await,
+        CtlCommand::Catalogue => {
+            Catalogue::fetch(&mut connection, REQUEST_TIMEOUT).await?.lines().iter().for_each(terminal::line);
             Ok(ExitCode::SUCCESS)
         }
-        Order::Moves { wait } => moves(&mut connection, wait).await,
+        CtlCommand::Moves { wait } => moves(&mut connection, wait).await,
     }
 }
 
-/// What is under way, once or until nothing is. Between two moves there is a moment without any.
+/// Prints the moves in progress, once or until they end. One idle poll is not enough, because there is a gap
+/// between consecutive moves.
 async fn moves(connection: &mut Connection, wait: bool) -> Result<ExitCode, String> {
-    let mut said = Vec::new();
-    let mut quiet = 0;
+    let mut printed = Vec::new();
+    let mut idle_polls = 0;
     loop {
-        let status = Status::ask(connection, LIMIT).await?;
+        let status = Status::fetch(connection, REQUEST_TIMEOUT).await?;
         let (mut lines, mut epoch) = (status.pending(), 0);
-        // A node that has just started is waited for; without --wait its refusal is the answer.
+        // With --wait, wait for a node that has not loaded the catalogue yet. Without it, report the node's
+        // refusal.
         if status.moves.is_some() || !wait {
-            let catalogue = Catalogue::ask(connection, LIMIT).await?;
+            let catalogue = Catalogue::fetch(connection, REQUEST_TIMEOUT).await?;
             (lines, epoch) = ([catalogue.moves(), lines].concat(), catalogue.epoch);
         }
-        if lines != said {
+        if lines != printed {
             lines.iter().for_each(terminal::line);
         }
-        quiet = if lines.is_empty() { quiet + 1 } else { 0 };
-        if quiet >= QUIET || !wait {
+        idle_polls = if lines.is_empty() { idle_polls + 1 } else { 0 };
+        if idle_polls >= IDLE_POLLS || !wait {
             if lines.is_empty() {
                 terminal::line(format_args!("nothing is under way (epoch {epoch})"));
             }
             return Ok(ExitCode::SUCCESS);
         }
-        said = lines;
-        tokio::time::sleep(LOOK).await;
+        printed = lines;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn connect(asked: Option<&str>, login: &Login) -> Result<(String, Connection), String> {
-    let addresses: Vec<&str> = asked.map_or(DEFAULT_ADDRESSES.to_vec(), |address| vec![address]);
+async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, Connection), String> {
+    let addresses: Vec<&str> = requested.map_or(DEFAULT_ADDRESSES.to_vec(), |address| vec![address]);
     let mut failures = Vec::new();
     for address in addresses {
-        match Connection::open(address, login, LIMIT).await {
+        match Connection::open(address, login, REQUEST_TIMEOUT).await {
             Ok(connection) => return Ok((address.to_string(), connection)),
             Err(failure) => failures.push(failure),
         }
     }
-    let hint = if asked.is_none() { "\nsay where the cluster is with --addr HOST:PORT" } else { "" };
+    let hint = if requested.is_none() { "\nsay where the cluster is with --addr HOST:PORT" } else { "" };
     Err(failures.join("\n") + hint)
 }
 
-/// What all nodes say, put side by side.
+/// The combined status of all nodes.
 #[derive(Debug, Serialize)]
 struct Report {
     cluster: String,
     asked: String,
-    /// By name.
+    /// Keyed by node name.
     nodes: BTreeMap<String, NodeReport>,
     partitions: Vec<PartitionReport>,
-    /// What somebody should look at.
+    /// Problems that need an operator's attention.
     alarms: Vec<String>,
 }
 
@@ -143,9 +145,9 @@ struct Report {
 struct NodeReport {
     id: String,
     client: String,
-    /// Is it there, as the node sees it that was asked?
+    /// Whether the contacted node considers this node alive.
     alive: bool,
-    /// What it says of itself; `None`: it did not.
+    /// `None` if the node did not reply.
     status: Option<Status>,
 }
 
@@ -165,36 +167,38 @@ struct PartitionReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Digests {
-    /// All replicas that answered stand at the same entry and hold the same state.
+    /// All replicas that replied have the same applied index and digest.
     Equal,
-    /// No two replicas that stand at the same entry differ; some stand elsewhere.
+    /// Applied indexes differ, but replicas at the same index have the same digest.
     Moving,
-    /// Two replicas at the same entry differ, or one of them has noticed a difference.
+    /// Two replicas at the same index differ, or a replica has recorded a mismatch.
     Alarm,
-    /// Nobody answered for it.
+    /// No replica replied.
     Unknown,
 }
 
 impl Report {
-    /// Asks every node. Digests are compared at equal entries, so the nodes are asked again while entries move.
-    async fn gather(asked: &str, mut first: Connection, login: &Login) -> Result<Report, String> {
-        let seed = Status::ask(&mut first, LIMIT).await?;
+    /// Queries every node. Digests are only comparable at equal indexes, so this retries a few times while
+    /// the indexes differ.
+    async fn collect(asked: &str, mut first: Connection, login: &Login) -> Result<Report, String> {
+        let seed = Status::fetch(&mut first, REQUEST_TIMEOUT).await?;
         let mut connections = BTreeMap::new();
         for node in seed.nodes.iter().filter(|node| node.id != seed.id) {
-            connections.insert(node.name.clone(), Connection::open(&node.client, login, LIMIT).await);
+            connections
+                .insert(node.name.clone(), Connection::open(&node.client, login, REQUEST_TIMEOUT).await);
         }
         connections.insert(seed.node.clone(), Ok(first));
         let mut report = None;
         for _ in 0..5 {
-            let mut answers = BTreeMap::new();
+            let mut replies = BTreeMap::new();
             for (name, connection) in &mut connections {
-                let answer = match connection {
-                    Ok(connection) => Status::ask(connection, LIMIT).await,
+                let reply = match connection {
+                    Ok(connection) => Status::fetch(connection, REQUEST_TIMEOUT).await,
                     Err(reason) => Err(reason.clone()),
                 };
-                answers.insert(name.clone(), answer);
+                replies.insert(name.clone(), reply);
             }
-            let latest = Report::put_together(asked, &seed, answers);
+            let latest = Report::from_statuses(asked, &seed, replies);
             let settled = latest.partitions.iter().all(|partition| partition.digests != Digests::Moving);
             report = Some(latest);
             if settled {
@@ -205,18 +209,22 @@ impl Report {
         report.ok_or_else(|| "nobody answered".into())
     }
 
-    /// `answers` has what each node said of itself, or why it did not.
-    fn put_together(asked: &str, seed: &Status, answers: BTreeMap<String, Result<Status, String>>) -> Report {
+    /// `answers` holds each node's status, or the error from fetching it.
+    fn from_statuses(
+        asked: &str,
+        seed: &Status,
+        replies: BTreeMap<String, Result<Status, String>>,
+    ) -> Report {
         let mut alarms = Vec::new();
         let mut statuses = BTreeMap::new();
-        for (name, answer) in answers {
-            match answer {
+        for (name, reply) in replies {
+            match reply {
                 Ok(status) => drop(statuses.insert(name, status)),
                 Err(reason) => alarms.push(format!("node {name} cannot be asked: {reason}")),
             }
         }
         let partitions: Vec<PartitionReport> =
-            (0..seed.partitions.len()).map(|number| PartitionReport::of(number, seed, &statuses)).collect();
+            (0..seed.partitions.len()).map(|number| PartitionReport::new(number, seed, &statuses)).collect();
         for partition in &partitions {
             let number = partition.partition;
             if partition.digests == Digests::Alarm {
@@ -272,9 +280,9 @@ impl Report {
         }
         lines.push(String::new());
         let mut statuses = self.nodes.values().filter_map(|node| node.status.as_ref());
-        if statuses
-            .any(|of| of.moves.is_some() && of.counter("binary_version") > of.counter("cluster_version"))
-        {
+        if statuses.any(|status| {
+            status.moves.is_some() && status.counter("binary_version") > status.counter("cluster_version")
+        }) {
             lines.push("an upgrade is not finalized; see NODE UPGRADE STATUS".into());
         }
         match self.alarms.as_slice() {
@@ -286,11 +294,11 @@ impl Report {
 }
 
 impl Report {
-    /// Keyspaces with groups of their own: what all nodes say of those that they lead, added up.
+    /// One row per keyspace that has its own groups, aggregated over the nodes that lead them.
     fn keyspaces(&self) -> Vec<Vec<String>> {
         let mut all: BTreeMap<String, Keyspace> = BTreeMap::new();
-        let said = self.nodes.values().filter_map(|node| node.status.as_ref());
-        for keyspace in said.flat_map(|status| &status.keyspaces).filter(|of| of.groups_led > 0) {
+        let statuses = self.nodes.values().filter_map(|node| node.status.as_ref());
+        for keyspace in statuses.flat_map(|status| &status.keyspaces).filter(|of| of.groups_led > 0) {
             match all.get_mut(&keyspace.prefix) {
                 None => drop(all.insert(keyspace.prefix.clone(), keyspace.clone())),
                 Some(sum) => {
@@ -321,7 +329,8 @@ impl Report {
     }
 }
 
-/// An alarm for each node with incomplete copies. All nodes are heard: each knows best how far its own are.
+/// One alarm per node with incomplete copies. Uses every node's status, because each node has the most
+/// current view of its own copies.
 fn incomplete_copies(statuses: &BTreeMap<String, Status>) -> Vec<String> {
     let mut by_node: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (name, status) in statuses {
@@ -334,8 +343,8 @@ fn incomplete_copies(statuses: &BTreeMap<String, Status>) -> Vec<String> {
             }
         }
     }
-    let alarm = |(node, of): (&str, BTreeSet<&str>)| {
-        format!("node {node} has an incomplete copy of {}", Vec::from_iter(of).join(", "))
+    let alarm = |(node, copies): (&str, BTreeSet<&str>)| {
+        format!("node {node} has an incomplete copy of {}", Vec::from_iter(copies).join(", "))
     };
     by_node.into_iter().map(alarm).collect()
 }
@@ -346,7 +355,7 @@ impl NodeReport {
         let rest = match &self.status {
             Some(status) => [
                 "up".to_string(),
-                status.led().len().to_string(),
+                status.led_partitions().len().to_string(),
                 status.counter("keys").to_string(),
                 table::bytes(status.counter("memory_bytes")),
                 status.counter("fsyncs").to_string(),
@@ -363,7 +372,7 @@ impl NodeReport {
 }
 
 impl PartitionReport {
-    fn of(number: usize, seed: &Status, answers: &BTreeMap<String, Status>) -> PartitionReport {
+    fn new(number: usize, seed: &Status, answers: &BTreeMap<String, Status>) -> PartitionReport {
         let replicas: BTreeMap<&String, (&Partition, &Replica)> = answers
             .iter()
             .filter_map(|(name, status)| {
@@ -371,19 +380,19 @@ impl PartitionReport {
                 Some((name, (partition, partition.replica.as_ref()?)))
             })
             .collect();
-        // The replica of the highest term knows best who leads and who is a member.
+        // The replica with the highest term has the most current leader and membership.
         let best = replicas.values().max_by_key(|(_, replica)| (replica.term, replica.role == "leader"));
         let shown = best.map_or(&seed.partitions[number], |(partition, _)| partition);
         let names = |ids: &[String]| ids.iter().map(|id| seed.name_of(id)).collect::<Vec<_>>();
         let leader = shown.leader.as_ref().map(|leader| seed.name_of(leader));
-        // Who does not answer us may lead all the same.
-        let is_there = |name: &String| {
+        // A node that this client cannot reach may still be the leader.
+        let is_up = |name: &String| {
             answers.contains_key(name) || seed.nodes.iter().any(|node| node.name == *name && node.alive)
         };
         PartitionReport {
             partition: shown.partition,
             slots: (shown.first_slot, shown.last_slot),
-            leader: leader.filter(is_there),
+            leader: leader.filter(is_up),
             term: best.map_or(0, |(_, replica)| replica.term),
             voters: names(&shown.voters),
             learners: best.map_or(Vec::new(), |(_, replica)| names(&replica.learners)),
@@ -422,14 +431,14 @@ impl PartitionReport {
 
 impl Digests {
     fn compare<'a>(replicas: impl Iterator<Item = &'a Replica>) -> Digests {
-        let mut at: BTreeMap<u64, &str> = BTreeMap::new();
+        let mut digest_by_index: BTreeMap<u64, &str> = BTreeMap::new();
         for replica in replicas {
-            let digest = *at.entry(replica.applied).or_insert(&replica.digest);
+            let digest = *digest_by_index.entry(replica.applied).or_insert(&replica.digest);
             if digest != replica.digest || replica.digest_mismatches > 0 {
                 return Digests::Alarm;
             }
         }
-        match at.len() {
+        match digest_by_index.len() {
             0 => Digests::Unknown,
             1 => Digests::Equal,
             _ => Digests::Moving,
@@ -439,13 +448,13 @@ impl Digests {
 
 async fn transfer(connection: &mut Connection, partition: u64, node: &str) -> Result<ExitCode, String> {
     let number = partition.to_string();
-    match connection.ask(&["CONSORT", "TRANSFER", &number, node], ORDER_LIMIT).await? {
+    match connection.request(&["CONSORT", "TRANSFER", &number, node], ADMIN_TIMEOUT).await? {
         Value::Error(text) => return Err(text.into_owned()),
         _ => terminal::line(format_args!("partition {partition}: asked the leader to hand over to {node}")),
     }
-    let begun = Instant::now();
-    while begun.elapsed() < LIMIT {
-        let status = Status::ask(connection, LIMIT).await?;
+    let started = Instant::now();
+    while started.elapsed() < REQUEST_TIMEOUT {
+        let status = Status::fetch(connection, REQUEST_TIMEOUT).await?;
         let leader = status.partitions.get(partition as usize).and_then(|partition| partition.leader.clone());
         if leader.is_some_and(|leader| leader == node || status.name_of(&leader) == node) {
             terminal::line(format_args!("partition {partition}: {node} leads"));

@@ -1,6 +1,6 @@
-//! Tables for terminals: columns as wide as they need, and sizes and times for people.
+//! Formats tables, sizes and durations for the terminal.
 
-/// Rows under headings, columns two spaces apart, no spaces at the ends of lines.
+/// Aligns rows under headings, with two spaces between columns and no trailing spaces.
 pub fn table(headings: &[&str], rows: &[Vec<String>]) -> Vec<String> {
     let escaped =
         |row: &Vec<String>| row.iter().map(|cell| consort_resp::Printable(cell).to_string()).collect();
@@ -20,7 +20,7 @@ pub fn table(headings: &[&str], rows: &[Vec<String>]) -> Vec<String> {
     std::iter::once(heading).chain(body).collect()
 }
 
-/// `1.5 MiB`
+/// Formats a size, such as `1.5 MiB`.
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut scaled = bytes as f64;
@@ -32,7 +32,7 @@ pub fn bytes(bytes: u64) -> String {
     if unit == 0 { format!("{bytes} B") } else { format!("{scaled:.1} {}", UNITS[unit]) }
 }
 
-/// `3 h 05 min`
+/// Formats a duration, such as `3 h 05 min`.
 pub fn duration(ms: u64) -> String {
     let seconds = ms / 1000;
     match seconds {
@@ -43,7 +43,7 @@ pub fn duration(ms: u64) -> String {
     }
 }
 
-/// `0-3,7`: numbers in order, neighbours as ranges.
+/// Formats sorted numbers with runs collapsed, such as `0-3,7`.
 pub fn ranges(numbers: &[u64]) -> String {
     let mut parts: Vec<(u64, u64)> = Vec::new();
     for number in numbers {
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn for_people() {
+    fn formats_sizes_durations_and_ranges() {
         assert_eq!(
             (bytes(0), bytes(1023), bytes(1536 << 10)),
             ("0 B".into(), "1023 B".into(), "1.5 MiB".into())

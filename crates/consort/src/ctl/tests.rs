@@ -1,4 +1,4 @@
-//! What `ctl status` makes of the nodes' answers.
+//! Tests of how `consort ctl` interprets the nodes' replies.
 
 use consort_client::status::Node;
 
@@ -19,7 +19,7 @@ fn replica(role: &str, term: u64, applied: u64, digest: &str) -> Replica {
     }
 }
 
-/// Node `n<number>` with one partition, which it believes `leader` to lead.
+/// The status of node `n<number>`, with one partition whose leader it believes to be `leader`.
 fn status(number: u64, leader: Option<u64>, replica: Replica) -> Status {
     let id = |number: u64| format!("{number:016x}");
     let node = |number: u64| Node {
@@ -53,19 +53,19 @@ fn status(number: u64, leader: Option<u64>, replica: Replica) -> Status {
 }
 
 fn report(statuses: Vec<Status>) -> Report {
-    report_without(statuses, &[])
+    report_with_failures(statuses, &[])
 }
 
-/// These have answered, and of the others it is known why they have not.
-fn report_without(statuses: Vec<Status>, failures: &[(&str, &str)]) -> Report {
+/// Builds a report from the nodes that replied and the errors of the others.
+fn report_with_failures(statuses: Vec<Status>, failures: &[(&str, &str)]) -> Report {
     let seed = statuses[0].clone();
     let answers = statuses.into_iter().map(|status| (status.node.clone(), Ok(status)));
     let failures = failures.iter().map(|(name, reason)| ((*name).to_owned(), Err((*reason).to_owned())));
-    Report::put_together("127.0.0.1:7001", &seed, answers.chain(failures).collect())
+    Report::from_statuses("127.0.0.1:7001", &seed, answers.chain(failures).collect())
 }
 
 #[test]
-fn a_healthy_cluster_has_no_alarm() {
+fn healthy_cluster_has_no_alarms() {
     let report = report(vec![
         status(1, Some(1), replica("leader", 4, 9, "aa")),
         status(2, Some(1), replica("follower", 4, 9, "aa")),
@@ -82,7 +82,7 @@ fn a_healthy_cluster_has_no_alarm() {
 }
 
 #[test]
-fn different_states_at_the_same_entry_are_an_alarm() {
+fn different_digests_at_the_same_index_raise_an_alarm() {
     let report = report(vec![
         status(1, Some(1), replica("leader", 4, 9, "aa")),
         status(2, Some(1), replica("follower", 4, 9, "bb")),
@@ -93,24 +93,24 @@ fn different_states_at_the_same_entry_are_an_alarm() {
 }
 
 #[test]
-fn a_difference_that_a_replica_noticed_is_an_alarm_even_if_it_is_over() {
+fn past_digest_mismatch_raises_an_alarm() {
     let noticed = Replica { digest_mismatches: 1, ..replica("follower", 4, 9, "aa") };
     assert_eq!(Digests::compare([&replica("leader", 4, 9, "aa"), &noticed].into_iter()), Digests::Alarm);
 }
 
 #[test]
-fn different_states_at_different_entries_say_nothing() {
+fn digests_at_different_indexes_are_not_compared() {
     let replicas = [replica("leader", 4, 9, "aa"), replica("follower", 4, 8, "bb")];
     assert_eq!(Digests::compare(replicas.iter()), Digests::Moving);
     assert_eq!(Digests::compare([].iter()), Digests::Unknown);
 }
 
 #[test]
-fn a_dead_node_and_its_leadership_are_told() {
+fn dead_leader_is_reported() {
     let mut seed = status(2, Some(1), replica("follower", 4, 9, "aa"));
     seed.nodes[0].alive = false;
     let statuses = vec![seed, status(3, Some(1), replica("follower", 4, 9, "aa"))];
-    let report = report_without(statuses, &[("n1", "cannot connect to 127.0.0.1:7001: refused")]);
+    let report = report_with_failures(statuses, &[("n1", "cannot connect to 127.0.0.1:7001: refused")]);
     assert_eq!(
         report.alarms,
         [
@@ -121,17 +121,17 @@ fn a_dead_node_and_its_leadership_are_told() {
 }
 
 #[test]
-fn a_node_that_wants_another_password_leads_all_the_same() {
+fn node_that_rejects_the_password_is_still_shown_as_leader() {
     let others = [2, 3].map(|number| status(number, Some(1), replica("follower", 4, 9, "aa")));
     let reason = "127.0.0.1:7001 answers: WRONGPASS invalid username-password pair or user is disabled.";
-    let report = report_without(others.to_vec(), &[("n1", reason)]);
+    let report = report_with_failures(others.to_vec(), &[("n1", reason)]);
     assert_eq!(report.alarms, [format!("node n1 cannot be asked: {reason}")]);
     assert_eq!(report.partitions[0].leader.as_deref(), Some("n1"));
     assert!(report.lines().iter().any(|line| line.starts_with("n1") && line.contains("alive")));
 }
 
 #[test]
-fn the_highest_term_knows_the_leader() {
+fn leader_is_taken_from_the_highest_term() {
     let report = report(vec![
         status(1, Some(1), replica("leader", 4, 9, "aa")),
         status(2, Some(3), replica("follower", 5, 9, "aa")),
@@ -141,7 +141,7 @@ fn the_highest_term_knows_the_leader() {
     assert_eq!(report.partitions[0].term, 5);
 }
 
-/// What a node says of the catalogue while one partition is where it is to be, or on its way, and a member has so many left.
+/// A catalogue reply with one partition, which may be moving, and a draining member that holds `held` groups.
 fn catalogue(is_moving: bool, held: i64) -> Value {
     let text = |text: &str| Value::bulk(text.to_owned());
     let map = |fields: Vec<(&str, Value)>| {
@@ -170,7 +170,7 @@ fn catalogue(is_moving: bool, held: i64) -> Value {
     ])
 }
 
-/// A node's answer to `CONSORT STATUS`, with or without an incomplete copy.
+/// A `CONSORT STATUS` reply, with or without an incomplete copy.
 fn status_reply(is_incomplete: bool) -> Value {
     let map = |fields: Vec<(&'static str, Value)>| {
         Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect())
@@ -189,18 +189,18 @@ fn status_reply(is_incomplete: bool) -> Value {
 }
 
 #[test]
-fn moves_are_waited_for_over_the_moments_between_them() {
+fn moves_wait_outlasts_gaps_between_moves() {
     use std::io::{Read, Write};
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     let node = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().expect("somebody comes");
-        let said = [(true, 0), (false, 0), (true, 0), (false, 0), (false, 2)];
-        let moving = said.map(|(is_moving, held)| [status_reply(false), catalogue(is_moving, held)]);
+        let states = [(true, 0), (false, 0), (true, 0), (false, 0), (false, 2)];
+        let moving = states.map(|(is_moving, held)| [status_reply(false), catalogue(is_moving, held)]);
         let [incomplete, settled] = [true, false].map(|copy| [status_reply(copy), catalogue(false, 0)]);
-        let looks = moving.into_iter().chain([incomplete]).chain(std::iter::repeat(settled));
-        let mut replies = std::iter::once(Value::Null).chain(looks.flatten());
-        let mut asked = 0;
+        let polls = moving.into_iter().chain([incomplete]).chain(std::iter::repeat(settled));
+        let mut replies = std::iter::once(Value::Null).chain(polls.flatten());
+        let mut requests = 0;
         while stream.read(&mut [0; 1000]).is_ok_and(|length| length > 0) {
             let mut reply = bytes::BytesMut::new();
             consort_resp::encode(
@@ -209,28 +209,28 @@ fn moves_are_waited_for_over_the_moments_between_them() {
                 &mut reply,
             );
             stream.write_all(&reply).expect("it listens");
-            asked += 1;
+            requests += 1;
         }
-        asked - 1
+        requests - 1
     });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let ended = runtime.block_on(async {
-        let mut connection = Connection::open(&address, &Login::default(), LIMIT).await?;
+        let mut connection = Connection::open(&address, &Login::default(), REQUEST_TIMEOUT).await?;
         moves(&mut connection, true).await
     });
     ended.expect("the moves end");
-    assert_eq!(node.join().expect("no panic"), 2 * (6 + QUIET));
+    assert_eq!(node.join().expect("no panic"), 2 * (6 + IDLE_POLLS));
 }
 
 #[test]
-fn an_incomplete_copy_is_an_alarm_whichever_node_reports_it() {
+fn incomplete_copy_reported_by_any_node_raises_an_alarm() {
     let mut all = [1, 2, 3].map(|number| {
         let role = if number == 1 { "leader" } else { "follower" };
         status(number, Some(1), replica(role, 1, 5, "same"))
     });
     let alarms = |all: &[Status; 3]| {
         let answers = all.iter().map(|status| (status.node.clone(), Ok(status.clone()))).collect();
-        Report::put_together("n1", &all[0], answers).alarms
+        Report::from_statuses("n1", &all[0], answers).alarms
     };
     assert_eq!(alarms(&all), [""; 0]);
     let pending =
@@ -242,7 +242,7 @@ fn an_incomplete_copy_is_an_alarm_whichever_node_reports_it() {
 }
 
 #[test]
-fn clock_skew_is_an_alarm_that_names_the_wrong_clock_if_it_is_known() {
+fn clock_skew_alarm_names_the_node_if_known() {
     let node = |number, ahead_ms| {
         let role = if number == 1 { "leader" } else { "follower" };
         let counters = [("clock_skew_alarm", 1), ("clock_skew_ms", 300_000), ("clock_ahead_ms", ahead_ms)];

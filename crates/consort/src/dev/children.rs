@@ -1,4 +1,4 @@
-//! The nodes as child processes.
+//! Runs the nodes as child processes.
 
 use std::fs::OpenOptions;
 use std::process::{ExitStatus, Stdio};
@@ -9,82 +9,80 @@ use tokio::process::{Child, Command};
 use super::layout::{Layout, NodeLayout};
 
 /// How long a node may take to stop gracefully before it is killed.
-const PATIENCE: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The children, in the order of the nodes.
+/// The child processes, in node order.
 #[derive(Debug)]
 pub struct Children {
     children: Vec<(String, Child)>,
 }
 
-/// What became of a child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
-    /// It runs, under this process id.
-    Runs(u32),
-    /// It is gone.
-    Gone(ExitStatus),
+pub enum ChildState {
+    /// Running, with this process id.
+    Running(u32),
+    Exited(ExitStatus),
 }
 
 impl Children {
-    /// Starts one for every node.
+    /// Starts a child for every node.
     ///
     /// # Errors
-    /// A child cannot be started; those that were are stopped by the end of their input.
+    /// A child cannot be started. The children already started stop when their stdin closes.
     pub fn start(layout: &Layout) -> Result<Children, String> {
         let start = |node: &NodeLayout| Ok((node.name.clone(), start(layout, node)?));
         Ok(Children { children: layout.nodes.iter().map(start).collect::<Result<_, String>>()? })
     }
 
-    /// What became of the child of a node.
-    pub fn fate(&mut self, index: usize) -> Option<Fate> {
+    pub fn state(&mut self, index: usize) -> Option<ChildState> {
         let (_, child) = self.children.get_mut(index)?;
         match (child.try_wait(), child.id()) {
-            (Ok(Some(status)), _) => Some(Fate::Gone(status)),
-            (_, Some(pid)) => Some(Fate::Runs(pid)),
+            (Ok(Some(status)), _) => Some(ChildState::Exited(status)),
+            (_, Some(pid)) => Some(ChildState::Running(pid)),
             _ => None,
         }
     }
 
-    /// `kill -9`.
+    /// Sends `SIGKILL` to a node.
     ///
     /// # Errors
-    /// It does not run as a child of this process.
+    /// The node is not a running child of this process.
     pub fn kill(&mut self, index: usize) -> Result<(), String> {
-        match self.fate(index) {
-            Some(Fate::Runs(_)) => {}
+        match self.state(index) {
+            Some(ChildState::Running(_)) => {}
             _ => return Err("it does not run, or was not started here".into()),
         }
         let (name, child) = &mut self.children[index];
         child.start_kill().map_err(|error| format!("cannot kill {name}: {error}"))
     }
 
-    /// Starts a node whose process is gone.
+    /// Restarts a node whose process has exited.
     ///
     /// # Errors
-    /// It runs, or cannot be started.
-    pub fn start_again(&mut self, layout: &Layout, index: usize) -> Result<(), String> {
-        if matches!(self.fate(index), Some(Fate::Runs(_))) {
+    /// The node is still running, or cannot be started.
+    pub fn restart(&mut self, layout: &Layout, index: usize) -> Result<(), String> {
+        if matches!(self.state(index), Some(ChildState::Running(_))) {
             return Err("it runs".into());
         }
         self.children[index].1 = start(layout, &layout.nodes[index])?;
         Ok(())
     }
 
-    /// Stops all that still run, gracefully: their input ends. Returns the names of those that had to be killed.
+    /// Stops all running children gracefully by closing their stdin. Returns the names of the nodes that had
+    /// to be killed.
     pub async fn stop(mut self) -> Vec<String> {
         for (_, child) in &mut self.children {
             drop(child.stdin.take());
         }
-        let deadline = tokio::time::Instant::now() + PATIENCE;
-        let mut stubborn = Vec::new();
+        let deadline = tokio::time::Instant::now() + STOP_TIMEOUT;
+        let mut killed = Vec::new();
         for (name, child) in &mut self.children {
             if tokio::time::timeout_at(deadline, child.wait()).await.is_err() {
                 let _ = child.kill().await;
-                stubborn.push(name.clone());
+                killed.push(name.clone());
             }
         }
-        stubborn
+        killed
     }
 }
 
@@ -93,7 +91,7 @@ fn start(layout: &Layout, node: &NodeLayout) -> Result<Child, String> {
     let log = OpenOptions::new().create(true).append(true).open(node.log()).map_err(failed)?;
     let error_log = log.try_clone().map_err(failed)?;
     let mut command = Command::new(&layout.program);
-    // A node of its own file: a CONSORT_NAME from the environment would be the same for all of them.
+    // A node must be configured by its own file: an inherited CONSORT_NAME would apply to all nodes.
     let variables = std::env::vars_os().map(|(name, _)| name);
     variables.filter(|name| name.to_string_lossy().starts_with("CONSORT_")).for_each(|name| {
         command.env_remove(name);

@@ -1,8 +1,9 @@
-//! What the page of a local cluster can do beside looking: cut and heal the ways between nodes, kill nodes and start them again.
+//! The control endpoint behind a local cluster's dashboard: cuts and heals links, kills and restarts nodes.
 //!
-//! It answers HTTP at port P + 2000 of this machine, to the pages of its own nodes alone: a page of anywhere else that a browser shows has another
-//! `Origin`, and a name that leads here has another `Host`. Processes are the main loop's, which is asked through a channel; ways are cut by the
-//! nodes themselves (`CONSORT FAULT`), and cut again when a node comes back.
+//! It serves HTTP on loopback port P + 2000, and only to the dashboards of its own nodes. The `Origin` check
+//! rejects other web pages, and the `Host` check rejects DNS rebinding. The main loop owns the processes and
+//! receives commands through a channel. The nodes cut links themselves (`CONSORT FAULT`), so cuts are
+//! reapplied when a node restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,75 +24,74 @@ use tokio::sync::{mpsc, oneshot};
 use super::layout::Layout;
 use super::watch::{State, Watch};
 
-/// How long a node may take to obey.
-const LIMIT: Duration = Duration::from_millis(1000);
+/// How long a node may take to apply a fault command.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// An order to the main loop, which has the processes.
+/// A command for the main loop, which owns the child processes.
 #[derive(Debug)]
-pub struct Order {
-    /// Which node.
+pub struct ProcessCommand {
+    /// The node's index.
     pub node: usize,
-    /// Start it, or kill it.
-    pub starts: bool,
-    /// What came of it.
+    /// Starts the node if true, kills it if false.
+    pub start: bool,
+    /// Receives the result.
     pub done: oneshot::Sender<Result<(), String>>,
 }
 
-/// What the requests share.
+/// State shared by the request handlers.
 #[derive(Clone, Debug)]
 pub struct Control {
     names: Arc<Vec<String>>,
     clients: Arc<Vec<String>>,
-    /// Where the nodes' pages are.
-    pages: Arc<Vec<u16>>,
+    /// The ports of the nodes' dashboards.
+    dashboard_ports: Arc<Vec<u16>>,
     port: u16,
     login: Login,
-    orders: mpsc::Sender<Order>,
-    shown: Arc<Mutex<Shown>>,
+    commands: mpsc::Sender<ProcessCommand>,
+    view: Arc<Mutex<ClusterView>>,
 }
 
 #[derive(Debug, Default)]
-struct Shown {
-    /// Pairs of nodes, the lower one first, that do not hear one another.
+struct ClusterView {
+    /// Pairs of nodes whose link is cut, lower index first.
     cut: BTreeSet<(usize, usize)>,
-    /// How each node's process is, and under which id.
+    /// Each node's state and process id.
     nodes: Vec<(String, Option<u64>)>,
 }
 
-/// What a request says.
 #[derive(Debug, Default, Deserialize)]
-struct Asked {
+struct RequestBody {
     #[serde(default)]
     nodes: Vec<String>,
 }
 
-type Answer = Result<Json<serde_json::Value>, (StatusCode, String)>;
+type HandlerResult = Result<Json<serde_json::Value>, (StatusCode, String)>;
 
 impl Control {
-    /// Begins to answer. The orders come out of the other end.
+    /// Starts the server. Process commands arrive on the returned receiver.
     ///
     /// # Errors
-    /// The port is taken.
-    pub async fn start(layout: &Layout) -> Result<(Control, mpsc::Receiver<Order>), String> {
+    /// The port is in use.
+    pub async fn start(layout: &Layout) -> Result<(Control, mpsc::Receiver<ProcessCommand>), String> {
         let port = layout.control_port;
-        let (orders, received) = mpsc::channel(16);
+        let (commands, receiver) = mpsc::channel(16);
         let control = Control {
             names: Arc::new(layout.nodes.iter().map(|node| node.name.clone()).collect()),
             clients: Arc::new(layout.nodes.iter().map(super::layout::NodeLayout::client).collect()),
-            pages: Arc::new(layout.nodes.iter().map(|node| node.admin_port).collect()),
+            dashboard_ports: Arc::new(layout.nodes.iter().map(|node| node.admin_port).collect()),
             port,
             login: layout.login(),
-            orders,
-            shown: Arc::default(),
+            commands,
+            view: Arc::default(),
         };
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await;
         let listener = listener.map_err(|error| format!("cannot listen on 127.0.0.1:{port}: {error}"))?;
         let router = Router::new()
             .route("/state", get(state))
-            .route("/cut", post(async |shared, asked| change(shared, asked, true).await))
-            .route("/heal", post(async |shared, asked| change(shared, asked, false).await))
-            .route("/kill", post(async |shared, asked| process(shared, asked, false).await))
-            .route("/start", post(async |shared, asked| process(shared, asked, true).await))
+            .route("/cut", post(async |shared, body| change_links(shared, body, true).await))
+            .route("/heal", post(async |shared, body| change_links(shared, body, false).await))
+            .route("/kill", post(async |shared, body| start_or_kill(shared, body, false).await))
+            .route("/start", post(async |shared, body| start_or_kill(shared, body, true).await))
             .with_state(control.clone())
             .layer(axum::middleware::from_fn_with_state(control.clone(), guard));
         tokio::spawn(async move {
@@ -99,41 +99,41 @@ impl Control {
                 tracing::error!(%error, "the page can do nothing any more");
             }
         });
-        Ok((control, received))
+        Ok((control, receiver))
     }
 
-    /// Takes over how the nodes are; what is cut is cut again for those that were started anew.
-    pub fn follow(&self, watch: &Watch) {
-        let mut shown = self.lock();
-        let before = std::mem::take(&mut shown.nodes);
-        shown.nodes = watch.nodes().iter().map(|node| (describe(&node.state), node.pid)).collect();
-        let is_up = |node: &super::watch::Seen| matches!(node.state, State::Up | State::Elsewhere);
-        let known: BTreeMap<usize, Option<u64>> = before
+    /// Records the nodes' states, and reapplies link cuts on nodes that have restarted.
+    pub fn update(&self, watch: &Watch) {
+        let mut view = self.lock();
+        let before = std::mem::take(&mut view.nodes);
+        view.nodes = watch.nodes().iter().map(|node| (describe(&node.state), node.pid)).collect();
+        let is_up = |node: &super::watch::NodeView| matches!(node.state, State::Up | State::External);
+        let previously_up: BTreeMap<usize, Option<u64>> = before
             .iter()
             .enumerate()
             .filter(|(_, (state, _))| state == "up")
-            .map(|(at, (_, pid))| (at, *pid))
+            .map(|(index, (_, pid))| (index, *pid))
             .collect();
-        for (at, node) in watch.nodes().iter().enumerate().filter(|(_, node)| is_up(node)) {
-            if known.get(&at) == Some(&node.pid) {
+        for (index, node) in watch.nodes().iter().enumerate().filter(|(_, node)| is_up(node)) {
+            if previously_up.get(&index) == Some(&node.pid) {
                 continue;
             }
-            let others: Vec<usize> = shown
+            let others: Vec<usize> = view
                 .cut
                 .iter()
                 .filter_map(
-                    |&(one, other)| if one == at { Some(other) } else { (other == at).then_some(one) },
+                    |&(one, other)| if one == index { Some(other) } else { (other == index).then_some(one) },
                 )
                 .collect();
             if !others.is_empty() {
                 let control = self.clone();
-                tokio::spawn(async move { control.order(at, &others, true).await });
+                tokio::spawn(async move { control.set_links(index, &others, true).await });
             }
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shown> {
-        self.shown.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, ClusterView> {
+        self.view.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn find(&self, name: &str) -> Result<usize, (StatusCode, String)> {
@@ -143,12 +143,12 @@ impl Control {
         })
     }
 
-    /// Has a node cut the ways to others, or heal them. One that is down is told when it is back.
-    async fn order(&self, node: usize, others: &[usize], cut: bool) -> Result<(), String> {
+    /// Makes `node` cut or heal its links to `others`.
+    async fn set_links(&self, node: usize, others: &[usize], cut: bool) -> Result<(), String> {
         let names: Vec<&str> = others.iter().map(|other| self.names[*other].as_str()).collect();
         let words = [&["CONSORT", "FAULT", if cut { "CUT" } else { "HEAL" }][..], &names].concat();
-        let mut connection = Connection::open(&self.clients[node], &self.login, LIMIT).await?;
-        match connection.ask(&words, LIMIT).await? {
+        let mut connection = Connection::open(&self.clients[node], &self.login, REQUEST_TIMEOUT).await?;
+        match connection.request(&words, REQUEST_TIMEOUT).await? {
             Value::Error(text) => Err(text.into_owned()),
             _ => Ok(()),
         }
@@ -158,26 +158,26 @@ impl Control {
 fn describe(state: &State) -> String {
     match state {
         State::Starting => "starting".into(),
-        State::Up | State::Elsewhere => "up".into(),
-        State::Silent => "silent".into(),
-        State::Down(how) => format!("down ({how})"),
+        State::Up | State::External => "up".into(),
+        State::Unresponsive => "silent".into(),
+        State::Down(reason) => format!("down ({reason})"),
     }
 }
 
-/// Whoever asks is a page of one of the nodes, or no page at all.
+/// Admits only requests from a dashboard of this cluster, or without an `Origin` (not from a web page).
 async fn guard(Shared(control): Shared<Control>, request: Request, next: Next) -> Response {
     let text = |headers: &HeaderMap, name: header::HeaderName| {
         headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
     };
-    let is_here =
+    let is_local =
         |host: &str, port: u16| host == format!("127.0.0.1:{port}") || host == format!("localhost:{port}");
     let host = text(request.headers(), header::HOST);
-    if !host.is_some_and(|host| is_here(&host, control.port)) {
+    if !host.is_some_and(|host| is_local(&host, control.port)) {
         return (StatusCode::FORBIDDEN, "only for this machine\n").into_response();
     }
     let Some(origin) = text(request.headers(), header::ORIGIN) else { return next.run(request).await };
     let page = origin.strip_prefix("http://").unwrap_or_default();
-    if !control.pages.iter().any(|port| is_here(page, *port)) {
+    if !control.dashboard_ports.iter().any(|port| is_local(page, *port)) {
         return (StatusCode::FORBIDDEN, "only for the pages of this cluster\n").into_response();
     }
     let mut response = match *request.method() {
@@ -194,21 +194,26 @@ async fn guard(Shared(control): Shared<Control>, request: Request, next: Next) -
 }
 
 async fn state(Shared(control): Shared<Control>) -> Json<serde_json::Value> {
-    let shown = control.lock();
-    let node = |(at, name): (usize, &String)| {
-        let state = shown.nodes.get(at).map_or("starting", |(state, _)| state.as_str());
-        json!({ "name": name, "page": format!("http://127.0.0.1:{}/", control.pages[at]), "state": state })
+    let view = control.lock();
+    let node = |(index, name): (usize, &String)| {
+        let state = view.nodes.get(index).map_or("starting", |(state, _)| state.as_str());
+        json!({ "name": name, "page": format!("http://127.0.0.1:{}/", control.dashboard_ports[index]), "state": state })
     };
     let nodes: Vec<_> = control.names.iter().enumerate().map(node).collect();
     let cut: Vec<_> =
-        shown.cut.iter().map(|(one, other)| json!([control.names[*one], control.names[*other]])).collect();
+        view.cut.iter().map(|(one, other)| json!([control.names[*one], control.names[*other]])).collect();
     Json(json!({ "nodes": nodes, "cut": cut }))
 }
 
-/// Cuts or heals all ways from the first node to the others that are named; from it to all, if there are none; all ways of all, if not even it is.
-async fn change(Shared(control): Shared<Control>, Json(asked): Json<Asked>, cut: bool) -> Answer {
+/// Cuts or heals the links from the first named node to the other named nodes. With one name, applies to all
+/// links of that node; with none, to all links in the cluster.
+async fn change_links(
+    Shared(control): Shared<Control>,
+    Json(body): Json<RequestBody>,
+    cut: bool,
+) -> HandlerResult {
     let count = control.names.len();
-    let named: Vec<usize> = asked.nodes.iter().map(|name| control.find(name)).collect::<Result<_, _>>()?;
+    let named: Vec<usize> = body.nodes.iter().map(|name| control.find(name)).collect::<Result<_, _>>()?;
     let pairs: BTreeSet<(usize, usize)> = match named[..] {
         [] => (0..count).flat_map(|one| (one + 1..count).map(move |other| (one, other))).collect(),
         [one] => (0..count)
@@ -222,11 +227,11 @@ async fn change(Shared(control): Shared<Control>, Json(asked): Json<Asked>, cut:
             .collect(),
     };
     {
-        let mut shown = control.lock();
+        let mut view = control.lock();
         for pair in &pairs {
             match cut {
-                true => shown.cut.insert(*pair),
-                false => shown.cut.remove(pair),
+                true => view.cut.insert(*pair),
+                false => view.cut.remove(pair),
             };
         }
     }
@@ -238,21 +243,24 @@ async fn change(Shared(control): Shared<Control>, Json(asked): Json<Asked>, cut:
             )
             .collect();
         if !others.is_empty() {
-            // Whoever is down has nothing to cut; it is told when it is back.
-            let _ = control.order(node, &others, cut).await;
+            // Ignore failures: a node that is down gets its cuts when it restarts.
+            let _ = control.set_links(node, &others, cut).await;
         }
     }
     Ok(state(Shared(control)).await)
 }
 
-/// Kills nodes, or starts them.
-async fn process(Shared(control): Shared<Control>, Json(asked): Json<Asked>, starts: bool) -> Answer {
-    for name in &asked.nodes {
+async fn start_or_kill(
+    Shared(control): Shared<Control>,
+    Json(body): Json<RequestBody>,
+    start: bool,
+) -> HandlerResult {
+    for name in &body.nodes {
         let (done, outcome) = oneshot::channel();
-        let order = Order { node: control.find(name)?, starts, done };
-        let gone = |_| (StatusCode::SERVICE_UNAVAILABLE, "the cluster is stopping\n".to_owned());
-        control.orders.send(order).await.map_err(|_| gone(()))?;
-        outcome.await.map_err(|_| gone(()))?.map_err(|reason| (StatusCode::CONFLICT, reason + "\n"))?;
+        let command = ProcessCommand { node: control.find(name)?, start, done };
+        let stopping = |_| (StatusCode::SERVICE_UNAVAILABLE, "the cluster is stopping\n".to_owned());
+        control.commands.send(command).await.map_err(|_| stopping(()))?;
+        outcome.await.map_err(|_| stopping(()))?.map_err(|reason| (StatusCode::CONFLICT, reason + "\n"))?;
     }
     Ok(state(Shared(control)).await)
 }

@@ -21,33 +21,29 @@ use serde::Serialize;
 
 use super::watch::Watch;
 
-/// A node of the local cluster.
 #[derive(Clone, Debug)]
 pub struct NodeLayout {
     /// `n1`, `n2`, ...
     pub name: String,
-    /// Where it takes clients.
     pub client_port: u16,
-    /// Where it takes peers.
     pub peer_port: u16,
-    /// Where it answers HTTP.
+    /// The HTTP port.
     pub admin_port: u16,
     /// `DIR/n1`
     pub folder: PathBuf,
-    /// The command that starts it again, for a shell.
+    /// The shell command that restarts the node.
     pub restart: String,
 }
 
-/// The local cluster.
+/// The nodes, ports and files of a local cluster.
 #[derive(Debug)]
 pub struct Layout {
-    /// Its nodes, in order.
     pub nodes: Vec<NodeLayout>,
-    /// This binary.
+    /// The path of this binary.
     pub program: PathBuf,
-    /// Where the pages find what can be done with the nodes.
+    /// The port of the dashboard's control endpoint.
     pub control_port: u16,
-    /// What clients must say, ourselves among them.
+    /// The password that clients need, including `consort dev` itself.
     pub password: Option<String>,
     folder: PathBuf,
     _lock: FolderLock,
@@ -63,27 +59,29 @@ struct Entry<'a> {
 }
 
 impl NodeLayout {
-    /// Where it takes clients.
+    /// The client address.
     pub fn client(&self) -> String {
         format!("127.0.0.1:{}", self.client_port)
     }
 
-    /// Its configuration file.
+    /// The path of the configuration file.
     pub fn config(&self) -> PathBuf {
         self.folder.join("consort.toml")
     }
 
-    /// Its log file.
+    /// The path of the log file.
     pub fn log(&self) -> PathBuf {
         self.folder.join("log")
     }
 }
 
 impl Layout {
-    /// Makes the folders and writes the configuration files, once it is sure that no other cluster goes by them.
+    /// Creates the folders and writes the configuration files, after making sure that no other cluster uses
+    /// them.
     ///
     /// # Errors
-    /// Ports do not exist or are taken, another `consort dev` runs in the folder, it holds another cluster, or it cannot be written.
+    /// A port is out of range or in use, another `consort dev` runs in the folder, the folder holds a cluster
+    /// of another size, or it cannot be written.
     pub fn prepare(data: &Path, count: u16, base_port: u16, settings: &[String]) -> Result<Layout, String> {
         if base_port > u16::MAX - 2000 - count {
             return Err(format!(
@@ -91,15 +89,16 @@ impl Layout {
                 u16::MAX - 2000 - count
             ));
         }
-        let cannot = |what: &Path, error: std::io::Error| format!("cannot write {}: {error}", what.display());
-        let lock = FolderLock::take(data).map_err(|error| match error.kind() {
+        let write_error =
+            |path: &Path, error: std::io::Error| format!("cannot write {}: {error}", path.display());
+        let lock = FolderLock::acquire(data).map_err(|error| match error.kind() {
             ErrorKind::WouldBlock => format!(
                 "a consort dev is running in {}: stop it, or choose another --data ({error})",
                 data.display()
             ),
-            _ => cannot(data, error),
+            _ => write_error(data, error),
         })?;
-        let folder = fs::canonicalize(data).map_err(|error| cannot(data, error))?;
+        let folder = fs::canonicalize(data).map_err(|error| write_error(data, error))?;
         let found = count_nodes(&folder);
         if found != 0 && found != count {
             return Err(format!(
@@ -116,25 +115,25 @@ impl Layout {
         let mut password = None;
         for node in &nodes {
             let text = configuration(node, &nodes, control_port, settings)?;
-            // What is wrong with --set is told here, once, not in the log of every node.
+            // Report an invalid --set once here, instead of in every node's log.
             let loaded = load(Sources { file: Some(("--set", &text)), ..Sources::default() });
             let config = loaded.map_err(|error| format!("the configuration is wrong\n{error}"))?.config;
-            config.can_found()?;
+            config.check_founding()?;
             password = config.password;
-            fs::create_dir_all(&node.folder).map_err(|error| cannot(&node.folder, error))?;
-            fs::write(node.config(), text).map_err(|error| cannot(&node.config(), error))?;
+            fs::create_dir_all(&node.folder).map_err(|error| write_error(&node.folder, error))?;
+            fs::write(node.config(), text).map_err(|error| write_error(&node.config(), error))?;
         }
         let layout = Layout { nodes, program, control_port, password, folder, _lock: lock };
         layout.remove_nodes_json();
         Ok(layout)
     }
 
-    /// Who we are to the nodes.
+    /// The credentials for connecting to the nodes.
     pub fn login(&self) -> Login {
         Login { user: None, password: self.password.clone() }
     }
 
-    /// How to connect and how to start nodes again.
+    /// Instructions for connecting to the cluster and restarting nodes.
     pub fn introduction(&self) -> Vec<String> {
         let ports: Vec<String> = self.nodes.iter().map(|node| node.client_port.to_string()).collect();
         let first = &self.nodes[0];
@@ -148,7 +147,11 @@ impl Layout {
                 "  http://127.0.0.1:{}      the cluster in a browser: cut links, kill nodes, watch",
                 first.admin_port
             ),
-            format!("  {} ctl status --addr {}", shell_word(&self.program.to_string_lossy()), first.client()),
+            format!(
+                "  {} ctl status --addr {}",
+                shell_quote(&self.program.to_string_lossy()),
+                first.client()
+            ),
             String::new(),
             "kill -9 any node; these start it again:".into(),
         ];
@@ -163,20 +166,20 @@ impl Layout {
             .nodes
             .iter()
             .zip(watch.nodes())
-            .map(|(node, seen)| Entry {
+            .map(|(node, view)| Entry {
                 name: &node.name,
                 client: node.client(),
-                pid: seen.pid,
+                pid: view.pid,
                 restart: &node.restart,
             })
             .collect();
         serde_json::to_string_pretty(&entries).unwrap_or_default() + "\n"
     }
 
-    /// Puts `nodes.json` in place at once: a script sees all of it or nothing.
+    /// Writes `nodes.json` atomically, so that scripts never see a partial file.
     ///
     /// # Errors
-    /// The disk's; the text names the file.
+    /// An I/O error; the message names the file.
     pub fn write_nodes_json(&self, text: &str) -> Result<(), String> {
         let (path, temporary) = (self.folder.join("nodes.json"), self.folder.join("nodes.json.new"));
         fs::write(&temporary, text)
@@ -184,13 +187,13 @@ impl Layout {
             .map_err(|error| format!("cannot write {}: {error}", path.display()))
     }
 
-    /// The cluster is not ready (any more).
+    /// Removes `nodes.json`, to signal that the cluster is not ready.
     pub fn remove_nodes_json(&self) {
         let _ = fs::remove_file(self.folder.join("nodes.json"));
     }
 }
 
-/// Are all ports free? Names those that are not.
+/// Fails with a list of the ports that are in use, if any.
 fn check_ports(nodes: &[NodeLayout], control_port: u16) -> Result<(), String> {
     let taken: Vec<String> = nodes
         .iter()
@@ -203,7 +206,7 @@ fn check_ports(nodes: &[NodeLayout], control_port: u16) -> Result<(), String> {
         })
         .chain([(&nodes[0], control_port, "buttons of the page")])
         .filter(|(_, port, _)| TcpListener::bind(("127.0.0.1", *port)).is_err())
-        .map(|(node, port, what)| format!("{port} ({what} of {})", node.name))
+        .map(|(node, port, purpose)| format!("{port} ({purpose} of {})", node.name))
         .collect();
     if taken.is_empty() {
         return Ok(());
@@ -214,7 +217,7 @@ fn check_ports(nodes: &[NodeLayout], control_port: u16) -> Result<(), String> {
     ))
 }
 
-/// How many node folders there are.
+/// Counts the existing node folders.
 fn count_nodes(folder: &Path) -> u16 {
     (1..=99).take_while(|number| folder.join(format!("n{number}")).join("data").exists()).count() as u16
 }
@@ -225,8 +228,8 @@ fn node(number: u16, base_port: u16, folder: &Path, program: &Path) -> NodeLayou
     let config = folder.join("consort.toml");
     let restart = format!(
         "{} server --config {}",
-        shell_word(&program.to_string_lossy()),
-        shell_word(&config.to_string_lossy())
+        shell_quote(&program.to_string_lossy()),
+        shell_quote(&config.to_string_lossy())
     );
     NodeLayout {
         name,
@@ -238,7 +241,7 @@ fn node(number: u16, base_port: u16, folder: &Path, program: &Path) -> NodeLayou
     }
 }
 
-/// The node's configuration file.
+/// Renders a node's configuration file.
 fn configuration(
     node: &NodeLayout,
     nodes: &[NodeLayout],
@@ -249,7 +252,7 @@ fn configuration(
     let data = node.folder.join("data");
     let top = [("cluster", "dev"), ("name", node.name.as_str()), ("data", &data.to_string_lossy())];
     for (field, value) in top {
-        let _ = writeln!(text, "{field} = {}", toml_text(value));
+        let _ = writeln!(text, "{field} = {}", toml_quote(value));
     }
     let _ = writeln!(text, "admin.listen = \"127.0.0.1:{}\"", node.admin_port);
     let _ =
@@ -261,22 +264,22 @@ fn configuration(
                 consort_resp::redact::value(setting)
             )
         })?;
-        let _ = writeln!(text, "{} = {}", field.trim(), toml_text(value));
+        let _ = writeln!(text, "{} = {}", field.trim(), toml_quote(value));
     }
     for other in nodes {
         let _ = write!(
             text,
             "\n[[nodes]]\nname = {}\nclient = {}\npeer = {}\n",
-            toml_text(&other.name),
-            toml_text(&other.client()),
-            toml_text(&format!("127.0.0.1:{}", other.peer_port)),
+            toml_quote(&other.name),
+            toml_quote(&other.client()),
+            toml_quote(&format!("127.0.0.1:{}", other.peer_port)),
         );
     }
     Ok(text)
 }
 
-/// A basic string of TOML.
-fn toml_text(text: &str) -> String {
+/// Quotes `text` as a TOML basic string.
+fn toml_quote(text: &str) -> String {
     let mut out = String::from("\"");
     for character in text.chars() {
         match character {
@@ -290,8 +293,8 @@ fn toml_text(text: &str) -> String {
     out + "\""
 }
 
-/// A word that a shell reads as it stands.
-fn shell_word(text: &str) -> String {
+/// Quotes `text` for a shell, if necessary.
+fn shell_quote(text: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+=:@%,".contains(&byte);
     if !text.is_empty() && text.bytes().all(plain) {
         text.to_string()
@@ -304,7 +307,7 @@ fn shell_word(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn three(settings: &[String]) -> (Vec<NodeLayout>, String) {
+    fn three_nodes(settings: &[String]) -> (Vec<NodeLayout>, String) {
         let nodes: Vec<NodeLayout> = (1..=3)
             .map(|number| node(number, 7000, Path::new("/tmp/a b"), Path::new("/bin/consort")))
             .collect();
@@ -313,8 +316,8 @@ mod tests {
     }
 
     #[test]
-    fn the_written_configuration_is_valid() {
-        let (nodes, text) = three(&["partitions=24".into(), "timing.heartbeat=50ms".into()]);
+    fn generated_configuration_is_valid() {
+        let (nodes, text) = three_nodes(&["partitions=24".into(), "timing.heartbeat=50ms".into()]);
         let config = load(Sources { file: Some(("f", &text)), ..Sources::default() }).expect("valid").config;
         assert_eq!(config.node, "n2");
         assert_eq!(config.listen_client.port, 7002);
@@ -326,14 +329,14 @@ mod tests {
     }
 
     #[test]
-    fn words_for_shells_and_toml() {
-        assert_eq!(shell_word("/a/b.toml"), "/a/b.toml");
-        assert_eq!(shell_word("it's"), "'it'\\''s'");
-        assert_eq!(toml_text("a\"b\\c\n"), "\"a\\\"b\\\\c\\u000A\"");
+    fn shell_and_toml_quoting() {
+        assert_eq!(shell_quote("/a/b.toml"), "/a/b.toml");
+        assert_eq!(shell_quote("it's"), "'it'\\''s'");
+        assert_eq!(toml_quote("a\"b\\c\n"), "\"a\\\"b\\\\c\\u000A\"");
     }
 
     #[test]
-    fn a_running_cluster_keeps_its_files() {
+    fn running_cluster_keeps_its_files() {
         let data = std::env::temp_dir().join(format!("consort-dev-layout-{}", std::process::id()));
         let _ = fs::remove_dir_all(&data);
         let running = Layout::prepare(&data, 1, 28_100, &[]).expect("nothing is there");
@@ -344,7 +347,7 @@ mod tests {
         assert!(refused.contains("choose another --data"), "{refused}");
         assert_eq!(files(), before);
         drop(running);
-        // Its nodes may outlive it.
+        // Nodes may outlive `consort dev`.
         let _node = TcpListener::bind(("127.0.0.1", 28_101)).expect("was free");
         let refused = Layout::prepare(&data, 1, 28_100, &[]).expect_err("a port is taken");
         assert!(refused.contains("ports are taken: 28101 (clients of n1)"), "{refused}");
@@ -353,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_must_exist() {
+    fn base_port_must_be_in_range() {
         let error = Layout::prepare(Path::new("/nonexistent"), 3, 65_000, &[]).expect_err("too high");
         assert!(error.starts_with("--base-port is 65000; accepted: 1 to 63532"), "{error}");
     }

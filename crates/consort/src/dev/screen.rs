@@ -1,58 +1,59 @@
-//! What `consort dev` shows: on a terminal a table that is refreshed in place, elsewhere a line for each change.
+//! The output of `consort dev`: a table that is refreshed in place on a terminal, otherwise one line per
+//! change.
 
 use std::io::Write;
 
 use consort_resp::Printable;
 
 use super::layout::{Layout, NodeLayout};
-use super::watch::{Seen, State, Watch};
+use super::watch::{NodeView, State, Watch};
 use crate::ctl::table;
 
 /// Standard output.
 #[derive(Debug)]
 pub struct Screen {
     terminal: bool,
-    /// Lines of the table that stand on the terminal now.
-    standing: usize,
-    /// What was last said of each node.
-    said: Vec<String>,
+    /// The number of table lines currently on the terminal.
+    table_height: usize,
+    /// The last line printed for each node.
+    last_lines: Vec<String>,
     ready: bool,
 }
 
 impl Screen {
-    /// A screen; `terminal`: the cursor can be moved.
+    /// `terminal` is whether the cursor can be moved.
     pub fn new(terminal: bool) -> Screen {
-        Screen { terminal, standing: 0, said: Vec::new(), ready: false }
+        Screen { terminal, table_height: 0, last_lines: Vec::new(), ready: false }
     }
 
-    /// Prints lines that stay.
+    /// Prints lines that the next refresh does not overwrite.
     pub fn print(&mut self, lines: &[String]) {
         let mut out = String::new();
         for line in lines {
             out.push_str(&Printable(line).to_string());
             out.push('\n');
         }
-        self.standing = 0;
-        put(&out);
+        self.table_height = 0;
+        write_stdout(&out);
     }
 
-    /// Shows how the nodes are.
+    /// Shows the nodes' current state.
     pub fn show(&mut self, layout: &Layout, watch: &Watch) {
         if self.terminal {
             self.refresh(&lines(layout, watch));
         } else {
-            self.tell_changes(layout, watch);
+            self.print_changes(layout, watch);
         }
         self.ready = watch.is_ready();
     }
 
-    /// Goes back up to where the table began and writes it anew, in one write, so that it does not flicker.
+    /// Redraws the table in place, with a single write to avoid flicker.
     fn refresh(&mut self, lines: &[String]) {
         let (width, height) = terminal_size::terminal_size()
             .map_or((110, 40), |(width, height)| (usize::from(width.0), usize::from(height.0)));
         let mut out = String::new();
-        if self.standing > 0 {
-            out.push_str(&format!("\x1b[{}A\r", self.standing));
+        if self.table_height > 0 {
+            out.push_str(&format!("\x1b[{}A\r", self.table_height));
         }
         let shown = lines.len().min(height.saturating_sub(1));
         for line in &lines[..shown] {
@@ -60,16 +61,16 @@ impl Screen {
             out.push_str("\x1b[K\n");
         }
         out.push_str("\x1b[J");
-        self.standing = shown;
-        put(&out);
+        self.table_height = shown;
+        write_stdout(&out);
     }
 
-    fn tell_changes(&mut self, layout: &Layout, watch: &Watch) {
-        let saying: Vec<String> =
-            layout.nodes.iter().zip(watch.nodes()).map(|(node, seen)| sentence(node, seen)).collect();
+    fn print_changes(&mut self, layout: &Layout, watch: &Watch) {
+        let current: Vec<String> =
+            layout.nodes.iter().zip(watch.nodes()).map(|(node, view)| status_line(node, view)).collect();
         let mut out = String::new();
-        for (index, line) in saying.iter().enumerate() {
-            if self.said.get(index) != Some(line) {
+        for (index, line) in current.iter().enumerate() {
+            if self.last_lines.get(index) != Some(line) {
                 out.push_str(&Printable(line).to_string());
                 out.push('\n');
             }
@@ -77,15 +78,15 @@ impl Screen {
         if watch.is_ready() && !self.ready {
             out.push_str("ready: every partition has a leader and answers\n");
         }
-        self.said = saying;
+        self.last_lines = current;
         if !out.is_empty() {
-            put(&out);
+            write_stdout(&out);
         }
     }
 }
 
-/// The terminal may be gone; the cluster goes on.
-fn put(text: &str) {
+/// Ignores errors: the cluster keeps running if the terminal is gone.
+fn write_stdout(text: &str) {
     let mut out = std::io::stdout().lock();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
@@ -94,33 +95,33 @@ fn describe(state: &State) -> String {
     match state {
         State::Starting => "starting".into(),
         State::Up => "up".into(),
-        State::Elsewhere => "running elsewhere".into(),
-        State::Silent => "does not answer".into(),
-        State::Down(how) => format!("down ({how})"),
+        State::External => "running elsewhere".into(),
+        State::Unresponsive => "does not answer".into(),
+        State::Down(reason) => format!("down ({reason})"),
     }
 }
 
-fn sentence(node: &NodeLayout, seen: &Seen) -> String {
-    let pid = seen.pid.map(|pid| format!(", pid {pid}")).unwrap_or_default();
-    let leads = seen.status.as_ref().map_or(String::new(), |status| {
-        let led = status.led();
+fn status_line(node: &NodeLayout, view: &NodeView) -> String {
+    let pid = view.pid.map(|pid| format!(", pid {pid}")).unwrap_or_default();
+    let leads = view.status.as_ref().map_or(String::new(), |status| {
+        let led = status.led_partitions();
         format!(", leads {} ({})", led.len(), table::ranges(&led))
     });
-    format!("{} at {}: {}{pid}{leads}", node.name, node.client(), describe(&seen.state))
+    format!("{} at {}: {}{pid}{leads}", node.name, node.client(), describe(&view.state))
 }
 
-/// The table, and below it what is to be done about nodes that are down.
+/// The table, followed by restart instructions for nodes that are down.
 fn lines(layout: &Layout, watch: &Watch) -> Vec<String> {
     let rows: Vec<Vec<String>> =
-        layout.nodes.iter().zip(watch.nodes()).map(|(node, seen)| row(node, seen)).collect();
+        layout.nodes.iter().zip(watch.nodes()).map(|(node, view)| row(node, view)).collect();
     let mut lines =
         table::table(&["NODE", "CLIENTS AT", "PID", "STATE", "KEYS", "OPS/S", "MEMORY", "LEADS"], &rows);
     lines.push(String::new());
     if !watch.is_ready() {
         lines.push("waiting until every partition has a leader and answers".into());
     }
-    for (node, seen) in layout.nodes.iter().zip(watch.nodes()) {
-        if matches!(seen.state, State::Down(_)) {
+    for (node, view) in layout.nodes.iter().zip(watch.nodes()) {
+        if matches!(view.state, State::Down(_)) {
             lines.push(format!("{} is down. Its log: {}", node.name, node.log().display()));
             lines.push(format!("  start it again: {}", node.restart));
         }
@@ -129,14 +130,14 @@ fn lines(layout: &Layout, watch: &Watch) -> Vec<String> {
     lines
 }
 
-fn row(node: &NodeLayout, seen: &Seen) -> Vec<String> {
-    let pid = seen.pid.map_or("-".into(), |pid| pid.to_string());
-    let mut row = vec![node.name.clone(), node.client(), pid, describe(&seen.state)];
-    match &seen.status {
+fn row(node: &NodeLayout, view: &NodeView) -> Vec<String> {
+    let pid = view.pid.map_or("-".into(), |pid| pid.to_string());
+    let mut row = vec![node.name.clone(), node.client(), pid, describe(&view.state)];
+    match &view.status {
         Some(status) => {
-            let led = status.led();
+            let led = status.led_partitions();
             row.push(status.counter("keys").to_string());
-            row.push(seen.rate.to_string());
+            row.push(view.rate.to_string());
             row.push(table::bytes(status.counter("memory_bytes")));
             row.push(match led.len() {
                 0 => "nothing".into(),

@@ -1,4 +1,4 @@
-//! Asking the nodes how they are.
+//! Polls the status of the local cluster's nodes.
 
 use std::time::{Duration, Instant};
 
@@ -6,113 +6,109 @@ use consort_client::connection::{Connection, Login};
 use consort_client::status::Status;
 use consort_resp::Value;
 
-use super::children::{Children, Fate};
+use super::children::{ChildState, Children};
 use super::layout::Layout;
 
-/// How long a node may take to answer before it counts as silent.
-const LIMIT: Duration = Duration::from_millis(1000);
+/// A node that does not reply within this time counts as unresponsive.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// What is known of a node.
+/// The last observed state of a node.
 #[derive(Debug, Default)]
-pub struct Seen {
-    /// How it is.
+pub struct NodeView {
     pub state: State,
-    /// Its process, while it runs.
+    /// The process id, while the node runs.
     pub pid: Option<u64>,
-    /// What it last said, while it answers.
+    /// The last status, while the node responds.
     pub status: Option<Status>,
-    /// Commands a second, without our own.
+    /// Commands per second, excluding the polling itself.
     pub rate: u64,
     connection: Option<Connection>,
-    before: Option<(Instant, u64)>,
+    last_sample: Option<(Instant, u64)>,
 }
 
-/// How a node is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum State {
-    /// Its process runs and has not answered yet.
+    /// The process is running but has not responded yet.
     #[default]
     Starting,
-    /// It answers.
+    /// The node responds.
     Up,
-    /// It answers, and is not our child: somebody started it by hand.
-    Elsewhere,
-    /// Its process runs and does not answer any more.
-    Silent,
-    /// Its process is gone; the text says how.
+    /// The node responds but is not a child of this process: it was started by hand.
+    External,
+    /// The process is running but has stopped responding.
+    Unresponsive,
+    /// The process has exited, with this exit status.
     Down(String),
 }
 
-/// The nodes of the cluster.
+/// Tracks the nodes' states and the cluster's readiness.
 #[derive(Debug)]
 pub struct Watch {
     addresses: Vec<String>,
     login: Login,
-    nodes: Vec<Seen>,
-    /// Since when every partition has a leader.
+    nodes: Vec<NodeView>,
+    /// The time since which every partition has had a leader.
     led_since: Option<Instant>,
     ready: bool,
 }
 
-/// Leaderships go to the preferred nodes soon after a start. Nobody waits for longer than this for that.
-const BALANCE_LIMIT: Duration = Duration::from_secs(5);
+/// Leadership moves to the preferred nodes soon after a start. Readiness waits at most this long for that.
+const BALANCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Watch {
-    /// Nothing is known yet.
     pub fn new(layout: &Layout) -> Watch {
         Watch {
             addresses: layout.nodes.iter().map(super::layout::NodeLayout::client).collect(),
             login: layout.login(),
-            nodes: layout.nodes.iter().map(|_| Seen::default()).collect(),
+            nodes: layout.nodes.iter().map(|_| NodeView::default()).collect(),
             led_since: None,
             ready: false,
         }
     }
 
-    /// The nodes, in order.
-    pub fn nodes(&self) -> &[Seen] {
+    pub fn nodes(&self) -> &[NodeView] {
         &self.nodes
     }
 
-    /// Has the cluster been ready: every partition had a leader and answered?
+    /// Whether the cluster has been ready at some point: every partition had a leader and served reads.
     pub fn is_ready(&self) -> bool {
         self.ready
     }
 
-    /// Asks all nodes.
-    pub async fn look(&mut self, children: &mut Children) {
+    /// Polls all nodes.
+    pub async fn poll(&mut self, children: &mut Children) {
         for (index, node) in self.nodes.iter_mut().enumerate() {
-            node.look(&self.addresses[index], &self.login, children.fate(index)).await;
+            node.poll(&self.addresses[index], &self.login, children.state(index)).await;
         }
         if !self.ready {
             let led = self.every_partition_has_a_leader();
             self.led_since = self.led_since.filter(|_| led).or(led.then(Instant::now));
-            let long = self.led_since.is_some_and(|since| since.elapsed() > BALANCE_LIMIT);
-            self.ready = led && (long || self.every_node_leads()) && self.every_node_reads().await;
+            let timed_out = self.led_since.is_some_and(|since| since.elapsed() > BALANCE_TIMEOUT);
+            self.ready = led && (timed_out || self.every_node_leads()) && self.every_node_reads().await;
         }
     }
 
     fn every_partition_has_a_leader(&self) -> bool {
-        let led: usize = self.statuses().map(|status| status.led().len()).sum();
+        let led: usize = self.statuses().map(|status| status.led_partitions().len()).sum();
         let all = self.statuses().next().map_or(0, |status| status.partitions.len());
         self.statuses().count() == self.nodes.len() && all > 0 && led == all
     }
 
-    /// As far as there are partitions enough.
+    /// Also true if there are fewer partitions than nodes.
     fn every_node_leads(&self) -> bool {
         let partitions = self.statuses().next().map_or(0, |status| status.partitions.len());
-        partitions < self.nodes.len() || self.statuses().all(|status| !status.led().is_empty())
+        partitions < self.nodes.len() || self.statuses().all(|status| !status.led_partitions().is_empty())
     }
 
     fn statuses(&self) -> impl Iterator<Item = &Status> {
         self.nodes.iter().filter_map(|node| node.status.as_ref())
     }
 
-    /// `DBSIZE` asks every partition for a linearizable read, so an answer says that all of them serve.
+    /// `DBSIZE` makes a linearizable read on every partition, so a reply shows that all of them are serving.
     async fn every_node_reads(&mut self) -> bool {
         for node in &mut self.nodes {
             let Some(connection) = &mut node.connection else { return false };
-            if !matches!(connection.ask(&["DBSIZE"], LIMIT).await, Ok(Value::Integer(_))) {
+            if !matches!(connection.request(&["DBSIZE"], REQUEST_TIMEOUT).await, Ok(Value::Integer(_))) {
                 return false;
             }
         }
@@ -120,48 +116,50 @@ impl Watch {
     }
 }
 
-impl Seen {
-    async fn look(&mut self, address: &str, login: &Login, fate: Option<Fate>) {
-        let child = match fate {
-            Some(Fate::Runs(pid)) => Some(u64::from(pid)),
+impl NodeView {
+    async fn poll(&mut self, address: &str, login: &Login, child_state: Option<ChildState>) {
+        let child = match child_state {
+            Some(ChildState::Running(pid)) => Some(u64::from(pid)),
             _ => None,
         };
-        match self.ask(address, login).await {
+        match self.fetch_status(address, login).await {
             Some(status) => {
-                self.state = if child == Some(status.pid) { State::Up } else { State::Elsewhere };
+                self.state = if child == Some(status.pid) { State::Up } else { State::External };
                 self.pid = Some(status.pid);
-                self.count(&status);
+                self.update_rate(&status);
                 self.status = Some(status);
             }
             None => {
                 let answered = !matches!(self.state, State::Starting);
                 self.connection = None;
-                (self.status, self.before, self.rate) = (None, None, 0);
+                (self.status, self.last_sample, self.rate) = (None, None, 0);
                 self.pid = child;
-                self.state = match fate {
-                    Some(Fate::Runs(_)) if answered => State::Silent,
-                    Some(Fate::Runs(_)) | None => State::Starting,
-                    Some(Fate::Gone(status)) => State::Down(status.to_string()),
+                self.state = match child_state {
+                    Some(ChildState::Running(_)) if answered => State::Unresponsive,
+                    Some(ChildState::Running(_)) | None => State::Starting,
+                    Some(ChildState::Exited(status)) => State::Down(status.to_string()),
                 };
             }
         }
     }
 
-    async fn ask(&mut self, address: &str, login: &Login) -> Option<Status> {
+    async fn fetch_status(&mut self, address: &str, login: &Login) -> Option<Status> {
         if self.connection.is_none() {
-            self.connection = Connection::open(address, login, LIMIT).await.ok();
+            self.connection = Connection::open(address, login, REQUEST_TIMEOUT).await.ok();
         }
-        Status::ask(self.connection.as_mut()?, LIMIT).await.ok()
+        Status::fetch(self.connection.as_mut()?, REQUEST_TIMEOUT).await.ok()
     }
 
-    /// The rate since the last look. One of the commands was our own question.
-    fn count(&mut self, status: &Status) {
+    /// Updates the command rate since the last poll, discounting the poll's own command.
+    fn update_rate(&mut self, status: &Status) {
         let (now, commands) = (Instant::now(), status.counter("commands"));
-        if let Some((then, before)) = self.before.filter(|(_, before)| *before <= commands) {
-            let ours = (commands - before).min(1);
+        if let Some((then, last_sample)) =
+            self.last_sample.filter(|(_, last_sample)| *last_sample <= commands)
+        {
+            let ours = (commands - last_sample).min(1);
             let seconds = now.duration_since(then).as_secs_f64();
-            self.rate = ((commands - before - ours) as f64 / seconds.max(0.001)).round() as u64;
+            self.rate = ((commands - last_sample - ours) as f64 / seconds.max(0.001)).round() as u64;
         }
-        self.before = Some((now, commands));
+        self.last_sample = Some((now, commands));
     }
 }

@@ -1,4 +1,4 @@
-//! `consort verify` and `consort check` as a user runs them: real processes, real faults, and their exit codes.
+//! End-to-end tests of `consort verify` and `consort check`, with real processes and faults.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use serde_json::Value as Json;
 
-/// A folder that is removed in the end.
+/// A temporary folder, removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -32,7 +32,7 @@ fn consort(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_consort")).args(arguments).output().expect("it runs")
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
@@ -50,10 +50,10 @@ fn histories(folder: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_local_cluster_keeps_its_promises_under_faults() {
+fn local_cluster_keeps_its_guarantees_under_faults() {
     let folder = Folder::new("local");
     let out = folder.0.to_str().expect("a path");
-    // Those that are short, so that there are several.
+    // Use only short faults, so that several fit in the run.
     let faults = "kill,isolate,pause,corrupt,drop connections,failover,kill all";
     let output = consort(&[
         "verify",
@@ -70,7 +70,7 @@ fn a_local_cluster_keeps_its_promises_under_faults() {
         "--base-port",
         "8200",
     ]);
-    let text = said(&output);
+    let text = output_text(&output);
     assert!(output.status.success(), "{text}");
     assert!(text.contains("every promise held"), "{text}");
     let report = folder.report();
@@ -84,18 +84,19 @@ fn a_local_cluster_keeps_its_promises_under_faults() {
     );
     assert!(!folder.0.join("nodes").exists(), "the nodes' folders are removed if all is well");
 
-    // The histories say the same to whoever reads the files. What may be lost, and was, is not in them.
+    // Checking the history files gives the same verdicts. They omit keys with permitted write loss.
     let files = histories(&folder.0.join("histories"));
     let files: Vec<&str> = files.iter().filter_map(|path| path.to_str()).collect();
     assert!(files.len() > 25, "{files:?}");
     let checked = consort(&[&["check"], files.as_slice()].concat());
-    assert!(checked.status.success(), "{}", said(&checked));
-    assert!(said(&checked).contains("writes follow reads: valid"), "{}", said(&checked));
+    assert!(checked.status.success(), "{}", output_text(&checked));
+    assert!(output_text(&checked).contains("writes follow reads: valid"), "{}", output_text(&checked));
 }
 
-/// What `KEYSPACE EXPLAIN` says of a cut before it comes is what clients see in it, of every strategy.
+/// For every strategy, clients see during a network partition the behaviour that `KEYSPACE EXPLAIN`
+/// predicted.
 #[test]
-fn each_side_of_a_cut_does_what_was_foretold() {
+fn network_partition_matches_the_prediction() {
     let folder = Folder::new("foretold");
     fs::create_dir_all(&folder.0).expect("a folder");
     let (out, plan) = (folder.0.to_str().expect("a path"), folder.0.join("given.json"));
@@ -115,14 +116,14 @@ fn each_side_of_a_cut_does_what_was_foretold() {
         "--base-port",
         "27000",
     ]);
-    let text = said(&output);
+    let text = output_text(&output);
     assert!(output.status.success(), "{text}");
     let compared = text.lines().filter(|line| line.contains("foretold (of 1 faults)"));
     assert_eq!(compared.count(), 5, "{text}");
 }
 
 #[test]
-fn a_broken_history_is_a_failure() {
+fn invalid_history_fails_the_check() {
     let folder = Folder::new("check");
     fs::create_dir_all(&folder.0).expect("a folder");
     let path = folder.0.join("stale.jsonl");
@@ -136,18 +137,18 @@ fn a_broken_history_is_a_failure() {
     ];
     fs::write(&path, lines.join("\n")).expect("a file");
     let output = consort(&["check", path.to_str().expect("a path")]);
-    let text = said(&output);
+    let text = output_text(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(
         text.contains("regular: invalid: stale read") && text.contains("monotonic reads: valid"),
         "{text}"
     );
     let missing = consort(&["check", "/nowhere.jsonl"]);
-    assert!(!missing.status.success() && said(&missing).contains("cannot read /nowhere.jsonl"));
+    assert!(!missing.status.success() && output_text(&missing).contains("cannot read /nowhere.jsonl"));
 }
 
 #[test]
-fn what_cannot_be_is_refused() {
+fn invalid_arguments_are_refused() {
     let folder = Folder::new("refused");
     let out = folder.0.to_str().expect("a path");
     let table: [(&[&str], &str); 4] = [
@@ -159,6 +160,6 @@ fn what_cannot_be_is_refused() {
     for (arguments, expected) in table {
         let output = consort(&[&["verify", "--out", out, "--base-port", "9000"], arguments].concat());
         assert!(!output.status.success());
-        assert!(said(&output).contains(expected), "{}", said(&output));
+        assert!(output_text(&output).contains(expected), "{}", output_text(&output));
     }
 }

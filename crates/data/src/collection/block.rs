@@ -1,6 +1,6 @@
-//! A packed run of elements: for each a varint length and that many bytes of name, then the same of value.
+//! A packed run of elements. Each is a name and a value, both prefixed with a varint length.
 //!
-//! All functions but [`checked`] take runs that were written here.
+//! All functions except [`checked`] assume a well-formed run.
 
 use bytes::BufMut;
 
@@ -16,13 +16,12 @@ pub(crate) struct Element<'a> {
 }
 
 impl<'a> Element<'a> {
-    /// The length of its encoding.
     pub fn encoded_bytes(&self) -> usize {
         let block = |bytes: &[u8]| varint::length(bytes.len() as u64) + bytes.len();
         block(self.name) + block(self.value)
     }
 
-    /// Appends its encoding.
+    /// Appends the element's encoding.
     pub fn write(&self, out: &mut impl BufMut) {
         for bytes in [self.name, self.value] {
             varint::put(out, bytes.len() as u64);
@@ -32,16 +31,16 @@ impl<'a> Element<'a> {
 
     fn read(reader: &mut Reader<'a>) -> Self {
         #[cfg(test)]
-        super::looked_at::note();
+        super::looked_at::record();
         let mut block = || reader.block().expect("a run holds elements that we wrote");
         Element { name: block(), value: block() }
     }
 }
 
-/// The elements of a run that came from outside.
+/// Parses a run from an untrusted source.
 ///
 /// # Errors
-/// It is not one.
+/// Fails if the run is malformed.
 pub(crate) fn checked(run: &[u8]) -> Result<Vec<Element<'_>>, Malformed> {
     let mut reader = Reader::new(run);
     let mut elements = Vec::new();
@@ -57,7 +56,7 @@ pub(crate) fn elements(run: &[u8]) -> impl Iterator<Item = Element<'_>> {
     std::iter::from_fn(move || (!reader.is_empty()).then(|| Element::read(&mut reader)))
 }
 
-/// The elements of a run, from the last to the first. Mostly only the last one is asked for, so the others are not gathered before.
+/// The elements of a run in reverse. Usually only the last is needed, so the others are collected lazily.
 pub(crate) fn reversed(run: &[u8]) -> impl Iterator<Item = Element<'_>> {
     let mut others: Option<Vec<Element<'_>>> = None;
     let mut is_first = true;
@@ -74,52 +73,52 @@ pub(crate) fn reversed(run: &[u8]) -> impl Iterator<Item = Element<'_>> {
     })
 }
 
-/// The encodings of the elements of a run.
-pub(crate) fn pieces(run: &[u8]) -> impl Iterator<Item = &[u8]> {
+/// The encoded bytes of each element.
+pub(crate) fn encodings(run: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut start = 0;
     elements(run).map(move |element| {
         let end = start + element.encoded_bytes();
-        let piece = &run[start..end];
+        let encoding = &run[start..end];
         start = end;
-        piece
+        encoding
     })
 }
 
-/// Where an element stands in its run.
+/// An element's location in its run.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
-    /// How many stand before it.
+pub(crate) struct ElementSpan {
+    /// The number of elements before it.
     pub index: usize,
-    /// Where its encoding begins.
+    /// The offset of its encoding.
     pub start: usize,
-    /// Where its encoding ends; the same as the start if there is no such element.
+    /// The end of its encoding; equal to `start` if the element does not exist.
     pub end: usize,
-    /// Where its value begins.
+    /// The offset of its value.
     pub value: usize,
 }
 
-impl Place {
-    pub fn is_there(&self) -> bool {
+impl ElementSpan {
+    pub fn exists(&self) -> bool {
         self.end > self.start
     }
 }
 
-/// The place of the element with this name, or where it would stand.
-pub(crate) fn find(run: &[u8], name: &[u8], order: Order) -> Place {
+/// Locates the element with this name, or its insertion point.
+pub(crate) fn find(run: &[u8], name: &[u8], order: Order) -> ElementSpan {
     let mut reader = Reader::new(run);
     let mut index = 0;
     loop {
         let start = run.len() - reader.remaining();
         if reader.is_empty() {
-            return Place { index, start, end: start, value: start };
+            return ElementSpan { index, start, end: start, value: start };
         }
         let element = Element::read(&mut reader);
         let end = run.len() - reader.remaining();
         if element.name == name {
-            return Place { index, start, end, value: end - element.value.len() };
+            return ElementSpan { index, start, end, value: end - element.value.len() };
         }
         if order == Order::ByName && element.name > name {
-            return Place { index, start, end: start, value: start };
+            return ElementSpan { index, start, end: start, value: start };
         }
         index += 1;
     }
@@ -130,27 +129,27 @@ pub(crate) fn get<'a>(run: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     elements(run).find(|element| element.name == name).map(|element| element.value)
 }
 
-/// Puts an element at its place, over what is there.
-pub(crate) fn put(run: &mut Vec<u8>, place: Place, element: &Element<'_>) {
-    let (old_bytes, new_bytes) = (place.end - place.start, element.encoded_bytes());
+/// Writes an element at `span`, replacing any that is there.
+pub(crate) fn put(run: &mut Vec<u8>, span: ElementSpan, element: &Element<'_>) {
+    let (old_bytes, new_bytes) = (span.end - span.start, element.encoded_bytes());
     let old_length = run.len();
     if new_bytes > old_bytes {
         let more = new_bytes - old_bytes;
         reserve(run, more);
         run.resize(old_length + more, 0);
     }
-    run.copy_within(place.end..old_length, place.start + new_bytes);
+    run.copy_within(span.end..old_length, span.start + new_bytes);
     run.truncate(old_length + new_bytes - old_bytes);
-    let mut room = &mut run[place.start..place.start + new_bytes];
+    let mut room = &mut run[span.start..span.start + new_bytes];
     element.write(&mut room);
 }
 
-/// Takes the element at `place` out.
-pub(crate) fn take(run: &mut Vec<u8>, place: Place) {
-    run.drain(place.start..place.end);
+/// Removes the element at `span`.
+pub(crate) fn remove(run: &mut Vec<u8>, span: ElementSpan) {
+    run.drain(span.start..span.end);
 }
 
-/// Room for more, an eighth above what is needed at most: doubling would leave a third empty.
+/// Reserves `more` bytes plus about an eighth; doubling would leave a third unused on average.
 fn reserve(run: &mut Vec<u8>, more: usize) {
     if run.len() + more > run.capacity() {
         run.reserve_exact(more + (run.len() / 8).max(16));

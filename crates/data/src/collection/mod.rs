@@ -1,25 +1,26 @@
 //! Values made of elements: hashes, lists, sets, sorted sets and streams.
 //!
-//! An element is a name and a value, whatever the type; commands know these alone, so what is pending, logged, sent and
-//! digested is the same for all:
+//! In every type an element is a name and a value. Commands work only with elements, so pending writes, log
+//! records, messages and digests are the same for all types:
 //!
 //! | type | name | value |
 //! |---|---|---|
 //! | hash | the field | its value |
-//! | set | the member | nothing |
+//! | set | the member | empty |
 //! | sorted set | the member | its score (see [`score`]) |
-//! | list | where it stands (see [`position`]) | what stands there |
+//! | list | its position (see [`position`]) | the item |
 //! | stream | an entry, a group, ... (see [`stream`]) | |
 //!
-//! A change sets or removes one element by its name, so it is absolute: applied again to a later state, and followed by those
-//! that followed it, it ends in the same state. That is why an element of a list is named by a position which it keeps, and not
-//! by an index.
+//! A change sets or removes one element by name, so it is absolute: replaying it and its successors on a
+//! later state gives the same result. This is why a list element is named by a permanent position rather than
+//! by its index.
 //!
-//! A short value is one packed run of elements ([`block`]), in the order in which they came (that of a list or a stream: by name). A long one is
-//! a [`Tree`] of such runs, by the hash of the name, or by the name for lists and streams; a long sorted set has a second tree by score.
-//! Content is the same bytes either way, in memory and in snapshots; digests do not depend on the order of a hash or a set.
+//! A small value is one packed run of elements ([`block`]), in insertion order, or by name for lists and
+//! streams. A large one is a [`Tree`] of such runs, ordered by the name's hash, or by name for lists and
+//! streams; a large sorted set has a second tree ordered by score. Both forms encode elements identically, in
+//! memory and in snapshots. Digests do not depend on the order of a hash or set.
 //!
-//! Where to read next: `block`, `tree`, then `view::collection` (elements with writes under way over them).
+//! Read `block` and `tree` next, then `view::collection`, which overlays pending writes.
 
 pub(crate) mod block;
 pub(crate) mod position;
@@ -33,27 +34,23 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::table::{Digest, Malformed};
 
-/// A type made of elements.
+/// The type of a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// Fields with values.
     Hash = 1,
-    /// Members.
     Set = 2,
-    /// Values in an order.
     List = 3,
-    /// Members in the order of their scores.
     SortedSet = 4,
-    /// Entries in the order of their ids, and who has read them.
+    /// Entries ordered by id, and consumer groups.
     Stream = 5,
 }
 
 impl Kind {
-    /// The kind with this number in formats.
+    /// Decodes the number used in stored formats.
     ///
     /// # Errors
-    /// There is none.
+    /// Fails for an unknown number.
     pub fn from_number(number: u8) -> Result<Kind, Malformed> {
         match number {
             1 => Ok(Kind::Hash),
@@ -65,7 +62,7 @@ impl Kind {
         }
     }
 
-    /// The name that `TYPE` gives.
+    /// The name that `TYPE` reports.
     pub fn type_name(self) -> &'static str {
         match self {
             Kind::Hash => "hash",
@@ -76,7 +73,7 @@ impl Kind {
         }
     }
 
-    /// How the elements are kept.
+    /// The order in which elements are stored.
     pub(crate) fn order(self) -> Order {
         match self {
             Kind::List | Kind::Stream => Order::ByName,
@@ -84,15 +81,15 @@ impl Kind {
         }
     }
 
-    /// Does an element of this name count where it is asked what stands at an end? Of a stream only entries do.
-    pub(crate) fn has_ends_at(self, name: &[u8]) -> bool {
+    /// Whether an element with this name can be the collection's first or last. In a stream only entries can.
+    pub(crate) fn can_be_end(self, name: &[u8]) -> bool {
         self != Kind::Stream || stream::is_entry(name)
     }
 
-    /// Is this an element that a value of this kind can have?
+    /// Validates an element for this type.
     ///
     /// # Errors
-    /// It is not.
+    /// Fails if the type cannot have such an element.
     pub(crate) fn check_element(self, element: &Element<'_>) -> Result<(), Malformed> {
         let fits = match self {
             Kind::Hash => true,
@@ -104,20 +101,20 @@ impl Kind {
         if fits { Ok(()) } else { Err(Malformed("an element that its type cannot have")) }
     }
 
-    /// Are these the packed elements of a value of this kind?
+    /// Validates the packed elements of a value of this type.
     ///
     /// # Errors
-    /// They are not.
+    /// Fails if they are malformed.
     pub(crate) fn check_content(self, content: &[u8]) -> Result<(), Malformed> {
         let elements = block::checked(content)?;
         elements.iter().try_for_each(|element| self.check_element(element))?;
         self.check_names(&elements)
     }
 
-    /// Are their names in the order that this kind has, each once?
+    /// Checks that the names are unique and in this type's order.
     ///
     /// # Errors
-    /// They are not.
+    /// Fails if they are not.
     pub(crate) fn check_names(self, elements: &[Element<'_>]) -> Result<(), Malformed> {
         let mut names: Vec<_> = elements.iter().map(|element| element.name).collect();
         if self.order() == Order::ByHash {
@@ -130,24 +127,23 @@ impl Kind {
     }
 }
 
-/// An end of what has an order: a list, a sorted set by score, or the entries of a stream.
+/// An end of an ordered collection: a list, a sorted set by score, or a stream's entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The first element; that with the lowest score.
+    /// The first element, or the one with the lowest score.
     First,
-    /// The last element; that with the highest score.
+    /// The last element, or the one with the highest score.
     Last,
 }
 
-/// The elements of a value, packed or in a tree.
+/// A borrowed collection, packed or in a tree.
 #[derive(Clone, Copy, Debug)]
 pub struct CollectionRef<'a> {
-    /// Of which type.
     pub kind: Kind,
     pub(crate) content: Content<'a>,
 }
 
-/// How they are held.
+/// A collection's representation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Content<'a> {
     Packed(&'a [u8]),
@@ -155,7 +151,7 @@ pub(crate) enum Content<'a> {
 }
 
 impl<'a> CollectionRef<'a> {
-    /// Of a packed run of elements.
+    /// Wraps a packed run of elements.
     pub(crate) fn packed(kind: Kind, content: &'a [u8]) -> Self {
         CollectionRef { kind, content: Content::Packed(content) }
     }
@@ -168,7 +164,7 @@ impl<'a> CollectionRef<'a> {
         }
     }
 
-    /// Are there none? (Only for a moment, while a log is applied to a later snapshot.)
+    /// Whether there are no elements. This only happens briefly, while a log is replayed on a later snapshot.
     pub fn is_empty(&self) -> bool {
         match self.content {
             Content::Packed(bytes) => bytes.is_empty(),
@@ -176,7 +172,7 @@ impl<'a> CollectionRef<'a> {
         }
     }
 
-    /// The bytes of its content.
+    /// The size of the packed elements.
     pub fn bytes(&self) -> usize {
         match self.content {
             Content::Packed(bytes) => bytes.len(),
@@ -192,7 +188,7 @@ impl<'a> CollectionRef<'a> {
         }
     }
 
-    /// All elements: those of a list in order, others in any.
+    /// All elements: in order for a list, otherwise in any order.
     pub(crate) fn elements(&self) -> Box<dyn Iterator<Item = Element<'a>> + 'a> {
         match self.content {
             Content::Packed(bytes) => Box::new(block::elements(bytes)),
@@ -200,15 +196,16 @@ impl<'a> CollectionRef<'a> {
         }
     }
 
-    /// The elements from a place on, packed, until they have so many bytes, and the place of what comes next ([`Tree::part`]).
-    pub(crate) fn part(&self, place: &[u8], max_bytes: usize) -> (Vec<u8>, Option<Vec<u8>>) {
+    /// Packs the elements from `cursor` on, up to about `max_bytes`, and returns the cursor for the rest
+    /// ([`Tree::part`]).
+    pub(crate) fn part(&self, cursor: &[u8], max_bytes: usize) -> (Vec<u8>, Option<Vec<u8>>) {
         match self.content {
             Content::Packed(bytes) => (bytes.to_vec(), None),
-            Content::Tree(collection) => collection.elements.part(place, max_bytes),
+            Content::Tree(collection) => collection.elements.part(cursor, max_bytes),
         }
     }
 
-    /// The elements as bytes: what a mutation or a snapshot holds.
+    /// Writes the packed elements, as stored in mutations and snapshots.
     pub(crate) fn write_content(&self, out: &mut impl bytes::BufMut) {
         match self.content {
             Content::Packed(bytes) => out.put_slice(bytes),
@@ -216,7 +213,7 @@ impl<'a> CollectionRef<'a> {
         }
     }
 
-    /// The sum of what the elements add to the digest of the table, under this key.
+    /// The elements' total contribution to the table's digest under this key.
     pub(crate) fn elements_digest(&self, key: &[u8]) -> Digest {
         match self.content {
             Content::Packed(bytes) => digest_of_packed(digest_seed(key), bytes),
@@ -227,8 +224,9 @@ impl<'a> CollectionRef<'a> {
 
 impl PartialEq for CollectionRef<'_> {
     fn eq(&self, other: &Self) -> bool {
-        let sorted = |of: &Self| {
-            let mut elements: Vec<_> = of.elements().map(|element| (element.name, element.value)).collect();
+        let sorted = |collection: &Self| {
+            let mut elements: Vec<_> =
+                collection.elements().map(|element| (element.name, element.value)).collect();
             elements.sort_unstable();
             elements
         };
@@ -238,28 +236,28 @@ impl PartialEq for CollectionRef<'_> {
 
 impl Eq for CollectionRef<'_> {}
 
-/// What the digests of a key's elements begin from, so that equal elements of different keys differ.
+/// The per-key seed for element digests, so that equal elements of different keys differ.
 fn digest_seed(key: &[u8]) -> u64 {
     xxh3_64(key)
 }
 
 fn digest_of_packed(seed: u64, bytes: &[u8]) -> Digest {
-    block::pieces(bytes).fold(0, |sum: Digest, piece| sum.wrapping_add(xxh3_128_with_seed(piece, seed)))
+    block::encodings(bytes).fold(0, |sum: Digest, piece| sum.wrapping_add(xxh3_128_with_seed(piece, seed)))
 }
 
-/// A long value: its elements in a tree, and what is kept up to date over them.
+/// A large collection: a tree of elements, with its score index and digest.
 #[derive(Debug)]
 pub(crate) struct Collection {
     kind: Kind,
     elements: Tree,
-    /// Of a sorted set: the members by score (see [`score::rank_name`]).
+    /// A sorted set's members by score (see [`score::rank_name`]).
     by_score: Option<Tree>,
     seed: u64,
     digest: Digest,
 }
 
 impl Collection {
-    /// Of the elements in `content`, in the value of `key`.
+    /// Builds the collection of `key` from the elements in `content`.
     pub fn new(key: &[u8], kind: Kind, content: CollectionRef<'_>) -> Self {
         let mut collection = Collection {
             kind,
@@ -270,10 +268,10 @@ impl Collection {
         };
         for element in content.elements() {
             collection.elements.push(&element);
-            collection.note_new(element.name, element.value);
+            collection.index_element(element.name, element.value);
         }
         if kind == Kind::SortedSet {
-            // In order they are only put behind one another.
+            // Sort first, so that building the index only appends.
             let rank_name =
                 |element: Element<'_>| score::rank_name(score::of_value(element.value), element.name);
             let mut names: Vec<_> = content.elements().map(rank_name).collect();
@@ -288,39 +286,38 @@ impl Collection {
         CollectionRef { kind: self.kind, content: Content::Tree(self) }
     }
 
-    /// The bytes of the elements, packed.
+    /// The size of the packed elements.
     pub fn bytes(&self) -> usize {
         self.elements.bytes()
     }
 
-    /// The element has this value from now on.
+    /// Inserts or replaces an element.
     pub fn set(&mut self, name: &[u8], value: &[u8]) {
         if let Some(old) = self.elements.set(name, value) {
-            self.forget(name, &old);
+            self.unindex_element(name, &old);
         }
-        self.note_new(name, value);
+        self.index_element(name, value);
     }
 
-    /// What else holds an element.
-    fn note_new(&mut self, name: &[u8], value: &[u8]) {
+    /// Adds an element to the score index and the digest.
+    fn index_element(&mut self, name: &[u8], value: &[u8]) {
         if let Some(by_score) = &mut self.by_score {
             by_score.set(&score::rank_name(score::of_value(value), name), b"");
         }
         self.digest = self.digest.wrapping_add(self.element_digest(name, value));
     }
 
-    /// An element that has another value, or is gone.
-    fn forget(&mut self, name: &[u8], old: &[u8]) {
+    /// Removes a replaced or deleted element from the score index and the digest.
+    fn unindex_element(&mut self, name: &[u8], old: &[u8]) {
         if let Some(by_score) = &mut self.by_score {
             by_score.remove(&score::rank_name(score::of_value(old), name));
         }
         self.digest = self.digest.wrapping_sub(self.element_digest(name, old));
     }
 
-    /// The element is gone.
     pub fn remove(&mut self, name: &[u8]) {
         if let Some(old) = self.elements.remove(name) {
-            self.forget(name, &old);
+            self.unindex_element(name, &old);
         }
     }
 
@@ -328,12 +325,12 @@ impl Collection {
         &self.elements
     }
 
-    /// The members by score, of a sorted set.
+    /// A sorted set's members by score.
     pub fn by_score(&self) -> Option<&Tree> {
         self.by_score.as_ref()
     }
 
-    /// Memory held, in bytes, roughly.
+    /// The approximate memory use.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + self.elements.memory_bytes()
@@ -347,7 +344,7 @@ impl Collection {
     }
 }
 
-/// Counts the elements that this thread looks at, so that tests can say what a command may cost.
+/// Counts the elements that this thread decodes, so that tests can bound a command's cost.
 #[cfg(test)]
 pub(crate) mod looked_at {
     use std::cell::Cell;
@@ -356,12 +353,12 @@ pub(crate) mod looked_at {
         static COUNT: Cell<usize> = const { Cell::new(0) };
     }
 
-    pub fn note() {
+    pub fn record() {
         COUNT.set(COUNT.get() + 1);
     }
 
-    /// At how many `run` looks.
-    pub fn by(run: impl FnOnce()) -> usize {
+    /// The number of elements that `run` decodes.
+    pub fn count_during(run: impl FnOnce()) -> usize {
         let before = COUNT.get();
         run();
         COUNT.get() - before

@@ -1,60 +1,62 @@
-//! Where elements of a list stand: bytes in whose order they are, chosen when an element comes and kept for good.
+//! List positions: byte strings that order a list's elements. An element keeps the position it gets on
+//! insertion.
 //!
-//! A position begins with eight bytes, a number around 2^63 that goes down for what is pushed to the left and up to the right.
-//! What is inserted between two that have no number between them gets a second number, and so on: any two positions have some between
-//! them. Those numbers go in steps, up from the position before or down from the one after, so that a place at which elements are inserted
-//! all the time has room for 2^31 of them before it takes a further number; what comes between two steps halves what lies between.
-//! No position ends with a zero after its first eight bytes, so there is always room before it.
+//! A position starts with an eight-byte number near 2^63, which decreases for pushes to the left and
+//! increases for pushes to the right. An element inserted between two adjacent numbers gets a second number,
+//! and so on, so there is always room between two positions. These further numbers step up from the previous
+//! position or down from the next one, so one spot takes 2^31 repeated insertions before another number is
+//! needed; an insertion between two steps halves the gap. No position longer than eight bytes ends in a zero,
+//! so there is always room before it.
 
-/// The number at which a list begins.
+/// The number of a list's first element.
 const MIDDLE: u64 = 1 << 63;
 const NUMBER_BYTES: usize = 8;
-/// What lies between two further numbers that follow one another.
+/// The distance between consecutive further numbers.
 const STEP: u64 = 1 << 32;
 
-/// Nothing can stand before this.
+/// The minimum position; nothing sorts before it.
 const LOWEST: [u8; NUMBER_BYTES] = [0; NUMBER_BYTES];
 
-/// May a client give an element this position?
-pub(crate) fn may_be_given(name: &[u8]) -> bool {
+/// Whether a client may give an element this position.
+pub(crate) fn is_assignable(name: &[u8]) -> bool {
     is_position(name) && name != LOWEST
 }
 
-/// Can this be a position?
+/// Whether `name` is a well-formed position.
 pub(crate) fn is_position(name: &[u8]) -> bool {
     name.len() == NUMBER_BYTES || name.len() > NUMBER_BYTES && name.last() != Some(&0)
 }
 
-/// The first of a list.
+/// The position of a new list's first element.
 pub(crate) fn first() -> Vec<u8> {
     MIDDLE.to_be_bytes().to_vec()
 }
 
-/// One before all that stand at or after `position`.
+/// A position before `position`.
 pub(crate) fn before(position: &[u8]) -> Vec<u8> {
-    match number_of(position) {
-        // A client could once give an element that position: what is to stand before it comes right after.
+    match first_number(position) {
+        // Clients could once assign the minimum. Nothing fits before it, so use the position right after.
         0 if position == LOWEST => [position, &[1]].concat(),
         0 | 1 => between(&[], position),
         number => (number - 1).to_be_bytes().to_vec(),
     }
 }
 
-/// One after all that stand at or before `position`.
+/// A position after `position`.
 pub(crate) fn after(position: &[u8]) -> Vec<u8> {
-    match number_of(position).checked_add(1) {
+    match first_number(position).checked_add(1) {
         Some(number) => number.to_be_bytes().to_vec(),
-        // A client can give an element a position from which no number goes up.
+        // A client can assign a position with the maximum number.
         None => beyond(position, None),
     }
 }
 
-/// One after `low` and before `high`; also with more bytes behind it, which it gets where changes merge.
+/// A position between `low` and `high`. It stays between them with the suffix that merged keyspaces append.
 pub(crate) fn between(low: &[u8], high: &[u8]) -> Vec<u8> {
     beyond(low, Some(high))
 }
 
-/// One after `low`, and before `high` if there is one.
+/// A position after `low`, and before `high` if given.
 fn beyond(low: &[u8], mut high: Option<&[u8]>) -> Vec<u8> {
     let mut position = Vec::with_capacity(low.len().max(high.map_or(0, <[u8]>::len)) + NUMBER_BYTES);
     for start in (0..).step_by(NUMBER_BYTES) {
@@ -66,13 +68,13 @@ fn beyond(low: &[u8], mut high: Option<&[u8]>) -> Vec<u8> {
             break;
         }
         position.extend_from_slice(&from.to_be_bytes());
-        // It does not bind any more once a number is below its own.
+        // The upper bound no longer constrains the result once a number is below it.
         high = high.filter(|_| to == Some(from));
     }
     position
 }
 
-/// An odd number between two, of which the first is 0 if nothing stands there. Where there is none it gives one that is not between them.
+/// An odd number between `from` (0 if absent) and `to`. If there is none, the result lies outside that range.
 fn further_number(from: u64, to: Option<u64>) -> u64 {
     let up = from.checked_add(STEP).filter(|&up| from > 0 && to.is_none_or(|to| up < to));
     let down = to.and_then(|to| to.checked_sub(STEP)).filter(|&down| down > from);
@@ -80,12 +82,12 @@ fn further_number(from: u64, to: Option<u64>) -> u64 {
     up.or(down).unwrap_or_else(|| from.midpoint(to.unwrap_or(u64::MAX))) | 1
 }
 
-/// The number at the beginning of a position.
-fn number_of(position: &[u8]) -> u64 {
+/// A position's first number.
+fn first_number(position: &[u8]) -> u64 {
     number_at(position, 0)
 }
 
-/// The number that begins at this byte. What a position does not have is zero.
+/// The number at byte offset `start`, padded with zeros.
 fn number_at(position: &[u8], start: usize) -> u64 {
     let rest = position.get(start..).unwrap_or_default();
     let mut number = [0; NUMBER_BYTES];
@@ -98,7 +100,8 @@ fn number_at(position: &[u8], start: usize) -> u64 {
 mod tests {
     use super::*;
 
-    /// Inserts at places that `choose` names, of so many, and gives the length of the longest position. `tail` is put behind each.
+    /// Inserts at the indexes picked by `choose`, appending `tail` to each position, and returns the longest
+    /// position's length.
     fn longest(choose: &mut dyn FnMut(usize) -> usize, tail: &mut dyn FnMut() -> Vec<u8>) -> usize {
         let mut list = vec![first(), after(&first())];
         for _ in 0..3000 {
@@ -127,21 +130,21 @@ mod tests {
     #[test]
     fn there_is_always_room_and_positions_stay_short() {
         let mut turns = 0;
-        let mut by_turns = move |_| {
+        let mut alternating = move |_| {
             turns += 1;
             1 + turns % 2
         };
-        let places: [&mut dyn FnMut(usize) -> usize; 4] =
-            [&mut random(), &mut by_turns, &mut |_| 1, &mut |length| length - 2];
-        for (mode, choose) in places.into_iter().enumerate() {
+        let choosers: [&mut dyn FnMut(usize) -> usize; 4] =
+            [&mut random(), &mut alternating, &mut |_| 1, &mut |length| length - 2];
+        for (mode, choose) in choosers.into_iter().enumerate() {
             let longest = longest(choose, &mut Vec::new);
             assert!(longest <= 24, "{longest} bytes in mode {mode}");
         }
     }
 
-    /// Where changes merge they have more bytes behind them, and those that older programs gave have any number of them.
+    /// Merged keyspaces append a suffix, and older releases wrote suffixes of any length.
     #[test]
-    fn there_is_room_whatever_stands_behind_the_numbers() {
+    fn there_is_room_with_any_suffix() {
         let (mut draw, mut counter) = (random(), 0u64);
         let mut own = || {
             counter += 1;
@@ -157,14 +160,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_to_stand_before_the_lowest() {
-        assert!(!may_be_given(&LOWEST) && may_be_given(&first()));
+    fn lowest_position_is_reserved() {
+        assert!(!is_assignable(&LOWEST) && is_assignable(&first()));
         let next = before(&LOWEST);
         assert!(is_position(&next) && next[..] > LOWEST[..] && before(&next) < next);
     }
 
     #[test]
-    fn at_the_ends_of_the_numbers() {
+    fn extreme_numbers_leave_room() {
         let (lowest, highest) = (1u64.to_be_bytes().to_vec(), u64::MAX.to_be_bytes().to_vec());
         assert!(after(&highest) > highest && is_position(&after(&highest)));
         let mut last = highest;

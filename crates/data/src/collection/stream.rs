@@ -1,19 +1,20 @@
-//! What a stream is made of. The first byte of a name says what an element is:
+//! The elements of a stream. The first byte of a name gives the element's type:
 //!
 //! | name | value |
 //! |---|---|
-//! | 0 | what is known of the whole: [`Facts`] |
-//! | 1, name of a group | where it is: [`Group`] |
-//! | 2, number of a group, name of a consumer | when it came last: [`Consumer`] |
-//! | 3, number of a group, id | that an entry was delivered and not acknowledged: [`Delivery`] |
-//! | 4, number of a consumer, id | nothing: the same, by who has it |
-//! | 5, id | an entry: its fields and their values, packed like elements |
+//! | 0 | the stream's metadata: [`StreamMetadata`] |
+//! | 1, group name | the group's position: [`Group`] |
+//! | 2, group number, consumer name | the consumer's last activity: [`Consumer`] |
+//! | 3, group number, id | a delivered but unacknowledged entry: [`Delivery`] |
+//! | 4, consumer number, id | empty: an index of those deliveries by consumer |
+//! | 5, id | an entry's fields and values, packed like elements |
 //!
-//! Numbers and ids are big-endian, so a range of ids is a range of names. Groups and consumers have numbers that are never given again: their names
-//! may be long, and stand in one element each and not in every delivery.
+//! Numbers and ids are big-endian, so a range of ids is a range of names. Groups and consumers have numbers
+//! that are never reused, so that their possibly long names are stored once rather than in every delivery.
 //!
-//! The facts are always there, so a stream may have no entries, and whoever removes one never removes the last element. Entries stand behind
-//! all else, since runs that grow at the end of a tree become full.
+//! The metadata element always exists, so a stream may have no entries, and removing an entry never removes
+//! the last element. Entries sort after everything else, because runs that grow at the end of a tree are
+//! filled completely.
 
 use std::fmt;
 
@@ -23,54 +24,52 @@ use super::block::{self, Element};
 use crate::table::Malformed;
 use crate::varint::{self, Reader};
 
-/// The name of the [`Facts`].
-pub const FACTS: &[u8] = &[0];
+/// The name of the [`StreamMetadata`] element.
+pub const METADATA: &[u8] = &[0];
 const GROUP: u8 = 1;
 const CONSUMER: u8 = 2;
 const PENDING: u8 = 3;
-const HELD: u8 = 4;
+const CONSUMER_PENDING: u8 = 4;
 const ENTRY: u8 = 5;
 
 const NUMBER_BYTES: usize = size_of::<u64>();
 const ID_BYTES: usize = size_of::<u128>();
 
-/// The id of an entry: milliseconds, and a number among those of the same one.
+/// An entry's id: milliseconds, and a sequence number within that millisecond.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Id(pub u128);
 
 impl Id {
-    /// No entry has this one.
+    /// The smallest id, which no entry has.
     pub const FIRST: Id = Id(0);
-    /// The greatest.
+    /// The largest id.
     pub const LAST: Id = Id(u128::MAX);
 
-    /// Of milliseconds and a number.
     pub fn new(ms: u64, number: u64) -> Id {
         Id(u128::from(ms) << 64 | u128::from(number))
     }
 
-    /// The milliseconds.
     pub fn ms(self) -> u64 {
         (self.0 >> 64) as u64
     }
 
-    /// The number among those of the same millisecond.
+    /// The sequence number within the millisecond.
     pub fn number(self) -> u64 {
         self.0 as u64
     }
 
-    /// The one after it, if there is one.
+    /// The next id, if any.
     pub fn next(self) -> Option<Id> {
         self.0.checked_add(1).map(Id)
     }
 
-    /// The one before it, if there is one.
-    pub fn former(self) -> Option<Id> {
+    /// The previous id, if any.
+    pub fn previous(self) -> Option<Id> {
         self.0.checked_sub(1).map(Id)
     }
 
-    /// The id at the end of a name.
-    pub fn of_name(name: &[u8]) -> Id {
+    /// The id at the end of an element's name.
+    pub fn from_name(name: &[u8]) -> Id {
         Id(name.last_chunk().map_or(0, |id| u128::from_be_bytes(*id)))
     }
 }
@@ -81,12 +80,12 @@ impl fmt::Display for Id {
     }
 }
 
-/// The name of an entry.
+/// The element name of an entry.
 pub fn entry(id: Id) -> Vec<u8> {
     [&[ENTRY][..], &id.0.to_be_bytes()].concat()
 }
 
-/// What an entry holds: its fields and their values, which stand in turn.
+/// Packs an entry's alternating fields and values.
 pub fn fields(parts: &[Bytes]) -> Bytes {
     let mut packed = Vec::with_capacity(parts.iter().map(|part| part.len() + 2).sum());
     for field in parts.chunks_exact(2) {
@@ -95,48 +94,48 @@ pub fn fields(parts: &[Bytes]) -> Bytes {
     packed.into()
 }
 
-/// Is it the name of an entry?
+/// Whether `name` is the element name of an entry.
 pub fn is_entry(name: &[u8]) -> bool {
     name.first() == Some(&ENTRY)
 }
 
-/// The name of a group's element. Without a name: what those of all groups begin with.
+/// The element name of a group. An empty `name` gives the prefix of all groups.
 pub fn group(name: &[u8]) -> Vec<u8> {
     [&[GROUP], name].concat()
 }
 
-/// The name of a consumer's element. Without a name: what those of all consumers of the group begin with.
+/// The element name of a consumer. An empty `name` gives the prefix of all the group's consumers.
 pub fn consumer(group: u64, name: &[u8]) -> Vec<u8> {
     [&[CONSUMER], &group.to_be_bytes()[..], name].concat()
 }
 
-/// The name of a delivery.
+/// The element name of a delivery.
 pub fn pending(group: u64, id: Id) -> Vec<u8> {
     [&[PENDING], &group.to_be_bytes()[..], &id.0.to_be_bytes()].concat()
 }
 
-/// The name of a delivery among those of its consumer.
-pub fn held(consumer: u64, id: Id) -> Vec<u8> {
-    [&[HELD], &consumer.to_be_bytes()[..], &id.0.to_be_bytes()].concat()
+/// The element name of a delivery in its consumer's index.
+pub fn consumer_pending(consumer: u64, id: Id) -> Vec<u8> {
+    [&[CONSUMER_PENDING], &consumer.to_be_bytes()[..], &id.0.to_be_bytes()].concat()
 }
 
-/// A value that is a few numbers.
-pub trait Numbers<const N: usize>: Sized {
-    /// These.
+/// An element value encoded as `N` varints.
+pub trait VarintFields<const N: usize>: Sized {
+    /// The numbers to encode.
     fn numbers(&self) -> [u64; N];
-    /// The value that has them.
-    fn of(numbers: [u64; N]) -> Self;
+    /// Builds the value from its decoded numbers.
+    fn from_numbers(numbers: [u64; N]) -> Self;
 
-    /// Its bytes.
+    /// Encodes the value.
     fn pack(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(4 * N);
         self.numbers().iter().for_each(|number| varint::put(&mut bytes, *number));
         bytes.into()
     }
 
-    /// The value of these bytes, which an element has.
+    /// Decodes the value of a validated element.
     fn unpack(bytes: &[u8]) -> Self {
-        Self::of(read(bytes).expect("elements were looked at when they came"))
+        Self::from_numbers(read(bytes).expect("elements were looked at when they came"))
     }
 }
 
@@ -148,101 +147,103 @@ fn read<const N: usize>(bytes: &[u8]) -> Result<[u64; N], Malformed> {
     if reader.is_empty() { Ok(numbers) } else { Err(Malformed("more numbers than a value has")) }
 }
 
-/// What is known of a stream as a whole.
+/// A stream's metadata.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
-    /// The greatest id that was ever given.
+pub struct StreamMetadata {
+    /// The largest id ever assigned.
     pub last: Id,
-    /// The greatest id of an entry that was deleted, other than by trimming.
+    /// The largest id deleted other than by trimming.
     pub deleted: Id,
-    /// The entries that there are.
+    /// The current number of entries.
     pub length: u64,
-    /// Those that there ever were.
+    /// The number of entries ever added.
     pub added: u64,
-    /// The next group or consumer gets this number.
+    /// The number for the next group or consumer.
     pub next_number: u64,
 }
 
-impl Numbers<7> for Facts {
+impl VarintFields<7> for StreamMetadata {
     fn numbers(&self) -> [u64; 7] {
-        let Facts { last, deleted, length, added, next_number } = *self;
+        let StreamMetadata { last, deleted, length, added, next_number } = *self;
         [last.ms(), last.number(), deleted.ms(), deleted.number(), length, added, next_number]
     }
 
-    fn of([last, last_number, deleted, deleted_number, length, added, next_number]: [u64; 7]) -> Self {
+    fn from_numbers(
+        [last, last_number, deleted, deleted_number, length, added, next_number]: [u64; 7],
+    ) -> Self {
         let (last, deleted) = (Id::new(last, last_number), Id::new(deleted, deleted_number));
-        Facts { last, deleted, length, added, next_number }
+        StreamMetadata { last, deleted, length, added, next_number }
     }
 }
 
-/// How far a group has come.
+/// A consumer group's position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Group {
-    /// Its own, by which others name it.
+    /// The number by which other elements refer to the group.
     pub number: u64,
-    /// The entry that was delivered last.
+    /// The last delivered id.
     pub last: Id,
-    /// How many entries the stream ever had up to that one, if that is known.
+    /// The number of entries ever added up to `last`, if known.
     pub read: Option<u64>,
 }
 
-impl Numbers<4> for Group {
+impl VarintFields<4> for Group {
     fn numbers(&self) -> [u64; 4] {
         let read = self.read.map_or(0, |read| read.saturating_add(1));
         [self.number, self.last.ms(), self.last.number(), read]
     }
 
-    fn of([number, last, last_number, read]: [u64; 4]) -> Self {
+    fn from_numbers([number, last, last_number, read]: [u64; 4]) -> Self {
         Group { number, last: Id::new(last, last_number), read: read.checked_sub(1) }
     }
 }
 
-/// Somebody who reads for a group. Times are in wall clock milliseconds.
+/// A consumer in a group. Times are wall clock milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Consumer {
-    /// Its own, by which others name it.
+    /// The number by which other elements refer to the consumer.
     pub number: u64,
-    /// When it asked last.
+    /// The time of its last request.
     pub seen_ms: u64,
-    /// When it got something last; 0: never.
+    /// The time it last received an entry, or 0 for never.
     pub active_ms: u64,
 }
 
-impl Numbers<3> for Consumer {
+impl VarintFields<3> for Consumer {
     fn numbers(&self) -> [u64; 3] {
         [self.number, self.seen_ms, self.active_ms]
     }
 
-    fn of([number, seen_ms, active_ms]: [u64; 3]) -> Self {
+    fn from_numbers([number, seen_ms, active_ms]: [u64; 3]) -> Self {
         Consumer { number, seen_ms, active_ms }
     }
 }
 
-/// An entry that a consumer has and has not acknowledged.
+/// A delivered entry that has not been acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delivery {
-    /// The number of the consumer.
+    /// The consumer's number.
     pub consumer: u64,
-    /// When it was delivered last, in wall clock milliseconds.
+    /// The time of the last delivery, in wall clock milliseconds.
     pub at_ms: u64,
-    /// How often.
-    pub times: u64,
+    /// The number of deliveries.
+    pub count: u64,
 }
 
-impl Numbers<3> for Delivery {
+impl VarintFields<3> for Delivery {
     fn numbers(&self) -> [u64; 3] {
-        [self.consumer, self.at_ms, self.times]
+        [self.consumer, self.at_ms, self.count]
     }
 
-    fn of([consumer, at_ms, times]: [u64; 3]) -> Self {
-        Delivery { consumer, at_ms, times }
+    fn from_numbers([consumer, at_ms, count]: [u64; 3]) -> Self {
+        Delivery { consumer, at_ms, count }
     }
 }
 
-/// Can a stream have this element?
+/// Validates a stream element.
 ///
 /// # Errors
-/// It cannot.
+/// Fails if its name or value is malformed.
 pub(crate) fn check(element: &Element<'_>) -> Result<(), Malformed> {
     let Element { name, value } = *element;
     match (name.first().copied(), name.len()) {
@@ -250,7 +251,9 @@ pub(crate) fn check(element: &Element<'_>) -> Result<(), Malformed> {
         (Some(GROUP), _) => read::<4>(value).map(drop),
         (Some(CONSUMER), length) if length > NUMBER_BYTES => read::<3>(value).map(drop),
         (Some(PENDING), length) if length == 1 + NUMBER_BYTES + ID_BYTES => read::<3>(value).map(drop),
-        (Some(HELD), length) if length == 1 + NUMBER_BYTES + ID_BYTES && value.is_empty() => Ok(()),
+        (Some(CONSUMER_PENDING), length) if length == 1 + NUMBER_BYTES + ID_BYTES && value.is_empty() => {
+            Ok(())
+        }
         (Some(ENTRY), length) if length == 1 + ID_BYTES => block::checked(value).map(drop),
         _ => Err(Malformed("an element that a stream cannot have")),
     }
@@ -261,46 +264,58 @@ mod tests {
     use super::*;
 
     #[test]
-    fn elements_stand_in_the_order_of_their_ids() {
+    fn elements_sort_by_id() {
         let ids = [Id::FIRST, Id::new(0, 1), Id::new(1, 0), Id::new(1, u64::MAX), Id::new(256, 3), Id::LAST];
         for pair in ids.windows(2) {
             assert!(pair[0] < pair[1] && entry(pair[0]) < entry(pair[1]), "{pair:?}");
             assert!(pending(1, pair[0]) < pending(1, pair[1]) && pending(1, pair[1]) < pending(2, pair[0]));
         }
         let kinds =
-            [FACTS.to_vec(), group(b""), group(b"\xff"), consumer(0, b""), consumer(u64::MAX, b"\xff")];
-        let kinds = [&kinds[..], &[pending(0, Id::FIRST), held(0, Id::LAST), entry(Id::FIRST)]].concat();
+            [METADATA.to_vec(), group(b""), group(b"\xff"), consumer(0, b""), consumer(u64::MAX, b"\xff")];
+        let kinds =
+            [&kinds[..], &[pending(0, Id::FIRST), consumer_pending(0, Id::LAST), entry(Id::FIRST)]].concat();
         assert!(kinds.is_sorted());
-        assert_eq!([entry(ids[4]), held(7, ids[4])].map(|name| Id::of_name(&name)), [ids[4]; 2]);
+        assert_eq!(
+            [entry(ids[4]), consumer_pending(7, ids[4])].map(|name| Id::from_name(&name)),
+            [ids[4]; 2]
+        );
         assert_eq!(ids[3].to_string(), "1-18446744073709551615");
     }
 
-    /// Replicas of different releases compare digests, so these may not change.
+    /// Replicas of different releases compare digests, so these encodings must not change.
     #[test]
-    fn fixtures_of_values() {
-        let facts =
-            Facts { last: Id::new(300, 1), deleted: Id::new(2, 0), length: 5, added: 6, next_number: 7 };
-        assert_eq!(&facts.pack()[..], b"\xac\x02\x01\x02\x00\x05\x06\x07");
-        assert_eq!(Facts::unpack(&facts.pack()), facts);
+    fn value_encodings_match_fixtures() {
+        let metadata = StreamMetadata {
+            last: Id::new(300, 1),
+            deleted: Id::new(2, 0),
+            length: 5,
+            added: 6,
+            next_number: 7,
+        };
+        assert_eq!(&metadata.pack()[..], b"\xac\x02\x01\x02\x00\x05\x06\x07");
+        assert_eq!(StreamMetadata::unpack(&metadata.pack()), metadata);
         for read in [None, Some(0), Some(9)] {
             let group = Group { number: 3, last: Id::new(4, 5), read };
             assert_eq!(Group::unpack(&group.pack()), group);
         }
         assert_eq!(&Group { number: 3, last: Id::new(4, 5), read: Some(0) }.pack()[..], b"\x03\x04\x05\x01");
         assert_eq!(&Consumer { number: 1, seen_ms: 2, active_ms: 0 }.pack()[..], b"\x01\x02\x00");
-        assert_eq!(&Delivery { consumer: 1, at_ms: 2, times: 3 }.pack()[..], b"\x01\x02\x03");
+        assert_eq!(&Delivery { consumer: 1, at_ms: 2, count: 3 }.pack()[..], b"\x01\x02\x03");
     }
 
     #[test]
-    fn what_is_none_of_a_stream_is_refused() {
+    fn malformed_elements_are_rejected() {
         let fits = |name: &[u8], value: &[u8]| check(&Element { name, value }).is_ok();
         assert!(
-            fits(FACTS, &[0; 7]) && !fits(FACTS, &[0; 6]) && !fits(FACTS, &[0; 8]) && !fits(&[0, 0], &[0; 7])
+            fits(METADATA, &[0; 7])
+                && !fits(METADATA, &[0; 6])
+                && !fits(METADATA, &[0; 8])
+                && !fits(&[0, 0], &[0; 7])
         );
         assert!(fits(&group(b""), &[0; 4]) && !fits(&group(b"g"), b""));
         assert!(fits(&consumer(1, b""), &[0; 3]) && !fits(&consumer(1, b"")[..8], &[0; 3]));
         assert!(fits(&pending(1, Id::LAST), &[0; 3]) && !fits(&pending(1, Id::LAST)[1..], &[0; 3]));
-        assert!(fits(&held(1, Id::LAST), b"") && !fits(&held(1, Id::LAST), b"x"));
+        assert!(fits(&consumer_pending(1, Id::LAST), b"") && !fits(&consumer_pending(1, Id::LAST), b"x"));
         assert!(fits(&entry(Id::LAST), b"\x01f\x01v") && !fits(&entry(Id::LAST), b"\x01f\x02v"));
         assert!(!fits(b"", b"") && !fits(&[6], b""));
     }

@@ -1,4 +1,4 @@
-//! Trees and packed runs against a plain twin.
+//! Compares trees and packed runs with a `BTreeMap` model.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ fn names() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-/// The same of many elements: `(name, Some(value))` sets, `(name, None)` removes.
+/// A sequence of operations: `(name, Some(value))` sets and `(name, None)` removes.
 fn steps() -> impl Strategy<Value = Vec<(Vec<u8>, Option<Vec<u8>>)>> {
     let value = prop_oneof![
         6 => proptest::collection::vec(any::<u8>(), 0..30),
@@ -23,8 +23,8 @@ fn steps() -> impl Strategy<Value = Vec<(Vec<u8>, Option<Vec<u8>>)>> {
     proptest::collection::vec((names(), proptest::option::weighted(0.65, value)), 1..400)
 }
 
-fn check(tree: &Tree, twin: &BTreeMap<Vec<u8>, Vec<u8>>, order: Order) {
-    assert_eq!(tree.len(), twin.len());
+fn check(tree: &Tree, model: &BTreeMap<Vec<u8>, Vec<u8>>, order: Order) {
+    assert_eq!(tree.len(), model.len());
     assert_eq!(tree.bytes(), tree.blocks().map(<[u8]>::len).sum::<usize>());
     let mut all: Vec<_> =
         tree.iter_from(0).map(|element| (element.name.to_vec(), element.value.to_vec())).collect();
@@ -56,46 +56,46 @@ fn check(tree: &Tree, twin: &BTreeMap<Vec<u8>, Vec<u8>>, order: Order) {
         assert_eq!(seen, all.len());
         all.sort_unstable();
     }
-    assert!(all.iter().map(|(name, value)| (name, value)).eq(twin.iter()));
+    assert!(all.iter().map(|(name, value)| (name, value)).eq(model.iter()));
 }
 
 proptest! {
     #[test]
-    fn trees_hold_what_was_put(steps in steps(), by_name in any::<bool>()) {
+    fn tree_matches_the_model(steps in steps(), by_name in any::<bool>()) {
         let order = if by_name { Order::ByName } else { Order::ByHash };
-        let (mut tree, mut twin) = (Tree::new(order), BTreeMap::new());
+        let (mut tree, mut model) = (Tree::new(order), BTreeMap::new());
         for (index, (name, value)) in steps.iter().enumerate() {
-            let (before, known) = match value {
-                Some(value) => (tree.set(name, value), twin.insert(name.clone(), value.clone())),
-                None => (tree.remove(name), twin.remove(name)),
+            let (before, expected) = match value {
+                Some(value) => (tree.set(name, value), model.insert(name.clone(), value.clone())),
+                None => (tree.remove(name), model.remove(name)),
             };
-            prop_assert_eq!(before, known);
+            prop_assert_eq!(before, expected);
             if index % 37 == 0 {
-                check(&tree, &twin, order);
+                check(&tree, &model, order);
             }
         }
-        check(&tree, &twin, order);
-        for name in twin.keys().cloned().collect::<Vec<_>>() {
+        check(&tree, &model, order);
+        for name in model.keys().cloned().collect::<Vec<_>>() {
             tree.remove(&name);
         }
         check(&tree, &BTreeMap::new(), order);
     }
 
     #[test]
-    fn runs_hold_what_was_put(steps in steps(), by_name in any::<bool>()) {
+    fn run_matches_the_model(steps in steps(), by_name in any::<bool>()) {
         let order = if by_name { Order::ByName } else { Order::ByHash };
-        let (mut run, mut twin) = (Vec::new(), BTreeMap::new());
+        let (mut run, mut model) = (Vec::new(), BTreeMap::new());
         for (name, value) in &steps {
-            let place = block::find(&run, name, order);
-            prop_assert_eq!(place.is_there(), twin.contains_key(name));
+            let span = block::find(&run, name, order);
+            prop_assert_eq!(span.exists(), model.contains_key(name));
             match value {
                 Some(value) => {
-                    block::put(&mut run, place, &Element { name, value });
-                    twin.insert(name.clone(), value.clone());
+                    block::put(&mut run, span, &Element { name, value });
+                    model.insert(name.clone(), value.clone());
                 }
                 None => {
-                    block::take(&mut run, place);
-                    twin.remove(name);
+                    block::remove(&mut run, span);
+                    model.remove(name);
                 }
             }
             prop_assert_eq!(block::get(&run, name), value.as_deref());
@@ -104,12 +104,12 @@ proptest! {
         if !by_name {
             all.sort_unstable();
         }
-        prop_assert!(all.into_iter().eq(twin));
-        prop_assert_eq!(block::pieces(&run).map(<[u8]>::len).sum::<usize>(), run.len());
+        prop_assert!(all.into_iter().eq(model));
+        prop_assert_eq!(block::encodings(&run).map(<[u8]>::len).sum::<usize>(), run.len());
     }
 }
 
-/// A queue of a million, and one that is pushed to the front: the runs are full.
+/// Pushing to either end of a long queue keeps its runs full.
 #[test]
 fn queues_fill_their_runs() {
     for to_front in [false, true] {
@@ -128,7 +128,7 @@ fn queues_fill_their_runs() {
     }
 }
 
-/// Elements that came another way, in another order, packed or not, have the same digest.
+/// The digest does not depend on insertion order or representation.
 #[test]
 fn digests_depend_on_the_content_alone() {
     let element = |number: u32| (format!("f{number}").into_bytes(), vec![number as u8; 20]);
@@ -156,7 +156,7 @@ fn digests_depend_on_the_content_alone() {
 }
 
 #[test]
-fn a_sorted_set_stands_by_score() {
+fn sorted_set_is_ordered_by_score() {
     let mut members = Collection::new(b"k", Kind::SortedSet, CollectionRef::packed(Kind::SortedSet, b""));
     for number in 0..500u32 {
         members.set(format!("m{number}").as_bytes(), &score::encode(f64::from(number % 50)));

@@ -1,35 +1,37 @@
-//! Many elements: packed runs of some dozens each, found by the name's hash, or by the name where order counts.
+//! Large collections: packed runs of a few dozen elements each, ordered by the name's hash, or by name where
+//! order matters.
 //!
-//! Three flat arrays say where each run begins, how many elements it has and what they are. They are double-ended, so that a
-//! list that grows and shrinks at its ends moves few of them. Counting elements up to a place adds up the counts: a million
-//! elements make some thirty thousand runs, whose counts lie in a few hundred cache lines.
+//! Three flat arrays hold each run's start, element count and bytes. They are deques, so a list that grows
+//! and shrinks at its ends moves few entries. An element's rank is found by summing counts: a million
+//! elements make about thirty thousand runs, whose counts fit in a few hundred cache lines.
 //!
-//! By hash, a run covers the hashes from its start to that of the next one; within it elements stand as they came.
+//! In hash order, a run covers the hashes from its start to the next run's start, and keeps its elements in
+//! insertion order.
 
 use std::collections::VecDeque;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::block::{self, Element, Place};
+use super::block::{self, Element, ElementSpan};
 
-/// A run that is longer is split.
+/// A run longer than this is split.
 const SPLIT_BYTES: usize = 1536;
 
-/// A run that is shorter is merged with a neighbour, if both together are well below what is split.
+/// A run shorter than this is merged with a neighbour, if the result stays well below `SPLIT_BYTES`.
 const MERGE_BYTES: usize = SPLIT_BYTES / 4;
 
-/// By what elements are found.
+/// The order of a tree's elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// The hash of the name; the order is of no meaning.
+    /// By the name's hash; the order has no meaning.
     ByHash,
-    /// The name.
+    /// By name.
     ByName,
 }
 
 impl Order {
-    /// A number that says where a name stands; of names with the same number the name itself decides.
-    fn rank(self, name: &[u8]) -> u64 {
+    /// A name's 64-bit sort key. Ties are broken by the full name.
+    fn sort_key(self, name: &[u8]) -> u64 {
         match self {
             Order::ByHash => xxh3_64(name),
             Order::ByName => {
@@ -42,11 +44,11 @@ impl Order {
     }
 }
 
-/// See the module.
+/// A sequence of packed runs with a flat index.
 #[derive(Debug)]
 pub(crate) struct Tree {
     order: Order,
-    /// At which rank each run begins. By hash the first is 0.
+    /// The sort key at which each run starts. In hash order the first is 0.
     starts: VecDeque<u64>,
     counts: VecDeque<u32>,
     runs: VecDeque<Vec<u8>>,
@@ -55,7 +57,6 @@ pub(crate) struct Tree {
 }
 
 impl Tree {
-    /// An empty one.
     pub fn new(order: Order) -> Self {
         Tree {
             order,
@@ -67,17 +68,16 @@ impl Tree {
         }
     }
 
-    /// The number of elements.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Bytes in runs.
+    /// The total size of the runs.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Memory held, in bytes, roughly.
+    /// The approximate memory use.
     pub fn memory_bytes(&self) -> usize {
         const PER_RUN: usize = size_of::<u64>() + size_of::<u32>() + size_of::<Vec<u8>>();
         self.runs.iter().map(|run| run.capacity() + PER_RUN).sum()
@@ -88,120 +88,122 @@ impl Tree {
         self.runs.iter().map(|run| &run[..])
     }
 
-    /// The value of an element.
     pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
         block::get(&self.runs[self.find_run(name)], name)
     }
 
-    /// Sets an element. Gives the value before.
+    /// Sets an element and returns its previous value.
     pub fn set(&mut self, name: &[u8], value: &[u8]) -> Option<Vec<u8>> {
-        let number = self.find_run(name);
-        let place = block::find(&self.runs[number], name, self.order);
-        let old = place.is_there().then(|| self.runs[number][place.value..place.end].to_vec());
-        self.put(number, place, &Element { name, value });
+        let run_index = self.find_run(name);
+        let span = block::find(&self.runs[run_index], name, self.order);
+        let old = span.exists().then(|| self.runs[run_index][span.value..span.end].to_vec());
+        self.put(run_index, span, &Element { name, value });
         old
     }
 
-    /// Appends an element that is not there, and that stands behind all others if their order means anything.
+    /// Appends a new element. In name order it must sort after all others.
     pub fn push(&mut self, element: &Element<'_>) {
-        let number = self.find_run(element.name);
-        let (index, end) = (self.counts[number] as usize, self.runs[number].len());
-        self.put(number, Place { index, start: end, end, value: end }, element);
+        let run_index = self.find_run(element.name);
+        let (index, end) = (self.counts[run_index] as usize, self.runs[run_index].len());
+        self.put(run_index, ElementSpan { index, start: end, end, value: end }, element);
     }
 
-    fn put(&mut self, number: usize, place: Place, element: &Element<'_>) {
-        let before = self.runs[number].len();
-        block::put(&mut self.runs[number], place, element);
-        self.bytes = self.bytes + self.runs[number].len() - before;
-        if !place.is_there() {
-            self.counts[number] += 1;
+    fn put(&mut self, run_index: usize, span: ElementSpan, element: &Element<'_>) {
+        let before = self.runs[run_index].len();
+        block::put(&mut self.runs[run_index], span, element);
+        self.bytes = self.bytes + self.runs[run_index].len() - before;
+        if !span.exists() {
+            self.counts[run_index] += 1;
             self.len += 1;
-            self.note_start(number);
+            self.update_start(run_index);
         }
-        if self.runs[number].len() > SPLIT_BYTES {
-            self.split(number, place);
+        if self.runs[run_index].len() > SPLIT_BYTES {
+            self.split(run_index, span);
         }
     }
 
-    /// Removes an element. Gives its value.
+    /// Removes an element and returns its value.
     pub fn remove(&mut self, name: &[u8]) -> Option<Vec<u8>> {
-        let number = self.find_run(name);
-        let place = block::find(&self.runs[number], name, self.order);
-        if !place.is_there() {
+        let run_index = self.find_run(name);
+        let span = block::find(&self.runs[run_index], name, self.order);
+        if !span.exists() {
             return None;
         }
-        let old = self.runs[number][place.value..place.end].to_vec();
-        block::take(&mut self.runs[number], place);
-        self.bytes -= place.end - place.start;
-        self.counts[number] -= 1;
+        let old = self.runs[run_index][span.value..span.end].to_vec();
+        block::remove(&mut self.runs[run_index], span);
+        self.bytes -= span.end - span.start;
+        self.counts[run_index] -= 1;
         self.len -= 1;
-        self.note_start(number);
-        if self.runs[number].len() < MERGE_BYTES {
-            self.merge(number);
+        self.update_start(run_index);
+        if self.runs[run_index].len() < MERGE_BYTES {
+            self.merge(run_index);
         }
         Some(old)
     }
 
-    /// How many elements stand before `name`; whether it is there itself does not matter. Of trees in the order of names.
+    /// The number of elements before `name`, which need not exist. Requires name order.
     pub fn rank_of(&self, name: &[u8]) -> usize {
-        let number = self.find_run(name);
-        let index = block::find(&self.runs[number], name, self.order).index;
+        let run_index = self.find_run(name);
+        let index = block::find(&self.runs[run_index], name, self.order).index;
         let sum = |counts: &mut dyn Iterator<Item = &u32>| counts.map(|&count| count as usize).sum::<usize>();
-        if number > self.runs.len() / 2 {
-            return self.len - sum(&mut self.counts.range(number..)) + index;
+        if run_index > self.runs.len() / 2 {
+            return self.len - sum(&mut self.counts.range(run_index..)) + index;
         }
-        sum(&mut self.counts.range(..number)) + index
+        sum(&mut self.counts.range(..run_index)) + index
     }
 
-    /// The element before which so many stand.
+    /// The element at zero-based `rank`.
     pub fn at(&self, rank: usize) -> Option<Element<'_>> {
-        let (number, index) = self.run_at(rank)?;
-        block::elements(&self.runs[number]).nth(index)
+        let (run_index, index) = self.run_at(rank)?;
+        block::elements(&self.runs[run_index]).nth(index)
     }
 
-    /// The elements from the first that stands at or after `name`. Of trees in the order of names.
+    /// The elements at or after `name`. Requires name order.
     pub fn iter_at<'t>(&'t self, name: &[u8]) -> impl Iterator<Item = Element<'t>> + use<'t> {
-        let number = self.find_run(name);
-        let index = block::find(&self.runs[number], name, self.order).index;
-        self.runs.range(number..).flat_map(|run| block::elements(run)).skip(index)
+        let run_index = self.find_run(name);
+        let index = block::find(&self.runs[run_index], name, self.order).index;
+        self.runs.range(run_index..).flat_map(|run| block::elements(run)).skip(index)
     }
 
-    /// The elements before `name`, from the last to the first. Of trees in the order of names.
+    /// The elements before `name`, in reverse. Requires name order.
     pub fn iter_back_before<'t>(&'t self, name: &[u8]) -> impl Iterator<Item = Element<'t>> + use<'t> {
-        let number = self.find_run(name);
-        let index = block::find(&self.runs[number], name, self.order).index;
-        let skipped = self.counts[number] as usize - index;
-        self.runs.range(..=number).rev().flat_map(|run| block::reversed(run)).skip(skipped)
+        let run_index = self.find_run(name);
+        let index = block::find(&self.runs[run_index], name, self.order).index;
+        let skipped = self.counts[run_index] as usize - index;
+        self.runs.range(..=run_index).rev().flat_map(|run| block::reversed(run)).skip(skipped)
     }
 
-    /// The elements from the one before which so many stand.
+    /// The elements from `rank` on.
     pub fn iter_from(&self, rank: usize) -> impl Iterator<Item = Element<'_>> {
-        let (number, index) = self.run_at(rank).unwrap_or((self.runs.len(), 0));
-        self.runs.range(number..).flat_map(|run| block::elements(run)).skip(index)
+        let (run_index, index) = self.run_at(rank).unwrap_or((self.runs.len(), 0));
+        self.runs.range(run_index..).flat_map(|run| block::elements(run)).skip(index)
     }
 
-    /// The elements before which at most so many stand, from the last to the first.
+    /// The elements up to and including `rank`, in reverse.
     pub fn iter_back_from(&self, rank: usize) -> impl Iterator<Item = Element<'_>> {
         let rank = rank.min(self.len.wrapping_sub(1));
-        let (number, index) = self.run_at(rank).unwrap_or((0, 0));
-        let skipped = (self.counts[number] as usize).saturating_sub(index + 1);
-        self.runs.range(..=number).rev().flat_map(|run| block::reversed(run)).skip(skipped)
+        let (run_index, index) = self.run_at(rank).unwrap_or((0, 0));
+        let skipped = (self.counts[run_index] as usize).saturating_sub(index + 1);
+        self.runs.range(..=run_index).rev().flat_map(|run| block::reversed(run)).skip(skipped)
     }
 
-    /// The elements at or after `rank` (by hash) of the run in which that lies, and where the next one begins; `None` at the end.
+    /// The elements with hashes from `rank` on in the run that covers it, and the next run's start (`None` at
+    /// the end).
     pub fn run_from(&self, rank: u64) -> (impl Iterator<Item = Element<'_>>, Option<u64>) {
-        let number = self.starts.partition_point(|&start| start <= rank).saturating_sub(1);
+        let run_index = self.starts.partition_point(|&start| start <= rank).saturating_sub(1);
         let order = self.order;
-        let run = block::elements(&self.runs[number]).filter(move |element| order.rank(element.name) >= rank);
-        (run, self.starts.get(number + 1).copied())
+        let run = block::elements(&self.runs[run_index])
+            .filter(move |element| order.sort_key(element.name) >= rank);
+        (run, self.starts.get(run_index + 1).copied())
     }
 
-    /// The elements at or after a place, packed, until they have so many bytes, and the place of what comes next. By hash a place is the
-    /// rank at which a run begins, by name that of an element, so it stays right whatever comes and goes. The first is empty.
-    pub fn part(&self, place: &[u8], max_bytes: usize) -> (Vec<u8>, Option<Vec<u8>>) {
+    /// Packs the elements from `place` on, up to about `max_bytes`, and returns the cursor for the rest. A
+    /// cursor is a run's start in hash order and an element's name in name order, so it stays valid across
+    /// changes. The first cursor is empty.
+    pub fn part(&self, cursor: &[u8], max_bytes: usize) -> (Vec<u8>, Option<Vec<u8>>) {
         let mut part = Vec::with_capacity(max_bytes + SPLIT_BYTES);
         if self.order == Order::ByName {
-            for element in self.iter_at(place) {
+            for element in self.iter_at(cursor) {
                 if part.len() >= max_bytes {
                     return (part, Some(element.name.to_vec()));
                 }
@@ -209,7 +211,7 @@ impl Tree {
             }
             return (part, None);
         }
-        let mut rank = Order::ByName.rank(place);
+        let mut rank = Order::ByName.sort_key(cursor);
         loop {
             let (run, next) = self.run_from(rank);
             run.for_each(|element| element.write(&mut part));
@@ -220,15 +222,15 @@ impl Tree {
         }
     }
 
-    /// The number of the run in which an element of this name stands, or would.
+    /// The index of the run that holds, or would hold, `name`.
     fn find_run(&self, name: &[u8]) -> usize {
-        let rank = self.order.rank(name);
+        let rank = self.order.sort_key(name);
         let end = self.starts.partition_point(|&start| start <= rank);
         let last = end.saturating_sub(1);
         if self.order == Order::ByHash || self.starts.get(last) != Some(&rank) {
             return last;
         }
-        // Several runs may begin at this rank: that of a run is only the beginning of its first name.
+        // Several runs may have this start, since it is only a prefix of a run's first name.
         let (mut low, mut high) = (self.starts.partition_point(|&start| start < rank), end);
         while low < high {
             let middle = low.midpoint(high);
@@ -242,67 +244,67 @@ impl Tree {
         low.saturating_sub(1)
     }
 
-    /// The run that holds the element of this rank, and its index there. Counts from the nearer end.
+    /// The run that holds the element at `rank`, and the element's index in it. Counts from the nearer end.
     fn run_at(&self, rank: usize) -> Option<(usize, usize)> {
         if rank >= self.len {
             return None;
         }
         if rank > self.len / 2 {
             let mut behind = self.len - 1 - rank;
-            for (number, &count) in self.counts.iter().enumerate().rev() {
+            for (run_index, &count) in self.counts.iter().enumerate().rev() {
                 match behind.checked_sub(count as usize) {
                     Some(rest) => behind = rest,
-                    None => return Some((number, count as usize - 1 - behind)),
+                    None => return Some((run_index, count as usize - 1 - behind)),
                 }
             }
             return None;
         }
         let mut left = rank;
-        for (number, &count) in self.counts.iter().enumerate() {
+        for (run_index, &count) in self.counts.iter().enumerate() {
             match left.checked_sub(count as usize) {
                 Some(rest) => left = rest,
-                None => return Some((number, left)),
+                None => return Some((run_index, left)),
             }
         }
         None
     }
 
-    /// By name, a run begins with its first element.
-    fn note_start(&mut self, number: usize) {
+    /// In name order, updates a run's start from its first element.
+    fn update_start(&mut self, run_index: usize) {
         if self.order == Order::ByName {
-            let first = block::elements(&self.runs[number]).next();
-            self.starts[number] = first.map_or(0, |element| self.order.rank(element.name));
+            let first = block::elements(&self.runs[run_index]).next();
+            self.starts[run_index] = first.map_or(0, |element| self.order.sort_key(element.name));
         }
     }
 
-    /// Splits a run that has become too long; `changed` is where an element was put last.
-    fn split(&mut self, number: usize, changed: Place) {
-        if self.counts[number] < 2 {
+    /// Splits an oversized run. `changed` is the element that was just written.
+    fn split(&mut self, run_index: usize, changed: ElementSpan) {
+        if self.counts[run_index] < 2 {
             return;
         }
         let (upper, start) = match self.order {
-            Order::ByName => self.cut(number, changed),
-            Order::ByHash => self.sift(number),
+            Order::ByName => self.split_by_name(run_index, changed),
+            Order::ByHash => self.split_by_hash(run_index),
         };
         if upper.is_empty() {
             return;
         }
         let count = block::elements(&upper).count() as u32;
-        self.counts[number] -= count;
-        self.starts.insert(number + 1, start);
-        self.counts.insert(number + 1, count);
-        self.runs.insert(number + 1, upper);
-        self.runs[number].shrink_to_fit();
-        self.note_start(number + 1);
+        self.counts[run_index] -= count;
+        self.starts.insert(run_index + 1, start);
+        self.counts.insert(run_index + 1, count);
+        self.runs.insert(run_index + 1, upper);
+        self.runs[run_index].shrink_to_fit();
+        self.update_start(run_index + 1);
     }
 
-    /// Cuts a run in order: in the middle, or at the end that is being pushed to, so that runs become full.
-    fn cut(&mut self, number: usize, changed: Place) -> (Vec<u8>, u64) {
-        let run = &self.runs[number];
+    /// Splits a run in name order: in the middle, or at the end being pushed to, so that runs fill up.
+    fn split_by_name(&mut self, run_index: usize, changed: ElementSpan) -> (Vec<u8>, u64) {
+        let run = &self.runs[run_index];
         let lengths: Vec<usize> = block::elements(run).map(|element| element.encoded_bytes()).collect();
-        let at = if changed.index + 1 == lengths.len() && number + 1 == self.runs.len() {
+        let at = if changed.index + 1 == lengths.len() && run_index + 1 == self.runs.len() {
             run.len() - lengths[lengths.len() - 1]
-        } else if changed.index == 0 && number == 0 {
+        } else if changed.index == 0 && run_index == 0 {
             lengths[0]
         } else {
             let mut at = lengths[0];
@@ -314,42 +316,42 @@ impl Tree {
             }
             at
         };
-        (self.runs[number].split_off(at), 0)
+        (self.runs[run_index].split_off(at), 0)
     }
 
-    /// Takes the elements with the greater hashes out of a run.
-    fn sift(&mut self, number: usize) -> (Vec<u8>, u64) {
-        let run = std::mem::take(&mut self.runs[number]);
+    /// Moves the elements with the larger hashes out of a run.
+    fn split_by_hash(&mut self, run_index: usize) -> (Vec<u8>, u64) {
+        let run = std::mem::take(&mut self.runs[run_index]);
         let mut ranks: Vec<u64> =
-            block::elements(&run).map(|element| self.order.rank(element.name)).collect();
+            block::elements(&run).map(|element| self.order.sort_key(element.name)).collect();
         let ranked = ranks.clone();
         ranks.sort_unstable();
         let middle = ranks.len() / 2;
-        // The first rank at or after the middle one that is not that of the element before.
-        let cut = (middle.max(1)..ranks.len()).find(|&index| ranks[index] != ranks[index - 1]);
-        let cut = cut.or_else(|| (1..middle).rev().find(|&index| ranks[index] != ranks[index - 1]));
-        let Some(start) = cut.map(|index| ranks[index]) else {
-            self.runs[number] = run;
+        // Split at the first boundary between distinct hashes at or after the middle.
+        let boundary = (middle.max(1)..ranks.len()).find(|&index| ranks[index] != ranks[index - 1]);
+        let boundary = boundary.or_else(|| (1..middle).rev().find(|&index| ranks[index] != ranks[index - 1]));
+        let Some(start) = boundary.map(|index| ranks[index]) else {
+            self.runs[run_index] = run;
             return (Vec::new(), 0);
         };
         let (mut lower, mut upper) = (Vec::new(), Vec::new());
-        for (piece, rank) in block::pieces(&run).zip(ranked) {
-            if rank < start { &mut lower } else { &mut upper }.extend_from_slice(piece);
+        for (encoding, rank) in block::encodings(&run).zip(ranked) {
+            if rank < start { &mut lower } else { &mut upper }.extend_from_slice(encoding);
         }
-        self.runs[number] = lower;
+        self.runs[run_index] = lower;
         (upper, start)
     }
 
-    /// Merges a run that has become short with a neighbour.
-    fn merge(&mut self, number: usize) {
+    /// Merges a short run with a neighbour.
+    fn merge(&mut self, run_index: usize) {
         if self.runs.len() == 1 {
             return;
         }
         let fits = |lower: usize| self.runs[lower].len() + self.runs[lower + 1].len() <= SPLIT_BYTES / 2;
-        let lower = match number.checked_sub(1) {
+        let lower = match run_index.checked_sub(1) {
             Some(before) if fits(before) => before,
-            _ if number + 1 < self.runs.len() && fits(number) => number,
-            _ if self.runs[number].is_empty() => number.saturating_sub(1),
+            _ if run_index + 1 < self.runs.len() && fits(run_index) => run_index,
+            _ if self.runs[run_index].is_empty() => run_index.saturating_sub(1),
             _ => return,
         };
         let upper = self.runs.remove(lower + 1).unwrap_or_default();
@@ -357,13 +359,13 @@ impl Tree {
         self.starts.remove(lower + 1);
         self.runs[lower].extend_from_slice(&upper);
         self.counts[lower] += count;
-        self.note_start(lower);
+        self.update_start(lower);
     }
 }
 
 #[cfg(test)]
 impl Tree {
-    /// How many runs there are.
+    /// The number of runs.
     pub fn runs(&self) -> usize {
         self.runs.len()
     }

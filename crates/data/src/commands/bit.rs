@@ -1,9 +1,9 @@
-//! Strings as arrays of bits, the highest bit of a byte first: `SETBIT`, `GETBIT`, `BITCOUNT`, `BITPOS`.
+//! Strings as bit arrays, most significant bit first: `SETBIT`, `GETBIT`, `BITCOUNT`, `BITPOS`.
 
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::{clamp_range, integer, is_upside_down, is_word};
+use super::{clamp_range, integer, is_inverted_range, is_word};
 use crate::context::Context;
 use crate::errors;
 use crate::mutation::MAX_STRING_BYTES;
@@ -38,8 +38,8 @@ pub(crate) fn bitcount(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
         [] => Bits::whole(&found),
         [start, end, unit @ ..] if unit.len() <= 1 => {
             let (start, end) = (integer(start)?, integer(end)?);
-            // Redis finds nothing in an upside-down range before it looks at the unit.
-            if is_upside_down(start, end) {
+            // Redis returns 0 for an inverted range before it validates the unit.
+            if is_inverted_range(start, end) {
                 return Ok(Value::Integer(0));
             }
             Bits::range(&found, start, Some(end), unit_bits(unit)?)
@@ -55,7 +55,7 @@ pub(crate) fn bitpos(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
         1 => true,
         _ => return Err(errors::BIT_ARGUMENT),
     };
-    // An absent key is all zeros, without end.
+    // A missing key is an infinite run of zeros.
     let Some(found) = context.string(&arguments[1])? else {
         return Ok(Value::Integer(if bit { -1 } else { 0 }));
     };
@@ -72,18 +72,18 @@ pub(crate) fn bitpos(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
         None => -1,
         Some(bits) => match bits.position(bit) {
             Some(position) => position as i64,
-            // Past the end of the string there are zeros, unless the range ends before.
+            // Without an explicit end, the string counts as padded with zeros.
             None if !bit && !end_given => bits.last as i64 + 1,
             None => -1,
         },
     }))
 }
 
-/// The bits of a string from `first` to `last`, both included.
+/// The bits `first..=last` of a string.
 struct Bits<'a> {
     first: u64,
     last: u64,
-    /// The bytes that hold them.
+    /// The bytes that contain those bits.
     bytes: std::borrow::Cow<'a, [u8]>,
 }
 
@@ -92,7 +92,7 @@ impl<'a> Bits<'a> {
         Bits::range(found, 0, None, 8)
     }
 
-    /// The bits of units from `start` to `end`; `None` if there are none.
+    /// The bits of the units `start..=end`, or `None` if the range is empty.
     fn range(found: &FoundString<'a>, start: i64, end: Option<i64>, unit_bits: u64) -> Option<Self> {
         let units = found.len() * 8 / unit_bits;
         let (start, end) = clamp_range(start, end.unwrap_or(i64::MAX), units)?;
@@ -111,7 +111,7 @@ impl<'a> Bits<'a> {
         let skip = if bit { 0x00 } else { 0xff };
         let start = self.first / 8 * 8;
         let in_range = |position: &u64| (self.first..=self.last).contains(position);
-        // Whole bytes without such a bit are skipped; only at the edges there may be one outside the range.
+        // Skip bytes that lack the bit. Only the first and last byte can match outside the range.
         let candidates = self.bytes.iter().enumerate().filter(|(_, byte)| **byte != skip);
         candidates
             .flat_map(|(index, byte)| {
@@ -122,25 +122,25 @@ impl<'a> Bits<'a> {
     }
 }
 
-/// Bits at the edges of a byte.
+/// Counts the set bits at either end of a byte.
 trait EdgeBits {
     fn leading_bits(self, count: u64) -> u64;
     fn trailing_bits(self, count: u64) -> u64;
 }
 
 impl EdgeBits for u8 {
-    /// How many of the first `count` bits are set (`count` is below 8).
+    /// The number of set bits among the first `count` (less than 8).
     fn leading_bits(self, count: u64) -> u64 {
         u64::from((self & !(0xff >> count)).count_ones())
     }
 
-    /// How many of the last `count` bits are set (`count` is below 8).
+    /// The number of set bits among the last `count` (less than 8).
     fn trailing_bits(self, count: u64) -> u64 {
         u64::from((self & !(0xff << count)).count_ones())
     }
 }
 
-/// `BYTE` (the default) or `BIT`: the bits of a unit.
+/// Parses `BYTE` (the default) or `BIT` into bits per unit.
 fn unit_bits(unit: &[Bytes]) -> Result<u64, Value> {
     match unit {
         [] => Ok(8),
@@ -150,7 +150,7 @@ fn unit_bits(unit: &[Bytes]) -> Result<u64, Value> {
     }
 }
 
-/// The byte of a bit, and its mask there.
+/// Parses a bit offset into a byte index and a mask.
 fn bit_offset(argument: &Bytes) -> Result<(u64, u8), Value> {
     let offset = integer(argument).ok().and_then(|offset| u64::try_from(offset).ok());
     match offset {

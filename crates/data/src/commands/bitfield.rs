@@ -1,4 +1,4 @@
-//! `BITFIELD`: a string as an array of integers of any width, and `BITOP`.
+//! `BITFIELD`, which treats a string as an array of arbitrary-width integers, and `BITOP`.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -12,7 +12,6 @@ use crate::errors;
 use crate::mutation::MAX_STRING_BYTES;
 use crate::view::FoundString;
 
-/// What becomes of a number that does not fit.
 #[derive(Clone, Copy)]
 enum Overflow {
     Wrap,
@@ -20,34 +19,37 @@ enum Overflow {
     Fail,
 }
 
-/// `i16`, `u8`
+/// An integer type such as `i16` or `u8`.
 #[derive(Clone, Copy)]
 struct Width {
     is_signed: bool,
     bits: u32,
 }
 
-const MANY: usize = 64;
+const MATERIALIZE_THRESHOLD: usize = 64;
 
-enum Step {
+enum FieldOp {
     Get,
     Set(i64),
-    Increase(i64),
+    Increment(i64),
 }
 
-/// A step, and where the integer begins that it is about.
-struct At {
+/// An operation on the integer that starts at bit `first`.
+struct FieldAccess {
     width: Width,
     first: u64,
-    step: Step,
+    op: FieldOp,
     overflow: Overflow,
 }
 
 pub(crate) fn bitfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let steps = parse(&arguments[2..], context.name == "bitfield_ro")?;
     let found = context.string(&arguments[1])?;
-    // To look at each of many writes on their way for each step takes longer than to put them together.
-    let is_patched = |found: &&FoundString<'_>| steps.len() > MANY && found.patches() > MANY;
+    // With many operations and many pending patches, materializing the string once is faster than scanning
+    // the patches for each operation.
+    let is_patched = |found: &&FoundString<'_>| {
+        steps.len() > MATERIALIZE_THRESHOLD && found.patches() > MATERIALIZE_THRESHOLD
+    };
     let whole = found.as_ref().filter(is_patched).map(|found| (found.to_bytes(), found.expire_at_ms));
     let found = match &whole {
         Some((bytes, expire_at_ms)) => Some(FoundString::new(bytes, *expire_at_ms)),
@@ -55,27 +57,27 @@ pub(crate) fn bitfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
     };
     let mut bytes = Edited { found: found.as_ref(), edits: BTreeMap::new() };
     let mut replies = Vec::with_capacity(steps.len());
-    for At { width, first, step, overflow } in &steps {
+    for FieldAccess { width, first, op: step, overflow } in &steps {
         let old = width.read(&bytes, *first);
         let wanted = match step {
-            Step::Get => {
+            FieldOp::Get => {
                 replies.push(Value::Integer(old as i64));
                 continue;
             }
-            // A negative number is a large one where there are none.
-            Step::Set(value) if !width.is_signed => i128::from(*value as u64),
-            Step::Set(value) => i128::from(*value),
-            Step::Increase(amount) => old + i128::from(*amount),
+            // A negative value wraps to a large one in an unsigned field.
+            FieldOp::Set(value) if !width.is_signed => i128::from(*value as u64),
+            FieldOp::Set(value) => i128::from(*value),
+            FieldOp::Increment(amount) => old + i128::from(*amount),
         };
         let Some(new) = width.fit(wanted, *overflow) else {
             replies.push(Value::Null);
             continue;
         };
         width.write(&mut bytes, *first, new);
-        replies.push(Value::Integer(if matches!(step, Step::Set(_)) { old } else { new } as i64));
+        replies.push(Value::Integer(if matches!(step, FieldOp::Set(_)) { old } else { new } as i64));
     }
-    // As in Redis the string grows to where something could have been written.
-    let changes = steps.iter().filter(|at| !matches!(at.step, Step::Get));
+    // As in Redis, the string grows to cover every attempted write.
+    let changes = steps.iter().filter(|at| !matches!(at.op, FieldOp::Get));
     if let Some(last) = changes.map(|at| (at.first + u64::from(at.width.bits) - 1) / 8).max()
         && last >= found.as_ref().map_or(0, FoundString::len)
     {
@@ -85,7 +87,7 @@ pub(crate) fn bitfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
     if let (true, Some((first, _)), Some((last, _))) =
         (context.merges(), bytes.edits.first_key_value(), bytes.edits.last_key_value())
     {
-        // Each change of a part puts the whole string there.
+        // In a merged keyspace every range write stores the whole string, so make only one.
         let (first, last) = (*first, *last);
         let mut whole = found.as_ref().map_or_else(Vec::new, |found| found.read(first..last + 1).to_vec());
         whole.resize((last + 1 - first) as usize, 0);
@@ -104,7 +106,7 @@ pub(crate) fn bitfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
     Ok(Value::Array(replies))
 }
 
-/// A string with some bytes changed.
+/// A string with an overlay of changed bytes.
 struct Edited<'f, 'a> {
     found: Option<&'f FoundString<'a>>,
     edits: BTreeMap<u64, u8>,
@@ -124,9 +126,9 @@ impl Width {
             Some((b'u', bits)) => (false, bits),
             _ => return Err(errors::BITFIELD_TYPE),
         };
-        let most = if is_signed { 64 } else { 63 };
+        let max_bits = if is_signed { 64 } else { 63 };
         match integer(bits) {
-            Ok(bits) if (1..=most).contains(&bits) => Ok(Width { is_signed, bits: bits as u32 }),
+            Ok(bits) if (1..=max_bits).contains(&bits) => Ok(Width { is_signed, bits: bits as u32 }),
             _ => Err(errors::BITFIELD_TYPE),
         }
     }
@@ -138,8 +140,8 @@ impl Width {
         }
     }
 
-    /// The number of these bits.
-    fn of_bits(self, bits: u64) -> i128 {
+    /// Interprets the low bits of `bits` as an integer of this type.
+    fn decode(self, bits: u64) -> i128 {
         let unused = 64 - self.bits;
         match self.is_signed {
             true => i128::from(((bits << unused) as i64) >> unused),
@@ -151,14 +153,15 @@ impl Width {
         let range = self.range();
         match overflow {
             _ if range.contains(&value) => Some(value),
-            Overflow::Wrap => Some(self.of_bits(value as u64)),
+            Overflow::Wrap => Some(self.decode(value as u64)),
             Overflow::Saturate => Some(value.clamp(*range.start(), *range.end())),
             Overflow::Fail => None,
         }
     }
 
-    /// The bytes that hold such an integer, as a number, where they begin, and how many bits behind it are in them.
-    fn around(self, bytes: &Edited<'_, '_>, first: u64) -> (u128, u64, u32) {
+    /// Returns the bytes that contain the field as one number, the index of the first byte, and the count of
+    /// bits after the field in the last byte.
+    fn covering_bytes(self, bytes: &Edited<'_, '_>, first: u64) -> (u128, u64, u32) {
         let end = first + u64::from(self.bits);
         let (from, to) = (first / 8, end.div_ceil(8));
         let all = (from..to).fold(0, |all: u128, at| all << 8 | u128::from(bytes.get(at)));
@@ -166,14 +169,14 @@ impl Width {
     }
 
     fn read(self, bytes: &Edited<'_, '_>, first: u64) -> i128 {
-        let (all, _, behind) = self.around(bytes, first);
-        self.of_bits((all >> behind) as u64)
+        let (all, _, trailing) = self.covering_bytes(bytes, first);
+        self.decode((all >> trailing) as u64)
     }
 
     fn write(self, bytes: &mut Edited<'_, '_>, first: u64, value: i128) {
-        let (before, from, behind) = self.around(bytes, first);
-        let mask = ((1 << self.bits) - 1) << behind;
-        let after: u128 = before & !mask | (value as u128) << behind & mask;
+        let (before, from, trailing) = self.covering_bytes(bytes, first);
+        let mask = ((1 << self.bits) - 1) << trailing;
+        let after: u128 = before & !mask | (value as u128) << trailing & mask;
         let end = (first + u64::from(self.bits)).div_ceil(8);
         for at in from..end {
             let [old, new] = [before, after].map(|all| (all >> ((end - 1 - at) * 8)) as u8);
@@ -184,7 +187,7 @@ impl Width {
     }
 }
 
-fn parse(mut words: &[Bytes], only_reads: bool) -> Result<Vec<At>, Value> {
+fn parse(mut words: &[Bytes], read_only: bool) -> Result<Vec<FieldAccess>, Value> {
     let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
     while let [word, rest @ ..] = words {
         if let (true, [kind, rest @ ..]) = (is_word(word, "overflow"), rest) {
@@ -208,26 +211,27 @@ fn parse(mut words: &[Bytes], only_reads: bool) -> Result<Vec<At>, Value> {
         let width = Width::parse(width)?;
         let first = first_bit(offset, width, is_change)?;
         let step = match is_change {
-            true if is_word(word, "set") => Step::Set(integer(&rest[0])?),
-            true => Step::Increase(integer(&rest[0])?),
-            false => Step::Get,
+            true if is_word(word, "set") => FieldOp::Set(integer(&rest[0])?),
+            true => FieldOp::Increment(integer(&rest[0])?),
+            false => FieldOp::Get,
         };
-        steps.push(At { width, first, step, overflow });
+        steps.push(FieldAccess { width, first, op: step, overflow });
         words = &rest[usize::from(is_change)..];
     }
-    match only_reads && steps.iter().any(|at| !matches!(at.step, Step::Get)) {
+    match read_only && steps.iter().any(|at| !matches!(at.op, FieldOp::Get)) {
         true => Err(errors::BITFIELD_RO),
         false => Ok(steps),
     }
 }
 
-/// `#2` is the third integer of that width. One that is changed lies within the longest string with all of its bits.
+/// Parses an offset; `#2` is the third integer of that width. A field that is written must lie entirely
+/// within the maximum string length.
 fn first_bit(offset: &[u8], width: Width, is_changed: bool) -> Result<u64, Value> {
-    let (number, times) = match offset.strip_prefix(b"#") {
+    let (number, scale) = match offset.strip_prefix(b"#") {
         Some(number) => (number, i64::from(width.bits)),
         None => (offset, 1),
     };
-    let first = integer(number).ok().and_then(|number| number.checked_mul(times));
+    let first = integer(number).ok().and_then(|number| number.checked_mul(scale));
     let more = if is_changed { u64::from(width.bits) - 1 } else { 0 };
     let fits = |first: &u64| first.saturating_add(more) / 8 < MAX_STRING_BYTES;
     first.and_then(|first| u64::try_from(first).ok()).filter(fits).ok_or(errors::BIT_OFFSET)
@@ -251,10 +255,10 @@ pub(crate) fn bitop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Va
     }
     let longest = strings.iter().flatten().map(FoundString::len).max().unwrap_or(0) as usize;
     let lengths = strings.iter().map(|found| found.as_ref().map_or(0, FoundString::len) as usize);
-    // Joining 16 bytes costs about as much as an element of a collection.
+    // Combining 16 bytes costs about as much as one collection element.
     super::repeated_keys::check(sources, lengths.clone().map(|length| length / 16))?;
     let shortest = lengths.min().unwrap_or(0);
-    // Many may be long: none is copied but the first.
+    // The sources may be many and long, so only the first is copied.
     let mut strings = strings.into_iter();
     let first = strings.next().flatten();
     let mut joined = first.map_or_else(Vec::new, |found| found.bytes().into_owned());
@@ -266,13 +270,13 @@ pub(crate) fn bitop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Va
         let string = string.as_ref().map(FoundString::bytes).unwrap_or_default();
         joined.iter_mut().zip(string.iter()).for_each(|(byte, other)| *byte = join(*byte, *other));
     }
-    // Shorter strings count as padded with zeros, which only AND notices.
+    // Shorter strings count as zero-padded, which affects only AND.
     if is_word(operation, "and") {
         joined[shortest..].fill(0);
     }
-    let had = context.find(target).is_some();
+    let existed = context.find(target).is_some();
     match joined.is_empty() {
-        true if had => context.delete(target),
+        true if existed => context.delete(target),
         true => {}
         false => context.set(target, &joined, None),
     }

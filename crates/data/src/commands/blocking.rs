@@ -1,5 +1,5 @@
-//! Commands that wait until there is something to pop or to read. Here each is a single try that finds something or does not; the server
-//! tries again when one of the keys has changed, until the time is over.
+//! Blocking commands. Each handler makes a single non-blocking attempt; the server retries when one of the
+//! keys changes, until the timeout.
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -8,22 +8,23 @@ use crate::collection::Kind;
 use crate::number::Decimal;
 use crate::{Command, errors};
 
-/// What a command waits for.
+/// The condition that a blocking command waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Blocking {
-    /// The type of what one of the keys is to hold.
+    /// The type that one of the keys must hold.
     pub kind: Kind,
-    /// The keys.
+    /// The keys to watch.
     pub keys: Vec<Bytes>,
-    /// Of streams: for each key what whoever waits knows of it ([`news`](crate::news)).
-    pub known: Vec<Bytes>,
-    /// For how long, in milliseconds; `None`: without end.
+    /// For streams: the waiter's position in each key (see [`news`](crate::news)).
+    pub positions: Vec<Bytes>,
+    /// `None` blocks indefinitely.
     pub timeout_ms: Option<u64>,
 }
 
-/// What a command waits for if it finds nothing; `None` if it does not wait, or its arguments are wrong (which it says itself).
+/// Returns the condition that a command waits for if it finds nothing. Returns `None` if it does not block or
+/// its arguments are invalid, which the handler reports.
 pub fn blocking(command: &Command, arguments: &[Bytes]) -> Option<Blocking> {
-    // Few names begin so, and every command comes past here.
+    // Fast path: every command passes through here, and few start with these letters.
     if !command.name.starts_with(['b', 'x']) {
         return None;
     }
@@ -35,17 +36,22 @@ pub fn blocking(command: &Command, arguments: &[Bytes]) -> Option<Blocking> {
         "blmpop" => (Kind::List, super::counted_keys(arguments.get(2..)?).ok()?.0, 1),
         "bzpopmin" | "bzpopmax" => (Kind::SortedSet, arguments.get(1..last)?, last),
         "bzmpop" => (Kind::SortedSet, super::counted_keys(arguments.get(2..)?).ok()?.0, 1),
-        "xread" => return super::stream::waiting(arguments, false),
-        "xreadgroup" => return super::stream::waiting(arguments, true),
+        "xread" => return super::stream::blocking_condition(arguments, false),
+        "xreadgroup" => return super::stream::blocking_condition(arguments, true),
         _ => return None,
     };
-    let known = Vec::new();
-    Some(Blocking { kind, keys: keys.to_vec(), known, timeout_ms: timeout(arguments.get(timeout_at)?).ok()? })
+    let positions = Vec::new();
+    Some(Blocking {
+        kind,
+        keys: keys.to_vec(),
+        positions,
+        timeout_ms: timeout(arguments.get(timeout_at)?).ok()?,
+    })
 }
 
-/// How long a client is ready to wait, in milliseconds; `None`: without end.
+/// Parses a timeout in seconds into milliseconds; `None` means no timeout.
 pub(crate) fn timeout(argument: &Bytes) -> Result<Option<u64>, Value> {
-    let seconds = Decimal::parse(argument).ok_or(errors::TIMEOUT_NOT_FLOAT)?.near();
+    let seconds = Decimal::parse(argument).ok_or(errors::TIMEOUT_NOT_FLOAT)?.to_f64();
     if seconds < 0.0 {
         return Err(errors::TIMEOUT_NEGATIVE);
     }

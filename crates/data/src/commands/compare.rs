@@ -1,4 +1,4 @@
-//! Strings that are looked at before something is done, so that no script is needed: the conditions of `SET`, and `DELEX`, `DELIFEQ`, `DIGEST`.
+//! Compare-and-set on strings without a script: the `SET` conditions, `DELEX`, `DELIFEQ` and `DIGEST`.
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -9,45 +9,45 @@ use crate::context::Context;
 use crate::errors;
 use crate::view::FoundString;
 
-/// The hexadecimal digits of a digest.
+/// The number of hexadecimal digits in a digest.
 const DIGITS: usize = 16;
 
 /// `IFEQ value`, `IFNE value`, `IFDEQ digest`, `IFDNE digest`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Comparison<'a> {
-    with: &'a Bytes,
+    operand: &'a Bytes,
     by_digest: bool,
-    /// It is to be the same.
-    is_same: bool,
+    /// Whether the condition requires equality or inequality.
+    expect_equal: bool,
 }
 
 impl<'a> Comparison<'a> {
-    /// Is it the first word of one?
-    pub fn begins_with(word: &Bytes) -> bool {
+    /// Whether `word` starts a comparison.
+    pub fn is_keyword(word: &Bytes) -> bool {
         ["IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|name| is_word(word, name))
     }
 
-    /// Of its two words.
-    pub fn new(word: &Bytes, with: &'a Bytes) -> Result<Comparison<'a>, Value> {
-        let (by_digest, is_same) = match () {
+    /// Parses a comparison keyword and its operand.
+    pub fn new(word: &Bytes, operand: &'a Bytes) -> Result<Comparison<'a>, Value> {
+        let (by_digest, expect_equal) = match () {
             () if is_word(word, "IFEQ") => (false, true),
             () if is_word(word, "IFNE") => (false, false),
             () if is_word(word, "IFDEQ") => (true, true),
             () if is_word(word, "IFDNE") => (true, false),
             () => return Err(errors::COMPARISON),
         };
-        Ok(Comparison { with, by_digest, is_same })
+        Ok(Comparison { operand, by_digest, expect_equal })
     }
 
-    /// Is it so? What is not there differs from everything.
+    /// Evaluates the comparison. A missing key is unequal to everything.
     pub fn holds(&self, found: Option<&FoundString<'_>>) -> Result<bool, Value> {
-        let Some(found) = found else { return Ok(!self.is_same) };
-        let is_same = match self.by_digest {
-            true if self.with.len() != DIGITS => return Err(errors::DIGEST_DIGITS),
-            true => digest_of(found).as_bytes().eq_ignore_ascii_case(self.with),
-            false => found.len() == self.with.len() as u64 && *found.bytes() == self.with[..],
+        let Some(found) = found else { return Ok(!self.expect_equal) };
+        let expect_equal = match self.by_digest {
+            true if self.operand.len() != DIGITS => return Err(errors::DIGEST_DIGITS),
+            true => digest_of(found).as_bytes().eq_ignore_ascii_case(self.operand),
+            false => found.len() == self.operand.len() as u64 && *found.bytes() == self.operand[..],
         };
-        Ok(is_same == self.is_same)
+        Ok(expect_equal == self.expect_equal)
     }
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn delex(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Va
     let key = &arguments[1];
     let comparison = match &arguments[2..] {
         [] => None,
-        [word, with] => Some(Comparison::new(word, with)?),
+        [word, operand] => Some(Comparison::new(word, operand)?),
         _ => return Err(errors::wrong_arity(context.name)),
     };
     if context.find(key).is_none() {
@@ -72,7 +72,7 @@ pub(crate) fn delex(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Va
 }
 
 pub(crate) fn delifeq(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    let comparison = Comparison { with: &arguments[2], by_digest: false, is_same: true };
+    let comparison = Comparison { operand: &arguments[2], by_digest: false, expect_equal: true };
     let is_same = comparison.holds(context.string(&arguments[1])?.as_ref())?;
     if is_same {
         context.delete(&arguments[1]);

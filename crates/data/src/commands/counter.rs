@@ -1,15 +1,16 @@
-//! `INCR`, `DECR`, `INCRBY`, `DECRBY`, `INCRBYFLOAT`. The mutation holds the sum, so that it may be applied again.
+//! `INCR`, `DECR`, `INCRBY`, `DECRBY`, `INCRBYFLOAT`. The mutation stores the resulting value, so it is
+//! idempotent.
 
 use bytes::Bytes;
 use consort_resp::Value;
 
 use super::integer;
-use crate::context::{Context, Increased};
+use crate::context::{Context, Increment};
 use crate::errors;
 use crate::number::{Decimal, parse_integer};
 use crate::view::FoundString;
 
-/// No whole number takes more bytes than the smallest.
+/// The length of `i64::MIN`, the longest integer.
 const MAX_DIGITS: u64 = 20;
 
 pub(crate) fn incr(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
@@ -46,15 +47,15 @@ pub(crate) fn incrbyfloat(context: &mut Context<'_>, arguments: &[Bytes]) -> Res
 fn add(context: &mut Context<'_>, key: &Bytes, increment: i64) -> Result<Value, Value> {
     let found = context.string(key)?;
     let number = match &found {
-        Some(found) => number_in(found).ok_or(errors::NOT_INTEGER)?,
+        Some(found) => integer_value(found).ok_or(errors::NOT_INTEGER)?,
         None => 0,
     };
     let sum = number.checked_add(increment).ok_or(errors::OVERFLOW)?;
-    increase(context, key, &sum.to_string(), Decimal::whole(increment), found)?;
+    increase(context, key, &sum.to_string(), Decimal::from_integer(increment), found)?;
     Ok(Value::Integer(sum))
 }
 
-/// Adds so much to the number in a key, which is `sum` then.
+/// Records an increment of the key by `amount`, resulting in `sum`.
 pub(super) fn increase(
     context: &mut Context<'_>,
     key: &Bytes,
@@ -63,11 +64,11 @@ pub(super) fn increase(
     found: Option<FoundString<'_>>,
 ) -> Result<(), Value> {
     let is_new = found.is_none();
-    let what = Increased { kind: None, name: b"", value: sum.as_bytes(), amount, is_new };
-    context.increase(key, what, found.and_then(|found| found.expire_at_ms))
+    let increment = Increment { kind: None, name: b"", value: sum.as_bytes(), amount, is_new };
+    context.increase(key, increment, found.and_then(|found| found.expire_at_ms))
 }
 
-fn number_in(found: &FoundString<'_>) -> Option<i64> {
+fn integer_value(found: &FoundString<'_>) -> Option<i64> {
     if found.len() > MAX_DIGITS {
         return None;
     }

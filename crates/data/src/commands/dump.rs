@@ -1,4 +1,4 @@
-//! `DUMP` and `RESTORE`: a key as bytes that Redis and Valkey understand, and back.
+//! `DUMP` and `RESTORE`, in the serialization format of Redis and Valkey.
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -19,8 +19,8 @@ pub(crate) fn dump(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Val
 pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let (key, ttl_ms, bytes) = (&arguments[1], &arguments[2], &arguments[3]);
     let options = Options::parse(&arguments[4..])?;
-    let is_there = context.find(key).is_some();
-    if is_there && !options.replace {
+    let exists = context.find(key).is_some();
+    if exists && !options.replace {
         return Err(errors::BUSY_KEY);
     }
     let ttl_ms = integer(ttl_ms)?;
@@ -33,8 +33,8 @@ pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
         ttl_ms.checked_add(start_ms as i64).ok_or_else(|| errors::invalid_expire_time(context.name))?;
     let expire_at_ms = (ttl_ms > 0).then_some(end_ms as u64);
     if expire_at_ms.is_some_and(|at_ms| at_ms <= context.now_ms) {
-        // It has ended already.
-        if is_there {
+        // Already expired.
+        if exists {
             context.delete(key);
         }
         return Ok(Value::OK);
@@ -48,12 +48,12 @@ pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
 
 struct Options {
     replace: bool,
-    /// The time is that at which the key ends, and not how long it lives.
+    /// `ABSTTL`: the time is a timestamp rather than a duration.
     is_absolute: bool,
 }
 
 impl Options {
-    /// When and how often a key was asked for is not kept: that is looked at and forgotten.
+    /// `IDLETIME` and `FREQ` are validated and ignored: access statistics are not tracked.
     fn parse(arguments: &[Bytes]) -> Result<Options, Value> {
         let mut options = Options { replace: false, is_absolute: false };
         let (mut idle, mut frequency) = (false, false);

@@ -1,4 +1,4 @@
-//! When keys end: the `EXPIRE` and `TTL` families, and `PERSIST`.
+//! Key expiry: the `EXPIRE` and `TTL` families, and `PERSIST`.
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -10,10 +10,10 @@ use crate::errors;
 /// `NX`, `XX`, `GT`, `LT`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Conditions {
-    only_without: bool,
-    only_with: bool,
-    only_later: bool,
-    only_earlier: bool,
+    nx: bool,
+    xx: bool,
+    gt: bool,
+    lt: bool,
 }
 
 impl Conditions {
@@ -21,30 +21,30 @@ impl Conditions {
         let mut conditions = Conditions::default();
         for option in options {
             match () {
-                () if is_word(option, "NX") => conditions.only_without = true,
-                () if is_word(option, "XX") => conditions.only_with = true,
-                () if is_word(option, "GT") => conditions.only_later = true,
-                () if is_word(option, "LT") => conditions.only_earlier = true,
+                () if is_word(option, "NX") => conditions.nx = true,
+                () if is_word(option, "XX") => conditions.xx = true,
+                () if is_word(option, "GT") => conditions.gt = true,
+                () if is_word(option, "LT") => conditions.lt = true,
                 () => return Err(errors::unsupported_option(option)),
             }
         }
-        let Conditions { only_without, only_with, only_later, only_earlier } = conditions;
-        if only_without && (only_with || only_later || only_earlier) {
+        let Conditions { nx, xx, gt, lt } = conditions;
+        if nx && (xx || gt || lt) {
             return Err(Value::error("ERR NX and XX, GT or LT options at the same time are not compatible"));
         }
-        if only_later && only_earlier {
+        if gt && lt {
             return Err(Value::error("ERR GT and LT options at the same time are not compatible"));
         }
         Ok(conditions)
     }
 
-    /// Do they allow to end a key at `new_ms` that ends at `old_ms`? A key without expiry ends later than any other.
+    /// Whether the expiry may change from `old_ms` to `new_ms`. No expiry counts as later than any other.
     fn allow(&self, old_ms: Option<u64>, new_ms: i64) -> bool {
         let old = old_ms.map_or(i64::MAX, |at_ms| at_ms as i64);
-        !(self.only_without && old_ms.is_some()
-            || self.only_with && old_ms.is_none()
-            || self.only_later && new_ms <= old
-            || self.only_earlier && old_ms.is_some() && new_ms >= old)
+        !(self.nx && old_ms.is_some()
+            || self.xx && old_ms.is_none()
+            || self.gt && new_ms <= old
+            || self.lt && old_ms.is_some() && new_ms >= old)
     }
 }
 
@@ -75,34 +75,34 @@ pub(crate) fn persist(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
 
 pub(crate) fn ttl(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let now_ms = context.now_ms;
-    tell_expiry(context, arguments, |at_ms| (at_ms.saturating_sub(now_ms) + 500) / 1000)
+    expiry_reply(context, arguments, |at_ms| (at_ms.saturating_sub(now_ms) + 500) / 1000)
 }
 
 pub(crate) fn pttl(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let now_ms = context.now_ms;
-    tell_expiry(context, arguments, |at_ms| at_ms.saturating_sub(now_ms))
+    expiry_reply(context, arguments, |at_ms| at_ms.saturating_sub(now_ms))
 }
 
 pub(crate) fn expiretime(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let ahead_ms = context.ahead_ms;
-    tell_expiry(context, arguments, |at_ms| at_ms.saturating_sub(ahead_ms).saturating_add(500) / 1000)
+    expiry_reply(context, arguments, |at_ms| at_ms.saturating_sub(ahead_ms).saturating_add(500) / 1000)
 }
 
 pub(crate) fn pexpiretime(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let ahead_ms = context.ahead_ms;
-    tell_expiry(context, arguments, |at_ms| at_ms.saturating_sub(ahead_ms))
+    expiry_reply(context, arguments, |at_ms| at_ms.saturating_sub(ahead_ms))
 }
 
-/// -2: there is no such key; -1: it has no expiry.
-fn tell_expiry(
+/// Replies -2 if the key does not exist and -1 if it has no expiry.
+fn expiry_reply(
     context: &mut Context<'_>,
     arguments: &[Bytes],
-    tell: impl Fn(u64) -> u64,
+    convert: impl Fn(u64) -> u64,
 ) -> Result<Value, Value> {
     Ok(Value::Integer(match context.find(&arguments[1]).map(|found| found.expire_at_ms()) {
         None => -2,
         Some(None) => -1,
-        Some(Some(at_ms)) => tell(at_ms) as i64,
+        Some(Some(at_ms)) => convert(at_ms) as i64,
     }))
 }
 
@@ -128,7 +128,7 @@ fn set_expiry(
                 context.expire(key, Some(at_ms));
             }
         }
-        // It would have ended already.
+        // The expiry is in the past.
         _ => context.delete(key),
     }
     Ok(Value::Integer(1))

@@ -10,11 +10,10 @@ use crate::errors;
 use crate::number::parse_integer;
 use crate::view::Found;
 
-/// What the options say of the expiry.
+/// The expiry option of a command.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Expiry<'a> {
-    /// Nothing.
-    Unsaid,
+    Unspecified,
     /// `KEEPTTL`.
     Keep,
     /// `PERSIST`.
@@ -23,7 +22,7 @@ pub(super) enum Expiry<'a> {
     Given(Unit, &'a Bytes),
 }
 
-/// How a number says when a key ends.
+/// The unit and base of an expiry argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Unit {
     milliseconds: i64,
@@ -35,19 +34,19 @@ const PX: Unit = Unit { milliseconds: 1, from_now: true };
 const EXAT: Unit = Unit { milliseconds: 1000, from_now: false };
 const PXAT: Unit = Unit { milliseconds: 1, from_now: false };
 
-/// What has to be so for a write.
+/// The precondition of a write.
 #[derive(Clone, Copy, Debug)]
 enum Condition<'a> {
-    Nothing,
+    Always,
     /// `NX`
     Absent,
     /// `XX`
     Present,
-    /// `IFEQ` and its like.
+    /// `IFEQ`, `IFNE`, `IFDEQ` or `IFDNE`.
     Compared(Comparison<'a>),
 }
 
-/// The options of `SET` and its like.
+/// The options of `SET` and related commands.
 #[derive(Debug)]
 struct Options<'a> {
     condition: Condition<'a>,
@@ -55,34 +54,34 @@ struct Options<'a> {
     expiry: Expiry<'a>,
 }
 
-/// Whose options are read: each has some that others have not.
+/// The command being parsed; each accepts different options.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Of {
+pub(super) enum Syntax {
     Set,
-    SetMany,
+    MSetEx,
     GetEx,
-    Increase,
+    IncrEx,
 }
 
 impl<'a> Options<'a> {
-    fn parse(arguments: &'a [Bytes], of: Of) -> Result<Self, Value> {
-        let mut options = Options { condition: Condition::Nothing, get: false, expiry: Expiry::Unsaid };
+    fn parse(arguments: &'a [Bytes], syntax: Syntax) -> Result<Self, Value> {
+        let mut options = Options { condition: Condition::Always, get: false, expiry: Expiry::Unspecified };
         let mut rest = arguments.iter();
         while let Some(word) = rest.next() {
-            let sets = matches!(of, Of::Set | Of::SetMany);
+            let sets = matches!(syntax, Syntax::Set | Syntax::MSetEx);
             match options.condition {
-                Condition::Nothing | Condition::Absent if sets && is_word(word, "NX") => {
+                Condition::Always | Condition::Absent if sets && is_word(word, "NX") => {
                     options.condition = Condition::Absent;
                 }
-                Condition::Nothing | Condition::Present if sets && is_word(word, "XX") => {
+                Condition::Always | Condition::Present if sets && is_word(word, "XX") => {
                     options.condition = Condition::Present;
                 }
-                Condition::Nothing if of == Of::Set && Comparison::begins_with(word) => {
+                Condition::Always if syntax == Syntax::Set && Comparison::is_keyword(word) => {
                     let with = rest.next().ok_or(errors::SYNTAX)?;
                     options.condition = Condition::Compared(Comparison::new(word, with)?);
                 }
-                _ if of == Of::Set && is_word(word, "GET") => options.get = true,
-                _ => options.expiry.parse(word, &mut rest, of)?,
+                _ if syntax == Syntax::Set && is_word(word, "GET") => options.get = true,
+                _ => options.expiry.parse(word, &mut rest, syntax)?,
             }
         }
         Ok(options)
@@ -90,24 +89,31 @@ impl<'a> Options<'a> {
 }
 
 impl<'a> Expiry<'a> {
-    /// Reads an option that is about the expiry, and its number.
+    /// Parses an expiry option and its argument.
     pub fn parse(
         &mut self,
         word: &Bytes,
         rest: &mut std::slice::Iter<'a, Bytes>,
-        of: Of,
+        syntax: Syntax,
     ) -> Result<(), Value> {
         let units = [("EX", EX), ("PX", PX), ("EXAT", EXAT), ("PXAT", PXAT)];
         let unit = units.iter().find(|(name, _)| is_word(word, name)).map(|(_, unit)| *unit);
-        let (keeps, removes) = (matches!(of, Of::Set | Of::SetMany), matches!(of, Of::GetEx | Of::Increase));
+        let (allows_keepttl, allows_persist) = (
+            matches!(syntax, Syntax::Set | Syntax::MSetEx),
+            matches!(syntax, Syntax::GetEx | Syntax::IncrEx),
+        );
         *self = match (*self, unit) {
-            // One unit may be given twice: the last number counts.
-            (Expiry::Unsaid, Some(unit)) => Expiry::Given(unit, rest.next().ok_or(errors::SYNTAX)?),
+            // The same unit may be repeated; the last value wins.
+            (Expiry::Unspecified, Some(unit)) => Expiry::Given(unit, rest.next().ok_or(errors::SYNTAX)?),
             (Expiry::Given(before, _), Some(unit)) if before == unit => {
                 Expiry::Given(unit, rest.next().ok_or(errors::SYNTAX)?)
             }
-            (Expiry::Unsaid | Expiry::Keep, None) if keeps && is_word(word, "KEEPTTL") => Expiry::Keep,
-            (Expiry::Unsaid | Expiry::Remove, None) if removes && is_word(word, "PERSIST") => Expiry::Remove,
+            (Expiry::Unspecified | Expiry::Keep, None) if allows_keepttl && is_word(word, "KEEPTTL") => {
+                Expiry::Keep
+            }
+            (Expiry::Unspecified | Expiry::Remove, None) if allows_persist && is_word(word, "PERSIST") => {
+                Expiry::Remove
+            }
             _ => return Err(errors::SYNTAX),
         };
         Ok(())
@@ -116,28 +122,28 @@ impl<'a> Expiry<'a> {
 
 pub(crate) fn set(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let (key, value) = (&arguments[1], &arguments[2]);
-    let options = Options::parse(&arguments[3..], Of::Set)?;
+    let options = Options::parse(&arguments[3..], Syntax::Set)?;
     let given = options.expiry.given(context)?;
-    // Most writes ask for nothing of the old value: then the key need not be looked up.
-    let plain = matches!(options.condition, Condition::Nothing) && !options.get;
-    if plain && matches!(options.expiry, Expiry::Unsaid) {
+    // Fast path: most writes do not depend on the old value, so the lookup is skipped.
+    let plain = matches!(options.condition, Condition::Always) && !options.get;
+    if plain && matches!(options.expiry, Expiry::Unspecified) {
         context.set(key, value, None);
         return Ok(Value::OK);
     }
-    let looks = options.get || matches!(options.condition, Condition::Compared(_));
-    let string = if looks { context.string(key)? } else { None };
+    let needs_old_value = options.get || matches!(options.condition, Condition::Compared(_));
+    let string = if needs_old_value { context.string(key)? } else { None };
     let old = if options.get { bulk_or_null(string.as_ref()) } else { Value::Null };
     let found = context.find(key);
-    let is_wanted = match options.condition {
-        Condition::Nothing => true,
+    let condition_holds = match options.condition {
+        Condition::Always => true,
         Condition::Absent => found.is_none(),
         Condition::Present => found.is_some(),
         Condition::Compared(comparison) => comparison.holds(string.as_ref())?,
     };
-    if !is_wanted {
+    if !condition_holds {
         return Ok(old);
     }
-    set_until(context, key, value, options.expiry.or_that_of(found.as_ref(), given), found.is_some());
+    set_with_expiry(context, key, value, options.expiry.resolve(found.as_ref(), given), found.is_some());
     Ok(if options.get { old } else { Value::OK })
 }
 
@@ -146,34 +152,34 @@ pub(crate) fn msetex(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
     let count = count.filter(|count| (1..=i32::MAX as u32).contains(count)).ok_or(errors::NUMKEYS_INVALID)?;
     let (pairs, options) =
         arguments[2..].split_at_checked(2 * count as usize).ok_or(errors::NUMBER_OF_PAIRS)?;
-    let options = Options::parse(options, Of::SetMany)?;
+    let options = Options::parse(options, Syntax::MSetEx)?;
     let given = options.expiry.given(context)?;
     let found: Vec<_> = pairs.iter().step_by(2).map(|key| context.find(key)).collect();
-    let is_wanted = match options.condition {
+    let condition_holds = match options.condition {
         Condition::Absent => found.iter().all(Option::is_none),
         Condition::Present => found.iter().all(Option::is_some),
         _ => true,
     };
-    if is_wanted {
+    if condition_holds {
         for (pair, found) in pairs.chunks_exact(2).zip(&found) {
-            let expire_at_ms = options.expiry.or_that_of(found.as_ref(), given);
-            set_until(context, &pair[0], &pair[1], expire_at_ms, found.is_some());
+            let expire_at_ms = options.expiry.resolve(found.as_ref(), given);
+            set_with_expiry(context, &pair[0], &pair[1], expire_at_ms, found.is_some());
         }
     }
-    Ok(Value::Integer(is_wanted.into()))
+    Ok(Value::Integer(condition_holds.into()))
 }
 
 pub(crate) fn setex(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    set_with(context, arguments, EX)
+    set_with_unit(context, arguments, EX)
 }
 
 pub(crate) fn psetex(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    set_with(context, arguments, PX)
+    set_with_unit(context, arguments, PX)
 }
 
 pub(crate) fn getex(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let key = &arguments[1];
-    let options = Options::parse(&arguments[2..], Of::GetEx)?;
+    let options = Options::parse(&arguments[2..], Syntax::GetEx)?;
     let Some(found) = context.string(key)? else { return Ok(Value::Null) };
     match options.expiry {
         Expiry::Given(unit, number) => match expire_at_ms(context, unit, number)? {
@@ -187,7 +193,7 @@ pub(crate) fn getex(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Va
     Ok(Value::Bulk(found.to_bytes()))
 }
 
-fn set_with(context: &mut Context<'_>, arguments: &[Bytes], unit: Unit) -> Result<Value, Value> {
+fn set_with_unit(context: &mut Context<'_>, arguments: &[Bytes], unit: Unit) -> Result<Value, Value> {
     let (key, number, value) = (&arguments[1], &arguments[2], &arguments[3]);
     let at_ms = expire_at_ms(context, unit, number)?;
     context.set(key, value, Some(at_ms));
@@ -195,7 +201,7 @@ fn set_with(context: &mut Context<'_>, arguments: &[Bytes], unit: Unit) -> Resul
 }
 
 impl Expiry<'_> {
-    /// When the key is to end, if that was said.
+    /// The absolute expiry time, if one was given.
     pub fn given(&self, context: &Context<'_>) -> Result<Option<u64>, Value> {
         match self {
             Expiry::Given(unit, number) => expire_at_ms(context, *unit, number).map(Some),
@@ -203,8 +209,8 @@ impl Expiry<'_> {
         }
     }
 
-    /// That, or when it does already if it is to stay so.
-    fn or_that_of(&self, found: Option<&Found<'_>>, given: Option<u64>) -> Option<u64> {
+    /// The key's current expiry for `KEEPTTL`, otherwise `given`.
+    fn resolve(&self, found: Option<&Found<'_>>, given: Option<u64>) -> Option<u64> {
         match self {
             Expiry::Keep => found.and_then(Found::expire_at_ms),
             _ => given,
@@ -212,8 +218,14 @@ impl Expiry<'_> {
     }
 }
 
-/// Sets the key; if it would have ended already, it goes instead.
-fn set_until(context: &mut Context<'_>, key: &Bytes, value: &[u8], expire_at_ms: Option<u64>, present: bool) {
+/// Sets the key, or deletes it if the expiry is in the past.
+fn set_with_expiry(
+    context: &mut Context<'_>,
+    key: &Bytes,
+    value: &[u8],
+    expire_at_ms: Option<u64>,
+    present: bool,
+) {
     if expire_at_ms.is_none_or(|at_ms| at_ms > context.now_ms) {
         context.set(key, value, expire_at_ms);
     } else if present {
@@ -221,7 +233,7 @@ fn set_until(context: &mut Context<'_>, key: &Bytes, value: &[u8], expire_at_ms:
     }
 }
 
-/// When a key ends, by the clock that it goes by.
+/// Converts an expiry argument to an absolute time on the keyspace's expiry clock.
 fn expire_at_ms(context: &Context<'_>, unit: Unit, number: &Bytes) -> Result<u64, Value> {
     let number = integer(number)?;
     let start_ms = if unit.from_now { context.now_ms } else { context.ahead_ms };

@@ -1,11 +1,11 @@
-//! Hashes: `HSET` and its family.
+//! Hash commands.
 
 use bytes::Bytes;
 use consort_resp::Value;
 use smallvec::SmallVec;
 
 use super::edit::Edit;
-use super::random::{Draws, draws_for_reply};
+use super::random::{SampleSize, sample_for_reply};
 use super::scan::element_scan;
 use super::{integer, is_word};
 use crate::collection::{Element, Kind};
@@ -24,7 +24,7 @@ pub(crate) fn hmset(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     set_fields(context, arguments).map(|_| Value::OK)
 }
 
-/// The number of fields that are new.
+/// Returns the number of new fields.
 fn set_fields(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<usize> {
     let pairs = arguments[2..].chunks_exact(2);
     if !pairs.remainder().is_empty() {
@@ -130,14 +130,14 @@ pub(crate) fn hincrby(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
         None => 0,
     };
     let sum = number.checked_add(increment).ok_or(errors::OVERFLOW)?;
-    hash.increase(arguments[2].clone(), Bytes::from(sum.to_string()), Decimal::whole(increment));
+    hash.increase(arguments[2].clone(), Bytes::from(sum.to_string()), Decimal::from_integer(increment));
     hash.finish(context)?;
     Ok(Value::Integer(sum))
 }
 
 pub(crate) fn hincrbyfloat(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let increment = Decimal::parse(&arguments[3]).ok_or(errors::NOT_FLOAT)?;
-    if increment.near().is_infinite() {
+    if increment.to_f64().is_infinite() {
         return Err(errors::INFINITE_INCREMENT);
     }
     let mut hash = Edit::open(context, &arguments[1], Kind::Hash)?;
@@ -152,13 +152,13 @@ pub(crate) fn hincrbyfloat(context: &mut Context<'_>, arguments: &[Bytes]) -> Re
 }
 
 pub(crate) fn hrandfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let (count, with_values) = Draws::parse(&arguments[2..], Some("WITHVALUES"))?;
-    let Some(found) = context.collection(&arguments[1], Kind::Hash)? else { return Ok(count.of_nothing()) };
+    let (count, with_values) = SampleSize::parse(&arguments[2..], Some("WITHVALUES"))?;
+    let Some(found) = context.collection(&arguments[1], Kind::Hash)? else { return Ok(count.empty_reply()) };
     let bytes =
         |element: &Element<'_>| element.name.len() + if with_values { element.value.len() } else { 0 };
-    let mut drawn = draws_for_reply(context, &found, count, bytes)?.into_iter();
+    let mut drawn = sample_for_reply(context, &found, count, bytes)?.into_iter();
     Ok(match (count, with_values) {
-        (Draws::One, _) => drawn.next().map_or(Value::Null, |element| bulk(element.name)),
+        (SampleSize::One, _) => drawn.next().map_or(Value::Null, |element| bulk(element.name)),
         (_, false) => Value::Array(drawn.map(|element| bulk(element.name)).collect()),
         (_, true) => Value::Pairs(drawn.map(|element| (bulk(element.name), bulk(element.value))).collect()),
     })

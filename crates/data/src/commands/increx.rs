@@ -1,9 +1,9 @@
-//! `INCREX`: adds to a number within bounds, and says when its key ends, at once: what limits of requests are made of.
+//! `INCREX`: atomically increments a number within bounds and sets its expiry, as needed for rate limiting.
 
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::expiring::{Expiry, Of};
+use super::expiring::{Expiry, Syntax};
 use super::{counter, is_word};
 use crate::context::Context;
 use crate::errors;
@@ -11,17 +11,17 @@ use crate::number::{Decimal, parse_integer};
 
 struct Options<'a> {
     amount: Option<&'a Bytes>,
-    /// The number may have places behind the point.
+    /// `BYFLOAT`: the number may be fractional.
     by_float: bool,
     lowest: Option<&'a Bytes>,
     highest: Option<&'a Bytes>,
-    /// What would go beyond a bound stops there; else it does nothing.
+    /// `SATURATE`: clamp to the bounds instead of skipping the increment.
     saturates: bool,
     expiry: Expiry<'a>,
-    /// Only if the key does not end anyway.
-    only_without: bool,
-    /// Only if there is the key (`XX`), or there is none (`NX`).
-    only_if_there: Option<bool>,
+    /// `ENX`: set the expiry only if the key has none.
+    enx: bool,
+    /// `Some(true)` for `XX`, `Some(false)` for `NX`.
+    must_exist: Option<bool>,
 }
 
 impl<'a> Options<'a> {
@@ -32,9 +32,9 @@ impl<'a> Options<'a> {
             lowest: None,
             highest: None,
             saturates: false,
-            expiry: Expiry::Unsaid,
-            only_without: false,
-            only_if_there: None,
+            expiry: Expiry::Unspecified,
+            enx: false,
+            must_exist: None,
         };
         let mut rest = arguments.iter();
         while let Some(word) = rest.next() {
@@ -52,24 +52,24 @@ impl<'a> Options<'a> {
                 () if is_word(word, "LBOUND") => set(&mut options.lowest)?,
                 () if is_word(word, "UBOUND") => set(&mut options.highest)?,
                 () if is_word(word, "SATURATE") && !options.saturates => options.saturates = true,
-                () if is_word(word, "NX") && options.only_if_there != Some(true) => {
-                    options.only_if_there = Some(false);
+                () if is_word(word, "NX") && options.must_exist != Some(true) => {
+                    options.must_exist = Some(false);
                 }
-                () if is_word(word, "XX") && options.only_if_there != Some(false) => {
-                    options.only_if_there = Some(true);
+                () if is_word(word, "XX") && options.must_exist != Some(false) => {
+                    options.must_exist = Some(true);
                 }
-                () if is_word(word, "ENX") && !options.only_without => options.only_without = true,
-                () => options.expiry.parse(word, &mut rest, Of::Increase)?,
+                () if is_word(word, "ENX") && !options.enx => options.enx = true,
+                () => options.expiry.parse(word, &mut rest, Syntax::IncrEx)?,
             }
         }
         match options.expiry {
-            Expiry::Remove if options.only_without => Err(errors::SYNTAX),
-            Expiry::Unsaid if options.only_without => Err(errors::ENX_ALONE),
+            Expiry::Remove if options.enx => Err(errors::SYNTAX),
+            Expiry::Unspecified if options.enx => Err(errors::ENX_ALONE),
             _ => Ok(options),
         }
     }
 
-    /// A bound as a number of the kind that is added.
+    /// Parses a bound as the same numeric type as the increment.
     fn bound<T>(
         &self,
         name: &str,
@@ -77,12 +77,12 @@ impl<'a> Options<'a> {
         parse: fn(&[u8]) -> Option<T>,
     ) -> Result<Option<T>, Value> {
         let kind = if self.by_float { "a valid float" } else { "an integer or out of range" };
-        let wrong = || Value::error(format!("ERR {name} is not {kind}"));
-        text.map(|text| parse(text).ok_or_else(wrong)).transpose()
+        let invalid = || Value::error(format!("ERR {name} is not {kind}"));
+        text.map(|text| parse(text).ok_or_else(invalid)).transpose()
     }
 }
 
-/// What an addition comes to: the number, and how much was added.
+/// The result of an increment and the amount actually added.
 struct Sum {
     number: Decimal,
     amount: Decimal,
@@ -96,34 +96,34 @@ pub(crate) fn increx(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
     let add = if options.by_float { add_float } else { add_integer };
     let sum = add(&options, before.as_deref())?;
     let number = |number: Decimal| match options.by_float {
-        true => Value::Double(number.near()),
-        false => Value::Integer(number.to_whole()),
+        true => Value::Double(number.to_f64()),
+        false => Value::Integer(number.to_integer()),
     };
-    let shown = |sum: &Sum| Value::Array(vec![number(sum.number), number(sum.amount)]);
-    let is_wanted = options.only_if_there.is_none_or(|there| there == found.is_some());
+    let reply = |sum: &Sum| Value::Array(vec![number(sum.number), number(sum.amount)]);
+    let condition_holds = options.must_exist.is_none_or(|exists| exists == found.is_some());
     let sum = match sum {
-        Ok(sum) if is_wanted => sum,
+        Ok(sum) if condition_holds => sum,
         Ok(Sum { number, amount }) => {
-            let before = number.add(amount.negative()).ok_or(errors::NAN_OR_INFINITY)?;
-            return Ok(shown(&Sum { number: before, amount: Decimal::ZERO }));
+            let before = number.add(amount.negated()).ok_or(errors::NAN_OR_INFINITY)?;
+            return Ok(reply(&Sum { number: before, amount: Decimal::ZERO }));
         }
-        Err(unchanged) => return Ok(shown(&unchanged)),
+        Err(unchanged) => return Ok(reply(&unchanged)),
     };
-    let ends_at_ms = found.as_ref().and_then(|found| found.expire_at_ms);
+    let expire_at_ms = found.as_ref().and_then(|found| found.expire_at_ms);
     counter::increase(context, key, &sum.number.print(), sum.amount, found)?;
     match options.expiry {
-        Expiry::Remove if ends_at_ms.is_some() => context.expire(key, None),
-        _ if options.only_without && ends_at_ms.is_some() => {}
+        Expiry::Remove if expire_at_ms.is_some() => context.expire(key, None),
+        _ if options.enx && expire_at_ms.is_some() => {}
         _ => match given {
             Some(at_ms) if at_ms <= context.now_ms => context.delete(key),
             Some(at_ms) => context.expire(key, Some(at_ms)),
             None => {}
         },
     }
-    Ok(shown(&sum))
+    Ok(reply(&sum))
 }
 
-/// The sum; an inner `Err` is the number that stays.
+/// Computes the sum. The inner `Err` holds the unchanged number if the sum is out of bounds.
 fn add_integer(options: &Options<'_>, before: Option<&[u8]>) -> Result<Result<Sum, Sum>, Value> {
     let amount =
         options.amount.map_or(Some(1), |amount| parse_integer(amount)).ok_or(errors::INCREMENT_INTEGER)?;
@@ -136,24 +136,24 @@ fn add_integer(options: &Options<'_>, before: Option<&[u8]>) -> Result<Result<Su
     let sum = i128::from(before) + i128::from(amount);
     let bounded = sum.clamp(lowest.into(), highest.into());
     if sum != bounded && !options.saturates {
-        return Ok(Err(Sum { number: Decimal::whole(before), amount: Decimal::ZERO }));
+        return Ok(Err(Sum { number: Decimal::from_integer(before), amount: Decimal::ZERO }));
     }
     let amount = i64::try_from(bounded - i128::from(before)).map_err(|_| errors::OVERFLOW)?;
-    Ok(Ok(Sum { number: Decimal::whole(bounded as i64), amount: Decimal::whole(amount) }))
+    Ok(Ok(Sum { number: Decimal::from_integer(bounded as i64), amount: Decimal::from_integer(amount) }))
 }
 
-/// The same with places behind the point.
+/// Like `add_integer`, for decimals.
 fn add_float(options: &Options<'_>, before: Option<&[u8]>) -> Result<Result<Sum, Sum>, Value> {
     let amount = options.amount.and_then(|amount| Decimal::parse(amount)).ok_or(errors::INCREMENT_FLOAT)?;
-    if amount.near().is_infinite() {
+    if amount.to_f64().is_infinite() {
         return Err(errors::INCREMENT_INFINITE);
     }
     let lowest = options.bound("LBOUND", options.lowest, Decimal::parse)?;
     let highest = options.bound("UBOUND", options.highest, Decimal::parse)?;
     let is_below =
-        |one: Decimal, other: Option<Decimal>| other.is_some_and(|other| one.near() < other.near());
+        |one: Decimal, other: Option<Decimal>| other.is_some_and(|other| one.to_f64() < other.to_f64());
     let is_above =
-        |one: Decimal, other: Option<Decimal>| other.is_some_and(|other| one.near() > other.near());
+        |one: Decimal, other: Option<Decimal>| other.is_some_and(|other| one.to_f64() > other.to_f64());
     if lowest.is_some_and(|lowest| is_above(lowest, highest)) {
         return Err(errors::BOUNDS);
     }
@@ -167,6 +167,6 @@ fn add_float(options: &Options<'_>, before: Option<&[u8]>) -> Result<Result<Sum,
     if !options.saturates {
         return Ok(Err(Sum { number: before, amount: Decimal::ZERO }));
     }
-    let amount = bounded.add(before.negative()).ok_or(errors::NAN_OR_INFINITY)?;
+    let amount = bounded.add(before.negated()).ok_or(errors::NAN_OR_INFINITY)?;
     Ok(Ok(Sum { number: bounded, amount }))
 }

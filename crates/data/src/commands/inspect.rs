@@ -1,4 +1,4 @@
-//! How a key is held: `OBJECT` and `MEMORY`.
+//! Key introspection: `OBJECT` and `MEMORY`.
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -13,15 +13,15 @@ use crate::view::{Found, FoundCollection};
 /// The longest string that Redis embeds in its object.
 const EMBEDDED_BYTES: u64 = 44;
 
-/// The longest and the most elements that Redis packs.
+/// Redis's limits on element size and count for its compact encodings.
 const LISTPACK_BYTES: usize = 64;
 const LISTPACK_ELEMENTS: usize = 128;
 const HASH_LISTPACK_ELEMENTS: usize = 512;
 const INTSET_ELEMENTS: usize = 512;
-/// The bytes of all values of a list that it packs: 8 KiB with what stands before and behind them.
+/// The maximum total value size of a listpack list: 8 KiB less header and terminator.
 const LIST_LISTPACK_BYTES: usize = 8192 - 7;
 
-/// The longest whole number has as many digits.
+/// The length of the longest integer.
 const INTEGER_BYTES: u64 = 20;
 
 pub(crate) fn object(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
@@ -73,7 +73,7 @@ pub(crate) fn memory(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
         }
     }
     let Some(found) = context.find(key) else { return Ok(Value::Null) };
-    // A key that is only in pending writes has no place in the table yet: then what it will hold.
+    // A key that exists only in pending writes is not in the table yet, so report the size of its contents.
     let pending_bytes = || match &found {
         Found::String(string) => string.len() as usize,
         Found::Collection(collection) => collection.content().len(),
@@ -93,11 +93,11 @@ fn encoding(found: &Found<'_>) -> &'static str {
     }
 }
 
-/// What Redis 7.2 makes of such elements, if they come with one command, with its default configuration.
+/// The encoding that Redis 7.2, with default settings, chooses if the elements are added by one command.
 fn encoding_of_collection(collection: &FoundCollection<'_>) -> &'static str {
     let is_short = |bytes: &[u8]| bytes.len() <= LISTPACK_BYTES;
-    let fits_listpack = |most: usize| {
-        collection.len() <= most
+    let fits_listpack = |max_len: usize| {
+        collection.len() <= max_len
             && collection.elements().all(|element| is_short(element.name) && is_short(element.value))
     };
     match collection.kind {

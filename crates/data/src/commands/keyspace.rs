@@ -1,4 +1,4 @@
-//! Keys whatever they hold: `DEL`, `EXISTS`, `TYPE`, `RENAME`, `COPY`, `DBSIZE`, `FLUSHALL`.
+//! Commands for keys of any type: `DEL`, `EXISTS`, `TYPE`, `RENAME`, `COPY`, `DBSIZE`, `FLUSHALL`.
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -94,7 +94,7 @@ fn check_database(number: &[u8]) -> Result<(), Value> {
     }
 }
 
-/// Counts keys that are past their expiry and still there, as Redis does.
+/// Includes expired keys that have not been deleted yet, as in Redis.
 pub(crate) fn dbsize(context: &mut Context<'_>, _: &[Bytes]) -> Result<Value, Value> {
     Ok(Value::Integer(context.key_count() as i64))
 }

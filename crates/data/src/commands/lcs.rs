@@ -1,7 +1,8 @@
-//! `LCS`: the longest text that two strings have in common, with gaps.
+//! `LCS`: the longest common subsequence of two strings.
 //!
-//! Of each beginning of both, how long theirs is differs from the next by one at the most: those differences are the bits of a row, and a row is made of the one before by
-//! arithmetic on whole words (Crochemore et al. 2001; Hyyrö 2004). That takes a sixty-fourth of the time and of the memory of a table of lengths.
+//! Adjacent cells of the usual table of lengths differ by at most one, so a row is stored as a bit vector of
+//! differences and computed from the previous row with word arithmetic (Crochemore et al. 2001; Hyyrö 2004).
+//! This needs 1/64 of the table's time and memory.
 
 use std::borrow::Cow;
 
@@ -13,18 +14,18 @@ use crate::context::Context;
 use crate::errors;
 use crate::view::Found;
 
-/// So many words all rows may have. (Redis takes strings of 11 kB each; this is four times as much.)
-const MOST_WORDS: usize = 8 << 20;
+/// The limit on the words in all rows. Redis accepts strings of 11 kB each; this allows four times as much.
+const MAX_WORDS: usize = 8 << 20;
 const WORD_BITS: usize = 64;
 
-/// How a stretch that both have lies in each: from the first byte to the last.
-type Stretch = [(usize, usize); 2];
+/// The inclusive byte range of a contiguous match in each string.
+type MatchRange = [(usize, usize); 2];
 
 #[derive(Default)]
 struct Options {
     length: bool,
-    stretches: bool,
-    shortest: i64,
+    indexes: bool,
+    min_match_len: i64,
     with_lengths: bool,
 }
 
@@ -35,15 +36,15 @@ impl Options {
         while let Some(word) = rest.next() {
             match () {
                 () if is_word(word, "LEN") => options.length = true,
-                () if is_word(word, "IDX") => options.stretches = true,
+                () if is_word(word, "IDX") => options.indexes = true,
                 () if is_word(word, "WITHMATCHLEN") => options.with_lengths = true,
                 () if is_word(word, "MINMATCHLEN") => {
-                    options.shortest = integer(rest.next().ok_or(errors::SYNTAX)?)?;
+                    options.min_match_len = integer(rest.next().ok_or(errors::SYNTAX)?)?;
                 }
                 () => return Err(errors::SYNTAX),
             }
         }
-        if options.length && options.stretches {
+        if options.length && options.indexes {
             return Err(errors::LCS_BOTH);
         }
         Ok(options)
@@ -63,48 +64,48 @@ pub(crate) fn lcs(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Valu
         return Ok(Value::Integer(rows.length(rows.count(), rows.columns.len()) as i64));
     }
     let common = rows.common();
-    if !options.stretches {
+    if !options.indexes {
         return Ok(Value::bulk(common.iter().rev().map(|[at, _]| one[*at]).collect::<Vec<u8>>()));
     }
     let number = |number: usize| Value::Integer(number as i64);
-    let shown = |stretch: Stretch| {
-        let length = stretch[0].1 - stretch[0].0 + 1;
-        let ends = stretch.map(|(first, last)| Value::Array(vec![number(first), number(last)]));
-        let length_shown = options.with_lengths.then_some(number(length));
-        (length as i64 >= options.shortest)
-            .then(|| Value::Array(ends.into_iter().chain(length_shown).collect()))
+    let match_reply = |range: MatchRange| {
+        let length = range[0].1 - range[0].0 + 1;
+        let ends = range.map(|(first, last)| Value::Array(vec![number(first), number(last)]));
+        let match_length = options.with_lengths.then_some(number(length));
+        (length as i64 >= options.min_match_len)
+            .then(|| Value::Array(ends.into_iter().chain(match_length).collect()))
     };
-    let matches = Value::Array(stretches(&common).into_iter().filter_map(shown).collect());
+    let matches = Value::Array(match_ranges(&common).into_iter().filter_map(match_reply).collect());
     Ok(Value::Map(vec![(Value::bulk("matches"), matches), (Value::bulk("len"), number(common.len()))]))
 }
 
-/// What lies without a gap in both, from the last to the first.
-fn stretches(common: &[[usize; 2]]) -> Vec<Stretch> {
+/// Groups the subsequence into contiguous matches, last first.
+fn match_ranges(common: &[[usize; 2]]) -> Vec<MatchRange> {
     let pieces = common.chunk_by(|after, before| after[0] == before[0] + 1 && after[1] == before[1] + 1);
     let ends = |piece: &[[usize; 2]]| [0, 1].map(|side| (piece[piece.len() - 1][side], piece[0][side]));
     pieces.map(ends).collect()
 }
 
-/// A row for each beginning of the longer string. The bit of a column is clear if the common text grows there.
+/// One row per prefix of the longer string. A column's bit is clear if the subsequence grows at that column.
 struct Rows<'s> {
-    /// The longer string, and the shorter one.
+    /// The longer string; `columns` is the shorter one.
     rows: &'s [u8],
     columns: &'s [u8],
-    /// The longer one was given second.
-    is_turned: bool,
+    /// Whether the longer string was the second argument.
+    is_swapped: bool,
     words: Vec<u64>,
 }
 
 impl<'s> Rows<'s> {
-    /// `None`: they are too long.
+    /// Returns `None` if the strings are too long.
     fn new(one: &'s [u8], other: &'s [u8]) -> Option<Rows<'s>> {
-        let is_turned = other.len() > one.len();
-        let (rows, columns) = if is_turned { (other, one) } else { (one, other) };
+        let is_swapped = other.len() > one.len();
+        let (rows, columns) = if is_swapped { (other, one) } else { (one, other) };
         let width = columns.len().div_ceil(WORD_BITS);
-        if rows.len().saturating_add(1).saturating_mul(width) > MOST_WORDS {
+        if rows.len().saturating_add(1).saturating_mul(width) > MAX_WORDS {
             return None;
         }
-        // For each byte: the columns that have it.
+        // For each byte value, a mask of the columns that contain it.
         let mut columns_of = vec![0u64; 256 * width];
         for (column, byte) in columns.iter().enumerate() {
             columns_of[usize::from(*byte) * width + column / WORD_BITS] |= 1 << (column % WORD_BITS);
@@ -122,7 +123,7 @@ impl<'s> Rows<'s> {
                 words.push(sum | before & !common);
             }
         }
-        Some(Rows { rows, columns, is_turned, words })
+        Some(Rows { rows, columns, is_swapped, words })
     }
 
     fn count(&self) -> usize {
@@ -134,7 +135,7 @@ impl<'s> Rows<'s> {
         &self.words[row * width..(row + 1) * width]
     }
 
-    /// How much the first so many rows and columns have in common.
+    /// The LCS length of the prefixes of `rows` and `columns` bytes.
     fn length(&self, rows: usize, columns: usize) -> usize {
         let words = self.row(rows).iter().zip((0..columns).step_by(WORD_BITS));
         words
@@ -146,30 +147,30 @@ impl<'s> Rows<'s> {
             .sum()
     }
 
-    /// Does it grow with this column?
+    /// 1 if the subsequence grows at this column, otherwise 0.
     fn grows(&self, rows: usize, column: usize) -> usize {
         usize::from(self.row(rows)[column / WORD_BITS] >> (column % WORD_BITS) & 1 == 0)
     }
 
-    /// Where the bytes of the common text stand in the first string and in the second, from the last to the first. Of several it is the one that Redis finds.
+    /// The positions of the subsequence's bytes in both strings, last first. Ties are broken as in Redis.
     fn common(&self) -> Vec<[usize; 2]> {
         let (mut row, mut column) = (self.rows.len(), self.columns.len());
         let mut common = Vec::new();
-        // How long it is in this row, and in the one before.
+        // The LCS length in this row and in the previous one.
         let mut here = self.length(row, column);
         let mut above = if row > 0 { self.length(row - 1, column) } else { 0 };
         while row > 0 && column > 0 {
             let is_common = self.rows[row - 1] == self.columns[column - 1];
             let left = here - self.grows(row, column - 1);
-            // Where both ways are as good the second string is the one that gets shorter.
-            let goes_up = if self.is_turned { above >= left } else { above > left };
+            // On a tie, shorten the second string.
+            let goes_up = if self.is_swapped { above >= left } else { above > left };
             if is_common || !goes_up {
                 above -= self.grows(row - 1, column - 1);
                 here = left;
                 column -= 1;
             }
             if is_common {
-                common.push(if self.is_turned { [column, row - 1] } else { [row - 1, column] });
+                common.push(if self.is_swapped { [column, row - 1] } else { [row - 1, column] });
             }
             if is_common || goes_up {
                 row -= 1;
@@ -185,8 +186,8 @@ impl<'s> Rows<'s> {
 mod tests {
     use super::*;
 
-    /// By a table of lengths, as Redis does it.
-    fn plainly(one: &[u8], other: &[u8]) -> Vec<[usize; 2]> {
+    /// Reference implementation with a table of lengths, as in Redis.
+    fn reference_lcs(one: &[u8], other: &[u8]) -> Vec<[usize; 2]> {
         let mut table = vec![vec![0; other.len() + 1]; one.len() + 1];
         for i in 1..=one.len() {
             for j in 1..=other.len() {
@@ -211,27 +212,27 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_bits_say_what_a_table_says() {
+    fn bit_parallel_lcs_matches_the_reference() {
         let mut state = 1u64;
         let mut draw = |below: usize| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) as usize % below
         };
         for _ in 0..2000 {
-            let (most, letters) = ([5, 70, 200][draw(3)], [2, 4, 26][draw(3)]);
+            let (max_len, letters) = ([5, 70, 200][draw(3)], [2, 4, 26][draw(3)]);
             let mut text = || -> Vec<u8> {
-                let length = draw(most);
+                let length = draw(max_len);
                 (0..length).map(|_| b'a' + draw(letters) as u8).collect()
             };
             let (one, other) = (text(), text());
             let rows = Rows::new(&one, &other).expect("they are short");
-            assert_eq!(rows.common(), plainly(&one, &other), "{one:?} {other:?}");
+            assert_eq!(rows.common(), reference_lcs(&one, &other), "{one:?} {other:?}");
             assert_eq!(rows.length(rows.count(), rows.columns.len()), rows.common().len());
         }
     }
 
     #[test]
-    fn strings_that_would_take_too_long_are_refused() {
+    fn oversized_inputs_are_refused() {
         let (long, short) = (vec![0; 9 << 20], vec![0; 100]);
         assert!(Rows::new(&long, &short).is_none() && Rows::new(&short, &long).is_none());
         assert!(Rows::new(&long, &[]).is_some(), "that takes nothing");

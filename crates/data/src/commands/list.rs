@@ -1,11 +1,11 @@
-//! Lists: `LPUSH` and its family. What blocks until there is something (`BLPOP`) is one of these for a transaction and for a
-//! single try; the server tries again (see `blocking`).
+//! List commands. Blocking commands such as `BLPOP` make a single attempt here, as they do inside a
+//! transaction; the server retries them (see `blocking`).
 
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::edit::{Edit, keep};
-use super::{element_range, hexadecimal, integer, is_word};
+use super::edit::{Edit, try_rewrite};
+use super::{decode_hex, element_range, integer, is_word};
 use crate::collection::{Element, End, Kind, position};
 use crate::context::Context;
 use crate::errors;
@@ -13,7 +13,6 @@ use crate::number::parse_integer;
 
 type Result<T = Value> = std::result::Result<T, Value>;
 
-/// The end that this word names.
 fn parse_end(word: &Bytes) -> Result<End> {
     match () {
         () if is_word(word, "LEFT") => Ok(End::First),
@@ -22,10 +21,10 @@ fn parse_end(word: &Bytes) -> Result<End> {
     }
 }
 
-/// A list that is being pushed to and popped from, at its ends.
+/// A list opened for pushing and popping.
 struct List<'a, 'k> {
     edit: Edit<'a, 'k>,
-    /// The positions at the ends of what is there now, as far as they were looked for.
+    /// The current positions of both ends, looked up lazily.
     ends: [Option<Vec<u8>>; 2],
 }
 
@@ -47,30 +46,30 @@ impl<'a, 'k> List<'a, 'k> {
                 position
             }
         };
-        let position = context.own_position(position);
+        let position = context.unique_position(position);
         self.ends[end as usize] = Some(position.clone());
         self.edit.add(Bytes::from(position), value.clone());
     }
 
-    /// Takes up to `count` of what was there before the command.
+    /// Pops up to `count` of the elements that existed before the command.
     fn pop(&mut self, end: End, count: usize) -> Vec<Bytes> {
-        self.drop(end, count).into_iter().map(|element| copy(element.value)).collect()
+        self.remove_from(end, count).into_iter().map(|element| copy(element.value)).collect()
     }
 
-    fn drop(&mut self, end: End, count: usize) -> Vec<Element<'a>> {
-        let dropped: Vec<_> = self.from(end).take(count).collect();
+    fn remove_from(&mut self, end: End, count: usize) -> Vec<Element<'a>> {
+        let dropped: Vec<_> = self.iter_from(end).take(count).collect();
         for element in &dropped {
-            self.edit.remove_found(element.name, element.value, Some(end));
+            self.edit.remove_existing(element.name, element.value, Some(end));
         }
         dropped
     }
 
     fn first_from(&self, end: End) -> Option<Element<'a>> {
-        self.from(end).next()
+        self.iter_from(end).next()
     }
 
-    /// What was there before the command, from one end.
-    fn from(&self, end: End) -> impl Iterator<Item = Element<'a>> + use<'a> {
+    /// Iterates from one end over the elements that existed before the command.
+    fn iter_from(&self, end: End) -> impl Iterator<Item = Element<'a>> + use<'a> {
         let elements = self.edit.found().map(|found| match end {
             End::First => found.elements(),
             End::Last => found.elements_reversed(),
@@ -79,10 +78,10 @@ impl<'a, 'k> List<'a, 'k> {
     }
 }
 
-/// Where the elements of a new list stand.
+/// The positions for the elements of a new list.
 pub(super) fn positions(context: &Context<'_>) -> impl Iterator<Item = Vec<u8>> {
     let numbers = std::iter::successors(Some(position::first()), |last| Some(position::after(last)));
-    numbers.map(|position| context.own_position(position))
+    numbers.map(|position| context.unique_position(position))
 }
 
 pub(crate) fn lpush(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
@@ -156,7 +155,7 @@ pub(crate) fn lindex(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let found = context.collection(&arguments[1], Kind::List)?;
     let Some(found) = found else { return Ok(Value::Null) };
     let index = integer(&arguments[2])?;
-    let element = index_in(index, found.len()).and_then(|index| found.element_at(index));
+    let element = resolve_index(index, found.len()).and_then(|index| found.element_at(index));
     Ok(element.map_or(Value::Null, |element| Value::Bulk(copy(element.value))))
 }
 
@@ -176,7 +175,7 @@ pub(crate) fn lset(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let mut list = Edit::open(context, &arguments[1], Kind::List)?;
     let Some(found) = list.found() else { return Err(errors::NO_SUCH_KEY) };
     let index = integer(&arguments[2])?;
-    let element = index_in(index, found.len()).and_then(|index| found.element_at(index));
+    let element = resolve_index(index, found.len()).and_then(|index| found.element_at(index));
     let name = copy(element.ok_or(errors::INDEX_RANGE)?.name);
     list.set(name, arguments[3].clone());
     list.finish(context)?;
@@ -188,10 +187,10 @@ pub(crate) fn lrem(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let mut list = Edit::open(context, &arguments[1], Kind::List)?;
     let Some(found) = list.found() else { return Ok(Value::Integer(0)) };
     let elements = if count < 0 { found.elements_reversed() } else { found.elements() };
-    let most =
+    let limit =
         if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
-    let equal: Vec<_> = elements.filter(|element| element.value == arguments[3]).take(most).collect();
-    equal.iter().for_each(|element| list.remove_found(element.name, element.value, None));
+    let equal: Vec<_> = elements.filter(|element| element.value == arguments[3]).take(limit).collect();
+    equal.iter().for_each(|element| list.remove_existing(element.name, element.value, None));
     if !equal.is_empty() {
         list.finish(context)?;
     }
@@ -208,13 +207,15 @@ pub(crate) fn ltrim(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         return Ok(Value::OK);
     };
     let (before, after, left) = (start, length - 1 - end, end - start + 1);
-    let gone = before + after;
-    if gone > left && keep(context, &arguments[1], found, gone, found.elements_from(start).take(left)) {
+    let removed = before + after;
+    if removed > left
+        && try_rewrite(context, &arguments[1], found, removed, found.elements_from(start).take(left))
+    {
         return Ok(Value::OK);
     }
-    if gone > 0 {
-        list.drop(End::First, before);
-        list.drop(End::Last, after);
+    if removed > 0 {
+        list.remove_from(End::First, before);
+        list.remove_from(End::Last, after);
         list.edit.finish(context)?;
     }
     Ok(Value::OK)
@@ -230,7 +231,7 @@ pub(crate) fn linsert(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
     let Some(found) = list.found() else { return Ok(Value::Integer(0)) };
     let mut before: Option<&[u8]> = None;
     let mut elements = found.elements();
-    let place = loop {
+    let new_position = loop {
         let Some(element) = elements.next() else { return Ok(Value::Integer(-1)) };
         if element.value == arguments[3] {
             let (low, high) = match is_after {
@@ -246,14 +247,14 @@ pub(crate) fn linsert(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
         before = Some(element.name);
     };
     drop(elements);
-    list.add(Bytes::from(context.own_position(place)), arguments[4].clone());
+    list.add(Bytes::from(context.unique_position(new_position)), arguments[4].clone());
     let length = list.len();
     list.finish(context)?;
     Ok(Value::Integer(length as i64))
 }
 
 pub(crate) fn lpos(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let (mut rank, mut count, mut most) = (1, None, usize::MAX);
+    let (mut rank, mut count, mut max_len) = (1, None, usize::MAX);
     for option in arguments[3..].chunks(2) {
         let [word, number] = option else { return Err(errors::SYNTAX) };
         match () {
@@ -272,7 +273,7 @@ pub(crate) fn lpos(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
             }
             () if is_word(word, "MAXLEN") => {
                 let number = parse_integer(number).and_then(|number| usize::try_from(number).ok());
-                most = match number.ok_or(errors::MAXLEN_NEGATIVE)? {
+                max_len = match number.ok_or(errors::MAXLEN_NEGATIVE)? {
                     0 => usize::MAX,
                     number => number,
                 };
@@ -285,14 +286,14 @@ pub(crate) fn lpos(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let length = found.len();
     let elements = if rank < 0 { found.elements_reversed() } else { found.elements() };
     let skipped = usize::try_from(rank.unsigned_abs() - 1).unwrap_or(usize::MAX);
-    let equal = elements.take(most).enumerate().filter(|(_, element)| element.value == arguments[2]);
-    let mut places = equal
+    let equal = elements.take(max_len).enumerate().filter(|(_, element)| element.value == arguments[2]);
+    let mut indexes = equal
         .skip(skipped)
         .map(|(index, _)| Value::Integer(if rank < 0 { length - 1 - index } else { index } as i64));
     Ok(match count {
-        None => places.next().unwrap_or(Value::Null),
-        Some(0) => Value::Array(places.collect()),
-        Some(count) => Value::Array(places.take(count).collect()),
+        None => indexes.next().unwrap_or(Value::Null),
+        Some(0) => Value::Array(indexes.collect()),
+        Some(count) => Value::Array(indexes.take(count).collect()),
     })
 }
 
@@ -311,7 +312,7 @@ fn transfer(context: &mut Context<'_>, source: &Bytes, target: &Bytes, from: End
         return Ok(Value::Null);
     }
     if source == target {
-        // The ends are those of before: what is popped makes room for itself.
+        // The push uses the ends from before the pop, so it never reuses the popped position.
         let popped = list.pop(from, 1);
         let Some(value) = popped.first() else { return Ok(Value::Null) };
         if list.edit.len() == 0 || from == to {
@@ -389,7 +390,7 @@ pub(crate) fn blmpop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     pop_first_of(context, &arguments[2..])
 }
 
-/// `LPUT key position value ...`: for doing lost writes again (`KEYSPACE LOST`), which name elements by their positions.
+/// `LPUT key position value ...`: replays lost writes (`KEYSPACE LOST`), which identify elements by position.
 pub(crate) fn lput(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let pairs = arguments[2..].chunks_exact(2);
     if !pairs.remainder().is_empty() {
@@ -404,7 +405,7 @@ pub(crate) fn lput(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     Ok(Value::Integer(length as i64))
 }
 
-/// `LTAKE key position ...`: its counterpart.
+/// `LTAKE key position ...`: the removing counterpart of `LPUT`.
 pub(crate) fn ltake(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let positions: Vec<_> = arguments[2..].iter().map(parse_position).collect::<Result<_>>()?;
     let mut list = Edit::open(context, &arguments[1], Kind::List)?;
@@ -415,13 +416,13 @@ pub(crate) fn ltake(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     Ok(Value::Integer(taken as i64))
 }
 
-/// A position in hexadecimal.
+/// Parses a hexadecimal position.
 fn parse_position(argument: &Bytes) -> Result<Bytes> {
-    hexadecimal(argument).filter(|position| position::may_be_given(position)).ok_or(errors::NOT_A_POSITION)
+    decode_hex(argument).filter(|position| position::is_assignable(position)).ok_or(errors::NOT_A_POSITION)
 }
 
-/// An index, negative ones counted from the end; `None` if it is outside.
-fn index_in(index: i64, length: usize) -> Option<usize> {
+/// Resolves an index, where negative values count from the end. Returns `None` if it is out of range.
+fn resolve_index(index: i64, length: usize) -> Option<usize> {
     let index = if index < 0 { index.checked_add(length as i64)? } else { index };
     usize::try_from(index).ok().filter(|&index| index < length)
 }

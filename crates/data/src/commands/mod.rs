@@ -1,25 +1,29 @@
-//! The code of the commands, by theme. Each is a [`Handler`](crate::context::Handler): it looks at keys, decides
-//! whatever depends on time, chance or the value before, adds absolute changes, and gives the reply.
+//! Command implementations, grouped by topic. Each is a [`Handler`](crate::context::Handler): it reads keys,
+//! resolves everything that depends on time, randomness or the previous value, records absolute changes and
+//! returns the reply.
 //!
-//! Differences from Redis that are meant:
-//! - `INCRBYFLOAT` adds in decimal, exactly, where Redis rounds in 80-bit floating point (see `number`); it takes neither
-//!   hexadecimal nor numbers beyond 64-bit floating point.
-//! - There is one database: `COPY ... DB n` takes only 0.
-//! - `OBJECT ENCODING` tells what Redis would make of the value if it were set anew; Redis also remembers how the value came about.
-//!   `OBJECT REFCOUNT` is 1, `OBJECT IDLETIME` 0: neither is kept.
-//! - A key ends at its expiry, where Redis lets it live for the rest of that millisecond; `SET` with an expiry in the past
-//!   deletes the key at once.
-//! - Error texts repeat at most 128 bytes of what the client sent.
+//! Intentional differences from Redis:
+//! - `INCRBYFLOAT` uses exact decimal arithmetic, whereas Redis rounds in 80-bit floating point. It accepts
+//!   neither hexadecimal nor numbers outside the range of `f64`.
+//! - There is one database: `COPY ... DB n` accepts only 0.
+//! - `OBJECT ENCODING` reports the encoding that Redis would choose for a newly set value; in Redis it also
+//!   depends on the value's history. `OBJECT REFCOUNT` is 1 and `OBJECT IDLETIME` is 0: neither is tracked.
+//! - A key expires exactly at its expiry time, whereas Redis keeps it for the rest of that millisecond. `SET`
+//!   with an expiry in the past deletes the key immediately.
+//! - Error messages echo at most 128 bytes of client input.
 //! - Glob patterns that cannot be matched in linear time are refused (`glob::Pattern`).
-//! - Cursors of `SCAN` differ.
-//! - Scores are written with as few digits as read back the same, as Redis 7.2 does; -0 is 0. An empty bound of a range by score
-//!   (`(`) is an error, where Redis takes it for 0. `ZRANGEBYLEX` over members with different scores is by member alone.
-//! - Hashes, sets and sorted sets give their elements in an order of their own where Redis promises none.
-//! - `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` refuse to give more than 2^20 elements with repetition.
-//! - `PFCOUNT` writes nothing: Redis keeps the count in the string. `PFADD` refuses every damaged string, of which Redis looks at a part.
-//! - `SORT ... ALPHA` compares bytes, whatever the locale; what equal texts of `BY` stand for stays in the order in which it was.
-//! - `RESTORE` refuses a payload with more behind the value, and a hash that has a field twice.
-//! - The strings of a reply have 512 MB at the most, those of a transaction together; what asks for more is refused.
+//! - `SCAN` cursors differ.
+//! - Scores are printed with the fewest digits that round-trip, as in Redis 7.2; -0 is 0. An empty score
+//!   bound (`(`) is an error, whereas Redis treats it as 0. `ZRANGEBYLEX` over members with different scores
+//!   compares members only.
+//! - Hashes, sets and sorted sets return elements in a different order where Redis guarantees none.
+//! - `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` refuse to return more than 2^20 elements with repetition.
+//! - `PFCOUNT` never writes, whereas Redis caches the count in the string. `PFADD` rejects every corrupt
+//!   string, whereas Redis checks only part of it.
+//! - `SORT ... ALPHA` compares bytes regardless of locale; elements with equal `BY` values keep their order.
+//! - `RESTORE` rejects a payload with trailing bytes and a hash with a duplicate field.
+//! - The strings in a reply, or in all replies of a transaction, are limited to 512 MB; larger requests are
+//!   refused.
 
 pub(crate) mod bit;
 pub(crate) mod bitfield;
@@ -56,18 +60,16 @@ use crate::errors;
 use crate::number::parse_integer;
 use crate::view::FoundString;
 
-/// A whole number.
 fn integer(argument: &[u8]) -> Result<i64, Value> {
     parse_integer(argument).ok_or(errors::NOT_INTEGER)
 }
 
-/// Is the argument this word, in any case?
+/// Case-insensitive keyword comparison.
 fn is_word(argument: &Bytes, word: &str) -> bool {
     argument.eq_ignore_ascii_case(word.as_bytes())
 }
 
-/// The bytes that these hexadecimal digits stand for.
-fn hexadecimal(digits: &[u8]) -> Option<Bytes> {
+fn decode_hex(digits: &[u8]) -> Option<Bytes> {
     let byte = |pair: &[u8]| {
         let pair =
             std::str::from_utf8(pair).ok().filter(|pair| pair.bytes().all(|b| b.is_ascii_hexdigit()))?;
@@ -76,19 +78,18 @@ fn hexadecimal(digits: &[u8]) -> Option<Bytes> {
     if digits.len().is_multiple_of(2) { digits.chunks_exact(2).map(byte).collect() } else { None }
 }
 
-/// The string found, or null.
 fn bulk_or_null(found: Option<&FoundString<'_>>) -> Value {
     found.map_or(Value::Null, |found| Value::Bulk(found.to_bytes()))
 }
 
-/// Are both counted from the end, in the wrong order? Most commands then find nothing, even where both stand before the
-/// first element.
-fn is_upside_down(start: i64, end: i64) -> bool {
+/// Whether both indexes are negative and in the wrong order. Most commands treat such a range as empty, even
+/// if both indexes fall before the first element.
+fn is_inverted_range(start: i64, end: i64) -> bool {
     start < 0 && end < 0 && start > end
 }
 
-/// The indices from `start` to `end`, both included and negative ones counted from the end, of something of this
-/// length; `None` if there are none.
+/// Clamps the inclusive range `start..=end` to `length`; negative indexes count from the end. Returns `None`
+/// if the range is empty.
 fn clamp_range(start: i64, end: i64, length: u64) -> Option<(u64, u64)> {
     let length = length as i64;
     let from_start = |index: i64| if index < 0 { index.saturating_add(length) } else { index }.max(0);
@@ -96,7 +97,7 @@ fn clamp_range(start: i64, end: i64, length: u64) -> Option<(u64, u64)> {
     (start <= end).then_some((start as u64, end as u64))
 }
 
-/// The indices from `start` to `end` of a list or of ranks: as [`clamp_range`], but an end before the first leaves nothing.
+/// Like [`clamp_range`], for list indexes and ranks: an end before the first element makes the range empty.
 fn element_range(start: i64, end: i64, length: usize) -> Option<(usize, usize)> {
     if end < 0 && end.saturating_add(length as i64) < 0 {
         return None;
@@ -104,7 +105,7 @@ fn element_range(start: i64, end: i64, length: usize) -> Option<(usize, usize)> 
     clamp_range(start, end, length as u64).map(|(start, end)| (start as usize, end as usize))
 }
 
-/// The keys of `numkeys key [key ...]`, and what follows them.
+/// Splits `numkeys key [key ...]` into the keys and the remaining arguments.
 fn counted_keys(arguments: &[Bytes]) -> Result<(&[Bytes], &[Bytes]), Value> {
     let count = arguments
         .first()
@@ -116,7 +117,7 @@ fn counted_keys(arguments: &[Bytes]) -> Result<(&[Bytes], &[Bytes]), Value> {
     }
 }
 
-/// The number of `[COUNT count]`; 1 if it is not said.
+/// Parses `[COUNT count]`; the default is 1.
 fn pop_count(options: &[Bytes]) -> Result<usize, Value> {
     match options {
         [] => Ok(1),

@@ -14,12 +14,12 @@ use crate::errors;
 const SHARED_BYTES: u64 = 4096;
 
 pub(crate) fn mget(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    // A key of another type counts as absent here, so it is not an error as in GET.
+    // Unlike in GET, a key of another type counts as missing rather than as an error.
     let found: SmallVec<[_; 16]> =
         arguments[1..].iter().map(|key| context.string(key).ok().flatten()).collect();
     context.reserve(found.iter().flatten().map(|string| string.len() as usize))?;
-    // A long value is copied once, however often it is named: this may be one part of a reply that is refused
-    // only when the parts of all partitions are put together.
+    // Copy a long value only once, however often it is named: this may be one part of a reply that is refused
+    // only when the parts from all partitions are combined.
     let mut copies = BTreeMap::new();
     let values = arguments[1..].iter().zip(&found).map(|(key, string)| match string {
         Some(string) if string.len() >= SHARED_BYTES => {

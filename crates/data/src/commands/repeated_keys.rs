@@ -7,9 +7,9 @@ use consort_resp::Value;
 
 use crate::errors;
 
-/// Repeated work up to this many elements is always done.
+/// Repeated work up to this many elements is always allowed.
 const FREE_ELEMENTS: usize = 1 << 20;
-/// Beyond that, repeats may multiply the work by this much.
+/// Beyond that, repeats may multiply the work by this factor.
 const MAX_FACTOR: usize = 8;
 
 /// Each key once, in order: for operations on which a repeat has no effect.

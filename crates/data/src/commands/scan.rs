@@ -1,8 +1,8 @@
-//! Going through all keys of a partition: `SCAN`, `KEYS`, `RANDOMKEY`.
+//! Iteration over the keys of a partition: `SCAN`, `KEYS`, `RANDOMKEY`.
 //!
-//! A cursor of `SCAN` is a position without its last bits, so that it fits into 53 bits: there are clients that keep it in a
-//! signed or a floating point number. Keys whose positions differ in the bits left out only are given out together, so
-//! what holds for positions holds for cursors: everything before a cursor has been given out.
+//! A `SCAN` cursor is a table position without its low bits, so that it fits in 53 bits: some clients store
+//! it in a signed or floating-point number. Keys whose positions differ only in the dropped bits are returned
+//! together, so every key before a cursor has been returned.
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -12,47 +12,48 @@ use crate::collection::{Element, Kind};
 use crate::context::{Context, Key};
 use crate::errors;
 use crate::glob::Pattern;
-use crate::route::Home;
+use crate::route::KeyLocation;
 use crate::slot::SLOTS;
 use crate::table::{HASH_BITS, Position, first_position, slot_of};
 
-/// The bits of a position that its cursor has not.
-const LEFT_OUT: u32 = 11;
+/// The low bits of a position that its cursor omits.
+const DROPPED_BITS: u32 = 11;
 
-/// The cursors of a keyspace with groups of its own begin here: the number of the keyspace, the slot, some bits of the hash,
-/// and a zero, so that they are exact in floating point though they have a bit more.
-const OWN: u64 = 1 << 53;
-/// The bits of the hash in such a cursor.
-const OWN_HASH_BITS: u32 = 22;
+/// The first cursor for keyspaces with their own groups. Such a cursor holds the keyspace number, the slot,
+/// some hash bits and a trailing zero bit, which keeps its 54 bits exact in floating point.
+const KEYSPACE_CURSOR_BASE: u64 = 1 << 53;
+/// The number of hash bits in such a cursor.
+const KEYSPACE_HASH_BITS: u32 = 22;
 const SLOT_BITS: u32 = 14;
 
-/// How often `RANDOMKEY` draws before it takes the next best key.
-const DRAWS: u64 = 100;
+/// The number of random draws before `RANDOMKEY` falls back to the first live key.
+const MAX_DRAWS: u64 = 100;
 
-/// The cursor that goes on at a home.
-pub(crate) fn cursor_of_home(home: Home) -> u64 {
-    cursor_of(home.keyspace, first_position(home.slot))
+/// The cursor that starts at a key location.
+pub(crate) fn cursor_of_location(location: KeyLocation) -> u64 {
+    cursor_of(location.keyspace, first_position(location.slot))
 }
 
-/// Where a cursor stands: the home, and the position.
-pub(crate) fn parse_cursor(argument: &[u8]) -> Result<(Home, Position), Value> {
+/// Decodes a cursor into a key location and a table position.
+pub(crate) fn parse_cursor(argument: &[u8]) -> Result<(KeyLocation, Position), Value> {
     let digits = std::str::from_utf8(argument).ok().filter(|text| text.bytes().all(|b| b.is_ascii_digit()));
     let cursor: u64 = digits.and_then(|text| text.parse().ok()).ok_or(errors::INVALID_CURSOR)?;
-    if cursor >= OWN {
-        let own = (cursor - OWN) >> 1;
+    if cursor >= KEYSPACE_CURSOR_BASE {
+        let packed = (cursor - KEYSPACE_CURSOR_BASE) >> 1;
         let keyspace =
-            u16::try_from(own >> (OWN_HASH_BITS + SLOT_BITS)).map_err(|_| errors::INVALID_CURSOR)?;
+            u16::try_from(packed >> (KEYSPACE_HASH_BITS + SLOT_BITS)).map_err(|_| errors::INVALID_CURSOR)?;
         if keyspace == 0 || cursor & 1 == 1 {
             return Err(errors::INVALID_CURSOR);
         }
-        let position = (own & ((1 << (OWN_HASH_BITS + SLOT_BITS)) - 1)) << (HASH_BITS - OWN_HASH_BITS);
-        return Ok((Home { keyspace, slot: slot_of(position) }, position));
+        let position =
+            (packed & ((1 << (KEYSPACE_HASH_BITS + SLOT_BITS)) - 1)) << (HASH_BITS - KEYSPACE_HASH_BITS);
+        return Ok((KeyLocation { keyspace, slot: slot_of(position) }, position));
     }
-    let slot = cursor >> (HASH_BITS - LEFT_OUT);
+    let slot = cursor >> (HASH_BITS - DROPPED_BITS);
     if slot >= u64::from(SLOTS) {
         return Err(errors::INVALID_CURSOR);
     }
-    Ok((Home { keyspace: 0, slot: slot as u16 }, cursor << LEFT_OUT))
+    Ok((KeyLocation { keyspace: 0, slot: slot as u16 }, cursor << DROPPED_BITS))
 }
 
 struct Options<'a> {
@@ -80,15 +81,15 @@ impl<'a> Options<'a> {
         Ok(options)
     }
 
-    fn takes(&self, key: Key<'_>, context: &Context<'_>) -> bool {
-        let is_type = |name| context.type_name(key.key).is_some_and(|own| is_word(name, own));
+    fn accepts(&self, key: Key<'_>, context: &Context<'_>) -> bool {
+        let is_type = |name| context.type_name(key.key).is_some_and(|actual| is_word(name, actual));
         self.pattern.as_ref().is_none_or(|pattern| pattern.matches(key.key))
             && self.type_name.is_none_or(is_type)
     }
 }
 
 pub(crate) fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    let (Home { keyspace, .. }, from) = parse_cursor(&arguments[1])?;
+    let (KeyLocation { keyspace, .. }, from) = parse_cursor(&arguments[1])?;
     let options = Options::parse(&arguments[2..])?;
     let mut keys = Vec::new();
     let mut next = cursor_after(keyspace, context.slots().1);
@@ -100,8 +101,8 @@ pub(crate) fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Val
             break;
         }
         last = Some(here);
-        if options.takes(key, context) {
-            give(context, key, &mut keys);
+        if options.accepts(key, context) {
+            push_if_live(context, key, &mut keys);
         }
     }
     Ok(Value::Array(vec![Value::bulk(next.to_string()), Value::Array(keys)]))
@@ -111,24 +112,24 @@ pub(crate) fn keys(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Val
     let (pattern, mut keys) = (Pattern::parse(&arguments[1])?, Vec::new());
     for (_, key) in context.keys_from(0) {
         if pattern.matches(key.key) {
-            give(context, key, &mut keys);
+            push_if_live(context, key, &mut keys);
         }
     }
     Ok(Value::Array(keys))
 }
 
 pub(crate) fn randomkey(context: &mut Context<'_>, _: &[Bytes]) -> Result<Value, Value> {
-    for draw in 0..DRAWS {
-        match context.key_at_rank(spread(spread(context.seed).wrapping_add(draw))) {
+    for draw in 0..MAX_DRAWS {
+        match context.key_at_rank(splitmix64(splitmix64(context.seed).wrapping_add(draw))) {
             Some(key) if !key.is_expired(context.now_ms) => return Ok(Value::Bulk(key.to_bytes())),
             Some(_) => {}
             None => return Ok(Value::Null),
         }
     }
-    // Nearly all have expired. That there is no other key holds once they are deleted.
+    // Nearly all keys have expired. An empty result is valid only once they are deleted.
     let mut found = Vec::new();
     for (_, key) in context.keys_from(0) {
-        give(context, key, &mut found);
+        push_if_live(context, key, &mut found);
         if let Some(key) = found.pop() {
             return Ok(key);
         }
@@ -136,8 +137,8 @@ pub(crate) fn randomkey(context: &mut Context<'_>, _: &[Bytes]) -> Result<Value,
     Ok(Value::Null)
 }
 
-/// Gives the key out, unless it is past its expiry.
-fn give(context: &mut Context<'_>, key: Key<'_>, keys: &mut Vec<Value>) {
+/// Appends the key to the reply, or reports it as expired.
+fn push_if_live(context: &mut Context<'_>, key: Key<'_>, keys: &mut Vec<Value>) {
     if key.is_expired(context.now_ms) {
         context.found_expired(key.to_bytes());
     } else {
@@ -147,23 +148,25 @@ fn give(context: &mut Context<'_>, key: Key<'_>, keys: &mut Vec<Value>) {
 
 fn cursor_of(keyspace: u16, position: Position) -> u64 {
     match keyspace {
-        0 => position >> LEFT_OUT,
+        0 => position >> DROPPED_BITS,
         _ => {
-            let place = position >> (HASH_BITS - OWN_HASH_BITS);
-            OWN + ((u64::from(keyspace) << (OWN_HASH_BITS + SLOT_BITS) | place) << 1)
+            let high_bits = position >> (HASH_BITS - KEYSPACE_HASH_BITS);
+            KEYSPACE_CURSOR_BASE
+                + ((u64::from(keyspace) << (KEYSPACE_HASH_BITS + SLOT_BITS) | high_bits) << 1)
         }
     }
 }
 
-/// Where a scan goes on after a partition that ends with this slot; 0: it is over.
+/// The cursor that follows a partition ending at `last_slot`; 0 ends the scan.
 fn cursor_after(keyspace: u16, last_slot: u16) -> u64 {
     match last_slot + 1 {
         SLOTS => 0,
-        slot => cursor_of_home(Home { keyspace, slot }),
+        slot => cursor_of_location(KeyLocation { keyspace, slot }),
     }
 }
 
-/// `HSCAN`, `SSCAN`, `ZSCAN`: some elements of a collection, and where to go on. A short collection is given as a whole.
+/// `HSCAN`, `SSCAN`, `ZSCAN`: returns some elements and the next cursor. A small collection is returned
+/// whole.
 pub(super) fn element_scan(
     context: &mut Context<'_>,
     arguments: &[Bytes],
@@ -174,7 +177,7 @@ pub(super) fn element_scan(
         std::str::from_utf8(&arguments[2]).ok().filter(|text| text.bytes().all(|b| b.is_ascii_digit()));
     let cursor: u64 = digits.and_then(|text| text.parse().ok()).ok_or(errors::INVALID_CURSOR)?;
     let found = context.collection(&arguments[1], kind)?;
-    // As in Redis, the options of a key that is not there are not looked at.
+    // As in Redis, options are not validated if the key is missing.
     let Some(found) = found else {
         return Ok(Value::Array(vec![Value::bulk("0"), Value::Array(Vec::new())]));
     };
@@ -192,8 +195,8 @@ pub(super) fn element_scan(
     Ok(Value::Array(vec![Value::bulk(next.to_string()), Value::Array(out)]))
 }
 
-/// Seeds that follow one another give ranks that do not (the mixing function of SplitMix64).
-pub(crate) fn spread(seed: u64) -> u64 {
+/// The SplitMix64 mixing function: decorrelates consecutive seeds.
+pub(crate) fn splitmix64(seed: u64) -> u64 {
     let mixed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

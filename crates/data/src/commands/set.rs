@@ -1,12 +1,12 @@
-//! Sets: `SADD` and its family.
+//! Set commands.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::edit::{Edit, keep, store};
-use super::random::{Draws, draws, draws_for_reply, shuffled};
+use super::edit::{Edit, store, try_rewrite};
+use super::random::{SampleSize, sample, sample_for_reply, shuffled};
 use super::repeated_keys::distinct;
 use super::scan::element_scan;
 use super::{integer, is_word};
@@ -57,33 +57,33 @@ pub(crate) fn smembers(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
 
 pub(crate) fn spop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let count = match &arguments[2..] {
-        [] => Draws::One,
+        [] => SampleSize::One,
         [count] => match parse_integer(count).map(u64::try_from) {
-            Some(Ok(count)) => Draws::Different(count),
+            Some(Ok(count)) => SampleSize::Distinct(count),
             _ => return Err(errors::MUST_BE_POSITIVE),
         },
         _ => return Err(errors::SYNTAX),
     };
     let mut set = Edit::open(context, &arguments[1], Kind::Set)?;
     let Some(found) = set.found() else {
-        return Ok(if count == Draws::One { Value::Null } else { Value::Set(Vec::new()) });
+        return Ok(if count == SampleSize::One { Value::Null } else { Value::Set(Vec::new()) });
     };
-    if let Draws::Different(count) = count
+    if let SampleSize::Distinct(count) = count
         && (found.len() as u64 / 2 + 1..found.len() as u64).contains(&count)
     {
         let all = shuffled(found, count, context.seed);
         let (drawn, rest) = all.split_at(count as usize);
-        if keep(context, &arguments[1], found, drawn.len(), rest.iter().copied()) {
+        if try_rewrite(context, &arguments[1], found, drawn.len(), rest.iter().copied()) {
             return Ok(Value::Set(drawn.iter().copied().map(member).collect()));
         }
     }
-    let drawn = draws(found, count, context.seed);
-    drawn.iter().for_each(|element| set.remove_found(element.name, element.value, None));
+    let drawn = sample(found, count, context.seed);
+    drawn.iter().for_each(|element| set.remove_existing(element.name, element.value, None));
     if !drawn.is_empty() {
         set.finish(context)?;
     }
     let mut members = drawn.into_iter().map(member);
-    Ok(if count == Draws::One {
+    Ok(if count == SampleSize::One {
         members.next().unwrap_or(Value::Null)
     } else {
         Value::Set(members.collect())
@@ -94,11 +94,11 @@ pub(crate) fn srandmember(context: &mut Context<'_>, arguments: &[Bytes]) -> Res
     if arguments.len() > 3 {
         return Err(errors::SYNTAX);
     }
-    let (count, _) = Draws::parse(&arguments[2..], None)?;
-    let Some(found) = context.collection(&arguments[1], Kind::Set)? else { return Ok(count.of_nothing()) };
-    let drawn = draws_for_reply(context, &found, count, |element| element.name.len())?;
+    let (count, _) = SampleSize::parse(&arguments[2..], None)?;
+    let Some(found) = context.collection(&arguments[1], Kind::Set)? else { return Ok(count.empty_reply()) };
+    let drawn = sample_for_reply(context, &found, count, |element| element.name.len())?;
     let mut members = drawn.into_iter().map(member);
-    Ok(if count == Draws::One {
+    Ok(if count == SampleSize::One {
         members.next().unwrap_or(Value::Null)
     } else {
         Value::Array(members.collect())
@@ -124,36 +124,35 @@ pub(crate) fn smove(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     Ok(Value::Integer(1))
 }
 
-/// What is made of several sets.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Algebra {
+enum SetOp {
     Union,
     Intersection,
     Difference,
 }
 
 pub(crate) fn sunion(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    of_sets(context, &arguments[1..], Algebra::Union).map(set_of)
+    combine_sets(context, &arguments[1..], SetOp::Union).map(set_reply)
 }
 
 pub(crate) fn sinter(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    of_sets(context, &arguments[1..], Algebra::Intersection).map(set_of)
+    combine_sets(context, &arguments[1..], SetOp::Intersection).map(set_reply)
 }
 
 pub(crate) fn sdiff(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    of_sets(context, &arguments[1..], Algebra::Difference).map(set_of)
+    combine_sets(context, &arguments[1..], SetOp::Difference).map(set_reply)
 }
 
 pub(crate) fn sunionstore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    store_sets(context, arguments, Algebra::Union)
+    store_sets(context, arguments, SetOp::Union)
 }
 
 pub(crate) fn sinterstore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    store_sets(context, arguments, Algebra::Intersection)
+    store_sets(context, arguments, SetOp::Intersection)
 }
 
 pub(crate) fn sdiffstore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    store_sets(context, arguments, Algebra::Difference)
+    store_sets(context, arguments, SetOp::Difference)
 }
 
 pub(crate) fn sintercard(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
@@ -174,7 +173,7 @@ pub(crate) fn sintercard(context: &mut Context<'_>, arguments: &[Bytes]) -> Resu
             _ => return Err(errors::SYNTAX),
         }
     }
-    let found = of_sets(context, keys, Algebra::Intersection)?.len();
+    let found = combine_sets(context, keys, SetOp::Intersection)?.len();
     Ok(Value::Integer(if limit == 0 { found } else { found.min(limit) } as i64))
 }
 
@@ -182,20 +181,20 @@ pub(crate) fn sscan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     element_scan(context, arguments, Kind::Set, |element, out| out.push(member(element)))
 }
 
-fn store_sets(context: &mut Context<'_>, arguments: &[Bytes], algebra: Algebra) -> Result {
-    let members = of_sets(context, &arguments[2..], algebra)?;
+fn store_sets(context: &mut Context<'_>, arguments: &[Bytes], op: SetOp) -> Result {
+    let members = combine_sets(context, &arguments[2..], op)?;
     let elements = members.iter().map(|name| Element { name, value: b"" });
     store(context, &arguments[1], Kind::Set, elements)?;
     Ok(Value::Integer(members.len() as i64))
 }
 
-/// The members of what is made of the sets in `keys`.
-fn of_sets<'a>(context: &mut Context<'a>, keys: &[Bytes], algebra: Algebra) -> Result<BTreeSet<&'a [u8]>> {
+/// Applies the operation to the sets in `keys`.
+fn combine_sets<'a>(context: &mut Context<'a>, keys: &[Bytes], op: SetOp) -> Result<BTreeSet<&'a [u8]>> {
     let mut sets = Vec::with_capacity(keys.len());
     let (first, others) = keys.split_at(keys.len().min(1));
     for key in first.iter().chain(distinct(others)) {
         let set = context.collection(key, Kind::Set)?;
-        if set.is_some() || sets.is_empty() || algebra == Algebra::Intersection {
+        if set.is_some() || sets.is_empty() || op == SetOp::Intersection {
             sets.push(set);
         }
     }
@@ -204,16 +203,16 @@ fn of_sets<'a>(context: &mut Context<'a>, keys: &[Bytes], algebra: Algebra) -> R
     };
     let has =
         |set: &Option<FoundCollection<'a>>, name: &[u8]| set.as_ref().is_some_and(|set| set.contains(name));
-    Ok(match algebra {
-        Algebra::Union => sets.iter().flat_map(members).collect(),
-        Algebra::Intersection => {
-            // From the smallest, so that it costs what that weighs.
+    Ok(match op {
+        SetOp::Union => sets.iter().flat_map(members).collect(),
+        SetOp::Intersection => {
+            // Start from the smallest set, so that its size bounds the cost.
             sets.sort_by_key(|set| set.as_ref().map_or(0, FoundCollection::len));
             let mut common = sets.first().map(members).unwrap_or_default();
             common.retain(|name| sets[1..].iter().all(|set| has(set, name)));
             common
         }
-        Algebra::Difference => {
+        SetOp::Difference => {
             let mut rest = sets.first().map(members).unwrap_or_default();
             rest.retain(|name| !sets[1..].iter().any(|set| has(set, name)));
             rest
@@ -221,7 +220,7 @@ fn of_sets<'a>(context: &mut Context<'a>, keys: &[Bytes], algebra: Algebra) -> R
     })
 }
 
-fn set_of(members: BTreeSet<&[u8]>) -> Value {
+fn set_reply(members: BTreeSet<&[u8]>) -> Value {
     Value::Set(members.into_iter().map(|name| Value::Bulk(Bytes::copy_from_slice(name))).collect())
 }
 

@@ -1,7 +1,8 @@
-//! `SORT`: the elements of a list, a set or a sorted set in an order, and what other keys have for them.
+//! `SORT`: sorts a list, set or sorted set, optionally looking up other keys for each element.
 //!
-//! `BY` and `GET` name those by a pattern, in which the element takes the place of the star. A command is carried out where its key lives, so they have to
-//! live there, too, whatever the elements are: [`route`](crate::route) asks for their [`beginnings`].
+//! `BY` and `GET` name those keys by a pattern in which the element replaces `*`. The command runs in the
+//! partition of its key, so every key that a pattern can name must be there too; [`route`](crate::route)
+//! checks this with [`key_prefixes`].
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -13,7 +14,7 @@ use memchr::memmem;
 use super::edit::store;
 use super::{integer, is_word, list};
 use crate::collection::{Element, Kind};
-use crate::context::{Context, MOST_BYTES};
+use crate::context::{Context, MAX_BYTES};
 use crate::errors;
 use crate::number::Decimal;
 use crate::view::Found;
@@ -23,17 +24,17 @@ type Result<T = Value> = std::result::Result<T, Value>;
 const STAR: u8 = b'*';
 
 struct Options<'a> {
-    /// Whose values say where an element stands; none: it says so itself.
+    /// The pattern for the sort keys; `None` sorts by the elements themselves.
     by: Option<&'a Bytes>,
-    /// They stay as they are.
+    /// Whether sorting is skipped.
     is_unsorted: bool,
-    /// What is given for each; nothing: itself.
+    /// The patterns to return for each element; if empty, the element itself.
     get: Vec<&'a Bytes>,
-    /// Where to begin, and how many at the most.
+    /// Offset and count.
     limit: Option<(i64, i64)>,
-    backwards: bool,
-    /// As texts, and not as numbers.
-    as_texts: bool,
+    descending: bool,
+    /// `ALPHA`: compare as strings rather than numbers.
+    alpha: bool,
     target: Option<&'a Bytes>,
 }
 
@@ -44,17 +45,17 @@ impl<'a> Options<'a> {
             is_unsorted: false,
             get: Vec::new(),
             limit: None,
-            backwards: false,
-            as_texts: false,
+            descending: false,
+            alpha: false,
             target: None,
         };
         let mut rest = arguments.iter();
         while let Some(word) = rest.next() {
             let mut next = || rest.next().ok_or(errors::SYNTAX);
             match () {
-                () if is_word(word, "ASC") => options.backwards = false,
-                () if is_word(word, "DESC") => options.backwards = true,
-                () if is_word(word, "ALPHA") => options.as_texts = true,
+                () if is_word(word, "ASC") => options.descending = false,
+                () if is_word(word, "DESC") => options.descending = true,
+                () if is_word(word, "ALPHA") => options.alpha = true,
                 () if is_word(word, "LIMIT") => {
                     let (start, count) = (next()?, next()?);
                     options.limit = Some((integer(start)?, integer(count)?));
@@ -63,7 +64,7 @@ impl<'a> Options<'a> {
                 () if is_word(word, "BY") => {
                     let pattern = next()?;
                     options.by = Some(pattern);
-                    // Redis' way to say that nothing is to be sorted.
+                    // In Redis, a pattern without `*` disables sorting.
                     options.is_unsorted |= !pattern.contains(&STAR);
                 }
                 () if may_store && is_word(word, "STORE") => options.target = Some(next()?),
@@ -74,12 +75,12 @@ impl<'a> Options<'a> {
     }
 }
 
-/// How the keys begin that a command looks at beside those that it names.
-pub fn beginnings(command: &str, arguments: &[Bytes]) -> Vec<Bytes> {
+/// The prefixes of the keys that a command reads in addition to those it names.
+pub fn key_prefixes(command: &str, arguments: &[Bytes]) -> Vec<Bytes> {
     if !matches!(command, "sort" | "sort_ro") {
         return Vec::new();
     }
-    // Wrong options look at nothing.
+    // A command with invalid options reads nothing.
     let Ok(options) = Options::parse(arguments.get(2..).unwrap_or_default(), command == "sort") else {
         return Vec::new();
     };
@@ -104,14 +105,14 @@ pub(crate) fn sort_ro(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
     sorted(context, &arguments[1], &options).map(Value::Array)
 }
 
-/// An element, and what it is sorted by.
+/// An element and its sort key.
 struct Entry<'a> {
     element: &'a [u8],
     number: f64,
     text: Option<Cow<'a, [u8]>>,
 }
 
-/// What is given for the elements of a key.
+/// Computes the reply values.
 fn sorted(context: &mut Context<'_>, key: &Bytes, options: &Options<'_>) -> Result<Vec<Value>> {
     let found = match context.find(key) {
         None => return Ok(Vec::new()),
@@ -124,12 +125,12 @@ fn sorted(context: &mut Context<'_>, key: &Bytes, options: &Options<'_>) -> Resu
         _ => found.elements().map(|element| element.name).collect(),
     };
     match options.is_unsorted {
-        false => elements = in_order(context, elements, options)?,
-        // It has no order of its own, and is to have the same one each time.
+        false => elements = sort_elements(context, elements, options)?,
+        // A set has no order of its own, and the result must be deterministic.
         true if found.kind == Kind::Set => elements.sort_unstable(),
         true => {}
     }
-    if options.is_unsorted && options.backwards {
+    if options.is_unsorted && options.descending {
         elements.reverse();
     }
     let (start, count) = options.limit.unwrap_or((0, -1));
@@ -137,7 +138,7 @@ fn sorted(context: &mut Context<'_>, key: &Bytes, options: &Options<'_>) -> Resu
     let chosen: Vec<_> = elements.into_iter().skip(start.max(0) as usize).take(count).collect();
     let itself = Bytes::from_static(b"#");
     let patterns: &[&Bytes] = if options.get.is_empty() { &[&itself] } else { &options.get };
-    // A few patterns may be asked for many elements, and nothing takes room, too.
+    // Patterns times elements can be large, and even null values take memory.
     context.reserve([chosen.len().saturating_mul(patterns.len() * size_of::<Value>())])?;
     let pairs = || chosen.iter().flat_map(|element| patterns.iter().map(move |pattern| (*pattern, *element)));
     check_names(pairs().filter(|(pattern, _)| *pattern != "#"))?;
@@ -149,10 +150,10 @@ fn sorted(context: &mut Context<'_>, key: &Bytes, options: &Options<'_>) -> Resu
     Ok(pairs().map(|(pattern, element)| get(context, pattern, element).map_or(Value::Null, bulk)).collect())
 }
 
-/// Each look-up puts the name of a key together from a pattern and an element, which both may be long.
+/// Bounds the total size of the key names, which are built from patterns and elements that may both be long.
 fn check_names<'p, 'e>(pairs: impl Iterator<Item = (&'p Bytes, &'e [u8])>) -> Result<()> {
     let bytes: usize = pairs.map(|(pattern, element)| pattern.len() + element.len()).sum();
-    if bytes > 2 * MOST_BYTES { Err(errors::TOO_MANY_REPEATS) } else { Ok(()) }
+    if bytes > 2 * MAX_BYTES { Err(errors::TOO_MANY_REPEATS) } else { Ok(()) }
 }
 
 /// The value of `GET pattern` for an element.
@@ -160,7 +161,7 @@ fn get<'a>(context: &mut Context<'a>, pattern: &Bytes, element: &'a [u8]) -> Opt
     if pattern == "#" { Some(Cow::Borrowed(element)) } else { look_up(context, pattern, element) }
 }
 
-fn in_order<'a>(
+fn sort_elements<'a>(
     context: &mut Context<'a>,
     elements: Vec<&'a [u8]>,
     options: &Options<'_>,
@@ -171,14 +172,14 @@ fn in_order<'a>(
         let by = options.by.map(|pattern| look_up(context, pattern, element));
         context.reserve(by.iter().flatten().map(|text| text.len()))?;
         let number = match &by {
-            _ if options.as_texts => 0.0,
+            _ if options.alpha => 0.0,
             None => number(element)?,
-            // What there is nothing for stands at zero.
+            // A missing sort key counts as zero.
             Some(by) => by.as_ref().map_or(Ok(0.0), |by| number(by))?,
         };
-        entries.push(Entry { element, number, text: by.flatten().filter(|_| options.as_texts) });
+        entries.push(Entry { element, number, text: by.flatten().filter(|_| options.alpha) });
     }
-    let order = |one: &Entry<'_>, other: &Entry<'_>| match (options.as_texts, options.by) {
+    let order = |one: &Entry<'_>, other: &Entry<'_>| match (options.alpha, options.by) {
         (true, Some(_)) => one.text.cmp(&other.text),
         (true, None) => one.element.cmp(other.element),
         (false, _) => {
@@ -186,20 +187,21 @@ fn in_order<'a>(
             order.then_with(|| one.element.cmp(other.element))
         }
     };
-    entries.sort_by(|one, other| if options.backwards { order(other, one) } else { order(one, other) });
+    entries.sort_by(|one, other| if options.descending { order(other, one) } else { order(one, other) });
     Ok(entries.into_iter().map(|entry| entry.element).collect())
 }
 
-/// A number as Redis reads it here: with blanks before it, up to a zero byte, and nothing is zero.
+/// Parses a number as Redis does here: leading whitespace is skipped, a NUL byte ends it, and the empty
+/// string is zero.
 fn number(text: &[u8]) -> Result<f64> {
     let text = &text[..memchr::memchr(0, text).unwrap_or(text.len())];
     match text.trim_ascii_start() {
         [] if text.is_empty() => Ok(0.0),
-        text => Decimal::parse(text).map(Decimal::near).ok_or(errors::SORT_NOT_FLOAT),
+        text => Decimal::parse(text).map(Decimal::to_f64).ok_or(errors::SORT_NOT_FLOAT),
     }
 }
 
-/// The string in the key that a pattern names for an element, or the field of a hash (`key_*->field`).
+/// Looks up the string, or hash field (`key_*->field`), that a pattern names for an element.
 fn look_up<'a>(context: &mut Context<'a>, pattern: &Bytes, element: &[u8]) -> Option<Cow<'a, [u8]>> {
     let star = memchr::memchr(STAR, pattern)?;
     let (before, after) = (&pattern[..star], &pattern[star + 1..]);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::{bulk_or_null, clamp_range, integer, is_upside_down};
+use super::{bulk_or_null, clamp_range, integer, is_inverted_range};
 use crate::context::Context;
 use crate::errors;
 use crate::mutation::MAX_STRING_BYTES;
@@ -55,9 +55,9 @@ pub(crate) fn strlen(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
 pub(crate) fn getrange(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let (start, end) = (integer(&arguments[2])?, integer(&arguments[3])?);
     let Some(found) = context.string(&arguments[1])? else { return Ok(Value::bulk(Bytes::new())) };
-    let upside_down = is_upside_down(start, end);
+    let inverted = is_inverted_range(start, end);
     Ok(match clamp_range(start, end, found.len()) {
-        Some((start, end)) if !upside_down => Value::bulk(found.read(start..end + 1).into_owned()),
+        Some((start, end)) if !inverted => Value::bulk(found.read(start..end + 1).into_owned()),
         _ => Value::bulk(Bytes::new()),
     })
 }
@@ -74,7 +74,7 @@ pub(crate) fn setrange(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
     Ok(Value::Integer(length.max(end) as i64))
 }
 
-/// The length of `start` bytes and `more`.
+/// Returns `start + more`, or an error if that exceeds the maximum string length.
 pub(super) fn check_length(start: u64, more: usize) -> Result<u64, Value> {
     match start.checked_add(more as u64) {
         Some(length) if length <= MAX_STRING_BYTES => Ok(length),

@@ -1,4 +1,5 @@
-//! What the Redis that the other tests compare with does not know: by the documentation of later ones, and of Valkey.
+//! Commands that the Redis version used by the comparison tests lacks. Expectations follow the documentation
+//! of later Redis versions and of Valkey.
 
 use bytes::{Bytes, BytesMut};
 use consort_resp::Protocol;
@@ -7,7 +8,7 @@ use crate::{Command, Mutation, Pending, Stamp, Table, View, prepare};
 
 const NOW_MS: u64 = 1_000_000;
 
-/// Runs each line and compares its reply, as it is sent, with spaces between its lines.
+/// Runs each command and compares its encoded reply, with line breaks replaced by spaces.
 fn expect(lines: &[(&str, &str)]) {
     let (mut table, pending) = (Table::new(), Pending::default());
     for (line, expected) in lines {
@@ -26,7 +27,7 @@ fn expect(lines: &[(&str, &str)]) {
 }
 
 #[test]
-fn strings_are_changed_and_deleted_if_they_are_what_is_expected() {
+fn conditional_set_and_delete() {
     expect(&[
         ("SET k v IFEQ x", "$-1"),
         ("SET k v IFNE x", "+OK"),
@@ -53,7 +54,7 @@ fn strings_are_changed_and_deleted_if_they_are_what_is_expected() {
 }
 
 #[test]
-fn several_strings_are_set_with_one_end() {
+fn msetex_sets_a_shared_expiry() {
     expect(&[
         ("MSETEX 2 a 1 b 2 EX 10", ":1"),
         ("MSETEX 2 a 3 c 4 NX", ":0"),
@@ -70,7 +71,7 @@ fn several_strings_are_set_with_one_end() {
 }
 
 #[test]
-fn numbers_stay_within_their_bounds() {
+fn increx_respects_bounds() {
     expect(&[
         ("INCREX c XX", "*2 :0 :0"),
         ("EXISTS c", ":0"),
@@ -101,7 +102,7 @@ fn numbers_stay_within_their_bounds() {
 }
 
 #[test]
-fn fields_are_taken_out_of_a_hash() {
+fn hgetdel_removes_fields() {
     expect(&[
         ("HSET h a 1 b 2 c 3", ":3"),
         ("HGETDEL h FIELDS 3 a none a", "*3 $1 1 $-1 $-1"),
@@ -113,7 +114,7 @@ fn fields_are_taken_out_of_a_hash() {
 }
 
 #[test]
-fn what_lies_on_the_edge_of_the_map_is_found() {
+fn points_on_the_map_edge_are_found() {
     expect(&[
         ("GEOADD g 180 0 east 0 85.05112878 north 180 -85.05112878 corner", ":3"),
         ("GEOSEARCH g FROMMEMBER east BYRADIUS 1 km", "*1 $4 east"),
@@ -123,7 +124,7 @@ fn what_lies_on_the_edge_of_the_map_is_found() {
 }
 
 #[test]
-fn sort_gives_no_more_than_a_reply_holds() {
+fn sort_respects_the_reply_limit() {
     let many = |count: usize, word: &str| word.repeat(count);
     expect(&[
         (&format!("RPUSH l{}", many(1000, " 1")), ":1000"),
@@ -135,7 +136,7 @@ fn sort_gives_no_more_than_a_reply_holds() {
 }
 
 #[test]
-fn a_restored_key_ends_when_numbers_do_at_the_latest() {
+fn restore_handles_extreme_ttls() {
     expect(&[
         ("RESTORE k 9223372036854775807 x", "-ERR DUMP payload version or checksum are wrong"),
         ("RESTORE k -1 x", "-ERR Invalid TTL value, must be >= 0"),

@@ -1,27 +1,28 @@
-//! A mutation of a keyspace that merges, as bytes that are the same in memory, in the log and on the wire.
+//! CRDT mutations and their encoding, which is the same in memory, in the log and on the wire.
 //!
 //! ```text
 //! version (1), origin, counter, milliseconds, logical, vector, then changes:
-//! 1 Put     key block, facet (1 byte), name block, value block, seen
-//! 2 Remove  key block, facet (1 byte), name block, seen
-//! 3 Clear   key block, count, for each: facet (1 byte), name block, seen
-//! 4 Add     key block, facet (1 byte), name block, first, before, amount, total
-//! seen      count, for each: origin, last, total
+//! 1 Put     key block, kind (1 byte), name block, value block, observed
+//! 2 Remove  key block, kind (1 byte), name block, observed
+//! 3 Clear   key block, count, for each: kind (1 byte), name block, observed
+//! 4 Add     key block, kind (1 byte), name block, first, before, amount, total
+//! observed  count, for each: origin, last, total
 //! vector    count, for each: origin, counter
 //! ```
-//! Numbers are varints, a *block* a varint length and that many bytes, amounts two varints (`element`).
+//! Numbers are varints, a *block* is a varint length followed by that many bytes, and an amount is two
+//! varints (see `element`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::element::{Addition, HybridTime, Seen, put_amount, read_amount};
-use super::{Dot, Facet, VersionVector};
+use super::element::{CounterIncrement, HybridTime, ObservedContribution, put_amount, read_amount};
+use super::{CrdtKind, Dot, VersionVector};
 use crate::collection::Kind;
 use crate::table::Malformed;
 use crate::varint::{self, Reader};
 
-/// The version that [`Merge::encode`] writes.
+/// The version that [`CrdtMutation::encode`] writes.
 const VERSION: u8 = 1;
-/// What goes before the changes takes no more bytes, mostly: to ask for memory once.
+/// A typical upper bound on the header size, for preallocation.
 const HEADER_BYTES: usize = 80;
 
 const PUT: u8 = 1;
@@ -29,126 +30,136 @@ const REMOVE: u8 = 2;
 const CLEAR: u8 = 3;
 const ADD: u8 = 4;
 
-/// What is done to one element, or to all of a key. `seen`: of each origin that has added to the element what whoever made this
-/// had seen. It has its bytes itself, or they are lent (`Change<&[u8]>`): to look at hundreds of thousands takes half as long then.
+/// A change to one element or to a whole key. `observed` records how much of each origin's increments the
+/// writer had observed. The bytes are owned or borrowed (`Change<&[u8]>`); borrowing halves the time to scan
+/// hundreds of thousands of changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change<B = Bytes> {
-    /// It has this value.
-    Put { key: B, facet: Facet, name: B, value: B, seen: Vec<Seen> },
-    /// It is gone.
-    Remove { key: B, facet: Facet, name: B, seen: Vec<Seen> },
-    /// All elements of the key are gone. `seen` is of those to which something was added.
-    Clear { key: B, seen: Vec<(Facet, B, Vec<Seen>)> },
-    /// So much is added to it.
-    Add { key: B, facet: Facet, name: B, addition: Addition },
+    /// Sets the element.
+    Put { key: B, crdt_kind: CrdtKind, name: B, value: B, observed: Vec<ObservedContribution> },
+    /// Removes the element.
+    Remove { key: B, crdt_kind: CrdtKind, name: B, observed: Vec<ObservedContribution> },
+    /// Removes all elements of the key. `observed` lists only the elements with increments.
+    Clear { key: B, observed: Vec<(CrdtKind, B, Vec<ObservedContribution>)> },
+    /// Increments the element.
+    Add { key: B, crdt_kind: CrdtKind, name: B, addition: CounterIncrement },
 }
 
-/// What the bytes of a [`Change`] are.
+/// The byte storage of a [`Change`]: owned or borrowed.
 pub trait Block<'a>: AsRef<[u8]> + Clone + Default {
-    /// As they were read from `whole`.
-    fn of(block: &'a [u8], whole: &'a Bytes) -> Self;
-    /// The same, of their own.
-    fn own(&self) -> Bytes;
+    /// Wraps `block`, which is a slice of `buffer`.
+    fn from_slice(block: &'a [u8], buffer: &'a Bytes) -> Self;
+    /// Converts to owned bytes.
+    fn to_owned_bytes(&self) -> Bytes;
 }
 
 impl Block<'_> for Bytes {
-    fn of(block: &[u8], whole: &Bytes) -> Bytes {
-        whole.slice_ref(block)
+    fn from_slice(block: &[u8], buffer: &Bytes) -> Bytes {
+        buffer.slice_ref(block)
     }
 
-    fn own(&self) -> Bytes {
+    fn to_owned_bytes(&self) -> Bytes {
         self.clone()
     }
 }
 
 impl<'a> Block<'a> for &'a [u8] {
-    fn of(block: &'a [u8], _: &'a Bytes) -> &'a [u8] {
+    fn from_slice(block: &'a [u8], _: &'a Bytes) -> &'a [u8] {
         block
     }
 
-    fn own(&self) -> Bytes {
+    fn to_owned_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self)
     }
 }
 
 impl Change {
-    /// The same, lent.
-    pub(super) fn lend(&self) -> Change<&[u8]> {
+    /// Borrows the change.
+    pub(super) fn as_borrowed(&self) -> Change<&[u8]> {
         self.map(|bytes| &bytes[..])
     }
 
-    /// The bytes that it takes, about.
+    /// The approximate encoded size.
     fn value_len(&self) -> usize {
-        let beside = match self {
+        let payload = match self {
             Change::Put { name, value, .. } => name.len() + value.len(),
             Change::Remove { name, .. } | Change::Add { name, .. } => name.len(),
             Change::Clear { .. } => 0,
         };
-        8 + self.key().len() + beside
+        8 + self.key().len() + payload
     }
 
-    /// The same, with what it had seen of parts.
+    /// The approximate size, including observed contributions.
     pub fn weight(&self) -> usize {
         match self {
-            Change::Put { key, name, value, seen, .. } => {
-                key.len() + name.len() + value.len() + 32 * seen.len()
+            Change::Put { key, name, value, observed, .. } => {
+                key.len() + name.len() + value.len() + 32 * observed.len()
             }
-            Change::Remove { key, name, seen, .. } => key.len() + name.len() + 32 * seen.len(),
+            Change::Remove { key, name, observed, .. } => key.len() + name.len() + 32 * observed.len(),
             Change::Add { key, name, .. } => key.len() + name.len(),
-            Change::Clear { key, seen } => {
-                let places = seen.iter().map(|(_, name, seen)| 32 + name.len() + 32 * seen.len());
-                key.len() + places.sum::<usize>()
+            Change::Clear { key, observed } => {
+                let sizes = observed.iter().map(|(_, name, observed)| 32 + name.len() + 32 * observed.len());
+                key.len() + sizes.sum::<usize>()
             }
         }
     }
 }
 
 impl<B> Change<B> {
-    /// The same with other bytes.
-    pub(super) fn map<'a, C>(&'a self, of: impl Fn(&'a B) -> C) -> Change<C> {
+    /// Converts the byte storage.
+    pub(super) fn map<'a, C>(&'a self, convert: impl Fn(&'a B) -> C) -> Change<C> {
         match self {
-            Change::Put { key, facet, name, value, seen } => Change::Put {
-                key: of(key),
-                facet: *facet,
-                name: of(name),
-                value: of(value),
-                seen: seen.clone(),
+            Change::Put { key, crdt_kind, name, value, observed } => Change::Put {
+                key: convert(key),
+                crdt_kind: *crdt_kind,
+                name: convert(name),
+                value: convert(value),
+                observed: observed.clone(),
             },
-            Change::Remove { key, facet, name, seen } => {
-                Change::Remove { key: of(key), facet: *facet, name: of(name), seen: seen.clone() }
+            Change::Remove { key, crdt_kind, name, observed } => Change::Remove {
+                key: convert(key),
+                crdt_kind: *crdt_kind,
+                name: convert(name),
+                observed: observed.clone(),
+            },
+            Change::Clear { key, observed } => {
+                let observed = observed
+                    .iter()
+                    .map(|(crdt_kind, name, observed)| (*crdt_kind, convert(name), observed.clone()));
+                Change::Clear { key: convert(key), observed: observed.collect() }
             }
-            Change::Clear { key, seen } => {
-                let seen = seen.iter().map(|(facet, name, seen)| (*facet, of(name), seen.clone()));
-                Change::Clear { key: of(key), seen: seen.collect() }
-            }
-            Change::Add { key, facet, name, addition } => {
-                Change::Add { key: of(key), facet: *facet, name: of(name), addition: *addition }
-            }
+            Change::Add { key, crdt_kind, name, addition } => Change::Add {
+                key: convert(key),
+                crdt_kind: *crdt_kind,
+                name: convert(name),
+                addition: *addition,
+            },
         }
     }
 
-    /// The element that it is about: its facet and its name. `None`: all of the key.
-    pub(super) fn element(&self) -> Option<(Facet, &B)> {
+    /// The kind and name of the affected element, or `None` if the change affects the whole key.
+    pub(super) fn element(&self) -> Option<(CrdtKind, &B)> {
         match self {
-            Change::Put { facet, name, .. }
-            | Change::Remove { facet, name, .. }
-            | Change::Add { facet, name, .. } => Some((*facet, name)),
+            Change::Put { crdt_kind, name, .. }
+            | Change::Remove { crdt_kind, name, .. }
+            | Change::Add { crdt_kind, name, .. } => Some((*crdt_kind, name)),
             Change::Clear { .. } => None,
         }
     }
 
-    /// The facet of its element.
-    pub(super) fn facet(&self) -> Option<Facet> {
-        self.element().map(|(facet, _)| facet)
+    /// The kind of the affected element.
+    pub(super) fn crdt_kind(&self) -> Option<CrdtKind> {
+        self.element().map(|(crdt_kind, _)| crdt_kind)
     }
 
-    /// The facet of its element and how that is held, if a key has several of that facet.
-    pub(super) fn container(&self) -> Option<(Facet, Kind)> {
-        let facet = self.facet()?;
-        facet.container().map(|kind| (facet, kind))
+    /// The kind of the affected element and the collection type that stores it, if a key can have several
+    /// elements of that kind.
+    pub(super) fn container(&self) -> Option<(CrdtKind, Kind)> {
+        let crdt_kind = self.crdt_kind()?;
+        crdt_kind.container().map(|kind| (crdt_kind, kind))
     }
 
-    /// The key that it is about.
+    /// The affected key.
     pub fn key(&self) -> &B {
         match self {
             Change::Put { key, .. }
@@ -159,21 +170,21 @@ impl<B> Change<B> {
     }
 }
 
-/// A mutation: changes that take effect together.
+/// A CRDT mutation: changes that take effect atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Merge {
-    /// Its name.
+pub struct CrdtMutation {
+    /// The mutation's unique id.
     pub dot: Dot,
-    /// When it was made.
+    /// The hybrid time of the write.
     pub time: HybridTime,
-    /// What its origin had applied. Of the origin itself: all before this one.
+    /// The mutations that the origin had applied, including all of its own earlier ones.
     pub vector: VersionVector,
-    /// What it does, in order.
+    /// The changes, in order.
     pub changes: Vec<Change>,
 }
 
-impl Merge {
-    /// The bytes of it.
+impl CrdtMutation {
+    /// Encodes the mutation.
     pub fn encode(&self) -> Bytes {
         let values = self.changes.iter().map(Change::value_len).sum::<usize>();
         let mut out = BytesMut::with_capacity(HEADER_BYTES + values);
@@ -186,11 +197,11 @@ impl Merge {
         out.freeze()
     }
 
-    /// The mutation in `bytes`, which it shares.
+    /// Decodes a mutation without copying from `bytes`.
     ///
     /// # Errors
-    /// They are not one.
-    pub fn decode(bytes: &Bytes) -> Result<Merge, Malformed> {
+    /// The input is malformed.
+    pub fn decode(bytes: &Bytes) -> Result<CrdtMutation, Malformed> {
         let reader = &mut Reader::new(bytes);
         if reader.byte()? != VERSION {
             return Err(Malformed("a mutation of an unknown version"));
@@ -203,11 +214,11 @@ impl Merge {
         while !reader.is_empty() {
             changes.push(read_change(reader, bytes, None)?);
         }
-        Ok(Merge { dot, time, vector, changes })
+        Ok(CrdtMutation { dot, time, vector, changes })
     }
 }
 
-/// Appends the bytes of a change. Without its key, whoever reads it has to know that.
+/// Appends an encoded change. If the key is omitted, the reader must supply it.
 pub(super) fn write_change<B: AsRef<[u8]>>(change: &Change<B>, with_key: bool, out: &mut BytesMut) {
     out.put_u8(match change {
         Change::Put { .. } => PUT,
@@ -219,24 +230,24 @@ pub(super) fn write_change<B: AsRef<[u8]>>(change: &Change<B>, with_key: bool, o
         block(change.key().as_ref(), out);
     }
     match change {
-        Change::Put { facet, name, value, seen, .. } => {
-            write_element(*facet, name.as_ref(), out);
+        Change::Put { crdt_kind, name, value, observed, .. } => {
+            write_element(*crdt_kind, name.as_ref(), out);
             block(value.as_ref(), out);
-            write_seen(seen, out);
+            write_observed(observed, out);
         }
-        Change::Remove { facet, name, seen, .. } => {
-            write_element(*facet, name.as_ref(), out);
-            write_seen(seen, out);
+        Change::Remove { crdt_kind, name, observed, .. } => {
+            write_element(*crdt_kind, name.as_ref(), out);
+            write_observed(observed, out);
         }
-        Change::Clear { seen, .. } => {
-            varint::put(out, seen.len() as u64);
-            for (facet, name, seen) in seen {
-                write_element(*facet, name.as_ref(), out);
-                write_seen(seen, out);
+        Change::Clear { observed, .. } => {
+            varint::put(out, observed.len() as u64);
+            for (crdt_kind, name, observed) in observed {
+                write_element(*crdt_kind, name.as_ref(), out);
+                write_observed(observed, out);
             }
         }
-        Change::Add { facet, name, addition, .. } => {
-            write_element(*facet, name.as_ref(), out);
+        Change::Add { crdt_kind, name, addition, .. } => {
+            write_element(*crdt_kind, name.as_ref(), out);
             varint::put(out, addition.first);
             varint::put(out, addition.before);
             put_amount(out, addition.amount);
@@ -245,17 +256,17 @@ pub(super) fn write_change<B: AsRef<[u8]>>(change: &Change<B>, with_key: bool, o
     }
 }
 
-fn write_element(facet: Facet, name: &[u8], out: &mut BytesMut) {
-    out.put_u8(facet as u8);
+fn write_element(crdt_kind: CrdtKind, name: &[u8], out: &mut BytesMut) {
+    out.put_u8(crdt_kind as u8);
     block(name, out);
 }
 
-fn write_seen(seen: &[Seen], out: &mut BytesMut) {
-    varint::put(out, seen.len() as u64);
-    for seen in seen {
-        varint::put(out, seen.origin);
-        varint::put(out, seen.last);
-        put_amount(out, seen.total);
+fn write_observed(observed: &[ObservedContribution], out: &mut BytesMut) {
+    varint::put(out, observed.len() as u64);
+    for observed in observed {
+        varint::put(out, observed.origin);
+        varint::put(out, observed.last);
+        put_amount(out, observed.total);
     }
 }
 
@@ -264,49 +275,64 @@ fn block(bytes: &[u8], out: &mut BytesMut) {
     out.put_slice(bytes);
 }
 
-/// The next change, of bytes that are a part of `whole`; with its key, if that is not known.
+/// Decodes the next change from a reader over part of `buffer`. The key is read unless `key` supplies it.
 pub(super) fn read_change<'a, B: Block<'a>>(
     reader: &mut Reader<'a>,
-    whole: &'a Bytes,
+    buffer: &'a Bytes,
     key: Option<&B>,
 ) -> Result<Change<B>, Malformed> {
     let tag = reader.byte()?;
     let key = match key {
         Some(key) => key.clone(),
-        None => B::of(reader.block()?, whole),
+        None => B::from_slice(reader.block()?, buffer),
     };
     if tag == CLEAR {
-        let mut seen = Vec::new();
+        let mut observed = Vec::new();
         for _ in 0..reader.varint()? {
-            let facet = Facet::from_number(reader.byte()?)?;
-            seen.push((facet, B::of(reader.block()?, whole), read_seen(reader)?));
+            let crdt_kind = CrdtKind::from_number(reader.byte()?)?;
+            observed.push((crdt_kind, B::from_slice(reader.block()?, buffer), read_observed(reader)?));
         }
-        return Ok(Change::Clear { key, seen });
+        return Ok(Change::Clear { key, observed });
     }
-    let facet = Facet::from_number(reader.byte()?)?;
+    let crdt_kind = CrdtKind::from_number(reader.byte()?)?;
     let name = reader.block()?;
-    facet.check_name(name)?;
-    let name = B::of(name, whole);
+    crdt_kind.check_name(name)?;
+    let name = B::from_slice(name, buffer);
     match tag {
         PUT => {
             let value = reader.block()?;
-            facet.check_value(value)?;
-            Ok(Change::Put { key, facet, name, value: B::of(value, whole), seen: read_seen(reader)? })
+            crdt_kind.check_value(value)?;
+            Ok(Change::Put {
+                key,
+                crdt_kind,
+                name,
+                value: B::from_slice(value, buffer),
+                observed: read_observed(reader)?,
+            })
         }
-        REMOVE => Ok(Change::Remove { key, facet, name, seen: read_seen(reader)? }),
+        REMOVE => Ok(Change::Remove { key, crdt_kind, name, observed: read_observed(reader)? }),
         ADD => {
             let (first, before) = (reader.varint()?, reader.varint()?);
             let (amount, total) = (read_amount(reader)?, read_amount(reader)?);
-            Ok(Change::Add { key, facet, name, addition: Addition { first, before, amount, total } })
+            Ok(Change::Add {
+                key,
+                crdt_kind,
+                name,
+                addition: CounterIncrement { first, before, amount, total },
+            })
         }
         _ => Err(Malformed("a change of an unknown kind")),
     }
 }
 
-fn read_seen(reader: &mut Reader<'_>) -> Result<Vec<Seen>, Malformed> {
-    let mut seen = Vec::new();
+fn read_observed(reader: &mut Reader<'_>) -> Result<Vec<ObservedContribution>, Malformed> {
+    let mut observed = Vec::new();
     for _ in 0..reader.varint()? {
-        seen.push(Seen { origin: reader.varint()?, last: reader.varint()?, total: read_amount(reader)? });
+        observed.push(ObservedContribution {
+            origin: reader.varint()?,
+            last: reader.varint()?,
+            total: read_amount(reader)?,
+        });
     }
-    Ok(seen)
+    Ok(observed)
 }

@@ -1,14 +1,17 @@
-//! Many mutations as few, for a replica that was away: of all that was done to an element meanwhile only what it needs.
+//! Deltas: compacted runs of mutations that bring a lagging replica up to date.
 //!
-//! A fold takes mutations in the order in which a replica applied them, and keeps *steps*: changes that are applied in order, all
-//! together. What a later one had seen and takes away anyway is left out: a value that was replaced, an addition that was removed. A
-//! removal takes over what the one before had [`Seen`], since the replica that was away may have parts that only that one took
-//! away. Additions of one origin become one, at the place of the first. Steps that nobody had seen are concurrent and stay.
+//! A delta takes mutations in the order in which a replica applied them and keeps *entries*: changes that are
+//! applied in order and atomically. An entry is dropped if a later one observed and supersedes it, such as an
+//! overwritten value or a removed increment. A removal inherits the observed contributions
+//! ([`ObservedContribution`]) of the entry it supersedes, because the lagging replica may hold contributions
+//! that only that entry removed. The increments of one origin are merged into the first of them. Unobserved
+//! entries are concurrent and are kept.
 //!
-//! So a fold is as large as what was changed, however often (the delta of delta-state types, Almeida, Shoker and Baquero 2018, made of
-//! operations). It can be taken by every replica that has all from before it, and whatever of it. One thing is not in it: what additions came
-//! to at a point in the middle. A replica that knows the first of those in a step, and has no part since somebody took them away, finds it
-//! in what that one had seen ([`resolve`](super::resolve)).
+//! The size of a delta thus depends on the data changed, not on the number of changes (as in delta-state
+//! CRDTs, Almeida, Shoker and Baquero 2018, but built from operations). Any replica that has everything
+//! before the delta can apply it, even if it already has some of it. A delta does not record intermediate
+//! totals of merged increments. A replica that has the first of them, and whose contribution has since been
+//! removed, recovers the total from the removal's observed contributions ([`resolve`](super::resolve)).
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -19,206 +22,213 @@ use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use super::change::Block;
-use super::delta_codec::{StepReader, StepWriter};
-use super::element::{Context, Seen};
+use super::delta_codec::{DeltaEntryReader, DeltaEntryWriter};
+use super::element::{CausalContext, ObservedContribution};
 #[cfg(test)]
 use super::element::{Fault, fault};
-use super::{Change, Dot, Facet, HybridTime, Merge, VersionVector};
+use super::{Change, CrdtKind, CrdtMutation, Dot, HybridTime, VersionVector};
 use crate::table::{Position, position_of};
 
-/// So many keys are read together: enough to wait for memory together, few enough that nothing is pushed out of the cache again.
-const READ_TOGETHER: usize = 32;
-/// So many steps of a key stand in one place. Of more it would take too long to write them anew for each that comes.
-const FEW: usize = if cfg!(test) { 2 } else { 8 };
-/// Nor of more bytes than this, if there are several.
-const FEW_BYTES: usize = 8 << 10;
-/// So many mutations are of one period. The last one, of so many, goes on for ever.
-const PERIOD: usize = if cfg!(test) { 4 } else { 1024 };
-const PERIODS: usize = if cfg!(test) { 8 } else { 4096 };
-/// What a key takes beside its steps, about.
+/// The number of keys prefetched together: enough to overlap cache misses, few enough to stay in cache.
+const PREFETCH_KEYS: usize = 32;
+/// The maximum number of a key's entries in one buffer, which is rewritten for every new entry.
+const MAX_BUFFER_ENTRIES: usize = if cfg!(test) { 2 } else { 8 };
+/// The maximum size of a buffer with several entries.
+const MAX_BUFFER_BYTES: usize = 8 << 10;
+/// The mutations per period, and the maximum number of periods. The last period is unbounded.
+const PERIOD_MUTATIONS: usize = if cfg!(test) { 4 } else { 1024 };
+const MAX_PERIODS: usize = if cfg!(test) { 8 } else { 4096 };
+/// The approximate overhead per key.
 const KEY_BYTES: usize = 150;
 
-/// See the module.
+/// A compacted run of mutations.
 #[derive(Clone, Debug, Default)]
-pub struct Fold {
-    /// In the order in which tables have them: who applies them goes through memory in order.
-    keys: BTreeMap<(Position, Bytes), OfKey>,
+pub struct Delta {
+    /// In table order, so that applying the delta accesses memory sequentially.
+    keys: BTreeMap<(Position, Bytes), KeyEntries>,
     size: Size,
     periods: Periods,
-    /// To write steps to.
+    /// Scratch buffer for encoding.
     out: BytesMut,
 }
 
-/// When steps were folded, roughly: so it can be told of most without a look at them that somebody does not know them.
+/// Tracks roughly when entries were added, so that most can be identified as missing on a peer without
+/// decoding them.
 #[derive(Clone, Debug, Default)]
 struct Periods {
-    /// The last mutation of each origin.
-    folded: VersionVector,
-    /// What that was when each period began.
-    begun_with: Vec<VersionVector>,
-    /// Mutations in the last one.
+    /// The latest mutation of each origin.
+    included: VersionVector,
+    /// The value of `included` at the start of each period.
+    starts: Vec<VersionVector>,
+    /// The number of mutations in the current period.
     len: usize,
 }
 
-/// Steps may be from any time.
+/// The period of entries whose age is unknown.
 const ANY_PERIOD: u32 = 0;
 
 impl Periods {
-    /// The period of the next mutation in order.
-    fn of_next(&mut self, dot: Dot) -> u32 {
-        if self.begun_with.is_empty() || (self.len >= PERIOD && self.begun_with.len() < PERIODS) {
-            self.begun_with.push(self.folded.clone());
+    /// Records the next mutation and returns its period.
+    fn record(&mut self, dot: Dot) -> u32 {
+        if self.starts.is_empty() || (self.len >= PERIOD_MUTATIONS && self.starts.len() < MAX_PERIODS) {
+            self.starts.push(self.included.clone());
             self.len = 0;
         }
         self.len += 1;
-        self.folded.raise(dot.origin, dot.counter);
-        self.begun_with.len() as u32
+        self.included.raise(dot.origin, dot.counter);
+        self.starts.len() as u32
     }
 
-    /// From this period on there is nothing that `known` covers.
+    /// The first period from which on `known` covers nothing.
     fn unknown_since(&self, known: &VersionVector) -> u32 {
-        let is_unknown = |begun_with: &VersionVector| {
-            self.folded.iter().all(|Dot { origin, counter: last }| {
-                let before = begun_with.get(origin);
-                // All that is from then on came after that, if there is any.
+        let is_unknown = |starts: &VersionVector| {
+            self.included.iter().all(|Dot { origin, counter: last }| {
+                let before = starts.get(origin);
+                // All mutations since the period began, if any, come after `before`.
                 known.get(origin) <= before || before == last
             })
         };
-        ANY_PERIOD + 1 + self.begun_with.partition_point(|begun_with| !is_unknown(begun_with)) as u32
+        ANY_PERIOD + 1 + self.starts.partition_point(|starts| !is_unknown(starts)) as u32
     }
 }
 
-/// How far a fold was read.
+/// A cursor into a delta.
 #[derive(Clone, Debug)]
-pub struct FoldPlace((Position, Bytes));
+pub struct DeltaCursor((Position, Bytes));
 
-/// A fold that nobody needs any more. To give its memory back takes time, so that is done a little at a time ([`Remains::shrink`]).
+/// A discarded delta. Freeing it is slow, so that is done incrementally ([`DeltaGarbage::shrink`]).
 #[derive(Debug)]
-pub struct Remains(std::collections::btree_map::IntoIter<(Position, Bytes), OfKey>);
+pub struct DeltaGarbage(std::collections::btree_map::IntoIter<(Position, Bytes), KeyEntries>);
 
-impl Remains {
-    /// Gives back what so many keys take. Says whether there is more.
+impl DeltaGarbage {
+    /// Frees up to `keys` keys. Returns true if more remain.
     pub fn shrink(&mut self, keys: usize) -> bool {
         self.0.by_ref().take(keys).for_each(drop);
         self.0.len() > 0
     }
 }
 
-impl From<Fold> for Remains {
-    fn from(fold: Fold) -> Remains {
-        Remains(fold.keys.into_iter())
+impl From<Delta> for DeltaGarbage {
+    fn from(delta: Delta) -> DeltaGarbage {
+        DeltaGarbage(delta.keys.into_iter())
     }
 }
 
-/// A change, and what it was made with.
+/// A change with its causal metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step<B = Bytes> {
+pub struct DeltaEntry<B = Bytes> {
     pub(super) dot: Dot,
     pub(super) time: HybridTime,
-    /// What its origin had applied.
+    /// The mutations that its origin had applied.
     pub(super) vector: VersionVector,
-    /// The number of the first of the additions that it is made of; otherwise its own.
+    /// The sequence number of the first increment merged into this entry; otherwise the entry's own.
     pub(super) begin: u64,
     pub(super) change: Change<B>,
 }
 
-impl<B> Step<B> {
-    /// Its name: that of the last mutation in it.
+impl<B> DeltaEntry<B> {
+    /// The dot of the last mutation merged into this entry.
     pub fn dot(&self) -> Dot {
         self.dot
     }
 
-    /// When it was made.
+    /// The time of the write.
     pub fn time(&self) -> HybridTime {
         self.time
     }
 
-    /// What it changes.
+    /// The change itself.
     pub fn change(&self) -> &Change<B> {
         &self.change
     }
 
-    /// Had it seen parts of anything?
-    pub fn has_seen(&self) -> bool {
+    /// Whether the entry records any observed contributions.
+    pub fn has_observed(&self) -> bool {
         match &self.change {
-            Change::Put { seen, .. } | Change::Remove { seen, .. } => !seen.is_empty(),
-            Change::Clear { seen, .. } => !seen.is_empty(),
+            Change::Put { observed, .. } | Change::Remove { observed, .. } => !observed.is_empty(),
+            Change::Clear { observed, .. } => !observed.is_empty(),
             Change::Add { .. } => false,
         }
     }
 
-    /// What is left of it where it is known: what it had seen of the parts of those origins. `None`: nothing.
-    pub fn seen_alone(&self, is_wanted: impl Fn(u64) -> bool) -> Option<Step<B>>
+    /// Reduces an already applied entry to its observed contributions from the selected origins. Returns
+    /// `None` if there are none.
+    pub fn observed_only(&self, is_wanted: impl Fn(u64) -> bool) -> Option<DeltaEntry<B>>
     where
         B: Clone,
     {
-        let of = |seen: &[Seen]| -> Vec<Seen> {
-            seen.iter().filter(|seen| is_wanted(seen.origin)).copied().collect()
+        let select = |observed: &[ObservedContribution]| -> Vec<ObservedContribution> {
+            observed.iter().filter(|observed| is_wanted(observed.origin)).copied().collect()
         };
         let change = match &self.change {
-            Change::Put { key, facet, name, seen, .. } | Change::Remove { key, facet, name, seen } => {
-                let seen = of(seen);
-                let (key, facet, name) = (key.clone(), *facet, name.clone());
-                (!seen.is_empty()).then_some(Change::Remove { key, facet, name, seen })?
+            Change::Put { key, crdt_kind, name, observed, .. }
+            | Change::Remove { key, crdt_kind, name, observed } => {
+                let observed = select(observed);
+                let (key, crdt_kind, name) = (key.clone(), *crdt_kind, name.clone());
+                (!observed.is_empty()).then_some(Change::Remove { key, crdt_kind, name, observed })?
             }
-            Change::Clear { key, seen } => {
-                let seen = seen.iter().map(|(facet, name, seen)| (*facet, name.clone(), of(seen)));
-                let seen: Vec<_> = seen.filter(|(.., seen)| !seen.is_empty()).collect();
-                (!seen.is_empty()).then_some(Change::Clear { key: key.clone(), seen })?
+            Change::Clear { key, observed } => {
+                let observed = observed
+                    .iter()
+                    .map(|(crdt_kind, name, observed)| (*crdt_kind, name.clone(), select(observed)));
+                let observed: Vec<_> = observed.filter(|(.., observed)| !observed.is_empty()).collect();
+                (!observed.is_empty()).then_some(Change::Clear { key: key.clone(), observed })?
             }
             Change::Add { .. } => return None,
         };
         Some(self.with(change))
     }
 
-    pub(super) fn context(&self) -> Context<'_> {
-        Context { dot: self.dot, vector: &self.vector }
+    pub(super) fn context(&self) -> CausalContext<'_> {
+        CausalContext { dot: self.dot, vector: &self.vector }
     }
 
-    fn with<C>(&self, change: Change<C>) -> Step<C> {
-        let Step { dot, time, ref vector, begin, .. } = *self;
-        Step { dot, time, vector: vector.clone(), begin, change }
+    fn with<C>(&self, change: Change<C>) -> DeltaEntry<C> {
+        let DeltaEntry { dot, time, ref vector, begin, .. } = *self;
+        DeltaEntry { dot, time, vector: vector.clone(), begin, change }
     }
 }
 
-impl<'a, B: Block<'a>> Step<B> {
-    /// The same with bytes of its own.
-    pub fn own(&self) -> Step {
-        self.with(self.change.map(B::own))
+impl<'a, B: Block<'a>> DeltaEntry<B> {
+    /// Converts to an owned entry.
+    pub fn to_owned_entry(&self) -> DeltaEntry {
+        self.with(self.change.map(B::to_owned_bytes))
     }
 
-    /// Are they applied together? What takes a key away and the string that the same mutation puts there (`SET`), or changes of elements of one key.
-    pub(super) fn goes_with(&self, next: &Self) -> bool {
+    /// Whether `next` is applied in the same batch: the `Clear` and `Put` of one `SET`, or changes to
+    /// elements of the same collection.
+    pub(super) fn batches_with(&self, next: &Self) -> bool {
         match (&self.change, &next.change) {
-            (Change::Clear { .. }, Change::Put { facet: Facet::String, .. }) => self.dot == next.dot,
+            (Change::Clear { .. }, Change::Put { crdt_kind: CrdtKind::String, .. }) => self.dot == next.dot,
             (one, other) => {
                 one.container().is_some()
-                    && one.facet() == other.facet()
+                    && one.crdt_kind() == other.crdt_kind()
                     && one.key().as_ref() == other.key().as_ref()
             }
         }
     }
 }
 
-impl Step {
-    /// The same, lent.
-    pub fn lend(&self) -> Step<&[u8]> {
-        self.with(self.change.lend())
+impl DeltaEntry {
+    /// Borrows the entry.
+    pub fn as_borrowed(&self) -> DeltaEntry<&[u8]> {
+        self.with(self.change.as_borrowed())
     }
 
-    /// What a mutation does, in order.
-    pub fn all_of(merge: Merge) -> impl Iterator<Item = Step> {
-        let Merge { dot, time, vector, changes } = merge;
-        let step = move |change| Step { dot, time, vector: vector.clone(), begin: dot.counter, change };
-        changes.into_iter().map(step)
+    /// Splits a mutation into entries, in order.
+    pub fn from_mutation(mutation: CrdtMutation) -> impl Iterator<Item = DeltaEntry> {
+        let CrdtMutation { dot, time, vector, changes } = mutation;
+        let entry =
+            move |change| DeltaEntry { dot, time, vector: vector.clone(), begin: dot.counter, change };
+        changes.into_iter().map(entry)
     }
 
-    /// Another addition of the same run.
-    fn go_on(&mut self, next: &Step) {
+    /// Merges a later increment of the same run into this entry.
+    fn merge_increment(&mut self, next: &DeltaEntry) {
         if let (Change::Add { addition: sum, .. }, Change::Add { addition, .. }) =
             (&mut self.change, &next.change)
         {
-            // They may overlap: what was before the first is what counts.
+            // The runs may overlap, so compute the amount from the total before the first increment.
             let before = sum.total.wrapping_sub(sum.amount);
             sum.total = addition.total;
             sum.amount = sum.total.wrapping_sub(before);
@@ -227,26 +237,27 @@ impl Step {
         self.vector.merge(&next.vector);
     }
 
-    /// Is an earlier step, which this one had seen, of no use beside this one? Then what that one had seen of parts is taken over (where all is
-    /// cleared, as it is: [`absorb_all`] puts it together).
-    fn takes_over(&mut self, earlier: &Step) -> bool {
+    /// Returns true if this entry supersedes an earlier one that it observed, and then inherits its observed
+    /// contributions. A `Clear` only appends them; [`absorb_all`] deduplicates afterwards.
+    fn supersede(&mut self, earlier: &DeltaEntry) -> bool {
         match (&mut self.change, &earlier.change) {
             (
-                Change::Put { facet, name, seen, .. } | Change::Remove { facet, name, seen, .. },
-                Change::Put { facet: f, name: n, seen: former, .. }
-                | Change::Remove { facet: f, name: n, seen: former, .. },
-            ) if (&*facet, &*name) == (f, n) => absorb(seen, former),
+                Change::Put { crdt_kind, name, observed, .. }
+                | Change::Remove { crdt_kind, name, observed, .. },
+                Change::Put { crdt_kind: f, name: n, observed: previous, .. }
+                | Change::Remove { crdt_kind: f, name: n, observed: previous, .. },
+            ) if (&*crdt_kind, &*name) == (f, n) => absorb(observed, previous),
             (
-                Change::Put { facet, name, .. } | Change::Remove { facet, name, .. },
-                Change::Add { facet: f, name: n, .. },
-            ) if (&*facet, &*name) == (f, n) => {}
+                Change::Put { crdt_kind, name, .. } | Change::Remove { crdt_kind, name, .. },
+                Change::Add { crdt_kind: f, name: n, .. },
+            ) if (&*crdt_kind, &*name) == (f, n) => {}
             (
-                Change::Clear { seen, .. },
-                Change::Put { facet, name, seen: former, .. }
-                | Change::Remove { facet, name, seen: former, .. },
-            ) if !former.is_empty() => seen.push((*facet, name.clone(), former.clone())),
-            (Change::Clear { seen, .. }, Change::Clear { seen: former, .. }) => {
-                seen.extend_from_slice(former)
+                Change::Clear { observed, .. },
+                Change::Put { crdt_kind, name, observed: previous, .. }
+                | Change::Remove { crdt_kind, name, observed: previous, .. },
+            ) if !previous.is_empty() => observed.push((*crdt_kind, name.clone(), previous.clone())),
+            (Change::Clear { observed, .. }, Change::Clear { observed: previous, .. }) => {
+                observed.extend_from_slice(previous)
             }
             (Change::Clear { .. }, _) => {}
             _ => return false,
@@ -254,342 +265,349 @@ impl Step {
         true
     }
 
-    /// What it had seen of parts, by place.
-    pub(super) fn all_seen(&self) -> Vec<(Facet, &Bytes, &[Seen])> {
+    /// The observed contributions, by element.
+    pub(super) fn all_observed(&self) -> Vec<(CrdtKind, &Bytes, &[ObservedContribution])> {
         match &self.change {
-            Change::Put { facet, name, seen, .. } | Change::Remove { facet, name, seen, .. } => {
-                vec![(*facet, name, seen)]
+            Change::Put { crdt_kind, name, observed, .. }
+            | Change::Remove { crdt_kind, name, observed, .. } => {
+                vec![(*crdt_kind, name, observed)]
             }
-            Change::Clear { seen, .. } => {
-                seen.iter().map(|(facet, name, seen)| (*facet, name, &seen[..])).collect()
+            Change::Clear { observed, .. } => {
+                observed.iter().map(|(crdt_kind, name, observed)| (*crdt_kind, name, &observed[..])).collect()
             }
             Change::Add { .. } => Vec::new(),
         }
     }
 
-    /// The bytes that it takes, about. An addition that goes on takes no more than its first.
+    /// The approximate size in bytes. Merging increments does not increase it.
     pub fn weight(&self) -> usize {
-        // A vector is left out: additions gather origins in theirs.
+        // Excludes the vector, which grows as increments are merged.
         const FIXED: usize = 160;
         FIXED + self.change.weight()
     }
 }
 
-/// Steps, in order, as bytes. In memory each would take five times as much, in several places, and there are hundreds of thousands.
+/// A sequence of encoded entries. Decoded, they would take five times the memory in several allocations, and
+/// there can be hundreds of thousands.
 #[derive(Clone, Debug, Default)]
-struct Coded {
+struct EncodedEntries {
     bytes: Box<[u8]>,
     len: usize,
 }
 
-impl Coded {
-    /// The steps, which share the memory of the bytes; nothing is left here.
-    fn take(&mut self, size: &mut Size) -> Vec<Step> {
-        size.steps -= self.len;
+impl EncodedEntries {
+    /// Removes and decodes the entries, which share the buffer's memory.
+    fn drain(&mut self, size: &mut Size) -> Vec<DeltaEntry> {
+        size.entries -= self.len;
         size.bytes -= self.bytes.len();
         self.len = 0;
-        Step::read_all(&Bytes::from(std::mem::take(&mut self.bytes))).expect(WRITTEN)
+        DeltaEntry::read_all(&Bytes::from(std::mem::take(&mut self.bytes))).expect(VALID_ENCODING)
     }
 
-    fn put(&mut self, steps: &[Step], size: &mut Size, out: &mut BytesMut) {
-        let mut writer = StepWriter::default();
+    fn put(&mut self, entries: &[DeltaEntry], size: &mut Size, out: &mut BytesMut) {
+        let mut writer = DeltaEntryWriter::default();
         out.clear();
-        steps.iter().for_each(|step| writer.write(step, out));
-        (self.bytes, self.len) = (Box::from(&out[..]), steps.len());
-        size.steps += self.len;
+        entries.iter().for_each(|entry| writer.write(entry, out));
+        (self.bytes, self.len) = (Box::from(&out[..]), entries.len());
+        size.entries += self.len;
         size.bytes += self.bytes.len();
-        if out.capacity() > FEW_BYTES {
+        if out.capacity() > MAX_BUFFER_BYTES {
             *out = BytesMut::new();
         }
     }
 }
 
-const WRITTEN: &str = "it was written here";
+const VALID_ENCODING: &str = "it was written here";
 
-/// What somebody lacks.
-pub(super) enum Lacking<'a> {
-    /// All of these, as a [`StepWriter`] wrote them.
+/// Entries that a peer may lack.
+pub(super) enum MissingEntries<'a> {
+    /// The peer lacks all of these entries, encoded by a [`DeltaEntryWriter`].
     All(&'a [u8]),
-    /// That is to be looked at.
-    Perhaps(&'a Step<&'a [u8]>),
+    /// This entry must be checked individually.
+    Maybe(&'a DeltaEntry<&'a [u8]>),
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Size {
-    steps: usize,
+    entries: usize,
     bytes: usize,
 }
 
-/// The steps of a key.
+/// The entries of one key.
 #[derive(Clone, Debug, Default)]
-struct OfKey {
-    /// All of them, if they are few, otherwise those up to the last that is about all elements.
-    first: Coded,
-    /// Those behind it. What is of one element does not concern another.
-    elements: Option<BTreeMap<(Facet, Bytes), Coded>>,
-    /// None of them is of an earlier one ([`Periods`]).
+struct KeyEntries {
+    /// All entries if there are few; otherwise those up to the last whole-key entry.
+    first: EncodedEntries,
+    /// The later entries, by element. Entries of different elements are independent.
+    elements: Option<BTreeMap<(CrdtKind, Bytes), EncodedEntries>>,
+    /// A lower bound on the period of all entries (see [`Periods`]).
     period: u32,
 }
 
-impl OfKey {
-    /// The next ones.
-    fn take(&mut self, steps: impl Iterator<Item = Step>, size: &mut Size, out: &mut BytesMut) {
-        let mut steps = steps.peekable();
-        while steps.peek().is_some() {
-            self.take_of_elements(&mut steps, size, out);
-            self.take_together(&mut steps, size, out);
+impl KeyEntries {
+    /// Appends entries.
+    fn append(&mut self, entries: impl Iterator<Item = DeltaEntry>, size: &mut Size, out: &mut BytesMut) {
+        let mut entries = entries.peekable();
+        while entries.peek().is_some() {
+            self.append_per_element(&mut entries, size, out);
+            self.append_merged(&mut entries, size, out);
         }
     }
 
-    /// Those up to the next that is about all elements, if elements have places of their own.
-    fn take_of_elements(
+    /// Appends entries up to the next whole-key entry, if entries are stored by element.
+    fn append_per_element(
         &mut self,
-        steps: &mut Peekable<impl Iterator<Item = Step>>,
+        entries: &mut Peekable<impl Iterator<Item = DeltaEntry>>,
         size: &mut Size,
         out: &mut BytesMut,
     ) {
         if let Some(elements) = &mut self.elements {
-            while let Some(step) = steps.next_if(|step| step.change.element().is_some()) {
-                let (facet, name) = step.change.element().expect("it is of one");
-                let element = (facet, name.clone());
-                let of_element = match elements.get_mut(&element) {
-                    Some(of_element) => of_element,
-                    None => elements.entry((facet, copy(name))).or_default(),
+            while let Some(entry) = entries.next_if(|entry| entry.change.element().is_some()) {
+                let (crdt_kind, name) = entry.change.element().expect("it is of one");
+                let element = (crdt_kind, name.clone());
+                let element_entries = match elements.get_mut(&element) {
+                    Some(element_entries) => element_entries,
+                    None => elements.entry((crdt_kind, copy(name))).or_default(),
                 };
-                let mut all = of_element.take(size);
-                add(&mut all, step);
-                of_element.put(&all, size, out);
+                let mut all = element_entries.drain(size);
+                add(&mut all, entry);
+                element_entries.put(&all, size, out);
             }
         }
     }
 
-    /// The next ones in one place with all that are here: one that is about all elements, or as many as are few. Each is compared with all that
-    /// stand there, so the many elements of one write must not stand there together.
-    fn take_together(
+    /// Merges all stored entries with the next ones, taking only a few unless they are whole-key entries.
+    /// Each new entry is compared with all merged ones, so the many elements of a large write must not share
+    /// a buffer.
+    fn append_merged(
         &mut self,
-        steps: &mut Peekable<impl Iterator<Item = Step>>,
+        entries: &mut Peekable<impl Iterator<Item = DeltaEntry>>,
         size: &mut Size,
         out: &mut BytesMut,
     ) {
-        if steps.peek().is_none() {
+        if entries.peek().is_none() {
             return;
         }
-        let mut all = self.first.take(size);
-        for (_, mut of_element) in self.elements.take().into_iter().flatten() {
-            all.extend(of_element.take(size));
+        let mut all = self.first.drain(size);
+        for (_, mut element_entries) in self.elements.take().into_iter().flatten() {
+            all.extend(element_entries.drain(size));
         }
-        while let Some(step) = steps.next_if(|step| all.len() <= FEW || step.change.element().is_none()) {
-            add(&mut all, step);
+        while let Some(entry) =
+            entries.next_if(|entry| all.len() <= MAX_BUFFER_ENTRIES || entry.change.element().is_none())
+        {
+            add(&mut all, entry);
         }
-        let weight = || all.iter().map(Step::weight).sum::<usize>();
-        if all.len() > FEW || (all.len() > 1 && weight() > FEW_BYTES) {
-            let is_of_all = |step: &Step| step.change.element().is_none();
-            let behind = all.iter().rposition(is_of_all).map_or(0, |last| last + 1);
-            let mut elements: BTreeMap<_, Vec<Step>> = BTreeMap::new();
-            for step in all.split_off(behind) {
-                let (facet, name) = step.change.element().expect("it stands behind the last of all");
-                elements.entry((facet, copy(name))).or_default().push(step);
+        let weight = || all.iter().map(DeltaEntry::weight).sum::<usize>();
+        if all.len() > MAX_BUFFER_ENTRIES || (all.len() > 1 && weight() > MAX_BUFFER_BYTES) {
+            let is_whole_key = |entry: &DeltaEntry| entry.change.element().is_none();
+            let split_at = all.iter().rposition(is_whole_key).map_or(0, |last| last + 1);
+            let mut elements: BTreeMap<_, Vec<DeltaEntry>> = BTreeMap::new();
+            for entry in all.split_off(split_at) {
+                let (crdt_kind, name) = entry.change.element().expect("it stands behind the last of all");
+                elements.entry((crdt_kind, copy(name))).or_default().push(entry);
             }
-            let coded = elements.into_iter().map(|(element, steps)| {
-                let mut coded = Coded::default();
-                coded.put(&steps, size, out);
-                (element, coded)
+            let encoded = elements.into_iter().map(|(element, entries)| {
+                let mut encoded = EncodedEntries::default();
+                encoded.put(&entries, size, out);
+                (element, encoded)
             });
-            self.elements = Some(coded.collect());
+            self.elements = Some(encoded.collect());
         }
         self.first.put(&all, size, out);
     }
 
-    /// All of them, in order.
-    fn parts(&self) -> impl Iterator<Item = &Coded> {
+    /// All buffers, in order.
+    fn buffers(&self) -> impl Iterator<Item = &EncodedEntries> {
         let elements = self.elements.iter().flat_map(|elements| elements.values());
         std::iter::once(&self.first).chain(elements)
     }
 
-    fn for_each(&self, take: &mut impl FnMut(&Step<&[u8]>)) {
-        for part in self.parts() {
-            StepReader::lending(&part.bytes).for_each(|step| take(&step.expect(WRITTEN)));
+    fn for_each(&self, visit: &mut impl FnMut(&DeltaEntry<&[u8]>)) {
+        for buffer in self.buffers() {
+            DeltaEntryReader::borrowing(&buffer.bytes).for_each(|entry| visit(&entry.expect(VALID_ENCODING)));
         }
     }
 }
 
-/// Bytes of their own: others would keep all that they are a part of.
+/// Copies the bytes: a shared slice would keep its whole buffer alive.
 fn copy(bytes: &Bytes) -> Bytes {
     Bytes::copy_from_slice(bytes)
 }
 
-/// The next step. Those are left out that are of no use beside it, and which it had seen.
-fn add(steps: &mut Vec<Step>, mut step: Step) {
-    if let Change::Add { addition, .. } = &step.change {
-        let is_of_run = |earlier: &&mut Step| {
+/// Appends an entry, dropping the earlier ones that it observed and supersedes.
+fn add(entries: &mut Vec<DeltaEntry>, mut entry: DeltaEntry) {
+    if let Change::Add { addition, .. } = &entry.change {
+        let in_same_run = |earlier: &&mut DeltaEntry| {
             matches!(&earlier.change, Change::Add { addition: run, .. } if run.first == addition.first)
-                && earlier.dot.origin == step.dot.origin
-                && earlier.change.element() == step.change.element()
+                && earlier.dot.origin == entry.dot.origin
+                && earlier.change.element() == entry.change.element()
         };
-        match steps.iter_mut().rev().find(is_of_run) {
-            Some(run) => run.go_on(&step),
-            None => steps.push(step),
+        match entries.iter_mut().rev().find(in_same_run) {
+            Some(run) => run.merge_increment(&entry),
+            None => entries.push(entry),
         }
         return;
     }
-    let mut covered = step.vector.clone();
-    // A mutation that puts something and then takes it away has seen what it has put.
-    covered.raise(step.dot.origin, step.dot.counter);
-    // Additions that it had not seen depend on what is before them: of each element the last one.
-    let mut unseen = BTreeMap::new();
-    for (place, other) in steps.iter().enumerate() {
-        if let (Change::Add { facet, name, .. }, false) = (&other.change, covered.covers(other.dot)) {
-            unseen.insert((*facet, name), place);
+    let mut covered = entry.vector.clone();
+    // A mutation observes its own writes.
+    covered.raise(entry.dot.origin, entry.dot.counter);
+    // Unobserved increments depend on the entries before them; find the last one of each element.
+    let mut unobserved = BTreeMap::new();
+    for (index, other) in entries.iter().enumerate() {
+        if let (Change::Add { crdt_kind, name, .. }, false) = (&other.change, covered.covers(other.dot)) {
+            unobserved.insert((*crdt_kind, name), index);
         }
     }
     #[cfg(test)]
-    if fault::is(Fault::FoldedFromBeneath) {
-        unseen.clear();
+    if fault::is(Fault::DeltaDropsIncrementBase) {
+        unobserved.clear();
     }
-    let last_unseen = unseen.values().max();
-    let is_beneath = |place: usize, earlier: &Step| match &earlier.change {
+    let last_unobserved = unobserved.values().max();
+    let is_depended_on = |index: usize, earlier: &DeltaEntry| match &earlier.change {
         Change::Add { .. } => false,
-        Change::Clear { .. } => last_unseen > Some(&place),
-        Change::Put { facet, name, .. } | Change::Remove { facet, name, .. } => {
-            unseen.get(&(*facet, name)) > Some(&place)
+        Change::Clear { .. } => last_unobserved > Some(&index),
+        Change::Put { crdt_kind, name, .. } | Change::Remove { crdt_kind, name, .. } => {
+            unobserved.get(&(*crdt_kind, name)) > Some(&index)
         }
     };
-    let has_seen = |earlier: &Step| {
+    let was_observed = |earlier: &DeltaEntry| {
         #[cfg(test)]
-        if fault::is(Fault::FoldedUnseen) {
+        if fault::is(Fault::DeltaDropsUnobserved) {
             return true;
         }
         covered.covers(earlier.dot)
     };
-    let mut is_left = |(place, earlier): (usize, &Step)| {
-        !has_seen(earlier) || is_beneath(place, earlier) || !step.takes_over(earlier)
+    let mut is_retained = |(index, earlier): (usize, &DeltaEntry)| {
+        !was_observed(earlier) || is_depended_on(index, earlier) || !entry.supersede(earlier)
     };
-    let left: SmallVec<[bool; 2 * FEW]> = steps.iter().enumerate().map(&mut is_left).collect();
-    let mut left = left.into_iter();
-    steps.retain(|_| left.next() == Some(true));
-    if let Change::Clear { seen, .. } = &mut step.change {
-        absorb_all(seen);
+    let retained: SmallVec<[bool; 2 * MAX_BUFFER_ENTRIES]> =
+        entries.iter().enumerate().map(&mut is_retained).collect();
+    let mut retained = retained.into_iter();
+    entries.retain(|_| retained.next() == Some(true));
+    if let Change::Clear { observed, .. } = &mut entry.change {
+        absorb_all(observed);
     }
-    steps.push(step);
+    entries.push(entry);
 }
 
-/// Gives what is of some keys, in order. Says which is the last of those.
-fn read_together<'a>(
-    keys: &mut impl Iterator<Item = (&'a (Position, Bytes), &'a OfKey)>,
-    take: &mut impl FnMut(&'a OfKey),
+/// Visits the next batch of keys in order and returns the last of them.
+fn visit_batch<'a>(
+    keys: &mut impl Iterator<Item = (&'a (Position, Bytes), &'a KeyEntries)>,
+    visit: &mut impl FnMut(&'a KeyEntries),
 ) -> Option<&'a (Position, Bytes)> {
-    let together: SmallVec<[_; READ_TOGETHER]> = keys.take(READ_TOGETHER).collect();
-    let parts = || together.iter().flat_map(|(_, steps)| steps.parts());
-    // Nobody has looked at them for a while. The sum keeps the compiler from leaving the loads out: so the processor waits for all of them at
-    // once, and not for one after the other.
+    let batch: SmallVec<[_; PREFETCH_KEYS]> = keys.take(PREFETCH_KEYS).collect();
+    let buffers = || batch.iter().flat_map(|(_, entries)| entries.buffers());
+    // Prefetch: the buffers are probably not in cache. The sum keeps the compiler from eliding the loads, so
+    // that the cache misses overlap.
     let end = |end: Option<&u8>| end.copied().map_or(0, usize::from);
-    let touch = |part: &Coded| end(part.bytes.first()) + end(part.bytes.last());
-    black_box(parts().map(touch).sum::<usize>());
-    together.iter().for_each(|(_, of_key)| take(of_key));
-    together.last().map(|(place, _)| *place)
+    let touch = |buffer: &EncodedEntries| end(buffer.bytes.first()) + end(buffer.bytes.last());
+    black_box(buffers().map(touch).sum::<usize>());
+    batch.iter().for_each(|(_, key_entries)| visit(key_entries));
+    batch.last().map(|(map_key, _)| *map_key)
 }
 
-impl Fold {
-    /// Of nothing.
-    pub fn new() -> Fold {
-        Fold::default()
+impl Delta {
+    /// An empty delta.
+    pub fn new() -> Delta {
+        Delta::default()
     }
 
-    /// Is there nothing in it?
+    /// Whether the delta has no entries.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// How many steps there are.
+    /// The number of entries.
     pub fn len(&self) -> usize {
-        self.size.steps
+        self.size.entries
     }
 
-    /// The bytes that they take, about.
+    /// The approximate memory usage.
     pub fn bytes(&self) -> usize {
         self.size.bytes + KEY_BYTES * self.keys.len()
     }
 
-    /// All steps, in order.
-    pub fn for_each(&self, mut take: impl FnMut(&Step<&[u8]>)) {
+    /// Visits all entries in order.
+    pub fn for_each(&self, mut visit: impl FnMut(&DeltaEntry<&[u8]>)) {
         let mut keys = self.keys.iter();
-        while read_together(&mut keys, &mut |of_key| of_key.for_each(&mut take)).is_some() {}
+        while visit_batch(&mut keys, &mut |key_entries| key_entries.for_each(&mut visit)).is_some() {}
     }
 
-    /// The same for somebody who has `known`. Of most nothing is known, and that is told without a look at them.
-    pub(super) fn for_unknown(&self, known: &VersionVector, mut take: impl FnMut(Lacking<'_>)) {
+    /// Visits the entries that a peer with the vector `known` may lack. Most are identified as missing
+    /// without being decoded.
+    pub(super) fn for_each_missing(&self, known: &VersionVector, mut visit: impl FnMut(MissingEntries<'_>)) {
         let since = self.periods.unknown_since(known);
-        let mut each = |of_key: &OfKey| match of_key.period >= since {
-            true => of_key.parts().for_each(|part| take(Lacking::All(&part.bytes))),
-            false => of_key.for_each(&mut |step| take(Lacking::Perhaps(step))),
+        let mut each = |key_entries: &KeyEntries| match key_entries.period >= since {
+            true => key_entries.buffers().for_each(|buffer| visit(MissingEntries::All(&buffer.bytes))),
+            false => key_entries.for_each(&mut |entry| visit(MissingEntries::Maybe(entry))),
         };
         let mut keys = self.keys.iter();
-        while read_together(&mut keys, &mut each).is_some() {}
+        while visit_batch(&mut keys, &mut each).is_some() {}
     }
 
-    /// The next steps behind that place, in order. Says how far it went; `None`: there are no more.
-    pub fn for_next(
+    /// Visits the next batch of entries after the cursor. Returns the new cursor, or `None` at the end.
+    pub fn visit_next(
         &self,
-        behind: Option<&FoldPlace>,
-        mut take: impl FnMut(&Step<&[u8]>),
-    ) -> Option<FoldPlace> {
-        let from = behind.map_or(Bound::Unbounded, |place| Bound::Excluded(&place.0));
+        after: Option<&DeltaCursor>,
+        mut visit: impl FnMut(&DeltaEntry<&[u8]>),
+    ) -> Option<DeltaCursor> {
+        let from = after.map_or(Bound::Unbounded, |cursor| Bound::Excluded(&cursor.0));
         let keys = &mut self.keys.range((from, Bound::Unbounded));
-        read_together(keys, &mut |of_key| of_key.for_each(&mut take)).cloned().map(FoldPlace)
+        visit_batch(keys, &mut |key_entries| key_entries.for_each(&mut visit)).cloned().map(DeltaCursor)
     }
 
-    /// The next mutation in order.
-    pub fn take(&mut self, merge: Merge) {
-        let period = self.periods.of_next(merge.dot);
-        self.take_all(Step::all_of(merge), period);
+    /// Adds the next mutation in apply order.
+    pub fn push(&mut self, mutation: CrdtMutation) {
+        let period = self.periods.record(mutation.dot);
+        self.push_all(DeltaEntry::from_mutation(mutation), period);
     }
 
-    /// The next steps of another fold. They must not be known already, or known in part at the most.
-    pub fn take_steps(&mut self, steps: impl IntoIterator<Item = Step>) {
-        self.take_all(steps.into_iter(), ANY_PERIOD);
+    /// Adds the next entries of another delta. None of them may be fully included already.
+    pub fn push_entries(&mut self, entries: impl IntoIterator<Item = DeltaEntry>) {
+        self.push_all(entries.into_iter(), ANY_PERIOD);
     }
 
-    fn take_all(&mut self, steps: impl Iterator<Item = Step>, period: u32) {
-        let mut steps = steps.peekable();
-        while let Some(step) = steps.peek() {
-            let key = step.change.key().clone();
-            let place = (position_of(&key), key);
-            let of_key = match self.keys.get_mut(&place) {
-                Some(of_key) => of_key,
+    fn push_all(&mut self, entries: impl Iterator<Item = DeltaEntry>, period: u32) {
+        let mut entries = entries.peekable();
+        while let Some(entry) = entries.peek() {
+            let key = entry.change.key().clone();
+            let map_key = (position_of(&key), key);
+            let key_entries = match self.keys.get_mut(&map_key) {
+                Some(key_entries) => key_entries,
                 None => {
-                    let of_key = OfKey { period, ..OfKey::default() };
-                    self.keys.entry((place.0, copy(&place.1))).or_insert(of_key)
+                    let key_entries = KeyEntries { period, ..KeyEntries::default() };
+                    self.keys.entry((map_key.0, copy(&map_key.1))).or_insert(key_entries)
                 }
             };
-            of_key.period = of_key.period.min(period);
-            let of_same = std::iter::from_fn(|| steps.next_if(|step| *step.change.key() == place.1));
-            of_key.take(of_same, &mut self.size, &mut self.out);
+            key_entries.period = key_entries.period.min(period);
+            let same_key = std::iter::from_fn(|| entries.next_if(|entry| *entry.change.key() == map_key.1));
+            key_entries.append(same_key, &mut self.size, &mut self.out);
         }
     }
 }
 
-/// Of each origin the most that either had seen.
-fn absorb(seen: &mut Vec<Seen>, former: &[Seen]) {
+/// Keeps the furthest observation of each origin.
+fn absorb(observed: &mut Vec<ObservedContribution>, previous: &[ObservedContribution]) {
     #[cfg(test)]
-    if fault::is(Fault::FoldedWithoutSeen) {
+    if fault::is(Fault::DeltaLosesObserved) {
         return;
     }
-    for former in former {
-        match seen.iter_mut().find(|seen| seen.origin == former.origin) {
-            Some(seen) if seen.last < former.last => *seen = *former,
+    for previous in previous {
+        match observed.iter_mut().find(|observed| observed.origin == previous.origin) {
+            Some(observed) if observed.last < previous.last => *observed = *previous,
             Some(_) => {}
-            None => seen.push(*former),
+            None => observed.push(*previous),
         }
     }
 }
 
-/// The same at each place that is there several times, which is there once then.
-fn absorb_all(all: &mut Vec<(Facet, Bytes, Vec<Seen>)>) {
-    all.sort_by(|(facet, name, _), (other, at, _)| (facet, name).cmp(&(other, at)));
-    all.dedup_by(|(facet, name, former), (other, at, seen)| {
-        let is_same = (facet, name) == (other, at);
+/// Merges the observations of duplicate elements with [`absorb`].
+fn absorb_all(all: &mut Vec<(CrdtKind, Bytes, Vec<ObservedContribution>)>) {
+    all.sort_by(|(crdt_kind, name, _), (other, at, _)| (crdt_kind, name).cmp(&(other, at)));
+    all.dedup_by(|(crdt_kind, name, previous), (other, at, observed)| {
+        let is_same = (crdt_kind, name) == (other, at);
         if is_same {
-            absorb(seen, former);
+            absorb(observed, previous);
         }
         is_same
     });

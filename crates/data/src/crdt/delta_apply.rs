@@ -1,8 +1,10 @@
-//! What a replica has missed, as steps ([`Fold`](super::Fold)): what of them is new to it, and how it applies them.
+//! Applies a delta ([`Delta`](super::Delta)): determines which entries are new to the replica, and applies
+//! those.
 //!
-//! There may be hundreds of thousands, and a step takes five times the memory that its bytes take. Memory that a process has not had before is
-//! dear: the system has to clear it, and a virtual machine to get it from its host. So steps stay bytes, in [`Piece`]s, as they were sent, until they are
-//! applied or folded, and a piece goes to the log as it is.
+//! There can be hundreds of thousands of entries, and a decoded entry takes five times the memory of its
+//! encoding. Fresh memory is expensive: the kernel must zero it, and a virtual machine must obtain it from
+//! its host. Entries therefore stay encoded in [`DeltaChunk`]s, as received, until they are applied or added
+//! to a delta, and a chunk is written to the log unchanged.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -11,50 +13,51 @@ use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use super::change::Block;
-use super::delta::{Fold, Lacking, Step};
-use super::delta_codec::{StepReader, StepWriter};
-use super::element::Seen;
-use super::{Change, Dot, Facet, HybridTime, MergedTable, VersionVector};
+use super::delta::{Delta, DeltaEntry, MissingEntries};
+use super::delta_codec::{DeltaEntryReader, DeltaEntryWriter};
+use super::element::ObservedContribution;
+use super::{Change, CrdtKind, Dot, HybridTime, MergedTable, VersionVector};
 use crate::table::Malformed;
 
-/// So many changes of elements of one key are stored together.
-const STORED_TOGETHER: usize = 64;
-/// So many steps are read before they are applied: few enough that they are in the cache still.
-const APPLIED_TOGETHER: usize = 2 * STORED_TOGETHER;
+/// The number of element changes of one key that are stored in one batch.
+const STORE_BATCH: usize = 64;
+/// The number of entries decoded before they are applied: few enough to stay in cache.
+const APPLY_BATCH: usize = 2 * STORE_BATCH;
 
-/// What a piece takes beside the bytes at which it ends, mostly: to ask for memory once.
-const LAST_STEP_BYTES: usize = 256;
+/// The typical overshoot of a chunk beyond its target size, for preallocation.
+const LAST_ENTRY_BYTES: usize = 256;
 
-/// A part was added to in steps of which some are known, and is not there, and nobody is known who took it away.
+/// An entry's increments are partly applied and their contribution has been removed, but no known removal
+/// gives the observed total.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ambiguous;
+pub struct AmbiguousIncrement;
 
-/// Steps, as bytes that were looked at.
+/// A validated chunk of encoded delta entries.
 #[derive(Clone, Debug)]
-pub struct Piece {
-    /// Its first one is [`Piece::FIRST`], then steps, as a [`StepWriter`] writes them.
+pub struct DeltaChunk {
+    /// [`DeltaChunk::TAG`], followed by entries as a [`DeltaEntryWriter`] encodes them.
     bytes: Bytes,
     len: usize,
     latest: HybridTime,
-    /// Of each origin the first mutation that any of its steps begins with.
+    /// For each origin, the earliest mutation with which an entry begins.
     begins: SmallVec<[Dot; 4]>,
 }
 
-impl Piece {
-    /// The first byte. A mutation begins with another one.
-    pub const FIRST: u8 = 0x83;
+impl DeltaChunk {
+    /// The first byte of a chunk, which distinguishes it from a mutation.
+    pub const TAG: u8 = 0x83;
 
-    /// A piece as it came from elsewhere.
+    /// Validates a received chunk.
     ///
     /// # Errors
-    /// It is none.
-    pub fn read(bytes: Bytes) -> Result<Piece, Malformed> {
-        if bytes.first() != Some(&Piece::FIRST) {
+    /// The input is malformed.
+    pub fn read(bytes: Bytes) -> Result<DeltaChunk, Malformed> {
+        if bytes.first() != Some(&DeltaChunk::TAG) {
             return Err(Malformed("not a piece of steps"));
         }
         let (mut len, mut latest, mut begins) = (0, HybridTime::default(), SmallVec::<[Dot; 4]>::new());
-        for step in StepReader::lending(&bytes[1..]) {
-            let Step { dot: Dot { origin, .. }, begin, time, .. } = step?;
+        for entry in DeltaEntryReader::borrowing(&bytes[1..]) {
+            let DeltaEntry { dot: Dot { origin, .. }, begin, time, .. } = entry?;
             latest = latest.max(time);
             match begins.iter_mut().find(|first| first.origin == origin) {
                 Some(first) => first.counter = first.counter.min(begin),
@@ -62,289 +65,308 @@ impl Piece {
             }
             len += 1;
         }
-        Ok(Piece { bytes, len, latest, begins })
+        Ok(DeltaChunk { bytes, len, latest, begins })
     }
 
-    /// These steps.
-    fn of(steps: &[Step]) -> Piece {
-        let (mut out, mut writer) = (BytesMut::new(), StepWriter::default());
-        out.put_u8(Piece::FIRST);
-        steps.iter().for_each(|step| writer.write(step, &mut out));
-        Piece::read(out.freeze()).expect("it was written just now")
+    /// Encodes entries as a chunk.
+    fn from_entries(entries: &[DeltaEntry]) -> DeltaChunk {
+        let (mut out, mut writer) = (BytesMut::new(), DeltaEntryWriter::default());
+        out.put_u8(DeltaChunk::TAG);
+        entries.iter().for_each(|entry| writer.write(entry, &mut out));
+        DeltaChunk::read(out.freeze()).expect("it was written just now")
     }
 
-    /// The bytes of it.
+    /// The encoded chunk.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// How many steps there are.
+    /// The number of entries.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Is there none?
+    /// Whether the chunk has no entries.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Nothing in it is of later than this.
+    /// The latest time of any entry.
     pub fn latest(&self) -> HybridTime {
         self.latest
     }
 
-    /// The steps, in order.
-    pub fn steps(&self) -> impl Iterator<Item = Step> {
-        StepReader::new(&self.bytes[1..], &self.bytes)
-            .map(|step| step.expect("a piece was read when it was made"))
+    /// The entries, in order.
+    pub fn entries(&self) -> impl Iterator<Item = DeltaEntry> {
+        DeltaEntryReader::new(&self.bytes[1..], &self.bytes)
+            .map(|entry| entry.expect("a piece was read when it was made"))
     }
 
-    /// The same, lent.
-    pub fn lent_steps(&self) -> impl Iterator<Item = Step<&[u8]>> {
-        StepReader::lending(&self.bytes[1..]).map(|step| step.expect("a piece was read when it was made"))
+    /// The entries, borrowed.
+    pub fn borrowed_entries(&self) -> impl Iterator<Item = DeltaEntry<&[u8]>> {
+        DeltaEntryReader::borrowing(&self.bytes[1..])
+            .map(|entry| entry.expect("a piece was read when it was made"))
     }
 
-    /// Those of which the beginning is known, each with its place. Mostly there is none, and nothing is read.
-    fn begun(&self, known: &VersionVector) -> impl Iterator<Item = (usize, Step)> {
+    /// The entries whose first mutation `known` covers, with their indexes. Usually there are none and
+    /// nothing is decoded.
+    fn partly_known(&self, known: &VersionVector) -> impl Iterator<Item = (usize, DeltaEntry)> {
         let is_any = self.begins.iter().any(|first| known.covers(*first));
-        let steps = is_any.then(|| self.lent_steps().enumerate()).into_iter().flatten();
-        let begun = steps.filter(|(_, step)| known.get(step.dot.origin) >= step.begin);
-        begun.map(|(place, step)| (place, step.own()))
+        let entries = is_any.then(|| self.borrowed_entries().enumerate()).into_iter().flatten();
+        let partly_known = entries.filter(|(_, entry)| known.get(entry.dot.origin) >= entry.begin);
+        partly_known.map(|(index, entry)| (index, entry.to_owned_entry()))
     }
 }
 
-/// The steps that `known` does not cover, and those that tell what others took away ([`resolve`]), as the bytes of [`Piece`]s; at least one.
+/// Encodes as [`DeltaChunk`]s the entries that `known` does not cover, and those with observed contributions,
+/// which [`resolve`] needs. Always produces at least one chunk.
 #[derive(Debug)]
-pub struct Pieces<'a> {
+pub struct ChunkWriter<'a> {
     known: &'a VersionVector,
-    piece_bytes: usize,
-    pieces: Vec<Bytes>,
-    piece: BytesMut,
-    writer: StepWriter,
+    chunk_bytes: usize,
+    chunks: Vec<Bytes>,
+    chunk: BytesMut,
+    writer: DeltaEntryWriter,
 }
 
-impl<'a> Pieces<'a> {
-    /// Of about so many bytes each.
-    pub fn new(known: &'a VersionVector, piece_bytes: usize) -> Pieces<'a> {
-        let piece = BytesMut::from(&[Piece::FIRST][..]);
-        Pieces { known, piece_bytes, pieces: Vec::new(), piece, writer: StepWriter::default() }
+impl<'a> ChunkWriter<'a> {
+    /// Creates a writer of chunks of about `chunk_bytes` each.
+    pub fn new(known: &'a VersionVector, chunk_bytes: usize) -> ChunkWriter<'a> {
+        let chunk = BytesMut::from(&[DeltaChunk::TAG][..]);
+        ChunkWriter { known, chunk_bytes, chunks: Vec::new(), chunk, writer: DeltaEntryWriter::default() }
     }
 
-    /// The next one.
-    pub fn push<B: AsRef<[u8]>>(&mut self, step: &Step<B>) {
-        if !self.known.covers(step.dot) || step.has_seen() {
-            self.writer.write(step, &mut self.piece);
+    /// Appends an entry if the peer needs it.
+    pub fn push<B: AsRef<[u8]>>(&mut self, entry: &DeltaEntry<B>) {
+        if !self.known.covers(entry.dot) || entry.has_observed() {
+            self.writer.write(entry, &mut self.chunk);
             self.cut_if_full();
         }
     }
 
-    /// The next ones: all of a fold. Most are copied as they are.
-    pub fn push_fold(&mut self, fold: &Fold) {
-        fold.for_unknown(self.known, |steps| match steps {
-            Lacking::Perhaps(step) => self.push(step),
-            Lacking::All(steps) => {
-                self.piece.put_slice(steps);
-                self.writer = StepWriter::default();
+    /// Appends a whole delta. Most entries are copied without decoding.
+    pub fn push_delta(&mut self, delta: &Delta) {
+        delta.for_each_missing(self.known, |entries| match entries {
+            MissingEntries::Maybe(entry) => self.push(entry),
+            MissingEntries::All(entries) => {
+                self.chunk.put_slice(entries);
+                self.writer = DeltaEntryWriter::default();
                 self.cut_if_full();
             }
         });
     }
 
     fn cut_if_full(&mut self) {
-        if self.piece.len() >= self.piece_bytes {
-            self.pieces.push(self.piece.split().freeze());
-            // There are mostly more: they need not be copied whenever they have outgrown their memory.
-            self.piece.reserve(self.piece_bytes + LAST_STEP_BYTES);
-            self.piece.put_u8(Piece::FIRST);
-            self.writer = StepWriter::default();
+        if self.chunk.len() >= self.chunk_bytes {
+            self.chunks.push(self.chunk.split().freeze());
+            // More chunks usually follow; reserve to avoid copying on growth.
+            self.chunk.reserve(self.chunk_bytes + LAST_ENTRY_BYTES);
+            self.chunk.put_u8(DeltaChunk::TAG);
+            self.writer = DeltaEntryWriter::default();
         }
     }
 
-    /// Is none of them full?
-    pub fn has_none(&self) -> bool {
-        self.pieces.is_empty()
+    /// Whether no chunk has been filled yet.
+    pub fn has_no_full_chunk(&self) -> bool {
+        self.chunks.is_empty()
     }
 
-    /// All of them.
+    /// Returns all chunks.
     pub fn finish(mut self) -> Vec<Bytes> {
-        if self.piece.len() > 1 || self.pieces.is_empty() {
-            self.pieces.push(self.piece.freeze());
+        if self.chunk.len() > 1 || self.chunks.is_empty() {
+            self.chunks.push(self.chunk.freeze());
         }
-        self.pieces
+        self.chunks
     }
 }
 
-/// Key, facet and name.
-type Place = (Bytes, Facet, Bytes);
+/// Key, kind and name.
+type ElementKey = (Bytes, CrdtKind, Bytes);
 
-/// What steps had seen of parts.
-fn seen_by_place<'a>(steps: impl Iterator<Item = &'a Step>) -> BTreeMap<Place, Vec<Seen>> {
-    let mut all: BTreeMap<Place, Vec<Seen>> = BTreeMap::new();
-    for step in steps {
-        for (facet, name, seen) in step.all_seen().into_iter().filter(|(.., seen)| !seen.is_empty()) {
-            all.entry((step.change.key().clone(), facet, name.clone())).or_default().extend(seen);
+/// Collects the observed contributions of the entries, by element.
+fn observed_by_element<'a>(
+    entries: impl Iterator<Item = &'a DeltaEntry>,
+) -> BTreeMap<ElementKey, Vec<ObservedContribution>> {
+    let mut all: BTreeMap<ElementKey, Vec<ObservedContribution>> = BTreeMap::new();
+    for entry in entries {
+        for (crdt_kind, name, observed) in
+            entry.all_observed().into_iter().filter(|(.., observed)| !observed.is_empty())
+        {
+            all.entry((entry.change.key().clone(), crdt_kind, name.clone())).or_default().extend(observed);
         }
     }
     all
 }
 
-/// What of steps is not known, for a replica with this state. `known`: what of a facet of a key is applied; the caller sees to it that all
-/// from before the fold is. `others`: steps that the replica keeps itself. Who took away what it has no part of is among them, or among
-/// the steps: all hold whatever is in neither, and then the additions before it are not in the fold.
+/// Reduces entries to the parts that a replica with this state has not applied.
+///
+/// `known` returns the applied vector for one kind of a key; the caller guarantees that it covers everything
+/// before the delta. `others` returns the entries that the replica itself retains. The removal of a missing
+/// contribution is in `others` or in `entries`: a mutation in neither is held by all replicas, so the
+/// increments before it are not in the delta.
 ///
 /// # Errors
-/// See [`Ambiguous`]; but for what is said above, it cannot be.
+/// [`AmbiguousIncrement`], which cannot occur if these conditions hold.
 pub fn resolve<'a>(
-    steps: Vec<Step>,
+    entries: Vec<DeltaEntry>,
     table: &MergedTable,
-    known: impl Fn(Facet, &[u8]) -> &'a VersionVector,
-    others: &dyn Fn() -> Vec<Step>,
-) -> Result<Vec<Step>, Ambiguous> {
-    let all_seen = LazyCell::new(|| seen_by_place(steps.iter().chain(&others())));
-    let unknown = steps.iter().map(|step| unknown_of(step, table, &known, || &all_seen));
-    let mut unknown = unknown.collect::<Result<Vec<Unknown>, Ambiguous>>()?.into_iter();
-    drop(all_seen);
-    let left = |step| unknown.next().and_then(|unknown| unknown.left_of(step));
-    Ok(steps.into_iter().filter_map(left).collect())
+    known: impl Fn(CrdtKind, &[u8]) -> &'a VersionVector,
+    others: &dyn Fn() -> Vec<DeltaEntry>,
+) -> Result<Vec<DeltaEntry>, AmbiguousIncrement> {
+    let all_observed = LazyCell::new(|| observed_by_element(entries.iter().chain(&others())));
+    let unapplied = entries.iter().map(|entry| unapplied_part(entry, table, &known, || &all_observed));
+    let mut unapplied = unapplied.collect::<Result<Vec<Unapplied>, AmbiguousIncrement>>()?.into_iter();
+    drop(all_observed);
+    let remainder = |entry| unapplied.next().and_then(|unapplied| unapplied.remainder_of(entry));
+    Ok(entries.into_iter().filter_map(remainder).collect())
 }
 
-/// The same of steps in pieces, for a replica that has applied the same of all keys. Pieces of which all is unknown stay as they are.
+/// Like [`resolve`], for chunks and a replica with the same vector for all keys. Chunks that are entirely new
+/// are not re-encoded.
 ///
 /// # Errors
-/// As those of [`resolve`].
-pub fn resolve_pieces(
-    mut pieces: Vec<Piece>,
+/// As for [`resolve`].
+pub fn resolve_chunks(
+    mut chunks: Vec<DeltaChunk>,
     table: &MergedTable,
     known: &VersionVector,
-    others: &dyn Fn() -> Vec<Step>,
-) -> Result<Vec<Piece>, Ambiguous> {
-    let all_seen = LazyCell::new(|| {
-        let steps: Vec<Step> = pieces.iter().flat_map(Piece::steps).chain(others()).collect();
-        seen_by_place(steps.iter())
+    others: &dyn Fn() -> Vec<DeltaEntry>,
+) -> Result<Vec<DeltaChunk>, AmbiguousIncrement> {
+    let all_observed = LazyCell::new(|| {
+        let entries: Vec<DeltaEntry> = chunks.iter().flat_map(DeltaChunk::entries).chain(others()).collect();
+        observed_by_element(entries.iter())
     });
     let mut changed = Vec::new();
-    for (number, piece) in pieces.iter().enumerate() {
+    for (number, chunk) in chunks.iter().enumerate() {
         let mut known_in_part = BTreeMap::new();
-        for (place, step) in piece.begun(known) {
-            match unknown_of(&step, table, |_, _| known, || &all_seen)? {
-                Unknown::All => {}
-                unknown => drop(known_in_part.insert(place, unknown)),
+        for (index, entry) in chunk.partly_known(known) {
+            match unapplied_part(&entry, table, |_, _| known, || &all_observed)? {
+                Unapplied::All => {}
+                unapplied => drop(known_in_part.insert(index, unapplied)),
             }
         }
         if !known_in_part.is_empty() {
-            let left = |(place, step)| match known_in_part.remove(&place) {
-                Some(unknown) => unknown.left_of(step),
-                None => Some(step),
+            let remainder = |(index, entry)| match known_in_part.remove(&index) {
+                Some(unapplied) => unapplied.remainder_of(entry),
+                None => Some(entry),
             };
-            let steps: Vec<Step> = piece.steps().enumerate().filter_map(left).collect();
-            changed.push((number, Piece::of(&steps)));
+            let entries: Vec<DeltaEntry> = chunk.entries().enumerate().filter_map(remainder).collect();
+            changed.push((number, DeltaChunk::from_entries(&entries)));
         }
     }
-    drop(all_seen);
-    changed.into_iter().for_each(|(number, piece)| pieces[number] = piece);
-    pieces.retain(|piece| !piece.is_empty());
-    Ok(pieces)
+    drop(all_observed);
+    changed.into_iter().for_each(|(number, chunk)| chunks[number] = chunk);
+    chunks.retain(|chunk| !chunk.is_empty());
+    Ok(chunks)
 }
 
-/// How much of a step is not known. `all_seen` is seldom needed.
-fn unknown_of<'a, 'b>(
-    step: &Step,
+/// Determines the unapplied part of an entry. `all_observed` is lazy because it is rarely needed.
+fn unapplied_part<'a, 'b>(
+    entry: &DeltaEntry,
     table: &MergedTable,
-    known: impl Fn(Facet, &[u8]) -> &'a VersionVector,
-    all_seen: impl Fn() -> &'b BTreeMap<Place, Vec<Seen>>,
-) -> Result<Unknown, Ambiguous> {
-    let Change::Add { key, facet, name, addition } = &step.change else {
-        // What it does not know of any facet.
-        let facets: &[Facet] = match &step.change {
-            Change::Put { facet, .. } | Change::Remove { facet, .. } => std::slice::from_ref(facet),
-            _ => &Facet::ALL,
+    known: impl Fn(CrdtKind, &[u8]) -> &'a VersionVector,
+    all_observed: impl Fn() -> &'b BTreeMap<ElementKey, Vec<ObservedContribution>>,
+) -> Result<Unapplied, AmbiguousIncrement> {
+    let Change::Add { key, crdt_kind, name, addition } = &entry.change else {
+        // The entry is new if it is unapplied for any affected kind.
+        let crdt_kinds: &[CrdtKind] = match &entry.change {
+            Change::Put { crdt_kind, .. } | Change::Remove { crdt_kind, .. } => {
+                std::slice::from_ref(crdt_kind)
+            }
+            _ => &CrdtKind::ALL,
         };
-        let is_new = facets.iter().any(|facet| !known(*facet, step.change.key()).covers(step.dot));
-        return Ok(if is_new { Unknown::All } else { Unknown::Nothing });
+        let is_new =
+            crdt_kinds.iter().any(|crdt_kind| !known(*crdt_kind, entry.change.key()).covers(entry.dot));
+        return Ok(if is_new { Unapplied::All } else { Unapplied::Nothing });
     };
-    let known = known(*facet, key).get(step.dot.origin);
-    if known >= step.dot.counter {
-        return Ok(Unknown::Nothing);
+    let known = known(*crdt_kind, key).get(entry.dot.origin);
+    if known >= entry.dot.counter {
+        return Ok(Unapplied::Nothing);
     }
-    if known < step.begin || table.element(key, *facet, name).has_part_of(step.dot.origin) {
-        return Ok(Unknown::All);
+    if known < entry.begin || table.element(key, *crdt_kind, name).has_contribution_from(entry.dot.origin) {
+        return Ok(Unapplied::All);
     }
-    let at_place = all_seen().get(&(key.clone(), *facet, name.clone())).into_iter().flatten();
-    let of_origin = at_place.filter(|seen| seen.origin == step.dot.origin && seen.last <= known);
-    let taken = of_origin.max_by_key(|seen| seen.last).ok_or(Ambiguous)?;
-    if taken.last < step.begin && taken.last != addition.before {
-        return Err(Ambiguous);
+    let for_element = all_observed().get(&(key.clone(), *crdt_kind, name.clone())).into_iter().flatten();
+    let from_origin =
+        for_element.filter(|observed| observed.origin == entry.dot.origin && observed.last <= known);
+    let removed = from_origin.max_by_key(|observed| observed.last).ok_or(AmbiguousIncrement)?;
+    if removed.last < entry.begin && removed.last != addition.before {
+        return Err(AmbiguousIncrement);
     }
-    let mut rest = step.clone();
+    let mut rest = entry.clone();
     rest.begin = known + 1;
-    if let (Change::Add { addition, .. }, true) = (&mut rest.change, taken.last >= step.begin) {
-        addition.before = taken.last;
-        addition.amount = addition.total.wrapping_sub(taken.total);
+    if let (Change::Add { addition, .. }, true) = (&mut rest.change, removed.last >= entry.begin) {
+        addition.before = removed.last;
+        addition.amount = addition.total.wrapping_sub(removed.total);
     }
-    Ok(Unknown::Rest(Box::new(rest)))
+    Ok(Unapplied::Rest(Box::new(rest)))
 }
 
-/// How much of a step a replica does not know.
+/// The part of an entry that a replica has not applied.
 #[derive(Debug)]
-enum Unknown {
+enum Unapplied {
     All,
-    /// What came after the first of its additions.
-    Rest(Box<Step>),
+    /// Only the later increments.
+    Rest(Box<DeltaEntry>),
     Nothing,
 }
 
-impl Unknown {
-    fn left_of(self, step: Step) -> Option<Step> {
+impl Unapplied {
+    fn remainder_of(self, entry: DeltaEntry) -> Option<DeltaEntry> {
         match self {
-            Unknown::All => Some(step),
-            Unknown::Rest(rest) => Some(*rest),
-            Unknown::Nothing => None,
+            Unapplied::All => Some(entry),
+            Unapplied::Rest(rest) => Some(*rest),
+            Unapplied::Nothing => None,
         }
     }
 }
 
 impl MergedTable {
-    /// Applies steps in pieces, as [`resolve_pieces`] gave them for this state and with the same `known`.
-    pub fn apply_pieces<'a>(&mut self, pieces: &[Piece], known: impl Fn(Facet, &[u8]) -> &'a VersionVector) {
-        let mut steps = Vec::new();
-        for piece in pieces {
-            let mut all = piece.lent_steps();
+    /// Applies chunks that [`resolve_chunks`] returned for this state and the same `known`.
+    pub fn apply_chunks<'a>(
+        &mut self,
+        chunks: &[DeltaChunk],
+        known: impl Fn(CrdtKind, &[u8]) -> &'a VersionVector,
+    ) {
+        let mut entries = Vec::new();
+        for chunk in chunks {
+            let mut all = chunk.borrowed_entries();
             loop {
-                steps.clear();
-                steps.extend(all.by_ref().take(APPLIED_TOGETHER));
-                if let Some(Change::Clear { .. }) = steps.last().map(Step::change) {
-                    // What a `SET` puts there comes next.
-                    steps.extend(all.next());
+                entries.clear();
+                entries.extend(all.by_ref().take(APPLY_BATCH));
+                if let Some(Change::Clear { .. }) = entries.last().map(DeltaEntry::change) {
+                    // Keep the `Put` of a `SET` in the same batch.
+                    entries.extend(all.next());
                 }
-                if steps.is_empty() {
+                if entries.is_empty() {
                     break;
                 }
-                self.apply_steps(&steps, &known);
+                self.apply_entries(&entries, &known);
             }
         }
     }
 
-    /// Applies steps, in order, as [`resolve`] gave them for this state and with the same `known`.
-    pub fn apply_steps<'a, 'b>(
+    /// Applies, in order, entries that [`resolve`] returned for this state and the same `known`.
+    pub fn apply_entries<'a, 'b>(
         &mut self,
-        steps: &[Step<impl Block<'b>>],
-        known: impl Fn(Facet, &[u8]) -> &'a VersionVector,
+        entries: &[DeltaEntry<impl Block<'b>>],
+        known: impl Fn(CrdtKind, &[u8]) -> &'a VersionVector,
     ) {
-        for steps in steps.chunk_by(Step::goes_with) {
-            let Some(Step { dot, time, vector, change, .. }) = steps.first() else { continue };
-            let Some((facet, kind)) = change.container() else {
-                let changes = steps.iter().map(|step| &step.change);
-                let is_new = |facet, key: &[u8]| !known(facet, key).covers(*dot);
+        for entries in entries.chunk_by(DeltaEntry::batches_with) {
+            let Some(DeltaEntry { dot, time, vector, change, .. }) = entries.first() else { continue };
+            let Some((crdt_kind, kind)) = change.container() else {
+                let changes = entries.iter().map(|entry| &entry.change);
+                let is_new = |crdt_kind, key: &[u8]| !known(crdt_kind, key).covers(*dot);
                 self.apply_changes(*dot, *time, vector, changes, is_new);
                 continue;
             };
             let key = change.key().as_ref();
-            let known = known(facet, key);
-            // Many new elements in one piece would each move those behind it.
-            for steps in steps.chunks(STORED_TOGETHER) {
-                let new = steps.iter().filter(|step| !known.covers(step.dot));
-                let changes = new.map(|step| (step.context(), step.time, &step.change));
-                self.change_all(key, facet, kind, changes);
+            let known = known(crdt_kind, key);
+            // Limit the batch: each element inserted into a block shifts those after it.
+            for entries in entries.chunks(STORE_BATCH) {
+                let new = entries.iter().filter(|entry| !known.covers(entry.dot));
+                let changes = new.map(|entry| (entry.context(), entry.time, &entry.change));
+                self.change_all(key, crdt_kind, kind, changes);
             }
         }
     }

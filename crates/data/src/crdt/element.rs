@@ -1,14 +1,17 @@
-//! One element as all replicas have it in the end.
+//! The convergent state of one element.
 //!
-//! **Versions.** A mutation that puts a value, or removes the element, takes away those versions that its vector covers. Applied in any order
-//! that keeps causes before effects the same versions are left: a version goes exactly if some mutation covers it.
+//! **Versions.** A mutation that sets or removes the element discards the versions that its vector covers.
+//! Every causal order leaves the same versions: a version is discarded if and only if some mutation covers
+//! it.
 //!
-//! **Parts.** What an origin adds is one number that grows (or falls) from addition to addition: `total`, as of its addition
-//! `last`, since `first`. A mutation that puts or removes says what it had [`Seen`] of each part; `floor` is the most of a part that any
-//! such mutation had seen, and the part counts for `total - floor`. If everything of a part was seen it is gone. An addition says what
-//! the total was before it, so one that comes to a replica where all before it was taken away already finds its floor there. So
-//! an increment at the same time as a `DEL` or a `SET` counts, once, and nothing before it does: where a counter is one number for each origin
-//! that a removal can only drop as a whole (Almeida and Baquero 2019, section on embedded counters), what was there before comes back with it.
+//! **Contributions.** The increments of one origin form a running sum: `total`, over its increments from
+//! `first` to `last`. A mutation that sets or removes records how much of each contribution it observed
+//! ([`ObservedContribution`]). `floor` is the furthest point that any such mutation observed, and the
+//! contribution counts as `total - floor`. A fully observed contribution is discarded. An increment also
+//! carries the previous total, so it can restore its floor on a replica that has already discarded all
+//! earlier increments. An increment concurrent with a `DEL` or `SET` therefore counts exactly once, and
+//! earlier ones do not. With one number per origin that a removal can only drop whole, the earlier increments
+//! would reappear (Almeida and Baquero 2019, section on embedded counters).
 
 use bytes::{BufMut, Bytes};
 
@@ -17,180 +20,189 @@ use super::{Change, Dot, VersionVector};
 use crate::table::Malformed;
 use crate::varint::{self, Reader};
 
-/// Hybrid time (Kulkarni et al. 2014): milliseconds of wall clock, and a number that orders what is of one millisecond.
+/// A hybrid logical clock timestamp (Kulkarni et al. 2014).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HybridTime {
-    /// Milliseconds since the epoch.
+    /// Milliseconds since the Unix epoch.
     pub ms: u64,
-    /// Within the millisecond.
+    /// Orders events within the millisecond.
     pub logical: u32,
 }
 
-/// A value that was put, and that nobody who had seen it has replaced.
+/// A written value that no causally later write has replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version {
-    /// The mutation that put it.
+    /// The mutation that wrote it.
     pub dot: Dot,
-    /// When.
+    /// The time of that mutation.
     pub time: HybridTime,
-    /// What.
+    /// The written value.
     pub value: Bytes,
 }
 
 impl Version {
-    /// Of two that were put at the same time the later one is shown; the origin decides what the clocks do not.
+    /// Among concurrent versions the latest is visible; the dot breaks ties.
     fn precedence(&self) -> (HybridTime, Dot) {
         (self.time, self.dot)
     }
 }
 
-/// What one origin has added.
+/// The increments of one origin replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Part {
-    /// Who.
+pub struct Contribution {
+    /// The origin replica id.
     pub origin: u64,
-    /// Its first addition, since there last was none of it here.
+    /// The sequence number of the origin's first increment since it last had no contribution to the element.
     pub first: u64,
-    /// Its last one.
+    /// The sequence number of its latest increment.
     pub last: u64,
-    /// The sum since the first.
+    /// The sum of the increments since `first`.
     pub total: i128,
-    /// The last addition that somebody had seen who put or removed the element; 0 if nobody had.
+    /// The latest increment observed by a write or removal; 0 if there is none.
     pub floor_at: u64,
-    /// The sum up to there.
+    /// The sum up to `floor_at`.
     pub floor: i128,
 }
 
-/// How much of a part somebody had seen.
+/// The observed prefix of a contribution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
-    /// Whose part.
+pub struct ObservedContribution {
+    /// The origin replica id of the contribution.
     pub origin: u64,
-    /// Up to which addition.
+    /// The sequence number of the latest observed increment.
     pub last: u64,
-    /// The sum up to there.
+    /// The sum up to `last`.
     pub total: i128,
 }
 
-/// An addition.
+/// An increment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Addition {
-    /// The origin's first one, since it last had no part here (this one, if it is the first).
+pub struct CounterIncrement {
+    /// The origin's first increment since it last had no contribution to the element; possibly this one.
     pub first: u64,
-    /// The one before; 0 if this is the first.
+    /// The previous increment; 0 if this is the first.
     pub before: u64,
-    /// What it adds.
+    /// The amount added.
     pub amount: i128,
-    /// The sum since the first.
+    /// The sum since `first`, including this increment.
     pub total: i128,
 }
 
-/// The causal context of a mutation: what its origin had applied, and itself, since one that puts something and then takes it away has
-/// seen what it has put.
+/// The causal context of a mutation: everything its origin had applied, plus the mutation itself, so that it
+/// can remove its own writes.
 #[derive(Clone, Copy, Debug)]
-pub struct Context<'a> {
-    /// The mutation.
+pub struct CausalContext<'a> {
+    /// The mutation's dot.
     pub dot: Dot,
-    /// What its origin had applied.
+    /// The mutations that its origin had applied.
     pub vector: &'a VersionVector,
 }
 
-impl Context<'_> {
-    /// Had whoever made it seen this?
+impl CausalContext<'_> {
+    /// Whether the mutation had observed `dot`.
     pub fn covers(&self, dot: Dot) -> bool {
         let is_own = dot.origin == self.dot.origin && dot.counter <= self.dot.counter;
         is_own || self.vector.covers(dot)
     }
 }
 
-/// The bytes of a version beside its value and of a part, mostly: to ask for memory once.
+/// Typical encoded sizes of a version (without its value) and of a contribution, for preallocation.
 const VERSION_BYTES: usize = 24;
-const PART_BYTES: usize = 24;
+const CONTRIBUTION_BYTES: usize = 24;
 
-/// See the module.
+/// The concurrent versions of an element and the increments to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Element {
-    /// In the order of their dots.
+    /// Sorted by dot.
     versions: Vec<Version>,
-    /// In the order of their origins.
-    parts: Vec<Part>,
+    /// Sorted by origin replica id.
+    contributions: Vec<Contribution>,
 }
 
 impl Element {
-    /// Has it neither versions nor parts? Then it is not there.
+    /// Whether the element has neither versions nor contributions, and so does not exist.
     pub fn is_absent(&self) -> bool {
-        self.versions.is_empty() && self.parts.is_empty()
+        self.versions.is_empty() && self.contributions.is_empty()
     }
 
-    /// The values that were put at the same time.
+    /// The concurrently written values.
     pub fn versions(&self) -> &[Version] {
         &self.versions
     }
 
-    /// What it would be if nothing else had been put: this version, and all that was added.
-    pub fn with_alone(&self, version: &Version) -> Element {
-        Element { versions: vec![version.clone()], parts: self.parts.clone() }
+    /// The element with only this version, and all contributions.
+    pub fn with_only(&self, version: &Version) -> Element {
+        Element { versions: vec![version.clone()], contributions: self.contributions.clone() }
     }
 
-    /// The one that is shown.
+    /// The visible version.
     pub fn winner(&self) -> Option<&Version> {
         self.versions.iter().max_by_key(|version| version.precedence())
     }
 
-    /// Does anything but versions make the value?
-    pub fn has_parts(&self) -> bool {
-        !self.parts.is_empty()
+    /// Whether increments contribute to the value.
+    pub fn has_contributions(&self) -> bool {
+        !self.contributions.is_empty()
     }
 
-    /// Has this origin added to it what nobody has taken away?
-    pub fn has_part_of(&self, origin: u64) -> bool {
-        self.parts.iter().any(|part| part.origin == origin)
+    /// Whether this origin has increments that were not removed.
+    pub fn has_contribution_from(&self, origin: u64) -> bool {
+        self.contributions.iter().any(|contribution| contribution.origin == origin)
     }
 
-    /// What each origin has added, as far as nobody has taken it away. Totals go on for ever, so they may go round: what lies between two of them is still right.
-    pub fn parts(&self) -> impl Iterator<Item = (u64, i128)> {
-        self.parts.iter().map(|part| (part.origin, part.total.wrapping_sub(part.floor)))
+    /// The remaining contribution of each origin. Totals are never reset and may wrap; their differences are
+    /// still correct.
+    pub fn contributions(&self) -> impl Iterator<Item = (u64, i128)> {
+        self.contributions
+            .iter()
+            .map(|contribution| (contribution.origin, contribution.total.wrapping_sub(contribution.floor)))
     }
 
-    /// The sum of all that was added; the largest number, or the smallest, if it is beyond those.
+    /// The sum of all contributions, saturating at the bounds of `i128`.
     pub fn sum(&self) -> i128 {
-        // Some parts may be too much together, and all of them not: so it is counted how often the sum went round.
-        let (sum, rounds) = self.parts().fold((0i128, 0), |(sum, rounds), (_, amount)| {
-            let (sum, went_round) = sum.overflowing_add(amount);
-            (sum, if went_round { rounds + amount.signum() } else { rounds })
+        // A partial sum may overflow even though the whole fits, so count the wraparounds.
+        let (sum, wraps) = self.contributions().fold((0i128, 0), |(sum, wraps), (_, amount)| {
+            let (sum, overflowed) = sum.overflowing_add(amount);
+            (sum, if overflowed { wraps + amount.signum() } else { wraps })
         });
-        match rounds {
+        match wraps {
             0 => sum,
             1.. => i128::MAX,
             _ => i128::MIN,
         }
     }
 
-    /// Can this origin add so much? Not only the sum has to be a number, but also its own part, of which others take nothing off.
+    /// Whether this origin can add `amount` without overflowing the sum or its own contribution, which other
+    /// origins' decrements do not reduce.
     pub fn has_room_for(&self, origin: u64, amount: i128) -> bool {
-        let own = self.parts().find(|(of, _)| *of == origin).map_or(0, |(_, own)| own);
+        let own =
+            self.contributions().find(|(replica_id, _)| *replica_id == origin).map_or(0, |(_, own)| own);
         own.checked_add(amount).is_some() && self.sum().checked_add(amount).is_some()
     }
 
-    /// All that is there of the parts: what somebody who puts or removes now has seen.
-    pub fn seen(&self) -> Vec<Seen> {
-        let seen = |part: &Part| Seen { origin: part.origin, last: part.last, total: part.total };
-        self.parts.iter().map(seen).collect()
+    /// The current contributions, as a write or removal made now observes them.
+    pub fn observed(&self) -> Vec<ObservedContribution> {
+        let observed = |contribution: &Contribution| ObservedContribution {
+            origin: contribution.origin,
+            last: contribution.last,
+            total: contribution.total,
+        };
+        self.contributions.iter().map(observed).collect()
     }
 
-    /// The next addition of this origin, as the mutation with number `counter`.
-    pub fn addition(&self, origin: u64, counter: u64, amount: i128) -> Addition {
-        match self.parts.iter().find(|part| part.origin == origin) {
-            Some(part) => {
-                let total = part.total.wrapping_add(amount);
-                Addition { first: part.first, before: part.last, amount, total }
+    /// Builds this origin's next increment, with sequence number `counter`.
+    pub fn next_increment(&self, origin: u64, counter: u64, amount: i128) -> CounterIncrement {
+        match self.contributions.iter().find(|contribution| contribution.origin == origin) {
+            Some(contribution) => {
+                let total = contribution.total.wrapping_add(amount);
+                CounterIncrement { first: contribution.first, before: contribution.last, amount, total }
             }
-            None => Addition { first: counter, before: 0, amount, total: amount },
+            None => CounterIncrement { first: counter, before: 0, amount, total: amount },
         }
     }
 
-    /// Somebody who had applied that, and had seen that much of the parts, removes the element.
-    pub fn remove(&mut self, context: Context<'_>, seen: &[Seen]) {
+    /// Applies a removal: discards the versions that `context` covers and the observed increments.
+    pub fn remove(&mut self, context: CausalContext<'_>, observed: &[ObservedContribution]) {
         #[cfg(test)]
         if fault::is(Fault::RemovedWithoutContext) {
             self.versions.clear();
@@ -200,100 +212,113 @@ impl Element {
             return;
         }
         self.versions.retain(|version| !context.covers(version.dot));
-        for seen in seen {
-            let Some(place) = self.parts.iter().position(|part| part.origin == seen.origin) else { continue };
-            let part = &mut self.parts[place];
+        for observed in observed {
+            let Some(index) =
+                self.contributions.iter().position(|contribution| contribution.origin == observed.origin)
+            else {
+                continue;
+            };
+            let contribution = &mut self.contributions[index];
             #[cfg(test)]
-            if fault::is(Fault::PartDroppedWhole) {
-                self.parts.remove(place);
+            if fault::is(Fault::ContributionDroppedWhole) {
+                self.contributions.remove(index);
                 continue;
             }
             #[cfg(test)]
             if fault::is(Fault::FirstForgotten) {
-                part.first = 0;
+                contribution.first = 0;
             }
             #[cfg(test)]
             if fault::is(Fault::FloorLowered) {
-                part.floor_at = 0;
+                contribution.floor_at = 0;
             }
-            if seen.last >= part.last {
-                self.parts.remove(place);
-            } else if seen.last >= part.first && seen.last > part.floor_at {
-                (part.floor_at, part.floor) = (seen.last, seen.total);
+            if observed.last >= contribution.last {
+                self.contributions.remove(index);
+            } else if observed.last >= contribution.first && observed.last > contribution.floor_at {
+                (contribution.floor_at, contribution.floor) = (observed.last, observed.total);
             }
         }
     }
 
-    /// The same, and puts a value in its place.
-    pub fn put(&mut self, version: Version, context: Context<'_>, seen: &[Seen]) {
-        self.remove(context, seen);
-        let place = self.versions.partition_point(|other| other.dot < version.dot);
-        self.versions.insert(place, version);
+    /// Like `remove`, then inserts a new version.
+    pub fn put(&mut self, version: Version, context: CausalContext<'_>, observed: &[ObservedContribution]) {
+        self.remove(context, observed);
+        let index = self.versions.partition_point(|other| other.dot < version.dot);
+        self.versions.insert(index, version);
     }
 
-    /// The mutation of this name adds.
-    pub fn add(&mut self, dot: Dot, addition: &Addition) {
-        let Addition { first, before, amount, total } = *addition;
-        match self.parts.iter_mut().find(|part| part.origin == dot.origin) {
+    /// Applies the increment made by the mutation `dot`.
+    pub fn add(&mut self, dot: Dot, next_increment: &CounterIncrement) {
+        let CounterIncrement { first, before, amount, total } = *next_increment;
+        match self.contributions.iter_mut().find(|contribution| contribution.origin == dot.origin) {
             #[cfg(test)]
-            Some(part) if fault::is(Fault::AddedTwice) => {
-                (part.last, part.total) = (dot.counter, total + amount);
+            Some(contribution) if fault::is(Fault::AddedTwice) => {
+                (contribution.last, contribution.total) = (dot.counter, total + amount);
             }
-            Some(part) => (part.last, part.total) = (dot.counter, total),
+            Some(contribution) => (contribution.last, contribution.total) = (dot.counter, total),
             None => {
-                // What was before was taken away here: all of it was seen.
+                // All earlier increments were observed and removed here.
                 let (floor_at, floor) =
                     if before == 0 { (0, 0) } else { (before, total.wrapping_sub(amount)) };
                 #[cfg(test)]
                 let (floor_at, floor) =
                     if fault::is(Fault::FloorForgotten) { (0, 0) } else { (floor_at, floor) };
-                let place = self.parts.partition_point(|part| part.origin < dot.origin);
-                let part = Part { origin: dot.origin, first, last: dot.counter, total, floor_at, floor };
-                self.parts.insert(place, part);
+                let index =
+                    self.contributions.partition_point(|contribution| contribution.origin < dot.origin);
+                let contribution =
+                    Contribution { origin: dot.origin, first, last: dot.counter, total, floor_at, floor };
+                self.contributions.insert(index, contribution);
             }
         }
     }
 
-    /// A change of this element alone.
-    pub(super) fn change<'b>(
+    /// Applies a single-element change.
+    pub(super) fn apply_change<'b>(
         &mut self,
-        context: Context<'_>,
+        context: CausalContext<'_>,
         time: HybridTime,
-        change: &Change<impl Block<'b>>,
+        apply_change: &Change<impl Block<'b>>,
     ) {
-        match change {
-            Change::Put { value, seen, .. } => {
-                self.put(Version { dot: context.dot, time, value: value.own() }, context, seen);
+        match apply_change {
+            Change::Put { value, observed, .. } => {
+                self.put(
+                    Version { dot: context.dot, time, value: value.to_owned_bytes() },
+                    context,
+                    observed,
+                );
             }
-            Change::Remove { seen, .. } => self.remove(context, seen),
-            Change::Add { addition, .. } => self.add(context.dot, addition),
+            Change::Remove { observed, .. } => self.remove(context, observed),
+            Change::Add { addition: next_increment, .. } => self.add(context.dot, next_increment),
             Change::Clear { .. } => {}
         }
     }
 
-    /// The bytes of it: the same for all replicas.
+    /// Encodes the element. The encoding is canonical, so all replicas produce the same bytes.
     pub(crate) fn write(&self, out: &mut Vec<u8>) {
         let values = self.versions.iter().map(|version| version.value.len()).sum::<usize>();
-        out.reserve(1 + values + VERSION_BYTES * self.versions.len() + PART_BYTES * self.parts.len());
+        out.reserve(
+            1 + values + VERSION_BYTES * self.versions.len() + CONTRIBUTION_BYTES * self.contributions.len(),
+        );
         varint::put(out, self.versions.len() as u64);
         for Version { dot, time, value } in &self.versions {
             write_version(*dot, *time, value, out);
         }
-        for part in &self.parts {
-            for number in [part.origin, part.first, part.last, part.floor_at] {
+        for contribution in &self.contributions {
+            for number in [contribution.origin, contribution.first, contribution.last, contribution.floor_at]
+            {
                 varint::put(out, number);
             }
-            put_amount(out, part.total);
-            if part.floor_at > 0 {
-                put_amount(out, part.floor);
+            put_amount(out, contribution.total);
+            if contribution.floor_at > 0 {
+                put_amount(out, contribution.floor);
             }
         }
     }
 
-    /// The element of these bytes, the values copied.
+    /// Decodes an element, copying its values.
     ///
     /// # Errors
-    /// They are not one.
+    /// The input is malformed.
     pub(crate) fn read(bytes: &[u8]) -> Result<Element, Malformed> {
         let mut reader = Reader::new(bytes);
         let mut element = Element::default();
@@ -308,16 +333,16 @@ impl Element {
                 (reader.varint()?, reader.varint()?, reader.varint()?, reader.varint()?);
             let total = read_amount(&mut reader)?;
             let floor = if floor_at > 0 { read_amount(&mut reader)? } else { 0 };
-            element.parts.push(Part { origin, first, last, total, floor_at, floor });
+            element.contributions.push(Contribution { origin, first, last, total, floor_at, floor });
         }
-        let is_in_order = element.versions.is_sorted_by(|one, next| one.dot < next.dot)
-            && element.parts.is_sorted_by(|one, next| one.origin < next.origin);
-        if is_in_order { Ok(element) } else { Err(Malformed("an element out of order")) }
+        let is_sorted = element.versions.is_sorted_by(|one, next| one.dot < next.dot)
+            && element.contributions.is_sorted_by(|one, next| one.origin < next.origin);
+        if is_sorted { Ok(element) } else { Err(Malformed("an element out of order")) }
     }
 }
 
-/// The bytes of an element with nothing but this version.
-pub(super) fn write_alone(dot: Dot, time: HybridTime, value: &[u8], out: &mut Vec<u8>) {
+/// Encodes an element that has only this version.
+pub(super) fn write_single_version(dot: Dot, time: HybridTime, value: &[u8], out: &mut Vec<u8>) {
     out.reserve(1 + VERSION_BYTES + value.len());
     varint::put(out, 1);
     write_version(dot, time, value, out);
@@ -330,7 +355,7 @@ fn write_version(dot: Dot, time: HybridTime, value: &[u8], out: &mut Vec<u8>) {
     out.put_slice(value);
 }
 
-/// The version that is shown, read where it is: its time, and its value.
+/// Finds the time and value of the visible version without decoding the element.
 fn winner_in<'a>(reader: &mut Reader<'a>) -> Option<(HybridTime, &'a [u8])> {
     let mut winner: Option<((HybridTime, Dot), &[u8])> = None;
     for _ in 0..reader.varint().ok()? {
@@ -344,26 +369,27 @@ fn winner_in<'a>(reader: &mut Reader<'a>) -> Option<(HybridTime, &'a [u8])> {
     winner.map(|((time, _), value)| (time, value))
 }
 
-/// The value that is shown, if nothing was added to it.
+/// The visible value of an encoded element, if it has no increments.
 pub(super) fn plain_winner(bytes: &[u8]) -> Option<&[u8]> {
     let mut reader = Reader::new(bytes);
     winner_in(&mut reader).filter(|_| reader.is_empty()).map(|(_, value)| value)
 }
 
-/// When the value that is shown was put. What was added to it has no time.
-pub(super) fn put_at(bytes: &[u8]) -> Option<HybridTime> {
+/// The write time of the visible version of an encoded element. Increments have no time.
+pub(super) fn written_at(bytes: &[u8]) -> Option<HybridTime> {
     winner_in(&mut Reader::new(bytes)).map(|(time, _)| time)
 }
 
-/// How many versions it has.
+/// The number of versions in an encoded element.
 pub(super) fn version_count(bytes: &[u8]) -> u64 {
     Reader::new(bytes).varint().unwrap_or_default()
 }
 
-/// Has it nothing but versions of which `covers` says so? Then nothing is left of it when whoever had applied them removes it. Read where it is.
+/// Whether an encoded element has only versions that `covers` accepts, so that a removal with that context
+/// leaves nothing.
 pub(super) fn is_covered(bytes: &[u8], covers: impl Fn(Dot) -> bool) -> bool {
     let mut reader = Reader::new(bytes);
-    let mut look = || {
+    let mut check = || {
         for _ in 0..reader.varint()? {
             let dot = Dot { origin: reader.varint()?, counter: reader.varint()? };
             reader.varint()?;
@@ -375,51 +401,52 @@ pub(super) fn is_covered(bytes: &[u8], covers: impl Fn(Dot) -> bool) -> bool {
         }
         Ok::<bool, Malformed>(reader.is_empty())
     };
-    look().unwrap_or(false)
+    check().unwrap_or(false)
 }
 
 fn narrow(number: u64) -> Result<u32, Malformed> {
     u32::try_from(number).map_err(|_| Malformed("a number is too long"))
 }
 
-/// An amount: sign in the lowest bit, so that small ones are short, then the low and the high half.
+/// Encodes an amount in zigzag form, so that small ones are short: the low half, then the high half.
 pub(super) fn put_amount(out: &mut impl BufMut, amount: i128) {
-    let folded = ((amount << 1) ^ (amount >> 127)) as u128;
-    varint::put(out, folded as u64);
-    varint::put(out, (folded >> 64) as u64);
+    let zigzag = ((amount << 1) ^ (amount >> 127)) as u128;
+    varint::put(out, zigzag as u64);
+    varint::put(out, (zigzag >> 64) as u64);
 }
 
 pub(super) fn read_amount(reader: &mut Reader<'_>) -> Result<i128, Malformed> {
-    let folded = u128::from(reader.varint()?) | u128::from(reader.varint()?) << 64;
-    Ok((folded >> 1) as i128 ^ -((folded & 1) as i128))
+    let zigzag = u128::from(reader.varint()?) | u128::from(reader.varint()?) << 64;
+    Ok((zigzag >> 1) as i128 ^ -((zigzag & 1) as i128))
 }
 
-/// Faults built in on purpose, one at a time, to show that the tests find them.
+/// Planted bugs, enabled one at a time to show that the tests detect them.
 #[cfg(test)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// A removal takes versions away that whoever made it had not seen.
+    /// A removal discards versions that it had not observed.
     RemovedWithoutContext,
-    /// What was replaced stays.
+    /// Replaced versions are not discarded.
     NothingReplaced,
-    /// Of a part everything goes if anything of it was seen.
-    PartDroppedWhole,
-    /// What was seen of a part that began anew since counts.
+    /// A partly observed contribution is discarded whole.
+    ContributionDroppedWhole,
+    /// An observation from before a contribution restarted still applies.
     FirstForgotten,
-    /// Who had seen less lowers the floor.
+    /// An older observation lowers the floor.
     FloorLowered,
-    /// An addition that comes after a removal which had not seen it brings all before it back.
+    /// An increment that arrives after a concurrent removal resurrects all earlier increments.
     FloorForgotten,
-    /// An addition counts twice.
+    /// An increment counts twice.
     AddedTwice,
-    /// Who gives rights away goes on with them.
-    GivenAndKept,
-    /// A fold leaves out what a later step replaces, whether that had seen it or not.
-    FoldedUnseen,
-    /// A fold leaves out what an addition stands on that the later step had not seen.
-    FoldedFromBeneath,
-    /// A fold forgets what a step that it leaves out had seen of parts.
-    FoldedWithoutSeen,
+    /// A donor keeps the escrow that it transfers.
+    EscrowDuplicated,
+    /// A delta omits an entry that a later entry overwrites, even if the later one had not observed it.
+    DeltaDropsUnobserved,
+    /// A delta omits an entry on which an increment depends, although the later entry had not observed that
+    /// increment.
+    DeltaDropsIncrementBase,
+    /// A delta loses the observed contributions of an entry that it omits.
+    DeltaLosesObserved,
 }
 
 #[cfg(test)]

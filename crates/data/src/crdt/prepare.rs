@@ -1,94 +1,99 @@
-//! From a command to its reply and to what merges.
+//! Turns a prepared command into CRDT changes.
 //!
-//! The code of a command is that of all strategies: it sees what the key shows, and says what changes. Here that is turned into
-//! changes of elements: what it puts takes away the versions that are here, and what it adds (`INCR`) is added and not put.
+//! Command handlers are shared by all strategies: they see a key's visible value and produce operations. This
+//! module converts those into element changes: a write replaces the local versions, and an increment (`INCR`)
+//! is recorded as an amount rather than a value.
 //!
-//! A key that has ended is none for the command, and stays, unless the command makes it anew: another replica may have it live on. Who takes it away asks others first.
+//! An expired key appears absent but is not removed unless the command recreates it, because another replica
+//! may have extended its life. Purging it requires asking the other replicas first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::element::{Context, Element, HybridTime, Seen, Version};
-use super::table::{MergedTable, NEVER, deadline, end_of, is_end, made_after};
-use super::{Change, Dot, Facet, VersionVector};
+use super::element::{CausalContext, Element, HybridTime, ObservedContribution, Version};
+use super::table::{MergedTable, NEVER, created_after, deadline, effective_deadline, is_deadline};
+use super::{Change, CrdtKind, Dot, VersionVector};
 use crate::collection::block;
 use crate::errors;
-use crate::events::Happened;
+use crate::events::KeyspaceEvent;
 use crate::mutation::Operation;
 
-/// That takes about half a second.
-const MOST_COPIED: usize = 1 << 30;
+/// Copying this much takes about half a second.
+const MAX_COPIED_BYTES: usize = 1 << 30;
 
-/// What a command came to where changes merge.
+/// The result of preparing a command in a merged keyspace.
 #[derive(Clone, Debug)]
 pub struct Prepared {
-    /// The answer.
+    /// The reply to the client.
     pub reply: Value,
-    /// What changes, as the mutation of the name that was given; nothing, if it is empty.
+    /// The changes of the mutation with the given dot; empty if nothing changes.
     pub changes: Vec<Change>,
     /// As in [`crate::Prepared`].
-    pub happened: Vec<Happened>,
+    pub events: Vec<KeyspaceEvent>,
 }
 
 impl Prepared {
-    /// From what a command came to over what the keys showed then, in a view [of such a table](crate::View::of_merged). Of what the command found expired
-    /// only that goes which it makes anew.
-    pub fn of(prepared: crate::Prepared, table: &MergedTable, dot: Dot, now_ms: u64) -> Prepared {
+    /// Converts a command that was prepared over a [view of this table](crate::View::from_merged). Expired
+    /// keys are removed only if the command recreates them.
+    pub fn new(prepared: crate::Prepared, table: &MergedTable, dot: Dot, now_ms: u64) -> Prepared {
         let mut draft = Draft { now_ms, ..Draft::new(table, dot) };
         let mut operations = prepared.mutation.iter().flat_map(|mutation| mutation.operations()).peekable();
         while let Some(operation) = operations.next() {
             draft.is_last = operations.peek().is_none();
-            draft.take(&operation.expect("it was prepared just now"));
+            draft.push_operation(&operation.expect("it was prepared just now"));
             if draft.refusal.is_some() {
                 break;
             }
         }
         if let Some(reply) = draft.refusal {
-            return Prepared { reply, changes: Vec::new(), happened: Vec::new() };
+            return Prepared { reply, changes: Vec::new(), events: Vec::new() };
         }
-        Prepared { reply: prepared.reply, changes: draft.changes, happened: prepared.happened }
+        Prepared { reply: prepared.reply, changes: draft.changes, events: prepared.events }
     }
 }
 
-/// The changes that take away these keys, which have ended, as the mutation of that name. An expiry that is none for what the key shows goes alone, or with the
-/// value that it had come with, if that would come out again some time.
-pub fn clearing(keys: &[Bytes], table: &MergedTable, dot: Dot) -> Vec<Change> {
+/// The changes that purge these expired keys, as the mutation `dot`. If the expiry does not apply to the
+/// visible value, only the expiry is removed, along with the hidden string it was set with, which could
+/// otherwise reappear.
+pub fn purge_changes(keys: &[Bytes], table: &MergedTable, dot: Dot) -> Vec<Change> {
     let mut draft = Draft::new(table, dot);
     for key in keys {
         if !table.is_expiry_lost(key, u64::MAX) {
             draft.clear(key);
             continue;
         }
-        let [string, expiry] = [Facet::String, Facet::Expiry].map(|facet| table.element(key, facet, b""));
-        let ends = |string: &Version| expiry.versions().iter().any(|version| version.dot == string.dot);
-        if string.winner().is_some_and(ends) {
-            draft.remove(key, Facet::String, Bytes::new());
+        let [string, expiry] =
+            [CrdtKind::String, CrdtKind::Expiry].map(|crdt_kind| table.element(key, crdt_kind, b""));
+        let has_own_expiry =
+            |string: &Version| expiry.versions().iter().any(|version| version.dot == string.dot);
+        if string.winner().is_some_and(has_own_expiry) {
+            draft.remove(key, CrdtKind::String, Bytes::new());
         }
-        draft.remove_end(key);
+        draft.remove_expiry(key);
     }
     draft.changes
 }
 
-/// Elements by key, facet and name.
-type Place = (Bytes, Facet, Bytes);
+/// Key, kind and name.
+type ElementKey = (Bytes, CrdtKind, Bytes);
 
-/// A mutation that is being made.
+/// A mutation under construction.
 struct Draft<'a> {
     table: &'a MergedTable,
     dot: Dot,
-    /// What elements have become by it, of those that it has changed.
-    elements: BTreeMap<Place, Element>,
-    /// When it is made.
+    /// The new state of the elements changed so far.
+    elements: BTreeMap<ElementKey, Element>,
+    /// The time of the write.
     now_ms: u64,
-    /// Keys that it has found ended, and has not made anew.
-    ended: BTreeSet<Bytes>,
-    /// Nothing comes after the operation that is taken, which would have to see what it did.
+    /// Keys found expired and not yet recreated.
+    expired: BTreeSet<Bytes>,
+    /// The current operation is the last, so nothing needs to see its effect.
     is_last: bool,
-    /// Why it cannot be made.
+    /// The error reply, if the mutation is refused.
     refusal: Option<Value>,
-    /// So much was copied for changes of parts of strings, each of which puts the whole one.
+    /// The bytes copied for range writes, each of which stores the whole string.
     copied_bytes: usize,
     changes: Vec<Change>,
 }
@@ -100,7 +105,7 @@ impl Draft<'_> {
             dot,
             elements: BTreeMap::new(),
             now_ms: 0,
-            ended: BTreeSet::new(),
+            expired: BTreeSet::new(),
             is_last: false,
             refusal: None,
             copied_bytes: 0,
@@ -108,73 +113,79 @@ impl Draft<'_> {
         }
     }
 
-    fn take(&mut self, operation: &Operation<'_>) {
+    fn push_operation(&mut self, operation: &Operation<'_>) {
         let copy = Bytes::copy_from_slice;
         let is_deletion = matches!(operation, Operation::Delete { .. });
-        let made_anew = operation.key().filter(|key| !is_deletion && self.ended.remove(*key));
+        let recreated = operation.key().filter(|key| !is_deletion && self.expired.remove(*key));
         let is_whole = matches!(operation, Operation::Set { .. } | Operation::SetCollection { .. });
-        // What puts a key whole takes away by itself what was there.
-        if let Some(key) = made_anew.filter(|_| !is_whole) {
+        // Operations that replace the whole key clear it themselves.
+        if let Some(key) = recreated.filter(|_| !is_whole) {
             self.clear(key);
-            self.end(key, self.table.expire_at_ms(key).map(made_after));
+            self.put_expiry(key, self.table.expire_at_ms(key).map(created_after));
         }
         match *operation {
-            // By far the most that there is: what follows would come to the same.
+            // Fast path for the most common case; the general path gives the same result.
             Operation::Set { key, value, expire_at_ms: None }
                 if self.elements.is_empty() && self.is_last && self.table.is_plain_string(key) =>
             {
-                let (key, seen) = (copy(key), Vec::new());
-                self.changes.push(Change::Clear { key: key.clone(), seen });
-                let (facet, name, value, seen) = (Facet::String, Bytes::new(), copy(value), Vec::new());
-                self.changes.push(Change::Put { key, facet, name, value, seen });
+                let (key, observed) = (copy(key), Vec::new());
+                self.changes.push(Change::Clear { key: key.clone(), observed });
+                let (crdt_kind, name, value, observed) =
+                    (CrdtKind::String, Bytes::new(), copy(value), Vec::new());
+                self.changes.push(Change::Put { key, crdt_kind, name, value, observed });
             }
             Operation::Set { key, value, expire_at_ms } => {
-                let former = self.clear_all(key);
-                self.put(key, Facet::String, Bytes::new(), copy(value));
-                self.end(key, expire_at_ms.or(former));
+                let previous = self.clear_for_replace(key);
+                self.put(key, CrdtKind::String, Bytes::new(), copy(value));
+                self.put_expiry(key, expire_at_ms.or(previous));
             }
             Operation::SetRange { key, offset, bytes } => {
-                self.begin(key);
-                let element = self.element(key, Facet::String, b"");
-                let mut value = super::view::value_of(Facet::String, &element).unwrap_or_default();
-                let (start, end) = (offset as usize, offset as usize + bytes.len());
-                value.resize(value.len().max(end), 0);
-                value[start..end].copy_from_slice(bytes);
+                self.drop_stale_expiry(key);
+                let element = self.element(key, CrdtKind::String, b"");
+                let mut value = super::view::value_of(CrdtKind::String, &element).unwrap_or_default();
+                let (start, end_offset) = (offset as usize, offset as usize + bytes.len());
+                value.resize(value.len().max(end_offset), 0);
+                value[start..end_offset].copy_from_slice(bytes);
                 self.copied_bytes += value.len();
-                if self.copied_bytes > MOST_COPIED {
+                if self.copied_bytes > MAX_COPIED_BYTES {
                     self.refusal = Some(errors::COMMAND_TOO_LARGE);
                 }
-                self.put(key, Facet::String, Bytes::new(), value.into());
-                self.keep_end(key);
+                self.put(key, CrdtKind::String, Bytes::new(), value.into());
+                self.preserve_expiry(key);
             }
-            Operation::Delete { key } if self.has_ended(key) => drop(self.ended.insert(copy(key))),
+            Operation::Delete { key } if self.has_expired(key) => drop(self.expired.insert(copy(key))),
             Operation::Delete { key } => self.clear(key),
             Operation::Expire { key, expire_at_ms } => {
                 let at_ms = expire_at_ms.unwrap_or(NEVER);
-                self.put(key, Facet::Expiry, Bytes::new(), copy(&at_ms.to_le_bytes()));
+                self.put(key, CrdtKind::Expiry, Bytes::new(), copy(&at_ms.to_le_bytes()));
             }
             Operation::SetElement { key, kind, name, value, .. } => {
-                self.begin(key);
-                self.put(key, Facet::of(kind), copy(name), copy(value));
-                self.keep_end(key);
+                self.drop_stale_expiry(key);
+                self.put(key, CrdtKind::from_collection_kind(kind), copy(name), copy(value));
+                self.preserve_expiry(key);
             }
             Operation::RemoveElement { key, kind, name, .. } => {
-                self.begin(key);
-                self.remove(key, Facet::of(kind), copy(name));
-                self.keep_end(key);
+                self.drop_stale_expiry(key);
+                self.remove(key, CrdtKind::from_collection_kind(kind), copy(name));
+                self.preserve_expiry(key);
             }
             Operation::SetCollection { key, kind, content, expire_at_ms } => {
-                let former = self.clear_all(key);
+                let previous = self.clear_for_replace(key);
                 for element in block::elements(content) {
-                    self.put(key, Facet::of(kind), copy(element.name), copy(element.value));
+                    self.put(
+                        key,
+                        CrdtKind::from_collection_kind(kind),
+                        copy(element.name),
+                        copy(element.value),
+                    );
                 }
-                self.end(key, expire_at_ms.or(former));
+                self.put_expiry(key, expire_at_ms.or(previous));
             }
             Operation::Increase { key, kind, name, amount, .. } => {
-                let facet = kind.map_or(Facet::String, Facet::of);
-                self.begin(key);
-                self.add(key, facet, copy(name), amount);
-                self.keep_end(key);
+                let crdt_kind = kind.map_or(CrdtKind::String, CrdtKind::from_collection_kind);
+                self.drop_stale_expiry(key);
+                self.add(key, crdt_kind, copy(name), amount);
+                self.preserve_expiry(key);
             }
             Operation::Flush => {
                 let keys: Vec<Bytes> = self.table.all_keys().map(|(_, key)| copy(key)).collect();
@@ -183,176 +194,182 @@ impl Draft<'_> {
         }
     }
 
-    /// Had the key ended before this mutation, which has not changed it so far?
-    fn has_ended(&self, key: &[u8]) -> bool {
-        let ends_at_ms = self.table.shown_expire_at_ms(key, self.now_ms);
-        ends_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) && self.changed(key).next().is_none()
+    /// Whether the key has expired and this mutation has not changed it yet.
+    fn has_expired(&self, key: &[u8]) -> bool {
+        let expire_at_ms = self.table.visible_expire_at_ms(key, self.now_ms);
+        expire_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) && self.changed(key).next().is_none()
     }
 
-    /// The element as this mutation has made it so far.
-    fn element(&self, key: &[u8], facet: Facet, name: &[u8]) -> Element {
-        let place = (Bytes::copy_from_slice(key), facet, Bytes::copy_from_slice(name));
-        match self.elements.get(&place) {
+    /// The element, including this mutation's changes so far.
+    fn element(&self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) -> Element {
+        let element_key = (Bytes::copy_from_slice(key), crdt_kind, Bytes::copy_from_slice(name));
+        match self.elements.get(&element_key) {
             Some(element) => element.clone(),
-            None => self.table.element(key, facet, name),
+            None => self.table.element(key, crdt_kind, name),
         }
     }
 
     /// The elements of a key that this mutation has changed so far.
-    fn changed(&self, key: &[u8]) -> impl Iterator<Item = (&Place, &Element)> {
-        let first = (Bytes::copy_from_slice(key), Facet::ALL[0], Bytes::new());
+    fn changed(&self, key: &[u8]) -> impl Iterator<Item = (&ElementKey, &Element)> {
+        let first = (Bytes::copy_from_slice(key), CrdtKind::ALL[0], Bytes::new());
         self.elements.range(first..).take_while(move |((changed, ..), _)| changed == key)
     }
 
-    /// How much of the element's parts was there before this mutation. It takes away what it adds itself by being one mutation.
-    fn seen(&self, key: &[u8], facet: Facet, name: &[u8]) -> Vec<Seen> {
-        self.element(key, facet, name).seen()
+    /// The element's contributions as this mutation observes them, including its own increments.
+    fn observed(&self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) -> Vec<ObservedContribution> {
+        self.element(key, crdt_kind, name).observed()
     }
 
-    fn change(&mut self, key: &[u8], facet: Facet, name: &Bytes, change: impl FnOnce(&mut Element)) {
-        let mut element = self.element(key, facet, name);
+    fn change(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &Bytes, change: impl FnOnce(&mut Element)) {
+        let mut element = self.element(key, crdt_kind, name);
         change(&mut element);
-        self.elements.insert((Bytes::copy_from_slice(key), facet, name.clone()), element);
+        self.elements.insert((Bytes::copy_from_slice(key), crdt_kind, name.clone()), element);
     }
 
-    fn put(&mut self, key: &[u8], facet: Facet, name: Bytes, value: Bytes) {
-        if facet == Facet::String && self.put_again(key, &value) {
+    fn put(&mut self, key: &[u8], crdt_kind: CrdtKind, name: Bytes, value: Bytes) {
+        if crdt_kind == CrdtKind::String && self.replace_own_put(key, &value) {
             return;
         }
-        let seen = self.seen(key, facet, &name);
+        let observed = self.observed(key, crdt_kind, &name);
         let version = Version { dot: self.dot, time: HybridTime::default(), value: value.clone() };
         let dot = self.dot;
-        self.change(key, facet, &name, |element| {
-            // All that is here was seen.
+        self.change(key, crdt_kind, &name, |element| {
+            // The write observes everything in the local element.
             *element = Element::default();
-            element.put(version, Context { dot, vector: &VersionVector::new() }, &[]);
+            element.put(version, CausalContext { dot, vector: &VersionVector::new() }, &[]);
         });
-        self.changes.push(Change::Put { key: Bytes::copy_from_slice(key), facet, name, value, seen });
+        self.changes.push(Change::Put { key: Bytes::copy_from_slice(key), crdt_kind, name, value, observed });
     }
 
-    /// Puts another string in place of the one that this mutation has put there, if nothing was done to it since: many small changes of a long string are
-    /// no more than one.
-    fn put_again(&mut self, key: &[u8], value: &Bytes) -> bool {
-        let element = self.element(key, Facet::String, b"");
-        if element.has_parts() || !matches!(element.versions(), [version] if version.dot == self.dot) {
+    /// Replaces the string that this mutation already wrote, if it is unchanged since, so that many small
+    /// writes to a long string produce one change.
+    fn replace_own_put(&mut self, key: &[u8], value: &Bytes) -> bool {
+        let element = self.element(key, CrdtKind::String, b"");
+        if element.has_contributions() || !matches!(element.versions(), [version] if version.dot == self.dot)
+        {
             return false;
         }
         let mut changes = self.changes.iter_mut().rev();
-        let former = changes.find_map(|change| match change {
-            Change::Put { key: put, facet: Facet::String, value, .. } if put == key => Some(value),
+        let previous = changes.find_map(|change| match change {
+            Change::Put { key: put, crdt_kind: CrdtKind::String, value, .. } if put == key => Some(value),
             _ => None,
         });
-        let Some(former) = former else { return false };
-        former.clone_from(value);
+        let Some(previous) = previous else { return false };
+        previous.clone_from(value);
         let (dot, value) = (self.dot, value.clone());
-        self.change(key, Facet::String, &Bytes::new(), |element| {
+        self.change(key, CrdtKind::String, &Bytes::new(), |element| {
             let version = Version { dot, time: HybridTime::default(), value };
             *element = Element::default();
-            element.put(version, Context { dot, vector: &VersionVector::new() }, &[]);
+            element.put(version, CausalContext { dot, vector: &VersionVector::new() }, &[]);
         });
         true
     }
 
-    fn remove(&mut self, key: &[u8], facet: Facet, name: Bytes) {
-        let seen = self.seen(key, facet, &name);
-        self.change(key, facet, &name, |element| *element = Element::default());
-        self.changes.push(Change::Remove { key: Bytes::copy_from_slice(key), facet, name, seen });
+    fn remove(&mut self, key: &[u8], crdt_kind: CrdtKind, name: Bytes) {
+        let observed = self.observed(key, crdt_kind, &name);
+        self.change(key, crdt_kind, &name, |element| *element = Element::default());
+        self.changes.push(Change::Remove { key: Bytes::copy_from_slice(key), crdt_kind, name, observed });
     }
 
-    fn add(&mut self, key: &[u8], facet: Facet, name: Bytes, amount: i128) {
+    fn add(&mut self, key: &[u8], crdt_kind: CrdtKind, name: Bytes, amount: i128) {
         let dot = self.dot;
-        let element = self.element(key, facet, &name);
+        let element = self.element(key, crdt_kind, &name);
         if !element.has_room_for(dot.origin, amount) {
             self.refusal = Some(errors::TOO_LARGE_TO_MERGE);
         }
-        let addition = element.addition(dot.origin, dot.counter, amount);
-        self.change(key, facet, &name, |element| element.add(dot, &addition));
-        self.changes.push(Change::Add { key: Bytes::copy_from_slice(key), facet, name, addition });
-        // What was only added to has no time by which to tell that it came after an end of which others say something late.
-        if element.versions().is_empty() && self.element(key, Facet::Expiry, b"").is_absent() {
-            self.end(key, Some(made_after(0)));
+        let addition = element.next_increment(dot.origin, dot.counter, amount);
+        self.change(key, crdt_kind, &name, |element| element.add(dot, &addition));
+        self.changes.push(Change::Add { key: Bytes::copy_from_slice(key), crdt_kind, name, addition });
+        // Increments have no time, so add a marker whose time can be compared with an expiry that arrives
+        // late.
+        if element.versions().is_empty() && self.element(key, CrdtKind::Expiry, b"").is_absent() {
+            self.put_expiry(key, Some(created_after(0)));
         }
     }
 
     fn clear(&mut self, key: &[u8]) {
-        let mut all: BTreeMap<(Facet, Bytes), Element> = self
+        let mut all: BTreeMap<(CrdtKind, Bytes), Element> = self
             .table
             .elements(key)
             .into_iter()
-            .map(|(facet, name, element)| ((facet, name), element))
+            .map(|(crdt_kind, name, element)| ((crdt_kind, name), element))
             .collect();
         all.extend(
-            self.changed(key).map(|((_, facet, name), element)| ((*facet, name.clone()), element.clone())),
+            self.changed(key)
+                .map(|((_, crdt_kind, name), element)| ((*crdt_kind, name.clone()), element.clone())),
         );
         let key = Bytes::copy_from_slice(key);
-        let mut seen = Vec::new();
-        for ((facet, name), element) in all {
-            if element.has_parts() {
-                seen.push((facet, name.clone(), element.seen()));
+        let mut observed = Vec::new();
+        for ((crdt_kind, name), element) in all {
+            if element.has_contributions() {
+                observed.push((crdt_kind, name.clone(), element.observed()));
             }
-            self.elements.insert((key.clone(), facet, name), Element::default());
+            self.elements.insert((key.clone(), crdt_kind, name), Element::default());
         }
-        self.changes.push(Change::Clear { key, seen });
+        self.changes.push(Change::Clear { key, observed });
     }
 
-    /// The same for something else in its place. If the key was to end, says what keeps it from that: whoever changes it at the same time puts the former end anew.
-    fn clear_all(&mut self, key: &[u8]) -> Option<u64> {
-        let element = self.element(key, Facet::Expiry, b"");
+    /// Clears a key before it is replaced. If it had an expiry, returns the value that cancels it, because a
+    /// concurrent change would rewrite the old expiry.
+    fn clear_for_replace(&mut self, key: &[u8]) -> Option<u64> {
+        let element = self.element(key, CrdtKind::Expiry, b"");
         self.clear(key);
-        end_of(element.versions().iter()).map(|_| NEVER)
+        effective_deadline(element.versions().iter()).map(|_| NEVER)
     }
 
-    /// Before a change of what a key holds: an expiry that is not that of what it shows goes. It is left of a key that ended elsewhere, has come after the key was made
-    /// anew, or came with a value that lost, and would count again once that value is gone. (But a string that another type hides keeps its own: it may come out again.)
-    fn begin(&mut self, key: &[u8]) {
+    /// Before a change, removes an expiry that does not apply to the visible value. Such an expiry is left
+    /// from a key purged elsewhere, arrived after the key was recreated, or belongs to a losing value and
+    /// would apply again once that value is gone. A string hidden by another type keeps its expiry, because
+    /// it may reappear.
+    fn drop_stale_expiry(&mut self, key: &[u8]) {
         if !self.table.has_expiry(key) {
             return;
         }
-        let is_there = super::view::facet_of(self.table, key).is_some();
-        let does_not_end = is_there && self.table.expire_at_ms(key).is_none();
-        if does_not_end || self.changed(key).next().is_some() {
+        let exists = super::view::visible_kind(self.table, key).is_some();
+        let is_persistent = exists && self.table.expire_at_ms(key).is_none();
+        if is_persistent || self.changed(key).next().is_some() {
             return;
         }
-        if !is_there {
+        if !exists {
             self.clear(key);
         } else if self.table.is_expiry_lost(key, self.now_ms) && !self.table.hides_string(key) {
-            self.remove_end(key);
+            self.remove_expiry(key);
         }
     }
 
-    /// Removes an expiry, and not what says since when a counter is there: others that come late are compared with that.
-    fn remove_end(&mut self, key: &[u8]) {
-        let element = self.element(key, Facet::Expiry, b"");
-        let said = element.versions().iter().map(|version| deadline(&version.value));
-        match said.filter(|at_ms| !is_end(*at_ms)).max() {
-            Some(made) => self.end(key, Some(made)),
-            None => self.remove(key, Facet::Expiry, Bytes::new()),
+    /// Removes an expiry but keeps a counter's creation marker, against which late expiries are compared.
+    fn remove_expiry(&mut self, key: &[u8]) {
+        let element = self.element(key, CrdtKind::Expiry, b"");
+        let values = element.versions().iter().map(|version| deadline(&version.value));
+        match values.filter(|at_ms| !is_deadline(*at_ms)).max() {
+            Some(marker) => self.put_expiry(key, Some(marker)),
+            None => self.remove(key, CrdtKind::Expiry, Bytes::new()),
         }
     }
 
-    /// After a clearing: when the key ends.
-    fn end(&mut self, key: &[u8], expire_at_ms: Option<u64>) {
+    /// Writes the expiry, if there is one.
+    fn put_expiry(&mut self, key: &[u8], expire_at_ms: Option<u64>) {
         if let Some(at_ms) = expire_at_ms {
-            self.put(key, Facet::Expiry, Bytes::new(), Bytes::copy_from_slice(&at_ms.to_le_bytes()));
+            self.put(key, CrdtKind::Expiry, Bytes::new(), Bytes::copy_from_slice(&at_ms.to_le_bytes()));
         }
     }
 
-    /// What is changed keeps its expiry, also where the key ends at the same time: else what is left of it would stay for good. That it does not end (`PERSIST`) is
-    /// nothing to keep: whoever says meanwhile when it does knew that.
-    fn keep_end(&mut self, key: &[u8]) {
-        let element = self.element(key, Facet::Expiry, b"");
-        let is_said_already = element.versions().iter().any(|version| version.dot == self.dot);
-        let end_ms = end_of(element.versions().iter()).filter(|_| !is_said_already);
-        if end_ms.is_some() && !self.table.is_expiry_lost(key, self.now_ms) {
-            self.end(key, end_ms);
+    /// Rewrites the expiry with each change; otherwise a change concurrent with the purge would remain
+    /// forever. `PERSIST` is not rewritten, because a concurrent new expiry has already observed it.
+    fn preserve_expiry(&mut self, key: &[u8]) {
+        let element = self.element(key, CrdtKind::Expiry, b"");
+        let is_rewritten = element.versions().iter().any(|version| version.dot == self.dot);
+        let expiry_ms = effective_deadline(element.versions().iter()).filter(|_| !is_rewritten);
+        if expiry_ms.is_some() && !self.table.is_expiry_lost(key, self.now_ms) {
+            self.put_expiry(key, expiry_ms);
         }
     }
 }
 
-/// The changes of a `SET`, by the quick way where there is one or by the long one.
+/// The changes of a `SET`, with or without the fast path.
 #[cfg(test)]
-pub(super) fn set(table: &MergedTable, dot: Dot, key: &[u8], quickly: bool) -> Vec<Change> {
-    let mut draft = Draft { is_last: quickly, ..Draft::new(table, dot) };
-    draft.take(&Operation::Set { key, value: b"value", expire_at_ms: None });
+pub(super) fn set(table: &MergedTable, dot: Dot, key: &[u8], fast_path: bool) -> Vec<Change> {
+    let mut draft = Draft { is_last: fast_path, ..Draft::new(table, dot) };
+    draft.push_operation(&Operation::Set { key, value: b"value", expire_at_ms: None });
     draft.changes
 }

@@ -1,8 +1,8 @@
-//! The state of a keyspace whose changes merge: a table for each facet, so that a collection counts, finds and orders its elements as
-//! it does elsewhere, with the bytes of an [`Element`] in place of a value.
+//! The state of a merged keyspace: one table per CRDT kind, with an encoded [`Element`] in place of each
+//! value, so that collections count, look up and order their elements as in ordered keyspaces.
 //!
-//! Of a member of a sorted set the score that is shown stands before them. The expiry of a key is in the table of expiries, whose
-//! entries end when their keys do.
+//! A sorted set member's encoding is prefixed with its visible score. Expiries have a table of their own,
+//! whose entries expire together with their keys.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,22 +10,22 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 
 use super::change::Block;
-use super::element::{self, Addition, Context, Element, HybridTime, Version};
-use super::view::{facet_of, value_of};
-use super::{Change, Conflicts, Dot, Facet};
+use super::element::{self, CausalContext, CounterIncrement, Element, HybridTime, Version};
+use super::view::{value_of, visible_kind};
+use super::{Change, Conflicts, CrdtKind, Dot};
 use crate::collection::{CollectionRef, Content, Kind, block, score};
 use crate::entry::{Entry, ValueRef};
-use crate::table::{Digest, ExpiryPlace, Malformed, Position, Table, first_position, position_of, slot_of};
+use crate::table::{Digest, ExpiryCursor, Malformed, Position, Table, first_position, position_of, slot_of};
 
-/// The expiry of a key that never ends.
+/// The expiry value of a key that never expires.
 pub(crate) const NEVER: u64 = u64::MAX;
-/// An expiry with this bit is no end: see [`made_after`].
-const NO_END: u64 = 1 << 63;
+/// Marks an expiry value as a marker rather than a deadline (see [`created_after`]).
+const MARKER_BIT: u64 = 1 << 63;
 
-/// See [`MergedTable::digest_of`].
-const LARGEST_IN_RANGE: usize = 10_000;
-/// So many elements are looked at again as often as somebody asks.
-const FEW: usize = 64;
+/// See [`MergedTable::range_digest`].
+const MAX_RANGE_DIGEST_ELEMENTS: usize = 10_000;
+/// Collections up to this size are rescanned on every check instead of cached.
+const UNCACHED_ELEMENTS: usize = 64;
 
 fn elements_in(entry: &Entry<'_>) -> usize {
     match entry.value {
@@ -34,162 +34,172 @@ fn elements_in(entry: &Entry<'_>) -> usize {
     }
 }
 
-/// See the module.
+/// The CRDT state of one replica.
 #[derive(Debug, Default)]
 pub struct MergedTable {
-    /// By facet.
-    tables: [Table; Facet::ALL.len()],
-    /// No part of the state.
+    /// Indexed by CRDT kind.
+    tables: [Table; CrdtKind::ALL.len()],
+    /// Not part of the replicated state.
     pub(super) conflicts: Conflicts,
-    /// Of collections with more than a few elements whose end has come: have they outlived it? All elements are read to tell, and every command asks. Known until the key
-    /// changes, and no part of the state either.
+    /// Caches whether a large collection has outlived its expiry: finding out reads all elements, and every
+    /// command checks. Invalidated when the key changes; not part of the replicated state.
     outlived: RefCell<BTreeMap<Bytes, bool>>,
 }
 
 impl MergedTable {
-    /// An empty one.
+    /// An empty table.
     pub fn new() -> Self {
         Self::default()
     }
 
-    pub(crate) fn of(&self, facet: Facet) -> &Table {
-        &self.tables[facet as usize]
+    pub(crate) fn table_of(&self, crdt_kind: CrdtKind) -> &Table {
+        &self.tables[crdt_kind as usize]
     }
 
-    /// Values that lost to others that were written at the same time, as far as they are kept.
+    /// The retained log of values that lost to concurrent writes.
     pub fn conflicts(&self) -> &Conflicts {
         &self.conflicts
     }
 
-    /// Takes over what another table has noted, which this one takes the place of.
+    /// Takes over the conflict log of the table that this one replaces.
     pub fn take_conflicts(&mut self, other: &mut MergedTable) {
         self.conflicts = std::mem::take(&mut other.conflicts);
     }
 
-    /// The digest of the state. Replicas that applied the same have the same.
+    /// The digest of the state; equal on replicas that applied the same mutations.
     pub fn digest(&self) -> Digest {
         self.digest_by(Table::digest)
     }
 
-    /// The digest computed from every entry: for tests and for checking the running one.
+    /// Recomputes the digest from all entries, for tests and to verify the incremental one.
     pub fn recompute_digest(&self) -> Digest {
         self.digest_by(Table::recompute_digest)
     }
 
-    /// The digest of the keys from one position up to another; `None`: to the end. Without collections of more elements than
-    /// [`LARGEST_IN_RANGE`]: they would take too long at once.
-    pub fn digest_of(&self, from: Position, to: Option<Position>) -> Digest {
+    /// The digest of the keys in `from..to`, or to the end if `to` is `None`. Skips collections with more
+    /// than [`MAX_RANGE_DIGEST_ELEMENTS`] elements, which would take too long in one step.
+    pub fn range_digest(&self, from: Position, to: Option<Position>) -> Digest {
         self.digest_by(|table| {
             let entries = table.entries_from(from).take_while(|(at, _)| to.is_none_or(|to| *at < to));
-            let small = entries.filter(|(_, entry)| elements_in(entry) <= LARGEST_IN_RANGE);
+            let small = entries.filter(|(_, entry)| elements_in(entry) <= MAX_RANGE_DIGEST_ELEMENTS);
             small.fold(0, |sum: Digest, (_, entry)| sum.wrapping_add(entry.digest()))
         })
     }
 
-    /// Where a range of about so many elements ends that begins there; `None`: at the end of all.
-    pub fn range_from(&self, from: Position, most: usize) -> Option<Position> {
+    /// The end of a range that starts at `from` and holds about `max_elements` elements; `None` if it reaches
+    /// the end of the table.
+    pub fn range_end(&self, from: Position, max_elements: usize) -> Option<Position> {
         let (mut count, mut last) = (0, None);
         for (at, key) in self.keys_from(from) {
-            // Keys of one position go together.
-            if count >= most && last != Some(at) {
+            // Never split keys with the same position.
+            if count >= max_elements && last != Some(at) {
                 return Some(at);
             }
-            let entries = Facet::SHOWN.iter().filter_map(|facet| self.of(*facet).get(key));
+            let entries = CrdtKind::VISIBLE.iter().filter_map(|crdt_kind| self.table_of(*crdt_kind).get(key));
             let sizes = entries.map(|entry| elements_in(&entry));
-            count += sizes.filter(|size| *size <= LARGEST_IN_RANGE).sum::<usize>().max(1);
+            count += sizes.filter(|size| *size <= MAX_RANGE_DIGEST_ELEMENTS).sum::<usize>().max(1);
             last = Some(at);
         }
         None
     }
 
-    fn digest_by(&self, of: impl Fn(&Table) -> Digest) -> Digest {
-        // An odd factor tells equal entries of two facets apart.
-        let with_factor = |(place, table): (usize, &Table)| of(table).wrapping_mul(2 * place as Digest + 1);
+    fn digest_by(&self, table_digest: impl Fn(&Table) -> Digest) -> Digest {
+        // An odd multiplier distinguishes equal entries of different kinds.
+        let with_factor =
+            |(index, table): (usize, &Table)| table_digest(table).wrapping_mul(2 * index as Digest + 1);
         self.tables.iter().enumerate().fold(0, |sum: Digest, table| sum.wrapping_add(with_factor(table)))
     }
 
-    /// The number of keys. One that holds several types at the same time counts for each.
+    /// The number of keys. A key with several concurrent types counts once per type.
     pub fn len(&self) -> usize {
-        Facet::SHOWN.iter().map(|facet| self.of(*facet).len()).sum()
+        CrdtKind::VISIBLE.iter().map(|crdt_kind| self.table_of(*crdt_kind).len()).sum()
     }
 
-    /// Is there no key?
+    /// Whether there are no keys.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Bytes of keys and of what they hold.
+    /// The total size of keys and values.
     pub fn bytes(&self) -> u64 {
         self.tables.iter().map(Table::bytes).sum()
     }
 
-    /// When a key ends as clients see it at that moment, in wall clock milliseconds.
-    pub(crate) fn shown_expire_at_ms(&self, key: &[u8], now_ms: u64) -> Option<u64> {
+    /// The key's expiry as clients see it at `now_ms`, in wall-clock milliseconds.
+    pub(crate) fn visible_expire_at_ms(&self, key: &[u8], now_ms: u64) -> Option<u64> {
         let expiry = self.expiry(key)?;
         expiry.expire_at_ms.filter(|_| !self.is_lost(&expiry, now_ms))
     }
 
-    /// Is the expiry of a key none for what that shows?
+    /// Whether the key has an expiry that does not apply to its visible value.
     pub(super) fn is_expiry_lost(&self, key: &[u8], now_ms: u64) -> bool {
         self.expiry(key).is_some_and(|expiry| self.is_lost(&expiry, now_ms))
     }
 
-    /// Would an expiry take away what somebody put who knew of none? It came with a string that lost (`SET ... EX` beside a later `SET` or `SADD`),
-    /// and is that string's alone; or it has come late, and what the key shows was put after the end.
+    /// Whether an expiry would remove data whose writer had not observed it. Either it belongs to a losing
+    /// string (`SET ... EX` concurrent with a later `SET` or `SADD`), or it arrived late and the visible
+    /// value was written after the deadline.
     fn is_lost(&self, expiry: &Entry<'_>, now_ms: u64) -> bool {
-        let lost = self.strings_that_lost(expiry.key);
-        let has_ended = expiry.expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
-        // Nearly always there is one value, and it has not ended: nothing need be read.
-        if lost.is_empty() && !has_ended {
+        let lost = self.hidden_strings(expiry.key);
+        let has_expired = expiry.expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+        // Fast path: a single value that has not expired needs no decoding.
+        if lost.is_empty() && !has_expired {
             return false;
         }
         let element = expiry.value.as_string().map_or_else(Element::default, read);
-        let counts = element.versions().iter().filter(|version| !lost.contains(&version.dot));
-        end_of(counts.clone()).is_none() || (has_ended && self.has_outlived(expiry.key, counts))
+        let applicable = element.versions().iter().filter(|version| !lost.contains(&version.dot));
+        effective_deadline(applicable.clone()).is_none()
+            || (has_expired && self.has_outlived(expiry.key, applicable))
     }
 
-    /// The writes of strings that a key holds and does not show.
-    fn strings_that_lost(&self, key: &[u8]) -> Vec<Dot> {
-        let string = self.of(Facet::String).get(key).and_then(|entry| entry.value.as_string());
+    /// The dots of the key's hidden string versions.
+    fn hidden_strings(&self, key: &[u8]) -> Vec<Dot> {
+        let string = self.table_of(CrdtKind::String).get(key).and_then(|entry| entry.value.as_string());
         let Some(bytes) = string else { return Vec::new() };
         let is_hidden = self.hides_string(key);
         if !is_hidden && element::version_count(bytes) <= 1 {
             return Vec::new();
         }
         let string = read(bytes);
-        let shown = string.winner().filter(|_| !is_hidden).map(|version| version.dot);
-        string.versions().iter().map(|version| version.dot).filter(|dot| Some(*dot) != shown).collect()
+        let visible = string.winner().filter(|_| !is_hidden).map(|version| version.dot);
+        string.versions().iter().map(|version| version.dot).filter(|dot| Some(*dot) != visible).collect()
     }
 
-    /// Was anything that a key shows made after all of these ends? Who knows of an end puts it anew with each change, so that was somebody who found no key, or knew of no
-    /// end. (Clocks differ: what seems to be later than an end may have been there when somebody decided on that. But then its time is the earlier one.)
+    /// Whether any visible part of the key was written after all of these deadlines. A writer that knows an
+    /// expiry rewrites it with each change, so such a writer found no key or no expiry. Because clocks
+    /// differ, a write that seems later than a deadline may have existed when the expiry was set; its hybrid
+    /// time is then earlier than the expiry's.
     fn has_outlived<'a>(&self, key: &[u8], expiry: impl Iterator<Item = &'a Version>) -> bool {
-        let (ends, made): (Vec<&Version>, Vec<&Version>) =
-            expiry.partition(|version| is_end(deadline(&version.value)));
-        let is_late =
-            |time: HybridTime| ends.iter().all(|end| time > end.time && time.ms >= deadline(&end.value));
-        if made.iter().any(|made| is_late(made.time)) {
+        let (deadlines, markers): (Vec<&Version>, Vec<&Version>) =
+            expiry.partition(|version| is_deadline(deadline(&version.value)));
+        let is_late = |time: HybridTime| {
+            deadlines.iter().all(|expiry_version| {
+                time > expiry_version.time && time.ms >= deadline(&expiry_version.value)
+            })
+        };
+        if markers.iter().any(|markers| is_late(markers.time)) {
             return true;
         }
-        let was_put_late = |bytes| element::put_at(bytes).is_some_and(is_late);
-        match facet_of(self, key).map(|(facet, entry)| (facet, entry.value)) {
-            Some((_, ValueRef::String(bytes))) => was_put_late(bytes),
-            Some((facet, ValueRef::Collection(collection))) => {
-                let look = || collection.elements().any(|one| was_put_late(facet.bytes_in(one.value)));
-                if collection.len() <= FEW {
-                    return look();
+        let was_written_late = |bytes| element::written_at(bytes).is_some_and(is_late);
+        match visible_kind(self, key).map(|(crdt_kind, entry)| (crdt_kind, entry.value)) {
+            Some((_, ValueRef::String(bytes))) => was_written_late(bytes),
+            Some((crdt_kind, ValueRef::Collection(collection))) => {
+                let scan =
+                    || collection.elements().any(|one| was_written_late(crdt_kind.bytes_in(one.value)));
+                if collection.len() <= UNCACHED_ELEMENTS {
+                    return scan();
                 }
                 let mut outlived = self.outlived.borrow_mut();
                 match outlived.get(key) {
                     Some(has_outlived) => *has_outlived,
-                    None => *outlived.entry(Bytes::copy_from_slice(key)).or_insert_with(look),
+                    None => *outlived.entry(Bytes::copy_from_slice(key)).or_insert_with(scan),
                 }
             }
             None => false,
         }
     }
 
-    /// The key changes: what is known of it may not be so any more.
+    /// Invalidates the cached result for a key that changes.
     fn forget_outlived(&mut self, key: &[u8]) {
         let outlived = self.outlived.get_mut();
         if !outlived.is_empty() {
@@ -197,83 +207,86 @@ impl MergedTable {
         }
     }
 
-    /// Does a key show another type than the string that it may hold?
+    /// Whether the key's visible type is not a string, so that any string is hidden.
     pub(super) fn hides_string(&self, key: &[u8]) -> bool {
-        facet_of(self, key).is_some_and(|(facet, _)| facet != Facet::String)
+        visible_kind(self, key).is_some_and(|(crdt_kind, _)| crdt_kind != CrdtKind::String)
     }
 
-    /// When a key is to be looked at since it may have ended: what it was to end by may be lost (`is_expiry_lost`).
+    /// The time at which the key must be checked for expiry. The expiry may turn out not to apply
+    /// (`is_expiry_lost`).
     pub fn expire_at_ms(&self, key: &[u8]) -> Option<u64> {
         self.expiry(key)?.expire_at_ms
     }
 
-    /// Is anything said about when a key ends, though it be that it does not, or though there be no such key any more?
+    /// Whether the key has any expiry state, including `PERSIST` and state left by a deleted key.
     pub(super) fn has_expiry(&self, key: &[u8]) -> bool {
         self.expiry(key).is_some()
     }
 
     fn expiry(&self, key: &[u8]) -> Option<Entry<'_>> {
-        let expiries = Some(self.of(Facet::Expiry)).filter(|expiries| !expiries.is_empty());
+        let expiries = Some(self.table_of(CrdtKind::Expiry)).filter(|expiries| !expiries.is_empty());
         expiries?.get(key)
     }
 
-    /// The keys that end.
+    /// The number of keys with an expiry.
     pub fn expiring(&self) -> usize {
-        self.of(Facet::Expiry).expiring()
+        self.table_of(CrdtKind::Expiry).expiring()
     }
 
-    /// The earliest moment at which a key ends.
+    /// The earliest expiry of any key.
     pub fn next_expiry_ms(&self) -> Option<u64> {
-        self.of(Facet::Expiry).next_expiry_ms()
+        self.table_of(CrdtKind::Expiry).next_expiry_ms()
     }
 
-    /// Which origin decided last when a key ends.
+    /// The id of the replica that set the key's latest deadline.
     pub fn expiry_origin(&self, key: &[u8]) -> Option<u64> {
-        let element = self.element(key, Facet::Expiry, b"");
-        let ends = element.versions().iter().filter(|version| is_end(deadline(&version.value)));
-        let latest = ends.max_by_key(|version| (deadline(&version.value), version.dot));
+        let element = self.element(key, CrdtKind::Expiry, b"");
+        let deadlines = element.versions().iter().filter(|version| is_deadline(deadline(&version.value)));
+        let latest = deadlines.max_by_key(|version| (deadline(&version.value), version.dot));
         latest.map(|version| version.dot.origin)
     }
 
-    /// The keys that have ended by `now_ms`, as [`Table::expired_behind`] gives them.
-    pub fn expired_behind(
+    /// The keys that have expired by `now_ms`, as in [`Table::expired_after`].
+    pub fn expired_after(
         &self,
-        place: Option<ExpiryPlace>,
+        cursor: Option<ExpiryCursor>,
         now_ms: u64,
-    ) -> impl Iterator<Item = (ExpiryPlace, Bytes)> {
-        self.of(Facet::Expiry).expired_behind(place, now_ms)
+    ) -> impl Iterator<Item = (ExpiryCursor, Bytes)> {
+        self.table_of(CrdtKind::Expiry).expired_after(cursor, now_ms)
     }
 
-    /// Has a key anything, shown or not?
+    /// Whether the key has any state, visible or not.
     pub fn holds(&self, key: &[u8]) -> bool {
         let position = position_of(key);
-        self.facets_in_use().any(|facet| self.of(facet).get_at(position, key).is_some())
+        self.kinds_in_use().any(|crdt_kind| self.table_of(crdt_kind).get_at(position, key).is_some())
     }
 
-    /// All keys at or after a position, in order, each once.
+    /// The distinct keys at or after a position, in order.
     pub fn keys_from(&self, position: Position) -> impl Iterator<Item = (Position, &[u8])> {
-        self.keys_of(&Facet::SHOWN, position)
+        self.keys_of(&CrdtKind::VISIBLE, position)
     }
 
-    /// The same from the first on, with those of which nothing is left but what was said about when they end: it may outlive them where the last elements of a key
-    /// are removed at the same time.
+    /// All keys, including those with only expiry state left, which happens when a key's last elements are
+    /// removed concurrently.
     pub(crate) fn all_keys(&self) -> impl Iterator<Item = (Position, &[u8])> {
-        self.keys_of(&[&Facet::SHOWN[..], &[Facet::Expiry]].concat(), 0)
+        self.keys_of(&[&CrdtKind::VISIBLE[..], &[CrdtKind::Expiry]].concat(), 0)
     }
 
     fn keys_of(
         &self,
-        facets: &[Facet],
+        crdt_kinds: &[CrdtKind],
         position: Position,
     ) -> impl Iterator<Item = (Position, &[u8])> + use<'_> {
-        let mut sources: Vec<_> =
-            facets.iter().map(|facet| self.of(*facet).entries_from(position).peekable()).collect();
+        let mut sources: Vec<_> = crdt_kinds
+            .iter()
+            .map(|crdt_kind| self.table_of(*crdt_kind).entries_from(position).peekable())
+            .collect();
         std::iter::from_fn(move || {
             let heads =
                 sources.iter_mut().filter_map(|source| source.peek().map(|(at, entry)| (*at, entry.key)));
             let (at, key) = heads.min()?;
             for source in &mut sources {
-                // Keys of one position stand in any order; one that was given already is given again at the most.
+                // Keys with the same position are unordered; at worst a key is returned twice.
                 if source.peek().is_some_and(|(_, entry)| entry.key == key) {
                     source.next();
                 }
@@ -282,54 +295,59 @@ impl MergedTable {
         })
     }
 
-    /// An element, as it is here.
-    pub fn element(&self, key: &[u8], facet: Facet, name: &[u8]) -> Element {
-        let bytes = match self.of(facet).get(key).map(|entry| entry.value) {
+    /// The local state of an element.
+    pub fn element(&self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) -> Element {
+        let bytes = match self.table_of(crdt_kind).get(key).map(|entry| entry.value) {
             Some(ValueRef::String(bytes)) => Some(bytes),
-            Some(ValueRef::Collection(collection)) => collection.get(name).map(|value| facet.bytes_in(value)),
+            Some(ValueRef::Collection(collection)) => {
+                collection.get(name).map(|value| crdt_kind.bytes_in(value))
+            }
             None => None,
         };
         bytes.map_or_else(Element::default, read)
     }
 
     /// All elements of a key.
-    pub fn elements(&self, key: &[u8]) -> Vec<(Facet, Bytes, Element)> {
+    pub fn elements(&self, key: &[u8]) -> Vec<(CrdtKind, Bytes, Element)> {
         let position = position_of(key);
         let mut all = Vec::new();
-        for facet in self.facets_in_use() {
-            let of_facet = self.elements_at(position, key, facet);
-            all.extend(of_facet.into_iter().map(|(name, element)| (facet, name, element)));
+        for crdt_kind in self.kinds_in_use() {
+            let of_kind = self.elements_at(position, key, crdt_kind);
+            all.extend(of_kind.into_iter().map(|(name, element)| (crdt_kind, name, element)));
         }
         all
     }
 
-    /// Most keys are of one type, and most keyspaces of few.
-    pub(super) fn facets_in_use(&self) -> impl Iterator<Item = Facet> + use<> {
-        let is_used = Facet::ALL.map(|facet| !self.of(facet).is_empty());
-        Facet::ALL.into_iter().zip(is_used).filter_map(|(facet, is_used)| is_used.then_some(facet))
+    /// The kinds whose tables are not empty. Most keyspaces use only a few.
+    pub(super) fn kinds_in_use(&self) -> impl Iterator<Item = CrdtKind> + use<> {
+        let is_used = CrdtKind::ALL.map(|crdt_kind| !self.table_of(crdt_kind).is_empty());
+        CrdtKind::ALL.into_iter().zip(is_used).filter_map(|(crdt_kind, is_used)| is_used.then_some(crdt_kind))
     }
 
-    /// Does a key hold elements of several types, of which it shows but one?
-    pub(crate) fn holds_several(&self, key: &[u8]) -> bool {
-        let holds = |facet: &Facet| Facet::SHOWN.contains(facet) && self.of(*facet).get(key).is_some();
-        self.facets_in_use().filter(holds).count() > 1
+    /// Whether the key holds elements of several types, of which only one is visible.
+    pub(crate) fn holds_several_types(&self, key: &[u8]) -> bool {
+        let holds = |crdt_kind: &CrdtKind| {
+            CrdtKind::VISIBLE.contains(crdt_kind) && self.table_of(*crdt_kind).get(key).is_some()
+        };
+        self.kinds_in_use().filter(holds).count() > 1
     }
 
-    /// Puts a version in the place of what whoever made it had seen, if the key has nothing but a string, or nothing at all. Else it does nothing.
+    /// Fast path for `SET`: replaces the observed versions if the key is absent or holds only a string.
+    /// Otherwise returns false and does nothing.
     pub(super) fn set_string(
         &mut self,
         key: &[u8],
         value: &[u8],
         time: HybridTime,
-        context: Context<'_>,
+        context: CausalContext<'_>,
     ) -> bool {
         let position = position_of(key);
-        let mut others = self.facets_in_use().filter(|&facet| facet != Facet::String);
-        if others.any(|facet| self.of(facet).get_at(position, key).is_some()) {
+        let mut others = self.kinds_in_use().filter(|&crdt_kind| crdt_kind != CrdtKind::String);
+        if others.any(|crdt_kind| self.table_of(crdt_kind).get_at(position, key).is_some()) {
             return false;
         }
         self.forget_outlived(key);
-        let (table, conflicts) = (&mut self.tables[Facet::String as usize], &mut self.conflicts);
+        let (table, conflicts) = (&mut self.tables[CrdtKind::String as usize], &mut self.conflicts);
         table.change_string(position, key, |before| {
             let mut bytes = Vec::new();
             match before {
@@ -337,33 +355,33 @@ impl MergedTable {
                     let mut element = read(before);
                     let value = Bytes::copy_from_slice(value);
                     element.put(Version { dot: context.dot, time, value }, context, &[]);
-                    conflicts.look(key, Facet::String, b"", element.versions(), context.dot);
+                    conflicts.record(key, CrdtKind::String, b"", element.versions(), context.dot);
                     element.write(&mut bytes);
                 }
-                _ => element::write_alone(context.dot, time, value, &mut bytes),
+                _ => element::write_single_version(context.dot, time, value, &mut bytes),
             }
             Some(bytes)
         });
         true
     }
 
-    /// Adds to the string of a key.
-    pub(super) fn add_to_string(&mut self, key: &[u8], dot: Dot, addition: &Addition) {
+    /// Applies an increment to the key's string.
+    pub(super) fn add_to_string(&mut self, key: &[u8], dot: Dot, addition: &CounterIncrement) {
         self.forget_outlived(key);
-        self.tables[Facet::String as usize].change_string(position_of(key), key, |before| {
+        self.tables[CrdtKind::String as usize].change_string(position_of(key), key, |before| {
             let mut element = before.map_or_else(Element::default, read);
             element.add(dot, addition);
-            Some(Facet::String.bytes_of(&element))
+            Some(CrdtKind::String.bytes_of(&element))
         });
     }
 
-    /// Has a key nothing, or a string alone that was put and not added to?
+    /// Whether the key is absent or holds only a string without increments.
     pub(super) fn is_plain_string(&self, key: &[u8]) -> bool {
         let position = position_of(key);
-        self.facets_in_use().all(|facet| {
-            match self.of(facet).get_at(position, key).map(|entry| entry.value) {
+        self.kinds_in_use().all(|crdt_kind| {
+            match self.table_of(crdt_kind).get_at(position, key).map(|entry| entry.value) {
                 Some(ValueRef::String(bytes)) => {
-                    facet == Facet::String && element::is_covered(bytes, |_| true)
+                    crdt_kind == CrdtKind::String && element::is_covered(bytes, |_| true)
                 }
                 Some(ValueRef::Collection(_)) => false,
                 None => true,
@@ -371,16 +389,21 @@ impl MergedTable {
         })
     }
 
-    /// All elements of one facet of a key, with their names.
-    pub fn elements_of(&self, key: &[u8], facet: Facet) -> Vec<(Bytes, Element)> {
-        self.elements_at(position_of(key), key, facet)
+    /// The key's elements of one kind, with their names.
+    pub fn elements_of(&self, key: &[u8], crdt_kind: CrdtKind) -> Vec<(Bytes, Element)> {
+        self.elements_at(position_of(key), key, crdt_kind)
     }
 
-    pub(super) fn elements_at(&self, position: Position, key: &[u8], facet: Facet) -> Vec<(Bytes, Element)> {
-        match self.of(facet).get_at(position, key).map(|entry| entry.value) {
+    pub(super) fn elements_at(
+        &self,
+        position: Position,
+        key: &[u8],
+        crdt_kind: CrdtKind,
+    ) -> Vec<(Bytes, Element)> {
+        match self.table_of(crdt_kind).get_at(position, key).map(|entry| entry.value) {
             Some(ValueRef::String(bytes)) => vec![(Bytes::new(), read(bytes))],
             Some(ValueRef::Collection(collection)) => {
-                let read = |value| read(facet.bytes_in(value));
+                let read = |value| read(crdt_kind.bytes_in(value));
                 let elements = collection.elements();
                 elements.map(|one| (Bytes::copy_from_slice(one.name), read(one.value))).collect()
             }
@@ -388,16 +411,16 @@ impl MergedTable {
         }
     }
 
-    /// Puts an element in the place of the one before.
-    pub(super) fn store(&mut self, key: &[u8], facet: Facet, name: &[u8], element: &Element) {
+    /// Stores an element, replacing its previous state.
+    pub(super) fn store(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8], element: &Element) {
         self.forget_outlived(key);
-        let table = &mut self.tables[facet as usize];
-        let bytes = facet.bytes_of(element);
-        match facet.container() {
+        let table = &mut self.tables[crdt_kind as usize];
+        let bytes = crdt_kind.bytes_of(element);
+        match crdt_kind.container() {
             None if element.is_absent() => table.remove(key),
             None => {
-                let is_expiry = facet == Facet::Expiry;
-                let expire_at_ms = is_expiry.then(|| end_of(element.versions().iter())).flatten();
+                let is_expiry = crdt_kind == CrdtKind::Expiry;
+                let expire_at_ms = is_expiry.then(|| effective_deadline(element.versions().iter())).flatten();
                 table.put(&Entry { key, value: ValueRef::String(&bytes), expire_at_ms });
             }
             Some(kind) if !element.is_absent() => table.change_element(key, kind, name, Some(&bytes)),
@@ -408,135 +431,136 @@ impl MergedTable {
         }
     }
 
-    /// Changes elements of one facet of a key, which has several, in order. All of them are stored together.
+    /// Applies changes, in order, to the elements of one collection and stores them in one batch.
     pub(super) fn change_all<'a, 'b, B: Block<'b> + 'a>(
         &mut self,
         key: &[u8],
-        facet: Facet,
+        crdt_kind: CrdtKind,
         kind: Kind,
-        changes: impl Iterator<Item = (Context<'a>, HybridTime, &'a Change<B>)> + Clone,
+        changes: impl Iterator<Item = (CausalContext<'a>, HybridTime, &'a Change<B>)> + Clone,
     ) {
         self.forget_outlived(key);
-        let (table, conflicts) = (&mut self.tables[facet as usize], &mut self.conflicts);
+        let (table, conflicts) = (&mut self.tables[crdt_kind as usize], &mut self.conflicts);
         let name = |change: &'a Change<B>| change.element().map_or(&b""[..], |(_, name)| name.as_ref());
         let names = changes.clone().map(|(.., change)| name(change));
         let mut changes = changes;
         table.change_elements(key, kind, names, |before| {
-            let mut element = before.map_or_else(Element::default, |value| read(facet.bytes_in(value)));
+            let mut element = before.map_or_else(Element::default, |value| read(crdt_kind.bytes_in(value)));
             if let Some((context, time, change)) = changes.next() {
-                element.change(context, time, change);
-                conflicts.look(key, facet, name(change), element.versions(), context.dot);
+                element.apply_change(context, time, change);
+                conflicts.record(key, crdt_kind, name(change), element.versions(), context.dot);
             }
-            (!element.is_absent()).then(|| facet.bytes_of(&element))
+            (!element.is_absent()).then(|| crdt_kind.bytes_of(&element))
         });
         remove_if_empty(table, key);
     }
 
-    /// Appends a part of the state, about so many bytes of it, from `from` on. Returns where the next part begins; `None` at the
-    /// end.
+    /// Appends a snapshot slice of about `max_bytes`, starting at `from`. Returns the start of the next
+    /// slice, or `None` at the end.
     pub fn slice(
         &self,
-        from: (Facet, Position),
+        from: (CrdtKind, Position),
         max_bytes: usize,
         out: &mut BytesMut,
-    ) -> Option<(Facet, Position)> {
-        let (facet, position) = from;
-        match self.of(facet).slice_whole(position, max_bytes, out) {
-            Some(next) => Some((facet, next)),
-            None => Some((*Facet::ALL.get(facet as usize + 1)?, 0)),
+    ) -> Option<(CrdtKind, Position)> {
+        let (crdt_kind, position) = from;
+        match self.table_of(crdt_kind).slice_whole(position, max_bytes, out) {
+            Some(next) => Some((crdt_kind, next)),
+            None => Some((*CrdtKind::ALL.get(crdt_kind as usize + 1)?, 0)),
         }
     }
 
-    /// Loads what [`MergedTable::slice`] wrote of a facet.
+    /// Loads a slice that [`MergedTable::slice`] wrote for this kind.
     ///
     /// # Errors
-    /// The bytes are no such part; nothing was loaded.
-    pub fn load(&mut self, facet: Facet, slice: &[u8]) -> Result<(), Malformed> {
+    /// The slice is malformed; nothing was loaded.
+    pub fn load(&mut self, crdt_kind: CrdtKind, slice: &[u8]) -> Result<(), Malformed> {
         self.outlived.get_mut().clear();
-        self.tables[facet as usize].load_whole(slice, |entry| check(facet, entry))
+        self.tables[crdt_kind as usize].load_whole(slice, |entry| check(crdt_kind, entry))
     }
 
-    /// The memory that a key takes, in bytes, roughly.
+    /// The approximate memory usage of a key.
     pub(crate) fn memory_bytes(&self, key: &[u8]) -> Option<usize> {
         self.tables.iter().filter_map(|table| table.memory_bytes(key)).reduce(|one, other| one + other)
     }
 
-    /// A key by chance.
+    /// The key at `rank` modulo the number of keys.
     pub(crate) fn key_at_rank(&self, rank: u64) -> Option<&[u8]> {
-        let mut left = rank.checked_rem(self.len() as u64)?;
-        for facet in Facet::SHOWN {
-            let table = self.of(facet);
-            match left.checked_sub(table.len() as u64) {
-                Some(rest) => left = rest,
-                None => return table.entry_at_rank(left).map(|entry| entry.key),
+        let mut remaining = rank.checked_rem(self.len() as u64)?;
+        for crdt_kind in CrdtKind::VISIBLE {
+            let table = self.table_of(crdt_kind);
+            match remaining.checked_sub(table.len() as u64) {
+                Some(rest) => remaining = rest,
+                None => return table.entry_at_rank(remaining).map(|entry| entry.key),
             }
         }
         None
     }
 
-    /// The number of keys in `slot`, as [`MergedTable::len`] counts.
+    /// The number of keys in `slot`.
     pub fn count_in_slot(&self, slot: u16) -> usize {
         self.keys_from(first_position(slot)).take_while(|(at, ..)| slot_of(*at) == slot).count()
     }
 }
 
-impl Facet {
-    /// As what the elements of a key are held; `None`: there is only one.
+impl CrdtKind {
+    /// The collection type that stores elements of this kind; `None` if a key has only one.
     pub(super) fn container(self) -> Option<Kind> {
         match self {
-            Facet::String | Facet::Expiry => None,
-            // A set's members have bytes here.
-            Facet::Hash | Facet::Set | Facet::Rights => Some(Kind::Hash),
-            Facet::List => Some(Kind::List),
-            Facet::SortedSet => Some(Kind::SortedSet),
+            CrdtKind::String | CrdtKind::Expiry => None,
+            // Set members carry CRDT state as values, so they need a hash.
+            CrdtKind::Hash | CrdtKind::Set | CrdtKind::Escrow => Some(Kind::Hash),
+            CrdtKind::List => Some(Kind::List),
+            CrdtKind::SortedSet => Some(Kind::SortedSet),
         }
     }
 
-    /// What its container holds of an element.
+    /// Encodes an element as its container stores it.
     fn bytes_of(self, element: &Element) -> Vec<u8> {
         let mut bytes = Vec::new();
-        if self == Facet::SortedSet {
+        if self == CrdtKind::SortedSet {
             bytes.extend_from_slice(&value_of(self, element).unwrap_or_default());
         }
         element.write(&mut bytes);
         bytes
     }
 
-    /// The bytes of an element in what its container holds.
+    /// Strips the score prefix, if any, from a stored value.
     fn bytes_in(self, value: &[u8]) -> &[u8] {
-        if self == Facet::SortedSet { &value[score::SCORE_BYTES..] } else { value }
+        if self == CrdtKind::SortedSet { &value[score::SCORE_BYTES..] } else { value }
     }
 }
 
-/// The moment in the value of an expiry.
+/// Decodes an expiry value.
 pub(crate) fn deadline(value: &[u8]) -> u64 {
     value.try_into().map_or(NEVER, u64::from_le_bytes)
 }
 
-/// In the place of an expiry: something was made after that end of its key had come (0: after none), which has no time of its own. Neither that end nor an earlier one
-/// counts, whoever puts it anew meanwhile; one that is later does.
-pub(crate) fn made_after(end_ms: u64) -> u64 {
-    NO_END | end_ms
+/// An expiry marker for a value without a time of its own that was created after the deadline `deadline_ms`
+/// (0 if there was none). It cancels that deadline and all earlier ones, even if they are rewritten
+/// concurrently; later deadlines still apply.
+pub(crate) fn created_after(deadline_ms: u64) -> u64 {
+    MARKER_BIT | deadline_ms
 }
 
-/// Does a key end at that moment, which stands in the value of an expiry?
-pub(crate) fn is_end(at_ms: u64) -> bool {
-    at_ms & NO_END == 0
+/// Whether an expiry value is a deadline rather than a marker.
+pub(crate) fn is_deadline(at_ms: u64) -> bool {
+    at_ms & MARKER_BIT == 0
 }
 
-/// When a key ends by what was said about that; `None`: it does not.
-pub(crate) fn end_of<'a>(expiry: impl Iterator<Item = &'a Version>) -> Option<u64> {
-    let (mut latest, mut passed) = (None, 0);
+/// The effective deadline of these expiry versions; `None` if the key does not expire.
+pub(crate) fn effective_deadline<'a>(expiry: impl Iterator<Item = &'a Version>) -> Option<u64> {
+    let (mut latest, mut cancelled) = (None, 0);
     for at_ms in expiry.map(|version| deadline(&version.value)) {
-        match is_end(at_ms) {
+        match is_deadline(at_ms) {
             true => latest = latest.max(Some(at_ms)),
-            false => passed = passed.max(at_ms),
+            false => cancelled = cancelled.max(at_ms),
         }
     }
-    latest.filter(|end_ms| made_after(*end_ms) > passed)
+    latest.filter(|deadline_ms| created_after(*deadline_ms) > cancelled)
 }
 
-/// A key goes with its last element.
+/// Deletes a key whose last element was removed.
 fn remove_if_empty(table: &mut Table, key: &[u8]) {
     let entry = table.get(key).map(|entry| entry.value);
     if matches!(entry, Some(ValueRef::Collection(collection)) if collection.is_empty()) {
@@ -548,24 +572,24 @@ fn read(bytes: &[u8]) -> Element {
     Element::read(bytes).expect("the table holds what we wrote")
 }
 
-/// Is it an entry of the table of this facet?
-fn check(facet: Facet, entry: &Entry<'_>) -> Result<(), Malformed> {
+/// Validates an entry for the table of this kind.
+fn check(crdt_kind: CrdtKind, entry: &Entry<'_>) -> Result<(), Malformed> {
     let element = |bytes: &[u8]| match Element::read(bytes)?.is_absent() {
         true => Err(Malformed("an element that is not there")),
         false => Ok(()),
     };
-    match (entry.value, facet.container()) {
+    match (entry.value, crdt_kind.container()) {
         (ValueRef::String(bytes), None) => element(bytes),
-        (ValueRef::Collection(CollectionRef { kind, content: Content::Packed(run) }), Some(own))
-            if kind == own =>
+        (ValueRef::Collection(CollectionRef { kind, content: Content::Packed(run) }), Some(expected))
+            if kind == expected =>
         {
             let elements = block::checked(run)?;
             for found in &elements {
-                facet.check_name(found.name)?;
-                if facet == Facet::SortedSet && found.value.len() < score::SCORE_BYTES {
+                crdt_kind.check_name(found.name)?;
+                if crdt_kind == CrdtKind::SortedSet && found.value.len() < score::SCORE_BYTES {
                     return Err(Malformed("a member without a score"));
                 }
-                element(facet.bytes_in(found.value))?;
+                element(crdt_kind.bytes_in(found.value))?;
             }
             kind.check_names(&elements)
         }

@@ -1,4 +1,4 @@
-//! What a replica has applied: of each origin everything up to a number.
+//! Dots and version vectors, which record the mutations that a replica has applied.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
@@ -6,25 +6,25 @@ use smallvec::SmallVec;
 use crate::table::Malformed;
 use crate::varint::{self, Reader};
 
-/// The name of a mutation: who made it, and which of its own it is, from 1 on.
+/// The unique id of a mutation: its origin replica id and a sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// The replica that made it.
+    /// The id of the replica that made the mutation.
     pub origin: u64,
-    /// Its number.
+    /// The sequence number, starting at 1.
     pub counter: u64,
 }
 
-/// Of each origin a number: everything up to it (Parker et al. 1983). An origin that is not in it has 0.
+/// The highest contiguous sequence number of each origin (Parker et al. 1983). Absent origins count as 0.
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VersionVector {
-    /// In the order of their origins; there are few, and vectors are copied and compared for every mutation, so the usual ones
-    /// stand here and not behind a pointer.
+    /// Sorted by origin. Stored inline, because there are usually few and vectors are copied and compared for
+    /// every mutation.
     counters: SmallVec<[Dot; 4]>,
 }
 
 impl Clone for VersionVector {
-    /// In one piece: `SmallVec` clones one number after the other.
+    /// Copies the slice at once; `SmallVec::clone` clones element by element.
     fn clone(&self) -> Self {
         VersionVector { counters: SmallVec::from_slice(&self.counters) }
     }
@@ -36,46 +36,46 @@ impl Clone for VersionVector {
 }
 
 impl VersionVector {
-    /// Of nothing.
+    /// An empty vector.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The number of an origin.
+    /// The counter of an origin.
     pub fn get(&self, origin: u64) -> u64 {
-        self.place(origin).map_or(0, |place| self.counters[place].counter)
+        self.search(origin).map_or(0, |index| self.counters[index].counter)
     }
 
-    fn place(&self, origin: u64) -> Result<usize, usize> {
+    fn search(&self, origin: u64) -> Result<usize, usize> {
         self.counters.binary_search_by_key(&origin, |dot| dot.origin)
     }
 
-    /// Everything of `origin` up to `counter`, if it was less.
+    /// Raises the counter of `origin` to at least `counter`.
     pub fn raise(&mut self, origin: u64, counter: u64) {
         if counter > 0 {
-            match self.place(origin) {
-                Ok(place) => self.counters[place].counter = counter.max(self.counters[place].counter),
-                Err(place) => self.counters.insert(place, Dot { origin, counter }),
+            match self.search(origin) {
+                Ok(index) => self.counters[index].counter = counter.max(self.counters[index].counter),
+                Err(index) => self.counters.insert(index, Dot { origin, counter }),
             }
         }
     }
 
-    /// Is this mutation among them?
+    /// Whether the vector includes this mutation.
     pub fn covers(&self, dot: Dot) -> bool {
         dot.counter <= self.get(dot.origin)
     }
 
-    /// Is everything that `other` has among them?
+    /// Whether the vector includes everything in `other`.
     pub fn includes(&self, other: &VersionVector) -> bool {
         other.counters.iter().all(|dot| self.covers(*dot))
     }
 
-    /// What either has.
+    /// Takes the element-wise maximum.
     pub fn merge(&mut self, other: &VersionVector) {
         other.counters.iter().for_each(|dot| self.raise(dot.origin, dot.counter));
     }
 
-    /// What both have.
+    /// Takes the element-wise minimum.
     pub fn meet(&mut self, other: &VersionVector) {
         self.counters.retain_mut(|dot| {
             dot.counter = dot.counter.min(other.get(dot.origin));
@@ -83,39 +83,38 @@ impl VersionVector {
         });
     }
 
-    /// The origins and their numbers, in order.
+    /// The latest dot of each origin, ordered by origin.
     pub fn iter(&self) -> impl Iterator<Item = Dot> {
         self.counters.iter().copied()
     }
 
-    /// An origin that is no more, and of which nobody holds anything.
+    /// Removes a retired origin whose data no replica holds any more.
     pub fn forget(&mut self, origin: u64) {
         self.counters.retain(|dot| dot.origin != origin);
     }
 
-    /// Appends it, for [`VersionVector::decode`].
+    /// Appends the encoding that [`VersionVector::decode`] reads.
     pub fn encode(&self, out: &mut BytesMut) {
         self.write(out);
     }
 
-    /// Takes one off the front of `bytes`.
+    /// Decodes a vector from the front of `bytes` and advances past it.
     ///
     /// # Errors
-    /// There is none.
+    /// The input is malformed.
     pub fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
         let mut reader = Reader::new(bytes);
         let vector = VersionVector::read(&mut reader)?;
-        let taken = bytes.len() - reader.remaining();
-        bytes.advance(taken);
+        let consumed = bytes.len() - reader.remaining();
+        bytes.advance(consumed);
         Ok(vector)
     }
 
-    /// Appends it.
     pub(crate) fn write(&self, out: &mut impl BufMut) {
         self.write_without(None, out);
     }
 
-    /// Appends all but what it has of this origin.
+    /// Appends the encoding without the counter of `origin`.
     pub(crate) fn write_without(&self, origin: Option<u64>, out: &mut impl BufMut) {
         let others = || self.counters.iter().filter(|dot| Some(dot.origin) != origin);
         varint::put(out, others().count() as u64);
@@ -125,7 +124,7 @@ impl VersionVector {
         }
     }
 
-    /// Reads what [`VersionVector::write`] wrote.
+    /// The inverse of [`VersionVector::write`].
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
         let mut vector = VersionVector::new();
         let mut last = None;

@@ -1,121 +1,121 @@
-//! What a command sees of a key whose elements merge.
+//! The visible value of a key in a merged keyspace.
 //!
-//! A key has elements of one type, mostly. If values of several types were written at the same time, it shows that of the latest version, and
-//! the others stay hidden until somebody who has seen them writes. The value of an element is that of its latest version; what was added to
-//! it counts on top if that is a number (a score always is).
+//! A key usually has elements of one type. If several types were written concurrently, the type with the
+//! latest version is visible, and the others stay hidden until a write that observed them replaces them. An
+//! element's value is its latest version, plus its increments if that is a number (a score always is).
 
 use std::cell::OnceCell;
 
 use super::element::{self, Element, HybridTime};
-use super::{Dot, Facet, MergedTable};
+use super::{CrdtKind, Dot, MergedTable};
 use crate::collection::{Kind, score};
 use crate::entry::Entry;
 use crate::number::Decimal;
 use crate::table::position_of;
 
-/// Values that are made while a command looks, and live as long as its view does.
+/// An arena for values computed during a read, which must live as long as the view.
 #[derive(Debug, Default)]
 pub(crate) struct Scratch {
-    first: OnceCell<Box<Kept>>,
+    first: OnceCell<Box<ScratchNode>>,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct ScratchNode {
     bytes: Vec<u8>,
-    next: OnceCell<Box<Kept>>,
+    next: OnceCell<Box<ScratchNode>>,
 }
 
 impl Scratch {
-    /// Keeps the bytes.
-    pub fn keep(&self, bytes: Vec<u8>) -> &[u8] {
-        let mut place = &self.first;
-        while let Some(kept) = place.get() {
-            place = &kept.next;
+    /// Stores the bytes and returns a reference to them.
+    pub fn alloc(&self, bytes: Vec<u8>) -> &[u8] {
+        let mut slot = &self.first;
+        while let Some(node) = slot.get() {
+            slot = &node.next;
         }
-        &place.get_or_init(|| Box::new(Kept { bytes, next: OnceCell::new() })).bytes
+        &slot.get_or_init(|| Box::new(ScratchNode { bytes, next: OnceCell::new() })).bytes
     }
 }
 
-/// The facet that a key shows: that of its latest version, if it has several. With what it holds of that.
-pub(crate) fn facet_of<'a>(table: &'a MergedTable, key: &[u8]) -> Option<(Facet, Entry<'a>)> {
+/// The key's visible kind, which is that of its latest version, and its entry.
+pub(crate) fn visible_kind<'a>(table: &'a MergedTable, key: &[u8]) -> Option<(CrdtKind, Entry<'a>)> {
     let position = position_of(key);
-    let find = |facet: Facet| table.of(facet).get_at(position, key);
-    let used = table.facets_in_use().filter(|facet| Facet::SHOWN.contains(facet));
-    let mut present = used.filter_map(|facet| Some((facet, find(facet)?)));
+    let find = |crdt_kind: CrdtKind| table.table_of(crdt_kind).get_at(position, key);
+    let used = table.kinds_in_use().filter(|crdt_kind| CrdtKind::VISIBLE.contains(crdt_kind));
+    let mut present = used.filter_map(|crdt_kind| Some((crdt_kind, find(crdt_kind)?)));
     let first = present.next()?;
     if present.next().is_none() {
         return Some(first);
     }
-    let mut latest: Option<((HybridTime, Dot), Facet)> = None;
-    for (facet, _, element) in table.elements(key) {
-        // What was only added to has no time: it is shown if there is nothing else.
+    let mut latest: Option<((HybridTime, Dot), CrdtKind)> = None;
+    for (crdt_kind, _, element) in table.elements(key) {
+        // An element with only increments has no time, so it is visible only if there is nothing else.
         let time = element.winner().map(|version| (version.time, version.dot)).unwrap_or_default();
-        if Facet::SHOWN.contains(&facet) && latest.is_none_or(|latest| latest < (time, facet)) {
-            latest = Some((time, facet));
+        if CrdtKind::VISIBLE.contains(&crdt_kind) && latest.is_none_or(|latest| latest < (time, crdt_kind)) {
+            latest = Some((time, crdt_kind));
         }
     }
-    latest.and_then(|(_, facet)| Some((facet, find(facet)?)))
+    latest.and_then(|(_, crdt_kind)| Some((crdt_kind, find(crdt_kind)?)))
 }
 
-/// The value that an element shows, from its bytes. Copied only if something was added to it.
-pub(crate) fn shown<'a>(facet: Facet, bytes: &'a [u8], scratch: &'a Scratch) -> &'a [u8] {
-    match facet {
-        Facet::Set => &[],
-        Facet::SortedSet => &bytes[..score::SCORE_BYTES],
+/// The visible value of an encoded element. Allocates only if the element has increments.
+pub(crate) fn visible_value<'a>(crdt_kind: CrdtKind, bytes: &'a [u8], scratch: &'a Scratch) -> &'a [u8] {
+    match crdt_kind {
+        CrdtKind::Set => &[],
+        CrdtKind::SortedSet => &bytes[..score::SCORE_BYTES],
         _ => match element::plain_winner(bytes) {
             Some(value) => value,
             None => {
                 let element = Element::read(bytes).expect("the table holds what we wrote");
-                scratch.keep(value_of(facet, &element).unwrap_or_default())
+                scratch.alloc(value_of(crdt_kind, &element).unwrap_or_default())
             }
         },
     }
 }
 
-impl Facet {
-    /// The type of which these are the elements.
+impl CrdtKind {
+    /// The corresponding collection type.
     pub fn kind(self) -> Option<Kind> {
         match self {
-            Facet::Hash => Some(Kind::Hash),
-            Facet::Set => Some(Kind::Set),
-            Facet::List => Some(Kind::List),
-            Facet::SortedSet => Some(Kind::SortedSet),
-            Facet::String | Facet::Expiry | Facet::Rights => None,
+            CrdtKind::Hash => Some(Kind::Hash),
+            CrdtKind::Set => Some(Kind::Set),
+            CrdtKind::List => Some(Kind::List),
+            CrdtKind::SortedSet => Some(Kind::SortedSet),
+            CrdtKind::String | CrdtKind::Expiry | CrdtKind::Escrow => None,
         }
     }
 
-    /// Of the elements of a type.
-    pub fn of(kind: Kind) -> Facet {
+    /// The CRDT kind for a collection type.
+    pub fn from_collection_kind(kind: Kind) -> CrdtKind {
         match kind {
-            Kind::Hash => Facet::Hash,
-            Kind::Set => Facet::Set,
-            Kind::List => Facet::List,
-            Kind::SortedSet => Facet::SortedSet,
+            Kind::Hash => CrdtKind::Hash,
+            Kind::Set => CrdtKind::Set,
+            Kind::List => CrdtKind::List,
+            Kind::SortedSet => CrdtKind::SortedSet,
             Kind::Stream => unreachable!("no command finds or makes one where changes merge"),
         }
     }
 }
 
-/// The value of an element; none if it is not there.
-pub(crate) fn value_of(facet: Facet, element: &Element) -> Option<Vec<u8>> {
+/// The value of an element, or `None` if it is absent.
+pub(crate) fn value_of(crdt_kind: CrdtKind, element: &Element) -> Option<Vec<u8>> {
     let winner = element.winner().map(|version| &version.value[..]);
-    if !element.has_parts() {
+    if !element.has_contributions() {
         return winner.map(<[u8]>::to_vec);
     }
-    let sum = Decimal::of_units(element.sum());
-    match facet {
-        Facet::SortedSet => {
+    let sum = Decimal::from_units(element.sum());
+    match crdt_kind {
+        CrdtKind::SortedSet => {
             let base = winner.map_or(0.0, score::decode);
-            let total = base + sum.near();
+            let total = base + sum.to_f64();
             Some(score::encode(if total.is_nan() { base } else { total }).to_vec())
         }
-        Facet::String | Facet::Hash => match winner {
+        CrdtKind::String | CrdtKind::Hash => match winner {
             None => Some(sum.print().into_bytes()),
             Some(value) => match Decimal::parse(value).and_then(|base| base.add(sum)) {
                 Some(total) => Some(total.print().into_bytes()),
                 None => Some(value.to_vec()),
             },
         },
-        Facet::Set | Facet::List | Facet::Expiry | Facet::Rights => winner.map(<[u8]>::to_vec),
+        CrdtKind::Set | CrdtKind::List | CrdtKind::Expiry | CrdtKind::Escrow => winner.map(<[u8]>::to_vec),
     }
 }

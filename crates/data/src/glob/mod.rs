@@ -1,41 +1,41 @@
-//! Patterns of keys: `*`, `?`, `[abc]`, `[a-c]`, `[^a]` and `\` as Redis reads them.
+//! Glob patterns with Redis semantics: `*`, `?`, `[abc]`, `[a-c]`, `[^a]` and `\`.
 
 mod pattern;
 
 pub use pattern::Pattern;
 
-/// Does `text` match `pattern` as a whole? For stored patterns, which [`Pattern::parse`] accepted when they
-/// were given. The usual ones are matched without parsing or allocating.
+/// Whether all of `text` matches `pattern`. For stored patterns that [`Pattern::parse`] has already accepted.
+/// Typical patterns are matched without parsing or allocating.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let budget = 4 * (pattern.len() + text.len());
     backtrack(pattern, text, budget).unwrap_or_else(|| Pattern::unchecked(pattern).matches(text))
 }
 
-/// Gives up with `None` after looking at `budget` bytes of the pattern.
+/// Returns `None` after examining `budget` pattern bytes.
 ///
-/// Where a `*` could match more than one way, only the last one met is tried again: whatever an earlier one matched,
-/// the later one can make up for. So the time is at most the product of the two lengths.
+/// Only the most recent `*` is retried, because it can absorb anything that an earlier one could. The time is
+/// therefore at most the product of the two lengths.
 fn backtrack(pattern: &[u8], text: &[u8], mut budget: usize) -> Option<bool> {
-    let (mut at, mut seen) = (0, 0);
-    // After the last star: where the pattern goes on, and the text that it has not swallowed.
+    let (mut at, mut text_at) = (0, 0);
+    // The pattern index after the last star, and the start of the text that the star has not consumed.
     let mut star: Option<(usize, usize)> = None;
-    while seen < text.len() {
+    while text_at < text.len() {
         if pattern.get(at) == Some(&b'*') {
             at += 1;
             if at == pattern.len() {
                 return Some(true);
             }
-            star = Some((at, seen));
+            star = Some((at, text_at));
             continue;
         }
-        let (is_match, next) = match_one(pattern, at, text[seen]);
+        let (is_match, next) = match_one(pattern, at, text[text_at]);
         steps::add(next - at);
         budget = budget.checked_sub(next - at)?;
         if is_match {
-            (at, seen) = (next, seen + 1);
+            (at, text_at) = (next, text_at + 1);
         } else if let Some((after, from)) = &mut star {
             *from += 1;
-            (at, seen) = (*after, *from);
+            (at, text_at) = (*after, *from);
         } else {
             return Some(false);
         }
@@ -43,7 +43,7 @@ fn backtrack(pattern: &[u8], text: &[u8], mut budget: usize) -> Option<bool> {
     Some(pattern[at..].iter().all(|&byte| byte == b'*'))
 }
 
-/// Matches one byte of text; also says where the pattern goes on.
+/// Matches one byte of text and returns the next pattern index.
 fn match_one(pattern: &[u8], at: usize, byte: u8) -> (bool, usize) {
     match pattern.get(at) {
         Some(b'?') => (true, at + 1),
@@ -58,8 +58,8 @@ fn match_one(pattern: &[u8], at: usize, byte: u8) -> (bool, usize) {
     }
 }
 
-/// Reads a class that begins at `at`, after its bracket: whether it is negated, and where it ends. One that
-/// is not closed goes to the pattern's end.
+/// Parses a class that starts at `at`, just after its bracket. Returns whether it is negated and where it
+/// ends. An unclosed class extends to the end of the pattern.
 fn read_class(pattern: &[u8], mut at: usize, mut on_range: impl FnMut(u8, u8)) -> (bool, usize) {
     let is_negated = pattern.get(at) == Some(&b'^');
     at += usize::from(is_negated);
@@ -76,7 +76,7 @@ fn read_class(pattern: &[u8], mut at: usize, mut on_range: impl FnMut(u8, u8)) -
     }
 }
 
-/// Counts the work of matching, in tests.
+/// Counts matching steps in tests.
 mod steps {
     #[cfg(test)]
     thread_local!(static STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) });
@@ -87,7 +87,7 @@ mod steps {
     }
 
     #[cfg(test)]
-    pub fn of(work: impl FnOnce()) -> usize {
+    pub fn count(work: impl FnOnce()) -> usize {
         STEPS.set(0);
         work();
         STEPS.get()
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_as_redis_reads_them() {
+    fn patterns_match_as_in_redis() {
         let table: &[(&str, &str, bool)] = &[
             ("*", "", true),
             ("*", "abc", true),
@@ -137,8 +137,8 @@ mod tests {
     }
 
     #[test]
-    fn many_stars_stay_quick() {
-        // With backtracking into every star this would not end.
+    fn many_stars_match_quickly() {
+        // Backtracking into every star would take exponential time.
         let pattern = [b"a*".repeat(2_000), b"b".to_vec()].concat();
         assert!(!matches(&pattern, &b"a".repeat(4_000)));
     }

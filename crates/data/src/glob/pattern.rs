@@ -10,15 +10,15 @@ use memchr::memmem::Finder;
 
 use super::{read_class, steps};
 
-/// The longest pattern that a command may give.
+/// The longest pattern that a command accepts.
 const MAX_BYTES: usize = 256 << 10;
-/// The longest segment with wildcards that is searched for. It costs one step per byte of text for every 64
+/// The longest searchable segment with wildcards. Searching costs one step per byte of text for every 64
 /// items.
 const MAX_WILDCARD_ITEMS: usize = 1024;
 /// Segments up to this length are tried at every position.
 const SHORT_ITEMS: usize = 16;
 
-/// See the module.
+/// A parsed glob pattern.
 #[derive(Debug)]
 pub struct Pattern {
     /// Before the first star.
@@ -40,7 +40,7 @@ enum Item {
 
 #[derive(Debug)]
 struct Segment {
-    /// The number of `?` before and after `items`. They only need room.
+    /// The number of `?` before and after `items`; these only constrain the length.
     margins: (usize, usize),
     items: Vec<Item>,
     search: OnceCell<Search>,
@@ -54,10 +54,10 @@ enum Search {
 }
 
 impl Pattern {
-    /// Parses a pattern that a client gave.
+    /// Parses a client's pattern.
     ///
     /// # Errors
-    /// Matching it could hold a worker for long.
+    /// Matching the pattern could stall a worker.
     pub fn parse(pattern: &[u8]) -> Result<Pattern, Value> {
         if pattern.len() > MAX_BYTES {
             return Err(Value::error("ERR the pattern is longer than 256 KB"));
@@ -96,7 +96,7 @@ impl Pattern {
         }
     }
 
-    /// Does `text` match as a whole?
+    /// Whether all of `text` matches.
     pub fn matches(&self, text: &[u8]) -> bool {
         let Some((head, rest)) = text.split_at_checked(self.prefix.len()) else { return false };
         let Some(suffix) = &self.suffix else { return rest.is_empty() && all_match(&self.prefix, head) };
@@ -114,7 +114,7 @@ fn all_match(items: &[Item], text: &[u8]) -> bool {
 }
 
 impl Item {
-    /// The class whose bracket stands before `at`; moves `at` past it.
+    /// Parses the class that starts at `at`, just after its bracket, and advances `at` past it.
     fn class(pattern: &[u8], at: &mut usize) -> Item {
         let mut bits = [0u64; 4];
         let (is_negated, end) = read_class(pattern, *at, |first, last| {
@@ -129,7 +129,7 @@ impl Item {
 
     fn matches(&self, byte: u8) -> bool {
         match self {
-            Item::Byte(own) => *own == byte,
+            Item::Byte(expected) => *expected == byte,
             Item::Any => true,
             Item::Class(bits) => bits[usize::from(byte / 64)] >> (byte % 64) & 1 == 1,
         }
@@ -159,7 +159,7 @@ impl Segment {
         text.get(self.first_end(text)? + self.margins.1..)
     }
 
-    /// Where the leftmost occurrence of the items ends.
+    /// The end of the leftmost occurrence of the items.
     fn first_end(&self, text: &[u8]) -> Option<usize> {
         let length = self.items.len();
         let last_start = text.len().checked_sub(length)?;
@@ -217,16 +217,16 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
-        fn any_syntax_matches_as_by_backtracking(
+        fn arbitrary_patterns_agree_with_backtracking(
             pattern in r"[ab*?\[\]^\\é~!-]{0,10}",
             text in r"[ab\]^\\é-]{0,5}",
         ) {
             prop_assert!(agrees_with_backtracking(pattern.as_bytes(), text.as_bytes()));
         }
 
-        /// The pattern is made from the text, so that it matches unless a byte is changed afterwards.
+        /// The pattern is derived from the text, so it matches until a byte is changed.
         #[test]
-        fn long_segments_match_as_by_backtracking(
+        fn long_segments_agree_with_backtracking(
             parts in prop::collection::vec((b'a'..=b'b', 0..200u8), 1..400),
             has_wildcards: bool,
             changed in 0..600usize,
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn long_patterns_take_steps_in_proportion_to_the_text() {
+    fn long_patterns_match_in_linear_time() {
         let text = "a".repeat(100_000);
         for pattern in [
             format!("*{}b", "a".repeat(20_000)),
@@ -260,14 +260,14 @@ mod tests {
         ] {
             let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
             let parsed =
-                steps::of(|| assert!(!Pattern::parse(pattern).expect("it is accepted").matches(text)));
-            let stored = steps::of(|| assert!(!matches(pattern, text)));
+                steps::count(|| assert!(!Pattern::parse(pattern).expect("it is accepted").matches(text)));
+            let stored = steps::count(|| assert!(!matches(pattern, text)));
             assert!(parsed.max(stored) < 25 * text.len(), "{parsed} and {stored} steps");
         }
     }
 
     #[test]
-    fn patterns_that_cannot_be_matched_in_linear_time_are_refused() {
+    fn superlinear_patterns_are_refused() {
         assert!(Pattern::parse(format!("*{}b*", "a?".repeat(10_000)).as_bytes()).is_err());
         assert!(Pattern::parse(&vec![b'a'; MAX_BYTES + 1]).is_err());
     }

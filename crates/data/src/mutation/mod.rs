@@ -1,7 +1,7 @@
-//! Mutations: absolute changes of state, as bytes that are the same in memory, in the log and on the wire.
+//! Mutations: absolute state changes, encoded identically in memory, in the log and on the wire.
 //!
-//! Layout: one byte of version, then operations, each a tag and its fields. A *block* is a varint length and that many
-//! bytes.
+//! The encoding is a version byte followed by operations, each a tag and its fields. A *block* is a varint
+//! length followed by that many bytes.
 //!
 //! ```text
 //! 1 Set, no expiry    key block, value block
@@ -11,17 +11,17 @@
 //! 5 Expire            key block, expiry (8 bytes, little endian)
 //! 6 Persist           key block
 //! 7 Flush
-//! 8 SetElement        kind (1 byte; 0x80 added if the element is new), key block, name block, value block
-//! 9 RemoveElement     kind (1 byte; 0x80 added if it was the first, 0x40 if it was the last), key block, name block, and of a sorted
-//!                      set with 0x80 or 0x40 the score (8 bytes)
+//! 8 SetElement        kind (1 byte; plus 0x80 if the element is new), key block, name block, value block
+//! 9 RemoveElement     kind (1 byte; plus 0x80 if it was first, 0x40 if it was last), key block, name block,
+//!                     and for a sorted set with either flag the score (8 bytes)
 //! 10 SetCollection, no expiry    kind (1 byte), key block, content block (packed elements, see `collection`)
 //! 11 SetCollection, with expiry  expiry (8 bytes, little endian), then the same
 //! ```
 //!
-//! Invariant: applying a mutation again to a later state of the keys, and then all those that followed it, ends in the
-//! same state as applying them once. Every operation overwrites what it names, so this holds as long as `Expire` is
-//! made only for a key that is present at its place in the order, and the removal of a collection's last element is a `Delete`
-//! (an expiry must not outlive it); [`prepare`](crate::prepare()) keeps to that.
+//! Invariant: replaying a mutation and all its successors on a later state gives the same result as applying
+//! them once. Every operation overwrites its target, so this holds provided that `Expire` is only produced
+//! for a key that exists at that point in the log, and that removing a collection's last element is a
+//! `Delete` (so that no expiry outlives it). [`prepare`](crate::prepare()) guarantees both.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -32,7 +32,7 @@ use crate::varint::{self, Reader};
 /// The version that [`MutationBuilder`] writes.
 pub const MUTATION_VERSION: u8 = 1;
 
-/// The longest string in bytes; Redis' default of `proto-max-bulk-len`.
+/// The maximum string length in bytes; the Redis default for `proto-max-bulk-len`.
 pub const MAX_STRING_BYTES: u64 = 512 * 1024 * 1024;
 
 const SET: u8 = 1;
@@ -48,36 +48,36 @@ const SET_COLLECTION: u8 = 10;
 const SET_COLLECTION_WITH_EXPIRY: u8 = 11;
 const INCREASE: u8 = 12;
 
-/// In the kind of [`Operation::SetElement`].
+/// A flag in the kind byte of [`Operation::SetElement`].
 const IS_NEW: u8 = 0x80;
-/// In the kind of [`Operation::RemoveElement`].
+/// Flags in the kind byte of [`Operation::RemoveElement`].
 const IS_FIRST: u8 = 0x80;
 const IS_LAST: u8 = 0x40;
 
 /// One change to one key (or to every key of the partition).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation<'a> {
-    /// The key holds this string from now on; `expire_at_ms` is wall clock milliseconds since the epoch.
+    /// Sets the key to a string. `expire_at_ms` is in wall-clock milliseconds since the Unix epoch.
     Set { key: &'a [u8], value: &'a [u8], expire_at_ms: Option<u64> },
-    /// These bytes of the string are overwritten from `offset` on; a gap is filled with zeros. An absent key becomes
-    /// a string without expiry; the expiry of a present one stays.
+    /// Overwrites part of a string, padding any gap with zeros. Creates a missing key without expiry and
+    /// preserves the expiry of an existing one.
     SetRange { key: &'a [u8], offset: u64, bytes: &'a [u8] },
-    /// The key is gone.
+    /// Deletes the key.
     Delete { key: &'a [u8] },
-    /// The key expires then, or never. An absent key stays absent.
+    /// Sets or removes the expiry. Has no effect on a missing key.
     Expire { key: &'a [u8], expire_at_ms: Option<u64> },
-    /// The element of the collection has this value from now on. An absent key becomes a collection without expiry.
-    /// `is_new`: there was none of this name (for counting before it is applied; applying looks for itself).
+    /// Sets an element, creating a missing collection without expiry. `is_new` lets pending writes be
+    /// counted; applying the operation ignores it.
     SetElement { key: &'a [u8], kind: Kind, name: &'a [u8], value: &'a [u8], is_new: bool },
-    /// The element, which is there and not the only one, is gone. `at_end`: none stood before it, or behind it, of a stream no entry (so that who looks
-    /// for the next one before it is applied finds that soon; applying looks for itself). Then `score` is that of a sorted set's
-    /// member; otherwise it is empty.
+    /// Removes an existing element, which must not be the only one. `at_end` is set if it was the first or
+    /// last element (for a stream: entry), so that reads over pending writes find the next one quickly;
+    /// applying the operation ignores it. `score` is set only for a sorted set member with `at_end`.
     RemoveElement { key: &'a [u8], kind: Kind, name: &'a [u8], at_end: Option<End>, score: &'a [u8] },
-    /// The key holds this collection from now on.
+    /// Replaces the key with a collection.
     SetCollection { key: &'a [u8], kind: Kind, content: &'a [u8], expire_at_ms: Option<u64> },
-    /// So much (in units of 10^-17) is added to a number, which is `value` then: a string, with its expiry, or an element of this
-    /// kind. Made only where changes merge ([`merged`](crate::merged)), and never written to a log; for who looks at it before that it
-    /// puts the value.
+    /// Adds `amount` (in units of 10^-17) to a string or an element, resulting in `value`. Produced only in
+    /// merged keyspaces ([`merged`](crate::crdt)) and never logged; as a pending write it acts as setting
+    /// `value`.
     Increase {
         key: &'a [u8],
         kind: Option<Kind>,
@@ -87,12 +87,12 @@ pub enum Operation<'a> {
         is_new: bool,
         expire_at_ms: Option<u64>,
     },
-    /// Every key of the partition is gone.
+    /// Deletes every key of the partition.
     Flush,
 }
 
 impl<'a> Operation<'a> {
-    /// The key that it is about; `None`: all.
+    /// The affected key; `None` for all keys.
     pub fn key(&self) -> Option<&'a [u8]> {
         match self {
             Operation::Set { key, .. }
@@ -109,19 +109,19 @@ impl<'a> Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// The operation that these bytes begin with.
+    /// Decodes the first operation in `bytes`.
     pub(crate) fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
         read_operation(&mut Reader::new(bytes))
     }
 }
 
 impl Operation<'_> {
-    /// The commands that do the same, wherever the keys are what they were before it.
+    /// Commands that have the same effect on the state from before the operation.
     pub fn as_commands(&self) -> Vec<Vec<Bytes>> {
         let text = |text: &'static str| Bytes::from_static(text.as_bytes());
         let number = |number: u64| Bytes::from(number.to_string());
         let copy = Bytes::copy_from_slice;
-        let ending = |key: &[u8], at_ms: u64| vec![text("PEXPIREAT"), copy(key), number(at_ms)];
+        let pexpireat = |key: &[u8], at_ms: u64| vec![text("PEXPIREAT"), copy(key), number(at_ms)];
         vec![match *self {
             Operation::Set { key, value, expire_at_ms: None } => vec![text("SET"), copy(key), copy(value)],
             Operation::Set { key, value, expire_at_ms: Some(at_ms) } => {
@@ -131,7 +131,7 @@ impl Operation<'_> {
                 vec![text("SETRANGE"), copy(key), number(offset), copy(bytes)]
             }
             Operation::Delete { key } => vec![text("DEL"), copy(key)],
-            Operation::Expire { key, expire_at_ms: Some(at_ms) } => ending(key, at_ms),
+            Operation::Expire { key, expire_at_ms: Some(at_ms) } => pexpireat(key, at_ms),
             Operation::Expire { key, expire_at_ms: None } => vec![text("PERSIST"), copy(key)],
             Operation::SetElement { key, kind, name, value, .. } => {
                 set_elements(key, kind, std::iter::once(Element { name, value }))
@@ -144,13 +144,13 @@ impl Operation<'_> {
                 Kind::Hash => vec![text("HDEL"), copy(key), copy(name)],
                 Kind::Set => vec![text("SREM"), copy(key), copy(name)],
                 Kind::SortedSet => vec![text("ZREM"), copy(key), copy(name)],
-                Kind::List => vec![text("LTAKE"), copy(key), hexadecimal(name)],
-                Kind::Stream => vec![text("XTAKE"), copy(key), hexadecimal(name)],
+                Kind::List => vec![text("LTAKE"), copy(key), encode_hex(name)],
+                Kind::Stream => vec![text("XTAKE"), copy(key), encode_hex(name)],
             },
             Operation::SetCollection { key, kind, content, expire_at_ms } => {
                 let mut commands =
                     vec![vec![text("DEL"), copy(key)], set_elements(key, kind, block::elements(content))];
-                commands.extend(expire_at_ms.map(|at_ms| ending(key, at_ms)));
+                commands.extend(expire_at_ms.map(|at_ms| pexpireat(key, at_ms)));
                 return commands;
             }
             Operation::Flush => vec![text("FLUSHALL")],
@@ -173,8 +173,8 @@ fn set_elements<'e>(key: &[u8], kind: Kind, elements: impl Iterator<Item = Eleme
         match kind {
             Kind::Hash => arguments.extend([copy(name), copy(value)]),
             Kind::Set => arguments.push(copy(name)),
-            Kind::List => arguments.extend([hexadecimal(name), copy(value)]),
-            Kind::Stream => arguments.extend([hexadecimal(name), hexadecimal(value)]),
+            Kind::List => arguments.extend([encode_hex(name), copy(value)]),
+            Kind::Stream => arguments.extend([encode_hex(name), encode_hex(value)]),
             Kind::SortedSet => {
                 let mut text = [0; consort_resp::DOUBLE_BYTES];
                 let score = consort_resp::format_double(score::decode(value), &mut text).to_owned();
@@ -185,31 +185,31 @@ fn set_elements<'e>(key: &[u8], kind: Kind, elements: impl Iterator<Item = Eleme
     arguments
 }
 
-fn hexadecimal(bytes: &[u8]) -> Bytes {
+fn encode_hex(bytes: &[u8]) -> Bytes {
     Bytes::from(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
 }
 
-/// A sequence of operations that take effect together, encoded. The first byte is the version of the format.
+/// An encoded sequence of operations that take effect atomically. The first byte is the format version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mutation(pub Bytes);
 
 impl Mutation {
     /// The operations, in order. The iterator ends after the first error.
     pub fn operations(&self) -> Operations<'_> {
-        Operations::of(&self.0)
+        Operations::new(&self.0)
     }
 
-    /// The key that the first operation of these bytes, which are or become a mutation, is about, as far as can be told at a glance.
+    /// The key of the first operation in a possibly incomplete mutation, if that operation can be decoded.
     pub fn first_key(bytes: &[u8]) -> Option<&[u8]> {
         let mut reader = Reader::new(bytes);
         reader.byte().ok()?;
         read_operation(&mut reader).ok()?.key()
     }
 
-    /// Goes through all operations.
+    /// Validates all operations.
     ///
     /// # Errors
-    /// The bytes are not a mutation.
+    /// The mutation is malformed.
     pub fn check(&self) -> Result<(), Malformed> {
         self.operations().try_for_each(|operation| operation.map(|_| ()))
     }
@@ -224,8 +224,8 @@ pub struct Operations<'a> {
 }
 
 impl<'a> Operations<'a> {
-    /// Those in the bytes of a mutation.
-    pub(crate) fn of(bytes: &'a [u8]) -> Self {
+    /// Iterates over an encoded mutation.
+    pub(crate) fn new(bytes: &'a [u8]) -> Self {
         let mut reader = Reader::new(bytes);
         let failed = match reader.byte() {
             Ok(MUTATION_VERSION) => None,
@@ -235,7 +235,7 @@ impl<'a> Operations<'a> {
         Operations { reader, failed, done: false }
     }
 
-    /// The bytes of those that are still to come.
+    /// The encoding of the remaining operations.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.reader.rest()
     }
@@ -344,7 +344,7 @@ fn read_set_collection<'a>(
     Ok(Operation::SetCollection { key, kind, content, expire_at_ms })
 }
 
-/// Puts a [`Mutation`] together.
+/// Builds a [`Mutation`].
 #[derive(Debug, Default)]
 pub struct MutationBuilder {
     /// Empty until the first operation.
@@ -357,12 +357,12 @@ impl MutationBuilder {
         Self::default()
     }
 
-    /// Has nothing been added yet?
+    /// Whether no operation has been added.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
-    /// The bytes so far.
+    /// The encoded size so far.
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
@@ -371,7 +371,8 @@ impl MutationBuilder {
     pub fn push(&mut self, operation: &Operation<'_>) {
         match *operation {
             Operation::Set { key, value, expire_at_ms } => {
-                // Exactly: what fills its memory is frozen without another allocation, and most mutations are no more than this.
+                // Reserve exactly: a full buffer is frozen without another allocation, and most mutations are
+                // a single `Set`.
                 let block = |bytes: &[u8]| varint::length(bytes.len() as u64) + bytes.len();
                 self.start_exactly(
                     1 + expire_at_ms.map_or(0, |_| size_of::<u64>()) + block(key) + block(value),
@@ -460,13 +461,14 @@ impl MutationBuilder {
         (!self.bytes.is_empty()).then(|| Mutation(self.bytes.freeze()))
     }
 
-    /// Writes the version before the first operation, and makes room for one with `payload_bytes` of blocks.
+    /// Reserves space for an operation with `payload_bytes` of blocks, and writes the version before the
+    /// first one.
     fn start(&mut self, payload_bytes: usize) {
-        // Tag, expiry and three varints take 29 bytes at most with lengths below 4 GiB.
+        // The tag, an expiry and three varints take at most 29 bytes for lengths below 4 GiB.
         self.start_exactly(payload_bytes + 32);
     }
 
-    /// The same for one that takes so many bytes in all.
+    /// Like `start`, given the exact size of the operation.
     fn start_exactly(&mut self, operation_bytes: usize) {
         self.bytes.reserve(operation_bytes + usize::from(self.bytes.is_empty()));
         if self.bytes.is_empty() {

@@ -1,4 +1,5 @@
-//! The bytes of every operation are fixed here: a change of the format must raise the version and keep reading these.
+//! Pins the encoding of every operation. A format change must raise the version and still read these
+//! fixtures.
 
 use proptest::prelude::*;
 
@@ -40,7 +41,7 @@ fn fixtures_of_version_1() {
 }
 
 #[test]
-fn nothing_gives_nothing() {
+fn empty_builder_yields_no_mutation() {
     assert_eq!(MutationBuilder::new().finish(), None);
 }
 
@@ -53,7 +54,7 @@ fn an_unknown_version_or_kind_is_refused() {
 }
 
 #[test]
-fn a_range_beyond_the_longest_string_is_refused() {
+fn range_beyond_the_maximum_string_length_is_refused() {
     for offset in [MAX_STRING_BYTES, u64::MAX] {
         let mutation = encode(&[Operation::SetRange { key: b"k", offset, bytes: b"x" }]);
         assert!(mutation.check().is_err());
@@ -63,7 +64,7 @@ fn a_range_beyond_the_longest_string_is_refused() {
 }
 
 #[test]
-fn every_cut_is_noticed() {
+fn truncation_is_detected() {
     let mutation = encode(&[Operation::Set { key: b"key", value: b"value", expire_at_ms: Some(1) }]);
     for end in 2..mutation.0.len() {
         assert!(Mutation(mutation.0.slice(..end)).check().is_err(), "cut at {end}");
@@ -75,7 +76,7 @@ proptest! {
     fn any_bytes_decode_or_fail(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
         let mut bytes = bytes;
         if let Some(first) = bytes.first_mut() { *first = MUTATION_VERSION; }
-        // Small tags and lengths, so that more than the first operation is reached.
+        // Use small tags and lengths, so that decoding gets past the first operation.
         for byte in bytes.iter_mut().skip(1) { *byte %= 12; }
         let mutation = Mutation(Bytes::from(bytes));
         if let Ok(operations) = decode(&mutation)

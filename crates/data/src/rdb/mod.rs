@@ -1,10 +1,12 @@
-//! What a key holds as bytes that Redis and Valkey understand: what `DUMP` gives and `RESTORE` takes. It is the encoding of their snapshots (RDB), with
-//! the version of that and a checksum behind it.
+//! The `DUMP` and `RESTORE` payload format of Redis and Valkey: a value in RDB encoding, followed by the RDB
+//! version and a checksum.
 //!
-//! Written is the plainest form, which all of them read from Redis 4 on (streams: from 7 on); read is every form up to Redis 8.8 and Valkey 9.1. What is read may come from
-//! anybody: it is looked through to its end, and counts only as a whole.
+//! Values are written in the simplest encoding, which Redis 4 and later can read (streams: Redis 7). All
+//! encodings up to Redis 8.8 and Valkey 9.1 can be read. Input is untrusted: it is validated completely
+//! before any of it is used.
 //!
-//! Where to read next: `packed` (short collections), `stream`, `snapshot` (all keys in one file). The server reads whole snapshots by the same rules.
+//! Submodules: `packed` (compact collections), `stream`, `snapshot` (whole RDB files). The server parses
+//! whole RDB files with the same code.
 
 pub mod packed;
 mod snapshot;
@@ -16,10 +18,10 @@ use bytes::Bytes;
 use consort_resp::Value;
 use crc::{CRC_64_REDIS, Crc};
 
-use self::packed::{Rest, Wrong};
+use self::packed::{DecodeError, Input};
 pub use self::snapshot::Snapshot;
 use crate::collection::{Element, Kind, score};
-use crate::context::MOST_BYTES;
+use crate::context::MAX_BYTES;
 use crate::errors;
 use crate::number::Decimal;
 use crate::table::Table;
@@ -27,20 +29,20 @@ use crate::view::{Found, View};
 
 static CRC64: Crc<u64, crc::Table<16>> = Crc::<u64, crc::Table<16>>::new(&CRC_64_REDIS);
 
-/// That of the last bytes of what `DUMP` and `FUNCTION DUMP` give.
+/// The checksum that ends the output of `DUMP` and `FUNCTION DUMP`.
 pub fn checksum(bytes: &[u8]) -> u64 {
     CRC64.checksum(bytes)
 }
 
-/// That which brought scores of eight bytes.
+/// The RDB version that introduced binary scores.
 const VERSION: u16 = 8;
-/// That of Redis 7.0, in which streams know how many entries they ever had.
+/// The RDB version of Redis 7.0, which added the entries-added counter to streams.
 const STREAM_VERSION: u16 = 10;
-/// The latest of Redis that is known, and that of Valkey.
+/// The latest supported RDB versions of Redis and Valkey.
 const LATEST_VERSION: u16 = 14;
 const VALKEY_VERSION: u16 = 80;
 /// Version and checksum.
-const TAIL_BYTES: usize = 2 + 8;
+const FOOTER_BYTES: usize = 2 + 8;
 
 const STRING: u8 = 0;
 const LIST: u8 = 1;
@@ -48,17 +50,17 @@ const SET: u8 = 2;
 const OLD_SORTED_SET: u8 = 3;
 const HASH: u8 = 4;
 const SORTED_SET: u8 = 5;
-const LIST_OF_PACKS: u8 = 18;
+const QUICKLIST_2: u8 = 18;
 const STREAM: u8 = 19;
 
-/// An element counts as so many bytes more, for what is needed to look it through.
+/// The per-element overhead counted towards the size limit, for the memory that validation needs.
 const ELEMENT_BYTES: usize = 48;
-const TOO_LARGE: Wrong = "a collection that is too large";
+const TOO_LARGE: DecodeError = "a collection that is too large";
 
-/// The type that is written so, if it is one that there is here and not a string.
+/// The collection type of an RDB type code, if it is supported.
 pub fn kind_of(code: u8) -> Option<Kind> {
     match code {
-        LIST | 10 | 14 | LIST_OF_PACKS => Some(Kind::List),
+        LIST | 10 | 14 | QUICKLIST_2 => Some(Kind::List),
         SET | 11 | 20 => Some(Kind::Set),
         OLD_SORTED_SET | SORTED_SET | 12 | 17 => Some(Kind::SortedSet),
         HASH | 13 | 16 => Some(Kind::Hash),
@@ -67,38 +69,38 @@ pub fn kind_of(code: u8) -> Option<Kind> {
     }
 }
 
-/// Is the number of its elements, pairs or packed pieces before them?
+/// Whether the value starts with a count of its elements, pairs or packed nodes.
 pub fn is_counted(code: u8) -> bool {
-    matches!(code, LIST..=SORTED_SET | 14 | 15 | LIST_OF_PACKS | 19 | 21 | 26 | 27)
+    matches!(code, LIST..=SORTED_SET | 14 | 15 | QUICKLIST_2 | 19 | 21 | 26 | 27)
 }
 
-/// What was read.
+/// A decoded value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Restored {
     String(Vec<u8>),
-    /// The elements, packed as [`collection`](crate::collection) has them.
+    /// The elements in the packed format of [`collection`](crate::collection).
     Collection(Kind, Vec<u8>),
 }
 
-/// What a key holds, as `RESTORE ... ABSTTL` takes it.
+/// A key's value and expiry, as `RESTORE ... ABSTTL` takes them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dumped {
-    /// What `DUMP` gives.
+    /// The `DUMP` payload.
     pub payload: Bytes,
-    /// When the key ends, in milliseconds since 1970.
+    /// The expiry in milliseconds since the Unix epoch.
     pub expire_at_ms: Option<u64>,
 }
 
 impl Dumped {
-    /// Of a key that is in the table, though its time may be over.
-    pub fn of(table: &Table, key: &[u8]) -> Option<Dumped> {
+    /// Dumps a key of the table, even if it has expired.
+    pub fn from_table(table: &Table, key: &[u8]) -> Option<Dumped> {
         let expire_at_ms = table.get(key)?.expire_at_ms;
         let payload = write(&View::new(table, None, 0).find(None, key)?).into();
         Some(Dumped { payload, expire_at_ms })
     }
 }
 
-/// The bytes for what a key holds.
+/// Encodes a value as a `DUMP` payload.
 pub(crate) fn write(found: &Found<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     match found {
@@ -115,7 +117,7 @@ pub(crate) fn write(found: &Found<'_>) -> Vec<u8> {
                 Kind::Stream => {
                     out.push(STREAM);
                     stream::write(collection, &mut out);
-                    return close(out, STREAM_VERSION);
+                    return append_footer(out, STREAM_VERSION);
                 }
             });
             put_length(&mut out, collection.len());
@@ -131,11 +133,11 @@ pub(crate) fn write(found: &Found<'_>) -> Vec<u8> {
             }
         }
     }
-    close(out, VERSION)
+    append_footer(out, VERSION)
 }
 
-/// Puts version and checksum behind a value.
-fn close(mut out: Vec<u8>, version: u16) -> Vec<u8> {
+/// Appends the version and checksum.
+fn append_footer(mut out: Vec<u8>, version: u16) -> Vec<u8> {
     out.extend_from_slice(&version.to_le_bytes());
     let checksum = checksum(&out);
     out.extend_from_slice(&checksum.to_le_bytes());
@@ -151,7 +153,7 @@ fn put_length(out: &mut Vec<u8>, length: usize) {
     put_number(out, length as u64);
 }
 
-/// Numbers are written like lengths.
+/// Numbers use the length encoding.
 fn put_number(out: &mut Vec<u8>, length: u64) {
     match length {
         0..0x40 => out.push(length as u8),
@@ -169,31 +171,31 @@ fn put_number(out: &mut Vec<u8>, length: u64) {
     }
 }
 
-/// Reads such bytes. The elements of a list come to stand at these positions.
+/// Decodes a `DUMP` payload. List elements take their positions from `positions`.
 ///
 /// # Errors
-/// The reply that says what is wrong with them.
+/// The error reply for an invalid payload.
 pub(crate) fn read(bytes: &[u8], positions: &mut dyn Iterator<Item = Vec<u8>>) -> Result<Restored, Value> {
     let (value, tail) =
-        bytes.len().checked_sub(TAIL_BYTES).map(|end| bytes.split_at(end)).ok_or(errors::DUMP_CHECKSUM)?;
+        bytes.len().checked_sub(FOOTER_BYTES).map(|end| bytes.split_at(end)).ok_or(errors::DUMP_CHECKSUM)?;
     let (version, checksum) = tail.split_at(2);
     let version = u16::from_le_bytes([version[0], version[1]]);
-    let whole = self::checksum(&bytes[..value.len() + 2]).to_le_bytes();
-    if checksum != whole || version > LATEST_VERSION && version != VALKEY_VERSION {
+    let expected = self::checksum(&bytes[..value.len() + 2]).to_le_bytes();
+    if checksum != expected || version > LATEST_VERSION && version != VALKEY_VERSION {
         return Err(errors::DUMP_CHECKSUM);
     }
     let (&code, content) = value.split_first().ok_or(errors::DUMP_FORMAT)?;
-    if let Some(other) = other_type(code) {
+    if let Some(other) = unsupported_type(code) {
         return Err(Value::error(format!("ERR Bad data format: it is {other}, which there is not here")));
     }
-    read_value(code, content, positions).map_err(|wrong| match wrong {
+    read_value(code, content, positions).map_err(|error| match error {
         TOO_LARGE => errors::COLLECTION_TOO_LARGE,
         _ => errors::DUMP_FORMAT,
     })
 }
 
-/// What is written so that cannot be taken.
-fn other_type(code: u8) -> Option<&'static str> {
+/// Describes the known type codes that cannot be restored.
+fn unsupported_type(code: u8) -> Option<&'static str> {
     match code {
         6 | 7 => Some("something of a module"),
         15 | 19 | 21 | 26 | 27 => Some("a stream"),
@@ -207,8 +209,8 @@ fn read_value(
     code: u8,
     content: &[u8],
     positions: &mut dyn Iterator<Item = Vec<u8>>,
-) -> Result<Restored, Wrong> {
-    let mut rest = Rest(content);
+) -> Result<Restored, DecodeError> {
+    let mut rest = Input(content);
     let restored = if code == STRING {
         Restored::String(string(&mut rest)?.into_owned())
     } else {
@@ -219,7 +221,7 @@ fn read_value(
             read_part(code, &mut rest, &mut elements)?;
         }
         let Elements { content, name: None, .. } = elements else { return Err("half a pair") };
-        // That each name is there once.
+        // Rejects duplicate names.
         kind.check_content(&content).map_err(|_| "elements that there cannot be")?;
         if content.is_empty() {
             return Err("a collection without elements");
@@ -229,13 +231,13 @@ fn read_value(
     if rest.0.is_empty() { Ok(restored) } else { Err("more than a value") }
 }
 
-/// An element, a pair, or a packed piece with many.
-fn read_part(code: u8, rest: &mut Rest<'_>, elements: &mut Elements<'_>) -> Result<(), Wrong> {
-    if code == LIST_OF_PACKS && length(rest)? == 1 {
+/// Reads one element, pair or packed node.
+fn read_part(code: u8, rest: &mut Input<'_>, elements: &mut Elements<'_>) -> Result<(), DecodeError> {
+    if code == QUICKLIST_2 && length(rest)? == 1 {
         return elements.add(&string(rest)?);
     }
     let first = string(rest)?;
-    let each: packed::Each<'_> = &mut |part| elements.add(&part);
+    let each: packed::EntryVisitor<'_> = &mut |part| elements.add(&part);
     match code {
         LIST | SET => each(first.into_owned().into()),
         HASH => {
@@ -262,20 +264,20 @@ fn read_part(code: u8, rest: &mut Rest<'_>, elements: &mut Elements<'_>) -> Resu
     }
 }
 
-/// The elements of a collection, as they come.
+/// Accumulates the elements of a collection.
 struct Elements<'p> {
     kind: Kind,
     content: Vec<u8>,
-    /// Of an element whose value is still to come.
+    /// The first half of an incomplete pair.
     name: Option<Vec<u8>>,
-    /// What was taken so far.
+    /// The size so far.
     bytes: usize,
     positions: &'p mut dyn Iterator<Item = Vec<u8>>,
 }
 
 impl Elements<'_> {
-    /// An element, or half of a pair.
-    fn add(&mut self, part: &[u8]) -> Result<(), Wrong> {
+    /// Adds an element, or half of a pair.
+    fn add(&mut self, part: &[u8]) -> Result<(), DecodeError> {
         match (self.kind, self.name.take()) {
             (Kind::Set, _) => self.put(part, &[]),
             (Kind::Stream, _) => Err("a stream"),
@@ -290,21 +292,21 @@ impl Elements<'_> {
             (Kind::Hash, Some(name)) => self.put(&name, part),
             (Kind::SortedSet, Some(name)) => {
                 let score = Decimal::parse(part).ok_or("a score that is not a number")?;
-                self.add_scored(&name, score.near())
+                self.add_scored(&name, score.to_f64())
             }
         }
     }
 
-    fn add_scored(&mut self, member: &[u8], score: f64) -> Result<(), Wrong> {
+    fn add_scored(&mut self, member: &[u8], score: f64) -> Result<(), DecodeError> {
         if score.is_nan() {
             return Err("a score that is not a number");
         }
         self.put(member, &score::encode(score))
     }
 
-    fn put(&mut self, name: &[u8], value: &[u8]) -> Result<(), Wrong> {
+    fn put(&mut self, name: &[u8], value: &[u8]) -> Result<(), DecodeError> {
         self.bytes += name.len() + value.len() + ELEMENT_BYTES;
-        if self.bytes > MOST_BYTES {
+        if self.bytes > MAX_BYTES {
             return Err(TOO_LARGE);
         }
         Element { name, value }.write(&mut self.content);
@@ -312,8 +314,8 @@ impl Elements<'_> {
     }
 }
 
-/// A length, or how a string is encoded in its place.
-fn length_or_encoding(rest: &mut Rest<'_>) -> Result<Result<u64, u8>, Wrong> {
+/// Reads a length, or the code of a special string encoding as the inner `Err`.
+fn length_or_encoding(rest: &mut Input<'_>) -> Result<Result<u64, u8>, DecodeError> {
     let first = rest.byte()?;
     let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
     Ok(Ok(match first {
@@ -326,36 +328,36 @@ fn length_or_encoding(rest: &mut Rest<'_>) -> Result<Result<u64, u8>, Wrong> {
     }))
 }
 
-fn length(rest: &mut Rest<'_>) -> Result<u64, Wrong> {
+fn length(rest: &mut Input<'_>) -> Result<u64, DecodeError> {
     length_or_encoding(rest)?.map_err(|_| "a string in place of a length")
 }
 
-fn string<'a>(rest: &mut Rest<'a>) -> Result<Cow<'a, [u8]>, Wrong> {
-    string_up_to(rest, MOST_BYTES)
+fn string<'a>(rest: &mut Input<'a>) -> Result<Cow<'a, [u8]>, DecodeError> {
+    string_up_to(rest, MAX_BYTES)
 }
 
-/// Takes a string off the bytes; one that is packed has `most` bytes at the most.
+/// Consumes a string from `bytes`. A compressed one may expand to at most `max_bytes` bytes.
 ///
 /// # Errors
-/// There is none, or a longer one.
-pub fn take_string<'a>(bytes: &mut &'a [u8], most: usize) -> Result<Cow<'a, [u8]>, Wrong> {
-    let mut rest = Rest(bytes);
-    let taken = string_up_to(&mut rest, most)?;
+/// The string is malformed or too long.
+pub fn take_string<'a>(bytes: &mut &'a [u8], max_bytes: usize) -> Result<Cow<'a, [u8]>, DecodeError> {
+    let mut rest = Input(bytes);
+    let taken = string_up_to(&mut rest, max_bytes)?;
     *bytes = rest.0;
     Ok(taken)
 }
 
-fn string_up_to<'a>(rest: &mut Rest<'a>, most: usize) -> Result<Cow<'a, [u8]>, Wrong> {
+fn string_up_to<'a>(rest: &mut Input<'a>, max_bytes: usize) -> Result<Cow<'a, [u8]>, DecodeError> {
     let digits = |number: i64| Ok(Cow::Owned(number.to_string().into_bytes()));
     match length_or_encoding(rest)? {
-        // A length that does not fit becomes one that goes past the end.
+        // A length that overflows `usize` fails as reading past the end.
         Ok(length) => rest.take(usize::try_from(length).unwrap_or(usize::MAX)).map(Cow::Borrowed),
         Err(0) => digits(rest.number(1)?),
         Err(1) => digits(rest.number(2)?),
         Err(2) => digits(rest.number(4)?),
         Err(3) => {
             let (packed, plain) = (length(rest)?, length(rest)?);
-            let plain = usize::try_from(plain).ok().filter(|plain| *plain <= most).ok_or(TOO_LARGE)?;
+            let plain = usize::try_from(plain).ok().filter(|plain| *plain <= max_bytes).ok_or(TOO_LARGE)?;
             let packed = rest.take(usize::try_from(packed).unwrap_or(usize::MAX))?;
             packed::lzf(packed, plain).map(Cow::Owned)
         }

@@ -1,40 +1,40 @@
-//! The packed forms in which a snapshot of Redis holds short collections: listpack, ziplist, intset. Each gives its entries as
-//! strings, in order, one at a time: a few bytes can hold very many. And strings that are packed by themselves (LZF).
+//! Decoders for the compact RDB encodings (listpack, ziplist, intset) and for LZF-compressed strings. Entries
+//! are passed to a callback one at a time, because a few bytes can encode very many.
 
 use bytes::Bytes;
 
-/// What is wrong with the bytes.
-pub type Wrong = &'static str;
+/// A description of malformed input.
+pub type DecodeError = &'static str;
 
-const EARLY: Wrong = "a packed collection that ends too early";
+const TRUNCATED: DecodeError = "a packed collection that ends too early";
 
-/// Takes an entry. An `Err` ends the reading.
-pub type Each<'e> = &'e mut dyn FnMut(Bytes) -> Result<(), Wrong>;
+/// Receives each entry. An `Err` stops decoding.
+pub type EntryVisitor<'e> = &'e mut dyn FnMut(Bytes) -> Result<(), DecodeError>;
 
-/// What is left of the bytes.
-pub(super) struct Rest<'a>(pub &'a [u8]);
+/// A cursor over the remaining input.
+pub(super) struct Input<'a>(pub &'a [u8]);
 
-impl<'a> Rest<'a> {
-    pub fn take(&mut self, count: usize) -> Result<&'a [u8], Wrong> {
-        let (taken, rest) = self.0.split_at_checked(count).ok_or(EARLY)?;
+impl<'a> Input<'a> {
+    pub fn take(&mut self, count: usize) -> Result<&'a [u8], DecodeError> {
+        let (taken, rest) = self.0.split_at_checked(count).ok_or(TRUNCATED)?;
         self.0 = rest;
         Ok(taken)
     }
 
-    pub fn byte(&mut self) -> Result<u8, Wrong> {
+    pub fn byte(&mut self) -> Result<u8, DecodeError> {
         self.take(1).map(|byte| byte[0])
     }
 
-    /// A number of so many bytes, the lowest first, with its sign.
-    pub fn number(&mut self, bytes: usize) -> Result<i64, Wrong> {
+    /// Reads a signed little-endian integer of `bytes` bytes.
+    pub fn number(&mut self, bytes: usize) -> Result<i64, DecodeError> {
         let taken = self.take(bytes)?;
         let negative = taken.last().is_some_and(|last| last & 0x80 != 0);
-        let mut whole = if negative { [0xff; 8] } else { [0; 8] };
-        whole[..bytes].copy_from_slice(taken);
-        Ok(i64::from_le_bytes(whole))
+        let mut extended = if negative { [0xff; 8] } else { [0; 8] };
+        extended[..bytes].copy_from_slice(taken);
+        Ok(i64::from_le_bytes(extended))
     }
 
-    fn text(&mut self, bytes: usize) -> Result<Bytes, Wrong> {
+    fn text(&mut self, bytes: usize) -> Result<Bytes, DecodeError> {
         self.take(bytes).map(Bytes::copy_from_slice)
     }
 }
@@ -43,12 +43,12 @@ fn digits(number: i64) -> Bytes {
     Bytes::from(number.to_string())
 }
 
-/// The entries of a listpack.
+/// Decodes a listpack.
 ///
 /// # Errors
-/// The bytes are none, or an entry was refused.
-pub fn listpack(bytes: &[u8], each: Each<'_>) -> Result<(), Wrong> {
-    let mut rest = Rest(bytes);
+/// The input is malformed or the callback failed.
+pub fn listpack(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> {
+    let mut rest = Input(bytes);
     rest.take(4 + 2)?;
     loop {
         let before = rest.0.len();
@@ -66,7 +66,7 @@ pub fn listpack(bytes: &[u8], each: Each<'_>) -> Result<(), Wrong> {
                 rest.text(length)?
             }
             0xf0 => {
-                let length = usize::try_from(rest.number(4)? & 0xffff_ffff).map_err(|_| EARLY)?;
+                let length = usize::try_from(rest.number(4)? & 0xffff_ffff).map_err(|_| TRUNCATED)?;
                 rest.text(length)?
             }
             0xf1 => digits(rest.number(2)?),
@@ -75,39 +75,39 @@ pub fn listpack(bytes: &[u8], each: Each<'_>) -> Result<(), Wrong> {
             0xf4 => digits(rest.number(8)?),
             _ => return Err("a listpack with an entry of an unknown encoding"),
         };
-        each(entry)?;
-        // Its own length, for those who go backwards: seven bits a byte. Versions differ in how many bytes some lengths take (that of 16383 three
-        // before Redis 8.8 and Valkey 9.1, now two), so it ends where it says what it has to.
+        visit(entry)?;
+        // Skip the back-length (seven bits per byte). Its size differs between versions (16383 takes three
+        // bytes before Redis 8.8 and Valkey 9.1, and two since), so read until it matches the entry's length.
         let length = before - rest.0.len();
-        let mut said = 0;
+        let mut back_length = 0;
         for _ in 0..5 {
-            said = said << 7 | usize::from(rest.byte()? & 0x7f);
-            if said == length {
+            back_length = back_length << 7 | usize::from(rest.byte()? & 0x7f);
+            if back_length == length {
                 break;
             }
         }
-        if said != length {
+        if back_length != length {
             return Err("a listpack with an entry of another length than it says");
         }
     }
 }
 
-/// The entries of a ziplist.
+/// Decodes a ziplist.
 ///
 /// # Errors
-/// The bytes are none, or an entry was refused.
-pub fn ziplist(bytes: &[u8], each: Each<'_>) -> Result<(), Wrong> {
-    let mut rest = Rest(bytes);
+/// The input is malformed or the callback failed.
+pub fn ziplist(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> {
+    let mut rest = Input(bytes);
     rest.take(4 + 4 + 2)?;
     loop {
-        // The length of the entry before.
+        // The length of the previous entry.
         match rest.byte()? {
             0xff => return Ok(()),
             0xfe => drop(rest.take(4)?),
             _ => {}
         }
         let first = rest.byte()?;
-        each(match first {
+        visit(match first {
             0x00..=0x3f => rest.text(usize::from(first))?,
             0x40..=0x7f => {
                 let length = usize::from(first & 0x3f) << 8 | usize::from(rest.byte()?);
@@ -128,27 +128,27 @@ pub fn ziplist(bytes: &[u8], each: Each<'_>) -> Result<(), Wrong> {
     }
 }
 
-/// The members of a set of whole numbers.
+/// Decodes an intset.
 ///
 /// # Errors
-/// The bytes are none, or an entry was refused.
-pub fn intset(bytes: &[u8], each: Each<'_>) -> Result<(), Wrong> {
-    let mut rest = Rest(bytes);
+/// The input is malformed or the callback failed.
+pub fn intset(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> {
+    let mut rest = Input(bytes);
     let width = rest.number(4)?;
     let count = rest.number(4)? & 0xffff_ffff;
     let width = match width {
         2 | 4 | 8 => width as usize,
         _ => return Err("a set of numbers of an unknown width"),
     };
-    (0..count).try_for_each(|_| each(digits(rest.number(width)?)))
+    (0..count).try_for_each(|_| visit(digits(rest.number(width)?)))
 }
 
-/// Undoes LZF, which gives a string of this length: literal runs, and copies of what came before.
+/// Decompresses LZF (literal runs and back-references) into `length` bytes.
 ///
 /// # Errors
-/// It does not.
-pub fn lzf(packed: &[u8], length: usize) -> Result<Vec<u8>, Wrong> {
-    let (mut rest, mut plain) = (Rest(packed), Vec::new());
+/// The input is malformed or has a different length.
+pub fn lzf(packed: &[u8], length: usize) -> Result<Vec<u8>, DecodeError> {
+    let (mut rest, mut plain) = (Input(packed), Vec::new());
     while plain.len() < length {
         let control = usize::from(rest.byte()?);
         if control < 32 {
@@ -161,8 +161,8 @@ pub fn lzf(packed: &[u8], length: usize) -> Result<Vec<u8>, Wrong> {
         }
         let back = ((control & 0x1f) << 8 | usize::from(rest.byte()?)) + 1;
         let from = plain.len().checked_sub(back).ok_or("a packed string that refers to what is before it")?;
-        for place in from..from + run + 2 {
-            plain.push(plain[place]);
+        for index in from..from + run + 2 {
+            plain.push(plain[index]);
         }
     }
     if plain.len() == length { Ok(plain) } else { Err("a packed string that is longer than it says") }
@@ -172,23 +172,23 @@ pub fn lzf(packed: &[u8], length: usize) -> Result<Vec<u8>, Wrong> {
 mod tests {
     use super::*;
 
-    type Form = fn(&[u8], Each<'_>) -> Result<(), Wrong>;
+    type Decoder = fn(&[u8], EntryVisitor<'_>) -> Result<(), DecodeError>;
 
-    fn read(form: Form, bytes: &[u8]) -> Result<Vec<String>, Wrong> {
+    fn read(decode: Decoder, bytes: &[u8]) -> Result<Vec<String>, DecodeError> {
         let mut entries = Vec::new();
-        form(bytes, &mut |entry| {
+        decode(bytes, &mut |entry| {
             entries.push(String::from_utf8_lossy(&entry).into_owned());
             Ok(())
         })?;
         Ok(entries)
     }
 
-    fn texts(form: Form, bytes: &[u8]) -> Vec<String> {
-        read(form, bytes).expect("well formed")
+    fn texts(decode: Decoder, bytes: &[u8]) -> Vec<String> {
+        read(decode, bytes).expect("well formed")
     }
 
     #[test]
-    fn entries_in_all_their_forms() {
+    fn all_entry_encodings_decode() {
         let long = "x".repeat(200);
         let pack = [
             &[0; 6][..],
@@ -212,25 +212,26 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_an_entry_of_any_length_is_found() {
-        // As Redis 7.0 has it, then Redis 8.8 and Valkey 9.1.
-        let own_lengths: [(usize, &[u8]); 4] = [
+    fn back_lengths_of_all_versions_are_accepted() {
+        // The encodings of Redis 7.0, and of Redis 8.8 and Valkey 9.1.
+        let back_lengths: [(usize, &[u8]); 4] = [
             (16_382, b"\x7f\xfe"),
             (16_383, b"\x00\xff\xff"),
             (16_383, b"\x7f\xff"),
             (16_384, b"\x01\x80\x80"),
         ];
-        for (length, own_length) in own_lengths {
+        for (length, back_length) in back_lengths {
             let text = "x".repeat(length - 5);
             let size = (text.len() as u32).to_le_bytes();
-            let pack = [&[0; 6], &b"\xf0"[..], &size, text.as_bytes(), own_length, b"\x81a\x02\xff"].concat();
-            assert_eq!(texts(listpack, &pack), [&text, "a"], "{own_length:x?}");
+            let pack =
+                [&[0; 6], &b"\xf0"[..], &size, text.as_bytes(), back_length, b"\x81a\x02\xff"].concat();
+            assert_eq!(texts(listpack, &pack), [&text, "a"], "{back_length:x?}");
         }
         assert!(read(listpack, b"\0\0\0\0\0\0\x81a\x03\x81b\x02\xff").is_err(), "it has another length");
     }
 
     #[test]
-    fn damage_is_told() {
+    fn corrupt_input_is_rejected() {
         for length in 0..12 {
             assert!(read(intset, &b"\x02\0\0\0\x02\0\0\0\xff\xff\x05\0"[..length]).is_err());
             assert!(read(listpack, &b"\0\0\0\0\0\0\x85abcde\x06"[..length]).is_err());

@@ -1,19 +1,19 @@
-//! A whole snapshot (RDB) of Redis 7.0, made of what `DUMP` gives, a key at a time.
+//! Writes a Redis 7.0 RDB file incrementally from `DUMP` payloads.
 
 use bytes::{BufMut, BytesMut};
 use crc::{Digest, Table};
 
-use super::{CRC64, Dumped, STREAM_VERSION, TAIL_BYTES, put_string};
+use super::{CRC64, Dumped, FOOTER_BYTES, STREAM_VERSION, put_string};
 
 const EXPIRY_MS: u8 = 0xfc;
 const DATABASE: u8 = 0xfe;
 const END: u8 = 0xff;
 
-/// A snapshot that is being written. Its bytes go to the end of `out`, which may be emptied at any time.
+/// An RDB writer. It appends to `out`, which the caller may drain at any time.
 pub struct Snapshot(Digest<'static, u64, Table<16>>);
 
 impl Snapshot {
-    /// Begins one of database 0.
+    /// Writes the header and selects database 0.
     pub fn begin(out: &mut BytesMut) -> Snapshot {
         let (mut snapshot, start) = (Snapshot(CRC64.digest()), out.len());
         out.extend_from_slice(format!("REDIS{STREAM_VERSION:04}").as_bytes());
@@ -22,14 +22,14 @@ impl Snapshot {
         snapshot
     }
 
-    /// Adds a key, which must not be in it yet: a Redis that loads one twice ends.
+    /// Adds a key. Keys must be unique: Redis exits if it loads a duplicate.
     pub fn add(&mut self, key: &[u8], dumped: &Dumped, out: &mut BytesMut) {
         let start = out.len();
         if let Some(at_ms) = dumped.expire_at_ms {
             out.put_u8(EXPIRY_MS);
             out.extend_from_slice(&at_ms.to_le_bytes());
         }
-        let (code, value) = dumped.payload[..dumped.payload.len() - TAIL_BYTES].split_at(1);
+        let (code, value) = dumped.payload[..dumped.payload.len() - FOOTER_BYTES].split_at(1);
         out.extend_from_slice(code);
         let mut name = Vec::with_capacity(key.len() + 5);
         put_string(&mut name, key);
@@ -38,7 +38,7 @@ impl Snapshot {
         self.0.update(&out[start..]);
     }
 
-    /// Ends it.
+    /// Writes the end marker and checksum.
     pub fn end(mut self, out: &mut BytesMut) {
         self.0.update(&[END]);
         out.put_u8(END);

@@ -1,18 +1,19 @@
-//! A stream as Redis 7.0 writes it: nodes of entries, each a listpack; what is known of the whole; groups, with what their consumers have.
+//! Encodes a stream in the Redis 7.0 format: listpack nodes of entries, the stream metadata, then the groups
+//! with their pending entries and consumers.
 //!
-//! When a consumer got something last is not in that form: there it is when it asked last.
+//! The format has no field for a consumer's active time; Redis substitutes its seen time.
 
 use std::collections::BTreeMap;
 
 use super::{put_length, put_number, put_string};
-use crate::collection::stream::{self, Consumer, Delivery, Facts, Group, Id, Numbers};
+use crate::collection::stream::{self, Consumer, Delivery, Group, Id, StreamMetadata, VarintFields};
 use crate::collection::{Element, block};
 use crate::view::FoundCollection;
 
-/// A node ends with so many entries or bytes, as in a Redis that nobody has told otherwise.
+/// The default node limits of Redis.
 const NODE_ENTRIES: usize = 100;
 const NODE_BYTES: usize = 4096;
-/// Of an entry: its fields are those of the first one of its node.
+/// Entry flag: it has the same fields as the first entry of its node.
 const HAS_SAME_FIELDS: i64 = 2;
 
 pub(super) fn write(found: &FoundCollection<'_>, out: &mut Vec<u8>) {
@@ -29,17 +30,17 @@ pub(super) fn write(found: &FoundCollection<'_>, out: &mut Vec<u8>) {
     }
     put_length(out, nodes.len());
     for (node, _) in &nodes {
-        put_string(out, &Id::of_name(node[0].name).0.to_be_bytes());
+        put_string(out, &Id::from_name(node[0].name).0.to_be_bytes());
         put_string(out, &pack_node(node));
     }
-    let facts = found.get(stream::FACTS).map(Facts::unpack).unwrap_or_default();
-    let first = entries().next().map_or(Id::FIRST, |entry| Id::of_name(entry.name));
-    put_number(out, facts.length);
-    for id in [facts.last, first, facts.deleted] {
+    let metadata = found.get(stream::METADATA).map(StreamMetadata::unpack).unwrap_or_default();
+    let first = entries().next().map_or(Id::FIRST, |entry| Id::from_name(entry.name));
+    put_number(out, metadata.length);
+    for id in [metadata.last, first, metadata.deleted] {
         put_id(out, id);
     }
-    put_number(out, facts.added);
-    let groups = beginning_with(found, &stream::group(b""));
+    put_number(out, metadata.added);
+    let groups = with_prefix(found, &stream::group(b""));
     put_length(out, groups.len());
     for Element { name, value } in groups {
         put_string(out, name);
@@ -51,33 +52,32 @@ fn put_group(found: &FoundCollection<'_>, group: Group, out: &mut Vec<u8>) {
     put_id(out, group.last);
     put_number(out, group.read.unwrap_or(u64::MAX));
     let first = stream::pending(group.number, Id::FIRST);
-    let pending = beginning_with(found, &first[..first.len() - size_of::<Id>()]);
-    let mut held: BTreeMap<u64, Vec<&[u8]>> = BTreeMap::new();
+    let pending = with_prefix(found, &first[..first.len() - size_of::<Id>()]);
+    let mut by_consumer: BTreeMap<u64, Vec<&[u8]>> = BTreeMap::new();
     put_length(out, pending.len());
     for Element { name: id, value } in pending {
         let delivery = Delivery::unpack(value);
         out.extend_from_slice(id);
         out.extend_from_slice(&delivery.at_ms.to_le_bytes());
-        put_number(out, delivery.times);
-        held.entry(delivery.consumer).or_default().push(id);
+        put_number(out, delivery.count);
+        by_consumer.entry(delivery.consumer).or_default().push(id);
     }
-    let consumers = beginning_with(found, &stream::consumer(group.number, b""));
+    let consumers = with_prefix(found, &stream::consumer(group.number, b""));
     put_length(out, consumers.len());
     for Element { name, value } in consumers {
         let consumer = Consumer::unpack(value);
         put_string(out, name);
         out.extend_from_slice(&consumer.seen_ms.to_le_bytes());
-        let ids = held.remove(&consumer.number).unwrap_or_default();
+        let ids = by_consumer.remove(&consumer.number).unwrap_or_default();
         put_length(out, ids.len());
         out.extend(ids.concat());
     }
 }
 
-/// The elements whose names begin so, without that beginning.
-fn beginning_with<'a>(found: &FoundCollection<'a>, beginning: &[u8]) -> Vec<Element<'a>> {
-    let rest =
-        |element: Element<'a>| Some(Element { name: element.name.strip_prefix(beginning)?, ..element });
-    found.elements_at(beginning).map_while(rest).collect()
+/// The elements whose names start with a prefix, with the prefix stripped.
+fn with_prefix<'a>(found: &FoundCollection<'a>, prefix: &[u8]) -> Vec<Element<'a>> {
+    let rest = |element: Element<'a>| Some(Element { name: element.name.strip_prefix(prefix)?, ..element });
+    found.elements_at(prefix).map_while(rest).collect()
 }
 
 fn put_id(out: &mut Vec<u8>, id: Id) {
@@ -85,9 +85,10 @@ fn put_id(out: &mut Vec<u8>, id: Id) {
     put_number(out, id.number());
 }
 
-/// How many entries there are and were deleted, and the fields of the first; then each entry, with its id as the difference to the first one's.
+/// Encodes a node: the entry count, the deleted count and the first entry's fields, then each entry with its
+/// id relative to the first.
 fn pack_node(entries: &[Element<'_>]) -> Vec<u8> {
-    let first = Id::of_name(entries[0].name);
+    let first = Id::from_name(entries[0].name);
     let names: Vec<&[u8]> = block::elements(entries[0].value).map(|field| field.name).collect();
     let mut pack = Listpack::default();
     for number in [entries.len(), 0, names.len()] {
@@ -96,7 +97,7 @@ fn pack_node(entries: &[Element<'_>]) -> Vec<u8> {
     names.iter().for_each(|name| pack.text(name));
     pack.number(0);
     for entry in entries {
-        let (id, before) = (Id::of_name(entry.name), pack.count);
+        let (id, before) = (Id::from_name(entry.name), pack.count);
         let fields = || block::elements(entry.value);
         let is_same = fields().map(|field| field.name).eq(names.iter().copied());
         pack.number(if is_same { HAS_SAME_FIELDS } else { 0 });
@@ -116,7 +117,7 @@ fn pack_node(entries: &[Element<'_>]) -> Vec<u8> {
     pack.finish()
 }
 
-/// What [`super::packed::listpack`] reads.
+/// A writer for the format that [`super::packed::listpack`] reads.
 #[derive(Default)]
 struct Listpack {
     parts: Vec<u8>,
@@ -145,17 +146,17 @@ impl Listpack {
         self.parts.extend_from_slice(head);
         self.parts.extend_from_slice(content);
         self.count += 1;
-        // Its own length, for those who go backwards. The bounds are those of Redis 7.0, each one less than what would fit. Redis 8.8 and
-        // Valkey 9.1 have moved them, and no bytes are right for both.
+        // The back-length. The size thresholds are those of Redis 7.0, each one less than would fit.
+        // Redis 8.8 and Valkey 9.1 changed them, and no encoding suits both.
         let length = head.len() + content.len();
         let more = [128, 16_383, 2_097_151, 268_435_455].iter().filter(|bound| length >= **bound).count();
         self.parts.push((length >> (7 * more)) as u8);
-        self.parts.extend((0..more).rev().map(|place| (length >> (7 * place)) as u8 | 0x80));
+        self.parts.extend((0..more).rev().map(|index| (length >> (7 * index)) as u8 | 0x80));
     }
 
     fn finish(self) -> Vec<u8> {
         let bytes = (4 + 2 + self.parts.len() + 1) as u32;
-        // The greatest number says that they have to be counted.
+        // `u16::MAX` means that the reader must count the entries.
         let count = u16::try_from(self.count).unwrap_or(u16::MAX);
         [&bytes.to_le_bytes()[..], &count.to_le_bytes(), &self.parts, &[0xff]].concat()
     }

@@ -1,4 +1,4 @@
-//! Payloads of Redis and Valkey, and wrong ones.
+//! Tests with payloads from Redis and Valkey, and with invalid ones.
 
 use super::*;
 use crate::collection::block;
@@ -9,13 +9,13 @@ fn unhex(text: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(byte).collect()
 }
 
-fn read_alone(bytes: &[u8]) -> Result<Restored, Value> {
+fn decode(bytes: &[u8]) -> Result<Restored, Value> {
     let mut positions = (1u64..).map(|number| number.to_be_bytes().to_vec());
     read(bytes, &mut positions)
 }
 
-/// The elements, as text; of a list and of a set without names or values.
-fn shown(restored: &Restored) -> String {
+/// Formats a value as text, omitting list positions and the empty values of sets.
+fn to_text(restored: &Restored) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (kind, content) = match restored {
         Restored::String(string) => return text(string),
@@ -31,9 +31,9 @@ fn shown(restored: &Restored) -> String {
 }
 
 #[test]
-fn what_redis_and_valkey_dump_is_read() {
+fn redis_and_valkey_payloads_decode() {
     let (a, v, x) = ("a".repeat(100), "v".repeat(65), "x".repeat(70));
-    // By Redis 7.0 and 8.8 and Valkey 9.1, in this order.
+    // Produced by Redis 7.0, Redis 8.8 and Valkey 9.1, in that order.
     for (payload, expected) in [
         ("00c3094064016161e057000161610a00e8a3b507b06df271", &a[..]),
         ("00c1d4fe0a00c6c48623febede2e", "-300"),
@@ -57,30 +57,30 @@ fn what_redis_and_valkey_dump_is_read() {
         ("0501c3094041016161e03400016161000000000000f83f0e00563fc649ff4c53d4", &format!("{}=1.5", &a[..65])),
     ] {
         let payload = unhex(payload);
-        assert_eq!(read_alone(&payload).map(|restored| shown(&restored)).as_deref(), Ok(expected));
-        for place in 0..payload.len() {
+        assert_eq!(decode(&payload).map(|restored| to_text(&restored)).as_deref(), Ok(expected));
+        for index in 0..payload.len() {
             let mut damaged = payload.clone();
-            damaged[place] ^= 4;
-            assert_eq!(read_alone(&damaged), Err(errors::DUMP_CHECKSUM), "byte {place}");
-            assert!(read_alone(&payload[..place]).is_err());
+            damaged[index] ^= 4;
+            assert_eq!(decode(&damaged), Err(errors::DUMP_CHECKSUM), "byte {index}");
+            assert!(decode(&payload[..index]).is_err());
         }
     }
     let stream = "130110000000000000000100000000000000011d1d0000000a0001010001010181660200010201000100018176020401ff0101010101000001000a00ff55ab626ac035db";
-    let Err(Value::Error(reason)) = read_alone(&unhex(stream)) else { panic!("it is a stream") };
+    let Err(Value::Error(reason)) = decode(&unhex(stream)) else { panic!("it is a stream") };
     assert!(reason.contains("a stream"), "{reason}");
 }
 
 #[test]
-fn strings_of_any_length_come_back() {
+fn strings_of_any_length_round_trip() {
     for length in [0, 1, 63, 64, 16_383, 16_384, 70_000] {
         let string = vec![b'x'; length];
         let payload = write(&Found::String(FoundString::new(&string, None)));
-        assert_eq!(read_alone(&payload), Ok(Restored::String(string)));
+        assert_eq!(decode(&payload), Ok(Restored::String(string)));
     }
 }
 
 #[test]
-fn what_no_key_can_hold_is_refused() {
+fn invalid_values_are_refused() {
     for value in [
         &b""[..],
         b"\x00",
@@ -95,29 +95,29 @@ fn what_no_key_can_hold_is_refused() {
         b"\x10\x0a\x0a\0\0\0\x01\0\x81a\x02\xff",
         b"\x63\x01a",
     ] {
-        assert_eq!(read_alone(&close(value.to_vec(), VERSION)), Err(errors::DUMP_FORMAT), "{value:?}");
+        assert_eq!(decode(&append_footer(value.to_vec(), VERSION)), Err(errors::DUMP_FORMAT), "{value:?}");
     }
 }
 
 #[test]
-fn few_bytes_do_not_become_very_many() {
-    // Two bytes for each element.
+fn expansion_is_bounded() {
+    // Two bytes per element.
     let packed = [&[0; 6][..], &b"\x01\x01".repeat(200_000), b"\xff"].concat();
-    let mut value = vec![LIST_OF_PACKS, 1, 2];
+    let mut value = vec![QUICKLIST_2, 1, 2];
     put_string(&mut value, &packed);
-    assert_eq!(read_alone(&close(value, VERSION)), Err(errors::COLLECTION_TOO_LARGE));
-    // A string that says to be long, of which each three bytes give 264.
+    assert_eq!(decode(&append_footer(value, VERSION)), Err(errors::COLLECTION_TOO_LARGE));
+    // A compressed string in which every three bytes expand to 264.
     let run = b"\xff\xff\x00".repeat(100_000);
     let mut value = vec![STRING, 0xc3];
     put_length(&mut value, run.len() + 2);
     put_length(&mut value, 264 * 100_000 + 1);
     value.extend_from_slice(b"\x00a");
     value.extend_from_slice(&run);
-    assert_eq!(read_alone(&close(value, VERSION)), Err(errors::COLLECTION_TOO_LARGE));
+    assert_eq!(decode(&append_footer(value, VERSION)), Err(errors::COLLECTION_TOO_LARGE));
 }
 
 #[test]
-fn whatever_has_a_right_checksum_is_read_or_refused() {
+fn mutated_payloads_decode_or_are_refused() {
     let payloads = [
         "120102c31740570f57000000030001018361626304e04678e03c000148ff",
         "1203020d0d0000000200816102816202ff020d0d0000000200816302816402ff020a0a0000000100816502ff",
@@ -134,10 +134,10 @@ fn whatever_has_a_right_checksum_is_read_or_refused() {
     for _ in 0..30_000 {
         let mut value = unhex(payloads[draw(payloads.len())]);
         for _ in 0..=draw(3) {
-            let place = draw(value.len());
-            value[place] = draw(256) as u8;
+            let index = draw(value.len());
+            value[index] = draw(256) as u8;
         }
-        match read_alone(&close(value, VERSION)) {
+        match decode(&append_footer(value, VERSION)) {
             Ok(Restored::Collection(kind, content)) => {
                 assert_eq!(kind.check_content(&content), Ok(()));
                 good += 1;

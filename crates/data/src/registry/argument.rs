@@ -1,30 +1,28 @@
 //! The arguments of commands, as `COMMAND DOCS` describes them.
 
-/// What an argument is.
+/// An argument's type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ArgumentKind {
-    /// A key.
     Key,
-    /// Any bytes.
+    /// Arbitrary bytes.
     String,
-    /// A whole number.
     Integer,
-    /// A number.
+    /// A floating-point number.
     Double,
-    /// A pattern of keys.
+    /// A glob pattern.
     Pattern,
-    /// A point in time.
+    /// A Unix timestamp.
     UnixTime,
-    /// A word and nothing else.
+    /// A keyword without a value.
     Token,
-    /// One of those inside.
+    /// One of the nested arguments.
     OneOf,
-    /// All of those inside, in order.
+    /// All nested arguments, in order.
     Block,
 }
 
 impl ArgumentKind {
-    /// The word that `COMMAND DOCS` uses.
+    /// The type's name in `COMMAND DOCS`.
     pub fn name(&self) -> &'static str {
         match self {
             ArgumentKind::Key => "key",
@@ -40,24 +38,22 @@ impl ArgumentKind {
     }
 }
 
-/// An argument.
+/// The description of an argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Argument {
-    /// Its name.
     pub name: &'static str,
-    /// What it is.
     pub kind: ArgumentKind,
-    /// The word that stands before it (or is all of it).
+    /// The keyword that precedes the argument, or is the whole of it.
     pub token: Option<&'static str>,
-    /// May it be left out?
+    /// Whether the argument may be omitted.
     pub optional: bool,
-    /// May it come several times?
+    /// Whether the argument may be repeated.
     pub multiple: bool,
-    /// What is inside a [`ArgumentKind::OneOf`] or [`ArgumentKind::Block`].
+    /// The nested arguments of a [`ArgumentKind::OneOf`] or [`ArgumentKind::Block`].
     pub inner: &'static [Argument],
 }
 
-/// The words in which rows are written.
+/// Builders for the rows.
 impl Argument {
     pub(super) const fn new(name: &'static str, kind: ArgumentKind) -> Argument {
         Argument { name, kind, token: None, optional: false, multiple: false, inner: &[] }

@@ -1,4 +1,4 @@
-//! From a name to its row: a hash table with open addressing that the compiler makes.
+//! Finds a command by name, in an open-addressing hash table built at compile time.
 
 use super::Command;
 use super::rows::{
@@ -6,7 +6,7 @@ use super::rows::{
     sorted_set, stream, string, transaction,
 };
 
-const THEMES: [&[Command]; 16] = [
+const GROUPS: [&[Command]; 16] = [
     bitmap::ROWS,
     conflict::ROWS,
     connection::ROWS,
@@ -26,44 +26,44 @@ const THEMES: [&[Command]; 16] = [
 ];
 
 const ROW_COUNT: usize = {
-    let (mut count, mut theme) = (0, 0);
-    while theme < THEMES.len() {
-        count += THEMES[theme].len();
-        theme += 1;
+    let (mut count, mut group) = (0, 0);
+    while group < GROUPS.len() {
+        count += GROUPS[group].len();
+        group += 1;
     }
     count
 };
 
 static ROWS: [Command; ROW_COUNT] = {
-    let mut rows = [THEMES[0][0]; ROW_COUNT];
-    let (mut at, mut theme) = (0, 0);
-    while theme < THEMES.len() {
+    let mut rows = [GROUPS[0][0]; ROW_COUNT];
+    let (mut at, mut group) = (0, 0);
+    while group < GROUPS.len() {
         let mut row = 0;
-        while row < THEMES[theme].len() {
-            rows[at] = THEMES[theme][row];
+        while row < GROUPS[group].len() {
+            rows[at] = GROUPS[group][row];
             at += 1;
             row += 1;
         }
-        theme += 1;
+        group += 1;
     }
     rows
 };
 
-/// At least four times as many places as rows, so that a name is nearly always found at the first look.
-const PLACES: usize = (4 * ROW_COUNT).next_power_of_two();
+/// At least four buckets per row, so that a lookup almost always takes one probe.
+const BUCKETS: usize = (4 * ROW_COUNT).next_power_of_two();
 
-/// No row.
+/// Marks an empty bucket.
 const EMPTY: u16 = u16::MAX;
 
-static INDEX: [u16; PLACES] = {
-    let mut index = [EMPTY; PLACES];
+static INDEX: [u16; BUCKETS] = {
+    let mut index = [EMPTY; BUCKETS];
     let mut row = 0;
     while row < ROW_COUNT {
-        let mut place = first_place(ROWS[row].name.as_bytes());
-        while index[place] != EMPTY {
-            place = (place + 1) % PLACES;
+        let mut bucket = first_bucket(ROWS[row].name.as_bytes());
+        while index[bucket] != EMPTY {
+            bucket = (bucket + 1) % BUCKETS;
         }
-        index[place] = row as u16;
+        index[bucket] = row as u16;
         row += 1;
     }
     index
@@ -74,24 +74,24 @@ pub(super) fn all() -> &'static [Command] {
 }
 
 pub(super) fn find(name: &[u8]) -> Option<&'static Command> {
-    let mut place = first_place(name);
-    while INDEX[place] != EMPTY {
-        let row = &ROWS[usize::from(INDEX[place])];
+    let mut bucket = first_bucket(name);
+    while INDEX[bucket] != EMPTY {
+        let row = &ROWS[usize::from(INDEX[bucket])];
         if row.name.as_bytes().eq_ignore_ascii_case(name) {
             return Some(row);
         }
-        place = (place + 1) % PLACES;
+        bucket = (bucket + 1) % BUCKETS;
     }
     None
 }
 
-/// The place where the search for a name begins. Upper and lower case begin at the same one (FNV-1a).
-const fn first_place(name: &[u8]) -> usize {
+/// The first bucket to probe for a name: a case-insensitive FNV-1a hash.
+const fn first_bucket(name: &[u8]) -> usize {
     let mut hash = 0x811c_9dc5u32;
     let mut at = 0;
     while at < name.len() {
         hash = (hash ^ name[at].to_ascii_lowercase() as u32).wrapping_mul(0x0100_0193);
         at += 1;
     }
-    (hash ^ (hash >> 15)) as usize % PLACES
+    (hash ^ (hash >> 15)) as usize % BUCKETS
 }

@@ -1,18 +1,18 @@
-//! The command table: one row per command. A command is a function in `commands` and a row here, in
-//! the table of its theme.
+//! The command table, with one row per command. A command consists of a function in `commands` and a row in
+//! its group's table here.
 //!
-//! A row says all that there is to say of a command before it runs: how many arguments it takes, where its keys stand,
-//! how it spreads over partitions, and what `COMMAND INFO` and `COMMAND DOCS` tell. Names, arities, flags and key
-//! positions are those of Redis 7, which clients rely on.
+//! A row holds everything that is known about a command before it runs: its arity, its key positions, how it
+//! spreads over partitions, and the data for `COMMAND INFO` and `COMMAND DOCS`. Names, arities, flags and key
+//! positions match Redis 7, because clients rely on them.
 //!
-//! Where to read next: `rows_string` and its neighbours (the rows), `lookup` (from name to row).
+//! The rows are in `rows`, and `lookup` finds them by name.
 
 mod access;
 mod argument;
 mod lookup;
 pub mod rows;
 
-pub use access::{Access, access, tells_values};
+pub use access::{Access, access, returns_values};
 pub use argument::{Argument, ArgumentKind};
 use bytes::Bytes;
 use consort_resp::Value;
@@ -20,7 +20,7 @@ use consort_resp::Value;
 use crate::context::Handler;
 use crate::errors;
 
-/// What a command does to the state, which decides the way it takes.
+/// A command's effect on the state, which determines how it is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Reads keys: answered by [`crate::answer`].
@@ -31,100 +31,99 @@ pub enum Kind {
     Server,
 }
 
-/// How a command whose keys lie in several partitions is run.
+/// How to run a command whose keys are in several partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spread {
-    /// It is not: all keys must lie in one slot.
+    /// All keys must be in one slot.
     OneSlot,
-    /// It is split by partition, and the replies are joined.
+    /// The command is split by partition, and the replies are joined.
     Parts(Join),
-    /// It goes to every partition, and the replies are joined.
+    /// The command goes to every partition, and the replies are joined.
     Everywhere(Join),
-    /// It goes where its cursor stands.
+    /// The command is routed by its cursor.
     Cursor,
 }
 
-/// How replies are joined; [`Gather`](crate::route::Gather) is this with what it takes to do it.
+/// How replies are joined. [`Gather`](crate::route::Gather) adds the data needed to do so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Join {
     /// Integers are added.
     Sum,
-    /// `OK` if all say so.
+    /// `OK` if every reply is.
     AllOk,
-    /// Arrays are put one after another.
+    /// Arrays are concatenated.
     Concatenate,
     /// Elements are put back in the order of the keys.
     Interleave,
-    /// One of those that are not null.
+    /// One of the non-null replies.
     PickOne,
 }
 
-/// Where the keys stand among the arguments, as `COMMAND INFO` says it. Index 0 is the name.
+/// The argument indexes of the keys, as in `COMMAND INFO`. Index 0 is the command's name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Keys {
-    /// The first key; 0: there are none.
+    /// The first key, or 0 if there are none.
     pub first: u32,
-    /// The last key; negative: counted from the end, -1 being the last argument.
+    /// The last key. A negative index counts from the end, where -1 is the last argument.
     pub last: i32,
-    /// From one key to the next.
+    /// The distance between keys.
     pub step: u32,
 }
 
 /// A row of the command table.
 #[derive(Clone, Copy, Debug)]
 pub struct Command {
-    /// The name, lower case; that of a subcommand has its container's before it: `object|encoding`.
+    /// The lower-case name. A subcommand's includes its container's: `object|encoding`.
     pub name: &'static str,
-    /// The number of arguments, name included; negative: at least that many.
+    /// The number of arguments, including the name. A negative number is a minimum.
     pub arity: i32,
-    /// What it does to the state.
     pub kind: Kind,
-    /// The flags of `COMMAND INFO`, with blanks between.
+    /// The space-separated flags of `COMMAND INFO`.
     pub flags: &'static str,
-    /// The categories of ACL that do not follow from the flags, without `@`, with blanks between.
+    /// The space-separated ACL categories that the flags do not imply, without `@`.
     pub categories: &'static str,
-    /// Where the keys stand.
+    /// The keys at fixed positions.
     pub keys: Keys,
-    /// The argument that says how many keys follow it, if there is one; 0: there is none.
+    /// The index of the argument that gives the number of keys after it, or 0 for none.
     pub numkeys: u32,
-    /// From one of those to the next.
+    /// The distance between those keys.
     pub numkeys_step: u32,
-    /// From this argument on `STORE` (or `STOREDIST`) names one more key; 0: it does not.
+    /// The index from which `STORE` or `STOREDIST` may name another key, or 0 for none.
     pub stores: u32,
-    /// Keys are the first half of what follows the word `STREAMS`.
+    /// The keys are the first half of the arguments after `STREAMS`.
     pub streams: bool,
-    /// What is done with keys in several partitions.
+    /// How keys in several partitions are handled.
     pub spread: Spread,
     /// The group in `COMMAND DOCS`.
     pub group: &'static str,
-    /// The version of Redis that brought it, or of Consort for our own.
+    /// The Redis version that introduced the command, or the Consort version for our own.
     pub since: &'static str,
-    /// What it costs.
+    /// The time complexity.
     pub complexity: &'static str,
-    /// What it does, in a line.
+    /// A one-line description.
     pub summary: &'static str,
-    /// Its arguments, for `COMMAND DOCS`.
+    /// The arguments, for `COMMAND DOCS`.
     pub arguments: &'static [Argument],
-    /// What it contains, if it is a container such as `OBJECT`.
+    /// The subcommands of a container such as `OBJECT`.
     pub subcommands: &'static [Command],
     pub(crate) handler: Option<Handler>,
 }
 
 impl Command {
-    /// The row of a command by name, in any case.
+    /// Finds a command by name, ignoring case.
     pub fn lookup(name: &[u8]) -> Option<&'static Command> {
         lookup::find(name)
     }
 
-    /// Every row. Subcommands stand in the row of their container.
+    /// All rows. Subcommands are nested in their container's row.
     pub fn all() -> &'static [Command] {
         lookup::all()
     }
 
-    /// The place of this row among [`Command::all`].
+    /// This row's index in [`Command::all`].
     ///
     /// # Panics
-    /// It is a subcommand's row.
+    /// If the row is a subcommand's.
     pub fn number(&'static self) -> usize {
         let rows = Command::all();
         let number =
@@ -133,22 +132,22 @@ impl Command {
         number
     }
 
-    /// The row of a subcommand by name, in any case, without the container's.
+    /// Finds a subcommand by its own name, ignoring case.
     pub fn subcommand(&self, name: &[u8]) -> Option<&'static Command> {
         let own_name = |row: &&Command| row.name.rsplit('|').next().unwrap_or_default().as_bytes();
         self.subcommands.iter().find(|row| own_name(row).eq_ignore_ascii_case(name))
     }
 
-    /// The row that says what `arguments` mean: that of the subcommand if this is a container and has it.
+    /// The row that describes `arguments`: the matching subcommand's, or else this one.
     pub fn resolve(&self, arguments: &[Bytes]) -> &Command {
         arguments.get(1).and_then(|name| self.subcommand(name)).unwrap_or(self)
     }
 
-    /// Checks the number of arguments, name included. Subcommands are checked too, but for those of containers that the
-    /// server answers, which does it itself.
+    /// Checks the number of arguments, including the name. Subcommands are checked too, except those of
+    /// server commands, which the server checks itself.
     ///
     /// # Errors
-    /// `ERR wrong number of arguments for 'get' command`, as Redis says it.
+    /// Redis's `ERR wrong number of arguments for 'get' command`.
     pub fn check_arity(&self, arguments: &[Bytes]) -> Result<(), Value> {
         self.check_count(arguments.len())?;
         if self.subcommands.is_empty() || self.kind == Kind::Server {
@@ -169,38 +168,37 @@ impl Command {
         Err(errors::wrong_arity(self.name))
     }
 
-    /// Does it read only?
+    /// Whether the command only reads.
     pub fn is_read(&self) -> bool {
         self.kind == Kind::Read
     }
 
-    /// Does it name keys?
+    /// Whether the command takes keys.
     pub fn has_keys(&self) -> bool {
         self.keys.first > 0 || self.numkeys > 0 || self.streams
     }
 
-    /// Has it this flag of `COMMAND INFO`?
+    /// Whether the command has this `COMMAND INFO` flag.
     pub fn has_flag(&self, flag: &str) -> bool {
         self.flag_names().any(|own| own == flag)
     }
 
-    /// Its flags.
     pub fn flag_names(&self) -> impl Iterator<Item = &'static str> {
         self.flags.split_ascii_whitespace()
     }
 
-    /// Its categories of ACL, without `@`: those that follow from flags, as in Redis, and its own.
+    /// The ACL categories, without `@`: the command's own, and those that its flags imply in Redis.
     pub fn category_names(&self) -> Vec<&'static str> {
         let mut names: Vec<_> = self.categories.split_ascii_whitespace().collect();
-        let follows = [
+        let implied = [
             ("write", "write"),
             ("readonly", "read"),
             ("admin", "admin"),
             ("admin", "dangerous"),
             ("fast", "fast"),
         ];
-        names.extend(follows.iter().filter(|(flag, _)| self.has_flag(flag)).map(|(_, name)| *name));
-        // What a script reads is not known before.
+        names.extend(implied.iter().filter(|(flag, _)| self.has_flag(flag)).map(|(_, name)| *name));
+        // The keys that a script reads are not known in advance.
         names.retain(|name| *name != "read" || self.group != "scripting");
         if !self.has_flag("fast") {
             names.push("slow");
@@ -211,7 +209,7 @@ impl Command {
     }
 }
 
-/// The words in which rows are written.
+/// Builders for the rows.
 impl Command {
     const fn new(name: &'static str, arity: i32, kind: Kind, handler: Option<Handler>) -> Command {
         Command {
@@ -264,7 +262,7 @@ impl Command {
         Command { numkeys: argument, ..self }
     }
 
-    /// Each key has a value behind it.
+    /// Like `numkeys`, with a value after each key.
     const fn numpairs(self, argument: u32) -> Command {
         Command { numkeys: argument, numkeys_step: 2, ..self }
     }

@@ -1,4 +1,4 @@
-//! The command table: arity, flags and keys as Redis has them.
+//! Checks that arity, flags and keys in the command table match Redis.
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn check(words: &str) -> Result<(), Value> {
 }
 
 #[test]
-fn every_row_is_found_in_any_case() {
+fn lookup_is_case_insensitive() {
     for row in Command::all() {
         for name in [row.name.to_owned(), row.name.to_uppercase()] {
             let found = Command::lookup(name.as_bytes()).expect("a row");
@@ -31,7 +31,7 @@ fn rows_are_complete() {
         assert!(!row.summary.is_empty() && row.summary.ends_with('.'), "{} has a summary", row.name);
         assert!(!row.group.is_empty() && !row.since.is_empty() && !row.complexity.is_empty(), "{}", row.name);
         assert_eq!(row.name, row.name.to_lowercase());
-        // A script writes what its commands do, and is run by a module of its own.
+        // Scripts write through the commands they call and are run by a separate module.
         let runs_others = row.group == "scripting" && row.kind != Kind::Server;
         assert_eq!(
             row.handler.is_some() || runs_others,
@@ -52,14 +52,14 @@ fn rows_are_complete() {
             argument.kind == ArgumentKind::Key
                 || argument.inner.iter().any(|inner| inner.kind == ArgumentKind::Key)
         });
-        // Shard channels stand where keys do, for clients that look for a slot.
+        // Shard channels occupy key positions so that clients can compute a slot.
         let has_keys = row.has_keys() && row.group != "pubsub";
         assert_eq!(key_arguments, has_keys, "{} documents its keys", row.name);
     }
 }
 
 #[test]
-fn arity_is_checked_in_the_words_of_redis() {
+fn arity_errors_match_redis() {
     assert_eq!(check("GET a"), Ok(()));
     assert_eq!(check("SET a b NX"), Ok(()));
     assert_eq!(check("get"), Err(Value::error("ERR wrong number of arguments for 'get' command")));
@@ -79,7 +79,7 @@ fn categories_follow_from_flags() {
 }
 
 #[test]
-fn the_commands_of_the_foundation_are_there() {
+fn core_commands_exist() {
     let names = "hello auth ping echo quit reset select client command info config cluster readonly readwrite asking \
         dbsize flushdb flushall time role shutdown wait memory object get set setnx setex psetex getset getdel getex \
         mget mset msetnx append strlen getrange substr setrange incr decr incrby decrby incrbyfloat setbit getbit \

@@ -1,4 +1,4 @@
-//! Where commands go, how they are split, and how the replies of their parts are joined.
+//! Tests of routing, splitting commands and joining replies.
 
 use super::*;
 
@@ -15,7 +15,7 @@ fn routed(words: &str) -> Result<Route, Value> {
 
 fn slot(words: &str) -> u16 {
     match routed(words) {
-        Ok(Route::Home(home)) => home.slot,
+        Ok(Route::Location(location)) => location.slot,
         other => panic!("{words}: {other:?}"),
     }
 }
@@ -26,7 +26,7 @@ fn words_of(part: &Part) -> String {
 }
 
 #[test]
-fn one_key_one_slot() {
+fn single_key_routes_to_its_slot() {
     assert_eq!(slot("GET foo"), 12182);
     assert_eq!(slot("set bar 1"), 5061);
     assert_eq!(slot("OBJECT ENCODING foo"), 12182);
@@ -35,7 +35,7 @@ fn one_key_one_slot() {
 }
 
 #[test]
-fn a_conflict_is_restored_where_its_key_is() {
+fn conflict_restore_routes_by_key() {
     for key in ["l:a", "l:{a}b", "l:a}b", "l:a{b", "l:{}b", "l:a@1-2:3"] {
         for name in ["", "#field", "#{field}"] {
             let id = format!("{key}@1-2{name}:{}", key.len());
@@ -45,14 +45,14 @@ fn a_conflict_is_restored_where_its_key_is() {
 }
 
 #[test]
-fn the_server_answers_its_own() {
+fn server_commands_route_to_the_server() {
     for words in ["PING", "CLIENT ID", "MULTI", "WATCH a b", "IDEMPOTENT token SET a b", "INFO"] {
         assert!(matches!(routed(words), Ok(Route::Server)), "{words}");
     }
 }
 
 #[test]
-fn other_commands_name_keys_behind_options_too() {
+fn keys_in_options_are_routed() {
     for words in
         ["SORT foo STORE bar", "GEORADIUS foo 1 1 1 km COUNT 1 STORE bar", "MSETEX 2 foo bar bar foo"]
     {
@@ -66,11 +66,11 @@ fn other_commands_name_keys_behind_options_too() {
 }
 
 #[test]
-fn keys_that_commands_make_up_live_where_the_sorted_one_does() {
+fn sort_patterns_must_stay_in_the_slot() {
     for words in
         ["SORT foo BY w_*", "SORT {foo}1 GET *", "SORT {foo}1 BY {foo*}", "SORT_RO {foo}1 GET {bar}*"]
     {
-        assert_eq!(routed(words).expect_err(words), errors::SORT_ELSEWHERE);
+        assert_eq!(routed(words).expect_err(words), errors::SORT_CROSS_SLOT);
     }
     for words in ["SORT foo BY nosort GET #", "SORT foo BY {foo}*->x GET {foo}*", "SORT {foo}1 STORE {foo}2"]
     {
@@ -79,24 +79,24 @@ fn keys_that_commands_make_up_live_where_the_sorted_one_does() {
 }
 
 #[test]
-fn several_slots_are_refused_where_one_is_needed() {
+fn cross_slot_commands_are_refused() {
     for words in ["MSETNX foo 1 bar 2", "RENAME foo bar", "RENAMENX foo bar", "COPY foo bar"] {
         assert_eq!(routed(words).expect_err(words), errors::CROSS_SLOT);
     }
     assert_eq!(slot("RENAME {foo}1 {foo}2"), 12182);
     assert_eq!(slot("MSETNX {foo}1 x {foo}2 y"), 12182);
-    // Slots 12182 and 12291 are in different groups, 13431 is in that of the second: one group is not one slot.
+    // Keys must share a slot; sharing a group is not enough.
     assert!(routed("COPY foo hello").is_err());
 }
 
 #[test]
-fn keys_of_one_group_stay_together() {
+fn keys_of_one_group_are_not_split() {
     // foo 12182, bar 5061, a 15495, hello 866, b 3300.
     assert_eq!(slot("DEL hello b"), 866, "two slots of one group");
     let Ok(Route::Scatter { parts, gather }) = routed("MSET foo 1 hello 2 a 3 b 4") else {
         panic!("scattered")
     };
-    let parts: Vec<_> = parts.iter().map(|part| (part.group, part.home.slot, words_of(part))).collect();
+    let parts: Vec<_> = parts.iter().map(|part| (part.group, part.location.slot, words_of(part))).collect();
     assert_eq!(
         parts,
         [
@@ -109,7 +109,7 @@ fn keys_of_one_group_stay_together() {
 }
 
 #[test]
-fn mget_is_put_back_in_order() {
+fn mget_preserves_key_order() {
     let Ok(Route::Scatter { parts, gather }) = routed("MGET foo hello foo b a") else { panic!("scattered") };
     let replies = parts
         .iter()
@@ -142,13 +142,13 @@ fn replies_are_joined() {
 }
 
 #[test]
-fn a_scan_goes_where_its_cursor_stands() {
+fn scan_routes_by_cursor() {
     assert_eq!(slot("SCAN 0"), 0);
-    for wanted in [1, 8192, 16383] {
-        let cursor = scan_cursor(Home { keyspace: 0, slot: wanted });
+    for expected_slot in [1, 8192, 16383] {
+        let cursor = scan_cursor(KeyLocation { keyspace: 0, slot: expected_slot });
         assert!(cursor < 1 << 53, "a cursor is exact in floating point");
-        assert_eq!(slot(&format!("SCAN {cursor}")), wanted);
-        assert_eq!(slot(&format!("SCAN {}", cursor - 1)), wanted - 1);
+        assert_eq!(slot(&format!("SCAN {cursor}")), expected_slot);
+        assert_eq!(slot(&format!("SCAN {}", cursor - 1)), expected_slot - 1);
     }
     for cursor in ["x", "-1", "", "9007199254740992", "18446744073709551616"] {
         let arguments = [Bytes::from("SCAN"), Bytes::from(cursor)];
@@ -161,14 +161,14 @@ fn a_scan_goes_where_its_cursor_stands() {
 }
 
 #[test]
-fn everywhere() {
+fn global_commands_route_to_every_partition() {
     for words in ["DBSIZE", "FLUSHALL", "FLUSHDB", "KEYS *", "RANDOMKEY"] {
         assert!(matches!(routed(words), Ok(Route::Every { .. })), "{words}");
     }
 }
 
 #[test]
-fn keys_are_found_for_getkeys() {
+fn getkeys_finds_keys() {
     let keys = |words: &str| get_keys(&arguments(words));
     assert_eq!(keys("MSET a 1 b 2"), Ok(vec!["a".into(), "b".into()]));
     assert_eq!(keys("OBJECT ENCODING k"), Ok(vec!["k".into()]));
@@ -180,7 +180,7 @@ fn keys_are_found_for_getkeys() {
 }
 
 #[test]
-fn a_half_pair_hides_the_keys() {
+fn incomplete_pair_is_an_arity_error() {
     for words in ["MSET a 1 b", "MSETNX a 1 b"] {
         let name = words[..words.find(' ').unwrap_or_default()].to_lowercase();
         assert_eq!(routed(words).expect_err(words), errors::wrong_arity(&name));

@@ -1,4 +1,4 @@
-//! `redis.call`: a command of a script.
+//! `redis.call`: runs commands on behalf of a script.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -7,66 +7,78 @@ use bytes::Bytes;
 use consort_resp::{DOUBLE_BYTES, Value, format_double};
 use mlua::{Lua, Variadic};
 
-use super::envelope::Sent;
+use super::envelope::ScriptEnvelope;
 use super::meter::Meter;
-use super::{MOST_BYTES, convert};
-use crate::prepare::Together;
+use super::{MAX_MEMORY_BYTES, convert};
+use crate::prepare::Transaction;
 use crate::registry::{Kind, access};
-use crate::route::{self, Home};
+use crate::route::{self, KeyLocation};
 use crate::{Command, errors};
 
-/// What a command costs, in steps.
-const STEPS: u64 = 50;
+/// The cost of one command, in meter steps.
+const CALL_STEPS: u64 = 50;
 
-/// Commands that the server answers and a script may have, since they are about nothing else.
-const LOCAL: [&str; 3] = ["echo", "ping", "time"];
+/// Server commands that scripts may call, because they touch no state.
+const LOCAL_COMMANDS: [&str; 3] = ["echo", "ping", "time"];
 
-/// What a script was given.
-pub struct Given<'c> {
-    pub sent: Sent,
-    /// What it sees as `KEYS`.
+/// The inputs and permissions of one script run.
+pub struct ScriptEnvironment<'c> {
+    pub envelope: ScriptEnvelope,
+    /// The script's `KEYS`.
     pub keys: &'c [Bytes],
     pub arguments: &'c [Bytes],
-    /// Where it runs; `None`: no key says so.
-    pub home: Option<Home>,
-    pub only_reads: bool,
-    pub may_say: bool,
-    /// Nothing is to be done: the script ends with the first key that it asks for, which is its answer.
-    pub seeks: bool,
+    /// The location of the script's keys; `None` if it has none.
+    pub location: Option<KeyLocation>,
+    pub read_only: bool,
+    pub may_publish: bool,
+    /// Dry run: stop at the first key access and return that key.
+    pub is_dry_run: bool,
 }
 
 /// Runs the commands of one script.
 pub struct Caller<'c, 'v> {
-    together: &'c mut Together<'v>,
-    given: &'c Given<'c>,
+    transaction: &'c mut Transaction<'v>,
+    environment: &'c ScriptEnvironment<'c>,
     meter: &'c Meter,
-    /// What is to be said in channels once all is done.
-    said: Vec<Value>,
-    said_bytes: usize,
-    /// Why the script cannot go on, whatever it does about errors.
+    /// The messages to publish once the script has succeeded.
+    messages: Vec<Value>,
+    message_bytes: usize,
+    /// An error that ends the script even if it catches errors.
     fatal: Rc<RefCell<Option<Value>>>,
 }
 
 impl<'c, 'v> Caller<'c, 'v> {
-    /// Of a script that was given this.
-    pub fn new(together: &'c mut Together<'v>, given: &'c Given<'c>, meter: &'c Meter) -> Caller<'c, 'v> {
-        Caller { together, given, meter, said: Vec::new(), said_bytes: 0, fatal: Rc::default() }
+    pub fn new(
+        transaction: &'c mut Transaction<'v>,
+        environment: &'c ScriptEnvironment<'c>,
+        meter: &'c Meter,
+    ) -> Caller<'c, 'v> {
+        Caller {
+            transaction,
+            environment,
+            meter,
+            messages: Vec::new(),
+            message_bytes: 0,
+            fatal: Rc::default(),
+        }
     }
 
-    /// Where it will be said.
+    /// A handle to the fatal error, which can be read after the run.
     pub fn fatal(&self) -> Rc<RefCell<Option<Value>>> {
         self.fatal.clone()
     }
 
-    /// The answer of the script, with what is to be said beside it: see [`said`](super::said).
-    pub fn answer(self, reply: Value) -> Value {
-        match self.said.is_empty() {
+    /// Packs the script's reply with its messages to publish (see [`messages`](super::messages)).
+    pub fn finish(self, reply: Value) -> Value {
+        match self.messages.is_empty() {
             true => reply,
-            false => Value::Map([reply, Value::Array(self.said)].map(|value| (Value::Null, value)).into()),
+            false => {
+                Value::Map([reply, Value::Array(self.messages)].map(|value| (Value::Null, value)).into())
+            }
         }
     }
 
-    /// One command. An error of its own is a reply.
+    /// Runs one command. The command's own errors are returned as replies.
     pub fn call(&mut self, lua: &Lua, words: Variadic<mlua::Value>) -> mlua::Result<mlua::Value> {
         let reply = match self.run(&words) {
             Ok(reply) => reply,
@@ -76,14 +88,14 @@ impl<'c, 'v> Caller<'c, 'v> {
                 return Err(mlua::Error::runtime("the script cannot go on"));
             }
         };
-        self.meter.spend(STEPS).map_err(mlua::Error::runtime)?;
-        self.meter.look();
+        self.meter.spend(CALL_STEPS).map_err(mlua::Error::runtime)?;
+        self.meter.check_clock();
         convert::to_lua(lua, &reply, self.meter)
     }
 
     fn run(&mut self, words: &[mlua::Value]) -> Result<Value, Value> {
         let length = |word: &mlua::Value| word.as_string().map_or(0, |text| text.as_bytes().len());
-        if words.iter().map(length).sum::<usize>() > MOST_BYTES {
+        if words.iter().map(length).sum::<usize>() > MAX_MEMORY_BYTES {
             return refused("the arguments hold more than 64 MB");
         }
         let Some(arguments) = words.iter().map(argument).collect::<Option<Vec<Bytes>>>() else {
@@ -99,21 +111,21 @@ impl<'c, 'v> Caller<'c, 'v> {
             return refused("Wrong number of args calling Redis command from script");
         }
         let row = command.resolve(&arguments);
-        if row.kind == Kind::Server && LOCAL.contains(&row.name) {
-            return Ok(self.answer_here(row.name, &arguments));
+        if row.kind == Kind::Server && LOCAL_COMMANDS.contains(&row.name) {
+            return Ok(self.run_local(row.name, &arguments));
         }
-        if let ("publish" | "spublish", true) = (row.name, self.given.may_say) {
-            self.said_bytes += arguments[1].len() + arguments[2].len();
-            if self.said_bytes > MOST_BYTES {
+        if let ("publish" | "spublish", true) = (row.name, self.environment.may_publish) {
+            self.message_bytes += arguments[1].len() + arguments[2].len();
+            if self.message_bytes > MAX_MEMORY_BYTES {
                 return Err(Value::error("ERR the script publishes more than 64 MB, nothing was done"));
             }
             let [channel, text] = [1, 2].map(|at| Value::Bulk(arguments[at].clone()));
-            self.said.push(Value::Array(vec![
+            self.messages.push(Value::Array(vec![
                 Value::Integer((row.name == "spublish").into()),
                 channel,
                 text,
             ]));
-            // Nobody has heard it yet.
+            // Publishing is deferred, so there are no receivers yet.
             return Ok(Value::Integer(0));
         }
         if row.kind == Kind::Server || command.has_flag("noscript") || row.has_flag("noscript") {
@@ -122,41 +134,44 @@ impl<'c, 'v> Caller<'c, 'v> {
         if crate::blocking(command, &arguments).is_some() {
             return refused(&format!("{} command is not allowed with BLOCK option from scripts", row.name));
         }
-        if self.given.only_reads && row.kind == Kind::Write {
+        if self.environment.read_only && row.kind == Kind::Write {
             return refused("Write commands are not allowed from read-only scripts.");
         }
-        let places = match route::keys_of(command, &arguments) {
-            Ok(places) => places,
+        let indexes = match route::keys_of(command, &arguments) {
+            Ok(indexes) => indexes,
             Err(error) => return Ok(error),
         };
-        for (nth, place) in places.into_iter().enumerate() {
-            let key = route::key_at(command, &arguments, place);
-            if self.given.seeks {
+        for (nth, index) in indexes.into_iter().enumerate() {
+            let key = route::key_at(command, &arguments, index);
+            if self.environment.is_dry_run {
                 return Err(Value::Bulk(Bytes::copy_from_slice(key)));
             }
-            if !self.given.sent.permits(key, access(command, &arguments, nth)) {
+            if !self.environment.envelope.permits(key, access(command, &arguments, nth)) {
                 return refused(
                     "The user executing the script can't access at least one of the keys mentioned in the command arguments",
                 );
             }
-            if let Some(reason) = self.is_elsewhere(key) {
+            if let Some(reason) = self.location_error(key) {
                 let key: String = String::from_utf8_lossy(key).chars().take(100).collect();
                 return refused(&format!("Script attempted to access the key '{key}', {reason}"));
             }
         }
-        if !crate::beginnings(row.name, &arguments).is_empty() {
+        if !crate::key_prefixes(row.name, &arguments).is_empty() {
             return refused("BY and GET patterns of SORT name keys that a script was not given");
         }
-        self.together.run(command, &arguments)
+        self.transaction.run(command, &arguments)
     }
 
-    /// Why a key is not to be had here, if it is not: a script runs where the keys live that it was given.
-    fn is_elsewhere(&self, key: &[u8]) -> Option<&'static str> {
-        let Some(home) = self.given.home else { return Some("and was given none that says where it runs") };
-        let other = self.together.home_of(key);
-        if other.keyspace != home.keyspace {
+    /// Explains why a key is inaccessible, if it is: a script can reach only the location of its declared
+    /// keys.
+    fn location_error(&self, key: &[u8]) -> Option<&'static str> {
+        let Some(location) = self.environment.location else {
+            return Some("and was given none that says where it runs");
+        };
+        let other = self.transaction.location_of(key);
+        if other.keyspace != location.keyspace {
             Some("in a keyspace that is not replicated together with that of the others")
-        } else if other.slot != home.slot {
+        } else if other.slot != location.slot {
             Some(
                 "which is not in the slot of the others: a hash tag in them, as in '{user:7}:name', or a keyspace with GROUPS 1 keeps keys together",
             )
@@ -165,13 +180,13 @@ impl<'c, 'v> Caller<'c, 'v> {
         }
     }
 
-    fn answer_here(&self, name: &str, arguments: &[Bytes]) -> Value {
-        let time_ms = self.together.time_ms();
+    fn run_local(&self, name: &str, arguments: &[Bytes]) -> Value {
+        let time_ms = self.transaction.time_ms();
         match (name, arguments.get(1)) {
             ("time", _) => Value::Array(vec![
                 Value::bulk((time_ms / 1000).to_string()),
-                // Those who take it for the name of something want another one each time.
-                Value::bulk((time_ms % 1000 * 1000 + self.together.sequence() % 1000).to_string()),
+                // Scripts use the time as a unique id, so vary the microseconds per write.
+                Value::bulk((time_ms % 1000 * 1000 + self.transaction.sequence() % 1000).to_string()),
             ]),
             ("ping", _) if arguments.len() > 2 => errors::wrong_arity(name),
             (_, Some(text)) => Value::Bulk(text.clone()),
@@ -188,11 +203,11 @@ fn argument(word: &mlua::Value) -> Option<Bytes> {
     match word {
         mlua::Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
         mlua::Value::Integer(number) => Some(Bytes::from(number.to_string())),
-        // Not "-0", which commands do not take for an integer.
+        // Avoid "-0", which commands reject as an integer.
         mlua::Value::Number(0.0) => Some(Bytes::from_static(b"0")),
         mlua::Value::Number(number) => {
-            let mut room = [0; DOUBLE_BYTES];
-            Some(Bytes::copy_from_slice(format_double(*number, &mut room).as_bytes()))
+            let mut buffer = [0; DOUBLE_BYTES];
+            Some(Bytes::copy_from_slice(format_double(*number, &mut buffer).as_bytes()))
         }
         _ => None,
     }

@@ -1,5 +1,5 @@
-//! Between replies and the values of Lua, as Redis does it (its documentation, "Data type conversion"): what RESP3 alone has a script sees if it has asked for that,
-//! and may answer in any case.
+//! Conversion between replies and Lua values, following "Data type conversion" in the Redis documentation. A
+//! script receives RESP3 types only if it has selected RESP3, but may always return them.
 
 use bytes::Bytes;
 use consort_resp::{DOUBLE_BYTES, Value, format_double};
@@ -9,38 +9,38 @@ use super::meter::Meter;
 use crate::context::UNMEASURED_BYTES;
 use crate::errors;
 
-/// How deep tables may lie in each other; one may hold itself.
-const DEEPEST: usize = 100;
-/// The most that the strings of a reply hold together.
-const MOST_BYTES: usize = crate::context::MOST_BYTES;
+/// The maximum nesting depth of tables, which can be cyclic.
+const MAX_DEPTH: usize = 100;
+/// The maximum total size of the strings in a reply.
+const MAX_REPLY_BYTES: usize = crate::context::MAX_BYTES;
 
-/// What a script sees of a reply.
+/// Converts a reply to a Lua value.
 pub fn to_lua(lua: &Lua, reply: &Value, meter: &Meter) -> mlua::Result<mlua::Value> {
-    // Strings that somebody has chosen for it take Lua long to take in.
+    // Strings crafted to collide are slow for Lua to intern.
     meter.spend(10).map_err(mlua::Error::runtime)?;
-    if meter.speaks_resp3.get()
-        && let Some(value) = to_lua_of_resp3(lua, reply, meter)?
+    if meter.uses_resp3.get()
+        && let Some(value) = resp3_to_lua(lua, reply, meter)?
     {
         return Ok(value);
     }
     let text = |bytes: &[u8]| lua.create_string(bytes).map(mlua::Value::String);
-    let said = |name: &str, text: &str| {
+    let single_field = |name: &str, text: &str| {
         let table = lua.create_table_with_capacity(0, 1)?;
         table.raw_set(name, text)?;
         Ok(mlua::Value::Table(table))
     };
     let list = |values: &mut dyn Iterator<Item = &Value>| {
         let table = lua.create_table()?;
-        for (place, value) in values.enumerate() {
-            table.raw_set(place + 1, to_lua(lua, value, meter)?)?;
+        for (index, value) in values.enumerate() {
+            table.raw_set(index + 1, to_lua(lua, value, meter)?)?;
         }
         Ok(mlua::Value::Table(table))
     };
     match reply {
-        Value::Simple(word) => said("ok", word),
-        Value::Error(reason) => said("err", reason),
+        Value::Simple(word) => single_field("ok", word),
+        Value::Error(reason) => single_field("err", reason),
         Value::Integer(number) => Ok(mlua::Value::Number(*number as f64)),
-        Value::Boolean(is_so) => Ok(mlua::Value::Integer((*is_so).into())),
+        Value::Boolean(flag) => Ok(mlua::Value::Integer((*flag).into())),
         Value::Bulk(bytes) | Value::Verbatim(_, bytes) => text(bytes),
         Value::Double(number) => text(format_double(*number, &mut [0; DOUBLE_BYTES]).as_bytes()),
         Value::BigNumber(digits) => text(digits.as_bytes()),
@@ -56,8 +56,8 @@ pub fn to_lua(lua: &Lua, reply: &Value, meter: &Meter) -> mlua::Result<mlua::Val
     }
 }
 
-/// What only RESP3 tells apart: a table with a single name in it, which says what it is.
-fn to_lua_of_resp3(lua: &Lua, reply: &Value, meter: &Meter) -> mlua::Result<Option<mlua::Value>> {
+/// Converts RESP3-only types, mostly to a table with a single field that names the type.
+fn resp3_to_lua(lua: &Lua, reply: &Value, meter: &Meter) -> mlua::Result<Option<mlua::Value>> {
     let named = |name: &str, value: mlua::Value| {
         let table = lua.create_table_with_capacity(0, 1)?;
         table.raw_set(name, value)?;
@@ -66,7 +66,7 @@ fn to_lua_of_resp3(lua: &Lua, reply: &Value, meter: &Meter) -> mlua::Result<Opti
     let text = |bytes: &[u8]| lua.create_string(bytes).map(mlua::Value::String);
     match reply {
         Value::Null | Value::NullArray => Ok(Some(mlua::Value::Nil)),
-        Value::Boolean(is_so) => Ok(Some(mlua::Value::Boolean(*is_so))),
+        Value::Boolean(flag) => Ok(Some(mlua::Value::Boolean(*flag))),
         Value::Double(number) => named("double", mlua::Value::Number(*number)),
         Value::BigNumber(digits) => named("big_number", text(digits.as_bytes())?),
         Value::Verbatim(format, bytes) => {
@@ -91,9 +91,9 @@ fn to_lua_of_resp3(lua: &Lua, reply: &Value, meter: &Meter) -> mlua::Result<Opti
         }
         Value::Pairs(pairs) => {
             let table = lua.create_table()?;
-            for (place, (one, other)) in pairs.iter().enumerate() {
+            for (index, (one, other)) in pairs.iter().enumerate() {
                 let pair = [to_lua(lua, one, meter)?, to_lua(lua, other, meter)?];
-                table.raw_set(place + 1, lua.create_sequence_from(pair)?)?;
+                table.raw_set(index + 1, lua.create_sequence_from(pair)?)?;
             }
             Ok(Some(mlua::Value::Table(table)))
         }
@@ -101,43 +101,43 @@ fn to_lua_of_resp3(lua: &Lua, reply: &Value, meter: &Meter) -> mlua::Result<Opti
     }
 }
 
-/// What a script has answered.
+/// Converts a script's return value to a reply.
 ///
 /// # Errors
-/// It is too much, or too deep.
+/// The value is too large or too deeply nested.
 pub fn to_reply(value: &mlua::Value, meter: &Meter) -> Result<Value, Value> {
-    let mut strings = Strings { bytes: 0, kept_bytes: UNMEASURED_BYTES, is_complete: true };
-    let reply = reply_within(value, DEEPEST, &mut strings, meter)?;
+    let mut strings = StringBudget { bytes: 0, copy_limit: UNMEASURED_BYTES, is_complete: true };
+    let reply = reply_within(value, MAX_DEPTH, &mut strings, meter)?;
     if strings.is_complete {
         return Ok(reply);
     }
-    reply_within(value, DEEPEST, &mut Strings { bytes: 0, kept_bytes: usize::MAX, ..strings }, meter)
+    reply_within(value, MAX_DEPTH, &mut StringBudget { bytes: 0, copy_limit: usize::MAX, ..strings }, meter)
 }
 
-/// The strings of a reply so far. One long string may stand in many places of a table.
-struct Strings {
+/// Tracks the size of a reply's strings. A table can refer to one long string many times.
+struct StringBudget {
     bytes: usize,
-    /// Strings beyond this are only measured.
-    kept_bytes: usize,
-    /// None was left out.
+    /// Strings beyond this total are only measured.
+    copy_limit: usize,
+    /// Whether all strings were copied.
     is_complete: bool,
 }
 
-impl Strings {
-    /// Counts a string, and returns what is to be copied of it.
+impl StringBudget {
+    /// Counts a string and returns the part to copy.
     fn take<'t>(&mut self, text: &'t [u8], meter: &Meter) -> Result<&'t [u8], Value> {
-        let is_kept = self.bytes <= self.kept_bytes;
-        self.is_complete &= is_kept;
+        let is_copied = self.bytes <= self.copy_limit;
+        self.is_complete &= is_copied;
         self.bytes += text.len();
-        if self.bytes > MOST_BYTES {
+        if self.bytes > MAX_REPLY_BYTES {
             return Err(errors::REPLY_TOO_LARGE);
         }
-        let text = if is_kept { text } else { &[] };
+        let text = if is_copied { text } else { &[] };
         meter.spend(text.len() as u64 / 64).map_err(|reason| Value::error(format!("ERR {reason}")))?;
         Ok(text)
     }
 
-    /// The same for a string that is sent as one line.
+    /// Like `take`, for a string that is sent as a single line.
     fn take_line(&mut self, text: &mlua::LuaString, meter: &Meter) -> Result<String, Value> {
         Ok(String::from_utf8_lossy(self.take(&text.as_bytes(), meter)?).replace(['\r', '\n'], " "))
     }
@@ -146,10 +146,10 @@ impl Strings {
 fn reply_within(
     value: &mlua::Value,
     depth: usize,
-    strings: &mut Strings,
+    strings: &mut StringBudget,
     meter: &Meter,
 ) -> Result<Value, Value> {
-    // A table may stand in many places of another one.
+    // A table can be referenced many times.
     meter.spend(1).map_err(|reason| Value::error(format!("ERR {reason}")))?;
     let table = match value {
         mlua::Value::String(text) => {
@@ -157,7 +157,7 @@ fn reply_within(
         }
         mlua::Value::Integer(number) => return Ok(Value::Integer(*number)),
         mlua::Value::Number(number) => return Ok(Value::Integer(*number as i64)),
-        mlua::Value::Boolean(is_so) if meter.speaks_resp3.get() => return Ok(Value::Boolean(*is_so)),
+        mlua::Value::Boolean(flag) if meter.uses_resp3.get() => return Ok(Value::Boolean(*flag)),
         mlua::Value::Boolean(true) => return Ok(Value::Integer(1)),
         mlua::Value::Table(table) => table,
         _ => return Ok(Value::Null),
@@ -171,12 +171,12 @@ fn reply_within(
         return Ok(if name == "err" { Value::error(text) } else { Value::Simple(text.into()) });
     }
     let is_list = !matches!(table.raw_get::<mlua::Value>(1), Ok(mlua::Value::Nil));
-    if !is_list && let Some(reply) = reply_of_resp3(table, depth, strings, meter)? {
+    if !is_list && let Some(reply) = resp3_reply(table, depth, strings, meter)? {
         return Ok(reply);
     }
     let mut values = Vec::new();
-    for place in 1.. {
-        match table.raw_get::<mlua::Value>(place) {
+    for index in 1.. {
+        match table.raw_get::<mlua::Value>(index) {
             Ok(mlua::Value::Nil) | Err(_) => break,
             Ok(value) => values.push(reply_within(&value, depth, strings, meter)?),
         }
@@ -184,11 +184,11 @@ fn reply_within(
     Ok(Value::Array(values))
 }
 
-/// `{double = 1.5}` and its like; `None`: it is a list.
-fn reply_of_resp3(
+/// Converts `{double = 1.5}` and similar tables; `None` for a plain array.
+fn resp3_reply(
     table: &mlua::Table,
     depth: usize,
-    strings: &mut Strings,
+    strings: &mut StringBudget,
     meter: &Meter,
 ) -> Result<Option<Value>, Value> {
     let field = |name: &str| table.raw_get::<mlua::Value>(name).unwrap_or(mlua::Value::Nil);
@@ -198,8 +198,8 @@ fn reply_of_resp3(
         _ => {}
     }
     if let mlua::Value::Table(map) = field("map") {
-        // Going through a table takes time even if all its entries were removed.
-        meter.look();
+        // Iterating over a table takes time even if all its entries were removed.
+        meter.check_clock();
         let mut pairs = Vec::new();
         for pair in map.pairs::<mlua::Value, mlua::Value>() {
             let Ok((name, value)) = pair else { break };
@@ -209,7 +209,7 @@ fn reply_of_resp3(
         return Ok(Some(Value::Map(pairs)));
     }
     if let mlua::Value::Table(set) = field("set") {
-        meter.look();
+        meter.check_clock();
         let mut members = Vec::new();
         for pair in set.pairs::<mlua::Value, mlua::Value>() {
             let Ok((member, _)) = pair else { break };
@@ -231,15 +231,15 @@ fn reply_of_resp3(
     }
 }
 
-/// An error as a text, whatever a script has thrown.
+/// Formats any value that a script raised as an error.
 pub fn text_of(value: &mlua::Value) -> String {
     match value {
         mlua::Value::String(text) => text.to_string_lossy(),
         mlua::Value::Integer(number) => number.to_string(),
         mlua::Value::Number(number) => number.to_string(),
         mlua::Value::Nil => "nil".into(),
-        mlua::Value::Boolean(is_so) => is_so.to_string(),
-        mlua::Value::Error(error) => super::told(error),
+        mlua::Value::Boolean(flag) => flag.to_string(),
+        mlua::Value::Error(error) => super::error_message(error),
         other => format!("the script has failed with a {}", other.type_name()),
     }
 }

@@ -1,5 +1,5 @@
-//! A script on its way from the node that was asked to the one that leads its keys. Mostly that is its text. What the text does not say stands before it:
-//! what its user may do with keys, and which function is to be called.
+//! The envelope in which a script is forwarded to the leader of its keys. Usually it is just the source; an
+//! optional header carries the user's key permissions and the function to call.
 
 use bytes::Bytes;
 
@@ -7,69 +7,71 @@ use crate::glob::matches;
 use crate::registry::Access;
 use crate::varint::{self, Reader};
 
-/// Begins what stands before a text. No script begins so: to Lua it means nothing.
+/// The first byte of the header. No valid Lua source starts with it.
 const MARK: u8 = 0;
 const IS_KEYLESS: u8 = 1;
 const HAS_FUNCTION: u8 = 2;
 const HAS_RULES: u8 = 4;
-const ONLY_READS: u8 = 8;
+const READ_ONLY: u8 = 8;
 /// The seed follows the text as a Lua comment, so that a release that does not know this flag skips it.
 const HAS_SEED: u8 = 16;
 const SEED_PREFIX: &str = "\n--";
 const SEED_DIGITS: usize = 16;
 
-/// What may be done with keys whose names match a pattern.
+/// The permitted access to keys that match a pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRule {
-    /// They may be read.
+    /// Whether reads are permitted.
     pub reads: bool,
-    /// They may be changed.
+    /// Whether writes are permitted.
     pub writes: bool,
-    /// As [`glob`](crate::glob) reads it.
+    /// A [`glob`](crate::glob) pattern.
     pub pattern: Bytes,
 }
 
 impl KeyRule {
-    fn permits(&self, key: &[u8], wanted: Access) -> bool {
-        (self.reads || !wanted.reads) && (self.writes || !wanted.writes) && matches(&self.pattern, key)
+    fn permits(&self, key: &[u8], access: Access) -> bool {
+        (self.reads || !access.reads) && (self.writes || !access.writes) && matches(&self.pattern, key)
     }
 }
 
-/// See the module.
+/// A script's source and the metadata needed to run it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sent {
-    /// Its client has named no key. The one that is named here says where it runs ([`name_a_key`](super::name_a_key)).
+pub struct ScriptEnvelope {
+    /// The client declared no key; the one present was inferred for routing
+    /// ([`infer_key`](super::infer_key)).
     pub is_keyless: bool,
-    /// The text is a library, and this function of it is called.
+    /// If set, the source is a library and this function is called.
     pub function: Option<Bytes>,
-    /// That one has said that it changes nothing.
-    pub only_reads: bool,
-    /// What may be done with keys; `None`: anything.
+    /// The function is declared `no-writes`.
+    pub read_only: bool,
+    /// The user's key permissions; `None` permits everything.
     pub rules: Option<Vec<KeyRule>>,
-    /// Seeds `math.random`, if the script drew numbers while its first key was looked for: it has to draw the
-    /// same ones again, since the name of that key may depend on them.
+    /// The seed for `math.random`, if the script drew numbers during key inference. It must draw the same
+    /// ones again, since the key's name may depend on them.
     pub seed: Option<u64>,
-    /// In Lua.
+    /// The Lua source.
     pub text: Bytes,
 }
 
-impl Sent {
-    /// What an argument of `EVAL` says. One that was put together by anybody but [`Sent::bytes`] is a text.
-    pub fn of(argument: &Bytes) -> Sent {
-        let as_text = || Sent { text: argument.clone(), ..Sent::default() };
+impl ScriptEnvelope {
+    /// Decodes the script argument of `EVAL`. Anything that is not in the format of
+    /// [`ScriptEnvelope::encode`] is plain source.
+    pub fn decode(argument: &Bytes) -> ScriptEnvelope {
+        let as_text = || ScriptEnvelope { text: argument.clone(), ..ScriptEnvelope::default() };
         if argument.first() != Some(&MARK) { as_text() } else { read(argument).unwrap_or_else(as_text) }
     }
 
-    /// The argument that says this.
-    pub fn bytes(&self) -> Bytes {
+    /// Encodes the envelope as an `EVAL` argument.
+    pub fn encode(&self) -> Bytes {
         let flags = [
             (self.is_keyless, IS_KEYLESS),
             (self.function.is_some(), HAS_FUNCTION),
             (self.rules.is_some(), HAS_RULES),
-            (self.only_reads, ONLY_READS),
+            (self.read_only, READ_ONLY),
             (self.seed.is_some(), HAS_SEED),
         ];
-        let flags = flags.iter().filter(|(is_so, _)| *is_so).fold(0, |all, (_, flag)| all | flag);
+        let flags = flags.iter().filter(|(is_set, _)| *is_set).fold(0, |all, (_, flag)| all | flag);
         if flags == 0 {
             return self.text.clone();
         }
@@ -91,9 +93,9 @@ impl Sent {
         Bytes::from(out)
     }
 
-    /// May that be done with a key?
-    pub fn permits(&self, key: &[u8], wanted: Access) -> bool {
-        self.rules.as_ref().is_none_or(|rules| rules.iter().any(|rule| rule.permits(key, wanted)))
+    /// Whether the rules permit this access to the key.
+    pub fn permits(&self, key: &[u8], access: Access) -> bool {
+        self.rules.as_ref().is_none_or(|rules| rules.iter().any(|rule| rule.permits(key, access)))
     }
 }
 
@@ -102,7 +104,7 @@ fn put_block(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-fn read(argument: &Bytes) -> Option<Sent> {
+fn read(argument: &Bytes) -> Option<ScriptEnvelope> {
     let mut reader = Reader::new(&argument[1..]);
     let flags = reader.byte().ok()?;
     let has = |flag| flags & flag != 0;
@@ -113,9 +115,9 @@ fn read(argument: &Bytes) -> Option<Sent> {
     let mut rules = has(HAS_RULES).then(Vec::new);
     if let Some(rules) = &mut rules {
         for _ in 0..reader.varint().ok()? {
-            let what = reader.byte().ok()?;
+            let access_bits = reader.byte().ok()?;
             let pattern = argument.slice_ref(reader.block().ok()?);
-            rules.push(KeyRule { reads: what & 1 != 0, writes: what & 2 != 0, pattern });
+            rules.push(KeyRule { reads: access_bits & 1 != 0, writes: access_bits & 2 != 0, pattern });
         }
     }
     let (mut text, mut seed) = (argument.slice_ref(reader.rest()), None);
@@ -124,7 +126,14 @@ fn read(argument: &Bytes) -> Option<Sent> {
         let digits = std::str::from_utf8(&comment).ok()?.strip_prefix(SEED_PREFIX)?;
         seed = Some(u64::from_str_radix(digits, 16).ok()?);
     }
-    Some(Sent { is_keyless: has(IS_KEYLESS), function, only_reads: has(ONLY_READS), rules, seed, text })
+    Some(ScriptEnvelope {
+        is_keyless: has(IS_KEYLESS),
+        function,
+        read_only: has(READ_ONLY),
+        rules,
+        seed,
+        text,
+    })
 }
 
 #[cfg(test)]
@@ -132,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_arrives_as_it_was_sent() {
+    fn envelope_round_trips() {
         let text = Bytes::from("return 1");
         let rule = KeyRule { reads: true, writes: false, pattern: Bytes::from("a:*") };
         for is_keyless in [false, true] {
@@ -140,15 +149,20 @@ mod tests {
                 for rules in [None, Some(Vec::new()), Some(vec![rule.clone(), rule.clone()])] {
                     let (function, text) = (function.clone(), text.clone());
                     let seed = is_keyless.then_some(0xabc);
-                    let sent = Sent { is_keyless, function, only_reads: !is_keyless, rules, seed, text };
-                    let bytes = sent.bytes();
-                    assert_eq!(Sent::of(&bytes), sent);
-                    for length in 0..bytes.len() {
-                        Sent::of(&bytes.slice(..length)); // whatever it is, it is no panic
+                    let envelope =
+                        ScriptEnvelope { is_keyless, function, read_only: !is_keyless, rules, seed, text };
+                    let encoded = envelope.encode();
+                    assert_eq!(ScriptEnvelope::decode(&encoded), envelope);
+                    for length in 0..encoded.len() {
+                        ScriptEnvelope::decode(&encoded.slice(..length)); // must not panic
                     }
                 }
             }
         }
-        assert_eq!(Sent { text: text.clone(), ..Sent::default() }.bytes(), text, "mostly that is all");
+        assert_eq!(
+            ScriptEnvelope { text: text.clone(), ..ScriptEnvelope::default() }.encode(),
+            text,
+            "mostly that is all"
+        );
     }
 }

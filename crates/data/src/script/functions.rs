@@ -1,59 +1,60 @@
-//! Functions: scripts that a library registers under names when it is read (`FUNCTION LOAD`), and that are called by those (`FCALL`).
+//! Functions: named scripts that a library registers when it is loaded (`FUNCTION LOAD`) and that clients
+//! call with `FCALL`.
 //!
-//! A library is a text, and that is all that is kept of it. It is read anew for each call: what a function leaves in the library's variables is gone with it, since
-//! no other replica would know it.
+//! Only a library's source is stored. It is run again for every call, so library variables do not persist
+//! between calls: other replicas would not have them.
 
 use consort_resp::Value;
 use mlua::{LuaString, Table};
 
-use super::{Engine, Failure, LONGEST, convert, failure_of, with_engine};
+use super::{Engine, Failure, MAX_SCRIPT_BYTES, convert, failure_of, with_engine};
 
-/// What may be said of a script or of a function, as Redis names it.
+/// The script and function flags of Redis.
 const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
 const NO_WRITES: &str = FLAGS[0];
 
-/// A library, as far as `FUNCTION` is asked about it.
+/// The library metadata that `FUNCTION` reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Library {
-    /// Its name.
+    /// The library name.
     pub name: String,
-    /// What it registers, by name.
+    /// The registered functions, sorted by name.
     pub functions: Vec<Function>,
 }
 
-/// One function.
+/// A registered function.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Function {
-    /// Unique among those of all libraries.
+    /// Unique across all libraries.
     pub name: String,
-    /// What it is for, if it says so.
+    /// The optional description.
     pub description: Option<String>,
-    /// `no-writes` and its like.
+    /// Flags such as `no-writes`.
     pub flags: Vec<String>,
 }
 
 impl Function {
-    /// Does it only look at keys?
-    pub fn only_reads(&self) -> bool {
+    /// Whether the function has the `no-writes` flag.
+    pub fn is_read_only(&self) -> bool {
         self.flags.iter().any(|flag| flag == NO_WRITES)
     }
 }
 
-/// What the first line of a text says (`#!lua name=library`), which Lua does not know.
+/// The parsed shebang line (`#!lua name=library`), which is not valid Lua.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct FirstLine<'t> {
-    /// There is such a line.
-    is_there: bool,
-    /// That of a library.
+pub(super) struct Shebang<'t> {
+    /// Whether the source has a shebang.
+    is_present: bool,
+    /// The library name.
     pub name: Option<&'t str>,
-    /// `None`: it says nothing of that.
+    /// `None` if unspecified.
     pub may_write: Option<bool>,
 }
 
-impl<'t> FirstLine<'t> {
-    /// Takes it away. Its end stays, for what errors say of lines.
-    pub fn take(text: &'t [u8]) -> Result<(&'t [u8], FirstLine<'t>), Value> {
-        let Some(rest) = text.strip_prefix(b"#!") else { return Ok((text, FirstLine::default())) };
+impl<'t> Shebang<'t> {
+    /// Strips and parses the shebang. The newline stays, so that line numbers in errors are correct.
+    pub fn strip(text: &'t [u8]) -> Result<(&'t [u8], Shebang<'t>), Value> {
+        let Some(rest) = text.strip_prefix(b"#!") else { return Ok((text, Shebang::default())) };
         let end = rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len());
         let line =
             std::str::from_utf8(&rest[..end]).map_err(|_| Value::error("ERR Invalid script shebang"))?;
@@ -65,7 +66,7 @@ impl<'t> FirstLine<'t> {
                 false => format!("ERR Unexpected engine in script shebang: #!{engine}"),
             }));
         }
-        let mut line = FirstLine { is_there: true, ..FirstLine::default() };
+        let mut line = Shebang { is_present: true, ..Shebang::default() };
         for word in words {
             if let Some(name) = word.strip_prefix("name=") {
                 line.name = Some(name);
@@ -86,7 +87,7 @@ impl<'t> FirstLine<'t> {
         Ok((&rest[end..], line))
     }
 
-    /// Is it that of a script?
+    /// Checks that the shebang is valid for a script.
     pub fn check_script(&self) -> Result<(), Value> {
         match self.name {
             Some(name) => Err(Value::error(format!("ERR Unknown lua shebang option: name={name}"))),
@@ -94,16 +95,16 @@ impl<'t> FirstLine<'t> {
         }
     }
 
-    /// The name of the library whose it is.
+    /// Checks that the shebang is valid for a library, and returns its name.
     fn check_library(&self) -> Result<String, Value> {
         let refuse = |text: &'static str| Err(Value::error(text));
         match self.name {
-            _ if !self.is_there => refuse("ERR Missing library metadata"),
+            _ if !self.is_present => refuse("ERR Missing library metadata"),
             None => refuse("ERR Library name was not given"),
             _ if self.may_write.is_some() => {
                 refuse("ERR Invalid metadata value given: flags are those of functions")
             }
-            Some(name) if !is_name(name.as_bytes()) => refuse(
+            Some(name) if !is_valid_name(name.as_bytes()) => refuse(
                 "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long",
             ),
             Some(name) => Ok(name.to_owned()),
@@ -111,28 +112,28 @@ impl<'t> FirstLine<'t> {
     }
 }
 
-/// May a library or a function be called so?
-pub(super) fn is_name(name: &[u8]) -> bool {
+/// Whether this is a valid library or function name.
+pub(super) fn is_valid_name(name: &[u8]) -> bool {
     !name.is_empty() && name.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
 }
 
-/// What a text is as a library. One that `is_new` to all nodes has to be read in a short time.
+/// Loads a library and returns its metadata. A library that `is_new` to the cluster must load within a short
+/// time limit.
 ///
 /// # Errors
-/// What is wrong with it.
-pub fn library_of(text: &[u8], is_new: bool) -> Result<Library, Value> {
+/// The error reply for an invalid library.
+pub fn load_library(text: &[u8], is_new: bool) -> Result<Library, Value> {
     with_engine(|engine| engine.library(text, is_new))
 }
 
 impl Engine {
     fn library(&mut self, text: &[u8], is_new: bool) -> Result<Library, Failure> {
-        let name =
-            FirstLine::take(text).and_then(|(_, line)| line.check_library()).map_err(Failure::Error)?;
-        let (chunk, _) = self.read(text)?;
+        let name = Shebang::strip(text).and_then(|(_, line)| line.check_library()).map_err(Failure::Error)?;
+        let (chunk, _) = self.compile(text)?;
         self.meter.begin_library(is_new);
         let read = || {
-            chunk.set_environment(self.surroundings.call::<Table>(())?)?;
-            self.read_library.call::<(bool, mlua::Value)>(&chunk)
+            chunk.set_environment(self.new_environment.call::<Table>(())?)?;
+            self.load_library.call::<(bool, mlua::Value)>(&chunk)
         };
         let result = read();
         self.meter_failure()?;
@@ -154,15 +155,15 @@ impl Engine {
 fn functions_of(registered: &Table) -> mlua::Result<Vec<Function>> {
     let (mut functions, mut bytes) = (Vec::new(), 0);
     for pair in registered.pairs::<LuaString, Table>() {
-        let (name, described) = pair?;
-        let description = described.get::<Option<LuaString>>("description")?;
+        let (name, metadata) = pair?;
+        let description = metadata.get::<Option<LuaString>>("description")?;
         bytes += name.as_bytes().len() + description.as_ref().map_or(0, |text| text.as_bytes().len());
-        if bytes > LONGEST {
+        if bytes > MAX_SCRIPT_BYTES {
             let text = "the names and descriptions of a library have 64 KB at the most";
             return Err(mlua::Error::runtime(text));
         }
         let description = description.map(|text| text.to_string_lossy());
-        let flags = described.get::<Table>("flags")?.sequence_values::<String>().collect::<Result<_, _>>()?;
+        let flags = metadata.get::<Table>("flags")?.sequence_values::<String>().collect::<Result<_, _>>()?;
         functions.push(Function { name: name.to_string_lossy(), description, flags });
     }
     functions.sort_unstable_by(|one, other| one.name.cmp(&other.name));
@@ -174,26 +175,26 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::script::Sent;
+    use crate::script::ScriptEnvelope;
     use crate::{Command, Stamp, View};
 
     fn reason(text: &str) -> String {
-        match library_of(text.as_bytes(), true) {
+        match load_library(text.as_bytes(), true) {
             Err(Value::Error(reason)) => reason.into_owned(),
             other => panic!("{text}: {other:?}"),
         }
     }
 
     #[test]
-    fn a_library_says_what_it_registers() {
+    fn library_reports_its_functions() {
         let text = "#!lua name=lib\nlocal function one(keys) return 1 end\nredis.register_function('one', one)\n\
                     redis.register_function{function_name = 'two', callback = one, description = 'Reads.', flags = {'no-writes'}}";
-        let library = library_of(text.as_bytes(), true).expect("it is one");
+        let library = load_library(text.as_bytes(), true).expect("it is one");
         let (one, two) = (&library.functions[0], &library.functions[1]);
         assert_eq!((&library.name[..], library.functions.len()), ("lib", 2));
-        assert_eq!((&one.name[..], one.only_reads(), one.description.as_deref()), ("one", false, None));
+        assert_eq!((&one.name[..], one.is_read_only(), one.description.as_deref()), ("one", false, None));
         assert_eq!(
-            (&two.name[..], two.only_reads(), two.description.as_deref()),
+            (&two.name[..], two.is_read_only(), two.description.as_deref()),
             ("two", true, Some("Reads."))
         );
         for (text, expected) in [
@@ -217,11 +218,12 @@ mod tests {
     }
 
     #[test]
-    fn a_function_is_called_with_its_keys_and_arguments_and_leaves_nothing() {
+    fn function_gets_keys_and_arguments_and_keeps_no_state() {
         let text = "#!lua name=lib\nlocal calls = 0\nredis.register_function('f', function(keys, args)\n\
                     calls = calls + 1 redis.call('SET', keys[1], args[1]) return {calls, #keys, #args} end)";
-        let sent = Sent { function: Some("f".into()), text: text.into(), ..Sent::default() };
-        let arguments = [Bytes::from("EVAL"), sent.bytes(), "1".into(), "k".into(), "v".into()];
+        let envelope =
+            ScriptEnvelope { function: Some("f".into()), text: text.into(), ..ScriptEnvelope::default() };
+        let arguments = [Bytes::from("EVAL"), envelope.encode(), "1".into(), "k".into(), "v".into()];
         let table = crate::Table::new();
         for _ in 0..3 {
             let command = Command::lookup(b"EVAL").expect("a command");

@@ -1,43 +1,44 @@
-//! `cjson`: JSON as the module of that name reads and writes it.
+//! The `cjson` module, compatible with Lua CJSON.
 
 use mlua::{Lua, Value};
 
 use super::meter::Meter;
 
-/// How deep arrays and objects may lie in each other, whatever a script asks for.
-const DEEPEST: usize = 100;
-/// The longest text that is written.
-const MOST_BYTES: usize = 32 << 20;
+/// The maximum nesting depth, regardless of a script's settings.
+const MAX_DEPTH: usize = 100;
+/// The maximum length of encoded output.
+const MAX_OUTPUT_BYTES: usize = 32 << 20;
 
-/// The longest number that is read, since converting one cannot be interrupted.
-const LONGEST_NUMBER: usize = 64 << 10;
+/// The maximum length of a number in the input, since parsing one cannot be interrupted.
+const MAX_NUMBER_BYTES: usize = 64 << 10;
 
-/// What a script may choose.
+/// The options that a script can set.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// An array with holes is one of more than `safe` places, of which fewer than one in `ratio` is taken. (0: there is no such thing.)
+    /// An array is excessively sparse if it is longer than `safe` and less than one in `ratio` slots is used.
+    /// A ratio of 0 disables the check.
     pub ratio: usize,
     pub safe: usize,
-    /// Such an array is written as an object, and is no error.
-    pub converts: bool,
-    pub most_written: usize,
-    pub most_read: usize,
+    /// Encode excessively sparse arrays as objects instead of failing.
+    pub convert_sparse: bool,
+    pub encode_max_depth: usize,
+    pub decode_max_depth: usize,
     /// Significant digits of numbers.
     pub digits: usize,
-    /// What becomes of infinity and NaN.
-    pub written: Invalid,
-    /// They may be read, as hexadecimal numbers may.
-    pub reads_invalid: bool,
+    /// The encoding of infinity and NaN.
+    pub encode_invalid: InvalidNumbers,
+    /// Whether infinity, NaN and hexadecimal numbers are accepted when decoding.
+    pub decode_invalid: bool,
 }
 
-/// How a number is written that JSON has none for.
+/// The encoding of numbers that JSON cannot represent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Invalid {
-    /// That is an error.
+pub enum InvalidNumbers {
+    /// Fail.
     Refused,
-    /// As C writes it.
-    AsItIs,
-    /// As null.
+    /// Write them as C does.
+    Literal,
+    /// Write null.
     Null,
 }
 
@@ -46,12 +47,12 @@ impl Default for Settings {
         Settings {
             ratio: 2,
             safe: 10,
-            converts: false,
-            most_written: 1000,
-            most_read: 1000,
+            convert_sparse: false,
+            encode_max_depth: 1000,
+            decode_max_depth: 1000,
             digits: 14,
-            written: Invalid::Refused,
-            reads_invalid: true,
+            encode_invalid: InvalidNumbers::Refused,
+            decode_invalid: true,
         }
     }
 }
@@ -59,11 +60,11 @@ impl Default for Settings {
 /// `cjson.decode`
 ///
 /// # Errors
-/// It is no JSON.
+/// The text is not valid JSON.
 pub fn decode(lua: &Lua, meter: &Meter, settings: Settings, text: &[u8]) -> mlua::Result<Value> {
     let mut reader = Reader { lua, meter, settings, text, at: 0 };
-    let value = reader.value(settings.most_read.min(DEEPEST))?;
-    match reader.next() {
+    let value = reader.value(settings.decode_max_depth.min(MAX_DEPTH))?;
+    match reader.peek_token() {
         None => Ok(value),
         Some(_) => reader.fail("the end"),
     }
@@ -83,10 +84,10 @@ impl<'r> Reader<'r> {
         Err(mlua::Error::runtime(text))
     }
 
-    /// What comes behind white space.
-    fn next(&mut self) -> Option<u8> {
-        let white = |byte: &u8| matches!(byte, b' ' | b'\t' | b'\n' | b'\r');
-        self.at += self.text[self.at..].iter().take_while(|byte| white(byte)).count();
+    /// Skips whitespace and peeks at the next byte.
+    fn peek_token(&mut self) -> Option<u8> {
+        let is_whitespace = |byte: &u8| matches!(byte, b' ' | b'\t' | b'\n' | b'\r');
+        self.at += self.text[self.at..].iter().take_while(|byte| is_whitespace(byte)).count();
         self.text.get(self.at).copied()
     }
 
@@ -100,7 +101,7 @@ impl<'r> Reader<'r> {
 
     fn value(&mut self, depth: usize) -> mlua::Result<Value> {
         self.meter.spend(10).map_err(mlua::Error::runtime)?;
-        match self.next() {
+        match self.peek_token() {
             Some(b'{') => self.object(depth),
             Some(b'[') => self.array(depth),
             Some(b'"') => self.string(),
@@ -111,21 +112,21 @@ impl<'r> Reader<'r> {
         }
     }
 
-    fn deeper(&self, depth: usize) -> mlua::Result<usize> {
+    fn descend(&self, depth: usize) -> mlua::Result<usize> {
         let text = || mlua::Error::runtime("Found too many nested data structures");
         depth.checked_sub(1).ok_or_else(text)
     }
 
     fn array(&mut self, depth: usize) -> mlua::Result<Value> {
-        let (depth, table) = (self.deeper(depth)?, self.lua.create_table()?);
+        let (depth, table) = (self.descend(depth)?, self.lua.create_table()?);
         self.at += 1;
-        if self.next() == Some(b']') {
+        if self.peek_token() == Some(b']') {
             self.at += 1;
             return Ok(Value::Table(table));
         }
-        for place in 1.. {
-            table.raw_set(place, self.value(depth)?)?;
-            match self.next() {
+        for index in 1.. {
+            table.raw_set(index, self.value(depth)?)?;
+            match self.peek_token() {
                 Some(b',') => self.at += 1,
                 Some(b']') => break,
                 _ => return self.fail("comma or array end"),
@@ -136,24 +137,24 @@ impl<'r> Reader<'r> {
     }
 
     fn object(&mut self, depth: usize) -> mlua::Result<Value> {
-        let (depth, table) = (self.deeper(depth)?, self.lua.create_table()?);
+        let (depth, table) = (self.descend(depth)?, self.lua.create_table()?);
         self.at += 1;
-        if self.next() == Some(b'}') {
+        if self.peek_token() == Some(b'}') {
             self.at += 1;
             return Ok(Value::Table(table));
         }
         loop {
-            if self.next() != Some(b'"') {
+            if self.peek_token() != Some(b'"') {
                 return self.fail("object key string");
             }
             let name = self.string()?;
-            if self.next() != Some(b':') {
+            if self.peek_token() != Some(b':') {
                 return self.fail("colon");
             }
             self.at += 1;
             let value = self.value(depth)?;
             table.raw_set(name, value)?;
-            match self.next() {
+            match self.peek_token() {
                 Some(b',') => self.at += 1,
                 Some(b'}') => break,
                 _ => return self.fail("comma or object end"),
@@ -163,10 +164,10 @@ impl<'r> Reader<'r> {
         Ok(Value::Table(table))
     }
 
-    /// Whatever bytes it has: they need not be UTF-8.
+    /// Parses a string, which need not be valid UTF-8.
     fn string(&mut self) -> mlua::Result<Value> {
         self.at += 1;
-        let mut made = Vec::new();
+        let mut unescaped = Vec::new();
         loop {
             let rest = &self.text[self.at..];
             let Some(end) = memchr::memchr2(b'"', b'\\', rest) else {
@@ -176,18 +177,18 @@ impl<'r> Reader<'r> {
             self.meter.spend_bytes(end)?;
             self.at += end + 1;
             let is_end = rest[end] == b'"';
-            if is_end && made.is_empty() {
+            if is_end && unescaped.is_empty() {
                 return self.lua.create_string(&rest[..end]).map(Value::String);
             }
-            made.extend_from_slice(&rest[..end]);
+            unescaped.extend_from_slice(&rest[..end]);
             if is_end {
-                return self.lua.create_string(&made).map(Value::String);
+                return self.lua.create_string(&unescaped).map(Value::String);
             }
-            self.escaped(&mut made)?;
+            self.escaped(&mut unescaped)?;
         }
     }
 
-    /// What stands behind a backslash.
+    /// Parses the escape sequence after a backslash.
     fn escaped(&mut self, out: &mut Vec<u8>) -> mlua::Result<()> {
         let Some(&byte) = self.text.get(self.at) else { return self.fail("string end") };
         self.at += 1;
@@ -199,8 +200,8 @@ impl<'r> Reader<'r> {
             b'r' => b'\r',
             b't' => b'\t',
             b'u' => {
-                let Some(letter) = self.letter() else { return self.fail("escape code") };
-                out.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+                let Some(unicode_escape) = self.unicode_escape() else { return self.fail("escape code") };
+                out.extend_from_slice(unicode_escape.encode_utf8(&mut [0; 4]).as_bytes());
                 return Ok(());
             }
             _ => return self.fail("escape code"),
@@ -208,8 +209,8 @@ impl<'r> Reader<'r> {
         Ok(())
     }
 
-    /// That of four hexadecimal digits, or of two times four.
-    fn letter(&mut self) -> Option<char> {
+    /// Parses the digits of a `\u` escape or surrogate pair.
+    fn unicode_escape(&mut self) -> Option<char> {
         let first = self.unit()?;
         if !(0xd800..0xdc00).contains(&first) {
             return char::from_u32(first);
@@ -230,10 +231,10 @@ impl<'r> Reader<'r> {
 
     fn number(&mut self) -> mlua::Result<Value> {
         let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.');
-        let length = self.text[self.at..].iter().take(LONGEST_NUMBER).take_while(is_part).count();
+        let length = self.text[self.at..].iter().take(MAX_NUMBER_BYTES).take_while(is_part).count();
         self.meter.spend_bytes(length)?;
         let text = std::str::from_utf8(&self.text[self.at..self.at + length]).unwrap_or_default();
-        match number_of(text, self.settings.reads_invalid) {
+        match number_of(text, self.settings.decode_invalid) {
             Some(number) => {
                 self.at += length;
                 Ok(Value::Number(number))
@@ -243,13 +244,13 @@ impl<'r> Reader<'r> {
     }
 }
 
-fn number_of(text: &str, reads_invalid: bool) -> Option<f64> {
+fn number_of(text: &str, decode_invalid: bool) -> Option<f64> {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     let is_plain = !text.starts_with('+') && digits.starts_with(|first: char| first.is_ascii_digit());
     let has_zeros =
         digits.len() > 1 && digits.starts_with('0') && digits.as_bytes()[1].is_ascii_alphanumeric();
     let is_exponent = digits.len() > 1 && matches!(digits.as_bytes()[1], b'e' | b'E');
-    if !reads_invalid && (!is_plain || has_zeros && !is_exponent) || digits.starts_with(['+', '-', '.']) {
+    if !decode_invalid && (!is_plain || has_zeros && !is_exponent) || digits.starts_with(['+', '-', '.']) {
         return None;
     }
     if let Some(digits) = digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X")) {
@@ -262,10 +263,10 @@ fn number_of(text: &str, reads_invalid: bool) -> Option<f64> {
 /// `cjson.encode`
 ///
 /// # Errors
-/// It cannot be said in JSON.
+/// The value cannot be represented in JSON.
 pub fn encode(value: &Value, meter: &Meter, settings: Settings) -> mlua::Result<Vec<u8>> {
     let mut writer = Writer { meter, settings, out: Vec::new() };
-    writer.write(value, settings.most_written.min(DEEPEST))?;
+    writer.write(value, settings.encode_max_depth.min(MAX_DEPTH))?;
     Ok(writer.out)
 }
 
@@ -281,23 +282,23 @@ fn fail<T>(reason: &str) -> mlua::Result<T> {
 
 impl Writer<'_> {
     fn write(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
-        // A table may stand in many places of another one.
+        // A table can be referenced many times.
         self.meter.spend(4).map_err(mlua::Error::runtime)?;
-        if self.out.len() > MOST_BYTES {
+        if self.out.len() > MAX_OUTPUT_BYTES {
             return fail("so much: it would be longer than 32 MB");
         }
         match value {
             Value::Nil => self.out.extend_from_slice(b"null"),
             Value::LightUserData(_) if *value == Value::NULL => self.out.extend_from_slice(b"null"),
-            Value::Boolean(is_so) => self.out.extend_from_slice(if *is_so { b"true" } else { b"false" }),
+            Value::Boolean(flag) => self.out.extend_from_slice(if *flag { b"true" } else { b"false" }),
             Value::Integer(number) => self.write_number(*number as f64),
             Value::Number(number) if number.is_finite() => self.write_number(*number),
-            Value::Number(number) => match self.settings.written {
-                Invalid::Refused => return fail("number: must not be NaN or Infinity"),
-                Invalid::AsItIs => {
+            Value::Number(number) => match self.settings.encode_invalid {
+                InvalidNumbers::Refused => return fail("number: must not be NaN or Infinity"),
+                InvalidNumbers::Literal => {
                     self.out.extend_from_slice(number.to_string().to_ascii_lowercase().as_bytes());
                 }
-                Invalid::Null => self.out.extend_from_slice(b"null"),
+                InvalidNumbers::Null => self.out.extend_from_slice(b"null"),
             },
             Value::String(text) => self.write_text(&text.as_bytes())?,
             Value::Table(table) => {
@@ -313,52 +314,53 @@ impl Writer<'_> {
     }
 
     fn write_text(&mut self, text: &[u8]) -> mlua::Result<()> {
-        let mut left = text.len();
+        let mut remaining = text.len();
         self.out.push(b'"');
         for chunk in text.chunks(4096) {
-            if self.out.len() + left > MOST_BYTES {
+            if self.out.len() + remaining > MAX_OUTPUT_BYTES {
                 return fail("so much: it would be longer than 32 MB");
             }
             self.meter.spend(chunk.len() as u64 / 4).map_err(mlua::Error::runtime)?;
             escape(chunk, &mut self.out);
-            left -= chunk.len();
+            remaining -= chunk.len();
         }
         self.out.push(b'"');
         Ok(())
     }
 
     fn write_number(&mut self, number: f64) {
-        self.out.extend_from_slice(written(number, self.settings.digits).as_bytes());
+        self.out.extend_from_slice(format_number(number, self.settings.digits).as_bytes());
     }
 
-    /// How long a list it is; `None`: it is none. One that is full of holes is an error, as with the module.
+    /// The table's length as an array, or `None` if it is an object. An excessively sparse array is an error,
+    /// as in CJSON.
     fn length_of(&self, table: &mlua::Table) -> mlua::Result<Option<usize>> {
-        let (mut longest, mut count) = (0, 0usize);
-        // Going through a table takes time even if all its entries were removed.
-        self.meter.look();
+        let (mut max_index, mut count) = (0, 0usize);
+        // Iterating over a table takes time even if all its entries were removed.
+        self.meter.check_clock();
         for pair in table.pairs::<Value, Value>() {
             self.meter.spend(1).map_err(mlua::Error::runtime)?;
-            let place = match pair?.0 {
-                Value::Integer(place) if place > 0 => place as usize,
+            let index = match pair?.0 {
+                Value::Integer(index) if index > 0 => index as usize,
                 _ => return Ok(None),
             };
-            longest = longest.max(place);
+            max_index = max_index.max(index);
             count += 1;
         }
         let (ratio, safe) = (self.settings.ratio, self.settings.safe);
-        if ratio > 0 && longest > safe && longest > count.saturating_mul(ratio) {
-            return match self.settings.converts {
+        if ratio > 0 && max_index > safe && max_index > count.saturating_mul(ratio) {
+            return match self.settings.convert_sparse {
                 true => Ok(None),
                 false => fail("table: excessively sparse array"),
             };
         }
-        Ok((count > 0).then_some(longest))
+        Ok((count > 0).then_some(max_index))
     }
 
     fn write_list(&mut self, table: &mlua::Table, length: usize, depth: usize) -> mlua::Result<()> {
-        for place in 1..=length {
-            self.out.push(if place == 1 { b'[' } else { b',' });
-            self.write(&table.raw_get(place)?, depth)?;
+        for index in 1..=length {
+            self.out.push(if index == 1 { b'[' } else { b',' });
+            self.write(&table.raw_get(index)?, depth)?;
         }
         self.out.push(b']');
         Ok(())
@@ -389,8 +391,8 @@ impl Writer<'_> {
     }
 }
 
-/// With so many significant digits at the most, as `%g` writes it in C.
-fn written(number: f64, digits: usize) -> String {
+/// Formats with at most `digits` significant digits, like `%g` in C.
+fn format_number(number: f64, digits: usize) -> String {
     let scientific = format!("{number:.*e}", digits.saturating_sub(1));
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
     let exponent: i32 = exponent.parse().unwrap_or_default();

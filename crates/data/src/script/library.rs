@@ -1,4 +1,5 @@
-//! What scripts find that is not Lua's own: `redis`, `bit`, `cjson`, `cmsgpack`, `struct`, and those functions of strings whose time nothing would bound.
+//! The host libraries for scripts: `redis`, `bit`, `cjson`, `cmsgpack`, `struct`, and metered replacements
+//! for string functions whose running time is otherwise unbounded.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -7,62 +8,62 @@ use std::rc::Rc;
 use mlua::{Either, FromLuaMulti, IntoLua, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 use sha1::{Digest, Sha1};
 
-use super::json::{Invalid, Settings};
+use super::json::{InvalidNumbers, Settings};
 use super::meter::Meter;
 use super::pattern::{Capture, Matcher};
-use super::{MOST_BYTES, convert, functions, json, msgpack, packed, random, watch_closely_if_large};
+use super::{MAX_MEMORY_BYTES, convert, functions, json, msgpack, packed, random, watch_closely_if_large};
 
-/// As [`Sha1`] names a script.
+/// The [`Sha1`] digest in hexadecimal, by which scripts are named.
 pub fn sha1_hex(text: &[u8]) -> String {
-    hexadecimal(&Sha1::digest(text))
+    encode_hex(&Sha1::digest(text))
 }
 
-fn hexadecimal(bytes: &[u8]) -> String {
+fn encode_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// What `prelude.lua` is given. `settings` are those of `cjson`.
+/// The table of host functions passed to `prelude.lua`. `settings` are the `cjson` options.
 pub fn host(lua: &Lua, meter: &Rc<Meter>, settings: &Rc<Cell<Settings>>) -> mlua::Result<Table> {
     let host = lua.create_table()?;
-    host.set("most_bytes", MOST_BYTES)?;
+    host.set("most_bytes", MAX_MEMORY_BYTES)?;
     host.set("string", strings(lua, meter)?)?;
-    // That of Lua appends one byte after the other.
+    // Lua's own `string.rep` appends one byte at a time.
     let repeated = |lua: &Lua, (text, count): (LuaString, f64)| {
         lua.create_string(text.as_bytes().repeat(count as usize))
     };
     host.set("repeated", lua.create_function(repeated)?)?;
     host.set("redis", redis(lua, meter)?)?;
     host.set("bit", bits(lua, meter)?)?;
-    host.set("cjson", json_of(lua, meter, settings)?)?;
+    host.set("cjson", cjson_module(lua, meter, settings)?)?;
     host.set("cmsgpack", cmsgpack(lua, meter)?)?;
     host.set("struct", structs(lua, meter)?)?;
-    let is_name = |_: &Lua, name: LuaString| Ok(functions::is_name(&name.as_bytes()));
+    let is_name = |_: &Lua, name: LuaString| Ok(functions::is_valid_name(&name.as_bytes()));
     host.set("is_name", lua.create_function(is_name)?)?;
     host.set("text_of", lua.create_function(|_, error: Value| Ok(convert::text_of(&error)))?)?;
-    let spent = meter.clone();
-    let go_on = move |_: &Lua, ()| spent.spend(1).map_err(mlua::Error::runtime);
-    host.set("go_on", lua.create_function(go_on)?)?;
-    let own = meter.clone();
+    let check_meter = meter.clone();
+    let checkpoint = move |_: &Lua, ()| check_meter.spend(1).map_err(mlua::Error::runtime);
+    host.set("go_on", lua.create_function(checkpoint)?)?;
+    let shared_meter = meter.clone();
     let spend = move |lua: &Lua, steps: f64| {
-        watch_closely_if_large(lua, &own)?;
-        own.spend(steps as u64).map_err(mlua::Error::runtime)
+        watch_closely_if_large(lua, &shared_meter)?;
+        shared_meter.spend(steps as u64).map_err(mlua::Error::runtime)
     };
     host.set("spend", lua.create_function(spend)?)?;
-    let own = meter.clone();
-    let next = move |lua: &Lua, (text, pattern, place): (LuaString, LuaString, Option<usize>)| {
-        next_match(lua, &own, &text, &pattern, place)
+    let shared_meter = meter.clone();
+    let next = move |lua: &Lua, (text, pattern, position): (LuaString, LuaString, Option<usize>)| {
+        next_match(lua, &shared_meter, &text, &pattern, position)
     };
     host.set("next_match", lua.create_function(next)?)?;
-    let own = meter.clone();
-    let draw = move |lua: &Lua, arguments: MultiValue| random::draw(lua, &own, &arguments);
+    let shared_meter = meter.clone();
+    let draw = move |lua: &Lua, arguments: MultiValue| random::draw(lua, &shared_meter, &arguments);
     host.set("random", lua.create_function(draw)?)?;
-    let own = meter.clone();
-    let seed = move |lua: &Lua, arguments: MultiValue| random::seed(lua, &own, &arguments);
+    let shared_meter = meter.clone();
+    let seed = move |lua: &Lua, arguments: MultiValue| random::seed(lua, &shared_meter, &arguments);
     host.set("randomseed", lua.create_function(seed)?)?;
     Ok(host)
 }
 
-/// An argument of the function `name` as a number. Converting a long string counts as work.
+/// Converts an argument of the function `name` to a number. Parsing a long string is metered.
 pub fn number_argument(
     lua: &Lua,
     meter: &Meter,
@@ -93,7 +94,7 @@ fn single_field_reply(lua: &Lua, name: &str, arguments: &MultiValue) -> mlua::Re
     if name != "err" {
         return lua.create_table_from([(name, text)]);
     }
-    // An error begins with its code; a single word is the message.
+    // An error starts with its code; a single word is taken as the message.
     let text = text.as_bytes();
     let text = text.strip_prefix(b"-").unwrap_or(&text);
     let (code, mut message) = match memchr::memchr(b' ', text) {
@@ -116,7 +117,7 @@ fn redis(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     {
         redis.set(name, value)?;
     }
-    // The version that clients are told.
+    // The version reported to clients.
     redis.set("REDIS_VERSION", "7.4.0")?;
     redis.set("REDIS_VERSION_NUM", 0x07_04_00)?;
     // As in Redis outside its debugger.
@@ -127,24 +128,24 @@ fn redis(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     };
     redis.set("error_reply", single("err")?)?;
     redis.set("status_reply", single("ok")?)?;
-    let own = meter.clone();
+    let shared_meter = meter.clone();
     let hash = move |_: &Lua, text: LuaString| {
         let mut hash = Sha1::new();
         for chunk in text.as_bytes().chunks(64 << 10) {
-            own.spend(chunk.len() as u64).map_err(mlua::Error::runtime)?;
+            shared_meter.spend(chunk.len() as u64).map_err(mlua::Error::runtime)?;
             hash.update(chunk);
         }
-        Ok(hexadecimal(&hash.finalize()))
+        Ok(encode_hex(&hash.finalize()))
     };
     redis.set("sha1hex", lua.create_function(hash)?)?;
     redis.set("log", lua.create_function(|_, ()| Ok(()))?)?;
-    // What a script changes goes to other replicas, and not the script: nothing is to be chosen.
+    // Only effects are replicated, never the script, so these do nothing.
     redis.set("replicate_commands", lua.create_function(|_, ()| Ok(true))?)?;
     redis.set("set_repl", lua.create_function(|_, _: Value| Ok(()))?)?;
-    let own = meter.clone();
+    let shared_meter = meter.clone();
     let protocol = move |_: &Lua, version: f64| match version {
         2.0 | 3.0 => {
-            own.speaks_resp3.set(version == 3.0);
+            shared_meter.uses_resp3.set(version == 3.0);
             Ok(())
         }
         _ => Err(mlua::Error::runtime("RESP version must be 2 or 3.")),
@@ -153,7 +154,7 @@ fn redis(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     Ok(redis)
 }
 
-/// Numbers of 32 bits with a sign, as those of LuaJIT's module.
+/// The `bit` module: signed 32-bit operations, as in LuaJIT.
 fn bits(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     fn bits_of(number: f64) -> u32 {
         number.round_ties_even().rem_euclid(4_294_967_296.0) as u32
@@ -168,7 +169,7 @@ fn bits(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
             Ok(joined? as i32)
         })
     };
-    let moved = |shift: fn(u32, u32) -> u32| {
+    let shift_function = |shift: fn(u32, u32) -> u32| {
         lua.create_function(move |_, (number, by): (f64, f64)| {
             Ok(shift(bits_of(number), bits_of(by) & 31) as i32)
         })
@@ -176,125 +177,129 @@ fn bits(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     bit.set("band", all("band", |one, other| one & other)?)?;
     bit.set("bor", all("bor", |one, other| one | other)?)?;
     bit.set("bxor", all("bxor", |one, other| one ^ other)?)?;
-    bit.set("lshift", moved(|bits, by| bits << by)?)?;
-    bit.set("rshift", moved(|bits, by| bits >> by)?)?;
-    bit.set("arshift", moved(|bits, by| ((bits as i32) >> by) as u32)?)?;
-    bit.set("rol", moved(u32::rotate_left)?)?;
-    bit.set("ror", moved(u32::rotate_right)?)?;
+    bit.set("lshift", shift_function(|bits, by| bits << by)?)?;
+    bit.set("rshift", shift_function(|bits, by| bits >> by)?)?;
+    bit.set("arshift", shift_function(|bits, by| ((bits as i32) >> by) as u32)?)?;
+    bit.set("rol", shift_function(u32::rotate_left)?)?;
+    bit.set("ror", shift_function(u32::rotate_right)?)?;
     bit.set("tobit", lua.create_function(|_, number: f64| Ok(bits_of(number) as i32))?)?;
     bit.set("bnot", lua.create_function(|_, number: f64| Ok(!bits_of(number) as i32))?)?;
     bit.set("bswap", lua.create_function(|_, number: f64| Ok(bits_of(number).swap_bytes() as i32))?)?;
-    let hexadecimal = |_: &Lua, (number, digits): (f64, Option<f64>)| {
+    let encode_hex = |_: &Lua, (number, digits): (f64, Option<f64>)| {
         let digits = digits.unwrap_or(8.0).clamp(-8.0, 8.0);
         let text = format!("{:08x}", bits_of(number));
         let text = &text[8 - digits.abs() as usize..];
         Ok(if digits < 0.0 { text.to_uppercase() } else { text.to_owned() })
     };
-    bit.set("tohex", lua.create_function(hexadecimal)?)?;
+    bit.set("tohex", lua.create_function(encode_hex)?)?;
     Ok(bit)
 }
 
-/// Each has settings of its own.
-fn json_of(lua: &Lua, meter: &Rc<Meter>, settings: &Rc<Cell<Settings>>) -> mlua::Result<Table> {
+/// Creates a `cjson` instance; each has its own settings.
+fn cjson_module(lua: &Lua, meter: &Rc<Meter>, settings: &Rc<Cell<Settings>>) -> mlua::Result<Table> {
     let cjson = lua.create_table()?;
     cjson.set("_NAME", "cjson")?;
     cjson.set("_VERSION", "2.1.0")?;
     cjson.set("null", Value::NULL)?;
-    let (own, chosen) = (meter.clone(), settings.clone());
-    let decode = move |lua: &Lua, text: LuaString| json::decode(lua, &own, chosen.get(), &text.as_bytes());
+    let (shared_meter, shared_settings) = (meter.clone(), settings.clone());
+    let decode = move |lua: &Lua, text: LuaString| {
+        json::decode(lua, &shared_meter, shared_settings.get(), &text.as_bytes())
+    };
     cjson.set("decode", lua.create_function(decode)?)?;
-    let (own, chosen) = (meter.clone(), settings.clone());
-    let encode = move |lua: &Lua, value: Value| lua.create_string(json::encode(&value, &own, chosen.get())?);
+    let (shared_meter, shared_settings) = (meter.clone(), settings.clone());
+    let encode = move |lua: &Lua, value: Value| {
+        lua.create_string(json::encode(&value, &shared_meter, shared_settings.get())?)
+    };
     cjson.set("encode", lua.create_function(encode)?)?;
-    let own = meter.clone();
-    let new = move |lua: &Lua, ()| json_of(lua, &own, &Rc::default());
+    let shared_meter = meter.clone();
+    let new = move |lua: &Lua, ()| cjson_module(lua, &shared_meter, &Rc::default());
     cjson.set("new", lua.create_function(new)?)?;
 
-    let sparse = |now: &mut Settings, given: (Option<bool>, Option<i64>, Option<i64>)| {
-        now.converts = given.0.unwrap_or(now.converts);
-        now.ratio = chosen_of(given.1, now.ratio, 0, i32::MAX as usize)?;
-        now.safe = chosen_of(given.2, now.safe, 0, i32::MAX as usize)?;
-        Ok((now.converts, now.ratio, now.safe))
+    let sparse = |current: &mut Settings, supplied: (Option<bool>, Option<i64>, Option<i64>)| {
+        current.convert_sparse = supplied.0.unwrap_or(current.convert_sparse);
+        current.ratio = bounded_option(supplied.1, current.ratio, 0, i32::MAX as usize)?;
+        current.safe = bounded_option(supplied.2, current.safe, 0, i32::MAX as usize)?;
+        Ok((current.convert_sparse, current.ratio, current.safe))
     };
-    add_choice(lua, &cjson, settings, "encode_sparse_array", sparse)?;
-    add_choice(lua, &cjson, settings, "encode_max_depth", |now, given: Option<i64>| {
-        now.most_written = chosen_of(given, now.most_written, 1, i32::MAX as usize)?;
-        Ok(now.most_written)
+    add_setting(lua, &cjson, settings, "encode_sparse_array", sparse)?;
+    add_setting(lua, &cjson, settings, "encode_max_depth", |current, supplied: Option<i64>| {
+        current.encode_max_depth = bounded_option(supplied, current.encode_max_depth, 1, i32::MAX as usize)?;
+        Ok(current.encode_max_depth)
     })?;
-    add_choice(lua, &cjson, settings, "decode_max_depth", |now, given: Option<i64>| {
-        now.most_read = chosen_of(given, now.most_read, 1, i32::MAX as usize)?;
-        Ok(now.most_read)
+    add_setting(lua, &cjson, settings, "decode_max_depth", |current, supplied: Option<i64>| {
+        current.decode_max_depth = bounded_option(supplied, current.decode_max_depth, 1, i32::MAX as usize)?;
+        Ok(current.decode_max_depth)
     })?;
-    add_choice(lua, &cjson, settings, "encode_number_precision", |now, given: Option<i64>| {
-        now.digits = chosen_of(given, now.digits, 1, 14)?;
-        Ok(now.digits)
+    add_setting(lua, &cjson, settings, "encode_number_precision", |current, supplied: Option<i64>| {
+        current.digits = bounded_option(supplied, current.digits, 1, 14)?;
+        Ok(current.digits)
     })?;
-    // There is no buffer to be kept.
-    add_choice(lua, &cjson, settings, "encode_keep_buffer", |_, given: Option<bool>| {
-        Ok(given.unwrap_or(true))
+    // Accepted and ignored: there is no reusable buffer.
+    add_setting(lua, &cjson, settings, "encode_keep_buffer", |_, supplied: Option<bool>| {
+        Ok(supplied.unwrap_or(true))
     })?;
-    add_choice(lua, &cjson, settings, "decode_invalid_numbers", |now, given: Option<bool>| {
-        now.reads_invalid = given.unwrap_or(now.reads_invalid);
-        Ok(now.reads_invalid)
+    add_setting(lua, &cjson, settings, "decode_invalid_numbers", |current, supplied: Option<bool>| {
+        current.decode_invalid = supplied.unwrap_or(current.decode_invalid);
+        Ok(current.decode_invalid)
     })?;
-    add_choice(lua, &cjson, settings, "encode_invalid_numbers", |now, given: Value| {
-        now.written = match &given {
-            Value::Nil => now.written,
-            Value::Boolean(false) => Invalid::Refused,
-            Value::Boolean(true) => Invalid::AsItIs,
-            Value::String(word) if &*word.as_bytes() == b"null" => Invalid::Null,
+    add_setting(lua, &cjson, settings, "encode_invalid_numbers", |current, supplied: Value| {
+        current.encode_invalid = match &supplied {
+            Value::Nil => current.encode_invalid,
+            Value::Boolean(false) => InvalidNumbers::Refused,
+            Value::Boolean(true) => InvalidNumbers::Literal,
+            Value::String(word) if &*word.as_bytes() == b"null" => InvalidNumbers::Null,
             _ => return Err(mlua::Error::runtime("bad argument #1 to '?' (invalid option)")),
         };
-        Ok(match now.written {
-            Invalid::Refused => Either::Left(false),
-            Invalid::AsItIs => Either::Left(true),
-            Invalid::Null => Either::Right("null"),
+        Ok(match current.encode_invalid {
+            InvalidNumbers::Refused => Either::Left(false),
+            InvalidNumbers::Literal => Either::Left(true),
+            InvalidNumbers::Null => Either::Right("null"),
         })
     })?;
     Ok(cjson)
 }
 
-/// A function of `cjson` that changes a setting, if it is given something, and says what it is.
-fn add_choice<A: FromLuaMulti, R: IntoLuaMulti>(
+/// Adds a `cjson` function that updates a setting if given arguments, and returns its value.
+fn add_setting<A: FromLuaMulti, R: IntoLuaMulti>(
     lua: &Lua,
     cjson: &Table,
     settings: &Rc<Cell<Settings>>,
     name: &str,
-    choose: impl Fn(&mut Settings, A) -> mlua::Result<R> + 'static,
+    update: impl Fn(&mut Settings, A) -> mlua::Result<R> + 'static,
 ) -> mlua::Result<()> {
     let settings = settings.clone();
-    let function = lua.create_function(move |_, given: A| {
-        let mut now = settings.get();
-        let answer = choose(&mut now, given)?;
-        settings.set(now);
+    let function = lua.create_function(move |_, supplied: A| {
+        let mut current = settings.get();
+        let answer = update(&mut current, supplied)?;
+        settings.set(current);
         Ok(answer)
     })?;
     cjson.set(name, function)
 }
 
-fn chosen_of(given: Option<i64>, now: usize, least: usize, most: usize) -> mlua::Result<usize> {
-    let Some(given) = given else { return Ok(now) };
-    usize::try_from(given).ok().filter(|given| (least..=most).contains(given)).ok_or_else(|| {
-        mlua::Error::runtime(format!("bad argument to '?' (expected integer between {least} and {most})"))
+fn bounded_option(supplied: Option<i64>, current: usize, min: usize, max: usize) -> mlua::Result<usize> {
+    let Some(supplied) = supplied else { return Ok(current) };
+    usize::try_from(supplied).ok().filter(|supplied| (min..=max).contains(supplied)).ok_or_else(|| {
+        mlua::Error::runtime(format!("bad argument to '?' (expected integer between {min} and {max})"))
     })
 }
 
 fn cmsgpack(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     let cmsgpack = lua.create_table()?;
-    let own = meter.clone();
-    let pack = move |lua: &Lua, values: MultiValue| lua.create_string(msgpack::pack(&values, &own)?);
+    let shared_meter = meter.clone();
+    let pack = move |lua: &Lua, values: MultiValue| lua.create_string(msgpack::pack(&values, &shared_meter)?);
     cmsgpack.set("pack", lua.create_function(pack)?)?;
-    let own = meter.clone();
-    let all = move |lua: &Lua, bytes: LuaString| msgpack::unpack(lua, &own, &bytes.as_bytes(), 0, 0);
+    let shared_meter = meter.clone();
+    let all = move |lua: &Lua, bytes: LuaString| msgpack::unpack(lua, &shared_meter, &bytes.as_bytes(), 0, 0);
     cmsgpack.set("unpack", lua.create_function(all)?)?;
-    let own = meter.clone();
+    let shared_meter = meter.clone();
     let one = move |lua: &Lua, (bytes, from): (LuaString, Option<i64>)| {
-        msgpack::unpack(lua, &own, &bytes.as_bytes(), from.unwrap_or(0), 1)
+        msgpack::unpack(lua, &shared_meter, &bytes.as_bytes(), from.unwrap_or(0), 1)
     };
     cmsgpack.set("unpack_one", lua.create_function(one)?)?;
-    let own = meter.clone();
+    let shared_meter = meter.clone();
     let some = move |lua: &Lua, (bytes, limit, from): (LuaString, i64, Option<i64>)| {
-        msgpack::unpack(lua, &own, &bytes.as_bytes(), from.unwrap_or(0), limit)
+        msgpack::unpack(lua, &shared_meter, &bytes.as_bytes(), from.unwrap_or(0), limit)
     };
     cmsgpack.set("unpack_limit", lua.create_function(some)?)?;
     Ok(cmsgpack)
@@ -302,30 +307,30 @@ fn cmsgpack(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
 
 fn structs(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     let structs = lua.create_table()?;
-    let own = meter.clone();
+    let shared_meter = meter.clone();
     let pack = move |lua: &Lua, (format, values): (LuaString, MultiValue)| {
-        lua.create_string(packed::pack(lua, &own, &format.as_bytes(), values)?)
+        lua.create_string(packed::pack(lua, &shared_meter, &format.as_bytes(), values)?)
     };
     structs.set("pack", lua.create_function(pack)?)?;
-    let own = meter.clone();
+    let shared_meter = meter.clone();
     let unpack = move |lua: &Lua, (format, bytes, from): (LuaString, LuaString, Option<i64>)| {
-        packed::unpack(lua, &own, &format.as_bytes(), &bytes.as_bytes(), from)
+        packed::unpack(lua, &shared_meter, &format.as_bytes(), &bytes.as_bytes(), from)
     };
     structs.set("unpack", lua.create_function(unpack)?)?;
-    let own = meter.clone();
-    let size = move |_: &Lua, format: LuaString| packed::size(&own, &format.as_bytes());
+    let shared_meter = meter.clone();
+    let size = move |_: &Lua, format: LuaString| packed::size(&shared_meter, &format.as_bytes());
     structs.set("size", lua.create_function(size)?)?;
     Ok(structs)
 }
 
-/// Those that look for something.
+/// The metered pattern-matching functions of `string`.
 fn strings(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     let string = lua.create_table()?;
-    let own = meter.clone();
-    let find = move |lua: &Lua, (text, pattern, from, plain): Looked| {
-        look(
+    let shared_meter = meter.clone();
+    let find = move |lua: &Lua, (text, pattern, from, plain): FindArguments| {
+        find_or_match(
             lua,
-            &own,
+            &shared_meter,
             &text,
             &pattern,
             from,
@@ -334,30 +339,30 @@ fn strings(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
         )
     };
     string.set("find", lua.create_function(find)?)?;
-    let own = meter.clone();
-    let first = move |lua: &Lua, (text, pattern, from, _): Looked| {
-        look(lua, &own, &text, &pattern, from, false, false)
+    let shared_meter = meter.clone();
+    let first = move |lua: &Lua, (text, pattern, from, _): FindArguments| {
+        find_or_match(lua, &shared_meter, &text, &pattern, from, false, false)
     };
     string.set("match", lua.create_function(first)?)?;
-    let own = meter.clone();
-    let replace = move |lua: &Lua, (text, pattern, by, most): (LuaString, LuaString, Value, Option<f64>)| {
-        substitute(lua, &own, &text, &pattern, &by, most)
+    let shared_meter = meter.clone();
+    let replace = move |lua: &Lua, (text, pattern, by, max): (LuaString, LuaString, Value, Option<f64>)| {
+        substitute(lua, &shared_meter, &text, &pattern, &by, max)
     };
     string.set("gsub", lua.create_function(replace)?)?;
     Ok(string)
 }
 
-type Looked = (LuaString, LuaString, Option<f64>, Option<Value>);
+type FindArguments = (LuaString, LuaString, Option<f64>, Option<Value>);
 
 /// `string.find` and `string.match`
-fn look(
+fn find_or_match(
     lua: &Lua,
     meter: &Meter,
     text: &LuaString,
     pattern: &LuaString,
     from: Option<f64>,
     is_plain: bool,
-    gives_places: bool,
+    is_find: bool,
 ) -> mlua::Result<MultiValue> {
     let (text, pattern) = (&*text.as_bytes(), &*pattern.as_bytes());
     let from = match from.map_or(1.0, f64::trunc) {
@@ -367,10 +372,10 @@ fn look(
     meter.spend_bytes(pattern.len())?;
     let is_special =
         |byte: &u8| matches!(byte, b'^' | b'$' | b'*' | b'+' | b'?' | b'.' | b'(' | b'[' | b'%' | b'-');
-    if gives_places && (is_plain || !pattern.iter().any(is_special)) {
+    if is_find && (is_plain || !pattern.iter().any(is_special)) {
         let found = memchr::memmem::find(&text[from..], pattern).map(|at| from + at);
-        let looked_at = found.unwrap_or(text.len()) - from;
-        meter.spend(looked_at as u64 / 64).map_err(mlua::Error::runtime)?;
+        let scanned = found.unwrap_or(text.len()) - from;
+        meter.spend(scanned as u64 / 64).map_err(mlua::Error::runtime)?;
         return Ok(match found {
             Some(at) => MultiValue::from_iter([at + 1, at + pattern.len()].map(number)),
             None => MultiValue::from_iter([Value::Nil]),
@@ -382,19 +387,19 @@ fn look(
         return Ok(MultiValue::from_iter([Value::Nil]));
     };
     let mut values = Vec::new();
-    if gives_places {
+    if is_find {
         values.extend([found.start + 1, found.end].map(number));
     }
-    let whole = (!gives_places).then_some(found);
+    let whole = (!is_find).then_some(found);
     values.extend(captured(lua, meter, text, &matcher, whole)?);
     Ok(values.into())
 }
 
-fn number(place: usize) -> Value {
-    Value::Integer(place as i64)
+fn number(position: usize) -> Value {
+    Value::Integer(position as i64)
 }
 
-/// What the last match has remembered; if that is nothing, the `whole`.
+/// The captures of the last match, or `whole` if the pattern has none.
 fn captured(
     lua: &Lua,
     meter: &Meter,
@@ -411,23 +416,25 @@ fn captured(
             meter.spend_bytes(end - start)?;
             lua.create_string(&text[*start..*end])?.into_lua(lua)
         }
-        Capture::Place(place) | Capture::Open(place) => Ok(number(place + 1)),
+        Capture::Position(position) | Capture::Open(position) => Ok(number(position + 1)),
     };
     captures.iter().map(value).collect()
 }
 
-/// `string.gmatch`: where to go on, and what was found; nothing, if there is no more.
+/// One step of `string.gmatch`: the next position and the captures, or nothing at the end.
 fn next_match(
     lua: &Lua,
     meter: &Meter,
     text: &LuaString,
     pattern: &LuaString,
-    place: Option<usize>,
+    position: Option<usize>,
 ) -> mlua::Result<MultiValue> {
     let (text, pattern) = (&*text.as_bytes(), &*pattern.as_bytes());
     let mut matcher = Matcher::new(text, pattern, meter);
-    let Some(place) = place.filter(|place| *place <= text.len()) else { return Ok(MultiValue::new()) };
-    let Some(found) = matcher.find(place, false).map_err(mlua::Error::runtime)? else {
+    let Some(position) = position.filter(|position| *position <= text.len()) else {
+        return Ok(MultiValue::new());
+    };
+    let Some(found) = matcher.find(position, false).map_err(mlua::Error::runtime)? else {
         return Ok(MultiValue::new());
     };
     let next = found.end + usize::from(found.is_empty());
@@ -442,7 +449,7 @@ fn substitute(
     text: &LuaString,
     pattern: &LuaString,
     by: &Value,
-    most: Option<f64>,
+    max: Option<f64>,
 ) -> mlua::Result<(LuaString, usize)> {
     if !matches!(
         by,
@@ -451,33 +458,33 @@ fn substitute(
         return Err(mlua::Error::runtime("bad argument #3 to 'gsub' (string/function/table expected)"));
     }
     let (text, pattern) = (&*text.as_bytes(), &*pattern.as_bytes());
-    let most = most.map_or(usize::MAX, |most| most.max(0.0) as usize);
+    let max = max.map_or(usize::MAX, |max| max.max(0.0) as usize);
     let rest = pattern.strip_prefix(b"^");
     let mut matcher = Matcher::new(text, rest.unwrap_or(pattern), meter);
-    let (mut out, mut place, mut count) = (Vec::new(), 0, 0);
-    while count < most {
-        let end = matcher.at(place).map_err(mlua::Error::runtime)?;
+    let (mut out, mut position, mut count) = (Vec::new(), 0, 0);
+    while count < max {
+        let end = matcher.match_at(position).map_err(mlua::Error::runtime)?;
         if let Some(end) = end {
             count += 1;
-            let found = Match { text, whole: place..end, matcher: &matcher };
+            let found = Match { text, whole: position..end, matcher: &matcher };
             replacement(lua, meter, by, &found, &mut out)?;
         }
-        match end.filter(|end| *end > place) {
-            Some(end) => place = end,
-            None if place < text.len() => {
-                out.push(text[place]);
-                place += 1;
+        match end.filter(|end| *end > position) {
+            Some(end) => position = end,
+            None if position < text.len() => {
+                out.push(text[position]);
+                position += 1;
             }
             None => break,
         }
-        if out.len() > MOST_BYTES {
+        if out.len() > MAX_MEMORY_BYTES {
             return Err(mlua::Error::runtime("resulting string too large"));
         }
         if rest.is_some() {
             break;
         }
     }
-    out.extend_from_slice(&text[place..]);
+    out.extend_from_slice(&text[position..]);
     Ok((lua.create_string(&out)?, count))
 }
 
@@ -490,7 +497,7 @@ struct Match<'m> {
 
 /// Appends to the result of `string.gsub`, if the limits on time and memory allow it.
 fn append(meter: &Meter, out: &mut Vec<u8>, bytes: &[u8]) -> mlua::Result<()> {
-    if out.len() + bytes.len() > MOST_BYTES {
+    if out.len() + bytes.len() > MAX_MEMORY_BYTES {
         return Err(mlua::Error::runtime("resulting string too large"));
     }
     meter.spend_bytes(bytes.len())?;
@@ -511,7 +518,7 @@ fn replacement(
         Value::Function(function) => function.call::<Value>(MultiValue::from(captures()?))?,
         other => {
             let by = lua.coerce_string(other.clone())?.ok_or_else(|| mlua::Error::runtime("no string"))?;
-            return fill_in(meter, &by.as_bytes(), found, out);
+            return expand_template(meter, &by.as_bytes(), found, out);
         }
     };
     match value {
@@ -523,20 +530,20 @@ fn replacement(
     }
 }
 
-/// `%1` is what was remembered first, `%0` is all.
-fn fill_in(meter: &Meter, mut by: &[u8], found: &Match<'_>, out: &mut Vec<u8>) -> mlua::Result<()> {
+/// Expands a replacement template: `%1` is the first capture and `%0` the whole match.
+fn expand_template(meter: &Meter, mut by: &[u8], found: &Match<'_>, out: &mut Vec<u8>) -> mlua::Result<()> {
     let whole = &found.text[found.whole.clone()];
     while let Some(at) = memchr::memchr(b'%', by) {
         append(meter, out, &by[..at])?;
-        // Lua reads the zero that ends its strings.
+        // After a trailing `%`, Lua reads the string's NUL terminator.
         match by.get(at + 1).copied().unwrap_or(0) {
             b'0' => append(meter, out, whole)?,
             digit @ b'1'..=b'9' => {
                 let captures = found.matcher.captures().map_err(mlua::Error::runtime)?;
                 match captures.get(usize::from(digit - b'1')) {
                     Some(Capture::Text(start, end)) => append(meter, out, &found.text[*start..*end])?,
-                    Some(Capture::Place(place) | Capture::Open(place)) => {
-                        append(meter, out, (place + 1).to_string().as_bytes())?;
+                    Some(Capture::Position(position) | Capture::Open(position)) => {
+                        append(meter, out, (position + 1).to_string().as_bytes())?;
                     }
                     None if digit == b'1' => append(meter, out, whole)?,
                     None => return Err(mlua::Error::runtime("invalid capture index")),

@@ -1,6 +1,6 @@
-//! How much a script may do. While it runs the worker does nothing else, not even tell others that it is alive.
+//! Limits the work of a script. While one runs, its worker does nothing else, not even send heartbeats.
 //!
-//! This crate has no clock. Whoever has one lends it ([`lend`]); without it steps alone are counted.
+//! This crate has no clock. The host can supply one ([`set_clock`]); otherwise only steps are counted.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
@@ -8,106 +8,107 @@ use std::time::Duration;
 
 use super::random::Random;
 
-/// The most steps of Lua and of its patterns, about a second's.
-const MOST_STEPS: u64 = 100_000_000;
+/// The step limit for Lua and pattern matching; about one second of work.
+const MAX_STEPS: u64 = 100_000_000;
 
-/// Those that a library may take to register its functions. All nodes read it again when they start.
-const MOST_STEPS_OF_LIBRARY: u64 = 300_000;
+/// The step limit for loading a library. Every node loads it again at startup.
+const MAX_LIBRARY_STEPS: u64 = 300_000;
 
-/// A clock that only goes on, and how long a script may run by it.
-static LENT: OnceLock<(fn() -> Duration, Duration)> = OnceLock::new();
+/// A monotonic clock and the time limit for scripts.
+static CLOCK: OnceLock<(fn() -> Duration, Duration)> = OnceLock::new();
 
-/// Scripts of this process may run for as long as that, by this clock. What was said first holds.
-pub fn lend(clock: fn() -> Duration, most: Duration) {
-    LENT.get_or_init(|| (clock, most));
+/// Sets the clock and time limit for all scripts of this process. Only the first call has an effect.
+pub fn set_clock(clock: fn() -> Duration, time_limit: Duration) {
+    CLOCK.get_or_init(|| (clock, time_limit));
 }
 
-/// What one script has done.
+/// Tracks the work done by a script.
 #[derive(Debug, Default)]
 pub struct Meter {
     steps: Cell<u64>,
-    /// It was told to end, whatever it has done.
+    /// Set if the script was aborted, regardless of its step count.
     is_stopped: Cell<bool>,
-    /// When the clock is looked at next.
-    looks_at: Cell<u64>,
-    ends_at: Cell<Option<Duration>>,
-    /// It is looked at after each instruction.
-    pub is_close: Cell<bool>,
+    /// The step count at which the clock is next checked.
+    next_check: Cell<u64>,
+    deadline: Cell<Option<Duration>>,
+    /// Whether the meter is checked after every instruction.
+    pub checks_every_instruction: Cell<bool>,
     /// The state of `math.random`.
     pub random: Random,
-    /// Replies come as RESP3 has them.
-    pub speaks_resp3: Cell<bool>,
+    /// Whether the script selected RESP3 replies.
+    pub uses_resp3: Cell<bool>,
 }
 
-/// What a script is told that may do no more. It cannot go on from there, whatever it does about errors.
-pub const SPENT: &str = "the script takes too long";
+/// The error for a script that has exhausted its budget. Catching it does not let the script continue.
+pub const EXHAUSTED: &str = "the script takes too long";
 
-/// So many steps from one look at the clock to the next.
-const LOOK: u64 = 1000;
+/// The number of steps between clock checks.
+const CHECK_INTERVAL_STEPS: u64 = 1000;
 
 impl Meter {
-    /// Another script begins, which goes on with what those before it have left.
+    /// Starts another script on the remaining budget of the previous ones.
     pub fn begin_next(&self) {
         self.is_stopped.set(false);
     }
 
-    /// The first script begins.
+    /// Starts the first script with a full budget.
     pub fn begin(&self) {
         self.is_stopped.set(false);
         self.steps.set(0);
-        self.looks_at.set(LOOK);
-        self.ends_at.set(LENT.get().map(|(clock, most)| clock() + *most));
+        self.next_check.set(CHECK_INTERVAL_STEPS);
+        self.deadline.set(CLOCK.get().map(|(clock, time_limit)| clock() + *time_limit));
     }
 
-    /// A library begins to register its functions. For one that is known already the clock does not count: what one node could read all others can.
+    /// Starts loading a library. The time limit applies only to new libraries: every node must be able to
+    /// load one that was accepted.
     pub fn begin_library(&self, is_new: bool) {
         self.is_stopped.set(false);
-        // A known one may have been accepted by a release that counted fewer steps for the same work.
-        let allowed = MOST_STEPS_OF_LIBRARY * if is_new { 1 } else { 16 };
-        self.steps.set(MOST_STEPS - allowed);
-        self.looks_at.set(MOST_STEPS - allowed + LOOK);
+        // An existing library may have been accepted by a release that counted fewer steps for the same work.
+        let allowed = MAX_LIBRARY_STEPS * if is_new { 1 } else { 16 };
+        self.steps.set(MAX_STEPS - allowed);
+        self.next_check.set(MAX_STEPS - allowed + CHECK_INTERVAL_STEPS);
         self.random.reset(0);
-        self.ends_at.set(LENT.get().filter(|_| is_new).map(|(clock, most)| clock() + *most));
+        self.deadline.set(CLOCK.get().filter(|_| is_new).map(|(clock, time_limit)| clock() + *time_limit));
     }
 
-    /// So much more is done.
+    /// Charges `steps`.
     ///
     /// # Errors
-    /// It is too much.
+    /// The budget is exhausted.
     pub fn spend(&self, steps: u64) -> Result<(), &'static str> {
         let spent = self.steps.get().saturating_add(steps);
         self.steps.set(spent);
-        if spent >= self.looks_at.get() {
-            self.looks_at.set(spent + LOOK);
-            self.look();
+        if spent >= self.next_check.get() {
+            self.next_check.set(spent + CHECK_INTERVAL_STEPS);
+            self.check_clock();
         }
-        if self.is_spent() { Err(SPENT) } else { Ok(()) }
+        if self.is_exhausted() { Err(EXHAUSTED) } else { Ok(()) }
     }
 
-    /// Counts copying or scanning so many bytes, for a function of the library.
+    /// Charges a library function for copying or scanning `bytes`.
     ///
     /// # Errors
-    /// It is too much.
+    /// The budget is exhausted.
     pub fn spend_bytes(&self, bytes: usize) -> mlua::Result<()> {
         self.spend(1 + bytes as u64 / 64).map_err(mlua::Error::runtime)
     }
 
-    /// Something was done that may have taken long, however few steps it was.
-    pub fn look(&self) {
-        if let (Some((clock, _)), Some(ends_at)) = (LENT.get(), self.ends_at.get())
-            && clock() > ends_at
+    /// Checks the clock, after work that may have been slow despite few steps.
+    pub fn check_clock(&self) {
+        if let (Some((clock, _)), Some(deadline)) = (CLOCK.get(), self.deadline.get())
+            && clock() > deadline
         {
-            self.steps.set(MOST_STEPS);
+            self.steps.set(MAX_STEPS);
         }
     }
 
-    /// It cannot go on.
+    /// Aborts the script.
     pub fn stop(&self) {
         self.is_stopped.set(true);
     }
 
-    /// May it do no more?
-    pub fn is_spent(&self) -> bool {
-        self.is_stopped.get() || self.steps.get() >= MOST_STEPS
+    /// Whether the script must stop.
+    pub fn is_exhausted(&self) -> bool {
+        self.is_stopped.get() || self.steps.get() >= MAX_STEPS
     }
 }

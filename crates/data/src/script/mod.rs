@@ -1,14 +1,18 @@
-//! Scripts in Lua (`EVAL`): commands whose next one depends on what the last one said, done as one.
+//! Lua scripts (`EVAL`), which run a sequence of dependent commands atomically.
 //!
-//! Where a write is [prepared](crate::prepare()) the script runs once, and what its commands change becomes one mutation. So other replicas run nothing, and neither
-//! chance nor time matters. A script that fails has done nothing, which Redis cannot say; so one that takes too long or too much can be ended at any moment.
+//! A script runs once, where the write is [prepared](crate::prepare()), and the changes of its commands form
+//! one mutation. Other replicas never run it, so it may depend on time and randomness. Unlike in Redis, a
+//! failed script has no effect, so a script that exceeds its time or memory limit can be stopped at any
+//! point.
 //!
-//! Nothing that a script does may outlast it or reach anything but its keys: it gets tables of its own, none of Lua's ways to files, to the clock, to byte code and to
-//! other scripts' tables, and 64 MB of memory. Its keys are those that it was given, and those that live with them.
+//! Scripts are sandboxed: nothing outlives a run, and a script can reach only its keys. It gets its own
+//! tables and 64 MB of memory, and has no access to files, the clock, bytecode or the tables of other
+//! scripts. Its keys are the declared ones and others in the same slot.
 //!
-//! Functions (`FCALL`) are scripts, too: the text is that of their library, and goes with the call.
+//! Functions (`FCALL`) are scripts too: the library's source is sent with each call.
 //!
-//! Where to read next: `prelude.lua` (what a script finds), `call` (`redis.call`), `sent` (what goes with a text), `functions`, `meter` (how much it may do).
+//! See `prelude.lua` (the global environment), `call` (`redis.call`), [`ScriptEnvelope`] (the metadata sent
+//! with a script), `functions` and `meter` (resource limits).
 
 mod call;
 mod convert;
@@ -28,171 +32,187 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use call::{Caller, Given};
+use call::{Caller, ScriptEnvironment};
 use consort_resp::Value;
-pub use envelope::{KeyRule, Sent};
-use functions::FirstLine;
+pub use envelope::{KeyRule, ScriptEnvelope};
+use functions::Shebang;
 pub use library::sha1_hex;
 use meter::Meter;
-pub use meter::lend;
+pub use meter::set_clock;
 use mlua::chunk::ChunkMode;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Table, VmState};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::number::parse_integer;
-use crate::prepare::Together;
+use crate::prepare::Transaction;
 use crate::{Command, Stamp, View, errors};
 
-/// The most memory that scripts may take, with all that is kept from one to the next, and so the longest string.
-const MOST_BYTES: usize = 64 << 20;
-/// What a script leaves behind is taken away at once if it is more.
-const MOST_LEFT: usize = 4 << 20;
-/// The longest text of one. While it is read nothing can stop it, and that may take as long as the square of its length.
-pub const LONGEST: usize = 64 << 10;
-/// So many places where it goes on elsewhere: Lua ties them together in chains, and looks through a whole chain for each.
-const MOST_JUMPS: usize = 5000;
-/// What makes one. (Other words that have these in them count, too.)
+/// The memory limit of the interpreter, including state cached between scripts. It also bounds the length of
+/// a string.
+const MAX_MEMORY_BYTES: usize = 64 << 20;
+/// If more memory than this is in use after a script, garbage is collected immediately.
+const GC_THRESHOLD_BYTES: usize = 4 << 20;
+/// The maximum source length. Compilation cannot be interrupted and can take quadratic time.
+pub const MAX_SCRIPT_BYTES: usize = 64 << 10;
+/// The maximum number of jumps: the Lua compiler links them in lists and walks a whole list for each one.
+const MAX_JUMPS: usize = 5000;
+/// The keywords that produce a jump. Words that contain them are counted too.
 const JUMPS: [&str; 4] = ["and", "or", "elseif", "break"];
-/// So many scripts are kept as Lua has read them.
-const MOST_KNOWN: usize = 512;
-/// So many instructions from one look at the meter to the next.
-const INSTRUCTIONS: u32 = 25;
-/// Who has more than that may have long strings, with which a single instruction can take a tenth of a second: then it is looked after each.
-const LONG_BYTES: usize = 4 << 20;
+/// The capacity of the compiled script cache.
+const MAX_CACHED_SCRIPTS: usize = 512;
+/// The number of instructions between meter checks.
+const HOOK_INSTRUCTIONS: u32 = 25;
+/// Above this memory usage a script may hold long strings, on which one instruction can take 100 ms, so the
+/// meter is checked after every instruction.
+const CLOSE_WATCH_BYTES: usize = 4 << 20;
 
 thread_local! {
-    /// Made for the first script of a thread.
+    /// Created when the thread runs its first script.
     static ENGINE: RefCell<Option<Engine>> = const { RefCell::new(None) };
 }
 
-/// Lua, and what it was told before the first script.
+/// A Lua interpreter with the prelude loaded.
 struct Engine {
     lua: Lua,
-    /// Makes what a script finds.
-    surroundings: Function,
-    /// Runs it.
+    /// Creates a script's global environment.
+    new_environment: Function,
+    /// Runs a script.
     run: Function,
-    /// Reads a library, and says what it registers.
-    read_library: Function,
-    /// Calls a function of one.
+    /// Runs a library and returns the functions that it registers.
+    load_library: Function,
+    /// Calls a function of a library.
     call_function: Function,
     meter: Rc<Meter>,
-    /// What the present script has chosen of `cjson`.
+    /// The current script's `cjson` settings.
     settings: Rc<Cell<json::Settings>>,
-    known: BTreeMap<u128, Function>,
+    compiled: BTreeMap<u128, Function>,
 }
 
-/// Why a script was not run to its end.
+/// The reason why a script did not complete.
 enum Failure {
-    /// It is wrong, or has said so.
+    /// The script is invalid or raised an error.
     Error(Value),
-    /// Lua is in a state that nobody knows.
+    /// The interpreter is in an unknown state and must be discarded.
     Broken(Value),
 }
 
-/// Is it `EVAL` or `EVAL_RO`?
-pub fn is_run_by(command: &Command) -> bool {
+/// Whether the command is `EVAL` or `EVAL_RO`.
+pub fn is_script_command(command: &Command) -> bool {
     matches!(command.name, "eval" | "eval_ro")
 }
 
-/// Might it say something in a channel? Then its reply tells what ([`said`]). A script may be told the name of the command.
-pub fn may_say(command: &Command, arguments: &[Bytes]) -> bool {
+/// Whether the script might publish, in which case its reply carries the messages (see [`said`]). The
+/// arguments are searched too, because they can supply the command name.
+pub fn may_publish(command: &Command, arguments: &[Bytes]) -> bool {
     const NAME: &[u8] = b"publish";
-    // Few letters of a script are the third one of this word.
-    let is_there = |text: &[u8], at: usize| {
+    // Search for `b`, the third letter, which is rare in scripts.
+    let matches_at = |text: &[u8], at: usize| {
         let part = at.checked_sub(2).and_then(|from| text.get(from..from + NAME.len()));
         part.is_some_and(|part| part.eq_ignore_ascii_case(NAME))
     };
-    let has = |text: &Bytes| memchr::memchr2_iter(b'b', b'B', text).any(|at| is_there(text, at));
-    is_run_by(command) && arguments[1..].iter().any(has)
+    let mentions_publish =
+        |text: &Bytes| memchr::memchr2_iter(b'b', b'B', text).any(|at| matches_at(text, at));
+    is_script_command(command) && arguments[1..].iter().any(mentions_publish)
 }
 
-/// The reply of a script, and what it wants said: in a shard channel or not, the channel, the text. Those come as a map without names, which nothing else answers.
-pub fn said(reply: Value) -> (Value, Vec<(bool, Bytes, Bytes)>) {
-    let (reply, said) = match reply {
+/// Splits a script's result into its reply and the messages to publish (is sharded, channel, payload). They
+/// are packed in a map with null keys, which no other reply uses.
+pub fn split_messages(reply: Value) -> (Value, Vec<(bool, Bytes, Bytes)>) {
+    let (reply, messages) = match reply {
         Value::Map(pairs) if matches!(pairs[..], [(Value::Null, _), (Value::Null, _)]) => {
             let mut values = pairs.into_iter().map(|(_, value)| value);
             (values.next().unwrap_or(Value::Null), values.next())
         }
         other => return (other, Vec::new()),
     };
-    let Some(Value::Array(said)) = said else { return (reply, Vec::new()) };
-    let said = said.into_iter().filter_map(|said| match said {
+    let Some(Value::Array(messages)) = messages else { return (reply, Vec::new()) };
+    let messages = messages.into_iter().filter_map(|messages| match messages {
         Value::Array(parts) => match <[Value; 3]>::try_from(parts) {
-            Ok([Value::Integer(in_shard), Value::Bulk(channel), Value::Bulk(text)]) => {
-                Some((in_shard == 1, channel, text))
+            Ok([Value::Integer(is_sharded), Value::Bulk(channel), Value::Bulk(text)]) => {
+                Some((is_sharded == 1, channel, text))
             }
             _ => None,
         },
         _ => None,
     });
-    (reply, said.collect())
+    (reply, messages.collect())
 }
 
-/// Runs `EVAL` or `EVAL_RO` among the commands that come to one mutation.
+/// Runs `EVAL` or `EVAL_RO` as part of a transaction.
 ///
 /// # Errors
-/// What the client is told. What the script has done up to there has to be undone.
+/// The error reply. The caller must roll back the script's changes.
 pub(crate) fn run(
-    together: &mut Together<'_>,
+    transaction: &mut Transaction<'_>,
     command: &Command,
     arguments: &[Bytes],
 ) -> Result<Value, Value> {
-    run_as(together, command, arguments, false)
+    run_with_mode(transaction, command, arguments, false)
 }
 
-fn run_as(
-    together: &mut Together<'_>,
+fn run_with_mode(
+    transaction: &mut Transaction<'_>,
     command: &Command,
     arguments: &[Bytes],
-    seeks: bool,
+    is_dry_run: bool,
 ) -> Result<Value, Value> {
-    let may_say = may_say(command, arguments);
+    let may_say = may_publish(command, arguments);
     let [_, text, count, rest @ ..] = arguments else { return Err(errors::wrong_arity(command.name)) };
     let count = parse_integer(count).ok_or(errors::NOT_INTEGER)?;
     let count = usize::try_from(count).map_err(|_| Value::error("ERR Number of keys can't be negative"))?;
     let (keys, arguments) = rest.split_at_checked(count).ok_or(errors::TOO_MANY_KEYS)?;
-    let sent = Sent::of(text);
-    let home = keys.first().map(|key| together.home_of(key));
-    let keys = if sent.is_keyless { &[] } else { keys };
-    let only_reads = command.name == "eval_ro" || sent.only_reads;
-    let given = Given { sent, keys, arguments, home, only_reads, may_say, seeks };
-    with_engine(|engine| engine.run(together, given))
+    let envelope = ScriptEnvelope::decode(text);
+    let location = keys.first().map(|key| transaction.location_of(key));
+    let keys = if envelope.is_keyless { &[] } else { keys };
+    let read_only = command.name == "eval_ro" || envelope.read_only;
+    let environment = ScriptEnvironment {
+        envelope,
+        keys,
+        arguments,
+        location,
+        read_only,
+        may_publish: may_say,
+        is_dry_run,
+    };
+    with_engine(|engine| engine.run(transaction, environment))
 }
 
-/// Names the first key that a script asks for which was given none: it has to run where that one lives. `time_ms` is what it is told if it asks for the time before that.
-/// Other commands stay as they are, and so does a script that asks for no key. `seed` gives a random number.
-pub fn name_a_key(command: &Command, arguments: &mut Vec<Bytes>, time_ms: u64, seed: impl FnOnce() -> u64) {
-    let names_none = |count: &Bytes| parse_integer(count) == Some(0);
-    if !is_run_by(command) || !arguments.get(2).is_some_and(names_none) {
+/// Dry-runs a script that declares no keys and declares the first key that it accesses, so that it can be
+/// routed. `time_ms` is the time that the dry run sees, and `seed` supplies a random seed. Other commands,
+/// and scripts that access no key, are left unchanged.
+pub fn infer_key(command: &Command, arguments: &mut Vec<Bytes>, time_ms: u64, seed: impl FnOnce() -> u64) {
+    let is_zero = |count: &Bytes| parse_integer(count) == Some(0);
+    if !is_script_command(command) || !arguments.get(2).is_some_and(is_zero) {
         return;
     }
-    // It ends before it would see anything of this.
+    // The dry run stops before it would read this table.
     let (table, stamp) = (crate::Table::new(), Stamp { time_ms, seed: seed(), ..Stamp::default() });
     let view = View::new(&table, None, time_ms);
-    let mut together = Together::new(&view, &stamp);
-    if let Err(Value::Bulk(key)) = run_as(&mut together, command, arguments, true) {
-        let has_drawn = with_engine(|engine| Ok(engine.meter.random.has_drawn())) == Ok(true);
-        let seed = has_drawn.then(|| together.script_seed());
-        arguments[1] = Sent { is_keyless: true, seed, ..Sent::of(&arguments[1]) }.bytes();
+    let mut transaction = Transaction::new(&view, &stamp);
+    if let Err(Value::Bulk(key)) = run_with_mode(&mut transaction, command, arguments, true) {
+        let used_random = with_engine(|engine| Ok(engine.meter.random.has_drawn())) == Ok(true);
+        let seed = used_random.then(|| transaction.script_seed());
+        arguments[1] =
+            ScriptEnvelope { is_keyless: true, seed, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
         arguments[2] = Bytes::from_static(b"1");
         arguments.insert(3, key);
     }
 }
 
-/// Is it a script?
+/// Checks that the text compiles as a script.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The error reply for an invalid script.
 pub fn check(text: &[u8]) -> Result<(), Value> {
     with_engine(|engine| {
-        let (_, line) = engine.read(text)?;
-        line.check_script().map_err(Failure::Error)
+        let (_, shebang) = engine.compile(text)?;
+        shebang.check_script().map_err(Failure::Error)
     })
 }
 
 fn with_engine<T>(work: impl FnOnce(&mut Engine) -> Result<T, Failure>) -> Result<T, Value> {
-    let unusable = |error: mlua::Error| Value::error(format!("ERR scripts cannot be run: {}", told(&error)));
+    let unusable =
+        |error: mlua::Error| Value::error(format!("ERR scripts cannot be run: {}", error_message(&error)));
     let mut engine = match ENGINE.take() {
         Some(engine) => engine,
         None => Engine::new().map_err(unusable)?,
@@ -200,7 +220,7 @@ fn with_engine<T>(work: impl FnOnce(&mut Engine) -> Result<T, Failure>) -> Resul
     match work(&mut engine) {
         Err(Failure::Broken(reason)) => Err(reason),
         other => {
-            engine.tidy();
+            engine.clean_up();
             ENGINE.set(Some(engine));
             other.map_err(|failure| match failure {
                 Failure::Error(reason) | Failure::Broken(reason) => reason,
@@ -214,35 +234,39 @@ impl Engine {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::default())?;
         let (meter, settings) = (Rc::new(Meter::default()), Rc::default());
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
-        let (surroundings, run, read_library, call_function) =
+        let (new_environment, run, load_library, call_function) =
             prelude.call(library::host(&lua, &meter, &settings)?)?;
-        watch(&lua, &meter, INSTRUCTIONS)?;
-        lua.set_memory_limit(MOST_BYTES)?;
-        let known = BTreeMap::new();
-        Ok(Engine { lua, surroundings, run, read_library, call_function, meter, settings, known })
+        install_hook(&lua, &meter, HOOK_INSTRUCTIONS)?;
+        lua.set_memory_limit(MAX_MEMORY_BYTES)?;
+        let compiled = BTreeMap::new();
+        Ok(Engine { lua, new_environment, run, load_library, call_function, meter, settings, compiled })
     }
 
-    fn run(&mut self, together: &mut Together<'_>, mut given: Given<'_>) -> Result<Value, Failure> {
-        // Several of one transaction have the time of one.
-        match together.is_first_script() {
+    fn run(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        mut environment: ScriptEnvironment<'_>,
+    ) -> Result<Value, Failure> {
+        // The scripts of a transaction share one time budget.
+        match transaction.is_first_script() {
             true => self.meter.begin(),
             false => self.meter.begin_next(),
         }
-        let (script, line) = self.read(&given.sent.text)?;
-        if given.sent.function.is_none() {
-            line.check_script().map_err(Failure::Error)?;
-            if given.only_reads && line.may_write == Some(true) {
+        let (script, shebang) = self.compile(&environment.envelope.text)?;
+        if environment.envelope.function.is_none() {
+            shebang.check_script().map_err(Failure::Error)?;
+            if environment.read_only && shebang.may_write == Some(true) {
                 let text = "ERR Can not execute a script with write flag using *_ro command.";
                 return Err(Failure::Error(Value::error(text)));
             }
-            given.only_reads |= line.may_write == Some(false);
+            environment.read_only |= shebang.may_write == Some(false);
         }
-        // What one script has chosen is nothing to the next.
+        // Reset per-script state.
         self.settings.take();
-        self.meter.random.reset(given.sent.seed.unwrap_or_else(|| together.script_seed()));
-        self.meter.speaks_resp3.set(false);
+        self.meter.random.reset(environment.envelope.seed.unwrap_or_else(|| transaction.script_seed()));
+        self.meter.uses_resp3.set(false);
         let lua = &self.lua;
-        let mut caller = Caller::new(together, &given, &self.meter);
+        let mut caller = Caller::new(transaction, &environment, &self.meter);
         let fatal = caller.fatal();
         let result = lua.scope(|scope| {
             let call = scope.create_function_mut(|lua, words| caller.call(lua, words))?;
@@ -254,35 +278,35 @@ impl Engine {
                 }
                 Ok::<_, mlua::Error>(list)
             };
-            let (keys, arguments) = (list(given.keys)?, list(given.arguments)?);
-            let (is_done, value): (bool, mlua::Value) = match &given.sent.function {
+            let (keys, arguments) = (list(environment.keys)?, list(environment.arguments)?);
+            let (succeeded, value): (bool, mlua::Value) = match &environment.envelope.function {
                 None => {
-                    let own: Table = self.surroundings.call((call, keys, arguments))?;
-                    script.set_environment(own)?;
+                    let globals: Table = self.new_environment.call((call, keys, arguments))?;
+                    script.set_environment(globals)?;
                     self.run.call(&script)?
                 }
                 Some(name) => {
-                    script.set_environment(self.surroundings.call::<Table>(())?)?;
+                    script.set_environment(self.new_environment.call::<Table>(())?)?;
                     let name = lua.create_string(name)?;
                     self.call_function.call((&script, name, call, keys, arguments))?
                 }
             };
-            Ok(self.answer_of(is_done, &value))
+            Ok(self.reply_of(succeeded, &value))
         });
         if let Some(reason) = fatal.take() {
             return Err(Failure::Error(reason));
         }
         self.meter_failure()?;
         match result {
-            Ok(result) => result.map(|reply| caller.answer(reply)).map_err(Failure::Error),
+            Ok(result) => result.map(|reply| caller.finish(reply)).map_err(Failure::Error),
             Err(error) => Err(failure_of(&error)),
         }
     }
 
-    /// What comes of a script that has ended so.
-    fn answer_of(&self, is_done: bool, value: &mlua::Value) -> Result<Value, Value> {
+    /// Converts a script's return value or error into a reply.
+    fn reply_of(&self, succeeded: bool, value: &mlua::Value) -> Result<Value, Value> {
         match convert::to_reply(value, &self.meter) {
-            Ok(reply) if is_done => Ok(reply),
+            Ok(reply) if succeeded => Ok(reply),
             Ok(Value::Error(text)) => Err(Value::Error(text)),
             Ok(_) => Err(error_of(&convert::text_of(value))),
             Err(reason) => Err(reason),
@@ -290,103 +314,102 @@ impl Engine {
     }
 
     fn meter_failure(&self) -> Result<(), Failure> {
-        if !self.meter.is_spent() {
+        if !self.meter.is_exhausted() {
             return Ok(());
         }
-        let text = format!("ERR {}, nothing was done: do less at once", meter::SPENT);
+        let text = format!("ERR {}, nothing was done: do less at once", meter::EXHAUSTED);
         Err(Failure::Error(Value::error(text)))
     }
 
-    /// What Lua makes of a text, and what its first line says of it.
-    fn read<'t>(&mut self, text: &'t [u8]) -> Result<(Function, FirstLine<'t>), Failure> {
-        if text.len() > LONGEST {
+    /// Compiles a script, or takes it from the cache, and parses its shebang.
+    fn compile<'t>(&mut self, text: &'t [u8]) -> Result<(Function, Shebang<'t>), Failure> {
+        if text.len() > MAX_SCRIPT_BYTES {
             return Err(Failure::Error(Value::error("ERR a script has 64 KB at the most")));
         }
-        let (text, line) = FirstLine::take(text).map_err(Failure::Error)?;
+        let (text, shebang) = Shebang::strip(text).map_err(Failure::Error)?;
         let hash = xxh3_128(text);
-        if let Some(known) = self.known.get(&hash) {
-            return Ok((known.clone(), line));
+        if let Some(compiled) = self.compiled.get(&hash) {
+            return Ok((compiled.clone(), shebang));
         }
-        if JUMPS.iter().map(|word| memchr::memmem::find_iter(text, word).count()).sum::<usize>() > MOST_JUMPS
-        {
+        if JUMPS.iter().map(|word| memchr::memmem::find_iter(text, word).count()).sum::<usize>() > MAX_JUMPS {
             let text = "ERR a script has 5000 times 'and', 'or', 'elseif' and 'break' at the most";
             return Err(Failure::Error(Value::error(text)));
         }
-        // While it reads, this Lua may take away the name of what it reads (CVE-2025-49844).
+        // This Lua version can collect the chunk name during parsing (CVE-2025-49844).
         self.lua.gc_stop();
-        let name = if line.name.is_some() { "@user_function" } else { "@user_script" };
+        let name = if shebang.name.is_some() { "@user_function" } else { "@user_script" };
         let chunk = self.lua.load(text).set_name(name).set_mode(ChunkMode::Text);
         let script = chunk.into_function();
         self.lua.gc_restart();
         let script = script.map_err(|error| match failure_of(&error) {
             Failure::Error(Value::Error(text)) => {
                 let text = text.trim_start_matches("ERR ");
-                let what = if line.name.is_some() { "function" } else { "script (new function)" };
-                Failure::Error(Value::error(format!("ERR Error compiling {what}: {text}")))
+                let subject = if shebang.name.is_some() { "function" } else { "script (new function)" };
+                Failure::Error(Value::error(format!("ERR Error compiling {subject}: {text}")))
             }
             other => other,
         })?;
-        if self.known.len() >= MOST_KNOWN {
-            self.known.clear();
+        if self.compiled.len() >= MAX_CACHED_SCRIPTS {
+            self.compiled.clear();
         }
-        self.known.insert(hash, script.clone());
-        Ok((script, line))
+        self.compiled.insert(hash, script.clone());
+        Ok((script, shebang))
     }
 
-    /// Between scripts.
-    fn tidy(&mut self) {
-        if self.meter.is_close.take() {
-            // It cannot fail: it is the same as at the beginning.
-            let _ = watch(&self.lua, &self.meter, INSTRUCTIONS);
+    /// Cleans up between scripts.
+    fn clean_up(&mut self) {
+        if self.meter.checks_every_instruction.take() {
+            // Cannot fail: the same call succeeded at startup.
+            let _ = install_hook(&self.lua, &self.meter, HOOK_INSTRUCTIONS);
         }
-        if self.lua.used_memory() > MOST_LEFT {
+        if self.lua.used_memory() > GC_THRESHOLD_BYTES {
             let collected = self.lua.gc_collect();
-            if collected.is_err() || self.lua.used_memory() > MOST_LEFT {
-                self.known.clear();
+            if collected.is_err() || self.lua.used_memory() > GC_THRESHOLD_BYTES {
+                self.compiled.clear();
             }
         }
     }
 }
 
-/// Looks at the meter each time when so many instructions were run.
-fn watch(lua: &Lua, meter: &Rc<Meter>, instructions: u32) -> mlua::Result<()> {
+/// Installs a hook that checks the meter every `instructions` instructions.
+fn install_hook(lua: &Lua, meter: &Rc<Meter>, instructions: u32) -> mlua::Result<()> {
     let meter = meter.clone();
     lua.set_hook(HookTriggers::new().every_nth_instruction(instructions), move |lua, _| {
         meter.spend(instructions.into()).map_err(mlua::Error::runtime)?;
-        meter.look();
+        meter.check_clock();
         watch_closely_if_large(lua, &meter)?;
         Ok(VmState::Continue)
     })
 }
 
-/// Looks at the meter after every instruction from now on, if the script may have long strings.
+/// Switches to checking the meter after every instruction if the script may hold long strings.
 fn watch_closely_if_large(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<()> {
-    if !meter.is_close.get() && lua.used_memory() > LONG_BYTES {
-        meter.is_close.set(true);
-        watch(lua, meter, 1)?;
+    if !meter.checks_every_instruction.get() && lua.used_memory() > CLOSE_WATCH_BYTES {
+        meter.checks_every_instruction.set(true);
+        install_hook(lua, meter, 1)?;
     }
     Ok(())
 }
 
-/// As Lua says it, but for what nobody would understand.
+/// Converts a Lua error message into a reply, rewording obscure ones.
 fn error_of(text: &str) -> Value {
-    // A line of the prelude means nothing to the author of a script.
+    // Line numbers in the prelude are meaningless to a script's author.
     let text = text.strip_prefix("prelude:").and_then(|rest| Some(rest.split_once(": ")?.1)).unwrap_or(text);
     match text {
-        "not enough memory" => TOO_MUCH_MEMORY,
+        "not enough memory" => OUT_OF_MEMORY,
         _ => Value::error(format!("ERR {text}")),
     }
 }
 
-const TOO_MUCH_MEMORY: Value = Value::Error(Cow::Borrowed(
+const OUT_OF_MEMORY: Value = Value::Error(Cow::Borrowed(
     "ERR the script takes more memory than the 64 MB that it may, nothing was done",
 ));
 
 fn failure_of(error: &mlua::Error) -> Failure {
-    let text = told(error);
+    let text = error_message(error);
     let reply = Value::error(format!("ERR {text}"));
     match cause(error) {
-        mlua::Error::MemoryError(_) => Failure::Broken(TOO_MUCH_MEMORY),
+        mlua::Error::MemoryError(_) => Failure::Broken(OUT_OF_MEMORY),
         mlua::Error::RuntimeError(_) | mlua::Error::SyntaxError { .. } => Failure::Error(reply),
         _ => Failure::Broken(reply),
     }
@@ -400,8 +423,8 @@ fn cause(error: &mlua::Error) -> &mlua::Error {
     }
 }
 
-/// What an error says, without where Lua was then.
-fn told(error: &mlua::Error) -> String {
+/// The message of an error, without the traceback.
+fn error_message(error: &mlua::Error) -> String {
     match cause(error) {
         mlua::Error::RuntimeError(text) => text.clone(),
         mlua::Error::SyntaxError { message, .. } => message.clone(),

@@ -1,36 +1,37 @@
-//! `cmsgpack`: MessagePack as the module of that name reads and writes it, which is the format of before there were binary strings and extensions.
+//! The `cmsgpack` module. Like the original, it uses the old MessagePack format without binary and extension
+//! types.
 
 use mlua::{Lua, MultiValue, Value};
 
 use super::meter::Meter;
 
-/// Tables that lie deeper in each other are written as nil, as the module does it.
-const DEEPEST_WRITTEN: usize = 16;
-/// Arrays and maps that lie deeper in each other are refused.
-const DEEPEST_READ: usize = 100;
-/// The longest text that is written.
-const MOST_BYTES: usize = 32 << 20;
-/// The most values that one call gives: Lua has room for no more.
-const MOST_VALUES: usize = 7000;
+/// More deeply nested tables are encoded as nil, as in cmsgpack.
+const MAX_ENCODE_DEPTH: usize = 16;
+/// More deeply nested arrays and maps are refused.
+const MAX_DECODE_DEPTH: usize = 100;
+/// The maximum length of encoded output.
+const MAX_OUTPUT_BYTES: usize = 32 << 20;
+/// The maximum number of results of one call, limited by the Lua stack.
+const MAX_RESULTS: usize = 7000;
 
-/// `cmsgpack.pack`: the values one behind the other.
+/// `cmsgpack.pack`: encodes and concatenates the values.
 ///
 /// # Errors
-/// There are none, or it is too much.
+/// There are no values, or a limit is exceeded.
 pub fn pack(values: &MultiValue, meter: &Meter) -> mlua::Result<Vec<u8>> {
     if values.is_empty() {
         return Err(mlua::Error::runtime("bad argument #0 to 'pack' (MessagePack pack needs input.)"));
     }
     let mut out = Vec::new();
-    values.iter().try_for_each(|value| write(value, DEEPEST_WRITTEN, meter, &mut out))?;
+    values.iter().try_for_each(|value| write(value, MAX_ENCODE_DEPTH, meter, &mut out))?;
     Ok(out)
 }
 
 fn write(value: &Value, depth: usize, meter: &Meter, out: &mut Vec<u8>) -> mlua::Result<()> {
-    // A table may stand in many places of another one.
+    // A table can be referenced many times.
     meter.spend(4).map_err(mlua::Error::runtime)?;
     match value {
-        Value::Boolean(is_so) => out.push(0xc2 + u8::from(*is_so)),
+        Value::Boolean(flag) => out.push(0xc2 + u8::from(*flag)),
         Value::Integer(number) => write_integer(*number, out),
         Value::Number(number) if number.trunc() == *number && number.abs() < 9_223_372_036_854_775_808.0 => {
             write_integer(*number as i64, out);
@@ -56,7 +57,7 @@ fn write(value: &Value, depth: usize, meter: &Meter, out: &mut Vec<u8>) -> mlua:
         Value::Table(table) if depth > 0 => write_table(table, depth - 1, meter, out)?,
         _ => out.push(0xc0),
     }
-    match out.len() > MOST_BYTES {
+    match out.len() > MAX_OUTPUT_BYTES {
         true => Err(mlua::Error::runtime("it would be longer than 32 MB")),
         false => Ok(()),
     }
@@ -89,29 +90,29 @@ fn write_integer(number: i64, out: &mut Vec<u8>) {
     }
 }
 
-/// Behind one of these bytes, with 16 or 32 bits.
-fn write_length(marks: [u8; 2], length: usize, out: &mut Vec<u8>) {
+/// Writes a 16-bit or 32-bit length after the corresponding marker.
+fn write_length(markers: [u8; 2], length: usize, out: &mut Vec<u8>) {
     match u16::try_from(length) {
         Ok(length) => {
-            out.push(marks[0]);
+            out.push(markers[0]);
             out.extend_from_slice(&length.to_be_bytes());
         }
         Err(_) => {
-            out.push(marks[1]);
+            out.push(markers[1]);
             out.extend_from_slice(&(length as u32).to_be_bytes());
         }
     }
 }
 
-/// As an array if its places are those from 1 on, all of them.
+/// Writes an array if the keys are exactly `1..=n`, otherwise a map.
 fn write_table(table: &mlua::Table, depth: usize, meter: &Meter, out: &mut Vec<u8>) -> mlua::Result<()> {
-    // Going through a table takes time even if all its entries were removed.
-    meter.look();
+    // Iterating over a table takes time even if all its entries were removed.
+    meter.check_clock();
     let (mut count, mut last, mut is_array) = (0, 0, true);
     for pair in table.pairs::<Value, Value>() {
         meter.spend(1).map_err(mlua::Error::runtime)?;
         match pair?.0 {
-            Value::Integer(place) if place > 0 => last = last.max(place as usize),
+            Value::Integer(index) if index > 0 => last = last.max(index as usize),
             _ => is_array = false,
         }
         count += 1;
@@ -121,7 +122,7 @@ fn write_table(table: &mlua::Table, depth: usize, meter: &Meter, out: &mut Vec<u
             0..16 => out.push(0x90 | count as u8),
             _ => write_length([0xdc, 0xdd], count, out),
         }
-        return (1..=count).try_for_each(|place| write(&table.raw_get(place)?, depth, meter, out));
+        return (1..=count).try_for_each(|index| write(&table.raw_get(index)?, depth, meter, out));
     }
     match count {
         0..16 => out.push(0x80 | count as u8),
@@ -135,11 +136,12 @@ fn write_table(table: &mlua::Table, depth: usize, meter: &Meter, out: &mut Vec<u
     Ok(())
 }
 
-/// `cmsgpack.unpack`, `unpack_one`, `unpack_limit`: up to `limit` values from a place on. The first value is where to go on, -1 at the end, but for 0 from 0 on, which
-/// stands for all.
+/// `cmsgpack.unpack`, `unpack_one` and `unpack_limit`: decodes up to `limit` values from offset `from`. The
+/// first result is the next offset, or -1 at the end. If `from` and `limit` are both 0, all values are
+/// returned without an offset.
 ///
 /// # Errors
-/// It is cut off, or no MessagePack.
+/// The input is truncated or malformed.
 pub fn unpack(lua: &Lua, meter: &Meter, bytes: &[u8], from: i64, limit: i64) -> mlua::Result<MultiValue> {
     if from < 0 || limit < 0 {
         let text = format!("Invalid request to unpack with offset of {from} and limit of {}.", bytes.len());
@@ -153,10 +155,10 @@ pub fn unpack(lua: &Lua, meter: &Meter, bytes: &[u8], from: i64, limit: i64) -> 
     let mut reader = Reader { lua, meter, rest };
     let mut values = Vec::new();
     while !reader.rest.is_empty() && (wants_all || (values.len() as i64) < limit) {
-        if values.len() == MOST_VALUES {
+        if values.len() == MAX_RESULTS {
             return Err(mlua::Error::runtime("too many results to unpack"));
         }
-        values.push(reader.value(DEEPEST_READ)?);
+        values.push(reader.value(MAX_DECODE_DEPTH)?);
     }
     if !wants_all {
         let next = if reader.rest.is_empty() { -1 } else { (bytes.len() - reader.rest.len()) as i64 };
@@ -181,7 +183,7 @@ impl<'r> Reader<'r> {
         Ok(taken)
     }
 
-    /// A number of so many bytes.
+    /// Reads a big-endian integer of `bytes` bytes.
     fn number(&mut self, bytes: usize) -> mlua::Result<u64> {
         Ok(self.take(bytes)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
@@ -189,31 +191,31 @@ impl<'r> Reader<'r> {
     fn value(&mut self, depth: usize) -> mlua::Result<Value> {
         self.meter.spend(10).map_err(mlua::Error::runtime)?;
         Ok(match self.take(1)?[0] {
-            mark @ 0..0x80 => Value::Number(f64::from(mark)),
-            mark @ 0xe0.. => Value::Number(f64::from(mark as i8)),
-            mark @ 0x80..0x90 => self.map(usize::from(mark & 15), depth)?,
-            mark @ 0x90..0xa0 => self.array(usize::from(mark & 15), depth)?,
-            mark @ 0xa0..0xc0 => self.text(usize::from(mark & 31))?,
+            marker @ 0..0x80 => Value::Number(f64::from(marker)),
+            marker @ 0xe0.. => Value::Number(f64::from(marker as i8)),
+            marker @ 0x80..0x90 => self.map(usize::from(marker & 15), depth)?,
+            marker @ 0x90..0xa0 => self.array(usize::from(marker & 15), depth)?,
+            marker @ 0xa0..0xc0 => self.text(usize::from(marker & 31))?,
             0xc0 => Value::Nil,
-            mark @ (0xc2 | 0xc3) => Value::Boolean(mark == 0xc3),
+            marker @ (0xc2 | 0xc3) => Value::Boolean(marker == 0xc3),
             0xca => Value::Number(f64::from(f32::from_bits(self.number(4)? as u32))),
             0xcb => Value::Number(f64::from_bits(self.number(8)?)),
-            // The module takes those of 64 bits for numbers with a sign.
-            mark @ 0xcc..0xd0 => Value::Number(self.number(1 << (mark - 0xcc))? as i64 as f64),
+            // cmsgpack reads unsigned 64-bit integers as signed.
+            marker @ 0xcc..0xd0 => Value::Number(self.number(1 << (marker - 0xcc))? as i64 as f64),
             0xd0 => Value::Number(f64::from(self.number(1)? as i8)),
             0xd1 => Value::Number(f64::from(self.number(2)? as i16)),
             0xd2 => Value::Number(f64::from(self.number(4)? as i32)),
             0xd3 => Value::Number(self.number(8)? as i64 as f64),
-            mark @ 0xd9..0xdc => {
-                let length = self.number(1 << (mark - 0xd9))?;
+            marker @ 0xd9..0xdc => {
+                let length = self.number(1 << (marker - 0xd9))?;
                 self.text(length as usize)?
             }
-            mark @ (0xdc | 0xdd) => {
-                let count = self.number(2 << (mark - 0xdc))?;
+            marker @ (0xdc | 0xdd) => {
+                let count = self.number(2 << (marker - 0xdc))?;
                 self.array(count as usize, depth)?
             }
-            mark @ (0xde | 0xdf) => {
-                let count = self.number(2 << (mark - 0xde))?;
+            marker @ (0xde | 0xdf) => {
+                let count = self.number(2 << (marker - 0xde))?;
                 self.map(count as usize, depth)?
             }
             _ => return Err(mlua::Error::runtime("Bad data format in input.")),
@@ -227,16 +229,16 @@ impl<'r> Reader<'r> {
     }
 
     fn array(&mut self, count: usize, depth: usize) -> mlua::Result<Value> {
-        let depth = deeper(depth)?;
+        let depth = descend(depth)?;
         let table = self.lua.create_table()?;
-        for place in 1..=count {
-            table.raw_set(place, self.value(depth)?)?;
+        for index in 1..=count {
+            table.raw_set(index, self.value(depth)?)?;
         }
         Ok(Value::Table(table))
     }
 
     fn map(&mut self, count: usize, depth: usize) -> mlua::Result<Value> {
-        let depth = deeper(depth)?;
+        let depth = descend(depth)?;
         let table = self.lua.create_table()?;
         for _ in 0..count {
             let (name, value) = (self.value(depth)?, self.value(depth)?);
@@ -246,6 +248,6 @@ impl<'r> Reader<'r> {
     }
 }
 
-fn deeper(depth: usize) -> mlua::Result<usize> {
+fn descend(depth: usize) -> mlua::Result<usize> {
     depth.checked_sub(1).ok_or_else(|| mlua::Error::runtime("Bad data format in input: it lies too deep"))
 }

@@ -1,30 +1,30 @@
-//! Lua's patterns (reference manual 5.1, section 5.4.1), with steps that are counted: what Lua itself has may take longer than anybody lives for a pattern of
-//! twenty characters, and nothing could stop it.
+//! A metered implementation of Lua patterns (reference manual 5.1, section 5.4.1). Lua's own matcher can take
+//! exponential time on a 20-character pattern and cannot be interrupted.
 
 use std::ops::Range;
 
 use super::meter::Meter;
 
-/// The most captures of a pattern, as in Lua.
-const CAPTURES: usize = 32;
-/// How deep items may nest that go on in more than one way.
-const DEPTH: usize = 200;
+/// The maximum number of captures, as in Lua.
+const MAX_CAPTURES: usize = 32;
+/// The maximum backtracking depth.
+const MAX_DEPTH: usize = 200;
 
-/// Begins an item that is not what it says (`%d`).
+/// Introduces a class or escape such as `%d`.
 const ESCAPE: u8 = b'%';
 
-/// A part of the subject that a pattern remembers.
+/// A captured part of the subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Capture {
-    /// It has begun at this place.
+    /// An unfinished capture and its start.
     Open(usize),
-    /// From one place to another.
+    /// A finished capture's start and end.
     Text(usize, usize),
-    /// `()`: the place itself.
-    Place(usize),
+    /// `()`: a position capture.
+    Position(usize),
 }
 
-/// A pattern and what it is looked for in.
+/// Matches a pattern against a subject.
 #[derive(Debug)]
 pub struct Matcher<'a> {
     subject: &'a [u8],
@@ -34,31 +34,31 @@ pub struct Matcher<'a> {
     depth: usize,
 }
 
-type Found = Result<Option<usize>, &'static str>;
+type MatchResult = Result<Option<usize>, &'static str>;
 
 impl<'a> Matcher<'a> {
-    /// Of the pattern without its `^`.
+    /// `pattern` must not include a leading `^` anchor.
     pub fn new(subject: &'a [u8], pattern: &'a [u8], meter: &'a Meter) -> Matcher<'a> {
         Matcher { subject, pattern, meter, captures: Vec::new(), depth: 0 }
     }
 
-    /// Does it match right there? Gives the end.
+    /// Matches at exactly this position and returns the end of the match.
     ///
     /// # Errors
-    /// It is no pattern, in Lua's words; or the script may do no more.
-    pub fn at(&mut self, place: usize) -> Found {
+    /// The pattern is malformed (with Lua's message), or the script's budget is exhausted.
+    pub fn match_at(&mut self, position: usize) -> MatchResult {
         self.captures.clear();
-        self.go(place, 0)
+        self.match_nested(position, 0)
     }
 
-    /// The first match from there on.
+    /// Finds the first match at or after `from`.
     ///
     /// # Errors
-    /// As [`Matcher::at`].
+    /// As for [`Matcher::match_at`].
     pub fn find(&mut self, from: usize, is_anchored: bool) -> Result<Option<Range<usize>>, &'static str> {
-        for place in from..=self.subject.len() {
-            if let Some(end) = self.at(place)? {
-                return Ok(Some(place..end));
+        for position in from..=self.subject.len() {
+            if let Some(end) = self.match_at(position)? {
+                return Ok(Some(position..end));
             }
             if is_anchored {
                 break;
@@ -67,10 +67,10 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// What the last match has remembered.
+    /// The captures of the last match.
     ///
     /// # Errors
-    /// A bracket was never closed.
+    /// A capture was never closed.
     pub fn captures(&self) -> Result<&[Capture], &'static str> {
         match self.captures.iter().any(|capture| matches!(capture, Capture::Open(_))) {
             true => Err("unfinished capture"),
@@ -78,30 +78,30 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    fn go(&mut self, place: usize, item: usize) -> Found {
-        if self.depth == DEPTH {
+    fn match_nested(&mut self, position: usize, item: usize) -> MatchResult {
+        if self.depth == MAX_DEPTH {
             return Err("pattern too complex");
         }
         self.depth += 1;
-        let end = self.go_on(place, item);
+        let end = self.match_items(position, item);
         self.depth -= 1;
         end
     }
 
-    fn go_on(&mut self, mut place: usize, mut item: usize) -> Found {
+    fn match_items(&mut self, mut position: usize, mut item: usize) -> MatchResult {
         loop {
             self.meter.spend(1)?;
             let next = self.pattern.get(item + 1).copied();
             match (self.pattern.get(item).copied(), next) {
-                (None, _) => return Ok(Some(place)),
+                (None, _) => return Ok(Some(position)),
                 (Some(b'('), Some(b')')) => {
-                    return self.remembering(Capture::Place(place), place, item + 2);
+                    return self.open_capture(Capture::Position(position), position, item + 2);
                 }
-                (Some(b'('), _) => return self.remembering(Capture::Open(place), place, item + 1),
-                (Some(b')'), _) => return self.close(place, item + 1),
-                (Some(b'$'), None) => return Ok((place == self.subject.len()).then_some(place)),
-                (Some(ESCAPE), Some(b'b')) => match self.balanced(place, item + 2)? {
-                    Some(end) => (place, item) = (end, item + 4),
+                (Some(b'('), _) => return self.open_capture(Capture::Open(position), position, item + 1),
+                (Some(b')'), _) => return self.close_capture(position, item + 1),
+                (Some(b'$'), None) => return Ok((position == self.subject.len()).then_some(position)),
+                (Some(ESCAPE), Some(b'b')) => match self.balanced(position, item + 2)? {
+                    Some(end) => (position, item) = (end, item + 4),
                     None => return Ok(None),
                 },
                 (Some(ESCAPE), Some(b'f')) => {
@@ -110,33 +110,39 @@ impl<'a> Matcher<'a> {
                         return Err("missing '[' after '%f' in pattern");
                     }
                     let after = self.end_of_class(item)?;
-                    let at = |place: Option<usize>| place.and_then(|place| self.subject.get(place)).copied();
-                    let before = at(place.checked_sub(1)).unwrap_or(0);
-                    let here = at(Some(place)).unwrap_or(0);
+                    let match_at = |position: Option<usize>| {
+                        position.and_then(|position| self.subject.get(position)).copied()
+                    };
+                    let before = match_at(position.checked_sub(1)).unwrap_or(0);
+                    let here = match_at(Some(position)).unwrap_or(0);
                     if self.is_in_set(before, item, after) || !self.is_in_set(here, item, after) {
                         return Ok(None);
                     }
                     item = after;
                 }
-                (Some(ESCAPE), Some(digit)) if digit.is_ascii_digit() => match self.again(place, digit)? {
-                    Some(end) => (place, item) = (end, item + 2),
-                    None => return Ok(None),
-                },
+                (Some(ESCAPE), Some(digit)) if digit.is_ascii_digit() => {
+                    match self.back_reference(position, digit)? {
+                        Some(end) => (position, item) = (end, item + 2),
+                        None => return Ok(None),
+                    }
+                }
                 _ => {
                     let after = self.end_of_class(item)?;
                     match self.pattern.get(after).copied() {
                         Some(b'?') => {
-                            if self.is_one(place, item, after)
-                                && let Some(end) = self.go(place + 1, after + 1)?
+                            if self.matches_single(position, item, after)
+                                && let Some(end) = self.match_nested(position + 1, after + 1)?
                             {
                                 return Ok(Some(end));
                             }
                             item = after + 1;
                         }
-                        Some(b'*') => return self.most(place, item, after, 0),
-                        Some(b'+') => return self.most(place, item, after, 1),
-                        Some(b'-') => return self.fewest(place, item, after),
-                        _ if self.is_one(place, item, after) => (place, item) = (place + 1, after),
+                        Some(b'*') => return self.match_greedy(position, item, after, 0),
+                        Some(b'+') => return self.match_greedy(position, item, after, 1),
+                        Some(b'-') => return self.match_lazy(position, item, after),
+                        _ if self.matches_single(position, item, after) => {
+                            (position, item) = (position + 1, after)
+                        }
                         _ => return Ok(None),
                     }
                 }
@@ -144,15 +150,15 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// As many as there are, and fewer if the rest does not match then.
-    fn most(&mut self, place: usize, item: usize, after: usize, least: usize) -> Found {
+    /// Matches as many repetitions as possible, backtracking if the rest fails.
+    fn match_greedy(&mut self, position: usize, item: usize, after: usize, min: usize) -> MatchResult {
         let mut count = 0;
-        while self.is_one(place + count, item, after) {
+        while self.matches_single(position + count, item, after) {
             self.meter.spend(1)?;
             count += 1;
         }
-        while count >= least {
-            if let Some(end) = self.go(place + count, after + 1)? {
+        while count >= min {
+            if let Some(end) = self.match_nested(position + count, after + 1)? {
                 return Ok(Some(end));
             }
             let Some(fewer) = count.checked_sub(1) else { break };
@@ -161,37 +167,37 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    fn fewest(&mut self, mut place: usize, item: usize, after: usize) -> Found {
+    fn match_lazy(&mut self, mut position: usize, item: usize, after: usize) -> MatchResult {
         loop {
-            if let Some(end) = self.go(place, after + 1)? {
+            if let Some(end) = self.match_nested(position, after + 1)? {
                 return Ok(Some(end));
             }
-            if !self.is_one(place, item, after) {
+            if !self.matches_single(position, item, after) {
                 return Ok(None);
             }
-            place += 1;
+            position += 1;
         }
     }
 
-    fn remembering(&mut self, capture: Capture, place: usize, item: usize) -> Found {
-        if self.captures.len() == CAPTURES {
+    fn open_capture(&mut self, capture: Capture, position: usize, item: usize) -> MatchResult {
+        if self.captures.len() == MAX_CAPTURES {
             return Err("too many captures");
         }
         let before = self.captures.len();
         self.captures.push(capture);
-        let end = self.go(place, item)?;
+        let end = self.match_nested(position, item)?;
         if end.is_none() {
             self.captures.truncate(before);
         }
         Ok(end)
     }
 
-    fn close(&mut self, place: usize, item: usize) -> Found {
+    fn close_capture(&mut self, position: usize, item: usize) -> MatchResult {
         let is_open = |capture: &Capture| matches!(capture, Capture::Open(_));
         let last = self.captures.iter().rposition(is_open).ok_or("invalid pattern capture")?;
         let Capture::Open(start) = self.captures[last] else { return Ok(None) };
-        self.captures[last] = Capture::Text(start, place);
-        let end = self.go(place, item)?;
+        self.captures[last] = Capture::Text(start, position);
+        let end = self.match_nested(position, item)?;
         if end.is_none() {
             self.captures[last] = Capture::Open(start);
         }
@@ -199,20 +205,22 @@ impl<'a> Matcher<'a> {
     }
 
     /// `%bxy`
-    fn balanced(&self, place: usize, item: usize) -> Found {
-        let [Some(open), Some(close)] = [item, item + 1].map(|at| self.pattern.get(at).copied()) else {
+    fn balanced(&self, position: usize, item: usize) -> MatchResult {
+        let [Some(open), Some(closing)] =
+            [item, item + 1].map(|match_at| self.pattern.get(match_at).copied())
+        else {
             return Err("unbalanced pattern");
         };
-        if self.subject.get(place) != Some(&open) {
+        if self.subject.get(position) != Some(&open) {
             return Ok(None);
         }
         let mut depth = 1;
-        for (at, byte) in self.subject.iter().enumerate().skip(place + 1) {
+        for (match_at, byte) in self.subject.iter().enumerate().skip(position + 1) {
             self.meter.spend(1)?;
-            if *byte == close {
+            if *byte == closing {
                 depth -= 1;
                 if depth == 0 {
-                    return Ok(Some(at + 1));
+                    return Ok(Some(match_at + 1));
                 }
             } else if *byte == open {
                 depth += 1;
@@ -222,33 +230,33 @@ impl<'a> Matcher<'a> {
     }
 
     /// `%1`
-    fn again(&self, place: usize, digit: u8) -> Found {
+    fn back_reference(&self, position: usize, digit: u8) -> MatchResult {
         let number = usize::from(digit - b'0').checked_sub(1);
         let (start, end) = match number.and_then(|number| self.captures.get(number)) {
             Some(Capture::Text(start, end)) => (*start, *end),
-            // Lua takes a place for something that nothing can be as long as.
-            Some(Capture::Place(_)) => return Ok(None),
+            // As in Lua, a back-reference to a position capture never matches.
+            Some(Capture::Position(_)) => return Ok(None),
             _ => return Err("invalid capture index"),
         };
         self.meter.spend((end - start) as u64)?;
         let text = &self.subject[start..end];
-        Ok(self.subject[place..].starts_with(text).then_some(place + text.len()))
+        Ok(self.subject[position..].starts_with(text).then_some(position + text.len()))
     }
 
-    /// Where the class ends that begins at `item`.
+    /// The end of the class that starts at `item`.
     fn end_of_class(&self, item: usize) -> Result<usize, &'static str> {
         match self.pattern[item] {
             ESCAPE if item + 1 == self.pattern.len() => Err("malformed pattern (ends with '%')"),
             ESCAPE => Ok(item + 2),
             b'[' => {
-                let mut at = item + 1 + usize::from(self.pattern.get(item + 1) == Some(&b'^'));
+                let mut match_at = item + 1 + usize::from(self.pattern.get(item + 1) == Some(&b'^'));
                 loop {
-                    // The first one is none that closes.
-                    let byte = self.pattern.get(at).ok_or("malformed pattern (missing ']')")?;
-                    at += if *byte == ESCAPE && at + 1 < self.pattern.len() { 2 } else { 1 };
-                    if self.pattern.get(at) == Some(&b']') {
-                        self.meter.spend((at - item) as u64 / 8)?;
-                        return Ok(at + 1);
+                    // The first byte cannot close the set.
+                    let byte = self.pattern.get(match_at).ok_or("malformed pattern (missing ']')")?;
+                    match_at += if *byte == ESCAPE && match_at + 1 < self.pattern.len() { 2 } else { 1 };
+                    if self.pattern.get(match_at) == Some(&b']') {
+                        self.meter.spend((match_at - item) as u64 / 8)?;
+                        return Ok(match_at + 1);
                     }
                 }
             }
@@ -256,20 +264,20 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Is there a byte that this class has?
-    fn is_one(&self, place: usize, item: usize, after: usize) -> bool {
-        let Some(byte) = self.subject.get(place).copied() else { return false };
+    /// Whether the subject has a byte at this position that matches the class.
+    fn matches_single(&self, position: usize, item: usize, after: usize) -> bool {
+        let Some(byte) = self.subject.get(position).copied() else { return false };
         match self.pattern[item] {
             b'.' => true,
-            ESCAPE => is_of(byte, self.pattern[item + 1]),
+            ESCAPE => is_in_class(byte, self.pattern[item + 1]),
             b'[' => self.is_in_set(byte, item, after),
             literal => literal == byte,
         }
     }
 
-    /// `[...]`, which stands from `item` to `after`.
+    /// Matches the set `[...]` at `item..after`.
     fn is_in_set(&self, byte: u8, item: usize, after: usize) -> bool {
-        // The next step says so if it was too much.
+        // If the budget is exhausted, the next step reports it.
         let _ = self.meter.spend((after - item) as u64 / 8);
         let mut set = &self.pattern[item + 1..after - 1];
         let is_negated = set.first() == Some(&b'^');
@@ -279,7 +287,7 @@ impl<'a> Matcher<'a> {
         let mut is_in = false;
         while let [first, rest @ ..] = set {
             (is_in, set) = match (first, rest) {
-                (&ESCAPE, [class, rest @ ..]) => (is_in || is_of(byte, *class), rest),
+                (&ESCAPE, [class, rest @ ..]) => (is_in || is_in_class(byte, *class), rest),
                 (_, [b'-', last, rest @ ..]) => (is_in || (*first..=*last).contains(&byte), rest),
                 _ => (is_in || *first == byte, rest),
             };
@@ -288,9 +296,9 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// `%a` and its like; in upper case what is not of it.
-fn is_of(byte: u8, class: u8) -> bool {
-    let is_of = match class.to_ascii_lowercase() {
+/// Matches a class such as `%a`; upper case negates it.
+fn is_in_class(byte: u8, class: u8) -> bool {
+    let is_in_class = match class.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
         b'c' => byte.is_ascii_control(),
         b'd' => byte.is_ascii_digit(),
@@ -303,5 +311,5 @@ fn is_of(byte: u8, class: u8) -> bool {
         b'z' => byte == 0,
         _ => return class == byte,
     };
-    is_of != class.is_ascii_uppercase()
+    is_in_class != class.is_ascii_uppercase()
 }

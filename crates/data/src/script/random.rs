@@ -1,6 +1,6 @@
 //! `math.random` and `math.randomseed`.
 //!
-//! The generator is POSIX `lrand48`, as in Redis, so a script that seeds it draws the same numbers as there.
+//! The generator is POSIX `lrand48`, as in Redis, so a seeded script gets the same numbers.
 
 use std::cell::Cell;
 
@@ -12,24 +12,24 @@ use super::meter::Meter;
 /// The generator of the running script.
 #[derive(Debug, Default)]
 pub struct Random {
-    /// The low 48 bits count.
+    /// Only the low 48 bits are used.
     state: Cell<u64>,
     has_drawn: Cell<bool>,
 }
 
 impl Random {
-    /// Starts the sequence of another script.
+    /// Reseeds the generator for a new script.
     pub fn reset(&self, seed: u64) {
         self.state.set(seed);
         self.has_drawn.set(false);
     }
 
-    /// Has the script drawn a number?
+    /// Whether the script has drawn a number.
     pub fn has_drawn(&self) -> bool {
         self.has_drawn.get()
     }
 
-    /// A number from 0 up to, but not including, 1.
+    /// A number in `[0, 1)`.
     fn next(&self) -> f64 {
         const MAX: u64 = i32::MAX as u64;
         self.has_drawn.set(true);
@@ -54,7 +54,7 @@ pub fn draw(lua: &Lua, meter: &Meter, arguments: &MultiValue) -> mlua::Result<f6
     Err(mlua::Error::runtime(format!("bad argument #{} to 'random' (interval is empty)", arguments.len())))
 }
 
-/// `math.randomseed(seed)`, of which the low 32 bits count.
+/// `math.randomseed(seed)`; only the low 32 bits are used.
 pub fn seed(lua: &Lua, meter: &Meter, arguments: &MultiValue) -> mlua::Result<()> {
     let seed = number_argument(lua, meter, arguments, 0, "randomseed")? as i64 as u32;
     meter.random.state.set(u64::from(seed) << 16 | 0x330e);

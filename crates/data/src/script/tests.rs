@@ -1,9 +1,9 @@
-//! What scripts may do, and what they are kept from.
+//! Tests of script semantics and the sandbox.
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::{Home, Homes, Pending, Prepared, Table};
+use crate::{KeyLocation, KeyLocator, Pending, Prepared, Table};
 
 fn words(words: &[&str]) -> Vec<Bytes> {
     words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
@@ -37,7 +37,7 @@ fn error_of(reply: Value) -> String {
 }
 
 #[test]
-fn a_script_that_fails_has_done_nothing() {
+fn failed_script_has_no_effect() {
     let mut table = Table::new();
     run(&mut table, &["SET", "{k}1", "before"]);
     for end in ["error('no')", "return redis.call('INCR', KEYS[1])", "return nonsense", "while true do end"] {
@@ -52,14 +52,14 @@ fn a_script_that_fails_has_done_nothing() {
 }
 
 #[test]
-fn within_a_transaction_it_takes_back_only_its_own() {
+fn failed_script_in_a_transaction_rolls_back_only_itself() {
     let (mut table, stamp) = (Table::new(), Stamp { time_ms: 1000, ..Stamp::default() });
     let fails = "redis.call('APPEND', KEYS[1], '-lost') error('no')";
-    let goes = "return redis.call('APPEND', KEYS[1], '-kept')";
+    let succeeds = "return redis.call('APPEND', KEYS[1], '-kept')";
     let lines: [&[&str]; 5] = [
         &["SET", "k", "first"],
         &["EVAL", fails, "1", "k"],
-        &["EVAL", goes, "1", "k"],
+        &["EVAL", succeeds, "1", "k"],
         &["EVAL", fails, "1", "k"],
         &["GET", "k"],
     ];
@@ -75,7 +75,7 @@ fn within_a_transaction_it_takes_back_only_its_own() {
     assert_eq!(run(&mut table, &["GET", "k"]), Value::bulk("first-kept"));
 }
 
-/// Time since the first question.
+/// The time since the first call.
 #[expect(clippy::disallowed_methods, reason = "a test has a clock to lend")]
 fn clock() -> std::time::Duration {
     static START: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
@@ -83,8 +83,8 @@ fn clock() -> std::time::Duration {
 }
 
 #[test]
-fn none_goes_on_for_ever_or_takes_all_memory() {
-    lend(clock, std::time::Duration::from_millis(100));
+fn time_and_memory_are_bounded() {
+    set_clock(clock, std::time::Duration::from_millis(100));
     let table = Table::new();
     let loops = [
         "while true do end",
@@ -146,12 +146,15 @@ fn none_goes_on_for_ever_or_takes_all_memory() {
     }
 }
 
-/// Lua itself keeps a reference for each value that this program holds.
+/// Lua keeps a reference for every value that the host holds, and their number is limited.
 #[test]
-fn as_many_loops_within_loops_as_a_script_wants() {
+fn many_scripts_and_iterators_do_not_exhaust_references() {
     let table = Table::new();
-    for known in 0..400 {
-        assert_eq!(prepare(&table, &["EVAL", &format!("return {known}"), "0"]).reply, Value::Integer(known));
+    for number in 0..400 {
+        assert_eq!(
+            prepare(&table, &["EVAL", &format!("return {number}"), "0"]).reply,
+            Value::Integer(number)
+        );
     }
     let script =
         "local n = 0 for i = 1, 5000 do for w in string.gmatch('a b', '%w+') do n = n + 1 end end return n";
@@ -159,7 +162,7 @@ fn as_many_loops_within_loops_as_a_script_wants() {
 }
 
 #[test]
-fn random_numbers_follow_from_the_stamp_and_differ_between_scripts() {
+fn random_numbers_depend_on_the_stamp_and_the_script() {
     let command = Command::lookup(b"EVAL").expect("a command");
     let commands = vec![(command, words(&["EVAL", "return math.random(2000000000)", "1", "k"])); 3];
     let table = Table::new();
@@ -174,31 +177,31 @@ fn random_numbers_follow_from_the_stamp_and_differ_between_scripts() {
 }
 
 #[test]
-fn a_script_without_keys_may_draw_the_name_of_its_key() {
+fn keyless_script_may_use_a_random_key() {
     let line = ["EVAL", "local key = 'k' .. math.random(1000000) redis.call('SET', key, 1) return key", "0"];
     let command = Command::lookup(b"EVAL").expect("a command");
-    let run = |seed| prepare_apart(&line, |arguments| name_a_key(command, arguments, 0, || seed));
+    let run = |seed| prepare_in_two_keyspaces(&line, |arguments| infer_key(command, arguments, 0, || seed));
     assert!(matches!([run(1), run(2)], [Value::Bulk(one), Value::Bulk(other)] if one != other));
 }
 
 #[test]
-fn several_of_one_transaction_have_the_time_of_one() {
-    lend(clock, std::time::Duration::from_millis(100));
+fn scripts_in_a_transaction_share_one_time_limit() {
+    set_clock(clock, std::time::Duration::from_millis(100));
     let command = Command::lookup(b"EVAL").expect("a command");
     let commands = vec![(command, words(&["EVAL", "while true do end", "1", "k"])); 50];
     let table = Table::new();
-    let began = clock();
+    let started = clock();
     let prepared = crate::prepare_transaction(&commands, &[], &View::new(&table, None, 0), &Stamp::default());
     let Value::Array(replies) = prepared.reply else { panic!("an array") };
     assert!(replies.iter().all(Value::is_error));
     assert!(
-        clock() - began < std::time::Duration::from_secs(3),
+        clock() - started < std::time::Duration::from_secs(3),
         "50 times a tenth of a second would be five"
     );
 }
 
 #[test]
-fn long_texts_are_looked_through_byte_by_byte() {
+fn bytewise_scans_of_long_strings_fit_the_budget() {
     let table = Table::new();
     let text = "a,b".repeat(30_000);
     for (script, expected) in [
@@ -225,19 +228,19 @@ fn long_texts_are_looked_through_byte_by_byte() {
 }
 
 #[test]
-fn what_is_said_in_channels_comes_with_the_reply() {
+fn published_messages_come_with_the_reply() {
     let table = Table::new();
-    let tells = "redis.call('DEL', KEYS[1]) redis.call(ARGV[1], 'news', 'x') return 7";
-    let reply = prepare(&table, &["EVAL", tells, "1", "k", "PUBLISH"]).reply;
+    let publishes = "redis.call('DEL', KEYS[1]) redis.call(ARGV[1], 'news', 'x') return 7";
+    let reply = prepare(&table, &["EVAL", publishes, "1", "k", "PUBLISH"]).reply;
     let expected = vec![(false, Bytes::from("news"), Bytes::from("x"))];
-    assert_eq!(said(reply), (Value::Integer(7), expected));
+    assert_eq!(split_messages(reply), (Value::Integer(7), expected));
     let fails = "redis.call('publish', 'news', 'x') error('no')";
-    let (reply, said) = said(prepare(&table, &["EVAL", fails, "0"]).reply);
-    assert!(reply.is_error() && said.is_empty());
+    let (reply, messages) = split_messages(prepare(&table, &["EVAL", fails, "0"]).reply);
+    assert!(reply.is_error() && messages.is_empty());
 }
 
 #[test]
-fn what_a_function_throws_arrives_as_it_was() {
+fn errors_from_callbacks_propagate_unchanged() {
     let table = Table::new();
     let fails = "return string.gsub('x', 'x', function() return redis.call('INCR', 'k') end)";
     let text = error_of(prepare(&table, &["EVAL", fails, "0"]).reply);
@@ -247,7 +250,7 @@ fn what_a_function_throws_arrives_as_it_was() {
 }
 
 #[test]
-fn a_text_that_takes_long_to_read_is_refused() {
+fn slow_to_compile_scripts_are_refused() {
     let table = Table::new();
     let reason = |script: &str| error_of(prepare(&table, &["EVAL", script, "0"]).reply);
     assert_eq!(reason(&"x() ".repeat(20_000)), "ERR a script has 64 KB at the most");
@@ -258,7 +261,7 @@ fn a_text_that_takes_long_to_read_is_refused() {
 }
 
 #[test]
-fn memory_has_a_bound_that_it_is_told() {
+fn exceeding_the_memory_limit_is_reported() {
     let table = Table::new();
     for script in [
         "local s = ('x'):rep(3e7) return #(s .. s .. s)",
@@ -274,7 +277,7 @@ fn memory_has_a_bound_that_it_is_told() {
 }
 
 #[test]
-fn nothing_that_it_does_is_there_for_the_next_one() {
+fn scripts_cannot_affect_later_scripts() {
     let table = Table::new();
     let changes = [
         "string.len = function() return 9 end rawset(string, 'len', string.len)",
@@ -292,9 +295,9 @@ fn nothing_that_it_does_is_there_for_the_next_one() {
     ];
     for script in changes {
         let _ = prepare(&table, &["EVAL", script, "1", "k"]);
-        let look = "return {('abc'):len(), string.len('abc'), math.floor(1.5), type(redis.call), KEYS[1], \
+        let probe = "return {('abc'):len(), string.len('abc'), math.floor(1.5), type(redis.call), KEYS[1], \
                     tostring(rawget(_G, 'left')), cjson.encode({1.25})}";
-        let found = prepare(&table, &["EVAL", look, "1", "k"]).reply;
+        let found = prepare(&table, &["EVAL", probe, "1", "k"]).reply;
         let expected = ["function", "k", "nil", "[1.25]"].map(Value::bulk);
         let expected: Vec<Value> = [3, 3, 1].map(Value::Integer).into_iter().chain(expected).collect();
         assert_eq!(found, Value::Array(expected), "{script}");
@@ -302,7 +305,7 @@ fn nothing_that_it_does_is_there_for_the_next_one() {
 }
 
 #[test]
-fn it_has_no_way_out() {
+fn unsafe_globals_and_bytecode_are_unavailable() {
     let table = Table::new();
     for name in [
         "os",
@@ -334,31 +337,31 @@ fn it_has_no_way_out() {
     assert!(error_of(reply).starts_with("ERR Error compiling script"));
 }
 
-/// Keys that begin with `p:` are replicated apart.
+/// Puts keys with the prefix `p:` in a separately replicated keyspace.
 #[derive(Debug)]
 struct TwoKeyspaces;
 
-impl Homes for TwoKeyspaces {
+impl KeyLocator for TwoKeyspaces {
     fn keyspace_of(&self, key: &[u8]) -> u16 {
         key.starts_with(b"p:").into()
     }
 
-    fn group_of(&self, home: Home) -> u32 {
-        home.keyspace.into()
+    fn group_of(&self, location: KeyLocation) -> u32 {
+        location.keyspace.into()
     }
 }
 
-fn prepare_apart(line: &[&str], change: impl Fn(&mut Vec<Bytes>)) -> Value {
+fn prepare_in_two_keyspaces(line: &[&str], change: impl Fn(&mut Vec<Bytes>)) -> Value {
     let (mut arguments, table) = (words(line), Table::new());
     let command = Command::lookup(&arguments[0]).expect("it is a command");
     change(&mut arguments);
     let mut view = View::new(&table, None, 0);
-    view.homes = &TwoKeyspaces;
+    view.locator = &TwoKeyspaces;
     crate::prepare(command, &arguments, &view, &Stamp::default()).reply
 }
 
 #[test]
-fn a_script_has_the_keys_that_live_with_those_it_was_given() {
+fn script_can_access_keys_in_its_slot() {
     let sets = "return redis.call('SET', ARGV[1], 'x')";
     for (key, other, reason) in [
         ("{k}a", "{k}b", ""),
@@ -368,7 +371,7 @@ fn a_script_has_the_keys_that_live_with_those_it_was_given() {
         ("{k}a", "p:{k}b", "in a keyspace that is not replicated together"),
         ("p:{k}a", "{k}b", "in a keyspace that is not replicated together"),
     ] {
-        let reply = prepare_apart(&["EVAL", sets, "1", key, other], |_| {});
+        let reply = prepare_in_two_keyspaces(&["EVAL", sets, "1", key, other], |_| {});
         match reason {
             "" => assert_eq!(reply, Value::OK, "{key} and {other}"),
             _ => assert!(error_of(reply).contains(reason), "{key} and {other}"),
@@ -377,33 +380,33 @@ fn a_script_has_the_keys_that_live_with_those_it_was_given() {
 }
 
 #[test]
-fn a_script_without_keys_runs_where_the_first_one_lives_that_it_asks_for() {
-    let named = |line: &[&str]| {
+fn keyless_script_is_routed_by_its_first_key() {
+    let with_inferred_key = |line: &[&str]| {
         let mut arguments = words(line);
-        name_a_key(Command::lookup(&arguments[0]).expect("a command"), &mut arguments, 7000, || 0);
+        infer_key(Command::lookup(&arguments[0]).expect("a command"), &mut arguments, 7000, || 0);
         arguments
     };
     let gets =
         "redis.call('PING') local k = ARGV[1] .. redis.call('TIME')[1] return {redis.call('GET', k), #KEYS}";
-    let arguments = named(&["EVAL", gets, "0", "{a}"]);
+    let arguments = with_inferred_key(&["EVAL", gets, "0", "{a}"]);
     assert_eq!(arguments[2..], ["1", "{a}7", "{a}"].map(Bytes::from));
-    let reply = prepare_apart(&["EVAL", gets, "0", "{a}"], |own| own.clone_from(&arguments));
+    let reply = prepare_in_two_keyspaces(&["EVAL", gets, "0", "{a}"], |actual| actual.clone_from(&arguments));
     assert_eq!(reply, Value::Array(vec![Value::Null, Value::Integer(0)]), "it was given none");
     for line in
         [&["EVAL", "return 1", "0"][..], &["EVAL", gets, "1", "k", "x"], &["GET", "k"], &["EVAL", "?", "0"]]
     {
-        assert_eq!(named(line), words(line), "as it was");
+        assert_eq!(with_inferred_key(line), words(line), "as it was");
     }
 }
 
 #[test]
-fn what_its_user_may_do_with_keys_goes_with_it() {
+fn key_permissions_travel_with_the_script() {
     let rule = |reads, writes, pattern| KeyRule { reads, writes, pattern: Bytes::from(pattern) };
     let run = |call: &str| {
         let script = format!("return redis.pcall({call})");
-        prepare_apart(&["EVAL", &script, "1", "{k}w"], |arguments| {
+        prepare_in_two_keyspaces(&["EVAL", &script, "1", "{k}w"], |arguments| {
             let rules = Some(vec![rule(true, false, "{k}r*"), rule(true, true, "{k}w*")]);
-            arguments[1] = Sent { rules, ..Sent::of(&arguments[1]) }.bytes();
+            arguments[1] = ScriptEnvelope { rules, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
         })
     };
     for call in ["'SET', '{k}w1', 'x'", "'GET', '{k}r1'", "'COPY', '{k}r1', '{k}w1'"] {
@@ -415,7 +418,7 @@ fn what_its_user_may_do_with_keys_goes_with_it() {
 }
 
 #[test]
-fn the_number_of_keys_is_one() {
+fn numkeys_is_validated() {
     let table = Table::new();
     for (count, text) in
         [("x", "not an integer"), ("-1", "can't be negative"), ("2", "can't be greater than number of args")]
@@ -425,9 +428,9 @@ fn the_number_of_keys_is_one() {
 }
 
 proptest! {
-    /// Of Lua's own functions, where both come to an end.
+    /// Compares with Lua's own functions, on inputs where both terminate.
     #[test]
-    fn patterns_find_what_lua_finds(text in "[ab1 .]{0,12}", pattern in r"[ab1 .^$()%\[\]*+?adws0-]{0,9}", from in -3..6i32) {
+    fn patterns_match_as_in_lua(text in "[ab1 .]{0,12}", pattern in r"[ab1 .^$()%\[\]*+?adws0-]{0,9}", from in -3..6i32) {
         let ours = Engine::new().expect("Lua");
         let theirs = Lua::new();
         for call in ["{string.find(t, p, n)}", "{string.match(t, p, n)}", "{string.gsub(t, p, '<%0>')}", "{string.gsub(t, p, '%1', 2)}",

@@ -1,4 +1,4 @@
-//! How a mutation changes the table.
+//! Applies mutations to the table.
 
 use crate::collection::{Collection, CollectionRef, Element, Kind, block};
 use crate::entry::{Entry, ValueRef};
@@ -7,36 +7,37 @@ use crate::table::leaf::Leaf;
 use crate::table::{Hint, Malformed, Position, Table, Weight, position_of};
 
 impl Table {
-    /// Changes the state. Returns once all operations are applied.
+    /// Applies all operations of a mutation.
     ///
     /// # Errors
-    /// The bytes are not a mutation; nothing was applied.
+    /// The mutation is malformed; nothing was applied.
     pub fn apply(&mut self, mutation: &Mutation) -> Result<(), Malformed> {
         self.apply_with(mutation, None)
     }
 
-    /// The same, with a hint where the key of its first operation stands. One that is wrong does no harm.
+    /// Like `apply`, with a hint for the location of the first operation's key. A wrong hint is harmless.
     ///
     /// # Errors
-    /// As [`Table::apply`].
+    /// As for [`Table::apply`].
     pub fn apply_with(&mut self, mutation: &Mutation, hint: Option<Hint>) -> Result<(), Malformed> {
         let mut operations = mutation.operations();
         let Some(first) = operations.next().transpose()? else { return Ok(()) };
-        let are_more = !operations.rest().is_empty();
-        if are_more {
-            // All or nothing: look at every operation before the first one changes anything.
+        let has_more = !operations.rest().is_empty();
+        if has_more {
+            // All or nothing: validate every operation before applying the first.
             operations.clone().try_for_each(|operation| operation.map(|_| ()))?;
         }
         if !hint.is_some_and(|hint| self.overwrite(hint, &first)) {
             self.apply_one(&first);
         }
-        if are_more {
+        if has_more {
             operations.map_while(Result::ok).for_each(|operation| self.apply_one(&operation));
         }
         Ok(())
     }
 
-    /// Applies an operation if it sets a short string over one as long, and that stands where the hint says. Returns whether it did.
+    /// Fast path: overwrites an inline string of the same length at the hinted location. Returns whether the
+    /// operation was applied.
     fn overwrite(&mut self, Hint { leaf, index }: Hint, operation: &Operation<'_>) -> bool {
         let Operation::Set { key, value, expire_at_ms } = *operation else { return false };
         if self.leaves.get(leaf).is_none_or(|leaf| index >= leaf.len()) {
@@ -44,9 +45,9 @@ impl Table {
         }
         let (leaf, entry) =
             (self.leaves.leaf_mut(leaf), Entry { key, value: ValueRef::String(value), expire_at_ms });
-        let Some((before, after)) = leaf.put_over(index, &entry) else { return false };
+        let Some((before, after)) = leaf.replace_in_place(index, &entry) else { return false };
         let position = leaf.position(index);
-        self.weigh_anew(position, before, after);
+        self.update_totals(position, before, after);
         true
     }
 
@@ -76,82 +77,83 @@ impl Table {
         }
     }
 
-    /// The entry's key holds its value from now on.
+    /// Inserts or replaces an entry.
     pub(crate) fn put(&mut self, entry: &Entry<'_>) {
         self.put_at(position_of(entry.key), entry);
     }
 
-    /// The same, where the key's position is known.
+    /// Like `put`, with a precomputed position.
     pub(crate) fn put_at(&mut self, position: Position, entry: &Entry<'_>) {
-        if let Some(leaf) = self.leaves.leaf_behind_all(position) {
+        if let Some(leaf) = self.leaves.leaf_for_append(position) {
             let index = leaf.len();
             leaf.insert(index, position, entry);
-            return self.sums.add(position, leaf.weight(index));
+            return self.totals.add(position, leaf.weight(index));
         }
-        let number = self.leaves.find(position);
-        let found = self.leaves.leaf(number).find(position, entry.key);
-        self.put_found(position, number, found, entry);
+        let leaf_index = self.leaves.find(position);
+        let found = self.leaves.leaf(leaf_index).find(position, entry.key);
+        self.put_found(position, leaf_index, found, entry);
     }
 
-    /// The same, where it is known in which leaf the key stands, and where in it or where it would.
+    /// Like `put`, given the key's leaf and the result of searching it.
     fn put_found(
         &mut self,
         position: Position,
-        number: usize,
+        leaf_index: usize,
         found: Result<usize, usize>,
         entry: &Entry<'_>,
     ) {
-        let leaf = self.leaves.leaf_mut(number);
+        let leaf = self.leaves.leaf_mut(leaf_index);
         match found {
-            Ok(index) => match leaf.put_over(index, entry) {
-                Some((before, after)) => return self.weigh_anew(position, before, after),
-                None => self.change(position, number, index, |leaf, index| leaf.replace(index, entry)),
+            Ok(index) => match leaf.replace_in_place(index, entry) {
+                Some((before, after)) => return self.update_totals(position, before, after),
+                None => self.change(position, leaf_index, index, |leaf, index| leaf.replace(index, entry)),
             },
             Err(index) => {
                 leaf.insert(index, position, entry);
-                self.sums.add(position, leaf.weight(index));
+                self.totals.add(position, leaf.weight(index));
             }
         }
-        self.leaves.split_if_big(number);
+        self.leaves.split_if_big(leaf_index);
     }
 
-    /// Puts what `change` makes of what a string has, if that is anything. The key is looked for once.
+    /// Replaces a string with the result of `change`, if that is `Some`, using a single lookup.
     pub(crate) fn change_string(
         &mut self,
         position: Position,
         key: &[u8],
         change: impl FnOnce(Option<&[u8]>) -> Option<Vec<u8>>,
     ) {
-        let number = self.leaves.find(position);
-        let leaf = self.leaves.leaf(number);
+        let leaf_index = self.leaves.find(position);
+        let leaf = self.leaves.leaf(leaf_index);
         let found = leaf.find(position, key);
         let before = found.ok().and_then(|index| leaf.entry(index).value.as_string());
         if let Some(value) = change(before) {
             let entry = Entry { key, value: ValueRef::String(&value), expire_at_ms: None };
-            self.put_found(position, number, found, &entry);
+            self.put_found(position, leaf_index, found, &entry);
         }
     }
 
     pub(super) fn set_range(&mut self, key: &[u8], offset: usize, bytes: &[u8]) {
         let position = position_of(key);
-        let number = self.leaves.find(position);
-        let leaf = self.leaves.leaf_mut(number);
+        let leaf_index = self.leaves.find(position);
+        let leaf = self.leaves.leaf_mut(leaf_index);
         let Ok(index) = leaf.find(position, key) else {
             let mut value = vec![0; offset];
             value.extend_from_slice(bytes);
             self.put(&Entry { key, value: ValueRef::String(&value), expire_at_ms: None });
             return;
         };
-        if leaf.entry(index).is_apart() && leaf.entry(index).value.as_string().is_some() {
-            self.change(position, number, index, |leaf, index| {
-                if let Some(apart) = leaf.apart_mut(index) {
-                    apart.write_range(offset, bytes);
+        if leaf.entry(index).is_out_of_line() && leaf.entry(index).value.as_string().is_some() {
+            self.change(position, leaf_index, index, |leaf, index| {
+                if let Some(out_of_line) = leaf.out_of_line_mut(index) {
+                    out_of_line.write_range(offset, bytes);
                 }
             });
             return;
         }
         let Entry { value, expire_at_ms, .. } = leaf.entry(index);
-        // Of another type it is only for a moment, while a log is applied to a later snapshot: then what it becomes does not matter.
+        // The key has another type only transiently, while a log is replayed over a later snapshot; the
+        // result then does not matter.
         let mut value = value.as_string().unwrap_or_default().to_vec();
         let end = offset + bytes.len();
         value.resize(value.len().max(end), 0);
@@ -159,17 +161,17 @@ impl Table {
         self.put(&Entry { key, value: ValueRef::String(&value), expire_at_ms });
     }
 
-    /// The string of `key`, if it is one, is no longer than this from now on.
+    /// Truncates the value of `key` if it is a string.
     pub(super) fn truncate(&mut self, key: &[u8], length: usize) {
         let position = position_of(key);
-        let (number, found) = self.leaves.find_key(position, key);
+        let (leaf_index, found) = self.leaves.find_key(position, key);
         let Some(index) = found else { return };
-        let Entry { value, expire_at_ms, .. } = self.leaves.leaf(number).entry(index);
+        let Entry { value, expire_at_ms, .. } = self.leaves.leaf(leaf_index).entry(index);
         let Some(value) = value.as_string().and_then(|value| value.get(..length)) else { return };
-        if (Entry { key, value: ValueRef::String(value), expire_at_ms }).is_apart() {
-            return self.change(position, number, index, |leaf, index| {
-                if let Some(apart) = leaf.apart_mut(index) {
-                    apart.truncate(length);
+        if (Entry { key, value: ValueRef::String(value), expire_at_ms }).is_out_of_line() {
+            return self.change(position, leaf_index, index, |leaf, index| {
+                if let Some(out_of_line) = leaf.out_of_line_mut(index) {
+                    out_of_line.truncate(length);
                 }
             });
         }
@@ -177,76 +179,84 @@ impl Table {
         self.put(&Entry { key, value: ValueRef::String(&value), expire_at_ms });
     }
 
-    /// Makes room for a string that comes in parts: it would be moved again and again.
+    /// Reserves capacity for a string that arrives in parts, to avoid repeated reallocation.
     pub(super) fn reserve(&mut self, key: &[u8], length: usize) {
-        let (number, found) = self.leaves.find_key(position_of(key), key);
-        if let Some(apart) = found.and_then(|index| self.leaves.leaf_mut(number).apart_mut(index)) {
-            apart.reserve(length);
+        let (leaf_index, found) = self.leaves.find_key(position_of(key), key);
+        if let Some(out_of_line) =
+            found.and_then(|index| self.leaves.leaf_mut(leaf_index).out_of_line_mut(index))
+        {
+            out_of_line.reserve(length);
         }
     }
 
-    /// Adds further elements to a collection that comes in parts.
+    /// Adds further elements to a collection that arrives in parts.
     pub(super) fn add_elements(&mut self, key: &[u8], more: CollectionRef<'_>) {
         let position = position_of(key);
-        let (number, found) = self.leaves.find_key(position, key);
+        let (leaf_index, found) = self.leaves.find_key(position, key);
         let in_tree = |collection: &mut Collection| {
             more.elements().for_each(|element| collection.set(element.name, element.value));
         };
-        if !self.change_tree(position, number, found, more.kind, in_tree) {
-            // It has become another value between the parts.
+        if !self.change_tree(position, leaf_index, found, more.kind, in_tree) {
+            // The value was replaced between the parts.
             more.elements().for_each(|element| {
                 self.change_element(key, more.kind, element.name, Some(element.value));
             });
         }
     }
 
-    /// Sets an element, or removes it. A key that is absent, or of another type, becomes a value of this kind; one whose last
-    /// element goes stays as it is, empty: whoever prepares a command deletes it in the same mutation instead.
+    /// Sets or removes an element. Setting turns a missing key, or one of another type, into a collection of
+    /// this kind. Removing the last element leaves an empty collection; prepared commands delete the key
+    /// instead.
     pub(crate) fn change_element(&mut self, key: &[u8], kind: Kind, name: &[u8], value: Option<&[u8]>) {
         let position = position_of(key);
-        let (number, found) = self.leaves.find_key(position, key);
+        let (leaf_index, found) = self.leaves.find_key(position, key);
         let in_tree = |collection: &mut Collection| match value {
             Some(value) => collection.set(name, value),
             None => collection.remove(name),
         };
-        if self.change_tree(position, number, found, kind, in_tree) {
+        if self.change_tree(position, leaf_index, found, kind, in_tree) {
             return;
         }
-        let entry = found.map(|index| self.leaves.leaf(number).entry(index));
+        let entry = found.map(|index| self.leaves.leaf(leaf_index).entry(index));
         let (mut content, expire_at_ms) = content_of(entry, kind);
-        let place = block::find(&content, name, kind.order());
+        let span = block::find(&content, name, kind.order());
         match value {
-            Some(value) => block::put(&mut content, place, &Element { name, value }),
+            Some(value) => block::put(&mut content, span, &Element { name, value }),
             None if entry.is_none() => return,
-            None => block::take(&mut content, place),
+            None => block::remove(&mut content, span),
         }
         let value = ValueRef::Collection(CollectionRef::packed(kind, &content));
         self.put(&Entry { key, value, expire_at_ms });
     }
 
-    /// Changes a collection that has a tree, keeping the sums. Says whether there is one of this kind.
+    /// Changes a tree-backed collection and updates the aggregates. Returns false if there is no such
+    /// collection of this kind.
     fn change_tree(
         &mut self,
         position: Position,
-        number: usize,
+        leaf_index: usize,
         found: Option<usize>,
         kind: Kind,
         change: impl FnOnce(&mut Collection),
     ) -> bool {
-        let leaf = self.leaves.leaf_mut(number);
-        let has_tree =
-            |index: &usize| leaf.apart_mut(*index).is_some_and(|apart| apart.collection_mut(kind).is_some());
+        let leaf = self.leaves.leaf_mut(leaf_index);
+        let has_tree = |index: &usize| {
+            leaf.out_of_line_mut(*index).is_some_and(|out_of_line| out_of_line.collection_mut(kind).is_some())
+        };
         let Some(index) = found.filter(has_tree) else { return false };
-        self.change(position, number, index, |leaf, index| {
-            if let Some(collection) = leaf.apart_mut(index).and_then(|apart| apart.collection_mut(kind)) {
+        self.change(position, leaf_index, index, |leaf, index| {
+            if let Some(collection) =
+                leaf.out_of_line_mut(index).and_then(|out_of_line| out_of_line.collection_mut(kind))
+            {
                 change(collection);
             }
-            leaf.pack_if_short(index);
+            leaf.inline_if_short(index);
         });
         true
     }
 
-    /// The same for several elements, one after the other. `change` is told what an element has, and says what it is to have, if anything.
+    /// Like `change_element`, for several elements in order. `change` maps an element's current value to its
+    /// new one; `None` removes it.
     pub(crate) fn change_elements<'a>(
         &mut self,
         key: &[u8],
@@ -255,7 +265,7 @@ impl Table {
         mut change: impl FnMut(Option<&[u8]>) -> Option<Vec<u8>>,
     ) {
         let position = position_of(key);
-        let (number, found) = self.leaves.find_key(position, key);
+        let (leaf_index, found) = self.leaves.find_key(position, key);
         let in_tree = |collection: &mut Collection| {
             for name in names.clone() {
                 match change(collection.elements().get(name)) {
@@ -264,19 +274,19 @@ impl Table {
                 }
             }
         };
-        if self.change_tree(position, number, found, kind, in_tree) {
+        if self.change_tree(position, leaf_index, found, kind, in_tree) {
             return;
         }
-        let entry = found.map(|index| self.leaves.leaf(number).entry(index));
-        // What is short stands in one piece, which is written anew as a whole.
+        let entry = found.map(|index| self.leaves.leaf(leaf_index).entry(index));
+        // A small collection is a single block, which is rewritten whole.
         let was_absent = entry.is_none();
         let (mut content, expire_at_ms) = content_of(entry, kind);
         for name in names {
-            let place = block::find(&content, name, kind.order());
-            let before = place.is_there().then(|| &content[place.value..place.end]);
+            let span = block::find(&content, name, kind.order());
+            let before = span.exists().then(|| &content[span.value..span.end]);
             match change(before) {
-                Some(value) => block::put(&mut content, place, &Element { name, value: &value }),
-                None => block::take(&mut content, place),
+                Some(value) => block::put(&mut content, span, &Element { name, value: &value }),
+                None => block::remove(&mut content, span),
             }
         }
         if was_absent && content.is_empty() {
@@ -288,59 +298,60 @@ impl Table {
 
     fn set_expiry(&mut self, key: &[u8], expire_at_ms: Option<u64>) {
         let position = position_of(key);
-        let number = self.leaves.find(position);
-        if let Ok(index) = self.leaves.leaf(number).find(position, key) {
-            self.change(position, number, index, |leaf, index| leaf.set_expiry(index, expire_at_ms));
+        let leaf_index = self.leaves.find(position);
+        if let Ok(index) = self.leaves.leaf(leaf_index).find(position, key) {
+            self.change(position, leaf_index, index, |leaf, index| leaf.set_expiry(index, expire_at_ms));
         }
     }
 
     pub(crate) fn remove(&mut self, key: &[u8]) {
         let position = position_of(key);
-        let number = self.leaves.find(position);
-        let leaf = self.leaves.leaf_mut(number);
+        let leaf_index = self.leaves.find(position);
+        let leaf = self.leaves.leaf_mut(leaf_index);
         let Ok(index) = leaf.find(position, key) else { return };
         let weight = leaf.weight(index);
         leaf.remove(index);
-        self.sums.take(weight);
+        self.totals.subtract(weight);
         self.forget_expiry(weight.expire_at_ms, position);
-        self.leaves.merge_if_small(number);
+        self.leaves.merge_if_small(leaf_index);
     }
 
-    /// Changes the entry at `index` of a leaf, keeping the sums.
+    /// Changes the entry at `index` of a leaf and updates the aggregates.
     fn change(
         &mut self,
         position: Position,
-        number: usize,
+        leaf_index: usize,
         index: usize,
         change: impl FnOnce(&mut Leaf, usize),
     ) {
-        let leaf = self.leaves.leaf_mut(number);
+        let leaf = self.leaves.leaf_mut(leaf_index);
         let before = leaf.weight(index);
         change(leaf, index);
         let after = leaf.weight(index);
-        self.weigh_anew(position, before, after);
+        self.update_totals(position, before, after);
     }
 
-    /// The entry at `position` weighed so much before it was changed, and weighs so much now.
-    fn weigh_anew(&mut self, position: Position, before: Weight, after: Weight) {
-        self.sums.take(before);
-        self.sums.add(position, after);
+    /// Updates the aggregates after the entry at `position` changed.
+    fn update_totals(&mut self, position: Position, before: Weight, after: Weight) {
+        self.totals.subtract(before);
+        self.totals.add(position, after);
         if before.expire_at_ms != after.expire_at_ms {
             self.forget_expiry(before.expire_at_ms, position);
         }
     }
 
-    /// An entry at `position` no longer expires then. Another one of the same position still may.
+    /// Removes an item from the expiry index, unless another entry with the same position and expiry remains.
     fn forget_expiry(&mut self, expire_at_ms: Option<u64>, position: Position) {
         if let Some(at_ms) = expire_at_ms
             && self.entries_expiring(at_ms, position).next().is_none()
         {
-            self.sums.expiries.remove(&(at_ms, position));
+            self.totals.expiries.remove(&(at_ms, position));
         }
     }
 }
 
-/// What stands in a collection of this kind, with its expiry; nothing, if the entry is none or of another kind.
+/// The packed content and expiry of a collection of this kind; empty if the entry is missing or has another
+/// type.
 fn content_of(entry: Option<Entry<'_>>, kind: Kind) -> (Vec<u8>, Option<u64>) {
     match entry {
         Some(Entry { value: ValueRef::Collection(collection), expire_at_ms, .. })

@@ -1,24 +1,25 @@
-//! The bytes of a leaf's entries: chunks of one size, filled one after another.
+//! The storage for a leaf's entries: fixed-size chunks, filled sequentially.
 //!
-//! Chunks of one size leave no gaps in the allocator, whatever leaves grow and shrink, and growing copies nothing. A
-//! piece never crosses from one chunk to the next.
+//! Equal-sized chunks do not fragment the heap as leaves grow and shrink, and growing copies nothing. An
+//! allocation never spans two chunks.
 
 use crate::table::prefetch::prefetch;
 
-/// The size of the pieces of memory in which a table holds its short entries: small beside a leaf, since the last one is half empty on average.
+/// The size of the chunks that hold a table's inline entries. Small relative to a leaf, because its last
+/// chunk is half empty on average.
 pub const CHUNK_BYTES: usize = consort_core::CHUNK_BYTES;
 
 #[derive(Debug, Default)]
 pub(super) struct Arena {
     chunks: Vec<Box<[u8; CHUNK_BYTES]>>,
-    /// Where the next piece goes, if it fits into the last chunk.
+    /// The offset of the next allocation, if it fits in the last chunk.
     end: usize,
-    /// Bytes in pieces, released ones included.
+    /// The allocated bytes, including released ones.
     used: usize,
 }
 
 impl Arena {
-    /// Makes room for a piece (of at most [`CHUNK_BYTES`]) and returns where it is.
+    /// Allocates at most [`CHUNK_BYTES`] and returns the offset.
     pub fn reserve(&mut self, bytes: usize) -> usize {
         let capacity = self.chunks.len() * CHUNK_BYTES;
         let start = if self.end + bytes <= capacity { self.end } else { capacity };
@@ -30,8 +31,8 @@ impl Arena {
         start
     }
 
-    /// Fetches into the cache where the chunks are.
-    pub fn touch(&self) {
+    /// Prefetches the chunk pointers.
+    pub fn prefetch_chunks(&self) {
         self.chunks.first().into_iter().chain(self.chunks.last()).for_each(prefetch);
     }
 
@@ -40,19 +41,19 @@ impl Arena {
         &self.chunks[start / CHUNK_BYTES][start % CHUNK_BYTES..]
     }
 
-    /// The bytes from `start` to the end of their chunk, to be written.
+    /// Mutable version of `tail`.
     pub fn tail_mut(&mut self, start: usize) -> &mut [u8] {
         &mut self.chunks[start / CHUNK_BYTES][start % CHUNK_BYTES..]
     }
 
-    /// Bytes in pieces, released ones included.
+    /// The allocated bytes, including released ones.
     pub fn used(&self) -> usize {
         self.used
     }
 }
 
 fn empty_chunk() -> Box<[u8; CHUNK_BYTES]> {
-    // Through a vector, so that the chunk is not made on the stack first.
+    // Allocate through a vector, so that the chunk is not built on the stack first.
     let chunk = vec![0; CHUNK_BYTES].into_boxed_slice();
     chunk.try_into().expect("the vector has the length of a chunk")
 }

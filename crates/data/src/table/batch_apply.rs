@@ -1,9 +1,9 @@
-//! Applying many mutations together, which costs a fraction of applying one after the other.
+//! Batch apply, which is several times cheaper than applying mutations one by one.
 //!
-//! A log has keys in any order, so each of its entries waits for memory that nothing has touched for a while, and leaves fill up and
-//! are split again and again. In the order of the table changes lie next to one another; what comes behind all that is there goes into
-//! leaves that are filled once (`put_at`). Nobody can tell the difference: changes to one key keep their order, and no change looks
-//! at another key.
+//! A log has keys in random order, so each entry causes cache misses and leaves are split repeatedly. Sorted
+//! in table order, consecutive changes are adjacent, and keys past the end of the table go into leaves that
+//! are filled once (`put_at`). The result is the same, because changes to one key keep their order and no
+//! change reads another key.
 
 use bytes::Bytes;
 
@@ -12,24 +12,24 @@ use crate::mutation::{Mutation, Operation, Operations};
 use crate::table::prefetch::prefetch_all;
 use crate::table::{Malformed, Position, Table};
 
-/// So much of a change is fetched, so many changes ahead.
-const FETCHED_BYTES: usize = 256;
-const FETCHED_AHEAD: usize = 12;
+/// Bytes prefetched per change. `PREFETCH_DISTANCE` is the prefetch distance in changes.
+const PREFETCH_BYTES: usize = 256;
+const PREFETCH_DISTANCE: usize = 12;
 
-/// An operation about one key.
+/// An operation on a single key.
 struct Change<'m> {
     position: Position,
-    /// How many came before it.
-    number: usize,
-    /// Its bytes, and those of the operations after it in its mutation.
+    /// Index in log order.
+    sequence: usize,
+    /// The encoded operation, followed by the rest of its mutation.
     bytes: &'m [u8],
 }
 
 impl Table {
-    /// Does what [`Table::apply`] does with the bytes of each of these mutations in turn, of which there are about `count`.
+    /// Equivalent to calling [`Table::apply`] on each encoded mutation in order. `count` is a capacity hint.
     ///
     /// # Errors
-    /// One is malformed. Those before it are applied, and none is taken after it.
+    /// Fails at the first malformed mutation. Earlier mutations are applied and later ones are not consumed.
     pub fn apply_all<'m>(
         &mut self,
         mutations: impl Iterator<Item = &'m [u8]>,
@@ -38,27 +38,27 @@ impl Table {
         let mut changes = Vec::with_capacity(count);
         for mutation in mutations {
             let begin = changes.len();
-            if !gather(mutation, &mut changes) {
+            if !collect_changes(mutation, &mut changes) {
                 changes.truncate(begin);
-                self.change_all(&mut changes);
+                self.apply_sorted(&mut changes);
                 self.apply(&Mutation(Bytes::copy_from_slice(mutation)))?;
             }
         }
-        self.change_all(&mut changes);
+        self.apply_sorted(&mut changes);
         Ok(())
     }
 
-    /// Applies changes in the order of the table.
-    fn change_all(&mut self, changes: &mut Vec<Change<'_>>) {
-        // Changes to one key stay in their order. A stable sort would need as much memory again.
+    /// Applies changes in table order.
+    fn apply_sorted(&mut self, changes: &mut Vec<Change<'_>>) {
+        // Changes to one key must keep their order, but a stable sort would double the memory use.
         changes.sort_unstable_by_key(|change| change.position);
         for same in changes.chunk_by_mut(|one, other| one.position == other.position) {
-            same.sort_unstable_by_key(|change| change.number);
+            same.sort_unstable_by_key(|change| change.sequence);
         }
-        for (place, change) in changes.iter().enumerate() {
-            // They are scattered over the log: one is fetched while those before it are applied.
-            if let Some(Change { bytes, .. }) = changes.get(place + FETCHED_AHEAD) {
-                prefetch_all(&[&bytes[..bytes.len().min(FETCHED_BYTES)]]);
+        for (index, change) in changes.iter().enumerate() {
+            // Changes are scattered over the log, so prefetch later ones while applying this one.
+            if let Some(Change { bytes, .. }) = changes.get(index + PREFETCH_DISTANCE) {
+                prefetch_all(&[&bytes[..bytes.len().min(PREFETCH_BYTES)]]);
             }
             match Operation::read(change.bytes).expect("it was read before") {
                 Operation::Set { key, value, expire_at_ms } => {
@@ -72,16 +72,17 @@ impl Table {
     }
 }
 
-/// Adds the operations of a mutation to `changes`. False: one of them is not about one key, or malformed.
-fn gather<'m>(mutation: &'m [u8], changes: &mut Vec<Change<'m>>) -> bool {
-    let mut operations = Operations::of(mutation);
+/// Appends a mutation's operations to `changes`. Returns false if one is malformed or not a single-key
+/// operation.
+fn collect_changes<'m>(mutation: &'m [u8], changes: &mut Vec<Change<'m>>) -> bool {
+    let mut operations = Operations::new(mutation);
     loop {
         let bytes = operations.rest();
         match operations.next() {
             None => return true,
             Some(Ok(operation)) => match operation.key() {
                 Some(key) => {
-                    changes.push(Change { position: super::position_of(key), number: changes.len(), bytes })
+                    changes.push(Change { position: super::position_of(key), sequence: changes.len(), bytes })
                 }
                 None => return false,
             },

@@ -1,57 +1,57 @@
-//! The leaves of a table in the order of their positions: two flat arrays, searched by halving. A table of a million keys has
-//! some thousands of leaves, so the positions that a search looks at stay in the cache, where nodes of a tree would not.
+//! The leaves of a table in position order: two flat arrays with binary search. A table of a million keys has
+//! a few thousand leaves, so the searched positions stay in cache, whereas tree nodes would not.
 
 use crate::table::Position;
 use crate::table::leaf::Leaf;
 
-/// All leaves; the first begins at position 0 and always stands.
+/// All leaves. The first starts at position 0 and always exists.
 #[derive(Debug)]
 pub(super) struct Directory {
-    /// Where each leaf begins: it covers everything up to where the next one does.
+    /// The first position of each leaf, which extends to the start of the next.
     starts: Vec<Position>,
-    // Boxed, so that a split moves a pointer for each leaf after it and not the leaf.
+    // Boxed, so that a split shifts pointers rather than whole leaves.
     #[allow(clippy::vec_box)]
     leaves: Vec<Box<Leaf>>,
 }
 
 impl Directory {
-    /// One empty leaf that covers everything.
+    /// A single empty leaf that covers everything.
     pub fn new() -> Directory {
         Directory { starts: vec![0], leaves: vec![Box::default()] }
     }
 
-    /// How many leaves there are.
+    /// The number of leaves.
     pub fn len(&self) -> usize {
         self.leaves.len()
     }
 
-    /// The number of the leaf that covers `position`.
+    /// The index of the leaf that covers `position`.
     pub fn find(&self, position: Position) -> usize {
         self.starts.partition_point(|&start| start <= position) - 1
     }
 
-    /// The number of the leaf that covers the position of a key, and where in it the key stands, if it does.
+    /// The index of the leaf that covers a key's position, and the key's index in it, if present.
     pub fn find_key(&self, position: Position, key: &[u8]) -> (usize, Option<usize>) {
-        let number = self.find(position);
-        (number, self.leaf(number).find(position, key).ok())
+        let leaf_index = self.find(position);
+        (leaf_index, self.leaf(leaf_index).find(position, key).ok())
     }
 
-    pub fn leaf(&self, number: usize) -> &Leaf {
-        &self.leaves[number]
+    pub fn leaf(&self, leaf_index: usize) -> &Leaf {
+        &self.leaves[leaf_index]
     }
 
-    /// The leaf with a number that may be from before others were merged.
-    pub fn get(&self, number: usize) -> Option<&Leaf> {
-        self.leaves.get(number).map(|leaf| &**leaf)
+    /// Looks up a leaf by an index that merges may have made stale.
+    pub fn get(&self, leaf_index: usize) -> Option<&Leaf> {
+        self.leaves.get(leaf_index).map(|leaf| &**leaf)
     }
 
-    pub fn leaf_mut(&mut self, number: usize) -> &mut Leaf {
-        &mut self.leaves[number]
+    pub fn leaf_mut(&mut self, leaf_index: usize) -> &mut Leaf {
+        &mut self.leaves[leaf_index]
     }
 
-    /// Where an entry at `position` goes if that comes after all others: to the end of the last leaf, or into a new one if that is
-    /// filled. So a table that is loaded in its own order is looked through for no key, and no leaf of it is split.
-    pub fn leaf_behind_all(&mut self, position: Position) -> Option<&mut Leaf> {
+    /// If `position` is after all entries, returns the leaf to append to, starting a new one if the last is
+    /// full. Loading a table in order thus needs no searches and no splits.
+    pub fn leaf_for_append(&mut self, position: Position) -> Option<&mut Leaf> {
         let (start, leaf) = (self.starts.last()?, self.leaves.last()?);
         if position < *start || position <= leaf.last_position() {
             return None;
@@ -63,48 +63,48 @@ impl Directory {
         self.leaves.last_mut().map(|leaf| &mut **leaf)
     }
 
-    /// The leaves from this one on, in order.
-    pub fn from(&self, number: usize) -> impl Iterator<Item = &Leaf> {
-        self.leaves[number..].iter().map(|leaf| &**leaf)
+    /// The leaves from this index on, in order.
+    pub fn iter_from(&self, leaf_index: usize) -> impl Iterator<Item = &Leaf> {
+        self.leaves[leaf_index..].iter().map(|leaf| &**leaf)
     }
 
-    /// Splits a leaf that has become too big.
-    pub fn split_if_big(&mut self, number: usize) {
-        if self.leaves[number].wants_split() {
-            let upper = self.leaves[number].split();
-            self.starts.insert(number + 1, upper.position(0));
-            self.leaves.insert(number + 1, Box::new(upper));
+    /// Splits the leaf if it is too big.
+    pub fn split_if_big(&mut self, leaf_index: usize) {
+        if self.leaves[leaf_index].should_split() {
+            let upper = self.leaves[leaf_index].split();
+            self.starts.insert(leaf_index + 1, upper.position(0));
+            self.leaves.insert(leaf_index + 1, Box::new(upper));
         }
     }
 
-    /// Gives everything at or after `position` away.
+    /// Splits off everything at or after `position`.
     pub fn split_off(&mut self, position: Position) -> Directory {
-        let number = self.find(position);
-        let index = self.leaves[number].lower_bound(position);
-        let first = self.leaves[number].split_off(index);
+        let leaf_index = self.find(position);
+        let index = self.leaves[leaf_index].lower_bound(position);
+        let first = self.leaves[leaf_index].split_off(index);
         let mut starts = vec![0];
         let mut leaves = vec![Box::new(first)];
-        starts.extend(self.starts.drain(number + 1..));
-        leaves.extend(self.leaves.drain(number + 1..));
+        starts.extend(self.starts.drain(leaf_index + 1..));
+        leaves.extend(self.leaves.drain(leaf_index + 1..));
         Directory { starts, leaves }
     }
 
-    /// Merges a leaf that has become small with a neighbour, if together they are well below what would be split.
-    pub fn merge_if_small(&mut self, number: usize) {
-        if self.leaves[number].is_small() {
-            self.merge_with_next(number);
-            if let Some(before) = number.checked_sub(1) {
+    /// Merges a small leaf with a neighbour if the result is well below the split threshold.
+    pub fn merge_if_small(&mut self, leaf_index: usize) {
+        if self.leaves[leaf_index].is_small() {
+            self.merge_with_next(leaf_index);
+            if let Some(before) = leaf_index.checked_sub(1) {
                 self.merge_with_next(before);
             }
         }
     }
 
-    fn merge_with_next(&mut self, number: usize) {
-        let next = number + 1;
-        if next < self.len() && self.leaves[number].wants_merge(&self.leaves[next]) {
+    fn merge_with_next(&mut self, leaf_index: usize) {
+        let next = leaf_index + 1;
+        if next < self.len() && self.leaves[leaf_index].should_merge(&self.leaves[next]) {
             self.starts.remove(next);
             let upper = self.leaves.remove(next);
-            self.leaves[number].merge(*upper);
+            self.leaves[leaf_index].merge(*upper);
         }
     }
 }

@@ -1,36 +1,37 @@
-//! A leaf: some hundred entries whose positions lie next to one another, closely packed.
+//! A leaf: a few hundred densely packed entries with adjacent positions.
 //!
-//! `slots` has, sorted, the position of each entry and where in `arena` its encoding starts (see `entry`). Positions are
-//! hashes for the most part, so a look-up guesses where one stands and is a few slots off: it costs a cache line or two of
-//! `slots` and one or two of `arena`. A changed entry of another length goes to the arena's end and leaves a gap; gaps are squeezed out when
-//! they make up a fifth. So an entry costs 12 bytes and its gaps over its encoding. Long entries are held apart: in
-//! `apart`, with room to grow, and the arena has only a stub with their number.
+//! `slots` is sorted and holds each entry's position and the offset of its encoding in `arena` (see `entry`).
+//! Positions are mostly hash bits, so an interpolation search lands within a few slots: a lookup costs one or
+//! two cache lines of `slots` and one or two of `arena`. An entry that changes length moves to the end of the
+//! arena and leaves a gap. The arena is compacted when gaps reach a fifth of it. The overhead per entry is
+//! therefore 12 bytes plus gaps. Long entries are stored out of line in `out_of_line`, with room to grow, and
+//! the arena holds only a stub with their index.
 
 use bytes::BufMut;
 
-use crate::entry::{APART, Entry, ValueRef};
+use crate::entry::{Entry, OUT_OF_LINE, ValueRef};
 use crate::table::arena::Arena;
-use crate::table::out_of_line::Apart;
+use crate::table::out_of_line::OutOfLine;
 use crate::table::{Position, Weight};
 use crate::varint::{self, Reader};
 
 /// A leaf with more entries is split.
 const SPLIT_ENTRIES: usize = 512;
 
-/// A leaf whose arena holds more is split, so that squeezing and growing stay quick.
+/// A leaf with a larger arena is split, to keep compaction and growth cheap.
 const SPLIT_BYTES: usize = 64 * 1024;
 
-/// A leaf that is filled in order takes this share of either: it has room for later entries, and is as full as leaves are that were split
-/// now and then.
-const FILLED: (usize, usize) = (3, 4);
+/// Fraction of either limit up to which a sequentially loaded leaf is filled. It leaves room for later
+/// inserts and matches the average fill of leaves produced by splits.
+const FILL_FACTOR: (usize, usize) = (3, 4);
 
-/// A leaf with fewer entries is merged with a neighbour, if the two together are well below the limits above.
+/// A leaf with fewer entries is merged with a neighbour if the result is well below the split limits.
 const MERGE_ENTRIES: usize = 64;
 
-/// Gaps below this are not worth squeezing out.
+/// Minimum total gap size that justifies compaction.
 const GAP_BYTES: usize = 512;
 
-/// An entry's place: 12 bytes, so that position and offset lie in one cache line.
+/// An entry's position and arena offset, packed into 12 bytes so that both share a cache line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
     position_high: u32,
@@ -51,14 +52,14 @@ impl Slot {
 #[derive(Debug, Default)]
 pub(super) struct Leaf {
     slots: Vec<Slot>,
-    /// The positions of the first and the last slot, kept here so that guessing need not fetch them.
-    ends: (Position, Position),
+    /// Positions of the first and last slots, cached so that interpolation need not load them.
+    bounds: (Position, Position),
     arena: Arena,
-    /// Bytes of the arena in pieces that no entry uses any more.
+    /// Arena bytes that no entry uses any more.
     gap_bytes: usize,
-    /// Long entries; a stub names its place here.
-    apart: Vec<Option<Box<Apart>>>,
-    /// Free places in `apart`.
+    /// Out-of-line entries, indexed by their stubs.
+    out_of_line: Vec<Option<Box<OutOfLine>>>,
+    /// Unused indexes of `out_of_line`.
     free: Vec<u32>,
 }
 
@@ -71,49 +72,51 @@ impl Leaf {
         self.slots[index].position()
     }
 
-    /// The first entry at or after `position`.
+    /// Returns the index of the first entry at or after `position`.
     pub fn lower_bound(&self, position: Position) -> usize {
-        let (first, last) = self.ends;
+        let (first, last) = self.bounds;
         if self.slots.is_empty() || position <= first {
             return 0;
         }
         if position > last {
             return self.len();
         }
-        let (from, to) = self.surround(self.guess(position), position);
+        let (from, to) = self.gallop(self.guess(position), position);
         from + self.slots[from..to].partition_point(|slot| slot.position() < position)
     }
 
-    /// About where `position` stands, which lies between the ends.
+    /// Estimates the index of `position` by interpolation. `position` must be within `bounds`.
     fn guess(&self, position: Position) -> usize {
-        let (first, last) = self.ends;
+        let (first, last) = self.bounds;
         let share = (position - first) as f64 / (last - first) as f64;
         let guess = ((self.len() - 1) as f64 * share) as usize;
         guess.min(self.len() - 1)
     }
 
-    /// The slots that [`Leaf::lower_bound`] will look at, for the most part. Where the arena has its chunks is fetched into the cache.
+    /// Returns the slots that [`Leaf::lower_bound`] is likely to read, and prefetches the arena's chunk list.
     pub fn slots_near(&self, position: Position) -> &[Slot] {
-        // A guess is that far off: the deviation of a binomial distribution of some hundred.
-        const OFF: usize = 10;
-        let (first, last) = self.ends;
+        // Typical error of the estimate: the standard deviation of a binomial distribution with a few hundred
+        // trials.
+        const MAX_ERROR: usize = 10;
+        let (first, last) = self.bounds;
         if position <= first || position > last {
             return &[];
         }
-        self.arena.touch();
+        self.arena.prefetch_chunks();
         let guess = self.guess(position);
-        &self.slots[guess.saturating_sub(OFF)..self.len().min(guess + OFF + 1)]
+        &self.slots[guess.saturating_sub(MAX_ERROR)..self.len().min(guess + MAX_ERROR + 1)]
     }
 
-    /// The first hundred bytes of the arena from the entry at `index` on, if there is one: two cache lines or three.
-    pub fn beginning_of(&self, index: usize) -> &[u8] {
+    /// Returns up to 100 arena bytes (two or three cache lines) starting at the entry at `index`, if it
+    /// exists.
+    pub fn entry_prefix(&self, index: usize) -> &[u8] {
         let bytes = self.slots.get(index).map_or(&[][..], |slot| self.arena.tail(slot.offset as usize));
         &bytes[..bytes.len().min(100)]
     }
 
-    /// A range of slots around `guess` in which the lower bound of `position` lies: strides double, so a bad guess costs
-    /// little more than a binary search.
-    fn surround(&self, guess: usize, position: Position) -> (usize, usize) {
+    /// Returns a slot range around `guess` that contains the lower bound of `position`. The stride doubles,
+    /// so a bad estimate costs little more than a binary search.
+    fn gallop(&self, guess: usize, position: Position) -> (usize, usize) {
         const STRIDE: usize = 4;
         let mut stride = STRIDE;
         if self.position(guess) < position {
@@ -136,7 +139,7 @@ impl Leaf {
         }
     }
 
-    /// The entry of `key`: its index, or where it would stand.
+    /// Returns the index of `key`, or its insertion point as the error.
     pub fn find(&self, position: Position, key: &[u8]) -> Result<usize, usize> {
         let mut index = self.lower_bound(position);
         while self.slots.get(index).is_some_and(|slot| slot.position() == position) {
@@ -149,16 +152,16 @@ impl Leaf {
     }
 
     pub fn entry(&self, index: usize) -> Entry<'_> {
-        match self.apart_number(index) {
-            Some(number) => self.apart(number).entry(),
+        match self.out_of_line_index(index) {
+            Some(number) => self.out_of_line(number).entry(),
             None => self.packed(index).0,
         }
     }
 
-    /// What the entry adds to the sums of its table.
+    /// Returns the entry's contribution to the table's totals.
     pub fn weight(&self, index: usize) -> Weight {
-        let (entry, digest) = match self.apart_number(index) {
-            Some(number) => (self.apart(number).entry(), self.apart(number).digest()),
+        let (entry, digest) = match self.out_of_line_index(index) {
+            Some(number) => (self.out_of_line(number).entry(), self.out_of_line(number).digest()),
             None => {
                 let (entry, length) = self.packed(index);
                 let encoding = &self.arena.tail(self.start(index))[..length];
@@ -173,75 +176,76 @@ impl Leaf {
         Weight { bytes, expire_at_ms: entry.expire_at_ms, digest }
     }
 
-    /// The long entry at `index`, if it is one.
-    pub fn apart_mut(&mut self, index: usize) -> Option<&mut Apart> {
-        let number = self.apart_number(index)?;
-        self.apart[number].as_deref_mut()
+    /// Returns the entry at `index` if it is stored out of line.
+    pub fn out_of_line_mut(&mut self, index: usize) -> Option<&mut OutOfLine> {
+        let number = self.out_of_line_index(index)?;
+        self.out_of_line[number].as_deref_mut()
     }
 
-    /// Memory that the entry takes, roughly.
+    /// Approximate memory used by the entry.
     pub fn memory_bytes(&self, index: usize) -> usize {
         size_of::<Slot>()
-            + match self.apart_number(index) {
-                Some(number) => self.apart(number).memory_bytes(),
+            + match self.out_of_line_index(index) {
+                Some(number) => self.out_of_line(number).memory_bytes(),
                 None => self.packed(index).1,
             }
     }
 
-    /// Puts a new entry at `index`, where [`Leaf::find`] said.
+    /// Inserts an entry at the `index` returned by [`Leaf::find`].
     pub fn insert(&mut self, index: usize, position: Position, entry: &Entry<'_>) {
         reserve_one(&mut self.slots);
         let offset = self.store(entry);
         self.slots.insert(index, Slot::new(position, offset));
-        self.note_ends();
+        self.update_bounds();
     }
 
-    /// Replaces value and expiry of the entry at `index`.
+    /// Replaces the value and expiry of the entry at `index`.
     pub fn replace(&mut self, index: usize, entry: &Entry<'_>) {
-        if let Some(number) = self.apart_number(index)
-            && entry.is_apart()
+        if let Some(number) = self.out_of_line_index(index)
+            && entry.is_out_of_line()
         {
-            if let Some(apart) = &mut self.apart[number] {
-                apart.replace(entry);
+            if let Some(out_of_line) = &mut self.out_of_line[number] {
+                out_of_line.replace(entry);
             }
             return;
         }
-        if !entry.is_apart() && self.overwrite(index, entry) {
+        if !entry.is_out_of_line() && self.overwrite(index, entry) {
             return;
         }
         self.release(index);
         self.slots[index].offset = self.store(entry);
-        self.squeeze_if_worth();
+        self.maybe_compact();
     }
 
-    /// The same for a short string over one that is as long, which is most of what a table does: the entry is read and digested once
-    /// before and once after. Returns what it weighed and weighs; nothing was done if it is not such an entry, or of another key.
-    pub fn put_over(&mut self, index: usize, entry: &Entry<'_>) -> Option<(Weight, Weight)> {
+    /// Fast path of [`Leaf::replace`] for the most common write: a short string replacing one of equal
+    /// length. The entry is read and digested only once before and once after. Returns the old and new
+    /// weights, or `None` without any change if the key differs or the fast path does not apply.
+    pub fn replace_in_place(&mut self, index: usize, entry: &Entry<'_>) -> Option<(Weight, Weight)> {
         let start = self.start(index);
-        let room = self.arena.tail_mut(start);
-        if entry.is_apart() || room[0] & APART != 0 {
+        let buffer = self.arena.tail_mut(start);
+        if entry.is_out_of_line() || buffer[0] & OUT_OF_LINE != 0 {
             return None;
         }
-        let mut reader = Reader::new(room);
+        let mut reader = Reader::new(buffer);
         let old = Entry::read(&mut reader).expect("the arena holds entries that we wrote");
         let is_string = old.value.as_string().is_some() && entry.value.as_string().is_some();
         if !is_string || !old.has_layout_of(entry) || old.key != entry.key {
             return None;
         }
-        let length = room.len() - reader.remaining();
+        let length = buffer.len() - reader.remaining();
         let weigh = |expire_at_ms, encoding: &[u8]| Weight {
             bytes: entry.key.len() + entry.value.bytes(),
             expire_at_ms,
             digest: crate::entry::encoding_digest(encoding),
         };
-        let before = weigh(old.expire_at_ms, &room[..length]);
-        entry.write(&mut &mut room[..length]);
-        Some((before, weigh(entry.expire_at_ms, &room[..length])))
+        let before = weigh(old.expire_at_ms, &buffer[..length]);
+        entry.write(&mut &mut buffer[..length]);
+        Some((before, weigh(entry.expire_at_ms, &buffer[..length])))
     }
 
-    /// Takes the entry at `index` back among the others if it has become short.
-    pub fn pack_if_short(&mut self, index: usize) {
-        if self.entry(index).is_apart() || self.apart_number(index).is_none() {
+    /// Moves the entry at `index` back into the arena if it has become short.
+    pub fn inline_if_short(&mut self, index: usize) {
+        if self.entry(index).is_out_of_line() || self.out_of_line_index(index).is_none() {
             return;
         }
         let mut copy = Vec::new();
@@ -252,8 +256,8 @@ impl Leaf {
 
     /// Changes only the expiry of the entry at `index`.
     pub fn set_expiry(&mut self, index: usize, expire_at_ms: Option<u64>) {
-        if let Some(apart) = self.apart_mut(index) {
-            apart.expire_at_ms = expire_at_ms;
+        if let Some(out_of_line) = self.out_of_line_mut(index) {
+            out_of_line.expire_at_ms = expire_at_ms;
             return;
         }
         let mut copy = Vec::new();
@@ -265,113 +269,113 @@ impl Leaf {
     pub fn remove(&mut self, index: usize) {
         self.release(index);
         self.slots.remove(index);
-        self.note_ends();
-        self.squeeze_if_worth();
+        self.update_bounds();
+        self.maybe_compact();
     }
 
-    /// Is the leaf too big, and can it be split?
-    pub fn wants_split(&self) -> bool {
+    /// Whether the leaf is too big and can be split.
+    pub fn should_split(&self) -> bool {
         let big = self.len() > SPLIT_ENTRIES || self.arena.used() - self.gap_bytes > SPLIT_BYTES;
-        big && self.ends.0 != self.ends.1
+        big && self.bounds.0 != self.bounds.1
     }
 
-    /// Should entries that come after all others go into another leaf?
+    /// Whether further appended entries should go to a new leaf.
     pub fn is_filled(&self) -> bool {
-        let (part, whole) = FILLED;
+        let (part, whole) = FILL_FACTOR;
         self.len() * whole >= SPLIT_ENTRIES * part || self.arena.used() * whole >= SPLIT_BYTES * part
     }
 
-    /// The position of the last entry; 0 if there is none.
+    /// Position of the last entry, or 0 if the leaf is empty.
     pub fn last_position(&self) -> Position {
-        self.ends.1
+        self.bounds.1
     }
 
-    /// Takes the upper half away; entries of one position stay together.
+    /// Splits off the upper half. Entries with equal positions stay together.
     pub fn split(&mut self) -> Leaf {
         let middle = self.position(self.len() / 2);
         let mut at = self.lower_bound(middle);
         if at == 0 {
-            // The lower half is of one position: the cut is after it.
+            // The whole lower half shares one position, so cut after it.
             at = self.slots.partition_point(|slot| slot.position() <= middle);
         }
         self.split_off(at)
     }
 
-    /// Gives the entries from `index` on away.
+    /// Moves the entries from `index` onwards into a new leaf.
     pub fn split_off(&mut self, index: usize) -> Leaf {
         let mut upper = Leaf::default();
         upper.take_all(self, index);
         self.slots.truncate(index);
-        self.note_ends();
-        self.squeeze();
+        self.update_bounds();
+        self.compact();
         upper
     }
 
-    /// Has it so few entries that it should be merged with a neighbour?
+    /// Whether the leaf is a candidate for merging with a neighbour.
     pub fn is_small(&self) -> bool {
         self.len() < MERGE_ENTRIES
     }
 
-    /// Should this leaf and the one after it be one?
-    pub fn wants_merge(&self, next: &Leaf) -> bool {
+    /// Whether this leaf should be merged with its successor.
+    pub fn should_merge(&self, next: &Leaf) -> bool {
         let bytes = self.arena.used() + next.arena.used() - self.gap_bytes - next.gap_bytes;
         (self.is_small() || next.is_small())
             && self.len() + next.len() <= SPLIT_ENTRIES / 2
             && bytes <= SPLIT_BYTES / 2
     }
 
-    /// Takes the entries of the leaf after this one.
+    /// Absorbs the following leaf.
     pub fn merge(&mut self, mut next: Leaf) {
         self.take_all(&mut next, 0);
     }
 
-    /// Appends the entries of `from` at or after `index`; the caller drops them there.
+    /// Appends the entries of `from` starting at `index`. The caller must remove them from `from`.
     fn take_all(&mut self, from: &mut Leaf, index: usize) {
         for index in index..from.len() {
-            let offset = match from.take_apart(index) {
-                Some(apart) => self.store_apart(apart),
+            let offset = match from.take_out_of_line(index) {
+                Some(out_of_line) => self.store_out_of_line(out_of_line),
                 None => self.store(&from.packed(index).0),
             };
             self.slots.push(Slot::new(from.position(index), offset));
         }
-        self.note_ends();
-        self.squeeze();
+        self.update_bounds();
+        self.compact();
     }
 
-    fn note_ends(&mut self) {
-        self.ends = match (self.slots.first(), self.slots.last()) {
+    fn update_bounds(&mut self) {
+        self.bounds = match (self.slots.first(), self.slots.last()) {
             (Some(first), Some(last)) => (first.position(), last.position()),
             _ => (0, 0),
         };
     }
 
-    /// Where in the arena the entry at `index` starts.
+    /// Arena offset of the entry at `index`.
     fn start(&self, index: usize) -> usize {
         self.slots[index].offset as usize
     }
 
-    fn apart(&self, number: usize) -> &Apart {
-        self.apart[number].as_deref().expect("a stub names an entry that is there")
+    fn out_of_line(&self, number: usize) -> &OutOfLine {
+        self.out_of_line[number].as_deref().expect("a stub names an entry that is there")
     }
 
-    /// The number of the long entry whose stub is at `index`.
-    fn apart_number(&self, index: usize) -> Option<usize> {
+    /// Returns the out-of-line index if the entry at `index` is a stub.
+    fn out_of_line_index(&self, index: usize) -> Option<usize> {
         let stub = self.arena.tail(self.start(index));
-        if stub[0] & APART == 0 {
+        if stub[0] & OUT_OF_LINE == 0 {
             return None;
         }
         let number = Reader::new(&stub[1..]).varint().expect("a stub holds a number");
         Some(number as usize)
     }
 
-    /// Takes the long entry at `index` out; its stub stands for nothing from now on.
-    fn take_apart(&mut self, index: usize) -> Option<Box<Apart>> {
-        let number = self.apart_number(index)?;
+    /// Removes the out-of-line entry at `index`, leaving its stub dangling.
+    fn take_out_of_line(&mut self, index: usize) -> Option<Box<OutOfLine>> {
+        let number = self.out_of_line_index(index)?;
         self.free.push(number as u32);
-        self.apart[number].take()
+        self.out_of_line[number].take()
     }
 
-    /// The packed entry at `index`, and the length of its encoding.
+    /// Returns the inline entry at `index` and its encoded length.
     fn packed(&self, index: usize) -> (Entry<'_>, usize) {
         let bytes = self.arena.tail(self.start(index));
         let mut reader = Reader::new(bytes);
@@ -379,58 +383,58 @@ impl Leaf {
         (entry, bytes.len() - reader.remaining())
     }
 
-    /// Writes the entry over the old one, if that is as long.
+    /// Overwrites the entry in place if the layout is unchanged. Returns true on success.
     fn overwrite(&mut self, index: usize, entry: &Entry<'_>) -> bool {
-        if self.apart_number(index).is_some() {
+        if self.out_of_line_index(index).is_some() {
             return false;
         }
         let same_layout = self.packed(index).0.has_layout_of(entry);
         if same_layout {
             let start = self.start(index);
-            let mut room = self.arena.tail_mut(start);
-            entry.write(&mut room);
+            let mut buffer = self.arena.tail_mut(start);
+            entry.write(&mut buffer);
         }
         same_layout
     }
 
-    /// Writes the entry into the arena; returns where.
+    /// Writes the entry to the arena and returns its offset.
     fn store(&mut self, entry: &Entry<'_>) -> u32 {
-        if entry.is_apart() {
-            return self.store_apart(Box::new(Apart::new(entry)));
+        if entry.is_out_of_line() {
+            return self.store_out_of_line(Box::new(OutOfLine::new(entry)));
         }
         let offset = self.arena.reserve(entry.encoded_bytes());
-        let mut room = self.arena.tail_mut(offset);
-        entry.write(&mut room);
+        let mut buffer = self.arena.tail_mut(offset);
+        entry.write(&mut buffer);
         to_offset(offset)
     }
 
-    fn store_apart(&mut self, apart: Box<Apart>) -> u32 {
+    fn store_out_of_line(&mut self, out_of_line: Box<OutOfLine>) -> u32 {
         let number = self.free.pop().unwrap_or_else(|| {
-            self.apart.push(None);
-            (self.apart.len() - 1) as u32
+            self.out_of_line.push(None);
+            (self.out_of_line.len() - 1) as u32
         });
-        self.apart[number as usize] = Some(apart);
+        self.out_of_line[number as usize] = Some(out_of_line);
         let offset = self.arena.reserve(stub_bytes(number as usize));
-        let mut room = self.arena.tail_mut(offset);
-        room.put_u8(APART);
-        varint::put(&mut room, u64::from(number));
+        let mut buffer = self.arena.tail_mut(offset);
+        buffer.put_u8(OUT_OF_LINE);
+        varint::put(&mut buffer, u64::from(number));
         to_offset(offset)
     }
 
-    /// Gives up what the entry at `index` takes.
+    /// Frees the storage of the entry at `index`.
     fn release(&mut self, index: usize) {
         self.gap_bytes += self.stored_bytes(index);
-        self.take_apart(index);
+        self.take_out_of_line(index);
     }
 
-    fn squeeze_if_worth(&mut self) {
+    fn maybe_compact(&mut self) {
         if self.gap_bytes > GAP_BYTES && self.gap_bytes > self.arena.used() / 5 {
-            self.squeeze();
+            self.compact();
         }
     }
 
-    /// Packs the entries anew, in order and without gaps.
-    fn squeeze(&mut self) {
+    /// Rewrites the arena in slot order without gaps.
+    fn compact(&mut self) {
         let mut arena = Arena::default();
         for index in 0..self.len() {
             let (start, length) = (self.start(index), self.stored_bytes(index));
@@ -445,30 +449,29 @@ impl Leaf {
         }
     }
 
-    /// The bytes in the arena of the entry at `index`.
+    /// Arena bytes used by the entry at `index`.
     fn stored_bytes(&self, index: usize) -> usize {
-        match self.apart_number(index) {
+        match self.out_of_line_index(index) {
             Some(number) => stub_bytes(number),
             None => self.packed(index).1,
         }
     }
 }
 
-/// The length of the stub with this number.
+/// Encoded length of the stub for this out-of-line index.
 fn stub_bytes(number: usize) -> usize {
     1 + varint::length(number as u64)
 }
 
-/// Makes room for one more slot, an eighth above what is needed at most: doubling would leave a third empty.
+/// Makes room for one more slot, growing by an eighth. Doubling would leave a third unused on average.
 fn reserve_one(slots: &mut Vec<Slot>) {
     if slots.len() == slots.capacity() {
         slots.reserve_exact((slots.len() / 8).max(32));
     }
 }
 
-/// An offset as slots hold it.
 fn to_offset(offset: usize) -> u32 {
-    // Packed entries are short and leaves are split, so only millions of keys that share 50 bits of hash and a slot could come
-    // near this.
+    // Inline entries are short and leaves are split, so only millions of keys sharing a slot and 50 hash bits
+    // could approach the limit.
     u32::try_from(offset).expect("a leaf's arena stays below 4 GiB")
 }

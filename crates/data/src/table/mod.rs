@@ -1,13 +1,15 @@
-//! The keys of one partition, in memory, in the order of their [`Position`].
+//! The in-memory keys of one partition, ordered by [`Position`].
 //!
-//! A `directory` of leaves: each holds the entries from its own position up to that of the next leaf, some hundreds,
-//! closely packed (`leaf`), long ones apart (`apart`). The first leaf begins at position 0 and always stands. The order depends
-//! on the keys alone, never on history, so a position is a cursor that stays right: everything before it has been seen.
+//! A `directory` holds the leaves. Each `leaf` packs the few hundred entries from its own position up to the
+//! next leaf's, and stores large ones out of line. The first leaf starts at position 0 and always exists. The
+//! order depends only on the keys, never on history, so a position is a stable cursor: everything before it
+//! has been visited.
 //!
-//! Keys past their expiry stay until a mutation deletes them: a table knows no clock, and replicas must agree on when
-//! a key went. [`View`](crate::View) hides them.
+//! Expired keys remain until a mutation deletes them, because a table has no clock and replicas must agree on
+//! when a key disappeared. [`View`](crate::View) hides them.
 //!
-//! Where to read next: `apply` (changes), `undo` (and back), `slice` (snapshots), `leaf`, and `entry` for the encoding of an entry.
+//! See `apply` (mutations), `undo` (rollback), `slice` (snapshots), `leaf`, and `entry` for the entry
+//! encoding.
 
 mod apply;
 mod arena;
@@ -33,20 +35,20 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use crate::entry::{Entry, ValueRef};
 use crate::slot::{SLOTS, key_slot};
 
-/// Where a key stands in the order of its table: 14 bits of slot, then 50 bits of hash. One number serves as cursor for
-/// `SCAN`, for snapshots and for range comparisons, and stays valid whatever is inserted or removed meanwhile.
+/// A key's place in the table order: 14 bits of slot, then 50 bits of hash. It serves as the cursor for
+/// `SCAN`, snapshots and range comparisons, and stays valid across insertions and removals.
 pub type Position = u64;
 
-/// Where a key stands in the order in which keys expire: when it does, in wall clock milliseconds, and its position.
-pub type ExpiryPlace = (u64, Position);
+/// A key's place in expiry order: its expiry in wall-clock milliseconds, and its position.
+pub type ExpiryCursor = (u64, Position);
 
-/// The bits of a position that are hash.
+/// The number of hash bits in a position.
 pub const HASH_BITS: u32 = 50;
 
-/// A digest of a whole state: the wrapping sum of the hashes of its entries, kept up to date by every change.
+/// A digest of a whole state: the wrapping sum of its entries' hashes, maintained incrementally.
 pub type Digest = u128;
 
-/// A mutation or a slice that is not well formed: a bug or damage, never the client's doing.
+/// A malformed mutation or snapshot slice. It indicates a bug or corruption, never a client error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Malformed(pub &'static str);
 
@@ -71,20 +73,20 @@ pub struct Table {
     leaves: Directory,
     /// The slots that the partition covers.
     slots: (u16, u16),
-    sums: Sums,
+    totals: Totals,
 }
 
-/// What is kept up to date over all entries.
+/// Aggregates over all entries, maintained incrementally.
 #[derive(Debug, Default)]
-struct Sums {
-    /// When and where entries expire. Of entries that share both, one stands for all.
-    expiries: BTreeSet<ExpiryPlace>,
+struct Totals {
+    /// The expiry index. Entries with the same expiry and position share one item.
+    expiries: BTreeSet<ExpiryCursor>,
     len: usize,
     bytes: u64,
     digest: Digest,
 }
 
-/// What one entry adds to the sums.
+/// One entry's contribution to the aggregates.
 #[derive(Clone, Copy, Debug)]
 struct Weight {
     bytes: usize,
@@ -92,22 +94,22 @@ struct Weight {
     digest: Digest,
 }
 
-impl Sums {
-    fn count(&mut self, weight: Weight) {
+impl Totals {
+    fn add_unindexed(&mut self, weight: Weight) {
         self.len += 1;
         self.bytes += weight.bytes as u64;
         self.digest = self.digest.wrapping_add(weight.digest);
     }
 
     fn add(&mut self, position: Position, weight: Weight) {
-        self.count(weight);
+        self.add_unindexed(weight);
         if let Some(at_ms) = weight.expire_at_ms {
             self.expiries.insert((at_ms, position));
         }
     }
 
-    /// The index of expiries stays as it is: another entry of the same position may expire then, too.
-    fn take(&mut self, weight: Weight) {
+    /// Leaves the expiry index unchanged: another entry may have the same position and expiry.
+    fn subtract(&mut self, weight: Weight) {
         self.len -= 1;
         self.bytes -= weight.bytes as u64;
         self.digest = self.digest.wrapping_sub(weight.digest);
@@ -121,15 +123,15 @@ impl Default for Table {
 }
 
 impl Table {
-    /// An empty table of a partition that covers all slots.
+    /// An empty table that covers all slots.
     pub fn new() -> Self {
         Table::default()
     }
 
-    /// An empty table of a partition that covers the slots from `first` to `last`, both included. The range says where
-    /// a `SCAN` goes on after this partition; keys of other slots are not refused.
+    /// An empty table that covers the slots `first..=last`. The range determines where a `SCAN` continues
+    /// after this partition; keys of other slots are not refused.
     pub fn with_slots(first: u16, last: u16) -> Self {
-        Table { leaves: Directory::new(), slots: (first, last), sums: Sums::default() }
+        Table { leaves: Directory::new(), slots: (first, last), totals: Totals::default() }
     }
 
     /// The first and the last slot that the partition covers.
@@ -137,65 +139,66 @@ impl Table {
         self.slots
     }
 
-    /// The partition covers these slots from now on.
+    /// Changes the covered slot range.
     pub fn set_slots(&mut self, first: u16, last: u16) {
         self.slots = (first, last);
     }
 
-    /// Divides the table: this one keeps the slots before `first`, the result is the rest. Takes time in proportion to the
-    /// number of entries given away, since what is kept over all of them has to be added up.
+    /// Splits off the slots from `first` on. Takes time linear in the number of moved entries, whose
+    /// aggregates must be recomputed.
     pub fn split_off(&mut self, first: u16) -> Table {
         let at = first_position(first);
         let mut upper = Table { leaves: self.leaves.split_off(at), ..Table::with_slots(first, self.slots.1) };
         self.slots.1 = first.saturating_sub(1);
-        for leaf in upper.leaves.from(0) {
+        for leaf in upper.leaves.iter_from(0) {
             for index in 0..leaf.len() {
                 let weight = leaf.weight(index);
-                self.sums.take(weight);
-                upper.sums.count(weight);
+                self.totals.subtract(weight);
+                upper.totals.add_unindexed(weight);
             }
         }
-        upper.sums.expiries = self.sums.expiries.extract_if(.., |&(_, position)| position >= at).collect();
+        upper.totals.expiries =
+            self.totals.expiries.extract_if(.., |&(_, position)| position >= at).collect();
         upper
     }
 
-    /// The number of keys, those past their expiry included.
+    /// The number of keys, including expired ones.
     pub fn len(&self) -> usize {
-        self.sums.len
+        self.totals.len
     }
 
-    /// Is there no key?
+    /// Whether there are no keys.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Bytes of keys and values held, for `INFO` and for sizing snapshots.
+    /// The total size of keys and values, for `INFO` and for sizing snapshots.
     pub fn bytes(&self) -> u64 {
-        self.sums.bytes
+        self.totals.bytes
     }
 
-    /// The digest of the present state. Equal states have equal digests, however they came about.
+    /// The digest of the current state. Equal states have equal digests, regardless of history.
     pub fn digest(&self) -> Digest {
-        self.sums.digest
+        self.totals.digest
     }
 
-    /// The digest computed from every entry: for tests and for checking the running one.
+    /// Recomputes the digest from all entries, for tests and to verify the incremental one.
     pub fn recompute_digest(&self) -> Digest {
         self.entries_from(0).fold(0, |sum: Digest, (_, entry)| sum.wrapping_add(entry.digest()))
     }
 
-    /// The entry of `key`, past its expiry or not.
+    /// The entry of `key`, even if it has expired.
     pub fn get(&self, key: &[u8]) -> Option<Entry<'_>> {
         self.get_at(position_of(key), key)
     }
 
-    /// The same, where the key's position is known: who looks into several tables computes it once.
+    /// Like `get`, with a precomputed position, for callers that search several tables.
     pub fn get_at(&self, position: Position, key: &[u8]) -> Option<Entry<'_>> {
         let leaf = self.leaves.leaf(self.leaves.find(position));
         leaf.find(position, key).ok().map(|index| leaf.entry(index))
     }
 
-    /// The memory that `key` and its value take, in bytes, roughly.
+    /// The approximate memory usage of `key` and its value.
     pub fn memory_bytes(&self, key: &[u8]) -> Option<usize> {
         let position = position_of(key);
         let leaf = self.leaves.leaf(self.leaves.find(position));
@@ -204,7 +207,7 @@ impl Table {
 
     /// All entries at or after `position`, in order.
     pub fn entries_from(&self, position: Position) -> impl Iterator<Item = (Position, Entry<'_>)> {
-        self.leaves.from(self.leaves.find(position)).flat_map(move |leaf| {
+        self.leaves.iter_from(self.leaves.find(position)).flat_map(move |leaf| {
             (leaf.lower_bound(position)..leaf.len())
                 .map(move |index| (leaf.position(index), leaf.entry(index)))
         })
@@ -225,49 +228,50 @@ impl Table {
     /// Up to `limit` keys of `slot`.
     pub fn keys_in_slot(&self, slot: u16, limit: usize) -> Vec<Bytes> {
         let entries = self.entries_from(first_position(slot));
-        let of_slot = entries.take_while(|(position, _)| slot_of(*position) == slot);
-        of_slot.take(limit).map(|(_, entry)| entry.key_bytes()).collect()
+        let in_slot = entries.take_while(|(position, _)| slot_of(*position) == slot);
+        in_slot.take(limit).map(|(_, entry)| entry.key_bytes()).collect()
     }
 
-    /// The entry that stands at `rank` modulo the number of keys, in order of position. Takes time in proportion to the
-    /// number of leaves.
+    /// The entry at `rank` modulo the number of keys, in position order. Takes time linear in the number of
+    /// leaves.
     pub fn entry_at_rank(&self, rank: u64) -> Option<Entry<'_>> {
-        let mut left = rank.checked_rem(self.sums.len as u64)? as usize;
-        self.leaves.from(0).find_map(|leaf| {
-            if left < leaf.len() {
-                return Some(leaf.entry(left));
+        let mut remaining = rank.checked_rem(self.totals.len as u64)? as usize;
+        self.leaves.iter_from(0).find_map(|leaf| {
+            if remaining < leaf.len() {
+                return Some(leaf.entry(remaining));
             }
-            left -= leaf.len();
+            remaining -= leaf.len();
             None
         })
     }
 
-    /// The earliest expiry of any key, in wall clock milliseconds.
+    /// The earliest expiry of any key, in wall-clock milliseconds.
     pub fn next_expiry_ms(&self) -> Option<u64> {
-        self.sums.expiries.first().map(|&(at_ms, _)| at_ms)
+        self.totals.expiries.first().map(|&(at_ms, _)| at_ms)
     }
 
     /// Up to `limit` keys whose expiry is at or before `now_ms`, earliest first.
     pub fn expired(&self, now_ms: u64, limit: usize) -> Vec<Bytes> {
-        self.expired_behind(None, now_ms).take(limit).map(|(_, key)| key).collect()
+        self.expired_after(None, now_ms).take(limit).map(|(_, key)| key).collect()
     }
 
-    /// All keys whose expiry is at or before `now_ms`, earliest first, each with its place among them; those behind a place, if one is given.
-    pub fn expired_behind(
+    /// The keys whose expiry is at or before `now_ms`, earliest first, each with its cursor. Starts after the
+    /// given cursor, if any.
+    pub fn expired_after(
         &self,
-        place: Option<ExpiryPlace>,
+        cursor: Option<ExpiryCursor>,
         now_ms: u64,
-    ) -> impl Iterator<Item = (ExpiryPlace, Bytes)> {
-        let from = place.map_or(Bound::Unbounded, Bound::Excluded);
-        let due = self.sums.expiries.range((from, Bound::Unbounded));
-        due.take_while(move |(at_ms, _)| *at_ms <= now_ms).flat_map(|&place| {
-            self.entries_expiring(place.0, place.1).map(move |entry| (place, entry.key_bytes()))
+    ) -> impl Iterator<Item = (ExpiryCursor, Bytes)> {
+        let from = cursor.map_or(Bound::Unbounded, Bound::Excluded);
+        let due = self.totals.expiries.range((from, Bound::Unbounded));
+        due.take_while(move |(at_ms, _)| *at_ms <= now_ms).flat_map(|&cursor| {
+            self.entries_expiring(cursor.0, cursor.1).map(move |entry| (cursor, entry.key_bytes()))
         })
     }
 
     /// The number of keys that have an expiry.
     pub fn expiring(&self) -> usize {
-        self.sums.expiries.len()
+        self.totals.expiries.len()
     }
 
     fn entries_expiring(&self, at_ms: u64, position: Position) -> impl Iterator<Item = Entry<'_>> {

@@ -1,18 +1,20 @@
-//! Snapshots: the table as bytes, piece by piece, while it goes on changing.
+//! Incremental snapshots of a table that continues to change.
 //!
-//! A slice is a sequence of entries as `entry` lays them out; slices may be joined. An entry that is too long for one slice stands in
-//! several: the first has it with the beginning of its value, those after it have further *parts*:
+//! A slice is a sequence of entries in the `entry` encoding. Slices may be concatenated. An entry too
+//! long for one slice spans several: the first holds the entry with the start of its value, and later
+//! ones hold *parts*:
 //!
 //! ```text
 //! part  0x20, offset (varint), length (varint), entry
 //! ```
 //!
-//! Of a string the entry has the bytes from `offset` on, of `length` in all; of a collection it has further elements, and both numbers
-//! are 0.
+//! For a string, the entry holds the bytes from `offset`, and `length` is the total length. For a
+//! collection, it holds further elements and both numbers are 0.
 //!
-//! A snapshot is fuzzy: slices are taken between mutations, and so are the parts of an entry. Loading them and applying all mutations
-//! since before the first slice gives the exact state, since mutations are absolute (see `mutation`): what none of them touched is the
-//! same in every slice, and the rest becomes what the last one made of it.
+//! Snapshots are fuzzy: mutations may be applied between slices, and between the parts of an entry.
+//! Loading the slices and replaying every mutation since before the first one gives the exact state,
+//! because mutations are absolute (see `mutation`). Untouched data is the same in every slice, and all
+//! other data ends up as its last mutation left it.
 
 use std::borrow::Cow;
 
@@ -24,17 +26,17 @@ use crate::mutation::MAX_STRING_BYTES;
 use crate::table::{Malformed, Position, Table};
 use crate::varint::{self, Reader};
 
-/// The first byte of a part. Entries begin with their version, which is another.
+/// Tag byte of a part. It differs from the version byte that starts an entry.
 const PART: u8 = 0x20;
-/// A part is no shorter than this, whatever is asked for, unless it is the last one.
-const LEAST_PART_BYTES: usize = 1024;
+/// Minimum size of every part but the last, regardless of the requested size.
+const MIN_PART_BYTES: usize = 1024;
 
-/// Where a slice begins: with the first entry at or after a position, or within a long one that stands there.
+/// Start of a slice: the first entry at or after a position, or a point inside a long entry at that position.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cursor {
-    /// All that stands before has been seen.
+    /// All entries before this position have been written.
     pub position: Position,
-    /// The key of the long entry, and the place in its value (see `part_of`).
+    /// Key of the long entry and the resume point in its value (see `part_of`).
     pub within: Option<(Bytes, Bytes)>,
 }
 
@@ -45,19 +47,20 @@ impl From<Position> for Cursor {
 }
 
 impl Table {
-    /// Appends what stands at or after `from` to `out`, in order of position, until `out` holds `max_bytes` or the table ends: about twice
-    /// as much at the most, unless a key or an element is longer. Returns where to go on, `None` at the end.
+    /// Appends entries from `from` onwards to `out` in position order, until `out` reaches `max_bytes` or the
+    /// table ends. Writes at most about twice that, unless a single key or element is longer. Returns the
+    /// next cursor, or `None` at the end.
     pub fn slice(&self, from: &Cursor, max_bytes: usize, out: &mut BytesMut) -> Option<Cursor> {
         let (mut start, mut last) = (from.position, None);
-        if let Some((key, place)) = &from.within {
-            if let Some(next) = self.part(from.position, key, place, max_bytes, out) {
+        if let Some((key, resume_at)) = &from.within {
+            if let Some(next) = self.part(from.position, key, resume_at, max_bytes, out) {
                 return Some(next);
             }
             (start, last) = (from.position.checked_add(1)?, Some(from.position));
         }
         let mut cut: Option<(&[u8], Bytes)> = None;
         for (position, entry) in self.entries_from(start) {
-            // Entries of one position go together: they have no order that is the same everywhere.
+            // Entries with equal positions stay in one slice, because their order differs between replicas.
             if let Some(last) = last.filter(|last| *last != position) {
                 if cut.is_some() {
                     return within(last, cut);
@@ -67,14 +70,15 @@ impl Table {
                 }
             }
             last = Some(position);
-            if entry.value.bytes() <= max_bytes.max(LEAST_PART_BYTES) {
+            if entry.value.bytes() <= max_bytes.max(MIN_PART_BYTES) {
                 out.reserve(entry.encoded_bytes());
                 entry.write(out);
                 continue;
             }
             let (part, next) = part_of(&entry, &[], max_bytes);
             part.write(&entry, out);
-            // Should there be several of them, the others are gone through from their beginnings.
+            // If several long entries share the position, resume the smallest key. The others restart from
+            // the beginning.
             if let Some(next) = next.filter(|_| cut.as_ref().is_none_or(|(key, _)| entry.key < *key)) {
                 cut = Some((entry.key, next));
             }
@@ -82,19 +86,19 @@ impl Table {
         within(last?, cut)
     }
 
-    /// Appends the next part of a long entry. Returns where to go on, `None` if that is behind the position.
+    /// Appends the next part of a long entry. Returns the next cursor, or `None` if the position is complete.
     fn part(
         &self,
         position: Position,
         key: &Bytes,
-        place: &[u8],
+        resume_at: &[u8],
         max_bytes: usize,
         out: &mut BytesMut,
     ) -> Option<Cursor> {
-        // If it is gone, a mutation says so.
+        // If the entry is gone, replaying the log deletes it.
         if let Some(entry) = self.get_at(position, key) {
-            let (part, next) = part_of(&entry, place, max_bytes);
-            part.write_behind(&entry, out);
+            let (part, next) = part_of(&entry, resume_at, max_bytes);
+            part.write_continuation(&entry, out);
             if let Some(next) = next {
                 return Some(Cursor { position, within: Some((key.clone(), next)) });
             }
@@ -104,10 +108,10 @@ impl Table {
         within(position, next.map(|next| (next, Bytes::new())))
     }
 
-    /// Loads what [`Table::slice`] wrote. Entries already there are replaced.
+    /// Loads the output of [`Table::slice`], replacing existing entries.
     ///
     /// # Errors
-    /// The bytes are not a slice; nothing was loaded.
+    /// Fails without loading anything if the slice is malformed.
     pub fn load(&mut self, slice: &[u8]) -> Result<(), Malformed> {
         let pieces = || read_all(slice, read_piece);
         pieces().try_for_each(|piece| piece.and_then(|(entry, _)| entry.check_value()))?;
@@ -123,7 +127,7 @@ impl Table {
         })
     }
 
-    /// The same of whole entries, however long: each is of one moment.
+    /// Like [`Table::slice`], but never splits an entry, so each entry is a point-in-time copy.
     pub(crate) fn slice_whole(
         &self,
         from: Position,
@@ -142,7 +146,7 @@ impl Table {
         None
     }
 
-    /// Loads what [`Table::slice_whole`] wrote, if all of it passes `check`.
+    /// Loads the output of [`Table::slice_whole`] if every entry passes `check`.
     pub(crate) fn load_whole(
         &mut self,
         slice: &[u8],
@@ -155,48 +159,50 @@ impl Table {
 }
 
 fn within(position: Position, cut: Option<(&[u8], Bytes)>) -> Option<Cursor> {
-    cut.map(|(key, place)| Cursor { position, within: Some((Bytes::copy_from_slice(key), place)) })
+    cut.map(|(key, resume_at)| Cursor { position, within: Some((Bytes::copy_from_slice(key), resume_at)) })
 }
 
-/// A part of a value.
 struct Part<'a> {
     offset: usize,
     value: Cow<'a, [u8]>,
 }
 
-/// What the value has from a place on, about so many bytes, and the place of what comes next. The place is that of a byte for a string, as
-/// a number of eight bytes; for a collection see `Tree::part`. The value may be another one than when the place was given.
-fn part_of<'a>(entry: &Entry<'a>, place: &[u8], max_bytes: usize) -> (Part<'a>, Option<Bytes>) {
-    let max_bytes = max_bytes.max(LEAST_PART_BYTES);
+/// Returns about `max_bytes` of the value starting at `resume_at`, and the next resume point. For a string
+/// that is an eight-byte offset; for a collection see `Tree::part`. The value may have changed since the
+/// resume point was issued.
+fn part_of<'a>(entry: &Entry<'a>, resume_at: &[u8], max_bytes: usize) -> (Part<'a>, Option<Bytes>) {
+    let max_bytes = max_bytes.max(MIN_PART_BYTES);
     match entry.value {
         ValueRef::String(bytes) => {
-            let offset = place.first_chunk().map_or(0, |place| u64::from_be_bytes(*place));
+            let offset = resume_at.first_chunk().map_or(0, |resume_at| u64::from_be_bytes(*resume_at));
             let offset = usize::try_from(offset).unwrap_or(usize::MAX).min(bytes.len());
             let end = bytes.len().min(offset + max_bytes);
             let next = (end < bytes.len()).then(|| Bytes::copy_from_slice(&(end as u64).to_be_bytes()));
             (Part { offset, value: Cow::Borrowed(&bytes[offset..end]) }, next)
         }
         ValueRef::Collection(collection) => {
-            let (elements, next) = collection.part(place, max_bytes);
+            let (elements, next) = collection.part(resume_at, max_bytes);
             (Part { offset: 0, value: Cow::Owned(elements) }, next.map(Bytes::from))
         }
     }
 }
 
 impl Part<'_> {
-    /// Appends `entry` with this in place of its value.
+    /// Appends `entry` with this part as its value.
     fn write(&self, entry: &Entry<'_>, out: &mut BytesMut) {
         let value = match entry.value {
             ValueRef::String(_) => ValueRef::String(&self.value),
-            ValueRef::Collection(of) => ValueRef::Collection(CollectionRef::packed(of.kind, &self.value)),
+            ValueRef::Collection(collection) => {
+                ValueRef::Collection(CollectionRef::packed(collection.kind, &self.value))
+            }
         };
         let part = Entry { value, ..*entry };
         out.reserve(part.encoded_bytes());
         part.write(out);
     }
 
-    /// The same for what comes after the first slice that has the entry.
-    fn write_behind(&self, entry: &Entry<'_>, out: &mut BytesMut) {
+    /// Appends this part as a continuation of an entry started in an earlier slice.
+    fn write_continuation(&self, entry: &Entry<'_>, out: &mut BytesMut) {
         if self.value.is_empty() {
             return;
         }
@@ -208,7 +214,7 @@ impl Part<'_> {
     }
 }
 
-/// An entry; or a part of one, with its offset and the length of the whole.
+/// A whole entry, or a part with its offset and the total length.
 type Piece<'a> = (Entry<'a>, Option<(usize, usize)>);
 
 fn read_piece<'a>(reader: &mut Reader<'a>) -> Result<Piece<'a>, Malformed> {
@@ -225,7 +231,7 @@ fn read_piece<'a>(reader: &mut Reader<'a>) -> Result<Piece<'a>, Malformed> {
     }
 }
 
-/// All that `read` finds in a slice. It ends after the first error.
+/// Iterates over the items that `read` decodes from a slice, stopping after the first error.
 fn read_all<'a, T>(
     slice: &'a [u8],
     read: impl Fn(&mut Reader<'a>) -> Result<T, Malformed>,

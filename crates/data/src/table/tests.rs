@@ -1,4 +1,4 @@
-//! The table against a plain twin, and the laws of snapshots and digests.
+//! Tests of the table against a reference model, and properties of snapshots and digests.
 
 use std::collections::BTreeMap;
 
@@ -10,20 +10,19 @@ use crate::collection::{CollectionRef, Element, Kind, position, score, stream};
 use crate::mutation::{Mutation, MutationBuilder, Operation};
 use crate::varint;
 
-/// What a key holds.
 #[derive(Clone, Debug, PartialEq)]
-enum Held {
+enum ModelValue {
     String(Vec<u8>),
     Collection(Kind, BTreeMap<Vec<u8>, Vec<u8>>),
 }
 
-impl Held {
-    fn of(value: ValueRef<'_>) -> Held {
+impl ModelValue {
+    fn from_value(value: ValueRef<'_>) -> ModelValue {
         match value {
-            ValueRef::String(bytes) => Held::String(bytes.to_vec()),
+            ValueRef::String(bytes) => ModelValue::String(bytes.to_vec()),
             ValueRef::Collection(collection) => {
                 let elements = collection.elements().map(|e| (e.name.to_vec(), e.value.to_vec()));
-                Held::Collection(collection.kind, elements.collect())
+                ModelValue::Collection(collection.kind, elements.collect())
             }
         }
     }
@@ -31,8 +30,8 @@ impl Held {
     /// A string's bytes, or a collection's packed elements.
     fn content(&self) -> Vec<u8> {
         match self {
-            Held::String(bytes) => bytes.clone(),
-            Held::Collection(_, elements) => {
+            ModelValue::String(bytes) => bytes.clone(),
+            ModelValue::Collection(_, elements) => {
                 let mut content = Vec::new();
                 elements.iter().for_each(|(name, value)| Element { name, value }.write(&mut content));
                 content
@@ -43,14 +42,16 @@ impl Held {
     fn with_value<T>(&self, run: impl FnOnce(ValueRef<'_>) -> T) -> T {
         let content = self.content();
         match self {
-            Held::String(_) => run(ValueRef::String(&content)),
-            Held::Collection(kind, _) => run(ValueRef::Collection(CollectionRef::packed(*kind, &content))),
+            ModelValue::String(_) => run(ValueRef::String(&content)),
+            ModelValue::Collection(kind, _) => {
+                run(ValueRef::Collection(CollectionRef::packed(*kind, &content)))
+            }
         }
     }
 }
 
-/// The plain twin: what each key holds, and its expiry.
-type Twin = BTreeMap<Vec<u8>, (Held, Option<u64>)>;
+/// The reference model: each key's value and expiry.
+type Model = BTreeMap<Vec<u8>, (ModelValue, Option<u64>)>;
 
 /// An operation that owns its bytes.
 #[derive(Clone, Debug)]
@@ -60,11 +61,11 @@ enum Step {
     Delete(u8),
     Expire(u8, Option<u64>),
     Flush,
-    /// An element of a collection, after the key was deleted if it held something else.
+    /// Sets a collection element, first deleting the key if it has another type.
     SetElement(u8, Kind, u8, Vec<u8>),
-    /// The key is deleted if it was the last one.
+    /// Deletes the key if this is its last element.
     RemoveElement(u8, u8),
-    /// So many elements from this one on.
+    /// Replaces the key with a run of elements, given as first element and count.
     SetCollection(u8, Kind, u8, u8, Option<u64>),
 }
 
@@ -78,7 +79,7 @@ fn kind() -> impl Strategy<Value = Kind> {
     ]
 }
 
-/// The element with this number, with a value such as the type has.
+/// Returns the numbered element, with a value that is valid for `kind`.
 fn element(kind: Kind, number: u8, value: &[u8]) -> (Vec<u8>, Vec<u8>) {
     match kind {
         Kind::Hash => (vec![number; 1 + usize::from(number % 40)], value.to_vec()),
@@ -92,7 +93,7 @@ fn element(kind: Kind, number: u8, value: &[u8]) -> (Vec<u8>, Vec<u8>) {
     }
 }
 
-/// Names of keys: short, long, and some in one slot.
+/// Key names: short, long, and some sharing a slot.
 fn key(number: u8) -> Vec<u8> {
     match number % 4 {
         0 => format!("key:{number}").into_bytes(),
@@ -102,7 +103,7 @@ fn key(number: u8) -> Vec<u8> {
     }
 }
 
-/// Values around the length from which entries are held apart.
+/// Values on both sides of the out-of-line threshold.
 fn value() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         4 => proptest::collection::vec(any::<u8>(), 0..40),
@@ -118,14 +119,14 @@ fn expiry() -> impl Strategy<Value = Option<u64>> {
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => (any::<u8>(), value(), expiry()).prop_map(|(k, v, e)| Step::Set(k, v, e)),
-        // Over one another: strings of one length that end, most of them.
+        // Overwrites with strings of equal length, many with an expiry.
         8 => (0..16u8, any::<u8>(), expiry()).prop_map(|(k, byte, e)| Step::Set(k, vec![byte; 5], e)),
         4 => (any::<u8>(), 0..9000u64, value()).prop_map(|(k, o, v)| Step::SetRange(k, o, v)),
         4 => any::<u8>().prop_map(Step::Delete),
         3 => (any::<u8>(), expiry()).prop_map(|(k, e)| Step::Expire(k, e)),
         1 => (0..40u8).prop_map(|n| if n == 0 { Step::Flush } else { Step::Delete(n) }),
         30 => (0..12u8, kind(), any::<u8>(), value()).prop_map(|(k, kind, n, v)| Step::SetElement(k, kind, n, v)),
-        // Mostly of the kind that its key has, so that collections grow long.
+        // Mostly keep one kind per key, so that collections grow long.
         60 => (0..12u8, any::<u8>(), value()).prop_map(|(k, n, v)| {
             let kinds = [Kind::Hash, Kind::Set, Kind::List, Kind::SortedSet, Kind::Stream];
             let kind = kinds[usize::from(k % 5)];
@@ -138,30 +139,31 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 impl Step {
-    /// The mutation that a command makes of it when the keys hold this; none if there is nothing to do.
-    fn mutation(&self, twin: &Twin) -> Option<Mutation> {
+    /// Returns the mutation that a command would produce in this state, or `None` for a no-op.
+    fn mutation(&self, model: &Model) -> Option<Mutation> {
         let mut builder = MutationBuilder::new();
-        let held = twin.get(&key(self.number()));
+        let stored = model.get(&key(self.number()));
         match self {
             Step::Set(number, value, expire_at_ms) => {
                 builder.push(&Operation::Set { key: &key(*number), value, expire_at_ms: *expire_at_ms });
             }
             Step::SetRange(number, offset, bytes) => {
-                if matches!(held, Some((Held::Collection(..), _))) {
+                if matches!(stored, Some((ModelValue::Collection(..), _))) {
                     builder.push(&Operation::Delete { key: &key(*number) });
                 }
                 builder.push(&Operation::SetRange { key: &key(*number), offset: *offset, bytes });
             }
             Step::Delete(number) => builder.push(&Operation::Delete { key: &key(*number) }),
-            // Expire is made only for keys that are there: see `mutation`.
-            Step::Expire(_, _) if held.is_none() => {}
+            // `Expire` is only generated for existing keys (see `mutation`).
+            Step::Expire(_, _) if stored.is_none() => {}
             Step::Expire(number, expire_at_ms) => {
                 builder.push(&Operation::Expire { key: &key(*number), expire_at_ms: *expire_at_ms });
             }
             Step::Flush => builder.push(&Operation::Flush),
             Step::SetElement(number, kind, element_number, value) => {
-                if held.is_some_and(|(held, _)| !matches!(held, Held::Collection(other, _) if other == kind))
-                {
+                if stored.is_some_and(
+                    |(stored, _)| !matches!(stored, ModelValue::Collection(other, _) if other == kind),
+                ) {
                     builder.push(&Operation::Delete { key: &key(*number) });
                 }
                 let (name, value) = element(*kind, *element_number, value);
@@ -175,7 +177,7 @@ impl Step {
                 });
             }
             Step::RemoveElement(number, element_number) => {
-                let Some((Held::Collection(kind, elements), _)) = held else { return None };
+                let Some((ModelValue::Collection(kind, elements), _)) = stored else { return None };
                 let (name, _) = element(*kind, *element_number, b"");
                 match elements.contains_key(&name) {
                     false => return None,
@@ -193,7 +195,7 @@ impl Step {
                 }
             }
             Step::SetCollection(number, kind, first, count, expire_at_ms) => {
-                let content = Held::Collection(*kind, elements(*kind, *first, *count)).content();
+                let content = ModelValue::Collection(*kind, elements(*kind, *first, *count)).content();
                 let (kind, expire_at_ms) = (*kind, *expire_at_ms);
                 builder.push(&Operation::SetCollection {
                     key: &key(*number),
@@ -219,50 +221,54 @@ impl Step {
         }
     }
 
-    fn apply_to(&self, twin: &mut Twin) {
+    fn apply_to(&self, model: &mut Model) {
         let key = key(self.number());
         match self {
             Step::Set(_, value, expire_at_ms) => {
-                twin.insert(key, (Held::String(value.clone()), *expire_at_ms));
+                model.insert(key, (ModelValue::String(value.clone()), *expire_at_ms));
             }
             Step::SetRange(_, offset, bytes) => {
-                let held = twin.entry(key).or_insert_with(|| (Held::String(Vec::new()), None));
-                if let Held::Collection(..) = held.0 {
-                    *held = (Held::String(Vec::new()), None);
+                let stored = model.entry(key).or_insert_with(|| (ModelValue::String(Vec::new()), None));
+                if let ModelValue::Collection(..) = stored.0 {
+                    *stored = (ModelValue::String(Vec::new()), None);
                 }
-                let Held::String(value) = &mut held.0 else { return };
+                let ModelValue::String(value) = &mut stored.0 else { return };
                 let (start, end) = (*offset as usize, *offset as usize + bytes.len());
                 value.resize(value.len().max(end), 0);
                 value[start..end].copy_from_slice(bytes);
             }
             Step::Delete(_) => {
-                twin.remove(&key);
+                model.remove(&key);
             }
             Step::Expire(_, expire_at_ms) => {
-                if let Some((_, expiry)) = twin.get_mut(&key) {
+                if let Some((_, expiry)) = model.get_mut(&key) {
                     *expiry = *expire_at_ms;
                 }
             }
-            Step::Flush => twin.clear(),
+            Step::Flush => model.clear(),
             Step::SetElement(_, kind, number, value) => {
                 let (name, value) = element(*kind, *number, value);
-                let held =
-                    twin.entry(key).or_insert_with(|| (Held::Collection(*kind, BTreeMap::new()), None));
-                if !matches!(held.0, Held::Collection(other, _) if other == *kind) {
-                    *held = (Held::Collection(*kind, BTreeMap::new()), None);
+                let stored = model
+                    .entry(key)
+                    .or_insert_with(|| (ModelValue::Collection(*kind, BTreeMap::new()), None));
+                if !matches!(stored.0, ModelValue::Collection(other, _) if other == *kind) {
+                    *stored = (ModelValue::Collection(*kind, BTreeMap::new()), None);
                 }
-                let Held::Collection(_, elements) = &mut held.0 else { return };
+                let ModelValue::Collection(_, elements) = &mut stored.0 else { return };
                 elements.insert(name, value);
             }
             Step::RemoveElement(_, number) => {
-                let Some((Held::Collection(kind, elements), _)) = twin.get_mut(&key) else { return };
+                let Some((ModelValue::Collection(kind, elements), _)) = model.get_mut(&key) else { return };
                 elements.remove(&element(*kind, *number, b"").0);
                 if elements.is_empty() {
-                    twin.remove(&key);
+                    model.remove(&key);
                 }
             }
             Step::SetCollection(_, kind, first, count, expire_at_ms) => {
-                twin.insert(key, (Held::Collection(*kind, elements(*kind, *first, *count)), *expire_at_ms));
+                model.insert(
+                    key,
+                    (ModelValue::Collection(*kind, elements(*kind, *first, *count)), *expire_at_ms),
+                );
             }
         }
     }
@@ -272,54 +278,56 @@ fn elements(kind: Kind, first: u8, count: u8) -> BTreeMap<Vec<u8>, Vec<u8>> {
     (0..count).map(|index| element(kind, first.wrapping_add(index), b"of many")).collect()
 }
 
-fn contents(table: &Table) -> Twin {
+fn contents(table: &Table) -> Model {
     let entries = table.entries_from(0);
-    entries.map(|(_, entry)| (entry.key.to_vec(), (Held::of(entry.value), entry.expire_at_ms))).collect()
+    entries
+        .map(|(_, entry)| (entry.key.to_vec(), (ModelValue::from_value(entry.value), entry.expire_at_ms)))
+        .collect()
 }
 
-fn table_of(twin: &Twin) -> Table {
+fn table_of(model: &Model) -> Table {
     let mut table = Table::new();
-    for (key, (held, expire_at_ms)) in twin {
-        held.with_value(|value| table.put(&Entry { key, value, expire_at_ms: *expire_at_ms }));
+    for (key, (stored, expire_at_ms)) in model {
+        stored.with_value(|value| table.put(&Entry { key, value, expire_at_ms: *expire_at_ms }));
     }
     table
 }
 
-/// Everything that a table says of itself, against its twin.
-fn check(table: &Table, twin: &Twin) {
-    assert_eq!(&contents(table), twin);
-    assert_eq!(table.len(), twin.len());
-    let bytes: usize = twin.iter().map(|(key, (held, _))| key.len() + held.content().len()).sum();
+/// Compares all observable properties of the table with the model.
+fn check(table: &Table, model: &Model) {
+    assert_eq!(&contents(table), model);
+    assert_eq!(table.len(), model.len());
+    let bytes: usize = model.iter().map(|(key, (stored, _))| key.len() + stored.content().len()).sum();
     assert_eq!(table.bytes(), bytes as u64);
     assert_eq!(table.digest(), table.recompute_digest());
     assert_eq!(
         table.digest(),
-        table_of(twin).digest(),
+        table_of(model).digest(),
         "the digest is that of the state, not of the history"
     );
-    let ends = twin.iter().filter_map(|(key, (_, expiry))| Some((expiry.as_ref()?, position_of(key))));
-    assert_eq!(table.expiring(), ends.collect::<std::collections::BTreeSet<_>>().len());
-    assert_eq!(table.next_expiry_ms(), twin.values().filter_map(|(_, expiry)| *expiry).min());
-    let mut due: Vec<_> = twin.iter().filter(|(_, (_, e))| e.is_some_and(|e| e <= 10)).collect();
+    let expiries = model.iter().filter_map(|(key, (_, expiry))| Some((expiry.as_ref()?, position_of(key))));
+    assert_eq!(table.expiring(), expiries.collect::<std::collections::BTreeSet<_>>().len());
+    assert_eq!(table.next_expiry_ms(), model.values().filter_map(|(_, expiry)| *expiry).min());
+    let mut due: Vec<_> = model.iter().filter(|(_, (_, e))| e.is_some_and(|e| e <= 10)).collect();
     due.sort_by_key(|(_, (_, expiry))| *expiry);
     let expired = table.expired(10, usize::MAX);
     assert_eq!(expired.len(), due.len());
-    assert!(expired.iter().zip(&due).all(|(key, (_, due))| twin[&key[..]].1 == due.1), "earliest first");
+    assert!(expired.iter().zip(&due).all(|(key, (_, due))| model[&key[..]].1 == due.1), "earliest first");
     assert!(table.entries_from(0).map(|(position, _)| position).is_sorted());
     assert!(table.entries_from(0).all(|(position, entry)| position == position_of(entry.key)));
 }
 
-/// Does a step to both. Gives its mutation.
-fn run(step: &Step, table: &mut Table, twin: &mut Twin) -> Option<Mutation> {
-    let mutation = step.mutation(twin)?;
+/// Applies a step to the table and the model, and returns its mutation.
+fn run(step: &Step, table: &mut Table, model: &mut Model) -> Option<Mutation> {
+    let mutation = step.mutation(model)?;
     assert_eq!(table.apply(&mutation), Ok(()));
-    step.apply_to(twin);
+    step.apply_to(model);
     Some(mutation)
 }
 
-/// A primary keeps that for each write that a failover may take back.
+/// A primary retains an inverse for every write that a failover may roll back.
 #[test]
-fn what_takes_a_mutation_back_holds_a_long_value_once() {
+fn inverse_stores_a_long_value_once() {
     const LONG: usize = 1 << 20;
     let (kind, long) = (Kind::Hash, vec![7; LONG]);
     let set = |value| Operation::Set { key: b"string", value, expire_at_ms: None };
@@ -329,15 +337,19 @@ fn what_takes_a_mutation_back_holds_a_long_value_once() {
     table.apply(&before.finish().unwrap()).unwrap();
     let names: Vec<[u8; 4]> = (0..1000u32).map(u32::to_be_bytes).collect();
     let fields = names.iter().map(|name| put(b"string", name, b"1"));
-    for (what, operations) in [
+    for (case, operations) in [
         ("it is written again and again", vec![set(b"1"); 100]),
         ("it becomes a hash", std::iter::once(Operation::Delete { key: b"string" }).chain(fields).collect()),
         ("an element is written again and again", vec![put(b"hash", b"field", b"1"); 100]),
         ("all goes", (0..100).flat_map(|_| [set(b"1"), Operation::Flush]).collect()),
     ] {
         let mutation = operations.into_iter().collect::<MutationBuilder>().finish().unwrap();
-        let (held, told) = (table.inverse_of(&mutation).unwrap().bytes(), table.bytes_taken_away(&mutation));
-        assert!(held.max(told) < 4 * LONG as u64, "{what}: {held} bytes are held, {told} were foretold");
+        let (stored, estimate) =
+            (table.inverse_of(&mutation).unwrap().bytes(), table.displaced_bytes(&mutation));
+        assert!(
+            stored.max(estimate) < 4 * LONG as u64,
+            "{case}: {stored} bytes are held, {estimate} were foretold"
+        );
     }
 }
 
@@ -345,53 +357,54 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_table_holds_what_its_twin_holds(steps in proptest::collection::vec(step(), 1..300)) {
-        let (mut table, mut twin) = (Table::new(), Twin::new());
+    fn table_matches_model(steps in proptest::collection::vec(step(), 1..300)) {
+        let (mut table, mut model) = (Table::new(), Model::new());
         for step in &steps {
-            run(step, &mut table, &mut twin);
+            run(step, &mut table, &mut model);
         }
-        check(&table, &twin);
+        check(&table, &model);
         for number in 0..=u8::MAX {
-            let entry = table.get(&key(number)).map(|entry| (Held::of(entry.value), entry.expire_at_ms));
-            prop_assert_eq!(entry.as_ref(), twin.get(&key(number)));
+            let entry = table.get(&key(number)).map(|entry| (ModelValue::from_value(entry.value), entry.expire_at_ms));
+            prop_assert_eq!(entry.as_ref(), model.get(&key(number)));
         }
     }
 
-    /// Hints are taken before the mutations in front are applied, and some are meant for another key.
+    /// Hints are computed before earlier mutations are applied, and some belong to a different key.
     #[test]
-    fn a_hint_changes_nothing(steps in proptest::collection::vec((step(), any::<u8>()), 1..300)) {
-        let (mut table, mut twin) = (Table::new(), Twin::new());
-        for steps in steps.chunks(Table::TOUCHED_AT_ONCE) {
+    fn hints_do_not_affect_results(steps in proptest::collection::vec((step(), any::<u8>()), 1..300)) {
+        let (mut table, mut model) = (Table::new(), Model::new());
+        for steps in steps.chunks(Table::PREFETCH_BATCH) {
             let keys: Vec<_> = steps.iter().map(|(step, _)| key(step.number())).collect();
-            let hints = table.touch(keys.iter().map(Vec::as_slice));
+            let hints = table.prefetch(keys.iter().map(Vec::as_slice));
             for (turn, (step, chance)) in steps.iter().enumerate() {
-                let Some(mutation) = step.mutation(&twin) else { continue };
+                let Some(mutation) = step.mutation(&model) else { continue };
                 let hint = hints.get(usize::from(*chance)).unwrap_or(&hints[turn]);
                 prop_assert_eq!(table.apply_with(&mutation, Some(*hint)), Ok(()));
-                step.apply_to(&mut twin);
+                step.apply_to(&mut model);
             }
         }
-        check(&table, &twin);
+        check(&table, &model);
     }
 
-    /// What takes a mutation back does, whatever it was, and the last of several first. Most have several operations, on few keys.
+    /// Inverses applied in reverse order undo any mutations. Most mutations have several operations on a few
+    /// keys.
     #[test]
-    fn mutations_can_be_taken_back(
+    fn mutations_can_be_undone(
         before in proptest::collection::vec(step(), 0..100),
         undone in proptest::collection::vec((step(), 0..4u8), 1..100),
     ) {
-        let (mut table, mut twin) = (Table::new(), Twin::new());
+        let (mut table, mut model) = (Table::new(), Model::new());
         for step in &before {
-            run(step, &mut table, &mut twin);
+            run(step, &mut table, &mut model);
         }
         let mut inverses = Vec::new();
-        let (mut later, mut builder) = (twin.clone(), MutationBuilder::new());
-        for (step, goes_on) in &undone {
+        let (mut later, mut builder) = (model.clone(), MutationBuilder::new());
+        for (step, boundary_draw) in &undone {
             if let Some(mutation) = step.mutation(&later) {
                 mutation.operations().for_each(|operation| builder.push(&operation.unwrap()));
                 step.apply_to(&mut later);
             }
-            if *goes_on > 0 {
+            if *boundary_draw > 0 {
                 continue;
             }
             let Some(mutation) = std::mem::take(&mut builder).finish() else { continue };
@@ -399,21 +412,21 @@ proptest! {
             table.apply(&mutation).unwrap();
         }
         for inverse in inverses.iter().rev() {
-            table.take_back(inverse);
+            table.undo(inverse);
         }
-        check(&table, &twin);
+        check(&table, &model);
     }
 
-    /// What is told of a lost write does it again.
+    /// The commands reported for a lost write reproduce it.
     #[test]
-    fn mutations_can_be_said_as_commands(steps in proptest::collection::vec(step(), 1..80)) {
-        let (mut table, mut copy, mut twin) = (Table::new(), Table::new(), Twin::new());
+    fn mutations_round_trip_through_commands(steps in proptest::collection::vec(step(), 1..80)) {
+        let (mut table, mut copy, mut model) = (Table::new(), Table::new(), Model::new());
         for step in &steps {
-            // No command writes nothing.
+            // No command produces an empty range write.
             if matches!(step, Step::SetRange(_, _, bytes) if bytes.is_empty()) {
                 continue;
             }
-            let Some(mutation) = run(step, &mut table, &mut twin) else { continue };
+            let Some(mutation) = run(step, &mut table, &mut model) else { continue };
             for operation in mutation.operations() {
                 for arguments in operation.unwrap().as_commands() {
                     let command = crate::Command::lookup(&arguments[0]).expect("a command");
@@ -426,21 +439,21 @@ proptest! {
                 }
             }
         }
-        check(&copy, &twin);
+        check(&copy, &model);
     }
 
-    /// Slices are taken while mutations go on, and so are the parts of long entries; with all mutations since the first slice the copy is
-    /// exact.
+    /// Mutations are interleaved with slices and with the parts of long entries. Replaying all mutations
+    /// since the first slice yields an exact copy.
     #[test]
-    fn a_fuzzy_snapshot_is_exact(
+    fn fuzzy_snapshot_plus_log_is_exact(
         before in proptest::collection::vec(step(), 0..100),
         during in proptest::collection::vec((step(), any::<bool>()), 1..200),
         max_bytes in 1..5000usize,
     ) {
-        let (mut table, mut twin) = (Table::new(), Twin::new());
+        let (mut table, mut model) = (Table::new(), Model::new());
         let mut log = Vec::new();
         for step in &before {
-            run(step, &mut table, &mut twin);
+            run(step, &mut table, &mut model);
         }
         let mut slices = Vec::new();
         let mut cursor = Some(Cursor::default());
@@ -449,7 +462,7 @@ proptest! {
             let mut slice = BytesMut::new();
             *cursor = table.slice(&from, max_bytes, &mut slice);
             assert!(cursor.as_ref().is_none_or(|next| *next > from), "it goes on");
-            // Beside what was asked for a few elements, which may be long.
+            // A slice may exceed the limit by a few elements, which can be long.
             assert!(slice.len() <= 2 * max_bytes.max(1024) + 80_000, "{} of {max_bytes} bytes", slice.len());
             slices.push(slice);
         };
@@ -457,7 +470,7 @@ proptest! {
             if *slice_now {
                 take(&table, &mut cursor, &mut slices);
             }
-            log.extend(run(step, &mut table, &mut twin));
+            log.extend(run(step, &mut table, &mut model));
         }
         while cursor.is_some() {
             take(&table, &mut cursor, &mut slices);
@@ -470,78 +483,78 @@ proptest! {
             prop_assert_eq!(copy.apply(mutation), Ok(()));
         }
         prop_assert_eq!(copy.digest(), table.digest());
-        check(&copy, &twin);
+        check(&copy, &model);
     }
 
-    /// Applied together or in turn: nobody can tell, nor from the digests in between. A malformed one ends it.
+    /// Batch and sequential application give the same state and digest. Both stop at a malformed mutation.
     #[test]
-    fn mutations_applied_together_do_what_they_do_in_turn(
+    fn batch_apply_matches_sequential_apply(
         before in proptest::collection::vec(step(), 0..100),
         steps in proptest::collection::vec((step(), 0..4u8), 1..200),
         damaged in proptest::option::of(0..200usize),
     ) {
-        let (mut table, mut together, mut twin) = (Table::new(), Table::new(), Twin::new());
+        let (mut table, mut batched, mut model) = (Table::new(), Table::new(), Model::new());
         for step in &before {
-            if let Some(mutation) = run(step, &mut table, &mut twin) {
-                together.apply(&mutation).unwrap();
+            if let Some(mutation) = run(step, &mut table, &mut model) {
+                batched.apply(&mutation).unwrap();
             }
         }
         // Some have several operations, some none.
         let (mut mutations, mut builder) = (Vec::new(), MutationBuilder::new());
-        for (step, goes_on) in &steps {
-            if let Some(mutation) = step.mutation(&twin) {
+        for (step, boundary_draw) in &steps {
+            if let Some(mutation) = step.mutation(&model) {
                 mutation.operations().for_each(|operation| builder.push(&operation.unwrap()));
-                step.apply_to(&mut twin);
+                step.apply_to(&mut model);
             }
-            if *goes_on > 0 {
+            if *boundary_draw > 0 {
                 mutations.push(std::mem::take(&mut builder).finish());
             }
         }
         if let Some(mutation) = damaged.and_then(|number| mutations.get_mut(number)?.as_mut()) {
             *mutation = Mutation(Bytes::from([&mutation.0[..], b"\xff"].concat()));
         }
-        let in_turn = mutations.iter().flatten().try_for_each(|mutation| table.apply(mutation));
-        prop_assert_eq!(together.apply_all(bytes_of(&mutations), 0).is_ok(), in_turn.is_ok());
-        prop_assert_eq!(together.digest(), table.digest());
-        prop_assert_eq!(contents(&together), contents(&table));
-        prop_assert_eq!(together.digest(), together.recompute_digest());
-        prop_assert_eq!(together.expiring(), table.expiring());
+        let sequential = mutations.iter().flatten().try_for_each(|mutation| table.apply(mutation));
+        prop_assert_eq!(batched.apply_all(bytes_of(&mutations), 0).is_ok(), sequential.is_ok());
+        prop_assert_eq!(batched.digest(), table.digest());
+        prop_assert_eq!(contents(&batched), contents(&table));
+        prop_assert_eq!(batched.digest(), batched.recompute_digest());
+        prop_assert_eq!(batched.expiring(), table.expiring());
     }
 
-    /// Both halves are tables in their own right, and go on as such.
+    /// Both halves remain valid tables under further mutations.
     #[test]
-    fn a_table_divided_is_two(
+    fn split_yields_two_valid_tables(
         before in proptest::collection::vec(step(), 0..200),
         after in proptest::collection::vec(step(), 0..100),
         first in 1..SLOTS,
     ) {
-        let (mut lower, mut twin) = (Table::with_slots(0, SLOTS - 1), Twin::new());
+        let (mut lower, mut model) = (Table::with_slots(0, SLOTS - 1), Model::new());
         for step in &before {
-            run(step, &mut lower, &mut twin);
+            run(step, &mut lower, &mut model);
         }
         let whole = lower.digest();
         let mut upper = lower.split_off(first);
         prop_assert_eq!((lower.slots(), upper.slots()), ((0, first - 1), (first, SLOTS - 1)));
         prop_assert_eq!(lower.digest().wrapping_add(upper.digest()), whole);
-        let mut twins = [Twin::new(), Twin::new()];
-        for (key, held) in twin {
-            twins[usize::from(key_slot(&key) >= first)].insert(key, held);
+        let mut models = [Model::new(), Model::new()];
+        for (key, stored) in model {
+            models[usize::from(key_slot(&key) >= first)].insert(key, stored);
         }
-        check(&lower, &twins[0]);
-        check(&upper, &twins[1]);
+        check(&lower, &models[0]);
+        check(&upper, &models[1]);
         for step in &after {
             let side = match step {
                 Step::Flush => 0,
                 step => usize::from(key_slot(&key(step.number())) >= first),
             };
-            run(step, if side == 0 { &mut lower } else { &mut upper }, &mut twins[side]);
+            run(step, if side == 0 { &mut lower } else { &mut upper }, &mut models[side]);
         }
-        check(&lower, &twins[0]);
-        check(&upper, &twins[1]);
+        check(&lower, &models[0]);
+        check(&upper, &models[1]);
     }
 
     #[test]
-    fn any_bytes_load_or_fail(bytes in proptest::collection::vec(prop_oneof![9 => 0..0x14u8, 1 => Just(0x20)], 0..60)) {
+    fn failed_load_changes_nothing(bytes in proptest::collection::vec(prop_oneof![9 => 0..0x14u8, 1 => Just(0x20)], 0..60)) {
         let mut table = Table::new();
         if table.load(&bytes).is_err() {
             prop_assert!(table.is_empty(), "nothing was loaded");
@@ -562,13 +575,13 @@ fn delete(table: &mut Table, key: &[u8]) {
     table.apply(&builder.finish().expect("an operation")).expect("well formed");
 }
 
-/// All entries are alike but for their keys, so that nothing else tells a wrong hint from a right one.
+/// The entries differ only in their keys, so only a key comparison can detect a wrong hint.
 #[test]
-fn a_hint_at_another_key_or_at_a_leaf_that_is_gone_is_not_followed() {
-    let (mut table, mut twin) = (Table::new(), Twin::new());
+fn stale_hints_are_ignored() {
+    let (mut table, mut model) = (Table::new(), Model::new());
     let keys: Vec<_> = (0..3000).map(|number| format!("key:{number:08}").into_bytes()).collect();
     keys.iter().for_each(|key| set(&mut table, key, b"old", Some(7)));
-    let hints = table.touch(keys.iter().map(Vec::as_slice));
+    let hints = table.prefetch(keys.iter().map(Vec::as_slice));
     for (key, hint) in keys.iter().zip(hints) {
         assert_eq!(table.leaves.leaf(hint.leaf).entry(hint.index).key, key, "a fresh hint is right");
     }
@@ -576,7 +589,7 @@ fn a_hint_at_another_key_or_at_a_leaf_that_is_gone_is_not_followed() {
         let operation = Operation::Set { key, value, expire_at_ms: Some(9) };
         let mutation = MutationBuilder::from_iter([operation]).finish().expect("an operation");
         table.apply_with(&mutation, Some(hint)).expect("well formed");
-        twin.insert(key.clone(), (Held::String(value.to_vec()), Some(9)));
+        model.insert(key.clone(), (ModelValue::String(value.to_vec()), Some(9)));
     };
     for (key, hint) in keys.iter().zip(hints.into_iter().cycle()) {
         write(&mut table, key, b"new", hint);
@@ -587,8 +600,8 @@ fn a_hint_at_another_key_or_at_a_leaf_that_is_gone_is_not_followed() {
     for (key, hint) in keys.iter().zip(hints) {
         write(&mut table, key, b"end", hint);
     }
-    twin.retain(|key, _| keys[..hints.len()].contains(key));
-    check(&table, &twin);
+    model.retain(|key, _| keys[..hints.len()].contains(key));
+    check(&table, &model);
 }
 
 #[test]
@@ -618,9 +631,9 @@ fn many_keys_split_and_merge_leaves() {
     assert_eq!(table.digest(), full, "the same state, the same digest");
 }
 
-/// In its own order, joined from slices, or all at once from a log: leaves are filled once, and later ones find room in them.
+/// Loading from slices or batch-applying a log fills each leaf once and leaves room for later inserts.
 #[test]
-fn a_table_loaded_in_order_is_as_full_as_others() {
+fn bulk_loaded_table_is_compact() {
     let mut table = Table::new();
     let key = |number: u32| format!("key:{number:08}").into_bytes();
     let mut log = Vec::new();
@@ -664,7 +677,7 @@ fn slots_can_be_counted_and_listed() {
     assert!(table.keys_in_slot(slot, usize::MAX).iter().all(|key| key_slot(key) == slot));
     let all: usize = (0..SLOTS).map(|slot| table.count_in_slot(slot)).sum();
     assert_eq!(all, 6000);
-    // Half of the positions stand close together, so that guessing where one is goes wrong.
+    // Half of the positions are clustered, which defeats interpolation.
     for number in 0..3000 {
         assert!(table.get(format!("{{a}}{number}").as_bytes()).is_some());
         assert!(table.get(format!("other:{number}").as_bytes()).is_some());
@@ -673,7 +686,7 @@ fn slots_can_be_counted_and_listed() {
 }
 
 #[test]
-fn every_rank_is_another_key() {
+fn ranks_map_to_distinct_keys() {
     let mut table = Table::new();
     assert_eq!(table.entry_at_rank(7), None);
     for number in 0..2000u32 {
@@ -688,7 +701,7 @@ fn every_rank_is_another_key() {
 }
 
 #[test]
-fn a_mutation_that_is_not_well_formed_changes_nothing() {
+fn malformed_mutation_changes_nothing() {
     let mut table = Table::new();
     let good = MutationBuilder::from_iter([Operation::Set { key: b"k", value: b"v", expire_at_ms: None }]);
     let good = good.finish().expect("an operation");
@@ -698,7 +711,7 @@ fn a_mutation_that_is_not_well_formed_changes_nothing() {
 }
 
 #[test]
-fn a_slice_has_at_least_one_entry_and_may_be_joined() {
+fn slices_are_nonempty_and_can_be_concatenated() {
     let mut table = Table::new();
     for number in 0..50u8 {
         set(&mut table, &[number], &[number; 100], Some(5));
@@ -719,9 +732,9 @@ fn a_slice_has_at_least_one_entry_and_may_be_joined() {
     assert_eq!(nothing, None, "an empty table has one empty slice");
 }
 
-/// Whoever makes a slice, sends it or loads it is held up for no longer than by others.
+/// A long value must not stall the producer, sender or loader of a snapshot longer than other values do.
 #[test]
-fn a_long_value_goes_in_many_slices() {
+fn long_value_spans_many_slices() {
     const LONG: usize = 3 << 20;
     let mut table = Table::new();
     set(&mut table, b"string", &(0..LONG as u32).map(|at| (at / 7) as u8).collect::<Vec<_>>(), Some(9));
@@ -750,7 +763,7 @@ fn a_long_value_goes_in_many_slices() {
 }
 
 #[test]
-fn a_part_beyond_the_longest_string_is_refused() {
+fn out_of_range_part_is_rejected() {
     let part = |offset, length| {
         let mut slice = BytesMut::from(&b"\x20"[..]);
         varint::put(&mut slice, offset);
@@ -764,9 +777,9 @@ fn a_part_beyond_the_longest_string_is_refused() {
     }
 }
 
-/// Keys may share their position, since that has only some bits of their hashes.
+/// Keys can share a position, because it contains only part of their hash.
 #[test]
-fn long_values_at_one_position_go_one_after_the_other() {
+fn long_values_sharing_a_position_are_all_copied() {
     let mut table = Table::new();
     let entries = [(&b"c"[..], 5000), (b"a", 3000), (b"d", 10), (b"b", 7000)];
     for (key, length) in entries {
@@ -786,9 +799,9 @@ fn long_values_at_one_position_go_one_after_the_other() {
     }
 }
 
-/// Else a pipeline of them would take the memory of the value again for each.
+/// Otherwise each write in a pipeline would retain a copy of the whole value.
 #[test]
-fn to_take_back_a_write_into_a_string_takes_what_was_written() {
+fn inverse_of_range_write_stores_only_the_range() {
     let mut table = Table::new();
     set(&mut table, b"k", &[7; 1 << 20], Some(9));
     let before = table.digest();
@@ -800,11 +813,11 @@ fn to_take_back_a_write_into_a_string_takes_what_was_written() {
         let mutation = mutation.finish().expect("an operation");
         let inverse = table.inverse_of(&mutation).expect("well formed");
         assert!(inverse.bytes() < 40, "{inverse:?}");
-        assert_eq!(table.bytes_taken_away(&mutation), 0);
+        assert_eq!(table.displaced_bytes(&mutation), 0);
         table.apply(&mutation).expect("well formed");
         inverses.push(inverse);
     }
-    inverses.iter().rev().for_each(|inverse| table.take_back(inverse));
+    inverses.iter().rev().for_each(|inverse| table.undo(inverse));
     assert_eq!((table.digest(), table.recompute_digest()), (before, before));
 }
 

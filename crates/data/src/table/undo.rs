@@ -1,7 +1,8 @@
-//! How mutations are taken back, which a primary that acknowledges alone may have to do.
+//! Undoing mutations, as a primary that acknowledges without its replicas may have to do.
 //!
-//! What takes one back says what each thing was that it changes. It weighs about what the mutation does or what it takes away: never a whole
-//! value of which a part was written, and a long one once, however often the mutation names it.
+//! An inverse records the previous state of everything a mutation changes. Its size is about that of the
+//! mutation or of the data it removes. A partial write never stores the whole value, and a long value is
+//! stored once however often the mutation refers to it.
 
 use std::collections::BTreeSet;
 
@@ -11,16 +12,16 @@ use crate::entry::{Entry, ValueRef};
 use crate::mutation::{Mutation, MutationBuilder, Operation};
 use crate::table::{Malformed, Table};
 
-/// What takes a mutation back.
+/// The changes that undo a mutation.
 #[derive(Clone, Debug, Default)]
 pub struct Inverse {
     changes: Option<Mutation>,
-    /// Strings that became longer, and how long they were.
+    /// Strings that grew, with their previous lengths.
     lengths: Vec<(Bytes, usize)>,
 }
 
 impl Inverse {
-    /// How many bytes it takes, about.
+    /// Approximate size in bytes.
     pub fn bytes(&self) -> u64 {
         let changes = self.changes.as_ref().map_or(0, |changes| changes.0.len());
         self.lengths.iter().map(|(key, _)| key.len() + size_of::<usize>()).sum::<usize>() as u64
@@ -28,46 +29,51 @@ impl Inverse {
     }
 }
 
-/// What is shorter may be held once for each operation that is about it.
+/// Shorter values are not deduplicated, and may be saved once per operation.
 const LONG_BYTES: usize = 64;
 
-/// The long values of before a mutation that are held already.
+/// Tracks which long previous values have already been saved.
 #[derive(Debug)]
-struct Held<'a> {
-    /// There are further operations, which may be about the same.
-    several: bool,
-    /// By key, and element if it is one.
+struct SavedValues<'a> {
+    /// Whether the mutation has several operations, which may refer to the same value.
+    multiple_operations: bool,
+    /// Saved values, by key and optional element name.
     long: BTreeSet<(&'a [u8], Option<&'a [u8]>)>,
-    /// Those of all keys.
+    /// Whether the values of all keys have been saved.
     all: bool,
 }
 
-impl<'a> Held<'a> {
-    fn by(mutation: &Mutation) -> Held<'a> {
-        Held { several: mutation.operations().nth(1).is_some(), long: BTreeSet::new(), all: false }
+impl<'a> SavedValues<'a> {
+    fn new(mutation: &Mutation) -> SavedValues<'a> {
+        SavedValues {
+            multiple_operations: mutation.operations().nth(1).is_some(),
+            long: BTreeSet::new(),
+            all: false,
+        }
     }
 
-    /// Has a value of so many bytes yet to be held? From now on it is.
-    fn lacks(&mut self, key: &'a [u8], element: Option<&'a [u8]>, bytes: usize) -> bool {
-        !self.all && (!self.several || bytes < LONG_BYTES || self.long.insert((key, element)))
+    /// Returns true if the value still has to be saved, and marks it as saved.
+    fn needs_saving(&mut self, key: &'a [u8], element: Option<&'a [u8]>, bytes: usize) -> bool {
+        !self.all && (!self.multiple_operations || bytes < LONG_BYTES || self.long.insert((key, element)))
     }
 }
 
 impl Table {
-    /// What takes `mutation` back, if it is applied to this table next: what each key holds now that it touches.
+    /// Returns the inverse of `mutation`, assuming it is the next one applied to this table.
     ///
     /// # Errors
-    /// The bytes are not a mutation.
+    /// Fails if the mutation is malformed.
     pub fn inverse_of(&self, mutation: &Mutation) -> Result<Inverse, Malformed> {
         let (mut changes, mut lengths) = (MutationBuilder::new(), Vec::new());
-        let mut held = Held::by(mutation);
-        // Each part says what was before the whole mutation, so parts about the same thing agree and their order does not matter.
+        let mut saved = SavedValues::new(mutation);
+        // Every change restores the state before the whole mutation, so duplicates agree and their order does
+        // not matter.
         for operation in mutation.operations() {
             match operation? {
                 Operation::Set { key, .. }
                 | Operation::SetCollection { key, .. }
                 | Operation::Increase { key, .. }
-                | Operation::Delete { key } => put_back(&mut changes, &mut held, key, self.get(key)),
+                | Operation::Delete { key } => restore_key(&mut changes, &mut saved, key, self.get(key)),
                 Operation::SetRange { key, offset, bytes } => match self.get(key) {
                     Some(Entry { value: ValueRef::String(value), .. }) => {
                         let (start, end) = (offset as usize, offset as usize + bytes.len());
@@ -79,7 +85,7 @@ impl Table {
                             lengths.push((Bytes::copy_from_slice(key), value.len()));
                         }
                     }
-                    entry => put_back(&mut changes, &mut held, key, entry),
+                    entry => restore_key(&mut changes, &mut saved, key, entry),
                 },
                 Operation::Expire { key, .. } => match self.get(key) {
                     Some(Entry { expire_at_ms, .. }) => {
@@ -93,7 +99,7 @@ impl Table {
                         if collection.kind == kind =>
                     {
                         match collection.get(name) {
-                            Some(value) if held.lacks(key, Some(name), value.len()) => {
+                            Some(value) if saved.needs_saving(key, Some(name), value.len()) => {
                                 let is_new = false;
                                 changes.push(&Operation::SetElement { key, kind, name, value, is_new });
                             }
@@ -104,22 +110,24 @@ impl Table {
                             }
                         }
                     }
-                    entry => put_back(&mut changes, &mut held, key, entry),
+                    entry => restore_key(&mut changes, &mut saved, key, entry),
                 },
-                Operation::Flush if held.all => {}
+                Operation::Flush if saved.all => {}
                 Operation::Flush => {
-                    let is_held = |entry: &Entry<'_>| held.long.contains(&(entry.key, None));
+                    let is_saved = |entry: &Entry<'_>| saved.long.contains(&(entry.key, None));
                     let entries = self.entries_from(0).map(|(_, entry)| entry);
-                    entries.filter(|entry| !is_held(entry)).for_each(|entry| hold(&mut changes, &entry));
-                    held.all = true;
+                    entries
+                        .filter(|entry| !is_saved(entry))
+                        .for_each(|entry| save_entry(&mut changes, &entry));
+                    saved.all = true;
                 }
             }
         }
         Ok(Inverse { changes: changes.finish(), lengths })
     }
 
-    /// Takes the mutation back that was applied last, of those that were not.
-    pub fn take_back(&mut self, inverse: &Inverse) {
+    /// Undoes the most recent mutation that has not been undone yet.
+    pub fn undo(&mut self, inverse: &Inverse) {
         if let Some(changes) = &inverse.changes {
             self.apply(changes).expect("an own mutation is well formed");
         }
@@ -128,38 +136,44 @@ impl Table {
         }
     }
 
-    /// How many bytes of values `mutation` takes away as a whole, if it is applied to this table next. Its inverse holds them.
-    pub fn bytes_taken_away(&self, mutation: &Mutation) -> u64 {
-        let (mut held, mut taken_away) = (Held::by(mutation), 0);
+    /// Returns the size of the whole values that `mutation` would remove if applied next. Its inverse has to
+    /// store them.
+    pub fn displaced_bytes(&self, mutation: &Mutation) -> u64 {
+        let (mut saved, mut displaced) = (SavedValues::new(mutation), 0);
         for operation in mutation.operations().map_while(Result::ok) {
             match operation {
                 Operation::Set { key, .. }
                 | Operation::SetCollection { key, .. }
                 | Operation::Delete { key } => {
                     let bytes = self.get(key).map_or(0, |entry| entry.value.bytes());
-                    taken_away += if held.lacks(key, None, bytes) { bytes as u64 } else { 0 };
+                    displaced += if saved.needs_saving(key, None, bytes) { bytes as u64 } else { 0 };
                 }
-                Operation::Flush if !held.all => {
-                    taken_away += self.bytes();
-                    held.all = true;
+                Operation::Flush if !saved.all => {
+                    displaced += self.bytes();
+                    saved.all = true;
                 }
                 _ => {}
             }
         }
-        taken_away
+        displaced
     }
 }
 
-/// The key is to hold that entry again.
-fn put_back<'a>(changes: &mut MutationBuilder, held: &mut Held<'a>, key: &'a [u8], entry: Option<Entry<'_>>) {
+/// Appends an operation that restores `key` to `entry`.
+fn restore_key<'a>(
+    changes: &mut MutationBuilder,
+    saved: &mut SavedValues<'a>,
+    key: &'a [u8],
+    entry: Option<Entry<'_>>,
+) {
     match entry {
         None => changes.push(&Operation::Delete { key }),
-        Some(entry) if held.lacks(key, None, entry.value.bytes()) => hold(changes, &entry),
+        Some(entry) if saved.needs_saving(key, None, entry.value.bytes()) => save_entry(changes, &entry),
         Some(_) => {}
     }
 }
 
-fn hold(changes: &mut MutationBuilder, entry: &Entry<'_>) {
+fn save_entry(changes: &mut MutationBuilder, entry: &Entry<'_>) {
     let &Entry { key, value, expire_at_ms } = entry;
     match value {
         ValueRef::String(value) => changes.push(&Operation::Set { key, value, expire_at_ms }),

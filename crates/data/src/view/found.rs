@@ -1,6 +1,6 @@
-//! A key as a command finds it.
+//! A key's value as seen by a command.
 //!
-//! Of a string: the bytes of one layer and the ranges written over them. Of a collection: see `collection`.
+//! A string is one layer's bytes plus the ranges written over them. For collections, see `collection`.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -14,7 +14,7 @@ use crate::view::overlay::Patch;
 /// At most two layers of patches: pending writes, and the transaction's own.
 pub(super) const LAYERS: usize = 2;
 
-/// What a key holds.
+/// A key's value, including pending writes.
 #[derive(Clone, Debug)]
 pub enum Found<'a> {
     /// A string.
@@ -24,7 +24,7 @@ pub enum Found<'a> {
 }
 
 impl Found<'_> {
-    /// The name that `TYPE` gives.
+    /// The type name that `TYPE` returns.
     pub fn type_name(&self) -> &'static str {
         match self {
             Found::String(_) => "string",
@@ -32,7 +32,7 @@ impl Found<'_> {
         }
     }
 
-    /// When the key ends, in wall clock milliseconds.
+    /// Expiry time in wall-clock milliseconds.
     pub fn expire_at_ms(&self) -> Option<u64> {
         match self {
             Found::String(string) => string.expire_at_ms,
@@ -40,12 +40,11 @@ impl Found<'_> {
         }
     }
 
-    /// Is the key past its expiry?
+    /// Whether the key has expired at `now_ms`.
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expire_at_ms().is_some_and(|at_ms| at_ms <= now_ms)
     }
 
-    /// The key ends then.
     pub(super) fn set_expiry(&mut self, at_ms: Option<u64>) {
         match self {
             Found::String(string) => string.expire_at_ms = at_ms,
@@ -54,14 +53,14 @@ impl Found<'_> {
     }
 }
 
-/// A string as the layers of a view hold it: bytes, and the ranges that later writes put over them. Asking for a part
-/// costs the part (and a look at each pending patch), not the whole.
+/// A string in a view: base bytes and the ranges that later writes overwrite. Reading a range costs only that
+/// range, plus one check per pending patch.
 #[derive(Clone, Debug)]
 pub struct FoundString<'a> {
     base: &'a [u8],
     patches: [Option<&'a VecDeque<Patch>>; LAYERS],
     len: u64,
-    /// When the key ends, in wall clock milliseconds.
+    /// Expiry time in wall-clock milliseconds.
     pub expire_at_ms: Option<u64>,
 }
 
@@ -70,8 +69,8 @@ impl<'a> FoundString<'a> {
         FoundString { base, patches: [None; LAYERS], len: base.len() as u64, expire_at_ms }
     }
 
-    /// Puts patches that reach up to `end` over what is there.
-    pub(super) fn write_over(&mut self, patches: &'a VecDeque<Patch>, end: u64) {
+    /// Adds a layer of patches that extend up to `end`.
+    pub(super) fn push_layer(&mut self, patches: &'a VecDeque<Patch>, end: u64) {
         if !patches.is_empty() {
             let free = self.patches.iter_mut().find(|layer| layer.is_none());
             *free.expect("there are no more layers than this") = Some(patches);
@@ -79,7 +78,7 @@ impl<'a> FoundString<'a> {
         self.len = self.len.max(end);
     }
 
-    /// Of how many writes on their way it is put together.
+    /// Number of pending patches.
     pub(crate) fn patches(&self) -> usize {
         self.patches.iter().flatten().map(|layer| layer.len()).sum()
     }
@@ -89,18 +88,18 @@ impl<'a> FoundString<'a> {
         self.len
     }
 
-    /// Is the string empty?
+    /// Whether the string is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The bytes in `range`, as far as the string goes.
+    /// Returns the bytes in `range`, clamped to the string's length.
     pub fn read(&self, range: Range<u64>) -> Cow<'a, [u8]> {
         let (start, end) = (range.start.min(self.len), range.end.min(self.len));
         let end = end.max(start);
-        let touching = |patch: &&Patch| patch.offset < end && patch.end() > start;
+        let overlaps = |patch: &&Patch| patch.offset < end && patch.end() > start;
         let mut patches =
-            self.patches.iter().flatten().flat_map(|layer| layer.iter()).filter(touching).peekable();
+            self.patches.iter().flatten().flat_map(|layer| layer.iter()).filter(overlaps).peekable();
         if patches.peek().is_none() && end <= self.base.len() as u64 {
             return Cow::Borrowed(&self.base[start as usize..end as usize]);
         }
@@ -115,7 +114,7 @@ impl<'a> FoundString<'a> {
         self.read(0..self.len)
     }
 
-    /// The whole string, to be kept.
+    /// Returns an owned copy of the whole string.
     pub fn to_bytes(&self) -> Bytes {
         match self.bytes() {
             Cow::Borrowed(bytes) => Bytes::copy_from_slice(bytes),
@@ -124,7 +123,7 @@ impl<'a> FoundString<'a> {
     }
 }
 
-/// Copies the part of `bytes`, which begin at `offset`, that falls into `out`, which begins at `start`.
+/// Copies the overlapping part of `bytes` (starting at `offset`) into `out` (starting at `start`).
 fn overlay(out: &mut [u8], start: u64, offset: u64, bytes: &[u8]) {
     let from = offset.max(start);
     let to = (offset + bytes.len() as u64).min(start + out.len() as u64);

@@ -1,14 +1,14 @@
-//! What a command sees: the applied state, and over it the writes that are on their way through the log.
+//! A command's view of the data: the applied state, overlaid with writes that are not yet applied.
 //!
-//! A leader prepares a command before the writes ahead of it are applied. [`Pending`] holds those writes per key;
-//! [`View`] shows the state as it will be after them. Reads that clients are answered from use a view without pending
-//! writes: nothing is visible before it is committed.
+//! A leader prepares a command before earlier writes have been applied. [`Pending`] holds those writes by
+//! key, and [`View`] shows the state as it will be after them. Client reads use a view without pending
+//! writes, so nothing is visible before it is committed.
 //!
-//! A transaction sees its own earlier writes, too: they are one more [`Pending`] on top. Whatever the layers, a key is
-//! looked up from the top down to the first layer that knows all of it, and comes out as [`Found`]: the bytes of one
-//! layer and the ranges that were written over them. Nothing is copied before a command asks for bytes.
+//! A transaction sees its own earlier writes as one more [`Pending`] layer. A lookup descends to the first
+//! layer that has the key's complete value and returns a [`Found`]: that layer's bytes plus the ranges
+//! written over them. Nothing is copied until a command asks for bytes.
 //!
-//! Where to read next: `overlay` (what a layer knows about one key), `pending`, `found`.
+//! See also `overlay` (one layer's state for one key), `pending` and `found`.
 
 mod collection;
 mod found;
@@ -16,78 +16,80 @@ mod overlay;
 mod pending;
 
 pub use collection::FoundCollection;
-pub(crate) use collection::{Lots, Scored};
+pub(crate) use collection::{Sampler, Scored};
 pub use found::{Found, FoundString};
 use pending::Layer;
 pub use pending::Pending;
 
-use crate::crdt::view::{Scratch, facet_of, shown};
-use crate::crdt::{Dot, Facet, MergedTable};
+use crate::crdt::view::{Scratch, visible_kind, visible_value};
+use crate::crdt::{CrdtKind, Dot, MergedTable};
 use crate::entry::ValueRef;
-use crate::route::Homes;
+use crate::route::KeyLocator;
 use crate::slot::SLOTS;
 use crate::table::Table;
 
-/// All keys live in one keyspace, if nobody says otherwise.
-const ONE_KEYSPACE: &dyn Homes = &|_: u16| 0;
+/// By default, all keys belong to one keyspace.
+const ONE_KEYSPACE: &dyn KeyLocator = &|_: u16| 0;
 
 /// The state that a command is prepared or answered against.
 #[derive(Debug)]
 pub struct View<'a> {
     /// The applied state.
     pub table: &'a Table,
-    /// What comes over it, for writes.
+    /// Unapplied writes over the table. Used only when preparing writes.
     pub pending: Option<&'a Pending>,
-    /// Wall clock milliseconds that decide what has expired.
+    /// Wall-clock time in milliseconds, used to decide what has expired.
     pub now_ms: u64,
-    /// So far they are ahead of the wall clock: keys end by them, and clients name times of the wall clock.
+    /// How far `now_ms` is ahead of the wall clock. Keys expire by `now_ms`, but clients specify wall-clock
+    /// times.
     pub ahead_ms: u64,
-    /// Where keys live: a script may make up names, and has those alone that live with the ones it was given.
-    pub homes: &'a dyn Homes,
-    /// The keys of the table are elements that merge: the name of the mutation that is being prepared, and what is made of elements to
-    /// be looked at.
-    merging: Option<(Dot, &'a MergedTable, Scratch)>,
-    /// Only keys of these slots are there.
+    /// Locates keys. A script may construct key names, but can access only keys located with its declared
+    /// keys.
+    pub locator: &'a dyn KeyLocator,
+    /// Set for CRDT tables: the dot of the mutation being prepared, the table, and scratch space for rendered
+    /// values.
+    crdt: Option<(Dot, &'a MergedTable, Scratch)>,
+    /// Inclusive range of slots that the table covers.
     slots: (u16, u16),
 }
 
 impl<'a> View<'a> {
-    /// Of a table and the writes that come over it.
+    /// Creates a view of a table and its pending writes.
     pub fn new(table: &'a Table, pending: Option<&'a Pending>, now_ms: u64) -> Self {
-        let (ahead_ms, merging, slots) = (0, None, table.slots());
-        View { table, pending, now_ms, ahead_ms, homes: ONE_KEYSPACE, merging, slots }
+        let (ahead_ms, crdt, slots) = (0, None, table.slots());
+        View { table, pending, now_ms, ahead_ms, locator: ONE_KEYSPACE, crdt, slots }
     }
 
-    /// Of a table whose keys are elements that merge ([`merged`](crate::merged)). `dot` is the name of the mutation that is prepared
-    /// with it, if one is.
-    pub fn of_merged(table: &'a MergedTable, dot: Dot, now_ms: u64) -> Self {
-        let merging = Some((dot, table, Scratch::default()));
-        let table = table.of(Facet::String);
+    /// Creates a view of a CRDT table ([`merged`](crate::crdt)). `dot` identifies the mutation being
+    /// prepared, if any.
+    pub fn from_merged(table: &'a MergedTable, dot: Dot, now_ms: u64) -> Self {
+        let crdt = Some((dot, table, Scratch::default()));
+        let table = table.table_of(CrdtKind::String);
         let (ahead_ms, slots) = (0, (0, SLOTS - 1));
-        View { table, pending: None, now_ms, ahead_ms, homes: ONE_KEYSPACE, merging, slots }
+        View { table, pending: None, now_ms, ahead_ms, locator: ONE_KEYSPACE, crdt, slots }
     }
 
-    /// The same, of a table that has only keys of these slots: the first, and the last.
-    pub fn of_slots(self, slots: (u16, u16)) -> Self {
+    /// Restricts the view to an inclusive range of slots.
+    pub fn with_slots(self, slots: (u16, u16)) -> Self {
         View { slots, ..self }
     }
 
-    /// The first slot of the keys that may be there, and the last.
+    /// Inclusive range of slots that the view covers.
     pub(crate) fn slots(&self) -> (u16, u16) {
         self.slots
     }
 
-    /// The table, if its keys are elements that merge.
+    /// The CRDT table, if this is a view of one.
     pub(crate) fn merged(&self) -> Option<&'a MergedTable> {
-        self.merging.as_ref().map(|(_, table, _)| *table)
+        self.crdt.as_ref().map(|(_, table, _)| *table)
     }
 
-    /// The name of the mutation that is prepared, where changes merge.
+    /// The dot of the mutation being prepared, if this is a view of a CRDT table.
     pub(crate) fn dot(&self) -> Option<Dot> {
-        self.merging.as_ref().map(|(dot, ..)| *dot)
+        self.crdt.as_ref().map(|(dot, ..)| *dot)
     }
 
-    /// What `key` holds after the pending writes and those in `own`, past its expiry or not.
+    /// Returns the value of `key` after the pending writes and those in `own`, even if it has expired.
     pub(crate) fn find<'v>(&'v self, own: Option<&'v Pending>, key: &[u8]) -> Option<Found<'v>> {
         let base = || self.found_in_table(key);
         match (own, self.pending) {
@@ -98,16 +100,16 @@ impl<'a> View<'a> {
     }
 
     fn found_in_table<'v>(&'v self, key: &[u8]) -> Option<Found<'v>> {
-        if let Some((_, table, scratch)) = &self.merging {
-            let (facet, entry) = facet_of(table, key)?;
-            let expire_at_ms = table.shown_expire_at_ms(key, self.now_ms);
-            return Some(match (entry.value, facet.kind()) {
+        if let Some((_, table, scratch)) = &self.crdt {
+            let (crdt_kind, entry) = visible_kind(table, key)?;
+            let expire_at_ms = table.visible_expire_at_ms(key, self.now_ms);
+            return Some(match (entry.value, crdt_kind.kind()) {
                 (ValueRef::Collection(collection), Some(kind)) => {
-                    let merging = Some((facet, scratch));
-                    Found::Collection(FoundCollection::new(collection, kind, expire_at_ms, merging))
+                    let crdt = Some((crdt_kind, scratch));
+                    Found::Collection(FoundCollection::new(collection, kind, expire_at_ms, crdt))
                 }
                 (value, _) => {
-                    let bytes = shown(facet, value.as_string()?, scratch);
+                    let bytes = visible_value(crdt_kind, value.as_string()?, scratch);
                     Found::String(FoundString::new(bytes, expire_at_ms))
                 }
             });
@@ -122,7 +124,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// Looks `key` up in `layers`, the last of which is the topmost, over `base`.
+/// Looks up `key` in `layers` (topmost last), falling back to `base`.
 fn find_in<'v>(
     layers: &[&'v Pending],
     base: &dyn Fn() -> Option<Found<'v>>,
@@ -132,7 +134,7 @@ fn find_in<'v>(
     match top.layer(key) {
         Layer::Untouched => find_in(below, base, key),
         Layer::Flushed => None,
-        Layer::Touched(overlay) => overlay.over(|| find_in(below, base, key)),
+        Layer::Touched(overlay) => overlay.resolve(|| find_in(below, base, key)),
     }
 }
 

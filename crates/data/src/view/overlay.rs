@@ -1,4 +1,4 @@
-//! What one layer of pending writes knows about one key.
+//! The pending writes of one layer to one key.
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -10,28 +10,28 @@ use crate::entry::Entry;
 use crate::view::collection::Changes;
 use crate::view::{Found, FoundCollection, FoundString};
 
-/// What the writes to a key come to, without looking at the state below them: what they start from, the ranges of a string
-/// or the elements of a collection that were written over it, and the expiry if they set it.
+/// The net effect of the writes to a key, independent of the state below: a base, the string ranges or
+/// collection elements written over it, and the expiry if it was set.
 #[derive(Debug)]
 pub(super) struct Overlay {
     base: Base,
     patches: VecDeque<Patch>,
-    /// The greatest end of any patch since the base was set.
+    /// Highest end offset of any patch since the base was set.
     end: u64,
     /// Writes to elements since the base was set.
     changes: Option<Box<Changes>>,
-    /// The expiry that was set last, if it was set after the base, and where.
+    /// Log position and value of the latest expiry change since the base was set.
     expiry: Option<(u64, Option<u64>)>,
-    /// The position of the last write.
+    /// Log position of the last write.
     pub last: u64,
 }
 
-/// What the patches are written over.
+/// The value that patches apply to.
 #[derive(Debug)]
 enum Base {
-    /// Whatever the layers below hold.
+    /// The value in the lower layers.
     Below,
-    /// Nothing: the key was deleted at this position.
+    /// The key was deleted at this position.
     Absent(u64),
     /// A string set at this position, with its expiry.
     Value(u64, Bytes, Option<u64>),
@@ -43,7 +43,7 @@ enum Base {
 #[derive(Debug)]
 enum Elements {
     Packed(Kind, Bytes),
-    /// With the tree of them, once somebody has looked for an element.
+    /// A long collection. Its tree is built on first access.
     Long(Kind, Bytes, OnceCell<Box<Collection>>),
 }
 
@@ -62,33 +62,33 @@ impl Patch {
 }
 
 impl Overlay {
-    /// Does it say more than when the key ends?
-    pub fn puts_value(&self) -> bool {
+    /// Whether the overlay changes more than the expiry.
+    pub fn changes_value(&self) -> bool {
         !matches!(self.base, Base::Below) || !self.patches.is_empty() || self.changes.is_some()
     }
 
-    /// Over whatever lies below.
-    pub fn over_below() -> Self {
+    /// Creates an empty overlay on top of the lower layers.
+    pub fn transparent() -> Self {
         Overlay { base: Base::Below, patches: VecDeque::new(), end: 0, changes: None, expiry: None, last: 0 }
     }
 
-    /// Over nothing, since `position`.
-    pub fn over_nothing(position: u64) -> Self {
-        Overlay { base: Base::Absent(position), ..Overlay::over_below() }
+    /// Creates an overlay for a key that has been absent since `position`.
+    pub fn absent(position: u64) -> Self {
+        Overlay { base: Base::Absent(position), ..Overlay::transparent() }
     }
 
     pub fn set(&mut self, position: u64, value: Bytes, expire_at_ms: Option<u64>) {
-        *self = Overlay { base: Base::Value(position, value, expire_at_ms), ..Overlay::over_below() };
+        *self = Overlay { base: Base::Value(position, value, expire_at_ms), ..Overlay::transparent() };
         self.last = position;
     }
 
     pub fn set_collection(&mut self, position: u64, entry: &Entry<'_>, kind: Kind, content: Bytes) {
-        let elements = match entry.is_apart() {
+        let elements = match entry.is_out_of_line() {
             true => Elements::Long(kind, content, OnceCell::new()),
             false => Elements::Packed(kind, content),
         };
         let base = Base::Collection(position, elements, entry.expire_at_ms);
-        *self = Overlay { base, last: position, ..Overlay::over_below() };
+        *self = Overlay { base, last: position, ..Overlay::transparent() };
     }
 
     pub fn set_element(&mut self, position: u64, kind: Kind, name: Bytes, value: Bytes, is_new: bool) {
@@ -120,7 +120,7 @@ impl Overlay {
     }
 
     pub fn delete(&mut self, position: u64) {
-        *self = Overlay::over_nothing(position);
+        *self = Overlay::absent(position);
         self.last = position;
     }
 
@@ -132,7 +132,7 @@ impl Overlay {
         self.last = position;
     }
 
-    /// The layers below hold everything up to `position`: lets go of what they know.
+    /// Discards writes up to `position`, which the lower layers now contain.
     pub fn forget(&mut self, position: u64) {
         if let Base::Absent(at) | Base::Value(at, ..) | Base::Collection(at, ..) = self.base
             && at <= position
@@ -153,14 +153,13 @@ impl Overlay {
         }
     }
 
-    /// The number of patches held.
     #[cfg(test)]
     pub fn patch_count(&self) -> usize {
         self.patches.len()
     }
 
-    /// The key with these writes over what `below` finds.
-    pub fn over<'a>(&'a self, below: impl FnOnce() -> Option<Found<'a>>) -> Option<Found<'a>> {
+    /// Applies these writes to the value that `below` returns.
+    pub fn resolve<'a>(&'a self, below: impl FnOnce() -> Option<Found<'a>>) -> Option<Found<'a>> {
         let base = match &self.base {
             Base::Below => below(),
             Base::Absent(_) => None,
@@ -170,7 +169,7 @@ impl Overlay {
             Base::Collection(_, elements, expire_at_ms) => {
                 let elements = match elements {
                     Elements::Packed(kind, content) => CollectionRef::packed(*kind, content),
-                    // Nobody asks for its digest, which the key is for.
+                    // The key is only needed for the digest, which is unused here.
                     Elements::Long(kind, content, tree) => tree
                         .get_or_init(|| {
                             let content = CollectionRef::packed(*kind, content);
@@ -192,8 +191,8 @@ impl Overlay {
             (None, None) => Found::String(FoundString::new(&[], None)),
         };
         match (&mut found, &self.changes) {
-            (Found::String(string), _) => string.write_over(&self.patches, self.end),
-            (Found::Collection(collection), Some(changes)) => collection.write_over(changes),
+            (Found::String(string), _) => string.push_layer(&self.patches, self.end),
+            (Found::Collection(collection), Some(changes)) => collection.push_layer(changes),
             (Found::Collection(_), None) => {}
         }
         if let Some((_, expire_at_ms)) = self.expiry {

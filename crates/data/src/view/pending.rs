@@ -12,100 +12,102 @@ use crate::entry::{Entry, ValueRef};
 use crate::mutation::{Mutation, Operation};
 use crate::view::overlay::Overlay;
 
-/// Writes that were prepared and not yet applied, by the log position that carries them.
+/// Writes that were prepared and not yet applied, by log position.
 ///
-/// Remembering a mutation costs what the mutation weighs, whatever it is about; its keys and values are kept as slices
-/// of it, not copied. A plain `SET` does not ask what was there before, so mutations are taken apart by key only once somebody asks for one.
+/// Recording a mutation costs only the mutation's size, whatever it modifies. Keys and values are slices of
+/// it, not copies. A plain `SET` does not read the previous value, so mutations are indexed by key only on
+/// the first lookup.
 #[derive(Debug, Default)]
 pub struct Pending {
-    /// Mutations with their positions, for as long as there is no `by_key`.
-    unread: VecDeque<(u64, Mutation)>,
+    /// Mutations and their positions, collected until `by_key` is built.
+    unindexed: VecDeque<(u64, Mutation)>,
     by_key: OnceCell<ByKey>,
-    /// A key was asked for since nothing was under way: that is likely to happen again.
-    was_asked: Cell<bool>,
+    /// Whether a key was looked up since the queue was last empty. If so, more lookups are likely.
+    was_queried: Cell<bool>,
     /// The position of the last mutation.
     last: Option<u64>,
-    /// The bytes of values that are taken away, by position, as far as somebody said so; and all of them.
-    taken_away: VecDeque<(u64, u64)>,
-    bytes_taken_away: u64,
+    /// Reported sizes of displaced values by log position, followed by their total.
+    displaced: VecDeque<(u64, u64)>,
+    displaced_bytes: u64,
 }
 
-/// What the pending mutations come to for each key.
+/// The net effect of the pending mutations on each key.
 #[derive(Debug, Default)]
 struct ByKey {
-    overlays: HashTable<Written>,
-    /// The positions of writes with the hashes of their keys, in order: what [`ByKey::applied`] goes through.
+    overlays: HashTable<KeyOverlay>,
+    /// Position and key hash of each write, in order. Consumed by [`ByKey::applied`].
     written: VecDeque<(u64, u64)>,
-    /// Where the last pending flush stands. Overlays from before it are gone.
+    /// Position of the last pending flush. Earlier overlays have been discarded.
     flushed: Option<u64>,
 }
 
-/// What was written to a key.
+/// A key and its overlay.
 #[derive(Debug)]
-struct Written {
-    /// Of the key. Without a seed: the pure crates draw no randomness.
+struct KeyOverlay {
+    /// Hash of `key`. Unseeded, because the pure crates use no randomness.
     hash: u64,
     key: Bytes,
     overlay: Overlay,
 }
 
-/// What a layer says about a key.
+/// A key's state in one layer.
 pub(super) enum Layer<'a> {
-    /// Nothing: look below.
+    /// Not written in this layer. Consult the layer below.
     Untouched,
-    /// It was flushed away.
+    /// Removed by a flush.
     Flushed,
-    /// It was written.
+    /// Written in this layer.
     Touched(&'a Overlay),
 }
 
 impl Pending {
-    /// Remembers `mutation`, which stands in the log at `position` (rising from call to call).
+    /// Records `mutation` at log `position`, which must increase from call to call.
     pub fn record(&mut self, position: u64, mutation: &Mutation) {
         self.last = Some(position);
         match self.by_key.get_mut() {
             Some(by_key) => by_key.record(position, mutation),
-            None => self.unread.push_back((position, mutation.clone())),
+            None => self.unindexed.push_back((position, mutation.clone())),
         }
     }
 
-    /// The mutation at `position` takes away so many bytes of values ([`Table::bytes_taken_away`](crate::Table::bytes_taken_away)).
-    pub fn note_taken_away(&mut self, position: u64, bytes: u64) {
-        self.taken_away.push_back((position, bytes));
-        self.bytes_taken_away += bytes;
+    /// Records the size of the values that the mutation at `position` displaces
+    /// ([`Table::displaced_bytes`](crate::Table::displaced_bytes)).
+    pub fn record_displaced(&mut self, position: u64, bytes: u64) {
+        self.displaced.push_back((position, bytes));
+        self.displaced_bytes += bytes;
     }
 
-    /// How many that are, of all under way.
-    pub fn bytes_taken_away(&self) -> u64 {
-        self.bytes_taken_away
+    /// Total size of the values that pending mutations displace.
+    pub fn displaced_bytes(&self) -> u64 {
+        self.displaced_bytes
     }
 
-    /// Everything up to `position` has been applied to the table.
+    /// Discards writes up to `position`, which have been applied to the table.
     pub fn applied(&mut self, position: u64) {
         if self.last.is_none_or(|last| last <= position) {
             self.clear();
             return;
         }
-        while let Some((_, bytes)) = self.taken_away.pop_front_if(|(at, _)| *at <= position) {
-            self.bytes_taken_away -= bytes;
+        while let Some((_, bytes)) = self.displaced.pop_front_if(|(at, _)| *at <= position) {
+            self.displaced_bytes -= bytes;
         }
-        while self.unread.pop_front_if(|(at, _)| *at <= position).is_some() {}
+        while self.unindexed.pop_front_if(|(at, _)| *at <= position).is_some() {}
         if let Some(by_key) = self.by_key.get_mut() {
             by_key.applied(position);
         }
     }
 
-    /// Nothing is under way any more (the leader stepped down).
+    /// Discards all pending writes, for example when the leader steps down.
     pub fn clear(&mut self) {
         if self.last.take().is_some() {
-            self.unread.clear();
+            self.unindexed.clear();
             match self.by_key.get_mut() {
-                Some(by_key) if self.was_asked.take() => by_key.clear(),
+                Some(by_key) if self.was_queried.take() => by_key.clear(),
                 _ => drop(self.by_key.take()),
             }
         }
-        self.taken_away.clear();
-        self.bytes_taken_away = 0;
+        self.displaced.clear();
+        self.displaced_bytes = 0;
     }
 
     /// The log position of the last pending write that touches `key` (a pending flush touches every key).
@@ -115,10 +117,10 @@ impl Pending {
         by_key.find(key).map(|overlay| overlay.last).or(by_key.flushed)
     }
 
-    /// Does it say what a key holds, and not only when that ends?
-    pub fn puts_value(&self, key: &[u8]) -> bool {
+    /// Whether pending writes change the value of `key`, and not only its expiry.
+    pub fn changes_value(&self, key: &[u8]) -> bool {
         self.by_key().is_some_and(|by_key| {
-            by_key.flushed.is_some() || by_key.find(key).is_some_and(Overlay::puts_value)
+            by_key.flushed.is_some() || by_key.find(key).is_some_and(Overlay::changes_value)
         })
     }
 
@@ -127,7 +129,7 @@ impl Pending {
         self.last
     }
 
-    /// Is nothing under way?
+    /// Whether no writes are pending.
     pub fn is_empty(&self) -> bool {
         self.last.is_none()
     }
@@ -141,13 +143,13 @@ impl Pending {
         }
     }
 
-    /// None while nothing is under way.
+    /// Returns the index by key, building it if necessary, or `None` if no writes are pending.
     fn by_key(&self) -> Option<&ByKey> {
-        self.was_asked.set(true);
+        self.was_queried.set(true);
         self.last?;
         Some(self.by_key.get_or_init(|| {
             let mut by_key = ByKey::default();
-            self.unread.iter().for_each(|(position, mutation)| by_key.record(*position, mutation));
+            self.unindexed.iter().for_each(|(position, mutation)| by_key.record(*position, mutation));
             by_key
         }))
     }
@@ -155,7 +157,7 @@ impl Pending {
 
 impl ByKey {
     fn record(&mut self, position: u64, mutation: &Mutation) {
-        // A mutation that is not well formed is refused by `Table::apply`; what could be read of it does not matter.
+        // `Table::apply` rejects a malformed mutation, so its readable prefix does not matter.
         for operation in mutation.operations().map_while(Result::ok) {
             self.record_operation(position, &mutation.0, &operation);
         }
@@ -166,7 +168,7 @@ impl ByKey {
             self.flushed = None;
         }
         while let Some((_, hash)) = self.written.pop_front_if(|(at, _)| *at <= position) {
-            // Should two keys have the same hash, what is true of one is of the other: all up to here is applied.
+            // Hash collisions are harmless: all writes up to `position` are applied, whatever their key.
             while let Ok(found) = self
                 .overlays
                 .find_entry(hash, |written| written.hash == hash && written.overlay.last <= position)
@@ -191,37 +193,37 @@ impl ByKey {
         found.map(|written| &written.overlay)
     }
 
-    fn record_operation(&mut self, position: u64, whole: &Bytes, operation: &Operation<'_>) {
+    fn record_operation(&mut self, position: u64, encoded: &Bytes, operation: &Operation<'_>) {
         match *operation {
             Operation::Set { key, value, expire_at_ms } => {
-                self.overlay(position, whole, key).set(position, whole.slice_ref(value), expire_at_ms);
+                self.overlay(position, encoded, key).set(position, encoded.slice_ref(value), expire_at_ms);
             }
             Operation::SetRange { key, offset, bytes } => {
-                self.overlay(position, whole, key).set_range(position, offset, whole.slice_ref(bytes));
+                self.overlay(position, encoded, key).set_range(position, offset, encoded.slice_ref(bytes));
             }
             Operation::SetElement { key, kind, name, value, is_new } => {
-                let (name, value) = (whole.slice_ref(name), whole.slice_ref(value));
-                self.overlay(position, whole, key).set_element(position, kind, name, value, is_new);
+                let (name, value) = (encoded.slice_ref(name), encoded.slice_ref(value));
+                self.overlay(position, encoded, key).set_element(position, kind, name, value, is_new);
             }
             Operation::Increase { key, kind: Some(kind), name, value, is_new, .. } => {
-                let (name, value) = (whole.slice_ref(name), whole.slice_ref(value));
-                self.overlay(position, whole, key).set_element(position, kind, name, value, is_new);
+                let (name, value) = (encoded.slice_ref(name), encoded.slice_ref(value));
+                self.overlay(position, encoded, key).set_element(position, kind, name, value, is_new);
             }
             Operation::Increase { key, kind: None, value, expire_at_ms, .. } => {
-                self.overlay(position, whole, key).set(position, whole.slice_ref(value), expire_at_ms);
+                self.overlay(position, encoded, key).set(position, encoded.slice_ref(value), expire_at_ms);
             }
             Operation::RemoveElement { key, kind, name, at_end, score } => {
-                let name = whole.slice_ref(name);
-                self.overlay(position, whole, key).remove_element(position, kind, name, at_end, score);
+                let name = encoded.slice_ref(name);
+                self.overlay(position, encoded, key).remove_element(position, kind, name, at_end, score);
             }
             Operation::SetCollection { key, kind, content, expire_at_ms } => {
                 let value = ValueRef::Collection(CollectionRef::packed(kind, content));
-                let (entry, content) = (Entry { key, value, expire_at_ms }, whole.slice_ref(content));
-                self.overlay(position, whole, key).set_collection(position, &entry, kind, content);
+                let (entry, content) = (Entry { key, value, expire_at_ms }, encoded.slice_ref(content));
+                self.overlay(position, encoded, key).set_collection(position, &entry, kind, content);
             }
-            Operation::Delete { key } => self.overlay(position, whole, key).delete(position),
+            Operation::Delete { key } => self.overlay(position, encoded, key).delete(position),
             Operation::Expire { key, expire_at_ms } => {
-                self.overlay(position, whole, key).expire(position, expire_at_ms);
+                self.overlay(position, encoded, key).expire(position, expire_at_ms);
             }
             Operation::Flush => {
                 self.clear();
@@ -230,16 +232,16 @@ impl ByKey {
         }
     }
 
-    fn overlay(&mut self, position: u64, whole: &Bytes, key: &[u8]) -> &mut Overlay {
+    fn overlay(&mut self, position: u64, encoded: &Bytes, key: &[u8]) -> &mut Overlay {
         let hash = xxh3_64(key);
         self.written.push_back((position, hash));
         let entry = self.overlays.entry(hash, |written| written.key == key, |written| written.hash);
         let written = entry.or_insert_with(|| {
             let overlay = match self.flushed {
-                Some(at) => Overlay::over_nothing(at),
-                None => Overlay::over_below(),
+                Some(at) => Overlay::absent(at),
+                None => Overlay::transparent(),
             };
-            Written { hash, key: whole.slice_ref(key), overlay }
+            KeyOverlay { hash, key: encoded.slice_ref(key), overlay }
         });
         &mut written.into_mut().overlay
     }

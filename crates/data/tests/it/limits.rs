@@ -1,5 +1,5 @@
-//! Short commands that ask for very much. Memory is counted by the allocator, and a script's attention to its
-//! time limit by how often it reads the clock; nothing here measures time.
+//! Resource limits for short commands that request huge amounts of work. Memory is measured with a counting
+//! allocator, and time-limit checks by counting a script's clock reads. No test measures elapsed time.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -19,7 +19,7 @@ thread_local! {
 
 struct Counting;
 
-// SAFETY: every call is passed on unchanged, and the counters allocate nothing.
+// SAFETY: every call is forwarded unchanged to the system allocator, and the counters do not allocate.
 #[allow(unsafe_code)]
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -37,7 +37,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// The result, and the most memory that was taken for it at one time.
+/// Returns the result of `work` and its peak memory use.
 fn with_peak<T>(work: impl FnOnce() -> T) -> (T, usize) {
     let before = ALLOCATED.get();
     PEAK.set(before);
@@ -65,12 +65,12 @@ fn table_of(lines: &[String]) -> Table {
     table
 }
 
-fn assert_refused(what: &str, reply: &Value, reason: &str) {
-    assert!(matches!(reply, Value::Error(text) if text.contains(reason)), "{what:.200} was not refused so");
+fn assert_refused(label: &str, reply: &Value, reason: &str) {
+    assert!(matches!(reply, Value::Error(text) if text.contains(reason)), "{label:.200} was not refused so");
 }
 
 #[test]
-fn replies_that_are_too_large_are_refused_before_they_are_allocated() {
+fn oversized_replies_are_refused_before_allocation() {
     let (short, long) = ("x".repeat(1000), "x".repeat(MB));
     let mut setup = vec![
         format!("SADD s {short}"),
@@ -111,7 +111,7 @@ fn replies_that_are_too_large_are_refused_before_they_are_allocated() {
 }
 
 #[test]
-fn a_transaction_or_script_keeps_little_of_a_reply_that_it_refuses() {
+fn oversized_transaction_or_script_reply_uses_little_memory() {
     let mut table = table_of(&[format!("SET k {}", "x".repeat(MB))]);
     let transaction = |count| {
         let commands = vec![call(["GET", "k"]); count];
@@ -141,7 +141,7 @@ fn a_transaction_or_script_keeps_little_of_a_reply_that_it_refuses() {
 }
 
 #[test]
-fn naming_a_key_many_times_does_not_multiply_the_work() {
+fn repeated_keys_do_not_multiply_work() {
     let members: String = (0..5000).map(|number| format!(" {number}")).collect();
     let long = "x".repeat(MB);
     let mut table = table_of(&[format!("SADD s{members}"), format!("SET k {long}")]);
@@ -166,16 +166,16 @@ fn naming_a_key_many_times_does_not_multiply_the_work() {
     }
 }
 
-/// A clock that stands still, so that no script is ended by it.
+/// A frozen clock, so that scripts never time out.
 fn counting_clock() -> Duration {
     CLOCK_READS.set(CLOCK_READS.get() + 1);
     Duration::ZERO
 }
 
-/// A call that does not read the clock cannot be ended when the script's time is up.
+/// A call that never reads the clock cannot be interrupted at the script's deadline.
 #[test]
-fn a_long_call_of_a_library_function_keeps_reading_the_clock() {
-    consort_data::script::lend(counting_clock, Duration::from_secs(1));
+fn long_library_calls_check_the_deadline() {
+    consort_data::script::set_clock(counting_clock, Duration::from_secs(1));
     let zeros = "local s, t = ('0'):rep(65536), {} for i = 1, 600 do t[i] = s end";
     let emptied = "local e, t = {}, {} for i = 1, 1e4 do e[i] = i end for i = 1, 1e4 do e[i] = nil end \
                    for i = 1, 600 do t[i] = e end";

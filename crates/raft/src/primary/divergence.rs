@@ -1,32 +1,33 @@
-//! A deposed primary: it goes back to what is stable, and what its successor does not have is given out before it is dropped.
+//! Log divergence. A deposed primary rolls back to the stable index and reports the entries that its
+//! successor lacks before dropping them.
 //!
-//! A successor that an operator appoints by force may lack even what is stable. Whoever has that has applied it, and may have cut its log behind it: there
-//! is no way back. It notices when the successor's log goes on otherwise than what is committed here, *forsakes* everything from there on - all that
-//! the log here still has of it is given out, read back from the disk if need be - and is to begin anew, with nothing
-//! ([`Effects::forsaken`]).
+//! A successor appointed by force may lack even stable entries. A replica that holds them has applied them
+//! and may have trimmed its log, so it cannot roll back. It detects that the successor's log conflicts with a
+//! committed entry, reports every entry it still has from that point on (reading from disk if necessary), and
+//! must then restart empty ([`Effects::diverged`]).
 //!
-//! A state that was sent while writes went on holds effects of entries that come after it ([`SnapshotMeta::exact_at`]). If the primary dies
-//! before it has sent those, the state is of no use without them: the replica does not lead, and begins anew as soon as a successor has others in their
-//! places.
+//! A snapshot sent during writes includes effects of later entries ([`SnapshotMeta::exact_at`]) and is
+//! unusable without them. If the primary dies before sending those entries, the replica does not lead, and
+//! restarts empty as soon as a successor has different entries at those indexes.
 
-use consort_core::{Entry, EntryKind, Packed};
+use consort_core::{Entry, EntryKind, Packed, planted};
 
 use super::Appointed;
-use crate::log::Found;
-use crate::{Effects, Fetch, Raft, SnapshotMeta};
+use crate::log::ReadResult;
+use crate::{Bug, Effects, Fetch, Raft, SnapshotMeta};
 
-/// Entries that are committed here and not in the log of the primary.
+/// Progress in reporting entries that are committed here but missing from the primary's log.
 #[derive(Debug)]
-pub(crate) struct Forsaken {
-    /// What is to be given out next.
+pub(crate) struct Divergence {
+    /// The next index to report.
     next: u64,
-    /// So many are not in the log here any more.
-    gone: u64,
+    /// The number of such entries that were already trimmed.
+    trimmed: u64,
 }
 
 impl Appointed {
-    /// The primary does not have this entry.
-    fn lose(&mut self, entry: Entry) {
+    /// Records an entry that the primary lacks.
+    fn record_lost_entry(&mut self, entry: Entry) {
         if entry.kind == EntryKind::Normal {
             let is_own = self.led_terms.contains(&entry.term);
             let acknowledged = is_own.then_some(entry.index <= self.acknowledged);
@@ -35,30 +36,31 @@ impl Appointed {
     }
 }
 
-/// The term of the entry at `index` in a log whose terms began so.
+/// The term of the entry at `index`, given the first index of each term.
 fn term_in(terms: &[(u64, u64)], index: u64) -> Option<u64> {
     let after = terms.partition_point(|(first, _)| *first <= index);
-    after.checked_sub(1).map(|place| terms[place].1)
+    after.checked_sub(1).map(|position| terms[position].1)
 }
 
-/// Those of `entries`, found on the disk, that are not in the log which the snapshot beside them stands for: a crash came before they were given out.
-pub(crate) fn parted_from(snapshot: &SnapshotMeta, entries: &Packed) -> impl Iterator<Item = Entry> {
-    let is_other =
+/// The recovered `entries` that conflict with the log that `snapshot` replaces. They exist if a crash came
+/// before they were reported as lost.
+pub(crate) fn divergent_entries(snapshot: &SnapshotMeta, entries: &Packed) -> impl Iterator<Item = Entry> {
+    let conflicts =
         |entry: &Entry| term_in(&snapshot.terms, entry.index).is_some_and(|theirs| theirs != entry.term);
     let first =
-        entries.iter().take_while(|entry| entry.index <= snapshot.index).position(|entry| is_other(&entry));
+        entries.iter().take_while(|entry| entry.index <= snapshot.index).position(|entry| conflicts(&entry));
     first.into_iter().flat_map(|first| entries.iter().skip(first))
 }
 
 impl Raft {
-    /// This replica leads no more: what it had committed alone is not committed any more.
+    /// On stepping down, takes back the commit of entries that are not stable.
     pub(crate) fn roll_back(&mut self) {
         let Some(appointed) = &mut self.appointed else { return };
         appointed.unstable.clear();
         appointed.admitting.clear();
         appointed.removing.clear();
         appointed.suspended = false;
-        appointed.led = appointed.led.max(self.ballot.term);
+        appointed.last_led_term = appointed.last_led_term.max(self.ballot.term);
         let stable = appointed.stable;
         if self.commit > stable {
             self.commit = stable;
@@ -70,131 +72,128 @@ impl Raft {
         }
     }
 
-    /// Entries from `from` on are about to be dropped.
-    pub(crate) fn note_lost(&mut self, from: u64) {
-        self.keep_lost(from, &|_| true);
+    /// Records the entries starting at `from` as lost, before they are truncated.
+    pub(crate) fn record_truncated(&mut self, from: u64) {
+        self.record_lost(from, &|_| true);
     }
 
-    /// All entries go, in favour of a state. What stands in the log that it comes from is not lost: two entries of the same
-    /// index and term are the same.
-    pub(crate) fn note_replaced(&mut self, meta: &SnapshotMeta) {
+    /// Records lost entries before a snapshot replaces the log. An entry is not lost if the snapshot's log
+    /// has the same term at its index.
+    pub(crate) fn record_replaced(&mut self, meta: &SnapshotMeta) {
         let is_lost =
             |entry: &Entry| entry.index > meta.index || term_in(&meta.terms, entry.index) != Some(entry.term);
-        self.keep_lost(self.commit + 1, &is_lost);
+        self.record_lost(self.commit + 1, &is_lost);
     }
 
-    fn keep_lost(&mut self, from: u64, is_lost: &dyn Fn(&Entry) -> bool) {
-        if self.has_bug_suffix_not_saved() {
+    fn record_lost(&mut self, from: u64, is_lost: &dyn Fn(&Entry) -> bool) {
+        if planted!(self.options, Bug::SuffixNotSaved) {
             return;
         }
         let Some(appointed) = &mut self.appointed else { return };
         let entries = (from..=self.log.last_index()).filter_map(|index| self.log.get(index));
-        entries.filter(|entry| is_lost(entry)).for_each(|entry| appointed.lose(entry.clone()));
+        entries.filter(|entry| is_lost(entry)).for_each(|entry| appointed.record_lost_entry(entry.clone()));
         appointed.acknowledged = appointed.acknowledged.min(from.saturating_sub(1));
     }
 
-    /// The log of the primary goes on otherwise from `from` on, where entries are committed here.
-    pub(crate) fn forsake(&mut self, from: u64) {
+    /// Records that the primary's log conflicts with committed entries, starting at `from`.
+    pub(crate) fn mark_diverged(&mut self, from: u64) {
         let first = self.log.first();
         if let Some(appointed) = &mut self.appointed {
-            let forsaken = Forsaken { next: from.max(first), gone: first.saturating_sub(from) };
-            appointed.forsaken.get_or_insert(forsaken);
+            let divergence = Divergence { next: from.max(first), trimmed: first.saturating_sub(from) };
+            appointed.divergence.get_or_insert(divergence);
         }
     }
 
-    /// Does the snapshot of the primary stand for another entry than the one that is committed here?
+    /// Whether the primary's snapshot ends at an entry that conflicts with one committed here.
     pub fn contradicts(&self, meta: &SnapshotMeta) -> bool {
         let ours = self.log.term_at(meta.index).filter(|_| self.is_appointed() && meta.index <= self.commit);
         ours.is_some_and(|ours| ours != meta.term)
     }
 
-    /// Forsakes what is committed here and not in the log that the snapshot stands for. Says whether there is any.
-    pub fn forsake_for(&mut self, meta: &SnapshotMeta) -> bool {
+    /// Marks committed entries that conflict with the snapshot's log as divergent. Returns true if there are
+    /// any.
+    pub fn diverge_from_snapshot(&mut self, meta: &SnapshotMeta) -> bool {
         let end = self.commit.min(meta.index);
-        let is_other = |index: &u64| match (self.log.term_at(*index), term_in(&meta.terms, *index)) {
+        let conflicts = |index: &u64| match (self.log.term_at(*index), term_in(&meta.terms, *index)) {
             (Some(ours), Some(theirs)) => *index <= end && ours != theirs,
             _ => false,
         };
-        // The first that differs is the first of its term in one of the two.
+        // The first differing entry starts a term in one of the two logs.
         let ours = self.log.terms_up_to(end);
         let firsts = ours.iter().chain(&meta.terms).map(|(first, _)| *first);
-        let Some(from) = firsts.filter(is_other).min().filter(|_| self.is_appointed()) else { return false };
-        self.forsake(from);
+        let Some(from) = firsts.filter(conflicts).min().filter(|_| self.is_appointed()) else { return false };
+        self.mark_diverged(from);
         true
     }
 
-    /// Does the log here hold all entries whose effects the state may have?
-    pub fn reaches_state(&self) -> bool {
+    /// Whether the log holds every entry whose effects the loaded snapshot may include.
+    pub fn log_covers_state(&self) -> bool {
         self.log.last_index() >= self.loaded.exact_at
     }
 
-    /// The first of these entries that stands where the state here has effects of another one.
-    pub(crate) fn parts_from_state(&self, entries: &[Entry]) -> Option<u64> {
+    /// The index of the first of `entries` that conflicts with an entry whose effects the loaded snapshot
+    /// includes.
+    pub(crate) fn first_conflict_with_state(&self, entries: &[Entry]) -> Option<u64> {
         let SnapshotMeta { exact_at, terms, .. } = &self.loaded;
-        let is_other = |entry: &&Entry| {
+        let conflicts = |entry: &&Entry| {
             entry.index <= *exact_at && term_in(terms, entry.index).is_some_and(|theirs| theirs != entry.term)
         };
-        entries.iter().find(is_other).map(|entry| entry.index)
+        entries.iter().find(conflicts).map(|entry| entry.index)
     }
 
-    /// Is this replica about to begin anew?
-    pub fn is_forsaken(&self) -> bool {
-        self.appointed.as_ref().is_some_and(|appointed| appointed.forsaken.is_some())
+    /// Whether this replica has diverged and is about to restart empty.
+    pub fn has_diverged(&self) -> bool {
+        self.appointed.as_ref().is_some_and(|appointed| appointed.divergence.is_some())
     }
 
-    /// What is still to be given out begins here.
-    fn next_forsaken(&self) -> Option<u64> {
-        let forsaken = self.appointed.as_ref()?.forsaken.as_ref()?;
-        (forsaken.next <= self.log.last_index()).then_some(forsaken.next)
+    /// The first divergent index that has not been collected yet.
+    fn next_divergent_index(&self) -> Option<u64> {
+        let divergence = self.appointed.as_ref()?.divergence.as_ref()?;
+        (divergence.next <= self.log.last_index()).then_some(divergence.next)
     }
 
-    /// Goes on with what is at hand, and has the rest read back.
-    pub(crate) fn list_forsaken(&mut self) {
+    /// Collects the divergent entries in memory and fetches the rest from disk.
+    pub(crate) fn collect_divergent(&mut self) {
         let max_bytes = self.options.max_append_bytes;
-        while let Some(from) = self.next_forsaken() {
+        while let Some(from) = self.next_divergent_index() {
             match self.log.read(from, max_bytes) {
-                Found::Here(entries) => self.take_forsaken(from, entries),
-                Found::OnDisk if self.fetching.is_none() => {
+                ReadResult::Entries(entries) => self.take_divergent(from, entries),
+                ReadResult::OnDisk if self.fetching.is_none() => {
                     let to = self.log.last_on_disk_only();
                     self.fetching = Some(from);
                     self.outbox.fetch = Some(Fetch { from, to, max_bytes });
                 }
-                Found::OnDisk => return,
-                Found::Gone => self.take_forsaken(from, Vec::new()),
+                ReadResult::OnDisk => return,
+                ReadResult::Trimmed => self.take_divergent(from, Vec::new()),
             }
         }
     }
 
-    /// The next of them, from `from` on; none: the log begins later by now.
-    pub(crate) fn take_forsaken(&mut self, from: u64, entries: Vec<Entry>) {
+    /// Collects divergent entries starting at `from`. Empty `entries` mean that the log has been trimmed past
+    /// `from`.
+    pub(crate) fn take_divergent(&mut self, from: u64, entries: Vec<Entry>) {
         let first = self.log.first().max(from + 1);
         let Some(appointed) = &mut self.appointed else { return };
-        let Some(forsaken) = appointed.forsaken.as_mut().filter(|forsaken| forsaken.next == from) else {
+        let Some(divergence) = appointed.divergence.as_mut().filter(|divergence| divergence.next == from)
+        else {
             return;
         };
-        forsaken.next = entries.last().map_or(first, |last| last.index + 1);
+        divergence.next = entries.last().map_or(first, |last| last.index + 1);
         if entries.is_empty() {
-            forsaken.gone += first - from;
+            divergence.trimmed += first - from;
         }
-        entries.into_iter().for_each(|entry| appointed.lose(entry));
+        entries.into_iter().for_each(|entry| appointed.record_lost_entry(entry));
     }
 
-    pub(crate) fn give_out_appointed(&mut self, effects: &mut Effects) {
-        let is_listing = self.next_forsaken().is_some();
+    pub(crate) fn emit_appointed(&mut self, effects: &mut Effects) {
+        let is_listing = self.next_divergent_index().is_some();
         let Some(appointed) = &mut self.appointed else { return };
-        effects.asks.append(&mut appointed.asks);
+        effects.reconfigurations.append(&mut appointed.requests);
         effects.rolled_back = appointed.rolled_back.take();
-        // All at once: each time all that are lost are written anew.
+        // Report them together, because each report rewrites the whole list of lost writes.
         if !is_listing {
             effects.lost.append(&mut appointed.lost);
-            effects.forsaken = appointed.forsaken.take().map(|forsaken| forsaken.gone);
+            effects.diverged = appointed.divergence.take().map(|divergence| divergence.trimmed);
         }
-    }
-
-    fn has_bug_suffix_not_saved(&self) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        return self.has_bug(crate::Bug::SuffixNotSaved);
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        false
     }
 }

@@ -1,29 +1,32 @@
 //! Appointed leaders: the log of the `primary-replica` strategy (PacificA, Lin et al., MSR-TR-2008-25).
 //!
-//! Log, replication, repair, snapshots and reads are those of the consensus. What differs, and why, is all here:
+//! The log, replication, repair, snapshots and reads are shared with Raft. The differences are:
 //!
 //! | | elected | appointed |
 //! |---|---|---|
-//! | who leads | whom a majority votes for | whom the catalogue appoints, in a term that it gives |
-//! | voters | the membership in the log | the members in sync, as the catalogue says; all others are learners |
-//! | committed | a majority holds it | as many hold it as the keyspace's acknowledgement asks for |
-//! | lease, rounds | a majority has answered | every member in sync has answered |
+//! | leader | elected by a majority | appointed by the catalogue, which also sets the term |
+//! | voters | the membership in the log | the catalogue's in-sync set; all others are learners |
+//! | committed | held by a majority | held as the keyspace's acknowledgement level requires |
+//! | lease, rounds | confirmed by a majority | confirmed by every in-sync member |
 //!
-//! *Stable* is what every member in sync holds. Only that is applied by anyone but the primary, trimmed, put into snapshots
-//! or remembered as committed: whoever is in sync may become primary, so it survives every failover. A primary may be ahead
-//! of it (`async`, `semi-sync`): if it is deposed, it goes back to what is stable ([`Effects::rolled_back`](super::Effects)),
-//! and entries after that which its successor does not have are given out before they are dropped
-//! ([`Effects::lost`](super::Effects)).
+//! An entry is *stable* once every in-sync member holds it. Any in-sync member may become primary, so stable
+//! entries survive every failover. Only they are applied by followers, trimmed, included in snapshots or
+//! persisted as committed. A primary may apply further (`async`, `semi-sync`). If deposed, it rolls back to
+//! the stable index ([`Effects::rolled_back`](super::Effects)) and reports the entries that its successor
+//! lacks before dropping them ([`Effects::lost`](super::Effects)).
 //!
-//! An appointed primary asks for votes before it leads, as a candidate does (`Vote`). A vote says two things: the voter takes
-//! nothing of an earlier term any more, and does not hold more than the primary. Of the former members in sync so many have
-//! to say so that one of them holds each acknowledged write ([`Configuration::consult`]); the rest are waited for as long
-//! as a sign of life takes. If one is ahead, that one is to be appointed instead. Promises to a former primary are kept as
-//! in elections, and a primary's lease needs those of all members in sync, so whichever of them is appointed waits it out.
+//! Like a candidate, an appointed primary requests votes before it leads (`Vote`). A vote means that the
+//! voter rejects earlier terms from now on and that its log is not ahead of the primary's. Enough former
+//! in-sync members must vote that each acknowledged write is held by at least one of them
+//! ([`Configuration::consult`]); the rest are awaited for an election timeout. If one of them is ahead, the
+//! catalogue is asked to appoint it instead. Promises to the former primary hold as in elections. A lease
+//! needs the promise of every in-sync member, so any of them that is appointed waits for it to expire.
 //!
-//! Where the keyspace is `DURABILITY relaxed`, acknowledgements count what is held rather than what is on the disk: [`super::relaxed`].
+//! With `DURABILITY relaxed`, acknowledgements count entries that are written but not yet synced; see
+//! [`super::relaxed`].
 //!
-//! A primary leads in a term once: after a restart it may have forgotten entries that it had sent, so it asks for another.
+//! A primary leads a term only once. After a restart it may have lost entries that it had sent, so it
+//! requests a new term.
 
 pub(super) mod divergence;
 pub(crate) mod relaxed_durability;
@@ -32,135 +35,138 @@ pub(super) mod straggler;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use consort_core::{Entry, NodeId, RELAXED_SYNC, Role, Time};
+use consort_core::{Entry, NodeId, RELAXED_SYNC, Role, Time, planted};
 
-use crate::group::{Acknowledgement, Configuration, Group, Wish};
-use crate::primary::relaxed_durability::Relaxed;
+use crate::group::{Acknowledgement, Configuration, Group, Reconfiguration};
+use crate::primary::relaxed_durability::RelaxedDurability;
 use crate::progress::Progress;
-use crate::{Membership, Message, ProposeRefused, Raft};
+use crate::{Bug, Membership, Message, ProposeRefused, Raft};
 
-/// What is not yet stable may take so many times the bytes that a member may lag before writes are refused: members are
-/// taken out of sync long before, unless the catalogue cannot be reached.
+/// Writes are refused once unstable entries exceed this multiple of `max_lag_bytes`. Lagging members leave
+/// the in-sync set long before that, unless the catalogue is unreachable.
 const REFUSE_AT_LAGS: u64 = 4;
 
-/// What a replica of an appointed group knows beside its log.
+/// Additional state of a replica in a `primary-replica` group.
 #[derive(Debug)]
 pub(super) struct Appointed {
     group: Group,
-    /// The latest version of the configuration that this replica ever knew, and that is written.
+    /// The highest configuration version ever seen here, and the highest one submitted for writing.
     version_known: u64,
     version_written: u64,
-    /// Every member in sync holds everything up to here.
+    /// The highest index held by every in-sync member.
     stable: u64,
-    /// It may have led in this term already, or in an earlier one.
-    led: u64,
-    /// The candidate waits until then for members that need not answer.
-    patient_until: Time,
-    /// Who answered the candidate that it holds more: its last entry's term and index.
+    /// The highest term in which this replica may already have led.
+    last_led_term: u64,
+    /// Until this time the candidate also waits for members whose votes are optional.
+    grace_deadline: Time,
+    /// Members that reported a log ahead of the candidate's, with their last term and index.
     ahead: BTreeMap<NodeId, (u64, u64)>,
-    /// To be in sync, as soon as the catalogue says so: they count already.
+    /// Members whose admission to the in-sync set is pending. They already count towards stability and
+    /// leases.
     admitting: BTreeSet<NodeId>,
-    /// The catalogue was asked to take them out of sync, and may have done so: their copies vouch for nothing any more.
+    /// Members whose removal from the in-sync set was requested and may have happened. Their copies no longer
+    /// count towards acknowledgements.
     removing: BTreeSet<NodeId>,
-    /// When what is wished for may be asked for again.
-    ask_at: Time,
-    asks: Vec<Wish>,
-    /// Appended and not stable, at the primary.
+    /// The earliest time for the next reconfiguration request.
+    next_request_at: Time,
+    requests: Vec<Reconfiguration>,
+    /// On the primary: entries that are appended but not yet stable.
     unstable: VecDeque<Appended>,
-    /// Bytes that were ever appended.
+    /// Total bytes ever appended.
     appended_bytes: u64,
-    /// A member in sync has not been heard of for so long that nothing can be acknowledged.
+    /// Whether an in-sync member has been silent for so long that nothing can be acknowledged.
     suspended: bool,
     rolled_back: Option<u64>,
-    /// What this replica had acknowledged to clients as primary, up to here.
+    /// The highest index acknowledged to clients while this replica was primary.
     acknowledged: u64,
-    /// The terms in which it led in this life.
+    /// The terms in which this replica has led since the process started.
     led_terms: BTreeSet<u64>,
     lost: Vec<(Entry, Option<bool>)>,
-    forsaken: Option<divergence::Forsaken>,
-    /// Who voted for the candidate, and may have held more than it does.
+    divergence: Option<divergence::Divergence>,
+    /// Members that voted for the candidate but may have lost entries that it lacks.
     granted_in_doubt: BTreeSet<NodeId>,
-    pub(super) relaxed: Relaxed,
+    pub(super) relaxed: RelaxedDurability,
 }
 
-/// An entry that a primary appended.
+/// An entry appended by the primary.
 #[derive(Clone, Copy, Debug)]
 struct Appended {
     index: u64,
     at: Time,
-    /// The bytes that were appended before it.
-    before: u64,
+    /// Total bytes appended before this entry.
+    bytes_before: u64,
 }
 
 impl Appointed {
-    /// Whose copies count beside the primary's.
-    fn vouching(&self, primary: NodeId) -> impl Iterator<Item = NodeId> {
+    /// The members, other than the primary, whose copies count towards acknowledgements.
+    fn acknowledging_members(&self, primary: NodeId) -> impl Iterator<Item = NodeId> {
         let in_sync = self.group.configuration.in_sync.iter().copied();
         in_sync.filter(move |node| *node != primary && !self.removing.contains(node))
     }
 
     fn unstable_bytes(&self) -> u64 {
-        self.unstable.front().map_or(0, |first| self.appended_bytes - first.before)
+        self.unstable.front().map_or(0, |first| self.appended_bytes - first.bytes_before)
     }
 
-    /// What was appended after `index`, if it is not stable.
+    /// The unstable entries after `index`.
     fn lag_behind(&self, index: u64) -> Lag {
-        let place = self.unstable.partition_point(|appended| appended.index <= index);
-        let Some(first) = self.unstable.get(place) else { return Lag::default() };
+        let position = self.unstable.partition_point(|appended| appended.index <= index);
+        let Some(first) = self.unstable.get(position) else { return Lag::default() };
         Lag {
-            entries: (self.unstable.len() - place) as u64,
-            bytes: self.appended_bytes - first.before,
+            entries: (self.unstable.len() - position) as u64,
+            bytes: self.appended_bytes - first.bytes_before,
             since: Some(first.at),
         }
     }
 }
 
-/// How far the members of a group are behind its primary.
+/// How far a group's members lag behind its primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lag {
-    /// Entries that not every member in sync holds.
+    /// The number of entries that some in-sync member lacks.
     pub entries: u64,
-    /// Their payloads' bytes.
+    /// The total payload size of those entries.
     pub bytes: u64,
-    /// Since when the oldest of them has been there.
+    /// When the oldest of them was appended.
     pub since: Option<Time>,
 }
 
 impl Raft {
-    /// From now on leaders are appointed, and `group` says what the catalogue has decided so far.
+    /// Switches to appointed leaders, or updates the group to the catalogue's latest decision.
     pub fn appoint(&mut self, group: &Group, now: Time) {
         if self.appointed.is_none() {
             let stable = self.commit;
-            let question = self.random.draw() >> 8;
-            let parted = std::mem::take(&mut self.parted).into_iter();
+            let nonce = self.random.draw() >> 8;
+            let divergent = std::mem::take(&mut self.diverged).into_iter();
             self.appointed = Some(Box::new(Appointed {
                 group: group.clone(),
                 version_known: self.version_at_start.max(group.configuration.version),
                 version_written: self.version_at_start,
                 stable,
-                // It votes for itself, durably, before it leads.
-                led: self.ballot.term - u64::from(self.ballot.vote != Some(self.id) && self.ballot.term > 0),
-                patient_until: Time(0),
+                // A replica durably votes for itself before it leads.
+                last_led_term: self.ballot.term
+                    - u64::from(self.ballot.vote != Some(self.id) && self.ballot.term > 0),
+                grace_deadline: Time(0),
                 ahead: BTreeMap::new(),
                 admitting: BTreeSet::new(),
                 removing: BTreeSet::new(),
-                ask_at: Time(0),
-                asks: Vec::new(),
+                next_request_at: Time(0),
+                requests: Vec::new(),
                 unstable: VecDeque::new(),
                 appended_bytes: 0,
                 suspended: false,
                 rolled_back: None,
                 acknowledged: 0,
                 led_terms: BTreeSet::new(),
-                lost: parted.map(|entry| (entry, None)).collect(),
-                forsaken: None,
+                lost: divergent.map(|entry| (entry, None)).collect(),
+                divergence: None,
                 granted_in_doubt: BTreeSet::new(),
-                relaxed: Relaxed::new(self.sound_at_start, self.options.losses, question),
+                relaxed: RelaxedDurability::new(self.sound_at_start, self.options.losses, nonce),
             }));
-            // It is in sync or it is not: that is not for its log to say.
-            self.newcomer = false;
+            // The catalogue, not the log, decides whether this replica is in sync.
+            self.unadmitted = false;
             self.log.keep_terms();
-            return self.configured(now);
+            return self.on_configuration_changed(now);
         }
         let Some(appointed) = &mut self.appointed else { return };
         let known = appointed.group.configuration.version;
@@ -173,36 +179,35 @@ impl Raft {
         if !same {
             appointed.admitting.clear();
             appointed.removing.clear();
-            appointed.ask_at = Time(0);
-            self.configured(now);
+            appointed.next_request_at = Time(0);
+            self.on_configuration_changed(now);
         }
     }
 
-    /// The configuration is another one.
-    fn configured(&mut self, now: Time) {
+    fn on_configuration_changed(&mut self, now: Time) {
         let Some(appointed) = &self.appointed else { return };
         let Configuration { term, primary, .. } = appointed.group.configuration;
         let membership = membership_of(&appointed.group);
-        let led = appointed.led;
+        let led = appointed.last_led_term;
         if *self.memberships.current() != membership {
             self.memberships.set(membership);
             self.outbox.role_changed = true;
         }
-        // Others may have told it of the term before the catalogue did.
+        // A peer may have announced the term before the catalogue did.
         let is_fresh = term > self.term() || (term == self.term() && self.ballot.vote.is_none());
         if is_fresh && primary == self.id && term > led {
             self.begin_candidacy(term, now);
         } else if term > self.term() {
-            self.catch_up_term(term, now);
+            self.advance_term(term, now);
         }
         if term == self.term() {
             if primary != self.id && self.leader.is_none() {
                 self.set_leader(Some(primary));
             }
             if self.is_leader() {
-                self.follow_membership(now);
+                self.update_progress_map(now);
                 let candidates = self.memberships.current().learners.clone();
-                if candidates.into_iter().any(|node| self.lacks_vouching(node)) {
+                if candidates.into_iter().any(|node| self.lacks_version_confirmation(node)) {
                     self.wake_up(now);
                 }
             }
@@ -212,33 +217,33 @@ impl Raft {
         }
     }
 
-    /// Appointed in a term that has not begun: asks whether anyone holds more.
+    /// Starts the term in which this replica was appointed, by checking whether any member is ahead.
     fn begin_candidacy(&mut self, term: u64, now: Time) {
         self.become_follower(now);
         self.ballot = crate::Ballot { term, vote: Some(self.id) };
         self.outbox.role_changed = true;
         self.set_role(Role::Candidate);
         self.set_leader(None);
-        self.quiet = false;
+        self.quiesced = false;
         self.granted.clear();
-        let patience = self.options.election_timeout;
+        let grace_period = self.options.election_timeout;
         let Some(appointed) = &mut self.appointed else { return };
         appointed.ahead.clear();
         appointed.granted_in_doubt.clear();
-        if appointed.forsaken.take().is_some() {
-            // Now it is the others' logs that go on otherwise.
+        if appointed.divergence.take().is_some() {
+            // This replica's log is now authoritative, so the entries are not lost after all.
             appointed.lost.clear();
         }
-        appointed.patient_until = now.max(self.promise_until) + patience;
-        self.canvass(now);
+        appointed.grace_deadline = now.max(self.promise_until) + grace_period;
+        self.request_appointed_votes(now);
     }
 
-    /// Asks those who have not answered.
-    fn canvass(&mut self, now: Time) {
+    /// Requests votes from the members that have not granted one.
+    fn request_appointed_votes(&mut self, now: Time) {
         self.election_deadline = now + self.options.heartbeat_interval;
         let Some(appointed) = &self.appointed else { return };
         let configuration = &appointed.group.configuration;
-        let ask = Message::Vote {
+        let request = Message::Vote {
             term: self.ballot.term,
             last_index: self.log.last_index(),
             last_term: self.log.last_term(),
@@ -246,21 +251,24 @@ impl Raft {
         };
         for node in configuration.consulted() {
             if node != self.id && !self.granted.contains(&node) {
-                self.outbox.send_after_persist.push((node, ask.clone()));
+                self.outbox.send_after_persist.push((node, request.clone()));
             }
         }
     }
 
-    /// May the candidate lead? If another holds more, that one is to be appointed.
-    pub(super) fn weigh_candidacy(&mut self, now: Time) {
+    /// Becomes leader if enough members have voted. If one is ahead, requests its appointment instead.
+    pub(super) fn evaluate_candidacy(&mut self, now: Time) {
         let Some(appointed) = &self.appointed else { return };
-        // With half a state it would never serve, and whoever has a whole one would give it up.
-        if self.role != Role::Candidate || self.persistence.durable() != self.ballot || !self.reaches_state()
+        // With an incomplete state it could never serve, and members with a complete one would discard
+        // theirs.
+        if self.role != Role::Candidate
+            || self.persistence.durable() != self.ballot
+            || !self.log_covers_state()
         {
             return;
         }
         let configuration = &appointed.group.configuration;
-        // Also without room on its disk: then it answers reads, and refuses writes.
+        // A full disk is no obstacle: the primary then serves reads and refuses writes.
         if configuration.primary != self.id || configuration.term != self.term() {
             return;
         }
@@ -269,33 +277,35 @@ impl Raft {
         }
         let granted = |node: &NodeId| *node == self.id || self.granted.contains(node);
         let answered = |node: &NodeId| granted(node) || appointed.ahead.contains_key(node);
-        if !configuration.consulted().iter().all(answered) && now < appointed.patient_until {
+        if !configuration.consulted().iter().all(answered) && now < appointed.grace_deadline {
             return;
         }
         let best = appointed.ahead.iter().max_by_key(|&(node, last)| (*last, std::cmp::Reverse(*node)));
-        if let Some((&best, _)) = best.filter(|_| !self.has_bug_lagging_promoted()) {
-            return self.ask(Wish::Appoint(best), now);
+        if let Some((&best, _)) = best.filter(|_| !planted!(self.options, Bug::LaggingReplicaPromoted)) {
+            return self.request_reconfiguration(Reconfiguration::Appoint(best), now);
         }
-        // Whoever is in doubt may have vouched for what only it held; but if all have answered, nobody knows better.
+        // A member in doubt may have acknowledged entries that only it held. But once all have voted, no
+        // better log exists.
         let in_doubt = |node: &NodeId| match *node == self.id {
             true => self.is_in_doubt(),
             false => appointed.granted_in_doubt.contains(node),
         };
-        let sound = |node: &&NodeId| granted(node) && !in_doubt(node);
-        let enough = configuration.witnesses.iter().filter(sound).count() >= configuration.consult as usize
+        let is_reliable = |node: &&NodeId| granted(node) && !in_doubt(node);
+        let enough = configuration.witnesses.iter().filter(is_reliable).count()
+            >= configuration.consult as usize
             || configuration.witnesses.iter().chain(&configuration.dismissed).all(granted);
-        if enough || self.has_bug_lagging_promoted() {
+        if enough || planted!(self.options, Bug::LaggingReplicaPromoted) {
             self.become_leader(now);
             self.end_doubt();
             if let Some(appointed) = &mut self.appointed {
-                appointed.led = self.ballot.term;
+                appointed.last_led_term = self.ballot.term;
                 appointed.led_terms.insert(self.ballot.term);
             }
         }
     }
 
-    /// The catalogue has appointed the sender, who wants to know whether this replica holds more.
-    pub(super) fn on_canvass(
+    /// Handles a vote request from a newly appointed primary.
+    pub(super) fn on_appointed_vote(
         &mut self,
         from: NodeId,
         term: u64,
@@ -310,13 +320,13 @@ impl Raft {
         if !handed_over && now < self.promise_until && !self.is_leader() {
             return;
         }
-        self.catch_up_term(term, now);
+        self.advance_term(term, now);
         if self.ballot.vote.is_some_and(|voted| voted != from) || self.is_leader() {
             return;
         }
         self.ballot.vote = Some(from);
         self.arm_election_timer(now);
-        self.quiet = false;
+        self.quiesced = false;
         let answer = match self.log.is_up_to_date(last_index, last_term) {
             true if self.is_in_doubt() => Message::GrantedInDoubt { term },
             true => Message::VoteGranted { term },
@@ -327,7 +337,8 @@ impl Raft {
         self.send_after_persist(from, answer);
     }
 
-    /// The sender's log is no longer than this candidate's, but it may have been.
+    /// Handles a vote from a member whose log is not ahead of the candidate's, but may have been before a
+    /// crash.
     pub(super) fn on_granted_in_doubt(&mut self, from: NodeId, term: u64, now: Time) {
         if let (Role::Candidate, true, Some(appointed)) =
             (self.role, term == self.term(), self.appointed.as_mut())
@@ -337,86 +348,84 @@ impl Raft {
         }
     }
 
-    /// The sender holds more than this candidate.
+    /// Handles the reply of a member whose log is ahead of the candidate's.
     pub(super) fn on_ahead(&mut self, from: NodeId, term: u64, last_index: u64, last_term: u64, now: Time) {
         let is_candidate = self.role == Role::Candidate && term == self.term();
         if let Some(appointed) = self.appointed.as_mut().filter(|_| is_candidate) {
             appointed.ahead.insert(from, (last_term, last_index));
-            self.weigh_candidacy(now);
+            self.evaluate_candidacy(now);
         }
     }
 
-    /// What is due at a replica that does not lead.
+    /// Handles the election timer of a replica that is not leading.
     pub(super) fn on_appointed_timeout(&mut self, now: Time) {
         if self.role == Role::Candidate {
-            self.canvass(now);
-            return self.weigh_candidacy(now);
+            self.request_appointed_votes(now);
+            return self.evaluate_candidacy(now);
         }
         self.arm_election_timer(now);
         let Some(appointed) = &self.appointed else { return };
         let configuration = &appointed.group.configuration;
         if configuration.primary == self.id {
-            if configuration.term == self.term() && appointed.led >= configuration.term {
-                self.ask(Wish::Renew, now);
+            if configuration.term == self.term() && appointed.last_led_term >= configuration.term {
+                self.request_reconfiguration(Reconfiguration::Renew, now);
             }
             return;
         }
         let primary = configuration.primary;
-        let takes_part = appointed.group.places(self.id);
-        let may_follow_it = configuration.in_sync.contains(&self.id);
+        let is_member = appointed.group.involves(self.id);
+        let may_succeed_primary = configuration.in_sync.contains(&self.id);
         self.set_leader(None);
-        if may_follow_it {
-            self.ask(Wish::Suspect, now);
+        if may_succeed_primary {
+            self.request_reconfiguration(Reconfiguration::Suspect, now);
         }
-        if takes_part {
+        if is_member {
             self.send(primary, Message::Wake { term: self.term() });
         }
     }
 
-    /// One wish at a time, and not again before it could be answered. That the primary is missed is said in any case.
-    fn ask(&mut self, wish: Wish, now: Time) {
+    /// Queues a reconfiguration request, unless the previous one may still be unanswered.
+    /// `Reconfiguration::Suspect` is always queued.
+    fn request_reconfiguration(&mut self, change: Reconfiguration, now: Time) {
         let again_at = now + self.options.heartbeat_interval * 3;
         let Some(appointed) = &mut self.appointed else { return };
-        if now >= appointed.ask_at || wish == Wish::Suspect {
-            appointed.ask_at = again_at;
-            appointed.asks.push(wish);
+        if now >= appointed.next_request_at || change == Reconfiguration::Suspect {
+            appointed.next_request_at = again_at;
+            appointed.requests.push(change);
         }
     }
 
-    /// At each heartbeat of the primary: who is in sync, and who not any more?
-    pub(super) fn look_after_members(&mut self, now: Time) {
-        self.look_for_straggler(now);
+    /// Adjusts the in-sync set. Called on each heartbeat of the primary.
+    pub(super) fn maintain_in_sync_set(&mut self, now: Time) {
+        self.check_stragglers(now);
         let timeout = self.options.election_timeout;
         let held_by_all = self.held_by_all();
-        // Failovers may rely on the policy only once what was acknowledged under a weaker one is held as it asks.
-        let is_held_so =
+        // Failovers may rely on the policy only once writes acknowledged under a weaker one also satisfy it.
+        let satisfies_policy =
             self.group().is_some_and(|group| self.held_by(group.policy.acknowledgement) >= self.commit);
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let admits_unvouched = self.has_bug(crate::Bug::AdmitsUnvouched);
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        let admits_unvouched = false;
-        let missing_fence = self.has_bug_missing_fence();
+        let admits_unvouched = planted!(self.options, Bug::AdmitsUnvouched);
+        let missing_fence = planted!(self.options, Bug::MissingFence);
         let Some(appointed) = &mut self.appointed else { return };
         let Some(leading) = &mut self.leading else { return };
         let group = &appointed.group;
         let configuration = &group.configuration;
-        let heard = |node: &NodeId| {
+        let is_responsive = |node: &NodeId| {
             leading
                 .progress
                 .get(node)
-                .is_some_and(|progress| now < progress.heard_at + timeout && !progress.lost)
+                .is_some_and(|progress| now < progress.last_reply_at + timeout && !progress.unreachable)
         };
         let others: Vec<NodeId> =
             configuration.in_sync.iter().copied().filter(|&node| node != self.id).collect();
         let is_silent = |(node, progress): (&NodeId, &Progress)| {
             let counts = others.contains(node) || appointed.admitting.contains(node);
-            counts && now >= progress.heard_at + timeout * 2
+            counts && now >= progress.last_reply_at + timeout * 2
         };
         appointed.suspended = !missing_fence && leading.progress.iter().any(is_silent);
-        if leading.lease_given_up && leading.transfer.is_none() {
-            return self.ask(Wish::Renew, now);
+        if leading.lease_released && leading.transfer.is_none() {
+            return self.request_reconfiguration(Reconfiguration::Renew, now);
         }
-        if leading.transfer.is_some() || now < appointed.ask_at {
+        if leading.transfer.is_some() || now < appointed.next_request_at {
             return;
         }
         if configuration.term != self.ballot.term {
@@ -424,30 +433,30 @@ impl Raft {
         }
         if self.commit >= leading.first_index
             && appointed.stable >= leading.first_index
-            && is_held_so
+            && satisfies_policy
             && (!configuration.witnesses.is_empty()
                 || !configuration.dismissed.is_empty()
                 || configuration.guaranteed != group.policy.acknowledgement)
         {
             let acknowledgement = group.policy.acknowledgement;
-            return self.ask(Wish::Confirm(acknowledgement), now);
+            return self.request_reconfiguration(Reconfiguration::Confirm(acknowledgement), now);
         }
         let first_index = leading.first_index;
         let has_settled = |node: &&NodeId| {
             leading.progress.get(node).is_some_and(|progress| progress.match_index >= first_index)
         };
         if let Some(&settled) = configuration.settling.iter().find(has_settled) {
-            return self.ask(Wish::Settled(settled), now);
+            return self.request_reconfiguration(Reconfiguration::Settled(settled), now);
         }
-        // Those who lag hold what is not stable back, and those who are silent everything.
+        // Lagging members hold back the stable index, and silent ones block all progress.
         let policy = group.policy;
-        let most = Duration::from_millis(policy.max_lag_ms.max(1));
-        let is_old = |lag: &Lag, most: Duration| lag.since.is_some_and(|since| now >= since + most);
+        let max_lag = Duration::from_millis(policy.max_lag_ms.max(1));
+        let is_old = |lag: &Lag, max_lag: Duration| lag.since.is_some_and(|since| now >= since + max_lag);
         let lag = appointed.lag_behind(held_by_all);
-        let too_far = is_old(&lag, most) || lag.bytes > policy.max_lag_bytes;
-        // And those whose disks do not keep up.
+        let too_far = is_old(&lag, max_lag) || lag.bytes > policy.max_lag_bytes;
+        // Members with slow disks also hold it back.
         let unsynced = appointed.lag_behind(appointed.stable);
-        let not_durable = is_old(&unsynced, most + RELAXED_SYNC * 2)
+        let not_durable = is_old(&unsynced, max_lag + RELAXED_SYNC * 2)
             || unsynced.bytes > policy.max_lag_bytes.saturating_mul(2);
         let stable = appointed.stable;
         let counts = |progress: &Progress| if policy.relaxed { progress.held } else { progress.match_index };
@@ -457,104 +466,106 @@ impl Raft {
                     || (not_durable && progress.match_index <= stable)
             })
         };
-        let gone = |node: &NodeId| !heard(node) || lags(node);
-        // Where the group moves, those go last that are not to hold it any more.
-        let all_there = configuration.replicas.iter().all(|node| configuration.in_sync.contains(node));
-        let unwanted = |node: &NodeId| all_there && !configuration.replicas.contains(node);
-        // And whoever does not count any more, until the catalogue has decided.
-        let leaves = |node: &NodeId| gone(node) || unwanted(node) || appointed.removing.contains(node);
+        let is_failing = |node: &NodeId| !is_responsive(node) || lags(node);
+        // During a move, the outgoing members leave last.
+        let all_in_sync = configuration.replicas.iter().all(|node| configuration.in_sync.contains(node));
+        let unwanted = |node: &NodeId| all_in_sync && !configuration.replicas.contains(node);
+        // A pending removal is requested again until the catalogue decides.
+        let leaves = |node: &NodeId| is_failing(node) || unwanted(node) || appointed.removing.contains(node);
         let leaving: Vec<NodeId> = others.iter().copied().filter(leaves).collect();
         let held = |node: &NodeId| leading.progress.get(node).map_or(0, counts);
         if !leaving.is_empty() {
-            // What was acknowledged has to be held by as many of those who stay as it was promised to.
-            let mut left: Vec<u64> = others.iter().filter(|node| !leaving.contains(node)).map(held).collect();
-            left.sort_unstable_by(|a, b| b.cmp(a));
-            let copies = configuration.guaranteed.copies(left.len()).min(left.len());
-            let safe = copies == 0 || left[copies - 1] >= self.commit;
+            // The remaining members must hold acknowledged writes with the guaranteed number of copies.
+            let mut remaining: Vec<u64> =
+                others.iter().filter(|node| !leaving.contains(node)).map(held).collect();
+            remaining.sort_unstable_by(|a, b| b.cmp(a));
+            let copies = configuration.guaranteed.copies(remaining.len()).min(remaining.len());
+            let safe = copies == 0 || remaining[copies - 1] >= self.commit;
             if safe {
                 appointed.removing.extend(&leaving);
-                return self.ask(Wish::Remove(leaving), now);
+                return self.request_reconfiguration(Reconfiguration::Remove(leaving), now);
             }
             return;
         }
-        // What all hold may be acknowledged for that reason, so whoever comes in does, too: it may be primary on its own word.
+        // A write may be acknowledged because all in-sync members hold it. A joining member must hold it too,
+        // since it may become primary without consulting the others.
         let ready = |node: &&NodeId| {
             let caught_up = |progress: &Progress| {
                 progress.is_replicating()
                     && progress.match_index >= appointed.stable
                     && counts(progress) >= held_by_all
                     && progress.acked_round > leading.woken_after_round
-                    && (progress.is_vouched_in(configuration.version) || admits_unvouched)
+                    && (progress.has_confirmed_version(configuration.version) || admits_unvouched)
             };
             !configuration.in_sync.contains(node)
                 && **node != self.id
-                && heard(node)
+                && is_responsive(node)
                 && leading.progress.get(node).is_some_and(caught_up)
         };
-        // One that counts already is asked for until the catalogue has decided.
+        // A pending admission is requested again until the catalogue decides.
         let next = appointed.admitting.first().or_else(|| configuration.replicas.iter().find(ready)).copied();
         if let Some(node) = next {
             appointed.admitting.insert(node);
             leading.rounds.forget_confirmed();
             self.confirm_rounds();
-            self.ask(Wish::Admit(node), now);
+            self.request_reconfiguration(Reconfiguration::Admit(node), now);
         }
     }
 
-    /// A member may be dead: with its next heartbeat the primary wants to do without it.
-    pub(super) fn note_member_lost(&mut self, node: NodeId, now: Time) {
+    /// Marks a member as possibly dead, so that the next heartbeat requests its removal from the in-sync set.
+    pub(super) fn suspect_member(&mut self, node: NodeId, now: Time) {
         if !self.is_appointed() {
             return;
         }
         self.wake_up(now);
         let Some(leading) = &mut self.leading else { return };
         if let Some(progress) = leading.progress.get_mut(&node) {
-            progress.lost = true;
+            progress.unreachable = true;
             leading.heartbeat_at = now.min(leading.heartbeat_at);
         }
     }
 
-    /// The successor holds everything, and this primary has given up its lease.
-    pub(super) fn ask_for_successor(&mut self, to: NodeId, now: Time) {
+    /// Requests the appointment of `to`, once it has caught up and this primary has released its lease.
+    pub(super) fn request_switchover(&mut self, to: NodeId, now: Time) {
         if let Some(appointed) = &mut self.appointed {
-            appointed.ask_at = Time(0);
+            appointed.next_request_at = Time(0);
         }
-        self.ask(Wish::Appoint(to), now);
+        self.request_reconfiguration(Reconfiguration::Appoint(to), now);
     }
 
-    /// Who has to hold an entry for it to be stable, and to answer for a lease: those in sync, and those about to be.
-    fn counted(&self) -> impl Iterator<Item = NodeId> {
+    /// The members needed for stability and leases: the in-sync set plus pending admissions.
+    fn required_members(&self) -> impl Iterator<Item = NodeId> {
         let appointed = self.appointed.as_ref();
         let in_sync = appointed.map_or(&[][..], |appointed| &appointed.group.configuration.in_sync);
-        let in_sync = if self.has_bug_stale_in_sync() { &[][..] } else { in_sync };
+        let in_sync = if planted!(self.options, Bug::StaleInSyncSet) { &[][..] } else { in_sync };
         in_sync.iter().chain(appointed.into_iter().flat_map(|appointed| &appointed.admitting)).copied()
     }
 
-    /// The largest value that everyone who counts has reached.
+    /// The highest value that all required members have reached.
     pub(super) fn reached_by_all(&self, value_of: impl Fn(NodeId) -> u64) -> u64 {
-        self.counted().map(value_of).min().unwrap_or(u64::MAX)
+        self.required_members().map(value_of).min().unwrap_or(u64::MAX)
     }
 
-    /// Is there a configuration that is not written yet?
-    pub(super) fn has_news(&self) -> bool {
+    pub(super) fn has_unwritten_version(&self) -> bool {
         self.appointed.as_ref().is_some_and(|appointed| appointed.version_known > appointed.version_written)
     }
 
-    /// The version to be written; from now on it is.
+    /// Returns the configuration version to persist and marks it as written.
     pub(super) fn write_version(&mut self) -> u64 {
         let Some(appointed) = &mut self.appointed else { return 0 };
         appointed.version_written = appointed.version_known;
         appointed.version_known
     }
 
-    /// The latest version that was handed out to be written.
+    /// The highest configuration version submitted for writing.
     pub(super) fn version_written(&self) -> u64 {
         self.appointed.as_ref().map_or(self.version_at_start, |appointed| appointed.version_written)
     }
 
-    /// What an acknowledgement says of the configurations that this replica knows of: up to which it is not given up, even if a restart shows it
-    /// earlier ones. Of no interest from one that is in sync.
-    pub(super) fn version_vouched(&self) -> u64 {
+    /// The configuration version to report in acknowledgements. No configuration up to it can make this
+    /// replica drop its data, even if a restart replays older ones. Zero for in-sync members, where it is
+    /// irrelevant.
+    pub(super) fn confirmed_version(&self) -> u64 {
         match &self.appointed {
             Some(appointed) if !appointed.group.configuration.in_sync.contains(&self.id) => {
                 self.persistence.version_durable()
@@ -563,29 +574,31 @@ impl Raft {
         }
     }
 
-    /// What a member that is to be in sync has acknowledged does not tell that it will keep it: it may know only configurations from before it was
-    /// wanted, and would give it up for the next of them.
-    pub(super) fn lacks_vouching(&self, node: NodeId) -> bool {
+    /// Returns true if `node` should join the in-sync set but has not confirmed the current configuration. It
+    /// may then know only configurations from before it was added, and the next of those would make it drop
+    /// the entries it acknowledged.
+    pub(super) fn lacks_version_confirmation(&self, node: NodeId) -> bool {
         let Some(appointed) = &self.appointed else { return false };
         let configuration = &appointed.group.configuration;
         let is_candidate = configuration.replicas.contains(&node) && !configuration.in_sync.contains(&node);
         let progress = self.leading.as_ref().and_then(|leading| leading.progress.get(&node));
-        is_candidate && progress.is_some_and(|progress| !progress.is_vouched_in(configuration.version))
+        is_candidate
+            && progress.is_some_and(|progress| !progress.has_confirmed_version(configuration.version))
     }
 
-    /// The latest version of the group's configuration that this replica ever knew.
+    /// The highest version of the group's configuration ever seen here.
     pub fn version_known(&self) -> u64 {
         self.appointed.as_ref().map_or(0, |appointed| appointed.version_known)
     }
 
-    /// Is it an appointed group's?
+    /// Whether the group's leaders are appointed rather than elected.
     pub fn is_appointed(&self) -> bool {
         self.appointed.is_some()
     }
 
-    /// What is stable and what may be acknowledged, at the primary.
+    /// Advances the stable and commit indexes on the primary.
     pub(super) fn advance_appointed(&mut self, now: Time) {
-        let straggler = self.follow_straggler();
+        let straggler = self.track_straggler();
         let Some(leading) = &self.leading else { return };
         let Some(appointed) = &self.appointed else { return };
         let configuration = &appointed.group.configuration;
@@ -598,17 +611,17 @@ impl Raft {
             }
         };
         let own = self.held_at(self.id);
-        // What all hold whoever is primary next has, unless their machines die; what is stable even then.
+        // Entries held by all reach the next primary unless machines crash. Stable entries do even then.
         let held_by_all = self.held_by_all().min(own);
         let stable = self.reached_by_all(durable).min(own_durable).min(straggler.map_or(u64::MAX, durable));
-        let stable = if self.has_bug_stable_before_durable() { held_by_all } else { stable };
+        let stable = if planted!(self.options, Bug::StableBeforeDurable) { held_by_all } else { stable };
         let copies = self.held_by_others();
-        // A policy that asks for less than what is guaranteed holds once the catalogue says so.
+        // A policy weaker than the guaranteed level takes effect only once the catalogue confirms it.
         let wanted = match appointed.group.policy.acknowledgement {
             policy if policy.rank() < configuration.guaranteed.rank() => configuration.guaranteed,
             policy => policy,
         };
-        let least = match wanted {
+        let min_copies = match wanted {
             Acknowledgement::Async => 0,
             _ => appointed.group.policy.min_in_sync.saturating_sub(1) as usize,
         };
@@ -617,28 +630,35 @@ impl Raft {
             _ => copies.get(wanted - 1).map_or(0, |held| (*held).min(own)),
         };
         let enough = match wanted {
-            // All, and with them whoever may be in sync by now without this primary knowing it.
-            Acknowledgement::Sync => held_by_all.min(held_by(least)),
-            Acknowledgement::SemiSync(wanted) => held_by(least.max(wanted as usize)),
+            // This includes members that may have joined the in-sync set without this primary's knowledge.
+            Acknowledgement::Sync => held_by_all.min(held_by(min_copies)),
+            Acknowledgement::SemiSync(wanted) => held_by(min_copies.max(wanted as usize)),
             Acknowledgement::Async => held_by(0),
         };
-        // With others in sync the primary alone cannot know that it is the primary, but for its lease.
+        // If others are in sync, only the lease proves that this replica is still the primary.
         let has_others = configuration.in_sync.len() > 1 || !appointed.admitting.is_empty();
         let alone = wanted == Acknowledgement::Async && has_others;
-        let may_acknowledge = !alone || now < self.bare_lease_until() || self.has_bug_missing_fence();
-        // What all hold survives without a lease; but they may be too few for what the keyspace asks.
+        let may_acknowledge =
+            !alone || now < self.raw_lease_until() || planted!(self.options, Bug::MissingFence);
+        // Entries held by all are safe without a lease, but there may be fewer copies than the keyspace
+        // requires.
         let commit = match wanted {
             Acknowledgement::Async if may_acknowledge => enough.max(held_by_all),
             Acknowledgement::Async => held_by_all,
             _ => enough,
         };
-        // Of what was there before this reign it is enough that all in sync hold it, however few they are: then the state can be read, and writes are refused.
+        // Entries from earlier terms commit once all in-sync members hold them, however few those are. The
+        // state is then readable while writes are refused.
         let commit = commit.max(held_by_all.min(leading.first_index));
-        // Whoever is asked after a failover knows of the primary's reign only what was confirmed: until then a machine that dies must not
-        // take with it what was acknowledged.
+        // A failover takes this term into account only once it is confirmed. Until then, a machine crash must
+        // not lose acknowledged writes.
         let is_confirmed = configuration.witnesses.is_empty();
         let commit = if self.wants_relaxed() && !is_confirmed { commit.min(stable) } else { commit };
-        let commit = if self.has_bug_ack_before_ship() { self.log.durable().max(commit) } else { commit };
+        let commit = if planted!(self.options, Bug::AcknowledgedBeforeShipped) {
+            self.log.durable().max(commit)
+        } else {
+            commit
+        };
         let counts = |index: u64| self.log.term_at(index) == Some(self.term());
         let (counts_commit, counts_stable) = (counts(commit), counts(stable));
         let (first_index, stable_before) = (leading.first_index, appointed.stable);
@@ -652,12 +672,12 @@ impl Raft {
         appointed.acknowledged = appointed.acknowledged.max(self.commit);
         let becomes_stable = stable_before < first_index && first_index <= appointed.stable;
         if let (true, false, Some(leading)) = (becomes_stable, is_confirmed, &mut self.leading) {
-            // It can be confirmed, and need not wait for the next heartbeat.
+            // The term can be confirmed now, without waiting for the next heartbeat.
             leading.heartbeat_at = now.min(leading.heartbeat_at);
         }
     }
 
-    /// How far the log here is held as `acknowledgement` asks, at the primary; elsewhere 0.
+    /// The highest index that satisfies `acknowledgement`. Only meaningful on the primary.
     pub fn held_by(&self, acknowledgement: Acknowledgement) -> u64 {
         let held = self.held_by_others();
         match acknowledgement {
@@ -670,8 +690,9 @@ impl Raft {
         }
     }
 
-    /// How many members in sync, beside this primary, hold everything up to `index`. `durably`: how many have it on their disks,
-    /// this primary included; none if this one has not.
+    /// The number of in-sync members, other than this primary, that hold the log up to `index`. With
+    /// `durably`, counts copies on disk including the primary's, and returns 0 if the primary's is not
+    /// durable.
     pub fn copies_of(&self, index: u64, durably: bool) -> usize {
         if !durably {
             return self.held_by_others().into_iter().filter(|held| *held >= index).count();
@@ -680,27 +701,27 @@ impl Raft {
             return 0;
         }
         let (Some(leading), Some(appointed)) = (&self.leading, &self.appointed) else { return 0 };
-        let others = appointed.vouching(self.id);
+        let others = appointed.acknowledging_members(self.id);
         let durable =
             |node: &NodeId| leading.progress.get(node).is_some_and(|progress| progress.match_index >= index);
         1 + others.filter(durable).count()
     }
 
-    /// How far a member holds the log as acknowledgements count it, at the primary.
+    /// On the primary: the highest index of `node` that counts towards acknowledgements.
     fn held_at(&self, node: NodeId) -> u64 {
         let relaxed = self.wants_relaxed();
         if node == self.id {
-            // Only what this replica would know to have lost.
+            // Count only entries whose loss this replica would detect.
             return if self.is_relaxed() { self.log.held() } else { self.own_match() };
         }
         let progress = self.leading.as_ref().and_then(|leading| leading.progress.get(&node));
         progress.map_or(0, |progress| if relaxed { progress.held } else { progress.match_index })
     }
 
-    /// How far each of the others in sync holds the log, the most first; nothing where this replica does not lead.
+    /// The held indexes of the other in-sync members, in descending order. Empty unless this replica leads.
     fn held_by_others(&self) -> Vec<u64> {
         let (Some(_), Some(appointed)) = (&self.leading, &self.appointed) else { return Vec::new() };
-        let others = appointed.vouching(self.id);
+        let others = appointed.acknowledging_members(self.id);
         let mut held: Vec<u64> = others.map(|node| self.held_at(node)).collect();
         held.sort_unstable_by(|a, b| b.cmp(a));
         held
@@ -717,37 +738,38 @@ impl Raft {
         self.log.set_applied(applied.max(self.log.applied()));
     }
 
-    /// An entry was appended by the primary.
-    pub(super) fn note_unstable(&mut self, index: u64, bytes: usize, now: Time) {
+    /// Records an entry appended by the primary.
+    pub(super) fn record_unstable(&mut self, index: u64, bytes: usize, now: Time) {
         if let Some(appointed) = &mut self.appointed {
             let before = appointed.appended_bytes;
-            appointed.unstable.push_back(Appended { index, at: now, before });
+            appointed.unstable.push_back(Appended { index, at: now, bytes_before: before });
             appointed.appended_bytes += bytes as u64;
         }
     }
 
-    /// A client waits for members though its keyspace does not: from the next [`Raft::finish`] on they are told to make durable at once what they
-    /// have.
-    pub fn hurry(&mut self) {
-        self.outbox.hurries = self.is_leader() && self.nobody_waits_for_members();
+    /// Makes the next [`Raft::finish`] ask members to sync at once. Used when a client waits for replicas
+    /// although its keyspace does not.
+    pub fn request_sync(&mut self) {
+        self.outbox.sync_requested = self.is_leader() && self.is_async();
     }
 
-    /// Tells them, behind the entries. Not where a copy counts before it is on a disk: there it is enough that they are sent the entries now.
-    pub(super) fn hurry_members(&mut self) {
-        if !std::mem::take(&mut self.outbox.hurries) || self.wants_relaxed() {
+    /// Sends the sync requests, after the entries. With relaxed durability copies count before they are
+    /// synced, so sending the entries is enough.
+    pub(super) fn send_sync_requests(&mut self) {
+        if !std::mem::take(&mut self.outbox.sync_requested) || self.wants_relaxed() {
             return;
         }
         let (last, term) = (self.log.released(), self.term());
         let (Some(leading), Some(appointed)) = (&self.leading, &self.appointed) else { return };
         let lacks =
             |node: &NodeId| leading.progress.get(node).is_some_and(|progress| progress.match_index < last);
-        let slow = appointed.vouching(self.id).filter(lacks);
+        let slow = appointed.acknowledging_members(self.id).filter(lacks);
         self.outbox.send.extend(slow.map(|node| (node, Message::Wake { term })));
     }
 
-    /// May this member apply what is acknowledged only later, when all have it on their disks? Nobody waits for the slowest of those in sync, nor for anyone
-    /// else.
-    pub fn follows_late(&self) -> bool {
+    /// Whether this member may apply acknowledged writes only later, once they are stable, because
+    /// acknowledgements do not wait for it or for every in-sync member's disk.
+    pub fn applies_late(&self) -> bool {
         let waits_for_all = self.group().is_none_or(|group| {
             let others = group.configuration.in_sync.len().saturating_sub(1);
             let asked = [group.policy.acknowledgement, group.configuration.guaranteed];
@@ -756,27 +778,28 @@ impl Raft {
         self.wants_relaxed() || !waits_for_all || !self.is_in_sync()
     }
 
-    /// Does the state here hold nothing but what the primary has? Whoever was in sync in an earlier term may have more, if an operator has appointed that one by force.
+    /// Whether this replica is in sync in the current term, so that its state holds nothing that the primary
+    /// lacks. After a forced failover, a member that was in sync in an earlier term may hold more.
     pub fn is_in_sync(&self) -> bool {
         self.group().is_none_or(|Group { configuration, .. }| {
             configuration.term == self.term() && configuration.in_sync.contains(&self.id)
         })
     }
 
-    /// Does the primary alone acknowledge writes?
-    pub(super) fn nobody_waits_for_members(&self) -> bool {
+    /// Whether the primary acknowledges writes without waiting for members.
+    pub(super) fn is_async(&self) -> bool {
         self.appointed.as_ref().is_some_and(|appointed| {
             let policy = appointed.group.policy.acknowledgement;
             [policy, appointed.group.configuration.guaranteed] == [Acknowledgement::Async; 2]
         })
     }
 
-    /// Everything up to here survives every failover, as far as known here.
+    /// The highest index known here to survive every failover.
     pub fn stable(&self) -> u64 {
         self.appointed.as_ref().map_or(self.commit, |appointed| appointed.stable)
     }
 
-    /// A follower's part of that: what its primary says is stable.
+    /// On a follower, the commit index sent by the primary is the stable index.
     pub(super) fn follow_stable(&mut self) {
         if self.leading.is_none() {
             let commit = self.commit;
@@ -784,10 +807,10 @@ impl Raft {
         }
     }
 
-    /// May the primary take writes?
+    /// Checks whether the primary may accept writes.
     ///
     /// # Errors
-    /// Why not.
+    /// Too few members are in sync, or too many bytes are unstable.
     pub fn may_acknowledge(&self) -> Result<(), ProposeRefused> {
         let Some(appointed) = &self.appointed else { return Ok(()) };
         let policy = &appointed.group.policy;
@@ -805,14 +828,14 @@ impl Raft {
         Ok(())
     }
 
-    /// Is it certain that nothing can be acknowledged now?
+    /// Whether it is certain that no write can be acknowledged now.
     pub fn is_suspended(&self) -> bool {
         self.appointed.as_ref().is_some_and(|appointed| appointed.suspended)
     }
 
-    /// Is everyone in sync, and known to be, so that the group may rest? A member that is silent or that the catalogue was asked to take out has
-    /// to be settled before: requests wait for that, and do not wake the group.
-    pub(super) fn is_whole(&self) -> bool {
+    /// Whether all members are known to be in sync, so that the group may quiesce. Silent members and pending
+    /// removals must be resolved first: requests wait for that and do not wake the group.
+    pub(super) fn is_fully_in_sync(&self) -> bool {
         self.appointed.as_ref().is_none_or(|appointed| {
             let configuration = &appointed.group.configuration;
             !appointed.suspended
@@ -826,61 +849,26 @@ impl Raft {
         })
     }
 
-    /// How far the members in sync are behind this primary.
+    /// How far the in-sync members lag behind this primary.
     pub fn lag(&self) -> Lag {
         let (Some(appointed), true) = (&self.appointed, self.is_leader()) else { return Lag::default() };
         appointed.lag_behind(self.reached_by_all(|node| self.held_at(node)))
     }
 
-    /// What is known of the group.
+    /// The group as last reported by the catalogue.
     pub fn group(&self) -> Option<&Group> {
         self.appointed.as_ref().map(|appointed| &appointed.group)
     }
-
-    fn has_bug_lagging_promoted(&self) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        return self.has_bug(crate::Bug::LaggingReplicaPromoted);
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        false
-    }
-
-    fn has_bug_stale_in_sync(&self) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        return self.has_bug(crate::Bug::StaleInSyncSet);
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        false
-    }
-
-    fn has_bug_stable_before_durable(&self) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        return self.has_bug(crate::Bug::StableBeforeDurable);
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        false
-    }
-
-    fn has_bug_missing_fence(&self) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        return self.has_bug(crate::Bug::MissingFence);
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        false
-    }
-
-    fn has_bug_ack_before_ship(&self) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        return self.has_bug(crate::Bug::AcknowledgedBeforeShipped);
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        false
-    }
 }
 
-/// Those in sync count as voters, all others get the log.
+/// In-sync members are voters; all others are learners.
 fn membership_of(group: &Group) -> Membership {
     let configuration = &group.configuration;
     let mut learners: Vec<NodeId> = configuration
         .replicas
         .iter()
         .chain(&configuration.settling)
-        .chain(&group.readers)
+        .chain(&group.read_replicas)
         .copied()
         .filter(|replica| !configuration.in_sync.contains(replica))
         .collect();

@@ -1,175 +1,179 @@
-//! Relaxed durability: a copy counts as soon as it would survive the death of the process, and is on the disk a moment later.
+//! Relaxed durability: a copy counts once it would survive a process crash, and is synced shortly afterwards.
 //!
-//! A replica of a keyspace that is `DURABILITY relaxed` says two things of its log: how far it is *held* (written, so that the process
-//! may die: [`Message::Held`]) and how far it is durable ([`Message::AppendOk`]). Acknowledgements count what is held. Everything
-//! else goes by what is durable, as ever: *stable* is what every member in sync has on its disk, so whatever is applied by others
-//! than the primary, trimmed or put into snapshots survives any failover, whichever machines lose power. Entries in between are
-//! what a primary knows how to take back ([`super::appointed`]).
+//! With `DURABILITY relaxed`, a replica reports two indexes: *held* (written but not synced,
+//! [`Message::Held`]) and durable ([`Message::AppendOk`]). Acknowledgements count held entries. Everything
+//! else uses durable ones: *stable* entries are on every in-sync member's disk, so anything that followers
+//! apply or that is trimmed or snapshotted survives any failover and power loss. A primary can roll back the
+//! entries in between ([`super::appointed`]).
 //!
-//! What a dying machine takes with it is the end of a log that this replica had said to hold. It is *in doubt* then: others may have
-//! acknowledged writes because of what it said. In doubt it neither leads on its own word nor vouches for others that do: one who is
-//! not in doubt has to agree, or all who could know better ([`Raft::weigh_candidacy`]). The doubt ends when the replica holds everything that the
-//! leader of its term had after the replica was back ([`Message::LogEnd`]): whatever it had ever said to hold is among that.
+//! A machine crash can lose entries that the replica reported as held, and writes may have been acknowledged
+//! on that basis. The replica is then *in doubt*. Its vote, for itself or another, is not sufficient: a
+//! replica that is not in doubt must agree, or else every replica that might hold more
+//! ([`Raft::evaluate_candidacy`]). The doubt ends once it holds everything that the leader of its term had
+//! after the restart ([`Message::LogEnd`]), which includes all it ever reported.
 //!
-//! Does a replica know that it lost something? The node counts how often it lost what was not on its disk
-//! ([`Options::losses`](super::Options::losses)). A replica that takes what is held for enough has written that number before
-//! ([`HardState::sound`](super::HardState::sound)); if the node's is another one now, it is in doubt.
+//! To detect such a loss, the node counts the restarts that lost unsynced data
+//! ([`Options::losses`](super::Options::losses)). A replica persists that count before it reports unsynced
+//! entries ([`HardState::loss_count`](super::HardState::loss_count)), and is in doubt if the node's count
+//! later differs.
 
-use consort_core::{NodeId, PersistToken, Time};
+use consort_core::{NodeId, PersistToken, Time, planted};
 
-use crate::{Message, Raft};
+use crate::{Bug, Message, Raft};
 
-/// See the module.
+/// A replica's state for relaxed durability.
 #[derive(Debug, Default)]
-pub(crate) struct Relaxed {
-    /// [`HardState::sound`](super::HardState::sound) as it was at the start.
-    sound_before: Option<u64>,
+pub(crate) struct RelaxedDurability {
+    /// [`HardState::loss_count`](super::HardState::loss_count) at startup.
+    initial_loss_count: Option<u64>,
     in_doubt: bool,
-    /// Tells the question of this life and term from earlier ones.
-    question: u64,
-    /// The answer: in this term, where the leader's log ended.
-    covered_by: Option<(u64, u64)>,
-    agreed: Option<Agreed>,
+    /// Distinguishes this process's `LogEnd` requests from earlier ones.
+    nonce: u64,
+    /// The term and last index from the leader's `LogEndOk`.
+    leader_log_end: Option<(u64, u64)>,
+    matched: Option<Matched>,
 }
 
-/// Up to here the log equals that of the leader.
+/// The point up to which the log matches the leader's.
 #[derive(Clone, Copy, Debug)]
-struct Agreed {
+struct Matched {
     leader: NodeId,
     term: u64,
     round: u64,
     index: u64,
-    /// The leader was told that it is durable up to here.
-    told: u64,
+    /// The durable index last reported to the leader.
+    reported: u64,
 }
 
-impl Relaxed {
-    pub fn new(sound_before: Option<u64>, losses: u64, question: u64) -> Relaxed {
-        let in_doubt = sound_before.is_some_and(|sound| sound != losses);
-        Relaxed { sound_before, in_doubt, question, ..Relaxed::default() }
+impl RelaxedDurability {
+    pub fn new(initial_loss_count: Option<u64>, losses: u64, nonce: u64) -> RelaxedDurability {
+        let in_doubt = initial_loss_count.is_some_and(|loss_count| loss_count != losses);
+        RelaxedDurability { initial_loss_count, in_doubt, nonce, ..RelaxedDurability::default() }
     }
 }
 
 impl Raft {
-    /// Does the keyspace want it so?
+    /// Whether the keyspace uses relaxed durability.
     pub(crate) fn wants_relaxed(&self) -> bool {
         self.group().is_some_and(|group| group.policy.relaxed)
     }
 
-    /// May this replica say that it holds what is not on its disk? Not before a restart would know of it.
+    /// Whether this replica may report unsynced entries as held. The loss count must be durable first, so
+    /// that a restart can detect a loss.
     pub(crate) fn is_relaxed(&self) -> bool {
-        self.wants_relaxed() && self.persistence.sound_durable().is_some()
+        self.wants_relaxed() && self.persistence.loss_count_durable().is_some()
     }
 
-    /// May this replica have lost entries that it had said to hold?
+    /// Whether this replica may have lost entries that it reported as held.
     pub fn is_in_doubt(&self) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.has_bug(crate::Bug::NeverInDoubt) {
+        if planted!(self.options, Bug::NeverInDoubt) {
             return false;
         }
         self.appointed.as_ref().is_some_and(|appointed| appointed.relaxed.in_doubt)
     }
 
-    /// What the state on disk has to say about that.
-    pub(crate) fn sound_to_write(&self) -> Option<u64> {
+    /// The loss count to store in the hard state.
+    pub(crate) fn loss_count_to_write(&self) -> Option<u64> {
         let appointed = self.appointed.as_ref()?;
         match appointed.relaxed.in_doubt {
-            true => appointed.relaxed.sound_before,
+            true => appointed.relaxed.initial_loss_count,
             false => self.wants_relaxed().then_some(self.options.losses),
         }
     }
 
-    /// Everything that was handed out up to the one named by `token` is written: it survives the death of the process.
+    /// Reports that all batches up to `token` are written and survive a process crash.
     pub fn written(&mut self, token: PersistToken) {
-        if let Some(index) = self.persistence.reached(token) {
+        if let Some(index) = self.persistence.index_of(token) {
             self.log.set_held(index);
             self.end_doubt_if_covered();
         }
     }
 
-    /// The log here equals the leader's up to `index`: says so when that may be counted on.
+    /// Acknowledges that the log matches the leader's up to `index`, once the entries are held or durable as
+    /// required.
     pub(crate) fn acknowledge_append(&mut self, to: NodeId, round: u64, index: u64) {
         let term = self.term();
-        let version = self.version_vouched();
+        let version = self.confirmed_version();
         let durable = Message::AppendOk { term, round, match_index: index, version };
         let relaxed = self.is_relaxed();
         let Some(appointed) = &mut self.appointed else { return self.send_after_persist(to, durable) };
-        let former = appointed.relaxed.agreed.filter(|former| former.term == term);
-        let (agreed, told) = former.map_or((index, 0), |former| (former.index.max(index), former.told));
-        appointed.relaxed.agreed = Some(Agreed { leader: to, term, round, index: agreed, told });
+        let former = appointed.relaxed.matched.filter(|former| former.term == term);
+        let (matched, reported) =
+            former.map_or((index, 0), |former| (former.index.max(index), former.reported));
+        appointed.relaxed.matched = Some(Matched { leader: to, term, round, index: matched, reported });
         self.end_doubt_if_covered();
         if !relaxed || self.log.durable() >= index {
             return self.send_after_persist(to, durable);
         }
-        // A term that is not on the disk could be forgotten, and with it that nothing of an earlier one is taken any more.
+        // An unsynced term could be forgotten, and with it the promise to reject earlier terms.
         match self.persistence.durable().term == term {
             true => self.outbox.send_after_write.push((to, Message::Held { term, round, index, version })),
             false => self.send_after_persist(to, durable),
         }
     }
 
-    /// Is the log here that of the leader up to this entry, as far as is known?
-    pub fn agrees_up_to(&self, index: u64) -> bool {
-        let agreed = self.appointed.as_ref().and_then(|appointed| appointed.relaxed.agreed);
-        self.is_in_sync() || agreed.is_some_and(|agreed| agreed.term == self.term() && agreed.index >= index)
+    /// Whether the log is known to match the leader's up to `index`.
+    pub fn matches_leader_up_to(&self, index: u64) -> bool {
+        let matched = self.appointed.as_ref().and_then(|appointed| appointed.relaxed.matched);
+        self.is_in_sync()
+            || matched.is_some_and(|matched| matched.term == self.term() && matched.index >= index)
     }
 
-    /// More of the log is on the disk: the leader is told of what it knows to be held already.
-    pub(crate) fn tell_durable(&mut self) {
+    /// Reports to the leader that entries already reported as held are now durable.
+    pub(crate) fn report_durable(&mut self) {
         self.end_doubt_if_covered();
         let (term, leader, durable) = (self.term(), self.leader, self.log.durable());
         if !self.is_relaxed() {
             return;
         }
-        let Some(agreed) = self.appointed.as_mut().and_then(|appointed| appointed.relaxed.agreed.as_mut())
+        let Some(matched) = self.appointed.as_mut().and_then(|appointed| appointed.relaxed.matched.as_mut())
         else {
             return;
         };
-        let match_index = durable.min(agreed.index);
-        if agreed.term != term || leader != Some(agreed.leader) || match_index <= agreed.told {
+        let match_index = durable.min(matched.index);
+        if matched.term != term || leader != Some(matched.leader) || match_index <= matched.reported {
             return;
         }
-        agreed.told = match_index;
-        let (to, round) = (agreed.leader, agreed.round);
-        let version = self.version_vouched();
+        matched.reported = match_index;
+        let (to, round) = (matched.leader, matched.round);
+        let version = self.confirmed_version();
         self.send(to, Message::AppendOk { term, round, match_index, version });
     }
 
-    /// A member holds everything up to `index`, not durably yet.
+    /// Handles a member's report that it holds the log up to `index`, not yet durably.
     pub(crate) fn on_held(&mut self, from: NodeId, index: u64, version: u64) {
         let last = self.log.last_index();
         let Some(leading) = &mut self.leading else { return };
         let Some(progress) = leading.progress.get_mut(&from) else { return };
-        progress.hold(index.min(last));
-        progress.vouch(version, index);
+        progress.record_held(index.min(last));
+        progress.confirm_version(version, index);
         progress.replicate();
     }
 
-    /// With a sign of life of the leader: a replica in doubt asks what it lacks.
-    pub(crate) fn ask_for_log_end(&mut self, leader: NodeId) {
+    /// If in doubt, requests the leader's last index. Called on each heartbeat from the leader.
+    pub(crate) fn request_log_end(&mut self, leader: NodeId) {
         let term = self.term();
         let Some(appointed) = &mut self.appointed else { return };
         let relaxed = &mut appointed.relaxed;
-        if relaxed.in_doubt && relaxed.covered_by.is_none_or(|(of, _)| of != term) {
-            let batch = relaxed.question;
+        if relaxed.in_doubt && relaxed.leader_log_end.is_none_or(|(reply_term, _)| reply_term != term) {
+            let batch = relaxed.nonce;
             self.send(leader, Message::LogEnd { term, batch });
         }
     }
 
-    /// A member asks where the log ends.
     pub(crate) fn on_log_end(&mut self, from: NodeId, term: u64, batch: u64, now: Time) {
-        self.catch_up_term(term, now);
+        self.advance_term(term, now);
         if self.is_leader() && term == self.term() {
             self.send(from, Message::LogEndOk { term, batch, index: self.log.last_index() });
         }
     }
 
-    /// The leader's log ended there, after this replica had asked.
+    /// Records the leader's last index, as of a time after this replica's request.
     pub(crate) fn on_log_end_ok(&mut self, term: u64, batch: u64, index: u64) {
-        let is_of_now = term == self.term();
+        let is_current_term = term == self.term();
         let Some(appointed) = &mut self.appointed else { return };
-        if is_of_now && batch == appointed.relaxed.question {
-            appointed.relaxed.covered_by = Some((term, index));
+        if is_current_term && batch == appointed.relaxed.nonce {
+            appointed.relaxed.leader_log_end = Some((term, index));
             self.end_doubt_if_covered();
         }
     }
@@ -178,13 +182,15 @@ impl Raft {
         let (term, held) = (self.term(), self.log.held());
         let Some(appointed) = &mut self.appointed else { return };
         let relaxed = &mut appointed.relaxed;
-        let (Some((of, end)), Some(agreed)) = (relaxed.covered_by, relaxed.agreed) else { return };
-        if of == term && agreed.term == term && agreed.index >= end && held >= end {
+        let (Some((reply_term, end)), Some(matched)) = (relaxed.leader_log_end, relaxed.matched) else {
+            return;
+        };
+        if reply_term == term && matched.term == term && matched.index >= end && held >= end {
             self.end_doubt();
         }
     }
 
-    /// This replica holds whatever it ever said to hold.
+    /// Records that this replica again holds everything it ever reported.
     pub(crate) fn end_doubt(&mut self) {
         if let Some(appointed) = &mut self.appointed {
             appointed.relaxed.in_doubt = false;

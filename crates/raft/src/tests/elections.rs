@@ -1,4 +1,4 @@
-//! Votes, promises and timeouts.
+//! Tests of votes, promises and timeouts.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ fn vote(term: u64, last_index: u64, last_term: u64, transfer: bool) -> Message {
     Message::Vote { term, last_index, last_term, transfer }
 }
 
-/// Was a vote given to `to` since the last look?
+/// Whether a vote was granted to `to` since the last check.
 fn got_vote(group: &mut Group, to: u64) -> bool {
     group.settle();
     group
@@ -29,7 +29,7 @@ fn a_new_group_elects_at_once_and_commits() {
 }
 
 #[test]
-fn a_single_voter_leads_and_commits_by_itself_once_durable() {
+fn single_voter_leads_once_its_vote_is_durable() {
     let mut group = Group::new(1);
     group.replicas.get_mut(&1).expect("a replica").slow_disk = true;
     let now = group.now;
@@ -43,9 +43,9 @@ fn a_single_voter_leads_and_commits_by_itself_once_durable() {
     assert_eq!(group.applied(1), ["a"]);
 }
 
-/// Who gets a vote. The voter has entries up to (index 3, term 1) and has not heard of a leader for long.
+/// The voter's log ends at index 3 of term 1, and its promise to the leader has expired.
 #[test]
-fn votes_go_to_candidates_with_a_log_as_good() {
+fn vote_requires_an_up_to_date_log() {
     for (last_index, last_term, granted) in
         [(3, 1, true), (4, 1, true), (2, 1, false), (1, 2, true), (9, 0, false)]
     {
@@ -53,7 +53,7 @@ fn votes_go_to_candidates_with_a_log_as_good() {
         group.propose(1, "a").expect("it leads");
         group.propose(1, "b").expect("it leads");
         group.isolate(3);
-        group.pass(700);
+        group.advance_ms(700);
         group.heal();
         group.take_sent();
         let term = group.raft(3).term() + 1;
@@ -67,7 +67,7 @@ fn votes_go_to_candidates_with_a_log_as_good() {
 }
 
 #[test]
-fn one_vote_a_term_and_the_same_again_if_asked_again() {
+fn one_vote_per_term_repeated_on_retry() {
     let mut group = Group::new(3);
     group.deliver(1, 3, vote(1, 0, 0, false));
     assert!(got_vote(&mut group, 1));
@@ -84,21 +84,21 @@ fn a_vote_survives_a_restart() {
     assert!(got_vote(&mut group, 1));
     group.restart(3);
     group.isolate(3);
-    group.pass(310);
+    group.advance_ms(310);
     group.heal();
     group.deliver(2, 3, vote(1, 0, 0, true));
     assert!(!got_vote(&mut group, 2));
 }
 
-/// Nor does it stand for election. With the check left out it gives its vote.
+/// It does not campaign either. With the bug planted, it votes.
 #[test]
-fn a_newcomer_has_no_vote() {
+fn unadmitted_replica_does_not_vote() {
     for planted in [None, Some(Bug::NewcomerVotes)] {
         let mut group = Group::with_options(3, Options { planted, ..Options::default() });
-        group.replicas.get_mut(&3).expect("a replica").state.newcomer = true;
+        group.replicas.get_mut(&3).expect("a replica").state.unadmitted = true;
         group.restart(3);
         group.isolate(3);
-        group.pass(3000);
+        group.advance_ms(3000);
         group.deliver(1, 3, vote(100, 9, 99, true));
         group.settle();
         let sent = group.take_sent();
@@ -123,7 +123,7 @@ fn a_vote_waits_until_it_is_durable() {
 }
 
 #[test]
-fn who_hears_a_leader_votes_for_no_other_unless_the_leader_wants_it() {
+fn promise_blocks_votes_except_for_a_transfer() {
     let mut group = Group::led_by_1(3);
     let (term, last) = (group.raft(1).term(), group.raft(1).last_index());
     group.take_sent();
@@ -146,14 +146,14 @@ fn the_promise_holds_after_a_restart() {
 }
 
 #[test]
-fn a_replica_that_was_cut_off_does_not_disturb_when_it_comes_back() {
+fn rejoining_replica_does_not_disrupt_the_leader() {
     let mut group = Group::led_by_1(3);
     let term = group.raft(1).term();
     group.isolate(3);
-    group.pass(3_000);
+    group.advance_ms(3_000);
     assert_eq!(group.raft(3).term(), term, "pre-votes do not raise the term");
     group.heal();
-    group.pass(1_000);
+    group.advance_ms(1_000);
     assert_eq!(group.leaders(), [1]);
     assert_eq!(group.raft(1).term(), term);
     assert_eq!(group.raft(3).leader(), Some(NodeId(1)));
@@ -163,14 +163,14 @@ fn a_replica_that_was_cut_off_does_not_disturb_when_it_comes_back() {
 fn a_leader_without_a_majority_steps_down_within_an_election_timeout() {
     let mut group = Group::led_by_1(3);
     group.isolate(1);
-    group.pass(299);
+    group.advance_ms(299);
     assert!(group.raft(1).is_leader());
-    group.pass(2);
+    group.advance_ms(2);
     assert!(!group.raft(1).is_leader());
 }
 
 #[test]
-fn when_the_leader_dies_another_is_elected_soon_and_sooner_if_it_is_suspected() {
+fn dead_leader_is_replaced_sooner_if_suspected() {
     for suspected in [false, true] {
         let mut group = Group::led_by_1(3);
         group.isolate(1);
@@ -179,10 +179,10 @@ fn when_the_leader_dies_another_is_elected_soon_and_sooner_if_it_is_suspected() 
             group.raft(2).suspect(NodeId(1), now);
             group.raft(3).suspect(NodeId(1), now);
         }
-        // Its promise holds for 300 ms; then the spread: up to 300 ms, or 75 ms when suspected.
-        group.pass(299);
+        // The promise lasts 300 ms, followed by jitter of up to 300 ms, or 75 ms if the leader is suspected.
+        group.advance_ms(299);
         assert!(group.leaders().iter().all(|&leader| leader == 1), "nobody breaks its promise");
-        group.pass(if suspected { 80 } else { 1_500 });
+        group.advance_ms(if suspected { 80 } else { 1_500 });
         assert!(group.leaders().iter().any(|&leader| leader != 1), "suspected: {suspected}");
     }
 }
@@ -191,11 +191,11 @@ fn when_the_leader_dies_another_is_elected_soon_and_sooner_if_it_is_suspected() 
 fn a_stale_leader_learns_of_the_new_term() {
     let mut group = Group::led_by_1(3);
     group.isolate(1);
-    group.pass(200);
+    group.advance_ms(200);
     let old_term = group.raft(1).term();
-    group.pass(1_500);
+    group.advance_ms(1_500);
     group.heal();
-    let heartbeat = Message::Heartbeat { term: old_term, round: 99, commit: 0, quiet: false };
+    let heartbeat = Message::Heartbeat { term: old_term, round: 99, commit: 0, quiesced: false };
     group.deliver(1, 2, heartbeat);
     group.settle();
     let stale = |(from, to, message): &(u64, u64, Message)| {
@@ -207,10 +207,10 @@ fn a_stale_leader_learns_of_the_new_term() {
 
 #[test]
 #[should_panic(expected = "both lead in term")]
-fn two_leaders_in_one_term_are_a_broken_invariant() {
+fn two_leaders_in_one_term_panic() {
     let mut group = Group::led_by_1(3);
     let term = group.raft(1).term();
-    let heartbeat = Message::Heartbeat { term, round: 1, commit: 0, quiet: false };
+    let heartbeat = Message::Heartbeat { term, round: 1, commit: 0, quiesced: false };
     group.deliver(2, 1, heartbeat);
 }
 
@@ -232,29 +232,29 @@ fn a_transfer_makes_the_successor_lead_without_waiting() {
 }
 
 #[test]
-fn a_transfer_that_fails_is_given_up() {
+fn failed_transfer_is_aborted() {
     let mut group = Group::led_by_1(3);
     group.isolate(3);
     let now = group.now;
     group.raft(1).transfer(NodeId(3), now).expect("3 is a voter");
     assert_eq!(group.propose(1, "a"), Err(ProposeRefused::Transferring));
-    group.pass(301);
+    group.advance_ms(301);
     group.propose(1, "b").expect("it leads on");
     assert_eq!(group.applied(2), ["b"]);
 }
 
 #[test]
-fn after_a_transfer_that_failed_late_there_is_no_lease_in_this_term() {
+fn transfer_that_fails_late_voids_the_lease_for_the_term() {
     let mut group = Group::led_by_1(3);
     group.cut.insert((1, 3));
-    group.pass(10);
+    group.advance_ms(10);
     group.cut.clear();
     let now = group.now;
     group.raft(1).transfer(NodeId(3), now).expect("3 is a voter");
-    // The successor is told, but that does not arrive (yet).
+    // `TimeoutNow` is sent but does not arrive, and might still be in flight.
     group.cut.insert((1, 3));
     group.settle();
-    group.pass(301);
+    group.advance_ms(301);
     let now = group.now;
     assert!(group.raft(1).is_leader() && !group.raft(1).has_lease(now));
     group.read(1, 5);
@@ -263,7 +263,7 @@ fn after_a_transfer_that_failed_late_there_is_no_lease_in_this_term() {
 }
 
 #[test]
-fn the_timeout_differs_between_replicas_and_stays_within_bounds() {
+fn election_timeouts_are_randomized_within_bounds() {
     let options = Options::default();
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..100 {

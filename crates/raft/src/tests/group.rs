@@ -1,5 +1,5 @@
-//! Replicas on a network and disks that do as they are told: everything arrives at once and in order unless a story says
-//! otherwise. Time passes only by [`Group::pass`].
+//! A group of replicas with a scripted network and disks. Messages arrive at once and in order unless a test
+//! intervenes. Time advances only through [`Group::advance_ms`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,7 +10,7 @@ use crate::*;
 
 pub const PARTITION: PartitionId = PartitionId(7);
 
-/// A replica with what its driver would keep.
+/// A replica and the state that its worker would keep.
 pub struct Replica {
     pub raft: Raft,
     pub applied: Vec<Entry>,
@@ -19,9 +19,9 @@ pub struct Replica {
     pub memberships: Vec<(u64, Membership, bool)>,
     pub log: BTreeMap<u64, Entry>,
     pub state: HardState,
-    /// Entries that were read back from disk.
-    pub read_back: usize,
-    /// Writes are not completed while it is slow; what waits for them either.
+    /// The number of entries fetched from disk.
+    pub fetched_entries: usize,
+    /// While set, writes do not complete and the messages that wait for them are not sent.
     pub slow_disk: bool,
     waits_for_disk: VecDeque<(Option<PersistToken>, Vec<(NodeId, Message)>)>,
 }
@@ -29,12 +29,12 @@ pub struct Replica {
 pub struct Group {
     pub now: Time,
     pub replicas: BTreeMap<u64, Replica>,
-    /// Pairs `(from, to)` between which nothing arrives.
+    /// Links `(from, to)` that drop all messages.
     pub cut: BTreeSet<(u64, u64)>,
-    /// All that was sent, delivered or not.
+    /// All messages sent, whether delivered or not.
     pub sent: Vec<(u64, u64, Message)>,
     pub options: Options,
-    /// Hands back what is asked for from disk at once.
+    /// Whether fetches from disk are answered at once.
     pub answer_fetches: bool,
 }
 
@@ -47,7 +47,7 @@ pub fn voters(list: &[u64]) -> Membership {
 }
 
 impl Group {
-    /// `count` new replicas 1.., all voters.
+    /// Creates `count` voters, numbered from 1.
     pub fn new(count: u64) -> Group {
         Group::with_options(count, Options::default())
     }
@@ -68,14 +68,14 @@ impl Group {
         group
     }
 
-    /// A group whose replica 1 leads, with its first entry committed everywhere.
+    /// A group led by replica 1, with its first entry committed everywhere.
     pub fn led_by_1(count: u64) -> Group {
         let mut group = Group::new(count);
         group.elect(1);
         group
     }
 
-    /// Adds a replica without data, that starts from `membership`.
+    /// Adds an empty replica that starts with `membership`.
     pub fn add(&mut self, id: u64, membership: Membership) {
         let initial = Initial {
             snapshot: SnapshotMeta { membership, ..SnapshotMeta::default() },
@@ -96,14 +96,14 @@ impl Group {
             memberships: Vec::new(),
             log,
             state,
-            read_back: 0,
+            fetched_entries: 0,
             slow_disk: false,
             waits_for_disk: VecDeque::new(),
         };
         self.replicas.insert(id, replica);
     }
 
-    /// Stops and starts a replica: it has what was durable.
+    /// Restarts a replica from its durable state.
     pub fn restart(&mut self, id: u64) {
         let old = &self.replicas[&id];
         let membership = old.raft.memberships.at(0).cloned().unwrap_or_default();
@@ -140,7 +140,7 @@ impl Group {
         self.settle();
     }
 
-    /// Delivers one message, without anything else.
+    /// Delivers one message without settling.
     pub fn deliver(&mut self, from: u64, to: u64, message: Message) {
         let now = self.now;
         self.raft(to).step(NodeId(from), message, now);
@@ -157,8 +157,8 @@ impl Group {
         self.cut.clear();
     }
 
-    /// Lets time pass, in steps of a millisecond.
-    pub fn pass(&mut self, ms: u64) {
+    /// Advances time in steps of one millisecond.
+    pub fn advance_ms(&mut self, ms: u64) {
         for _ in 0..ms {
             self.now = Time(self.now.0 + 1_000_000);
             let now = self.now;
@@ -171,7 +171,7 @@ impl Group {
         }
     }
 
-    /// Until nothing is under way.
+    /// Runs until no messages are in flight.
     pub fn settle(&mut self) {
         loop {
             let mut messages = Vec::new();
@@ -203,14 +203,14 @@ impl Group {
         self.replicas.iter().filter(|(_, replica)| replica.raft.is_leader()).map(|(&id, _)| id).collect()
     }
 
-    /// What was sent since the last call.
+    /// Takes the messages sent since the last call.
     pub fn take_sent(&mut self) -> Vec<(u64, u64, Message)> {
         std::mem::take(&mut self.sent)
     }
 }
 
 impl Replica {
-    /// One `finish` after another until nothing comes any more; what may be sent.
+    /// Calls `finish` until the replica is idle, and returns the messages that may be sent.
     fn finish(&mut self, now: Time, answer_fetches: bool) -> Vec<(NodeId, Message)> {
         let mut sent = Vec::new();
         loop {
@@ -239,7 +239,7 @@ impl Replica {
                 };
                 let entries: Vec<Entry> =
                     self.log.range(from..=to).take_while(fits).map(|(_, entry)| entry.clone()).collect();
-                self.read_back += entries.len();
+                self.fetched_entries += entries.len();
                 self.raft.fetched(from, entries, now);
                 again = true;
             }

@@ -1,5 +1,5 @@
-//! Tests of the core. `group` is a handful of replicas on a perfect network for stories of single rules; `simulator` is
-//! a seeded world of faults with oracles.
+//! Raft tests. `group` runs a few replicas on a perfect network, for scenarios that test single rules;
+//! `simulator` injects seeded faults and checks oracles.
 
 mod elections;
 mod group;

@@ -1,4 +1,4 @@
-//! Appending, committing, repairing.
+//! Tests of appending, committing and log repair.
 
 use bytes::Bytes;
 use consort_core::Write;
@@ -15,27 +15,27 @@ fn append(term: u64, previous: (u64, u64), commit: u64, entries: Vec<Entry>) -> 
     Message::Append { term, round: 1, prev_index, prev_term, commit, admitted: 0, entries }
 }
 
-/// What replica 2 said since the last look.
-fn answers(group: &mut Group) -> Vec<Message> {
+/// The messages that replica 2 has sent since the last check.
+fn replies(group: &mut Group) -> Vec<Message> {
     group.settle();
     let sent = group.take_sent();
     sent.into_iter().filter(|(from, _, _)| *from == 2).map(|(_, _, message)| message).collect()
 }
 
-/// A follower (2) that got entries 1..=3 of term 1 and 4, 5 of term 2, committed up to 2; the sender does not exist.
+/// A follower (2) with entries 1..=3 of term 1 and 4..=5 of term 2, committed up to 2. No real leader exists.
 fn follower() -> Group {
     let mut group = Group::new(3);
     group.isolate(1);
     let first = vec![entry(1, 1, "a"), entry(2, 1, "b"), entry(3, 1, "c")];
     group.deliver(1, 2, append(1, (0, 0), 2, first));
     group.deliver(3, 2, append(2, (3, 1), 2, vec![entry(4, 2, "d"), entry(5, 2, "e")]));
-    answers(&mut group);
+    replies(&mut group);
     group
 }
 
 #[test]
-fn entries_fit_or_are_refused_with_a_hint() {
-    // (previous index and term, entries, answer)
+fn append_is_accepted_or_rejected_with_a_hint() {
+    // (previous index and term, entries, expected reply)
     let cases: Vec<((u64, u64), Vec<Entry>, Result<u64, (u64, u64)>)> = vec![
         ((5, 2), vec![entry(6, 3, "f")], Ok(6)),
         ((5, 2), vec![], Ok(5)),
@@ -50,7 +50,7 @@ fn entries_fit_or_are_refused_with_a_hint() {
     for (previous, entries, expected) in cases {
         let mut group = follower();
         group.deliver(1, 2, append(3, previous, 0, entries));
-        let got = match answers(&mut group).last() {
+        let got = match replies(&mut group).last() {
             Some(Message::AppendOk { match_index, .. }) => Ok(*match_index),
             Some(Message::AppendReject { hint_index, hint_term, .. }) => Err((*hint_index, *hint_term)),
             other => panic!("{other:?}"),
@@ -60,26 +60,26 @@ fn entries_fit_or_are_refused_with_a_hint() {
 }
 
 #[test]
-fn an_append_that_comes_twice_or_late_changes_nothing() {
+fn duplicate_or_late_append_changes_nothing() {
     let mut group = follower();
     let late = append(2, (3, 1), 3, vec![entry(4, 2, "d")]);
     group.deliver(3, 2, late.clone());
     group.deliver(3, 2, late);
-    answers(&mut group);
+    replies(&mut group);
     assert_eq!(group.raft(2).last_index(), 5, "what follows is kept");
     assert_eq!(group.raft(2).commit(), 3);
 }
 
 #[test]
-fn the_commit_index_goes_no_further_than_what_the_append_vouches_for() {
+fn commit_index_is_capped_at_the_matched_index() {
     let mut group = follower();
     group.deliver(1, 2, append(3, (3, 1), 9, vec![]));
-    answers(&mut group);
+    replies(&mut group);
     assert_eq!(group.raft(2).commit(), 3, "entries 4 and 5 may contradict the leader's");
 }
 
 #[test]
-fn entries_that_make_no_sense_are_left_out() {
+fn malformed_appends_are_ignored() {
     for entries in [
         vec![entry(7, 3, "gap")],
         vec![entry(6, 9, "of a later term")],
@@ -88,7 +88,7 @@ fn entries_that_make_no_sense_are_left_out() {
     ] {
         let mut group = follower();
         group.deliver(1, 2, append(3, (5, 2), 0, entries));
-        assert_eq!(answers(&mut group), [], "no answer");
+        assert_eq!(replies(&mut group), [], "no answer");
         assert_eq!(group.raft(2).last_index(), 5);
     }
 }
@@ -98,13 +98,13 @@ fn an_acknowledgement_waits_until_the_entries_are_durable() {
     let mut group = follower();
     group.replicas.get_mut(&2).expect("a replica").slow_disk = true;
     group.deliver(3, 2, append(2, (5, 2), 2, vec![entry(6, 2, "f")]));
-    assert_eq!(answers(&mut group), []);
+    assert_eq!(replies(&mut group), []);
     group.replicas.get_mut(&2).expect("a replica").slow_disk = false;
-    assert!(matches!(answers(&mut group).as_slice(), [Message::AppendOk { match_index: 6, .. }]));
+    assert!(matches!(replies(&mut group).as_slice(), [Message::AppendOk { match_index: 6, .. }]));
 }
 
 #[test]
-fn a_token_does_not_vouch_for_entries_rewritten_after_it() {
+fn token_does_not_cover_entries_rewritten_after_it() {
     let membership = super::group::voters(&[1, 2, 3]);
     let initial =
         Initial { snapshot: SnapshotMeta { membership, ..SnapshotMeta::default() }, ..Initial::default() };
@@ -166,7 +166,7 @@ fn proposals_of_one_batch_go_in_one_append() {
 }
 
 #[test]
-fn no_more_is_sent_ahead_than_the_window_allows() {
+fn pipelining_respects_the_window() {
     let options = Options { max_append_bytes: 100, max_inflight_bytes: 300, ..Options::default() };
     let mut group = Group::with_options(3, options);
     group.elect(1);
@@ -190,13 +190,13 @@ fn no_more_is_sent_ahead_than_the_window_allows() {
 }
 
 #[test]
-fn a_follower_that_lost_an_append_or_whose_answer_was_lost_gets_there_after_a_heartbeat() {
+fn lost_append_or_reply_is_repaired_after_a_heartbeat() {
     for cut in [(1, 3), (3, 1)] {
         let mut group = Group::led_by_1(3);
         group.cut.insert(cut);
         group.propose(1, "a").expect("it leads");
         group.heal();
-        group.pass(70);
+        group.advance_ms(70);
         assert_eq!(group.applied(3), ["a"], "cut {cut:?}");
         assert_eq!(group.raft(1).match_index(NodeId(3)), Some(2), "cut {cut:?}");
     }
@@ -212,13 +212,13 @@ fn a_follower_far_behind_is_served_from_disk() {
         group.propose(1, "something of some length").expect("it leads");
     }
     group.heal();
-    group.pass(200);
+    group.advance_ms(200);
     assert_eq!(group.applied(3).len(), 40);
     assert_eq!(group.replicas[&1].needs_snapshot, []);
 }
 
 #[test]
-fn a_follower_behind_the_log_needs_a_snapshot_once_and_goes_on_after_it() {
+fn follower_behind_the_log_gets_one_snapshot_and_resumes() {
     let options = Options { memory_tail_bytes: 0, ..Options::default() };
     let mut group = Group::with_options(3, options);
     group.elect(1);
@@ -230,7 +230,7 @@ fn a_follower_behind_the_log_needs_a_snapshot_once_and_goes_on_after_it() {
     group.settle();
     assert_eq!(group.raft(1).log_start(), 8);
     group.heal();
-    group.pass(300);
+    group.advance_ms(300);
     assert_eq!(group.replicas[&1].needs_snapshot, [NodeId(3)]);
     let meta = group.raft(1).meta_at(9).expect("it is in the log");
     let now = group.now;
@@ -253,7 +253,7 @@ fn a_snapshot_that_failed_is_reported_again() {
     }
     group.raft(1).compact(8);
     group.heal();
-    group.pass(300);
+    group.advance_ms(300);
     let now = group.now;
     group.raft(1).snapshot_delivered(NodeId(3), None, now);
     group.settle();
@@ -261,7 +261,7 @@ fn a_snapshot_that_failed_is_reported_again() {
 }
 
 #[test]
-fn a_snapshot_beside_a_log_that_holds_more_does_not_cut_it() {
+fn snapshot_keeps_a_matching_longer_log() {
     let mut group = follower();
     let meta = SnapshotMeta { index: 4, term: 2, ..SnapshotMeta::default() };
     let now = group.now;
@@ -275,9 +275,9 @@ fn a_snapshot_beside_a_log_that_holds_more_does_not_cut_it() {
 }
 
 #[test]
-fn a_start_with_a_log_that_does_not_fit_the_snapshot_begins_anew_after_it() {
+fn startup_resets_a_log_that_does_not_match_the_snapshot() {
     let meta = SnapshotMeta { index: 3, term: 2, exact_at: 3, ..SnapshotMeta::default() };
-    // (terms of entries 1.., last index after the start, is the log on disk reset?)
+    // (terms of entries 1.., last index after startup, whether the log on disk is reset)
     let cases: [(&[u64], u64, bool); 4] =
         [(&[1, 1], 3, true), (&[1, 1, 1, 1], 3, true), (&[1, 1, 2, 2, 2], 5, false), (&[], 3, true)];
     for (terms, last, resets) in cases {
@@ -293,32 +293,32 @@ fn a_start_with_a_log_that_does_not_fit_the_snapshot_begins_anew_after_it() {
 }
 
 #[test]
-fn a_follower_with_a_full_disk_is_left_alone_until_it_has_room() {
+fn replication_pauses_while_the_followers_disk_is_full() {
     let mut group = Group::led_by_1(3);
     group.raft(3).set_disk_full(true);
     group.propose(1, "a").expect("a majority has room");
     assert_eq!(group.applied(1), ["a"]);
-    group.pass(100);
+    group.advance_ms(100);
     group.take_sent();
-    group.pass(500);
-    let hammered = |sent: &[(u64, u64, Message)]| {
+    group.advance_ms(500);
+    let has_appends = |sent: &[(u64, u64, Message)]| {
         sent.iter().any(|(_, to, message)| *to == 3 && matches!(message, Message::Append { .. }))
     };
-    assert!(!hammered(&group.take_sent()), "no entries are pushed at it");
+    assert!(!has_appends(&group.take_sent()), "no entries are pushed at it");
     group.raft(3).set_disk_full(false);
-    group.pass(130);
+    group.advance_ms(130);
     assert_eq!(group.applied(3), ["a"]);
 }
 
 #[test]
-fn a_voter_that_has_forgotten_its_log_is_not_asked_again_and_again() {
+fn voter_that_lost_its_log_is_not_flooded_with_probes() {
     let mut group = Group::led_by_1(3);
     group.propose(1, "a").expect("a leader takes it");
     group.replicas.remove(&3);
     group.add(3, voters(&[1, 2, 3]));
     group.take_sent();
     group.propose(1, "b").expect("a majority holds it");
-    group.pass(500);
+    group.advance_ms(500);
     let sent = group.take_sent();
     let count = |wanted: fn(&Message) -> bool| {
         sent.iter().filter(|(_, to, message)| *to == 3 && wanted(message)).count()
@@ -336,7 +336,7 @@ fn a_leader_with_a_full_disk_reads_and_refuses_to_write() {
     assert_eq!(group.propose(1, "a"), Err(ProposeRefused::DiskFull));
     group.read(1, 1);
     assert!(matches!(group.replicas[&1].reads.as_slice(), [(1, Ok(_))]));
-    group.pass(1_000);
+    group.advance_ms(1_000);
     assert!(group.raft(1).is_leader());
 }
 
@@ -348,16 +348,16 @@ fn a_group_restarts_with_everything_that_was_committed() {
     for id in 1..=3 {
         group.restart(id);
     }
-    group.pass(2_000);
+    group.advance_ms(2_000);
     assert_eq!(group.leaders().len(), 1);
     for id in 1..=3 {
         assert_eq!(group.applied(id), ["a", "b"]);
     }
 }
 
-/// A group of one commits by its own disk alone, so what it writes is what it has released.
+/// A single voter commits through its own disk alone, so it writes exactly the entries it has released.
 #[test]
-fn what_is_gathered_is_neither_written_nor_committed_until_it_is_let_go() {
+fn batched_entries_are_not_written_or_committed_until_released() {
     let membership = super::group::voters(&[1]);
     let initial =
         Initial { snapshot: SnapshotMeta { membership, ..SnapshotMeta::default() }, ..Initial::default() };
@@ -377,18 +377,18 @@ fn what_is_gathered_is_neither_written_nor_committed_until_it_is_let_go() {
     };
     settle(&mut raft);
     assert!(raft.is_leader() && raft.commit() == raft.last_index(), "its first entry does not wait");
-    raft.hold(Hold::Entries, Hold::Nothing);
+    raft.set_deferral(Deferral::Entries, Deferral::Nothing);
     raft.propose(Bytes::from_static(b"a"), now).expect("it leads");
     raft.propose(Bytes::from_static(b"b"), now).expect("it leads");
-    assert_eq!((settle(&mut raft), raft.to_commit()), (0, Backlog { gathered: 2, ..Backlog::default() }));
+    assert_eq!((settle(&mut raft), raft.commit_backlog()), (0, Backlog { unsent: 2, ..Backlog::default() }));
     assert_eq!(raft.durable_index() + 2, raft.last_index());
-    raft.hold(Hold::Nothing, Hold::Nothing);
-    assert_eq!((settle(&mut raft), raft.to_commit()), (2, Backlog::default()));
+    raft.set_deferral(Deferral::Nothing, Deferral::Nothing);
+    assert_eq!((settle(&mut raft), raft.commit_backlog()), (2, Backlog::default()));
     assert_eq!((raft.commit(), raft.durable_index()), (raft.last_index(), raft.last_index()));
 }
 
 #[test]
-fn a_restarted_replica_knows_most_of_what_was_committed() {
+fn restarted_replica_recovers_a_recent_commit_index() {
     let options = Options { max_apply_entries: 100, ..Options::default() };
     let mut group = Group::with_options(3, options);
     group.elect(1);
@@ -401,7 +401,7 @@ fn a_restarted_replica_knows_most_of_what_was_committed() {
         group.restart(id);
         let now = group.now;
         let raft = group.raft(id);
-        // Alone, before any leader is heard of. It may not know the latest.
+        // Without any contact with a leader, the commit index may lag.
         let known = raft.commit();
         assert!((committed - 600..=committed).contains(&known), "{id} knows of {known}");
         let (mut effects, mut applied) = (Effects::default(), 0);
@@ -411,7 +411,7 @@ fn a_restarted_replica_knows_most_of_what_was_committed() {
         }
         assert_eq!(applied, known);
     }
-    // What it learns of later comes in pieces.
+    // Entries that it later learns are committed are applied in batches.
     let now = group.now;
     let raft = group.raft(2);
     let (term, known, last) = (raft.term(), raft.commit(), raft.last_index());
@@ -426,9 +426,9 @@ fn a_restarted_replica_knows_most_of_what_was_committed() {
     assert_eq!(applied, last);
 }
 
-/// On disk there may be entries of a former leader still, in the place of those that are committed by now.
+/// The disk may still hold a former leader's entries at indexes that are now committed.
 #[test]
-fn the_commit_index_on_disk_never_goes_beyond_what_is_durable() {
+fn persisted_commit_index_never_exceeds_the_durable_index() {
     let membership = super::group::voters(&[1, 2, 3]);
     let initial =
         Initial { snapshot: SnapshotMeta { membership, ..SnapshotMeta::default() }, ..Initial::default() };
@@ -454,7 +454,7 @@ fn the_commit_index_on_disk_never_goes_beyond_what_is_durable() {
     assert_eq!(written(600, 900, false), Some(600));
 }
 
-/// A leader with so much that most of it has to be read back from disk, and learners that had joined before and were cut off.
+/// A leader whose log is mostly on disk only, with learners that joined earlier and were isolated.
 fn leader_with_a_long_log(entries: usize, learners: &[u64]) -> Group {
     let options = Options { memory_tail_bytes: 1_000, ..Options::default() };
     let mut group = Group::with_options(1, options);
@@ -475,53 +475,53 @@ fn add_learners(group: &mut Group, learners: &[u64]) {
         let membership = Membership { learners: ids(learners), ..voters(&[1]) };
         let now = group.now;
         group.raft(1).propose_membership(membership, now).expect("it leads");
-        group.pass(200);
+        group.advance_ms(200);
     }
 }
 
 #[test]
-fn what_is_read_back_for_new_members_is_sent_to_them() {
+fn fetched_entries_are_sent_to_new_members() {
     const ENTRIES: usize = 8_000;
     let mut group = leader_with_a_long_log(ENTRIES, &[2, 3, 4]);
-    group.raft(1).limit_copies(8 << 20);
-    // They come back one after another, so each is somewhere else in the log.
+    group.raft(1).set_copy_rate(8 << 20);
+    // They reconnect one after another, so each is at a different index.
     for back in [2, 3, 4] {
         group.cut.retain(|(from, to)| *from != back && *to != back);
-        group.pass(200);
+        group.advance_ms(200);
     }
-    group.pass(4_000);
+    group.advance_ms(4_000);
     for new in [2, 3, 4] {
         assert_eq!(group.applied(new).len(), ENTRIES);
     }
     assert_eq!(group.replicas[&1].needs_snapshot, [], "they lack only a part");
-    let read_back = group.replicas[&1].read_back;
-    assert!(read_back < 4 * ENTRIES, "{read_back} entries were read to send three times {ENTRIES}");
+    let fetched = group.replicas[&1].fetched_entries;
+    assert!(fetched < 4 * ENTRIES, "{fetched} entries were read to send three times {ENTRIES}");
 }
 
 #[test]
-fn a_new_member_that_holds_nothing_is_given_the_state_if_the_log_would_have_to_be_read_back() {
+fn empty_member_gets_a_snapshot_instead_of_entries_from_disk() {
     let mut group = leader_with_a_long_log(100, &[]);
     add_learners(&mut group, &[2]);
     assert_eq!(group.replicas[&1].needs_snapshot, [NodeId(2)]);
-    assert_eq!(group.replicas[&1].read_back, 0);
+    assert_eq!(group.replicas[&1].fetched_entries, 0);
     let mut short = leader_with_a_long_log(0, &[]);
     add_learners(&mut short, &[2]);
     assert_eq!(short.replicas[&1].needs_snapshot, [], "the log is in memory");
 }
 
 #[test]
-fn a_commit_that_is_held_back_is_told_to_who_reads_and_later_to_all() {
+fn deferred_commit_is_sent_to_readers_first() {
     let mut group = Group::led_by_1(3);
     group.replicas.values_mut().for_each(|replica| replica.slow_disk = true);
     group.propose(1, "a").expect("it leads");
-    group.raft(1).hold(Hold::EntriesAndCommit, Hold::Nothing);
+    group.raft(1).set_deferral(Deferral::EntriesAndCommit, Deferral::Nothing);
     group.replicas.values_mut().for_each(|replica| replica.slow_disk = false);
     group.settle();
     let applied = |group: &Group| [1, 2, 3].map(|id| group.applied(id).len());
-    assert_eq!((applied(&group), group.raft(1).to_commit().untold), ([1, 0, 0], 2));
+    assert_eq!((applied(&group), group.raft(1).commit_backlog().unnotified), ([1, 0, 0], 2));
     group.read(2, 7);
     assert_eq!(applied(&group), [1, 1, 0]);
-    group.raft(1).hold(Hold::Nothing, Hold::Nothing);
+    group.raft(1).set_deferral(Deferral::Nothing, Deferral::Nothing);
     group.settle();
-    assert_eq!((applied(&group), group.raft(1).to_commit()), ([1, 1, 1], Backlog::default()));
+    assert_eq!((applied(&group), group.raft(1).commit_backlog()), ([1, 1, 1], Backlog::default()));
 }

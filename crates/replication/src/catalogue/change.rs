@@ -1,4 +1,4 @@
-//! Changes of the catalogue: what they need, what they do, and the transaction that makes one so.
+//! Catalogue changes: their validation, their effect, and the transaction that commits them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,129 +12,96 @@ use super::{
     Catalogue, Member, MemberState, Record, Report, Settings, libraries, read_replicas, rebuild, upgrade,
 };
 use crate::model::consistency::Consistency;
-use crate::model::placement::{PartitionPlacement, Placement, Reader, Split};
+use crate::model::placement::{PartitionPlacement, Placement, ReadReplica, Split};
 use crate::model::policy::{Keyspace, Policy};
-use crate::model::replica_set::{Leaderless, Level, MultiPrimary, Primaries, Replicas};
+use crate::model::replica_set::{Leaderless, Level, MultiPrimary, ReplicaSet, Replicas};
 use crate::model::request::Call;
 use crate::model::version::Version;
 
-/// A change of the catalogue.
+/// A change to the catalogue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// The first catalogue of a new cluster.
+    /// Installs the first catalogue of a new cluster.
     Found(Box<Catalogue>),
-    /// A node becomes a member, in the place of `replaces` if that is given (a node that lost its disk and comes back).
+    /// Adds a member.
     Join {
-        /// Its id.
         node: NodeId,
-        /// What is known of it.
         member: Member,
-        /// The id that it had before.
+        /// The node's previous id, if it is rejoining after losing its disk.
         replaces: Option<NodeId>,
     },
-    /// A member says who it is: it has other addresses now, or is in another zone, or was not heard of yet.
+    /// Records a member's addresses and zone, on first contact or after they change.
     Introduce {
-        /// Its id.
         node: NodeId,
-        /// Where it takes clients.
+        /// The client address.
         client: String,
-        /// Where it takes its peers.
+        /// The peer address.
         peer: String,
-        /// Its zone.
         zone: String,
-        /// What its data folder was formatted with.
+        /// See [`Member::format`].
         format: u64,
     },
-    /// Something else is to become of a member.
-    State {
-        /// Its id.
-        node: NodeId,
-        /// What.
-        state: MemberState,
-    },
-    /// A member's share.
-    Weight {
-        /// Its id.
-        node: NodeId,
-        /// Relative to the others.
-        weight: u32,
-    },
-    /// A member that holds nothing any more is gone for good.
-    Remove {
-        /// Its id.
-        node: NodeId,
-    },
-    /// A dead member is removed even if it holds the only complete copy of a merged keyspace.
-    Abandon {
-        /// Its id.
-        node: NodeId,
-    },
-    /// These vote on the catalogue.
+    /// Sets a member's state.
+    State { node: NodeId, state: MemberState },
+    /// Sets a member's weight.
+    Weight { node: NodeId, weight: u32 },
+    /// Permanently removes a member that holds no replicas.
+    Remove { node: NodeId },
+    /// Removes a dead member even if it holds the only complete copy of a merged keyspace.
+    Abandon { node: NodeId },
+    /// Sets the desired catalogue voters.
     Voters(Vec<NodeId>),
-    /// Each of these partitions is to be held by these nodes, the first as preferred leader.
+    /// Sets the desired nodes of each partition, preferred leader first.
     Place(Vec<(PartitionId, Vec<NodeId>)>),
-    /// A partition has these members; or the new partition of the split under way is there, with these.
+    /// Records a partition's actual membership. A report from the child of the current split completes the
+    /// split.
     Settle(Report),
-    /// There are to be so many partitions.
+    /// Sets the target partition count.
     Partitions(u32),
-    /// A partition is to be divided: its slots from `first_slot` on become a partition of their own.
+    /// Starts a split: the slots from `first_slot` on become a new partition.
     Split {
-        /// The partition.
         partition: PartitionId,
-        /// The first slot of the new one.
+        /// The child's first slot.
         first_slot: u16,
     },
-    /// What holds for the whole cluster.
+    /// Replaces the cluster-wide settings.
     Settings(Settings),
-    /// A new keyspace.
     CreateKeyspace {
-        /// What its keys begin with.
         prefix: Bytes,
-        /// How it is replicated.
         policy: Policy,
-        /// How fresh its reads are to be; `None`: as its strategy makes them.
+        /// The default consistency level; `None` uses the strategy's default.
         read: Option<Consistency>,
     },
-    /// Another policy for a keyspace.
+    /// Changes a keyspace's options.
     AlterKeyspace {
-        /// What its keys begin with.
         prefix: Bytes,
-        /// How it is replicated from now on.
         policy: Policy,
-        /// How fresh its reads are to be from now on; `None`: as its strategy makes them.
+        /// The default consistency level; `None` uses the strategy's default.
         read: Option<Consistency>,
     },
-    /// The groups of a keyspace are to have other primaries.
-    Failover {
-        /// What its keys begin with.
-        prefix: Bytes,
-        /// To whom.
-        target: Target,
-    },
-    /// What was decided of groups; each is of the next version.
+    /// Changes the primaries of a keyspace's groups.
+    Failover { prefix: Bytes, target: Target },
+    /// Replaces group configurations. Each must have its group's next version.
     Configure(Vec<(PartitionId, Configuration)>),
-    /// What was decided of the replicas of keyspaces that take writes on all of them; each is of the next version.
-    Seat(Vec<(PartitionId, Primaries)>),
-    /// These hold copies for reads alone from now on, by partition or group; none: nobody.
-    Readers(Vec<(PartitionId, Vec<Reader>)>),
-    /// These users have these rules from now on; `None`: they are gone.
+    /// Replaces replica sets of merged keyspaces. Each must have its group's next version.
+    ReplicaSets(Vec<(PartitionId, ReplicaSet)>),
+    /// Sets the read replicas of partitions or groups; an empty list removes them.
+    ReadReplicas(Vec<(PartitionId, Vec<ReadReplica>)>),
+    /// Sets the rules of users; `None` deletes the user.
     Users(BTreeMap<Bytes, Option<Bytes>>),
     /// Replaces [`Catalogue::passwords`].
     Passwords(BTreeMap<NodeId, [u8; 32]>),
-    /// These libraries of functions have these texts from now on; `None`: they are gone.
+    /// Sets the source of function libraries; `None` deletes the library.
     Libraries(BTreeMap<Bytes, Option<Bytes>>),
-    /// What is told in channels of changed keys: see [`Catalogue::told`].
-    Told(String),
+    /// Replaces [`Catalogue::notification_filter`].
+    NotificationFilter(String),
     /// Activates cluster version `to`; `supported` is the newest version that each member has reported.
     Finalize { to: Version, supported: BTreeMap<NodeId, Version> },
-    /// The keyspace is gone; its keys belong to the one with the next shorter prefix.
-    DropKeyspace {
-        /// What its keys begin with.
-        prefix: Bytes,
-    },
+    /// Drops a keyspace. Its keys then map to the keyspace with the next shorter prefix.
+    DropKeyspace { prefix: Bytes },
 }
 
-/// Why a change makes no sense for the catalogue as it is.
+/// The reason why a change is invalid for the current catalogue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal(pub String);
 
@@ -142,30 +109,25 @@ pub(super) fn refuse<T>(text: impl Into<String>) -> Result<T, Refusal> {
     Err(Refusal(text.into()))
 }
 
-/// The longest prefix of a keyspace, in bytes.
-const LONGEST_PREFIX: usize = 512;
-/// The most keyspaces.
-const MOST_KEYSPACES: usize = 10_000;
-/// The most keyspaces with groups of their own that are ever made: their numbers are not used again.
-const MOST_NUMBERED: u16 = (1 << 15) - 2;
-/// The most R and W of before that replicas of a group may still go by.
-const MOST_FORMER_QUORUMS: usize = 16;
-/// The most users.
-const MOST_USERS: usize = 10_000;
-/// The longest rules of a user, in bytes.
-const LONGEST_RULES: usize = 64 << 10;
-/// The longest name of a user, in bytes.
-const LONGEST_NAME: usize = 256;
-/// The most members.
-const MOST_MEMBERS: usize = 10_000;
-/// The most partitions: one for each slot.
-const MOST_PARTITIONS: u32 = consort_data::slot::SLOTS as u32;
+const MAX_PREFIX_BYTES: usize = 512;
+const MAX_KEYSPACES: usize = 10_000;
+/// The lifetime limit on keyspaces with their own groups, because keyspace numbers are never reused.
+const MAX_KEYSPACE_NUMBER: u16 = (1 << 15) - 2;
+/// The maximum number of earlier R and W settings that a group's replicas may still be using.
+const MAX_FORMER_QUORUMS: usize = 16;
+const MAX_USERS: usize = 10_000;
+const MAX_RULES_BYTES: usize = 64 << 10;
+const MAX_USER_NAME_BYTES: usize = 256;
+const MAX_MEMBERS: usize = 10_000;
+/// One partition per slot.
+const MAX_PARTITIONS: u32 = consort_data::slot::SLOTS as u32;
 
 impl Change {
-    /// The catalogue that `before` becomes, and which of its records differ. Nothing differs: it is so already.
+    /// Returns the catalogue after this change and the records that differ from `before`. The set is empty if
+    /// the change is already in effect.
     ///
     /// # Errors
-    /// Why it cannot be, in words for whoever asked for it.
+    /// Returns a message for the user if the change is invalid.
     pub fn apply(&self, before: &Catalogue) -> Result<(Catalogue, BTreeSet<Record>), Refusal> {
         if let Change::Found(first) = self {
             if before.epoch > 0 {
@@ -188,8 +150,9 @@ impl Change {
         Ok((after, touched))
     }
 
-    /// The transaction that makes this change of `before`, if that still is the catalogue; `None` if it is so already. The
-    /// reply is a null array if the catalogue is another by now, and an array otherwise.
+    /// Returns the transaction that applies this change if `before` is still current, or `None` if the change
+    /// is already in effect. Its reply is a null array if the catalogue has changed since, and an array
+    /// otherwise.
     ///
     /// # Errors
     /// See [`Change::apply`].
@@ -206,7 +169,7 @@ impl Change {
             Some(value) => command(vec![Bytes::from_static(b"SET"), record.key(), value]),
             None => command(vec![Bytes::from_static(b"DEL"), record.key()]),
         };
-        Ok(Some(holds_for(before, touched.iter().map(write).collect())))
+        Ok(Some(guarded_transaction(before, touched.iter().map(write).collect())))
     }
 
     pub(super) fn edit(
@@ -237,12 +200,12 @@ impl Change {
                 if *state == MemberState::Active || *state == MemberState::Silent {
                     Ok(())
                 } else {
-                    enough(catalogue)
+                    check_enough_nodes(catalogue)
                 }
             }
             Change::Weight { node, weight } => {
                 edit_member(catalogue, touched, *node)?.weight = *weight;
-                enough(catalogue)
+                check_enough_nodes(catalogue)
             }
             Change::Remove { node } => remove(catalogue, touched, *node),
             Change::Abandon { node } => super::copies::abandon(catalogue, touched, *node),
@@ -255,15 +218,15 @@ impl Change {
                 touched.insert(Record::Voters);
                 Ok(())
             }
-            Change::Place(places) => {
-                places.iter().try_for_each(|(partition, to)| place(catalogue, touched, *partition, to))
+            Change::Place(placements) => {
+                placements.iter().try_for_each(|(partition, to)| place(catalogue, touched, *partition, to))
             }
             Change::Settle(report) => settle(catalogue, touched, report),
             Change::Partitions(wanted) => {
                 let present = catalogue.partitions.len() as u32 + u32::from(catalogue.split.is_some());
-                if *wanted < present || *wanted > MOST_PARTITIONS {
+                if *wanted < present || *wanted > MAX_PARTITIONS {
                     return refuse(format!(
-                        "there are {present} partitions; they can be made more, up to {MOST_PARTITIONS}, but not fewer"
+                        "there are {present} partitions; they can be made more, up to {MAX_PARTITIONS}, but not fewer"
                     ));
                 }
                 catalogue.partitions_wanted = *wanted;
@@ -287,9 +250,9 @@ impl Change {
                         Policy::Leaderless { options, .. } => check_quorums(catalogue, options),
                         _ => Ok(()),
                     };
-                    checked.map_err(|refusal| of_keyspace(prefix, refusal))?;
+                    checked.map_err(|refusal| with_keyspace_context(prefix, refusal))?;
                 }
-                enough(catalogue)
+                check_enough_nodes(catalogue)
             }
             Change::Failover { prefix, target } => failover(catalogue, touched, prefix, target),
             Change::Configure(configurations) => {
@@ -298,29 +261,29 @@ impl Change {
                 }
                 Ok(())
             }
-            Change::Seat(decided) => {
-                decided.iter().try_for_each(|(partition, next)| seat(catalogue, touched, *partition, next))
-            }
-            Change::Users(changed) => users(catalogue, touched, changed),
+            Change::ReplicaSets(decided) => decided
+                .iter()
+                .try_for_each(|(partition, next)| update_replica_set(catalogue, touched, *partition, next)),
+            Change::Users(changed) => set_users(catalogue, touched, changed),
             Change::Libraries(changed) => libraries::set(catalogue, touched, changed),
             Change::Passwords(hashes) => {
                 catalogue.passwords.clone_from(hashes);
                 touched.insert(Record::Passwords);
                 Ok(())
             }
-            Change::Told(letters) => {
-                catalogue.told.clone_from(letters);
-                touched.insert(Record::Told);
+            Change::NotificationFilter(flags) => {
+                catalogue.notification_filter.clone_from(flags);
+                touched.insert(Record::NotificationFilter);
                 Ok(())
             }
             Change::Finalize { to, supported } => upgrade::finalize(catalogue, touched, *to, supported),
-            Change::Readers(decided) => read_replicas::set(catalogue, touched, decided),
+            Change::ReadReplicas(decided) => read_replicas::set(catalogue, touched, decided),
             Change::CreateKeyspace { prefix, policy, read } => {
                 create_keyspace(catalogue, touched, prefix, policy)?;
-                set_read(catalogue, touched, prefix, policy, *read)
+                set_read_level(catalogue, touched, prefix, policy, *read)
             }
             Change::AlterKeyspace { prefix, policy, read } => {
-                set_read(catalogue, touched, prefix, policy, *read)?;
+                set_read_level(catalogue, touched, prefix, policy, *read)?;
                 let Some(keyspace) = catalogue.keyspaces.get_mut(prefix) else { return no_keyspace(prefix) };
                 if keyspace.policy.strategy() != policy.strategy() {
                     return refuse(format!(
@@ -338,7 +301,7 @@ impl Change {
                     return alter_groups(catalogue, touched, number, &options);
                 }
                 if let (Policy::MultiPrimary { number, options }, former) = (&mut policy, &keyspace.policy) {
-                    if matches!(former, Policy::MultiPrimary { options: had, .. } if had.counters != options.counters)
+                    if matches!(former, Policy::MultiPrimary { options: previous, .. } if previous.counters != options.counters)
                     {
                         return refuse(
                             "COUNTERS cannot be changed: what counters may be taken from is decided with each of their writes; make another keyspace, copy, and drop this one",
@@ -352,7 +315,7 @@ impl Change {
                     let (number, options) = (*number, *options);
                     keyspace.policy = policy;
                     touched.insert(Record::Keyspace(prefix.clone()));
-                    return alter_peers(catalogue, touched, number, &options);
+                    return alter_leaderless_sets(catalogue, touched, number, &options);
                 }
                 keyspace.policy = policy;
                 touched.insert(Record::Keyspace(prefix.clone()));
@@ -367,14 +330,16 @@ impl Change {
                     catalogue.groups_of(dropped.policy.number()).map(|(partition, _)| partition).collect();
                 for partition in groups {
                     catalogue.groups.remove(&partition);
-                    catalogue.readers.remove(&partition);
-                    touched.extend([Record::Group(partition), Record::Readers(partition)]);
+                    catalogue.read_replicas.remove(&partition);
+                    touched.extend([Record::Group(partition), Record::ReadReplicas(partition)]);
                 }
-                let peers: Vec<PartitionId> =
-                    catalogue.primaries_of(dropped.policy.number()).map(|(partition, _)| partition).collect();
-                for partition in peers {
-                    catalogue.primaries.remove(&partition);
-                    touched.insert(Record::Primaries(partition));
+                let replica_sets: Vec<PartitionId> = catalogue
+                    .replica_sets_of(dropped.policy.number())
+                    .map(|(partition, _)| partition)
+                    .collect();
+                for partition in replica_sets {
+                    catalogue.replica_sets.remove(&partition);
+                    touched.insert(Record::ReplicaSet(partition));
                 }
                 touched.insert(Record::Keyspace(prefix.clone()));
                 if catalogue.reads.remove(prefix).is_some() {
@@ -386,18 +351,19 @@ impl Change {
     }
 }
 
-/// Asks whether `known` still is the catalogue: the reply is as that of a [change](Change::call), and nothing changes.
+/// Returns an empty transaction that checks whether `known` is still current. It replies like a
+/// [change](Change::call).
 pub fn unchanged(known: &Catalogue) -> Call {
-    holds_for(known, Vec::new())
+    guarded_transaction(known, Vec::new())
 }
 
-/// A transaction that is run only if `catalogue` still is the catalogue.
-fn holds_for(catalogue: &Catalogue, commands: Vec<(&'static Command, Vec<Bytes>)>) -> Call {
+/// Returns a transaction that runs only if `catalogue` is still current.
+fn guarded_transaction(catalogue: &Catalogue, commands: Vec<(&'static Command, Vec<Bytes>)>) -> Call {
     let watch = Watch { key: Record::Epoch.key(), fingerprint: fingerprint_of_epoch(catalogue) };
     Call::Transaction { commands, watches: vec![watch] }
 }
 
-/// What `WATCH epoch` gives for the table that holds `catalogue`.
+/// Returns the fingerprint that `WATCH epoch` yields for the table holding `catalogue`.
 fn fingerprint_of_epoch(catalogue: &Catalogue) -> u128 {
     let key = Record::Epoch.key();
     let mut table = Table::new();
@@ -423,7 +389,7 @@ fn edit_member<'a>(
     Ok(member)
 }
 
-fn users(
+fn set_users(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
     changed: &BTreeMap<Bytes, Option<Bytes>>,
@@ -434,40 +400,40 @@ fn users(
             catalogue.users.remove(name);
             continue;
         };
-        if name.is_empty() || name.len() > LONGEST_NAME {
-            return refuse(format!("the name of a user has 1 to {LONGEST_NAME} bytes"));
+        if name.is_empty() || name.len() > MAX_USER_NAME_BYTES {
+            return refuse(format!("the name of a user has 1 to {MAX_USER_NAME_BYTES} bytes"));
         }
-        if rules.len() > LONGEST_RULES {
-            return refuse(format!("the rules of a user have at most {LONGEST_RULES} bytes"));
+        if rules.len() > MAX_RULES_BYTES {
+            return refuse(format!("the rules of a user have at most {MAX_RULES_BYTES} bytes"));
         }
         catalogue.users.insert(name.clone(), rules.clone());
     }
-    if catalogue.users.len() > MOST_USERS {
-        return refuse(format!("{MOST_USERS} users are the most"));
+    if catalogue.users.len() > MAX_USERS {
+        return refuse(format!("{MAX_USERS} users are the most"));
     }
     Ok(())
 }
 
-fn of_keyspace(prefix: &[u8], Refusal(reason): Refusal) -> Refusal {
+fn with_keyspace_context(prefix: &[u8], Refusal(reason): Refusal) -> Refusal {
     Refusal(format!("the keyspace '{}': {reason}", consort_resp::Escaped(prefix)))
 }
 
-/// Are there enough nodes for the copies that there are to be? One that is silent cannot take any.
-fn enough(catalogue: &Catalogue) -> Result<(), Refusal> {
-    let able = |member: &&Member| member.weight > 0 && member.state == MemberState::Active;
-    let able = catalogue.members.values().filter(able).count();
+/// Checks that enough active nodes remain for the required replicas. Silent nodes do not count.
+fn check_enough_nodes(catalogue: &Catalogue) -> Result<(), Refusal> {
+    let eligible = |member: &&Member| member.weight > 0 && member.state == MemberState::Active;
+    let eligible = catalogue.members.values().filter(eligible).count();
     let copies = catalogue.settings.replication_factor as usize;
-    if able < copies {
+    if eligible < copies {
         return refuse(format!(
-            "{able} nodes would be left to hold partitions, and each partition lives on {copies}: add a node first"
+            "{eligible} nodes would be left to hold partitions, and each partition lives on {copies}: add a node first"
         ));
     }
     for (prefix, keyspace) in &catalogue.keyspaces {
         if let Policy::Leaderless { options, .. } = &keyspace.policy
-            && options.replicas as usize > able
+            && options.replicas as usize > eligible
         {
-            let reason = format!("{able} nodes would be left, and it has REPLICAS {}", options.replicas);
-            return Err(of_keyspace(prefix, Refusal(reason)));
+            let reason = format!("{eligible} nodes would be left, and it has REPLICAS {}", options.replicas);
+            return Err(with_keyspace_context(prefix, Refusal(reason)));
         }
     }
     Ok(())
@@ -492,12 +458,12 @@ fn join(
             node.0, known.format, member.format
         ));
     }
-    if catalogue.members.len() >= MOST_MEMBERS {
-        return refuse(format!("{MOST_MEMBERS} members are the most"));
+    if catalogue.members.len() >= MAX_MEMBERS {
+        return refuse(format!("{MAX_MEMBERS} members are the most"));
     }
     let mut member = member.clone();
     if let Some(old) = replaces {
-        rebuild::take_place_of(catalogue, touched, old, (node, &mut member))?;
+        rebuild::replace_member(catalogue, touched, old, (node, &mut member))?;
     }
     if let Some((other, _)) = catalogue.member_named(&member.name) {
         return refuse(format!("the name '{}' is that of node {:016x}", member.name, other.0));
@@ -511,7 +477,7 @@ fn remove(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, node: NodeI
     if catalogue.voters.contains(&node) {
         return refuse(format!("node {:016x} votes on the catalogue", node.0));
     }
-    if catalogue.holds_anything(node) {
+    if catalogue.has_replicas(node) {
         return refuse(format!("node {:016x} holds partitions", node.0));
     }
     let Some(member) = catalogue.members.remove(&node) else {
@@ -533,15 +499,15 @@ fn place(
     if to.is_empty() || distinct.len() != to.len() {
         return refuse("a partition lives on at least one node, and on each once");
     }
-    if let Some(stranger) = to.iter().find(|node| !catalogue.members.contains_key(node)) {
-        return refuse(format!("node {:016x} is no member", stranger.0));
+    if let Some(non_member) = to.iter().find(|node| !catalogue.members.contains_key(node)) {
+        return refuse(format!("node {:016x} is no member", non_member.0));
     }
     let Some(record) = catalogue.partitions.get_mut(partition.0 as usize) else {
         return refuse(format!("there is no partition {}", partition.0));
     };
     let held: BTreeSet<NodeId> = record.replicas.iter().copied().collect();
     if held == distinct {
-        // The same nodes, perhaps in another order: nothing has to be moved.
+        // The same nodes, possibly reordered, need no move.
         record.replicas = to.to_vec();
         record.moving_to.clear();
     } else {
@@ -576,7 +542,7 @@ fn split(
     Ok(())
 }
 
-/// The leader of the new partition speaks up: it is there, on a majority, and has a record from now on.
+/// Creates the child's record. Its leader's first report proves that the child exists on a majority.
 fn end_split(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, split: Split) {
     catalogue.parents.push(split.parent);
     let parent = &mut catalogue.partitions[split.parent.0 as usize];
@@ -612,7 +578,7 @@ fn settle(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, report: &Re
     if in_order(&record.moving_to) {
         record.replicas = std::mem::take(&mut record.moving_to);
     } else if !in_order(&record.replicas) {
-        // Somebody else's doing, or that of a move which was given up: it is so nevertheless.
+        // An unplanned membership, for example from an abandoned move, must still be recorded.
         record.replicas.retain(|node| voters.contains(node));
         let others = voters.iter().filter(|node| !record.replicas.contains(node)).copied();
         let others: Vec<NodeId> = others.collect();
@@ -629,33 +595,37 @@ fn create_keyspace(
     prefix: &Bytes,
     policy: &Policy,
 ) -> Result<(), Refusal> {
-    if prefix.len() > LONGEST_PREFIX {
-        return refuse(format!("a prefix has at most {LONGEST_PREFIX} bytes"));
+    if prefix.len() > MAX_PREFIX_BYTES {
+        return refuse(format!("a prefix has at most {MAX_PREFIX_BYTES} bytes"));
     }
     if catalogue.keyspaces.contains_key(prefix) {
         return refuse("there is a keyspace of this prefix already");
     }
-    if catalogue.keyspaces.len() >= MOST_KEYSPACES {
-        return refuse(format!("{MOST_KEYSPACES} keyspaces are the most"));
+    if catalogue.keyspaces.len() >= MAX_KEYSPACES {
+        return refuse(format!("{MAX_KEYSPACES} keyspaces are the most"));
     }
     let mut policy = policy.clone();
     match &mut policy {
         Policy::Raft => {}
         Policy::PrimaryReplica { number, options } => {
-            *number = make_groups(catalogue, touched, options)?;
+            *number = create_groups(catalogue, touched, options)?;
             options.groups = 0;
         }
-        Policy::MultiPrimary { number, options } => *number = make_primaries(catalogue, touched, options)?,
-        Policy::Leaderless { number, options } => *number = make_peers(catalogue, touched, options)?,
+        Policy::MultiPrimary { number, options } => {
+            *number = create_multi_primary_set(catalogue, touched, options)?
+        }
+        Policy::Leaderless { number, options } => {
+            *number = create_leaderless_sets(catalogue, touched, options)?
+        }
     }
-    let keyspace = Keyspace { policy, since: catalogue.epoch + 1 };
+    let keyspace = Keyspace { policy, created_epoch: catalogue.epoch + 1 };
     catalogue.keyspaces.insert(prefix.clone(), keyspace);
     touched.insert(Record::Keyspace(prefix.clone()));
     Ok(())
 }
 
-/// How fresh the reads of a keyspace of that policy are to be.
-fn set_read(
+/// Sets a keyspace's default consistency level, if `policy` supports it.
+fn set_read_level(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
     prefix: &Bytes,
@@ -676,38 +646,40 @@ fn set_read(
     Ok(())
 }
 
-/// The slots of `groups` groups of a new keyspace, in order; 0: those of the partitions, over each of which lies one.
-fn ranges(catalogue: &Catalogue, groups: u32) -> Vec<(u16, u16)> {
-    let cut = Placement::of_slots(groups).partitions;
+/// Returns the sorted slot ranges of a new keyspace's groups. If `groups` is 0, there is one group per
+/// partition.
+fn slot_ranges(catalogue: &Catalogue, groups: u32) -> Vec<(u16, u16)> {
+    let cut = Placement::with_equal_ranges(groups).partitions;
     let records = if groups == 0 { &catalogue.partitions } else { &cut }.iter();
-    let mut ranges: Vec<(u16, u16)> = records.map(|record| (record.first_slot, record.last_slot)).collect();
-    ranges.sort_unstable();
-    ranges
+    let mut slot_ranges: Vec<(u16, u16)> =
+        records.map(|record| (record.first_slot, record.last_slot)).collect();
+    slot_ranges.sort_unstable();
+    slot_ranges
 }
 
-/// The number of a new keyspace, and a group over each partition.
-fn make_groups(
+/// Creates the groups of a `primary-replica` keyspace and returns its number.
+fn create_groups(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
     options: &PrimaryReplica,
 ) -> Result<u16, Refusal> {
     check_options(catalogue, options)?;
     let number = next_number(catalogue, touched)?;
-    for (position, slots) in (0..).zip(ranges(catalogue, options.groups)) {
+    for (position, slots) in (0..).zip(slot_ranges(catalogue, options.groups)) {
         let partition = PartitionId::of_keyspace(number, position);
-        let replicas = catalogue.home_of_group(partition, slots, options.replicas);
-        let founding = Configuration::founding(slots, replicas, options.acknowledgement);
+        let replicas = catalogue.desired_group_nodes(partition, slots, options.replicas);
+        let founding = Configuration::initial(slots, replicas, options.acknowledgement);
         catalogue.groups.insert(partition, founding);
         touched.insert(Record::Group(partition));
     }
     Ok(number)
 }
 
-/// The number of a new keyspace that has a group of its own.
+/// Allocates a keyspace number.
 fn next_number(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Result<u16, Refusal> {
-    if catalogue.keyspaces_numbered >= MOST_NUMBERED {
+    if catalogue.keyspaces_numbered >= MAX_KEYSPACE_NUMBER {
         return refuse(format!(
-            "{MOST_NUMBERED} keyspaces with groups of their own were made, which are the most"
+            "{MAX_KEYSPACE_NUMBER} keyspaces with groups of their own were made, which are the most"
         ));
     }
     catalogue.keyspaces_numbered += 1;
@@ -715,8 +687,8 @@ fn next_number(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Res
     Ok(catalogue.keyspaces_numbered)
 }
 
-/// The number of a new keyspace that takes writes on all of its replicas, and these.
-fn make_primaries(
+/// Creates the replica set of a `multi-primary` keyspace and returns its number.
+fn create_multi_primary_set(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
     options: &MultiPrimary,
@@ -724,56 +696,56 @@ fn make_primaries(
     check_replicas(catalogue.members.len(), options)?;
     let number = next_number(catalogue, touched)?;
     let partition = PartitionId::of_keyspace(number, 0);
-    let nodes = super::plan::primaries(catalogue, options.replicas, &[]);
-    catalogue.primaries.insert(partition, Primaries::founding(&nodes, options.counters));
-    touched.insert(Record::Primaries(partition));
+    let nodes = super::plan::multi_primary_nodes(catalogue, options.replicas, &[]);
+    catalogue.replica_sets.insert(partition, ReplicaSet::founding(&nodes, options.counters));
+    touched.insert(Record::ReplicaSet(partition));
     Ok(number)
 }
 
-/// The number of a new keyspace without leaders, and a group over each partition.
-fn make_peers(
+/// Creates one replica set per partition for a `leaderless` keyspace and returns its number.
+fn create_leaderless_sets(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
     options: &Leaderless,
 ) -> Result<u16, Refusal> {
     check_quorums(catalogue, options)?;
     let number = next_number(catalogue, touched)?;
-    for (position, slots) in (0..).zip(ranges(catalogue, 0)) {
-        let nodes = super::plan::peers(catalogue, slots.0, options.replicas);
+    for (position, slots) in (0..).zip(slot_ranges(catalogue, 0)) {
+        let nodes = super::plan::leaderless_nodes(catalogue, slots.0, options.replicas);
         let partition = PartitionId::of_keyspace(number, position);
-        catalogue.primaries.insert(partition, Primaries::founding_peers(&nodes, slots, *options));
-        touched.insert(Record::Primaries(partition));
+        catalogue.replica_sets.insert(partition, ReplicaSet::founding_leaderless(&nodes, slots, *options));
+        touched.insert(Record::ReplicaSet(partition));
     }
     Ok(number)
 }
 
-/// Other numbers for the groups of a keyspace without leaders.
-fn alter_peers(
+/// Applies new options to the groups of a `leaderless` keyspace.
+fn alter_leaderless_sets(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
     number: u16,
     options: &Leaderless,
 ) -> Result<(), Refusal> {
     check_quorums(catalogue, options)?;
-    let had = catalogue.primaries_of(number).find_map(|(_, group)| group.leaderless);
-    if had.is_some_and(|had| had.replicas != options.replicas) {
+    let previous = catalogue.replica_sets_of(number).find_map(|(_, group)| group.leaderless);
+    if previous.is_some_and(|previous| previous.replicas != options.replicas) {
         return refuse(
             "REPLICAS of a leaderless keyspace cannot be changed: reads and writes under way would miss one another; make another keyspace, copy, and drop this one",
         );
     }
-    for (partition, group) in catalogue.primaries.range_mut(PartitionId::all_of_keyspace(number)) {
-        if group.former.len() >= MOST_FORMER_QUORUMS {
+    for (partition, group) in catalogue.replica_sets.range_mut(PartitionId::all_of_keyspace(number)) {
+        if group.former_quorums.len() >= MAX_FORMER_QUORUMS {
             return refuse(
                 "R and W were changed often while a replica was away, and not all replicas are known to go by what holds now: wait until it is back",
             );
         }
         group.alter(*options);
-        touched.insert(Record::Primaries(*partition));
+        touched.insert(Record::ReplicaSet(*partition));
     }
     Ok(())
 }
 
-/// Are there so many replicas as are to be asked?
+/// Checks that there are enough nodes for N, and enough replicas for R and W.
 fn check_quorums(catalogue: &Catalogue, options: &Leaderless) -> Result<(), Refusal> {
     let members = catalogue.members.len();
     if options.replicas as usize > members {
@@ -804,13 +776,13 @@ fn check_replicas(members: usize, options: &MultiPrimary) -> Result<(), Refusal>
     }
 }
 
-fn seat(
+fn update_replica_set(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
     partition: PartitionId,
-    next: &Primaries,
+    next: &ReplicaSet,
 ) -> Result<(), Refusal> {
-    let Some(record) = catalogue.primaries.get_mut(&partition) else {
+    let Some(record) = catalogue.replica_sets.get_mut(&partition) else {
         return refuse(format!(
             "there is no group {:08x} that takes writes on all its replicas",
             partition.0
@@ -820,11 +792,11 @@ fn seat(
         return refuse("the group's replicas are others by now");
     }
     record.clone_from(next);
-    touched.insert(Record::Primaries(partition));
+    touched.insert(Record::ReplicaSet(partition));
     Ok(())
 }
 
-/// Can these options be kept by as many copies as there are?
+/// Checks that the options can be satisfied with the available replicas.
 fn check_options(catalogue: &Catalogue, options: &PrimaryReplica) -> Result<(), Refusal> {
     let copies = catalogue.settings.replication_factor;
     if options.replicas > copies {
@@ -855,7 +827,7 @@ fn check_options(catalogue: &Catalogue, options: &PrimaryReplica) -> Result<(), 
     Ok(())
 }
 
-/// Writes may be acknowledged by less from now on, if the new options ask for less.
+/// Lowers each group's guaranteed acknowledgement level if the new options are weaker.
 fn alter_groups(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,

@@ -1,12 +1,14 @@
-//! What is to be changed next: decided by the node that leads the catalogue, again and again, from nothing but the catalogue
-//! and who shows signs of life. So it does not matter who leads it, or how often that changes.
+//! The controller: decides the next catalogue change on the node that leads the catalogue.
+//!
+//! It keeps no state and works only from the catalogue, heartbeats and current reports, so the leadership may
+//! change at any time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use consort_core::{CATALOGUE, NodeId, PartitionId};
-use consort_raft::group::{Ask, Configuration, PrimaryReplica, Wish};
+use consort_raft::group::{Configuration, PrimaryReplica, Reconfiguration, ReconfigurationRequest};
 
 use super::{Catalogue, Change, MemberState, Report, plan, read_replicas};
 use crate::model::placement::PartitionPlacement;
@@ -14,154 +16,172 @@ use crate::model::policy::Policy;
 use crate::model::replica_set::Replicas;
 use crate::model::version::Version;
 
-/// A node that was given up for being silent is taken back when it has been heard of this lately. So none is to be given up sooner than after that.
-pub const HEARD_LATELY: Duration = Duration::from_secs(3);
+/// A node marked silent is reactivated if its last heartbeat is this recent, so marking a node silent must
+/// wait at least as long.
+pub const LIVENESS_WINDOW: Duration = Duration::from_secs(3);
 
-/// Who was told to leave and is silent for so long will not come back, where nobody is given up by itself (`replace-after 0`).
-const LEFT_FOR_GOOD: Duration = Duration::from_secs(300);
+/// With automatic replacement disabled (`replace-after 0`), a leaving node that is silent for this long is
+/// presumed dead.
+const PRESUMED_DEAD_AFTER: Duration = Duration::from_secs(300);
 
-/// What the steward looks at.
-pub struct Situation<'a> {
-    /// The catalogue as it is, with everything that is committed.
+/// The inputs to a controller decision.
+pub struct ControllerInput<'a> {
+    /// The latest committed catalogue.
     pub catalogue: &'a Catalogue,
-    /// For how long nothing was heard of a node; at the most since this process has known it.
+    /// The time since a node's last message, capped at the time for which this process has known the node.
     pub silent_for: &'a dyn Fn(NodeId) -> Duration,
-    /// Has this process heard of a node at all?
-    pub has_spoken: &'a dyn Fn(NodeId) -> bool,
-    /// What leaders of partitions say that has not been looked at.
+    /// Whether this process has ever received a message from a node.
+    pub has_contact: &'a dyn Fn(NodeId) -> bool,
+    /// Unprocessed membership reports from partition leaders.
     pub reports: &'a [Report],
-    /// What replicas of groups ask for.
-    pub asks: &'a [Ask],
-    /// How many reads a second, that more than one replica may answer, are answered of partitions and groups. `None`: that is not known yet.
-    pub heat: Option<&'a BTreeMap<PartitionId, u32>>,
-    /// From how many a second for each copy on another one is made; 0: never.
-    pub hot: u32,
+    /// Pending requests from replicas.
+    pub requests: &'a [ReconfigurationRequest],
+    /// Weak reads per second, by partition or group; `None` if not yet known.
+    pub read_load: Option<&'a BTreeMap<PartitionId, u32>>,
+    /// The reads per second and copy above which a read replica is added; 0 disables read replicas.
+    pub hot_read_rate: u32,
 }
 
-impl Situation<'_> {
-    /// Was nothing heard of a node for so long that others take its place, if it was told to leave at the least?
-    fn has_left(&self, node: NodeId) -> bool {
+impl ControllerInput<'_> {
+    /// Returns true if a node has been silent for long enough to be replaced, at least if it is leaving.
+    fn is_presumed_dead(&self, node: NodeId) -> bool {
         let limit = match self.catalogue.settings.replace_after_ms {
-            0 => LEFT_FOR_GOOD,
+            0 => PRESUMED_DEAD_AFTER,
             limit_ms => Duration::from_millis(limit_ms),
         };
         (self.silent_for)(node) >= limit
     }
 
-    /// Is a node there for certain?
-    pub(super) fn is_heard(&self, node: NodeId) -> bool {
-        (self.has_spoken)(node) && (self.silent_for)(node) < HEARD_LATELY
+    /// Returns true if a node has definitely sent a message recently.
+    pub(super) fn is_alive(&self, node: NodeId) -> bool {
+        (self.has_contact)(node) && (self.silent_for)(node) < LIVENESS_WINDOW
     }
 
-    /// Are most of those that hold a partition away? Then nothing can be moved there, and nothing must wait for it.
+    /// Returns true if a partition has no reachable majority. It cannot be moved then, and must not block
+    /// other moves.
     fn is_stuck(&self, record: &PartitionPlacement) -> bool {
-        let is_there = |node: &&NodeId| {
-            self.catalogue.members.contains_key(node) && (self.silent_for)(**node) < HEARD_LATELY
+        let is_reachable = |node: &&NodeId| {
+            self.catalogue.members.contains_key(node) && (self.silent_for)(**node) < LIVENESS_WINDOW
         };
-        2 * record.replicas.iter().filter(is_there).count() <= record.replicas.len()
+        2 * record.replicas.iter().filter(is_reachable).count() <= record.replicas.len()
     }
 }
 
-/// The next change, if there is anything to change.
-pub fn next_change(situation: &Situation<'_>) -> Option<Change> {
-    let Situation { catalogue, reports, .. } = situation;
-    let news = |change: &Change| matches!(change.apply(catalogue), Ok((_, touched)) if !touched.is_empty());
-    let settled = reports.iter().map(|report| Change::Settle(report.clone())).find(news);
+/// Returns the next change to the catalogue, if one is due.
+pub fn next_change(input: &ControllerInput<'_>) -> Option<Change> {
+    let ControllerInput { catalogue, reports, .. } = input;
+    let has_effect =
+        |change: &Change| matches!(change.apply(catalogue), Ok((_, touched)) if !touched.is_empty());
+    let settled = reports.iter().map(|report| Change::Settle(report.clone())).find(has_effect);
     settled
-        .or_else(|| next_configurations(situation))
-        .or_else(|| next_seats(situation))
-        .or_else(|| next_state(situation))
-        .or_else(|| next_voters(situation))
-        .or_else(|| next_removal(situation))
-        .or_else(|| read_replicas::next(situation))
-        .or_else(|| next_place(situation))
-        .or_else(|| next_homes(situation))
+        .or_else(|| next_configurations(input))
+        .or_else(|| next_replica_sets(input))
+        .or_else(|| next_state(input))
+        .or_else(|| next_voters(input))
+        .or_else(|| next_removal(input))
+        .or_else(|| read_replicas::next(input))
+        .or_else(|| next_placement(input))
+        .or_else(|| next_group_moves(input))
         .or_else(|| next_split(catalogue))
-        .filter(news)
+        .filter(has_effect)
 }
 
-/// A primary that was not heard of here for so long may be taken for dead by a single one of those in sync.
-const SILENT_PRIMARY: Duration = Duration::from_millis(800);
+/// If the controller has had no message from a primary for this long, one in-sync member's suspicion is
+/// enough to depose it.
+const PRIMARY_SILENCE_LIMIT: Duration = Duration::from_millis(800);
 
-/// What replicas of groups ask for, all at once: what one of them asks for has nothing to do with the others.
-fn next_configurations(situation: &Situation<'_>) -> Option<Change> {
+/// Handles the requests of all `primary-replica` groups in one change, since groups are independent.
+fn next_configurations(input: &ControllerInput<'_>) -> Option<Change> {
     let mut decided: BTreeMap<PartitionId, Configuration> = BTreeMap::new();
-    for ask in situation.asks {
-        // The rebuild of the sender was admitted for the configuration as it is.
-        if decided.contains_key(&ask.partition) || situation.catalogue.removed.contains_key(&ask.from) {
+    for request in input.requests {
+        // Ignore a rebuilt sender: its rebuild was admitted on the basis of the current configuration.
+        if decided.contains_key(&request.partition) || input.catalogue.removed.contains_key(&request.from) {
             continue;
         }
-        let Some(record) = situation.catalogue.groups.get(&ask.partition) else { continue };
-        if record.version != ask.version {
+        let Some(record) = input.catalogue.groups.get(&request.partition) else { continue };
+        if record.version != request.version {
             continue;
         }
-        if let Some(next) = answer(ask, record, situation) {
-            decided.insert(ask.partition, Configuration { version: record.version + 1, ..next });
+        if let Some(next) = apply_request(request, record, input) {
+            decided.insert(request.partition, Configuration { version: record.version + 1, ..next });
         }
     }
     (!decided.is_empty()).then(|| Change::Configure(decided.into_iter().collect()))
 }
 
-/// A replica that takes writes beside others is not waited for if it was not heard of for so long, or says itself that it takes nothing.
-const SILENT_REPLICA: Duration = Duration::from_secs(2);
+/// A merged replica may be excluded once it has been silent for this long, or if it reports that it cannot
+/// accept mutations.
+const REPLICA_SILENCE_LIMIT: Duration = Duration::from_secs(2);
 
-/// What replicas of keyspaces that take writes on all of them ask for, and where these are to be.
-fn next_seats(situation: &Situation<'_>) -> Option<Change> {
-    let Situation { catalogue, silent_for, asks, .. } = situation;
+/// Handles the requests of merged replicas and moves replica sets towards their desired nodes.
+fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
+    let ControllerInput { catalogue, silent_for, requests, .. } = input;
     let mut decided = Vec::new();
     let multi_primary = catalogue.keyspaces.values().filter_map(|keyspace| match keyspace.policy {
         Policy::MultiPrimary { number, options } => Some((number, options.replicas)),
         _ => None,
     });
     let multi_primary: BTreeMap<u16, Replicas> = multi_primary.collect();
-    for (&partition, record) in &catalogue.primaries {
+    for (&partition, record) in &catalogue.replica_sets {
         let mut next = record.clone();
-        let of_record = |ask: &&Ask| ask.partition == partition && ask.version == record.version;
+        let is_current = |request: &&ReconfigurationRequest| {
+            request.partition == partition && request.version == record.version
+        };
         let holds_no_hints = |node: &NodeId| {
-            let mut said = asks.iter().filter(of_record).filter(|ask| ask.from == *node);
-            situation.has_left(*node) || said.any(|ask| matches!(ask.wish, Wish::Release { .. }))
+            let mut from_node = requests.iter().filter(is_current).filter(|request| request.from == *node);
+            input.is_presumed_dead(*node)
+                || from_node.any(|request| matches!(request.reconfiguration, Reconfiguration::Release { .. }))
         };
-        let takes_nothing = |node: NodeId| {
-            asks.iter().filter(of_record).any(|ask| ask.from == node && ask.wish == Wish::Eject(node))
+        let reports_full = |node: NodeId| {
+            requests.iter().filter(is_current).any(|request| {
+                request.from == node && request.reconfiguration == Reconfiguration::Exclude(node)
+            })
         };
-        // A replica that asked to leave may have counted on one that was rebuilt since.
-        let is_intact = record.seats.keys().all(|node| catalogue.members.contains_key(node));
-        for ask in asks.iter().filter(of_record) {
-            match ask.wish {
-                Wish::Claim(claim) => next.claim(ask.from, claim),
-                Wish::Eject(node)
-                    if node != ask.from && (silent_for(node) >= SILENT_REPLICA || takes_nothing(node)) =>
+        // A replica that asked to leave may have relied on one that has since been rebuilt.
+        let is_intact = record.members.keys().all(|node| catalogue.members.contains_key(node));
+        for request in requests.iter().filter(is_current) {
+            match request.reconfiguration {
+                Reconfiguration::Claim(claim) => next.claim(request.from, claim),
+                Reconfiguration::Exclude(node)
+                    if node != request.from
+                        && (silent_for(node) >= REPLICA_SILENCE_LIMIT || reports_full(node)) =>
                 {
-                    next.eject(node)
+                    next.exclude(node)
                 }
-                Wish::Return => next.take_back(ask.from),
-                Wish::Join => next.join(ask.from),
-                Wish::Known if !record.awaits_hints() || catalogue.members.keys().all(holds_no_hints) => {
+                Reconfiguration::Reactivate => next.reactivate(request.from),
+                Reconfiguration::Join => next.join(request.from),
+                Reconfiguration::ConfirmQuorums
+                    if !record.awaits_hints() || catalogue.members.keys().all(holds_no_hints) =>
+                {
                     next.settle()
                 }
-                Wish::Leave if is_intact && record.seats.get(&ask.from).is_some_and(|seat| seat.leaving) => {
-                    next.seats.remove(&ask.from);
+                Reconfiguration::Leave
+                    if is_intact
+                        && record.members.get(&request.from).is_some_and(|set_member| set_member.leaving) =>
+                {
+                    next.members.remove(&request.from);
                 }
                 _ => {}
             }
         }
-        next.seats.retain(|node, _| catalogue.members.contains_key(node));
+        next.members.retain(|node, _| catalogue.members.contains_key(node));
         // A dead node that is being removed cannot hand over, so the others must hold enough without it.
-        for (&node, member) in record.seats.keys().filter_map(|node| catalogue.members.get_key_value(node)) {
-            let is_gone = member.state == MemberState::Leaving && situation.has_left(node);
-            if is_gone && catalogue.can_drop_member(&next, node, &|other| situation.is_heard(other)) {
-                next.seats.remove(&node);
+        for (&node, member) in record.members.keys().filter_map(|node| catalogue.members.get_key_value(node))
+        {
+            let is_gone = member.state == MemberState::Leaving && input.is_presumed_dead(node);
+            if is_gone && catalogue.can_drop_member(&next, node, &|other| input.is_alive(other)) {
+                next.members.remove(&node);
             }
         }
         match (next.leaderless, multi_primary.get(&partition.keyspace())) {
             (Some(options), _) => {
-                next.follow(&plan::peers(catalogue, next.slots.0, options.replicas));
+                next.set_wanted(&plan::leaderless_nodes(catalogue, next.slots.0, options.replicas));
                 next.resize(options.copies(catalogue.settings.replication_factor) as u32);
             }
             (None, Some(&replicas)) => {
-                let present: Vec<NodeId> = next.seats.keys().copied().collect();
-                let wanted = plan::primaries(catalogue, replicas, &present);
-                next.follow(&wanted);
+                let present: Vec<NodeId> = next.members.keys().copied().collect();
+                let wanted = plan::multi_primary_nodes(catalogue, replicas, &present);
+                next.set_wanted(&wanted);
                 // Replicas of the previous release never report that they are complete.
                 if catalogue.version >= Version::V2 {
                     next.await_complete(&wanted);
@@ -174,59 +194,64 @@ fn next_seats(situation: &Situation<'_>) -> Option<Change> {
             decided.push((partition, next));
         }
     }
-    (!decided.is_empty()).then_some(Change::Seat(decided))
+    (!decided.is_empty()).then_some(Change::ReplicaSets(decided))
 }
 
-/// What a wish makes of a configuration; `None`: nothing (yet).
-fn answer(ask: &Ask, record: &Configuration, situation: &Situation<'_>) -> Option<Configuration> {
+/// Returns the configuration that results from a request, or `None` if it changes nothing for now.
+fn apply_request(
+    request: &ReconfigurationRequest,
+    record: &Configuration,
+    input: &ControllerInput<'_>,
+) -> Option<Configuration> {
     let mut next = record.clone();
-    let is_primary = ask.from == record.primary;
-    match &ask.wish {
-        Wish::Suspect => {
-            let successor = best_suspect(ask, record, situation)?;
+    let is_primary = request.from == record.primary;
+    match &request.reconfiguration {
+        Reconfiguration::Suspect => {
+            let successor = choose_successor(request, record, input)?;
             next.appoint(successor, false);
             next.in_sync.retain(|node| *node != record.primary);
         }
-        Wish::Remove(nodes) if is_primary => {
+        Reconfiguration::Remove(nodes) if is_primary => {
             next.in_sync.retain(|node| *node == record.primary || !nodes.contains(node));
-            if options_of(ask.partition, situation.catalogue)?.relaxed {
+            if options_of(request.partition, input.catalogue)?.relaxed {
                 let leaving = record.in_sync.iter().filter(|node| !next.in_sync.contains(node));
                 let leaving = leaving.filter(|node| !record.dismissed.contains(node));
                 next.dismissed.extend(leaving);
             }
         }
-        Wish::Admit(node) if is_primary && record.replicas.contains(node) => {
+        Reconfiguration::Admit(node) if is_primary && record.replicas.contains(node) => {
             next.in_sync.push(*node);
             next.in_sync.sort_unstable();
             next.in_sync.dedup();
         }
-        Wish::Appoint(node) if is_primary => {
-            let mut may = [&record.in_sync, &record.witnesses, &record.dismissed].into_iter();
-            let may = may.any(|nodes| nodes.contains(node));
-            if !may || node == &record.primary {
+        Reconfiguration::Appoint(node) if is_primary => {
+            let mut is_candidate = [&record.in_sync, &record.witnesses, &record.dismissed].into_iter();
+            let is_candidate = is_candidate.any(|nodes| nodes.contains(node));
+            if !is_candidate || node == &record.primary {
                 return None;
             }
             next.appoint(*node, true);
         }
-        Wish::Renew if is_primary => next.appoint(record.primary, true),
-        Wish::Confirm(held) if is_primary => {
+        Reconfiguration::Renew if is_primary => next.appoint(record.primary, true),
+        Reconfiguration::Confirm(held) if is_primary => {
             next.witnesses.clear();
             next.consult = 0;
             next.dismissed.clear();
-            // The keyspace may have been altered since the primary asked: it knows only what holds for what it knew.
-            let policy = options_of(ask.partition, situation.catalogue)?.acknowledgement;
+            // The keyspace may have been altered since the request, which vouches only for the level that the
+            // primary knew.
+            let policy = options_of(request.partition, input.catalogue)?.acknowledgement;
             next.guaranteed = policy.min(*held);
         }
-        Wish::Settled(node) if is_primary => next.settling.retain(|other| other != node),
+        Reconfiguration::Settled(node) if is_primary => next.settling.retain(|other| other != node),
         _ => return None,
     }
-    // Who was removed from the cluster will never say what it holds.
-    next.settling.retain(|node| situation.catalogue.members.contains_key(node));
-    next.dismissed.retain(|node| situation.catalogue.members.contains_key(node));
+    // A node that was removed from the cluster will never report its log.
+    next.settling.retain(|node| input.catalogue.members.contains_key(node));
+    next.dismissed.retain(|node| input.catalogue.members.contains_key(node));
     (next != *record).then_some(next)
 }
 
-/// The options of the keyspace that a group is of.
+/// Returns the options of a group's keyspace.
 fn options_of(partition: PartitionId, catalogue: &Catalogue) -> Option<PrimaryReplica> {
     catalogue.keyspaces.values().find_map(|keyspace| match keyspace.policy {
         Policy::PrimaryReplica { number, options } if number == partition.keyspace() => Some(options),
@@ -234,49 +259,55 @@ fn options_of(partition: PartitionId, catalogue: &Catalogue) -> Option<PrimaryRe
     })
 }
 
-/// Who is to follow a primary that is missed: one of those in sync who miss it. A single one is believed if the primary is
-/// not heard of here either; else all of them have to miss it, since one that is cut off by itself is no reason.
-fn best_suspect(ask: &Ask, record: &Configuration, situation: &Situation<'_>) -> Option<NodeId> {
+/// Chooses a successor for a suspected primary from the in-sync members that suspect it. One suspicion
+/// suffices if the controller also finds the primary silent. Otherwise all members must agree, since a single
+/// one may itself be isolated.
+fn choose_successor(
+    request: &ReconfigurationRequest,
+    record: &Configuration,
+    input: &ControllerInput<'_>,
+) -> Option<NodeId> {
     let others = || record.in_sync.iter().copied().filter(|node| *node != record.primary);
-    let misses = |node: &NodeId| {
-        situation.asks.iter().any(|other| {
-            other.partition == ask.partition
-                && other.version == ask.version
+    let suspects = |node: &NodeId| {
+        input.requests.iter().any(|other| {
+            other.partition == request.partition
+                && other.version == request.version
                 && other.from == *node
-                && other.wish == Wish::Suspect
+                && other.reconfiguration == Reconfiguration::Suspect
         })
     };
-    let is_member = situation.catalogue.members.contains_key(&record.primary);
-    let silent = !is_member || (situation.silent_for)(record.primary) >= SILENT_PRIMARY;
-    // One that was appointed and has not begun is not to be heard of.
-    let all_miss_it = record.witnesses.is_empty() && others().all(|node| misses(&node));
-    if !silent && !all_miss_it {
+    let is_member = input.catalogue.members.contains_key(&record.primary);
+    let silent = !is_member || (input.silent_for)(record.primary) >= PRIMARY_SILENCE_LIMIT;
+    // An appointed primary is expected to be silent until it starts leading.
+    let all_suspect = record.witnesses.is_empty() && others().all(|node| suspects(&node));
+    if !silent && !all_suspect {
         return None;
     }
-    // The first in the order of preference, so that leaderships stay spread.
+    // Use the order of preference, so that leaderships stay spread.
     let order = record.replicas.iter().copied().chain(others());
-    order.into_iter().find(|node| others().any(|other| other == *node) && misses(node))
+    order.into_iter().find(|node| others().any(|other| other == *node) && suspects(node))
 }
 
-/// Groups follow the partitions that they lie over. A former primary that is to list what it lost is waited for, unless it was
-/// removed, or is to be removed and has been silent for so long that any other node would be replaced: then its list is gone
-/// with it, and it must not stay a member for ever.
-fn next_homes(situation: &Situation<'_>) -> Option<Change> {
-    let Situation { catalogue, .. } = situation;
-    let comes_back = |node: &NodeId| {
+/// Moves groups along with the partitions that hold their slots.
+///
+/// A former primary stays in its group until it has listed its lost writes. The exceptions are a removed node
+/// and a leaving node that is presumed dead: its list is gone with it, and it must not stay a member forever.
+fn next_group_moves(input: &ControllerInput<'_>) -> Option<Change> {
+    let ControllerInput { catalogue, .. } = input;
+    let may_return = |node: &NodeId| {
         catalogue
             .members
             .get(node)
-            .is_some_and(|member| member.state != MemberState::Leaving || !situation.has_left(*node))
+            .is_some_and(|member| member.state != MemberState::Leaving || !input.is_presumed_dead(*node))
     };
     let mut moved = Vec::new();
     for keyspace in catalogue.keyspaces.values() {
         let Policy::PrimaryReplica { number, options } = keyspace.policy else { continue };
         for (partition, configuration) in catalogue.groups_of(number) {
             let slots = (configuration.first_slot, configuration.last_slot);
-            let replicas = catalogue.home_of_group(partition, slots, options.replicas);
+            let replicas = catalogue.desired_group_nodes(partition, slots, options.replicas);
             let mut next = configuration.clone();
-            next.settling.retain(comes_back);
+            next.settling.retain(may_return);
             next.dismissed.retain(|node| catalogue.members.contains_key(node));
             if !replicas.is_empty() {
                 next.replicas = replicas;
@@ -290,13 +321,13 @@ fn next_homes(situation: &Situation<'_>) -> Option<Change> {
     (!moved.is_empty()).then_some(Change::Configure(moved))
 }
 
-/// Nodes that fell silent, and those that are back.
-fn next_state(situation: &Situation<'_>) -> Option<Change> {
-    let Situation { catalogue, silent_for, .. } = situation;
+/// Marks silent nodes, and reactivates nodes that have returned.
+fn next_state(input: &ControllerInput<'_>) -> Option<Change> {
+    let ControllerInput { catalogue, silent_for, .. } = input;
     let in_state = |state: MemberState| {
         catalogue.members.iter().filter(move |(_, member)| member.state == state).map(|(id, _)| *id)
     };
-    let back = in_state(MemberState::Silent).find(|&node| situation.is_heard(node));
+    let back = in_state(MemberState::Silent).find(|&node| input.is_alive(node));
     if let Some(node) = back {
         return Some(Change::State { node, state: MemberState::Active });
     }
@@ -304,73 +335,77 @@ fn next_state(situation: &Situation<'_>) -> Option<Change> {
     if limit.is_zero() {
         return None;
     }
-    // Others have to be there to take its partitions, and most nodes have to be heard: else it is we who are cut off.
-    let there = in_state(MemberState::Active).filter(|&node| silent_for(node) < HEARD_LATELY).count();
-    let enough =
-        there >= catalogue.settings.replication_factor as usize && there * 2 > catalogue.members.len();
+    // Require enough nodes to take over its partitions, and a reachable majority; otherwise this node may be
+    // the isolated one.
+    let reachable = in_state(MemberState::Active).filter(|&node| silent_for(node) < LIVENESS_WINDOW).count();
+    let enough = reachable >= catalogue.settings.replication_factor as usize
+        && reachable * 2 > catalogue.members.len();
     let node = in_state(MemberState::Active).filter(|&node| silent_for(node) >= limit);
     let node = node.max_by_key(|&node| silent_for(node)).filter(|_| enough)?;
     Some(Change::State { node, state: MemberState::Silent })
 }
 
-/// Who is to vote has to be there: one that is away cannot take over, and whoever is to go would vote on, and lead, without being known for it. Another one
-/// that is there does, but nobody's vote is given up for want of one.
-fn next_voters(situation: &Situation<'_>) -> Option<Change> {
-    let Situation { catalogue, .. } = situation;
+/// Updates the catalogue voters. A new voter must be reachable: otherwise it could not take over, and the
+/// outgoing voter would keep voting and leading without being listed. Another reachable node may substitute,
+/// but no voter is dropped for lack of a replacement.
+fn next_voters(input: &ControllerInput<'_>) -> Option<Change> {
+    let ControllerInput { catalogue, .. } = input;
     let mut present = catalogue.voters.clone();
     present.sort_unstable();
-    let can_vote = |node: NodeId| present.contains(&node) || situation.is_heard(node);
+    let can_vote = |node: NodeId| present.contains(&node) || input.is_alive(node);
     let voters = plan::catalogue_voters_among(catalogue, &can_vote);
     let are_enough = voters.len() == plan::catalogue_voters(catalogue).len();
     (present != voters && are_enough).then_some(Change::Voters(voters))
 }
 
-/// Members that were told to leave and have nothing left: of their own, and of what others count on. Who has been silent for so long that others take
-/// its place will not say so.
-fn next_removal(situation: &Situation<'_>) -> Option<Change> {
-    let Situation { catalogue, asks, .. } = situation;
+/// Removes a leaving member that has no replicas and no hints. A node that is presumed dead is not expected
+/// to release its hints.
+fn next_removal(input: &ControllerInput<'_>) -> Option<Change> {
+    let ControllerInput { catalogue, requests, .. } = input;
     let may_have_hints = catalogue.may_have_hints();
     let holds_no_hints = |node: NodeId| {
-        let of_all = asks.iter().filter(|ask| ask.from == node && ask.partition == CATALOGUE);
-        let released = of_all.filter_map(|ask| match ask.wish {
-            Wish::Release { lane, lanes } => Some((lane, lanes)),
+        let of_all = requests.iter().filter(|request| request.from == node && request.partition == CATALOGUE);
+        let released = of_all.filter_map(|request| match request.reconfiguration {
+            Reconfiguration::Release { shard, shard_count } => Some((shard, shard_count)),
             _ => None,
         });
         let released: BTreeSet<(u8, u8)> = released.collect();
-        situation.has_left(node)
-            || released.first().is_some_and(|(_, lanes)| released.len() == usize::from(*lanes))
+        input.is_presumed_dead(node)
+            || released.first().is_some_and(|(_, shard_count)| released.len() == usize::from(*shard_count))
     };
     let leaving = catalogue.members.iter().filter(|(_, member)| member.state == MemberState::Leaving);
     let node = leaving
         .map(|(id, _)| *id)
         .filter(|&node| !may_have_hints || holds_no_hints(node))
-        .find(|&node| !catalogue.holds_anything(node) && !catalogue.voters.contains(&node))?;
+        .find(|&node| !catalogue.has_replicas(node) && !catalogue.voters.contains(&node))?;
     Some(Change::Remove { node })
 }
 
-/// The next step towards the plan: one move, first of partitions that have lost a copy, last of those that have
-/// lost most. Changes of leader alone follow once every move has begun, and all at once. They are balanced
-/// against the planned replicas, so applying only some of them gives another plan, which may undo them.
-fn next_place(situation: &Situation<'_>) -> Option<Change> {
-    let Situation { catalogue, .. } = situation;
+/// Returns the next step towards the plan: one move, first for partitions that have lost a copy and last for
+/// those that have lost their majority.
+///
+/// Leader-only changes follow once every move has begun, and all at once. They are balanced against the
+/// planned replicas, so applying only some of them gives another plan, which may undo them.
+fn next_placement(input: &ControllerInput<'_>) -> Option<Change> {
+    let ControllerInput { catalogue, .. } = input;
     let planned = plan::plan(catalogue);
     let moves = catalogue.partitions.iter().filter(|record| !record.moving_to.is_empty());
-    let moving = moves.filter(|record| !situation.is_stuck(record)).count();
-    let able =
+    let moving = moves.filter(|record| !input.is_stuck(record)).count();
+    let is_active =
         |node: &NodeId| catalogue.members.get(node).is_some_and(|member| member.state == MemberState::Active);
     let sorted = |nodes: &[NodeId]| {
         let mut nodes = nodes.to_vec();
         nodes.sort_unstable();
         nodes
     };
-    let mut led_by_others = Vec::new();
+    let mut leader_changes = Vec::new();
     let mut has_pending_change = false;
     let mut best = None;
     for (record, (to, partition)) in
         catalogue.partitions.iter().zip(planned.into_iter().zip((0..).map(PartitionId)))
     {
-        // One that is being split has its members until that is done: the new one begins with them. But it waits for a move that was under way, which may have to
-        // go elsewhere.
+        // A splitting partition keeps its members, because the child starts with them. However, the split
+        // waits for a move in progress, which may have to be redirected.
         let is_split =
             record.moving_to.is_empty() && catalogue.split.is_some_and(|split| split.parent == partition);
         if record.wanted() == to || is_split {
@@ -378,36 +413,36 @@ fn next_place(situation: &Situation<'_>) -> Option<Change> {
             continue;
         }
         if sorted(record.wanted()) == sorted(&to) {
-            led_by_others.push((partition, to));
+            leader_changes.push((partition, to));
             continue;
         }
         has_pending_change = true;
-        // One that is on its way already does not count as one more.
+        // Redirecting a move in progress does not count as an additional move.
         if record.moving_to.is_empty() && moving >= catalogue.settings.moves_at_once as usize {
             continue;
         }
-        let urgency = match record.wanted().iter().all(able) {
-            _ if situation.is_stuck(record) => 2,
-            all_there => u8::from(all_there),
+        let urgency = match record.wanted().iter().all(is_active) {
+            _ if input.is_stuck(record) => 2,
+            all_active => u8::from(all_active),
         };
         if best.as_ref().is_none_or(|(least, _)| urgency < *least) {
             best = Some((urgency, (partition, to)));
         }
     }
-    if !led_by_others.is_empty() && !has_pending_change {
-        return Some(Change::Place(led_by_others));
+    if !leader_changes.is_empty() && !has_pending_change {
+        return Some(Change::Place(leader_changes));
     }
     best.map(|(_, place)| Change::Place(vec![place]))
 }
 
-/// The partition with the most slots is divided in the middle, while there are to be more.
+/// Splits the widest partition in the middle while the partition count is below its target.
 fn next_split(catalogue: &Catalogue) -> Option<Change> {
     if catalogue.split.is_some() || catalogue.partitions.len() >= catalogue.partitions_wanted as usize {
         return None;
     }
     let slots = |record: &PartitionPlacement| record.last_slot - record.first_slot;
     let partitions = (0..).map(PartitionId).zip(&catalogue.partitions);
-    // Of equals the first.
+    // Ties go to the lowest id.
     let (partition, widest) = partitions.max_by_key(|&(number, record)| (slots(record), Reverse(number)))?;
     let first_slot = widest.first_slot + slots(widest) / 2 + 1;
     (slots(widest) > 0).then_some(Change::Split { partition, first_slot })
@@ -441,16 +476,17 @@ mod tests {
         Catalogue::genesis((1..=members).map(member).collect(), partitions, settings)
     }
 
-    /// Lets the steward do what there is to do while these nodes are gone. Moves come to their end where most copies are there and the new ones as well.
-    fn run(catalogue: &mut Catalogue, gone: &[NodeId]) {
+    /// Runs the controller to completion while the given nodes are down. A move finishes if a majority of its
+    /// old nodes and all its new nodes are up.
+    fn run(catalogue: &mut Catalogue, down: &[NodeId]) {
         let silent_for =
-            |node: NodeId| if gone.contains(&node) { Duration::from_secs(600) } else { Duration::ZERO };
+            |node: NodeId| if down.contains(&node) { Duration::from_secs(600) } else { Duration::ZERO };
         for index in 1.. {
-            let there = |nodes: &[NodeId]| nodes.iter().filter(|node| !gone.contains(node)).count();
+            let reachable = |nodes: &[NodeId]| nodes.iter().filter(|node| !down.contains(node)).count();
             let ends = |record: &PartitionPlacement| {
                 !record.moving_to.is_empty()
-                    && 2 * there(&record.replicas) > record.replicas.len()
-                    && there(&record.moving_to) == record.moving_to.len()
+                    && 2 * reachable(&record.replicas) > record.replicas.len()
+                    && reachable(&record.moving_to) == record.moving_to.len()
             };
             let moving = (0..).map(PartitionId).zip(&catalogue.partitions).filter(|(_, record)| ends(record));
             let reports: Vec<Report> = moving
@@ -460,16 +496,16 @@ mod tests {
                     Report { partition, index: 1000 + index, voters }
                 })
                 .collect();
-            let situation = Situation {
+            let input = ControllerInput {
                 catalogue,
                 silent_for: &silent_for,
-                has_spoken: &|_| true,
+                has_contact: &|_| true,
                 reports: &reports,
-                asks: &[],
-                heat: None,
-                hot: 0,
+                requests: &[],
+                read_load: None,
+                hot_read_rate: 0,
             };
-            let Some(change) = next_change(&situation) else { return };
+            let Some(change) = next_change(&input) else { return };
             let Ok((next, _)) = change.apply(catalogue) else { panic!("{change:?} is refused") };
             *catalogue = next;
             assert!(index < 10_000, "the steward finds no end");
@@ -477,24 +513,24 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_that_lost_most_copies_does_not_keep_others_from_being_whole_again() {
+    fn partition_without_majority_does_not_block_other_repairs() {
         let mut catalogue = founded(5, 12, 1000);
-        let gone = [NodeId(4), NodeId(5)];
+        let down = [NodeId(4), NodeId(5)];
         let lost = |record: &PartitionPlacement| {
-            record.replicas.iter().filter(|node| gone.contains(node)).count() > 1
+            record.replicas.iter().filter(|node| down.contains(node)).count() > 1
         };
         let before = catalogue.partitions.clone();
         assert!(before.iter().any(lost) && !before.iter().all(lost));
-        run(&mut catalogue, &gone);
+        run(&mut catalogue, &down);
         for (record, before) in catalogue.partitions.iter().zip(&before).filter(|(_, before)| !lost(before)) {
-            let whole =
-                record.moving_to.is_empty() && !record.replicas.iter().any(|node| gone.contains(node));
-            assert!(whole, "{before:?} has become {record:?}");
+            let is_repaired =
+                record.moving_to.is_empty() && !record.replicas.iter().any(|node| down.contains(node));
+            assert!(is_repaired, "{before:?} has become {record:?}");
         }
     }
 
     #[test]
-    fn a_move_to_a_node_that_died_goes_elsewhere_though_the_partition_is_being_split() {
+    fn move_to_dead_node_is_redirected_during_a_split() {
         let mut catalogue = founded(5, 3, 1000);
         let target = NodeId(5);
         let record = &catalogue.partitions[0];
@@ -513,9 +549,9 @@ mod tests {
         assert!(catalogue.split.is_some(), "now it can be split");
     }
 
-    /// Nodes that stood in for replicas may hold what was acknowledged.
+    /// Fallback nodes may hold acknowledged writes.
     #[test]
-    fn quorums_are_settled_when_no_node_holds_anything_for_others_any_more() {
+    fn quorums_settle_once_all_hints_are_released() {
         let mut catalogue = founded(4, 1, 1000);
         let (read, write) = (Level::Quorum, Level::Quorum);
         let policy = |sloppy| {
@@ -524,107 +560,114 @@ mod tests {
         };
         let create = Change::CreateKeyspace { prefix: "p:".into(), policy: policy(true), read: None };
         catalogue = create.apply(&catalogue).expect("there are four").0;
-        for (node, seat) in catalogue.primaries.values_mut().flat_map(|primaries| &mut primaries.seats) {
-            (seat.origin, seat.claim, seat.joined) = (node.0, 1, true);
+        for (node, set_member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
+            (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);
         }
         let alter = Change::AlterKeyspace { prefix: "p:".into(), policy: policy(false), read: None };
         catalogue = alter.apply(&catalogue).expect("it can be").0;
-        let (&partition, record) = catalogue.primaries.first_key_value().expect("it has one group");
+        let (&partition, record) = catalogue.replica_sets.first_key_value().expect("it has one group");
         let is_settled = |released: &[u64]| {
-            let release = released.iter().map(|node| (*node, Wish::Release { lane: 0, lanes: 1 }));
-            let ask = |(from, wish)| Ask { partition, version: record.version, from: NodeId(from), wish };
-            let asks: Vec<Ask> = release.chain([(1, Wish::Known)]).map(ask).collect();
+            let release =
+                released.iter().map(|node| (*node, Reconfiguration::Release { shard: 0, shard_count: 1 }));
+            let request = |(from, reconfiguration)| ReconfigurationRequest {
+                partition,
+                version: record.version,
+                from: NodeId(from),
+                reconfiguration,
+            };
+            let requests: Vec<ReconfigurationRequest> =
+                release.chain([(1, Reconfiguration::ConfirmQuorums)]).map(request).collect();
             let silent_for = |_| Duration::ZERO;
-            let situation = Situation {
+            let input = ControllerInput {
                 catalogue: &catalogue,
                 silent_for: &silent_for,
-                has_spoken: &|_| true,
+                has_contact: &|_| true,
                 reports: &[],
-                asks: &asks,
-                heat: None,
-                hot: 0,
+                requests: &requests,
+                read_load: None,
+                hot_read_rate: 0,
             };
-            let change = next_change(&situation);
-            matches!(change, Some(Change::Seat(decided)) if decided[0].1.former.is_empty())
+            let change = next_change(&input);
+            matches!(change, Some(Change::ReplicaSets(decided)) if decided[0].1.former_quorums.is_empty())
         };
         assert!(!is_settled(&[]) && !is_settled(&[1, 2, 3]));
         assert!(is_settled(&[1, 2, 3, 4]));
     }
 
-    /// It is heard, and others keep more and more for it.
+    /// Such a replica still sends heartbeats, while its peers' retained logs keep growing.
     #[test]
-    fn a_replica_that_says_that_it_takes_nothing_is_not_waited_for_if_another_one_asks_for_that() {
+    fn full_replica_is_excluded_if_it_and_a_peer_request_it() {
         let mut catalogue = founded(3, 1, 1000);
         let options =
             MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(3), counters: Counters::Sum };
         let policy = Policy::MultiPrimary { number: 0, options };
         let create = Change::CreateKeyspace { prefix: "m:".into(), policy, read: None };
         catalogue = create.apply(&catalogue).expect("there are three").0;
-        for (node, seat) in catalogue.primaries.values_mut().flat_map(|primaries| &mut primaries.seats) {
-            (seat.origin, seat.claim, seat.joined) = (node.0, 1, true);
+        for (node, set_member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
+            (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);
         }
-        let (&partition, record) = catalogue.primaries.first_key_value().expect("it has one group");
-        let is_ejected = |asked_by: &[u64]| {
-            let wish = Wish::Eject(NodeId(3));
-            let ask = |from: &u64| Ask {
+        let (&partition, record) = catalogue.replica_sets.first_key_value().expect("it has one group");
+        let is_excluded = |requesters: &[u64]| {
+            let reconfiguration = Reconfiguration::Exclude(NodeId(3));
+            let request = |from: &u64| ReconfigurationRequest {
                 partition,
                 version: record.version,
                 from: NodeId(*from),
-                wish: wish.clone(),
+                reconfiguration: reconfiguration.clone(),
             };
-            let asks: Vec<Ask> = asked_by.iter().map(ask).collect();
-            let change = next_change(&Situation {
+            let requests: Vec<ReconfigurationRequest> = requesters.iter().map(request).collect();
+            let change = next_change(&ControllerInput {
                 catalogue: &catalogue,
                 silent_for: &|_| Duration::ZERO,
-                has_spoken: &|_| true,
+                has_contact: &|_| true,
                 reports: &[],
-                asks: &asks,
-                heat: None,
-                hot: 0,
+                requests: &requests,
+                read_load: None,
+                hot_read_rate: 0,
             });
-            matches!(change, Some(Change::Seat(decided)) if decided[0].1.seats[&NodeId(3)].away)
+            matches!(change, Some(Change::ReplicaSets(decided)) if decided[0].1.members[&NodeId(3)].excluded)
         };
-        assert!(!is_ejected(&[1, 2]), "they may be cut off from it");
-        assert!(!is_ejected(&[3]), "nobody keeps much for it");
-        assert!(is_ejected(&[3, 1]) && is_ejected(&[1, 3]));
+        assert!(!is_excluded(&[1, 2]), "they may be cut off from it");
+        assert!(!is_excluded(&[3]), "nobody keeps much for it");
+        assert!(is_excluded(&[3, 1]) && is_excluded(&[1, 3]));
     }
 
-    /// Where nobody has been silent for long, since the process has just started.
-    fn next_after_a_start(catalogue: &Catalogue, heard: &[u64]) -> Option<Change> {
-        next_change(&Situation {
+    /// Returns the next change just after a process start, when no node has been silent for long.
+    fn next_after_restart(catalogue: &Catalogue, heard: &[u64]) -> Option<Change> {
+        next_change(&ControllerInput {
             catalogue,
             silent_for: &|_| Duration::ZERO,
-            has_spoken: &|node| heard.contains(&node.0),
+            has_contact: &|node| heard.contains(&node.0),
             reports: &[],
-            asks: &[],
-            heat: None,
-            hot: 0,
+            requests: &[],
+            read_load: None,
+            hot_read_rate: 0,
         })
     }
 
     #[test]
-    fn who_was_given_up_is_taken_back_only_when_it_is_heard_of() {
+    fn silent_node_is_reactivated_only_after_a_heartbeat() {
         let mut catalogue = founded(4, 1, 1000);
         let (node, state) = (NodeId(4), MemberState::Silent);
         catalogue = Change::State { node, state }.apply(&catalogue).expect("it can be").0;
-        assert_eq!(next_after_a_start(&catalogue, &[1, 2, 3]), None);
+        assert_eq!(next_after_restart(&catalogue, &[1, 2, 3]), None);
         let back = Change::State { node, state: MemberState::Active };
-        assert_eq!(next_after_a_start(&catalogue, &[1, 2, 3, 4]), Some(back));
+        assert_eq!(next_after_restart(&catalogue, &[1, 2, 3, 4]), Some(back));
     }
 
     #[test]
-    fn a_node_that_is_away_gets_no_vote_on_the_catalogue() {
+    fn unreachable_node_does_not_become_a_catalogue_voter() {
         let mut catalogue = founded(4, 1, 1000);
         assert_eq!(catalogue.voters, [1, 2, 3].map(NodeId));
         let (node, state) = (NodeId(1), MemberState::Draining);
         catalogue = Change::State { node, state }.apply(&catalogue).expect("three are enough").0;
         let voters = Change::Voters([2, 3, 4].map(NodeId).to_vec());
-        assert_ne!(next_after_a_start(&catalogue, &[1, 2, 3]), Some(voters.clone()));
-        assert_eq!(next_after_a_start(&catalogue, &[1, 2, 3, 4]), Some(voters));
+        assert_ne!(next_after_restart(&catalogue, &[1, 2, 3]), Some(voters.clone()));
+        assert_eq!(next_after_restart(&catalogue, &[1, 2, 3, 4]), Some(voters));
     }
 
     #[test]
-    fn a_living_node_takes_the_vote_of_one_that_leaves_though_a_dead_one_comes_before_it() {
+    fn live_node_replaces_leaving_voter_ahead_of_a_preferred_dead_one() {
         let mut catalogue = founded(7, 1, 0);
         assert_eq!(catalogue.voters, [1, 2, 3, 4, 5].map(NodeId));
         let (node, state) = (NodeId(1), MemberState::Leaving);
@@ -635,24 +678,24 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_node_that_was_told_to_leave_goes_though_nobody_is_given_up_by_itself() {
+    fn dead_leaving_node_is_removed_with_auto_replacement_disabled() {
         let mut catalogue = founded(4, 12, 0);
-        let gone = NodeId(4);
-        // With a seat there, which nobody but the node itself gives up.
+        let down = NodeId(4);
+        // The node is in a replica set, which it normally leaves only at its own request.
         let options =
             MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(4), counters: Counters::Sum };
         let policy = Policy::MultiPrimary { number: 0, options };
         let create = Change::CreateKeyspace { prefix: "m:".into(), policy, read: None };
         catalogue = create.apply(&catalogue).expect("there are four").0;
-        for (node, seat) in catalogue.primaries.values_mut().flat_map(|primaries| &mut primaries.seats) {
-            (seat.origin, seat.claim, seat.joined) = (node.0, 1, true);
+        for (node, set_member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
+            (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);
         }
-        assert!(catalogue.primaries.values().any(|primaries| primaries.seats.contains_key(&gone)));
-        run(&mut catalogue, &[gone]);
-        assert_eq!(catalogue.members[&gone].state, MemberState::Active);
-        let leave = Change::State { node: gone, state: MemberState::Leaving };
+        assert!(catalogue.replica_sets.values().any(|set| set.members.contains_key(&down)));
+        run(&mut catalogue, &[down]);
+        assert_eq!(catalogue.members[&down].state, MemberState::Active);
+        let leave = Change::State { node: down, state: MemberState::Leaving };
         catalogue = leave.apply(&catalogue).expect("three are enough").0;
-        run(&mut catalogue, &[gone]);
-        assert!(!catalogue.members.contains_key(&gone));
+        run(&mut catalogue, &[down]);
+        assert!(!catalogue.members.contains_key(&down));
     }
 }

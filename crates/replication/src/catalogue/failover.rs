@@ -1,4 +1,4 @@
-//! Other primaries for the groups of a keyspace, as an operator wants them.
+//! Operator-requested changes of primary (`KEYSPACE FAILOVER`).
 
 use std::collections::BTreeSet;
 
@@ -9,23 +9,24 @@ use consort_raft::group::Configuration;
 use super::change::{no_keyspace, refuse};
 use super::{Catalogue, Record, Refusal};
 
-/// Who is to be primary of the groups of a keyspace.
+/// Selects the new primary of a keyspace's groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Of each group another of those in sync.
+    /// Any other in-sync replica of each group.
     Another,
-    /// This node, of the groups of which it holds a copy, as soon as it is in sync.
+    /// This node, for each group of which it has a replica, as soon as it is in sync.
     Node(NodeId),
-    /// The first in the order of preference, as if nothing had been said.
+    /// The preferred primary; clears any earlier choice.
     Back,
-    /// The same where it is in sync; and at once of groups that nobody who lives goes on with, whatever it lacks: what it has not is lost, and listed if
-    /// whoever has it comes back.
+    /// Like `Node` where the node is in sync. In groups that no live replica can take over, the node is
+    /// promoted immediately even if it lacks acknowledged writes. Those writes are lost, and are listed if a
+    /// node that has them returns.
     Forced {
-        /// The node.
         node: NodeId,
-        /// Who is dead: nobody who lives hears of them.
+        /// Nodes that no live node can reach.
         dead: Vec<NodeId>,
-        /// Not of these groups: its copies of them are of no use ([`Admin::Whole`](crate::contract::Admin::Whole)).
+        /// Groups in which the node is not forced, because its replica is unusable
+        /// ([`Admin::IsComplete`](crate::contract::Admin::IsComplete)).
         except: Vec<PartitionId>,
     },
 }
@@ -57,7 +58,7 @@ pub(super) fn failover(
                 };
                 group.pinned = Some(other);
             }
-            // With more nodes than copies nobody holds them all.
+            // With more nodes than replicas, a node need not be in every group.
             Target::Node(node) | Target::Forced { node, .. } if !group.replicas.contains(node) => continue,
             Target::Node(node) => {
                 is_held = true;
@@ -65,11 +66,11 @@ pub(super) fn failover(
             }
             Target::Forced { node, dead, except } => {
                 is_held = true;
-                let lives = |other: &NodeId| members.contains_key(other) && !dead.contains(other);
-                match is_orphaned(group, *node, lives) {
+                let is_alive = |other: &NodeId| members.contains_key(other) && !dead.contains(other);
+                match is_orphaned(group, *node, is_alive) {
                     true if except.contains(partition) => continue,
-                    true => appoint_by_force(group, *node, lives),
-                    // It may never be in sync, if whoever is taken for living is dead.
+                    true => appoint_by_force(group, *node, is_alive),
+                    // The node might never get in sync if a replica presumed alive is dead.
                     false if !group.in_sync.contains(node) => continue,
                     false => {}
                 }
@@ -87,23 +88,24 @@ pub(super) fn failover(
     Ok(())
 }
 
-/// Will nobody but this node go on with the group? A primary that lives does, though it may wait to be confirmed for as long as too few are in sync;
-/// and whoever lives and is in sync takes over by itself. Neither loses anything that was acknowledged.
-fn is_orphaned(group: &Configuration, node: NodeId, lives: impl Fn(&NodeId) -> bool) -> bool {
+/// Returns true if the group cannot continue unless `node` is forced. A live primary continues, although it
+/// stays unconfirmed while too few replicas are in sync, and a live in-sync replica takes over automatically.
+/// Neither loses acknowledged writes.
+fn is_orphaned(group: &Configuration, node: NodeId, is_alive: impl Fn(&NodeId) -> bool) -> bool {
     match group.primary == node {
-        // It may wait for others that hold more, and for ever.
+        // It may wait forever for witnesses that could hold more entries.
         true => !group.witnesses.is_empty(),
-        false => !group.in_sync.iter().chain([&group.primary]).any(|other| *other != node && lives(other)),
+        false => !group.in_sync.iter().chain([&group.primary]).any(|other| *other != node && is_alive(other)),
     }
 }
 
-/// The node goes on without those that are dead. If it was primary already, and waits for others that may hold more than it does, those of them that live are
-/// asked all the same.
-fn appoint_by_force(group: &mut Configuration, node: NodeId, lives: impl Fn(&NodeId) -> bool) {
+/// Appoints `node` without waiting for dead replicas. If it is already the primary and is waiting for
+/// witnesses, it still consults the live ones.
+fn appoint_by_force(group: &mut Configuration, node: NodeId, is_alive: impl Fn(&NodeId) -> bool) {
     let was_primary = group.primary == node;
     let mut passed_over = group.consulted();
     group.appoint(node, false);
-    let stays = |other: &NodeId| *other == node || (was_primary && lives(other));
+    let stays = |other: &NodeId| *other == node || (was_primary && is_alive(other));
     for nodes in [&mut group.in_sync, &mut group.witnesses, &mut group.dismissed] {
         nodes.retain(stays);
     }
@@ -111,7 +113,8 @@ fn appoint_by_force(group: &mut Configuration, node: NodeId, lives: impl Fn(&Nod
         group.witnesses.clear();
     }
     group.consult = group.consult.min(group.witnesses.len() as u32);
-    // They may hold what was acknowledged and nobody else has: they are to list it, though they may not be to hold a copy any more.
+    // These nodes may hold the only copy of acknowledged writes. They must list them as lost, even if they
+    // are no longer replicas.
     passed_over.retain(|other| !stays(other) && !group.settling.contains(other));
     group.settling.extend(passed_over);
 }
@@ -129,7 +132,7 @@ mod tests {
     const TWO: NodeId = NodeId(2);
     const THREE: NodeId = NodeId(3);
 
-    /// Three nodes and a keyspace with one group, which is as `change` makes it.
+    /// Returns three nodes and a keyspace with one group, modified by `change`.
     fn with_group(change: impl FnOnce(&mut Configuration)) -> Catalogue {
         let member = |number: u64| Member {
             name: format!("n{number}"),
@@ -149,26 +152,26 @@ mod tests {
         };
         let options = PrimaryReplica::new(Acknowledgement::SemiSync(1));
         let policy = Policy::PrimaryReplica { number: 0, options };
-        let made = Change::CreateKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None };
+        let create = Change::CreateKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None };
         let (mut catalogue, _) =
-            made.apply(&Catalogue::genesis(members, 1, settings)).expect("it can be made");
+            create.apply(&Catalogue::genesis(members, 1, settings)).expect("it can be made");
         let group = catalogue.groups.get_mut(&GROUP).expect("there is one");
         (group.primary, group.replicas) = (ONE, vec![ONE, TWO, THREE]);
         change(group);
         catalogue
     }
 
-    /// Whom the group has as primary, and in which term, after the order.
+    /// Returns the group's configuration after a forced failover.
     fn forced(catalogue: &Catalogue, node: NodeId, dead: &[NodeId], except: &[PartitionId]) -> Configuration {
         let target = Target::Forced { node, dead: dead.to_vec(), except: except.to_vec() };
-        let order = Change::Failover { prefix: Bytes::from_static(b"p:"), target };
-        let (after, _) = order.apply(catalogue).expect("it holds a copy");
+        let command = Change::Failover { prefix: Bytes::from_static(b"p:"), target };
+        let (after, _) = command.apply(catalogue).expect("it holds a copy");
         after.groups[&GROUP].clone()
     }
 
-    /// With fewer in sync than its keyspace asks for it waits to be confirmed all the while.
+    /// A primary stays unconfirmed while fewer replicas are in sync than the keyspace requires.
     #[test]
-    fn a_primary_that_lives_is_not_taken_for_none_before_it_is_confirmed() {
+    fn live_unconfirmed_primary_is_not_replaced() {
         let alone = with_group(|group| {
             group.in_sync = vec![ONE, TWO];
             group.appoint(TWO, false);
@@ -184,14 +187,14 @@ mod tests {
         assert_eq!((itself.primary, itself.term, itself.witnesses.len()), (TWO, before.term + 1, 0));
     }
 
-    /// The primary is dead, and the steward has not appointed another yet.
+    /// The primary is dead, and the controller has not yet appointed another.
     #[test]
-    fn who_lives_and_is_in_sync_is_not_passed_over() {
+    fn live_in_sync_replica_is_not_passed_over() {
         let dying = with_group(|group| group.in_sync = vec![ONE, TWO]);
         for node in [TWO, THREE] {
             let after = forced(&dying, node, &[ONE], &[]);
             let is_taken = after.term > dying.groups[&GROUP].term;
-            // One that is not in sync is not waited for: it would never be if the other one were dead.
+            // An out-of-sync node is not pinned: it would never catch up if the other replica were dead.
             assert_eq!((is_taken, after.pinned), (node == TWO, (node == TWO).then_some(node)));
         }
         let all = with_group(|_| {});
@@ -200,9 +203,9 @@ mod tests {
         assert_eq!(forced(&all, TWO, &[ONE, THREE], &[]).primary, TWO);
     }
 
-    /// The steward has appointed one, which has not asked the others yet.
+    /// The controller has appointed a primary that has not yet consulted its witnesses.
     #[test]
-    fn who_was_appointed_and_may_lack_something_asks_those_that_live_though_it_is_forced() {
+    fn forced_appointed_primary_still_consults_live_witnesses() {
         let appointed = with_group(|group| {
             group.appoint(TWO, false);
             group.in_sync = vec![TWO, THREE];
@@ -219,16 +222,16 @@ mod tests {
         );
     }
 
-    /// The group may be elsewhere by the time they come back.
+    /// The group may have moved by the time they return.
     #[test]
-    fn whoever_may_hold_what_is_lost_is_to_list_it() {
+    fn passed_over_replicas_must_list_lost_writes() {
         let orphaned = with_group(|group| group.in_sync = vec![ONE, TWO]);
         let after = forced(&orphaned, THREE, &[ONE, TWO], &[]);
         assert_eq!((after.primary, after.settling.as_slice()), (THREE, &[ONE, TWO][..]));
     }
 
     #[test]
-    fn a_copy_that_is_of_no_use_does_not_get_its_group() {
+    fn unusable_replica_is_not_promoted() {
         let orphaned = with_group(|group| group.in_sync = vec![ONE]);
         assert_eq!(forced(&orphaned, TWO, &[ONE], &[GROUP]), orphaned.groups[&GROUP]);
         assert_eq!(forced(&orphaned, TWO, &[ONE], &[PartitionId(7)]).primary, TWO);

@@ -1,4 +1,4 @@
-//! Libraries of functions: their texts, which all nodes are to know. What they mean is the server's matter.
+//! The source of function libraries, replicated to all nodes. Only the server interprets it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,11 +7,12 @@ use bytes::Bytes;
 use super::change::refuse;
 use super::{Catalogue, Record, Refusal};
 
-/// The most libraries of functions, and bytes that they have together: each node reads all of them when it starts, and does nothing else meanwhile.
-const MOST_LIBRARIES: usize = 100;
-const MOST_LIBRARY_BYTES: usize = 1 << 20;
+/// The count and total size are limited because a starting node loads all libraries before it does anything
+/// else.
+const MAX_LIBRARIES: usize = 100;
+const MAX_LIBRARY_BYTES: usize = 1 << 20;
 
-/// These have these texts from now on, or none.
+/// Sets the source of libraries; `None` deletes the library.
 pub(super) fn set(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
@@ -27,15 +28,15 @@ pub(super) fn set(
     check_libraries(catalogue.libraries.values())
 }
 
-/// May there be these libraries of functions?
+/// Checks a set of function libraries against the limits.
 ///
 /// # Errors
-/// They are too many or too long.
+/// The libraries are too many or too large.
 pub fn check_libraries<'t>(texts: impl Iterator<Item = &'t Bytes>) -> Result<(), Refusal> {
     let (count, bytes) = texts.fold((0, 0), |(count, bytes), text| (count + 1, bytes + text.len()));
-    if count > MOST_LIBRARIES || bytes > MOST_LIBRARY_BYTES {
+    if count > MAX_LIBRARIES || bytes > MAX_LIBRARY_BYTES {
         return refuse(format!(
-            "there can be {MOST_LIBRARIES} libraries of functions, with {MOST_LIBRARY_BYTES} bytes together"
+            "there can be {MAX_LIBRARIES} libraries of functions, with {MAX_LIBRARY_BYTES} bytes together"
         ));
     }
     Ok(())
@@ -46,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_a_bound_to_how_many_there_are() {
+    fn library_count_and_size_are_limited() {
         let add = |count: usize, text: &str| {
             let named = |name: usize| (Bytes::from(name.to_string()), Some(Bytes::from(text.to_owned())));
             set(&mut Catalogue::default(), &mut BTreeSet::new(), &(0..count).map(named).collect())

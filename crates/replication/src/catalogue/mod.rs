@@ -1,22 +1,22 @@
-//! The catalogue: who the members are, which keyspaces there are, which nodes hold which partition.
+//! The catalogue: the cluster's members, keyspaces and partition placement.
 //!
-//! It is the state of a replicated group of its own, the partition [`CATALOGUE`]: consensus, log and snapshots are those of
-//! every `raft` partition. Its table holds one key for each [`record`]; a [`Catalogue`] is what the records of a table say.
-//! Up to five nodes vote on it, all others follow it as learners, so every node has it, and goes on under the last one it
-//! knows when there is no majority for changes.
+//! The catalogue is the state of its own replicated group, the partition [`CATALOGUE`], which uses the same
+//! consensus, log and snapshots as any `raft` partition. Its table holds one key per [`Record`]; a
+//! [`Catalogue`] is the decoded table. Up to five nodes are voters and all others are learners, so every node
+//! has a copy and keeps using it while there is no majority for changes.
 //!
-//! A [`Change`] is checked against a catalogue and becomes a transaction that holds only for that very catalogue (the
-//! record `epoch` is watched and rises with each change). So a change can be made up anywhere, by any node, and of two that
-//! were made up at once one is refused and made up anew.
+//! A [`Change`] is validated against one catalogue and becomes a transaction that commits only against that
+//! catalogue: it watches the `epoch` record, which every change increments. Any node can therefore propose a
+//! change; of two concurrent proposals, one is refused and recomputed.
 //!
-//! What the catalogue says of a partition is what is *wanted*; what is so is what the partition's own log says. Its leader
-//! moves it to where it is wanted and reports what came of it with the index of the membership in that log ([`Report`]), so
-//! reports can come late, twice, or from leaders of former times ([`PartitionPlacement::settled_at`]).
+//! The catalogue records a partition's *desired* placement; the partition's own log records the actual one.
+//! The partition's leader carries out the move and sends a [`Report`] with the log index of the new
+//! membership, so late, duplicate and stale reports are harmless ([`PartitionPlacement::settled_at`]).
 //!
-//! A split ([`Change::Split`]) is asked for in the same way: the catalogue names it, the partition's leader puts it into
-//! the partition's log, and the first report of the new partition's leader makes it a record of its own.
+//! A split ([`Change::Split`]) works the same way: the catalogue announces it, the partition's leader appends
+//! it to the partition's log, and the first report from the child's leader creates the child's record.
 //!
-//! [`plan`] says where partitions ought to be, [`steward`] what is to be changed next.
+//! [`plan`] computes the desired placement, and [`next_change`] decides the next step towards it.
 
 mod change;
 mod controller;
@@ -39,132 +39,131 @@ pub use change::{Change, Refusal, unchanged};
 use consort_core::{NodeId, PartitionId};
 use consort_data::slot::SLOTS;
 use consort_raft::group::{Configuration, Group};
-pub use controller::{HEARD_LATELY, Situation, next_change};
+pub use controller::{ControllerInput, LIVENESS_WINDOW, next_change};
 pub use copies::Move;
-pub use explain::{Answer, Answers, Explained, Fault, Side, explain, explain_with_leaders};
+pub use explain::{Answer, Answers, Explanation, Fault, Side, explain, explain_with_leaders};
 pub use failover::Target;
 pub use libraries::check_libraries;
-pub use record::{Record, Unreadable, epoch_of, load, read_epoch};
+pub use record::{Record, RecordError, epoch_of, load, read_epoch};
 use serde::{Deserialize, Serialize};
 
 use crate::model::consistency::Consistency;
-use crate::model::placement::{PartitionPlacement, Placement, Reader, Split};
+use crate::model::placement::{PartitionPlacement, Placement, ReadReplica, Split};
 pub use crate::model::policy::{Keyspace, Policy, StrategyKind};
-use crate::model::replica_set::Primaries;
+use crate::model::replica_set::ReplicaSet;
 use crate::model::version::Version;
 
-/// The most nodes that vote on the catalogue.
+/// The maximum number of catalogue voters.
 pub const CATALOGUE_VOTERS: usize = 5;
 
-/// What the records say.
+/// The decoded records of the catalogue's table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalogue {
-    /// Rises by one with every change; 0: there is none yet.
+    /// Incremented by every change; 0 before the cluster is created.
     pub epoch: u64,
     /// The active cluster version.
     pub version: Version,
-    /// What holds for the whole cluster.
     pub settings: Settings,
-    /// The nodes that vote on the catalogue, or are to.
+    /// The desired catalogue voters.
     pub voters: Vec<NodeId>,
-    /// The members.
     pub members: BTreeMap<NodeId, Member>,
-    /// Ids of nodes that were removed or replaced, with their names: they are never let in again.
+    /// The ids and names of removed or replaced nodes. These ids are never readmitted.
     pub removed: BTreeMap<NodeId, String>,
-    /// By prefix.
+    /// Keyspaces by prefix.
     pub keyspaces: BTreeMap<Bytes, Keyspace>,
-    /// How fresh reads are to be where a keyspace says so and the client does not, by prefix.
+    /// Default consistency levels for reads, by keyspace prefix.
     pub reads: BTreeMap<Bytes, Consistency>,
-    /// The rules of users, as one line each, by name; what they mean is the server's matter.
+    /// One line of ACL rules per user name. Only the server interprets them.
     pub users: BTreeMap<Bytes, Bytes>,
-    /// The SHA-256 of each member's configured password. While there is one, every node asks for a password.
+    /// The SHA-256 of each member's configured password. While this is not empty, every node requires a
+    /// password.
     pub passwords: BTreeMap<NodeId, [u8; 32]>,
-    /// The texts of libraries of functions, by name; what they mean is the server's matter.
+    /// The source of each function library, by name. Only the server interprets it.
     pub libraries: BTreeMap<Bytes, Bytes>,
-    /// What is told in channels of changed keys, in the letters of `notify-keyspace-events`.
-    pub told: String,
-    /// By number.
+    /// The keyspace notifications to publish, as `notify-keyspace-events` flags.
+    pub notification_filter: String,
+    /// Indexed by partition id.
     pub partitions: Vec<PartitionPlacement>,
-    /// So many partitions there are to be: they are split, one after the other, until there are. 0: as many as there are.
+    /// The target partition count, reached by splitting one partition at a time; 0 keeps the current count.
     pub partitions_wanted: u32,
-    /// The split under way.
+    /// The split in progress.
     pub split: Option<Split>,
     /// See [`Placement::parents`].
     pub parents: Vec<PartitionId>,
-    /// The groups of keyspaces that have groups of their own.
+    /// The groups of `primary-replica` keyspaces.
     pub groups: BTreeMap<PartitionId, Configuration>,
-    /// So many keyspaces were given a number so far.
+    /// The number of keyspace numbers assigned so far.
     pub keyspaces_numbered: u16,
-    /// The replicas of keyspaces that take writes on all of them.
-    pub primaries: BTreeMap<PartitionId, Primaries>,
-    /// Copies for reads alone, by partition or group, where there are any.
-    pub readers: BTreeMap<PartitionId, Vec<Reader>>,
+    /// The replica sets of merged keyspaces.
+    pub replica_sets: BTreeMap<PartitionId, ReplicaSet>,
+    /// Read replicas by partition or group. No list is empty.
+    pub read_replicas: BTreeMap<PartitionId, Vec<ReadReplica>>,
 }
 
-/// What holds for the whole cluster.
+/// Cluster-wide settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// On how many nodes each partition lives, if there are so many.
+    /// The number of replicas per partition, if there are enough nodes.
     pub replication_factor: u32,
-    /// A node that is silent for this long is replaced by others, if there are any; 0: never. Milliseconds.
+    /// A node that is silent for this long has its replicas moved to other nodes, if there are any; 0
+    /// disables this.
     pub replace_after_ms: u64,
-    /// How many partitions are moved at a time.
+    /// The maximum number of concurrent partition moves.
     pub moves_at_once: u32,
-    /// How fast each of them is copied at the most; 0: as fast as it goes.
+    /// The transfer rate limit of each move; 0 is unlimited.
     pub move_bytes_per_second: u64,
 }
 
 /// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its name, unique among the members.
+    /// Unique among the members.
     pub name: String,
-    /// Where it takes clients (`host:port`).
+    /// The client address (`host:port`).
     pub client: String,
-    /// Where it takes its peers.
+    /// The peer address.
     pub peer: String,
-    /// What fails together is one zone. May be empty.
+    /// The failure domain. May be empty.
     pub zone: String,
-    /// Its share of partitions and leaderships, relative to the others; 0: none.
+    /// The relative share of replicas and leaderships; 0 for none.
     pub weight: u32,
-    /// What is to become of it.
     pub state: MemberState,
-    /// Drawn when its data folder was formatted: whoever comes under its id with another one has lost its disk.
+    /// A random id drawn when the data folder was formatted. A node that presents the same node id with
+    /// another format id has lost its disk.
     pub format: u64,
 }
 
-/// What is to become of a member.
+/// The lifecycle state of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberState {
-    /// It takes part.
+    /// Eligible to hold replicas.
     Active,
-    /// Its partitions go elsewhere; it stays a member.
+    /// Its replicas move to other nodes; it stays a member.
     Draining,
-    /// Its partitions go elsewhere; then it is removed.
+    /// Its replicas move to other nodes; then it is removed.
     Leaving,
-    /// It was silent for too long: its partitions go elsewhere. If it is heard of again it is active again.
+    /// Silent for too long, so its replicas move to other nodes. It becomes active again when its heartbeats
+    /// resume.
     Silent,
 }
 
-/// What the leader of a partition says of its members: the membership without learners and not joint, committed at that
-/// index.
+/// A leader's report of its partition's committed membership, which is not joint and excludes learners.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The partition.
     pub partition: PartitionId,
-    /// The index of the membership.
+    /// The log index of the membership entry.
     pub index: u64,
-    /// The voters.
     pub voters: Vec<NodeId>,
 }
 
 impl Catalogue {
-    /// The catalogue that a new cluster begins with: every founder comes to the same by itself.
+    /// Returns the first catalogue of a new cluster. It is deterministic, so every founder computes the same
+    /// one.
     pub fn genesis(members: BTreeMap<NodeId, Member>, partitions: u32, settings: Settings) -> Catalogue {
         let mut catalogue =
             Catalogue { epoch: 1, version: Version::NEWEST, settings, members, ..Catalogue::default() };
         catalogue.voters = plan::catalogue_voters(&catalogue);
-        catalogue.partitions = Placement::of_slots(partitions).partitions;
+        catalogue.partitions = Placement::with_equal_ranges(partitions).partitions;
         let planned = plan::plan(&catalogue);
         for (record, replicas) in catalogue.partitions.iter_mut().zip(planned) {
             record.replicas = replicas;
@@ -173,12 +172,13 @@ impl Catalogue {
         catalogue
     }
 
-    /// Is there a keyspace for which nodes may hold what they have no replica of? Where nobody stands in any more some may hold what they took before.
+    /// Returns true if any keyspace may have hints. Hints can remain after sloppy quorums are turned off, so
+    /// every `leaderless` keyspace counts.
     pub fn may_have_hints(&self) -> bool {
-        self.primaries.values().any(|group| group.leaderless.is_some())
+        self.replica_sets.values().any(|group| group.leaderless.is_some())
     }
 
-    /// What shards act on.
+    /// Returns the part of the catalogue that shards need.
     pub fn placement(&self) -> Placement {
         Placement {
             epoch: self.epoch,
@@ -189,8 +189,8 @@ impl Catalogue {
             split: self.split,
             parents: self.parents.clone(),
             groups: self.placed_groups(),
-            primaries: self.primaries.clone(),
-            readers: self.readers.clone(),
+            replica_sets: self.replica_sets.clone(),
+            read_replicas: self.read_replicas.clone(),
             zones: self.numbered_zones(),
             active: self
                 .members
@@ -201,7 +201,7 @@ impl Catalogue {
             prefixes: self.numbered_prefixes(),
             reads: self.read_levels(),
             keyspaces_numbered: self.keyspaces_numbered,
-            ..Placement::of(self.partitions.clone())
+            ..Placement::new(self.partitions.clone())
         }
     }
 
@@ -218,31 +218,33 @@ impl Catalogue {
         for keyspace in self.keyspaces.values() {
             let Policy::PrimaryReplica { number, options } = keyspace.policy else { continue };
             for (partition, configuration) in self.groups_of(number) {
-                let readers = self.readers.get(&partition).into_iter().flatten().map(|reader| reader.node);
-                let (configuration, readers) = (configuration.clone(), readers.collect());
-                groups.insert(partition, Group { configuration, policy: options, readers });
+                let read_replicas =
+                    self.read_replicas.get(&partition).into_iter().flatten().map(|reader| reader.node);
+                let (configuration, read_replicas) = (configuration.clone(), read_replicas.collect());
+                groups.insert(partition, Group { configuration, policy: options, read_replicas });
             }
         }
         groups
     }
 
-    /// The groups of the keyspace of that number.
+    /// Returns the groups of the `primary-replica` keyspace `number`.
     pub fn groups_of(&self, number: u16) -> impl Iterator<Item = (PartitionId, &Configuration)> {
-        // There are none of number 0.
+        // No group has keyspace number 0.
         self.groups
             .range(PartitionId::all_of_keyspace(number))
             .map(|(partition, configuration)| (*partition, configuration))
     }
 
-    /// The groups of the keyspace of that number, if its replicas all take writes.
-    pub fn primaries_of(&self, number: u16) -> impl Iterator<Item = (PartitionId, &Primaries)> {
-        self.primaries
+    /// Returns the replica sets of the merged keyspace `number`.
+    pub fn replica_sets_of(&self, number: u16) -> impl Iterator<Item = (PartitionId, &ReplicaSet)> {
+        self.replica_sets
             .range(PartitionId::all_of_keyspace(number))
             .map(|(partition, group)| (*partition, group))
     }
 
     fn numbered_prefixes(&self) -> BTreeMap<Bytes, u16> {
-        let numbers = self.keyspaces.iter().map(|(prefix, of)| (prefix.clone(), of.policy.number()));
+        let numbers =
+            self.keyspaces.iter().map(|(prefix, keyspace)| (prefix.clone(), keyspace.policy.number()));
         let numbers: BTreeMap<Bytes, u16> = numbers.collect();
         if numbers.values().all(|number| *number == 0) { BTreeMap::new() } else { numbers }
     }
@@ -254,10 +256,11 @@ impl Catalogue {
         self.keyspaces.keys().map(|prefix| (prefix.clone(), self.reads.get(prefix).copied())).collect()
     }
 
-    /// Where the groups of a keyspace are to be: on the nodes of the partition that holds their first slot, the first `replicas` of them. One that has all slots
-    /// goes by its keyspace's number instead: else all such keyspaces had the same primary.
-    pub fn home_of_group(&self, group: PartitionId, slots: (u16, u16), replicas: u32) -> Vec<NodeId> {
-        // The golden ratio: wherever the numbers begin, slots lie far apart.
+    /// Returns the desired nodes of a group: the first `replicas` nodes of the partition that holds its first
+    /// slot. A group that covers all slots derives the slot from its keyspace number instead; otherwise all
+    /// such keyspaces would share one primary.
+    pub fn desired_group_nodes(&self, group: PartitionId, slots: (u16, u16), replicas: u32) -> Vec<NodeId> {
+        // Golden-ratio hashing maps consecutive numbers to distant slots.
         let spread = u32::from(group.keyspace()) * 10_127 % u32::from(SLOTS);
         let slot = if slots == (0, SLOTS - 1) { spread as u16 } else { slots.0 };
         self.nodes_at(slot, replicas)
@@ -267,7 +270,8 @@ impl Catalogue {
         self.partitions.iter().find(|record| (record.first_slot..=record.last_slot).contains(&slot))
     }
 
-    /// The nodes of the partition that holds a slot, the first `replicas` of them; 0: all.
+    /// Returns the first `replicas` nodes of the partition that holds `slot`, or all of them if
+    /// `replicas` is 0.
     pub(crate) fn nodes_at(&self, slot: u16, replicas: u32) -> Vec<NodeId> {
         let mut nodes = self.partition_at(slot).map_or(Vec::new(), |record| record.wanted().to_vec());
         if replicas > 0 {
@@ -276,27 +280,27 @@ impl Catalogue {
         nodes
     }
 
-    /// The member of that name.
     pub fn member_named(&self, name: &str) -> Option<(NodeId, &Member)> {
         self.members.iter().find(|(_, member)| member.name == name).map(|(id, member)| (*id, member))
     }
 
-    /// Does the node hold a partition, or is it to?
-    pub fn holds_anything(&self, node: NodeId) -> bool {
+    /// Returns true if the node holds or is assigned any replica.
+    pub fn has_replicas(&self, node: NodeId) -> bool {
         self.partitions
             .iter()
             .any(|record| record.replicas.contains(&node) || record.moving_to.contains(&node))
-            || self.groups.values().any(|configuration| configuration.places(node))
-            || self.readers.values().flatten().any(|reader| reader.node == node)
-            || self.primaries.values().any(|primaries| primaries.seats.contains_key(&node))
+            || self.groups.values().any(|configuration| configuration.involves(node))
+            || self.read_replicas.values().flatten().any(|reader| reader.node == node)
+            || self.replica_sets.values().any(|set| set.members.contains_key(&node))
     }
 
-    /// How many partitions are being moved.
+    /// Returns the number of partitions being moved.
     pub fn moves(&self) -> usize {
         self.partitions.iter().filter(|record| !record.moving_to.is_empty()).count()
     }
 
-    /// The keyspace of a key: that of the longest prefix. The empty prefix is always there in a catalogue that is.
+    /// Returns the keyspace with the longest prefix of `key`. Once the cluster is created, the empty prefix
+    /// always matches.
     pub fn keyspace_of(&self, key: &[u8]) -> Option<(&Bytes, &Keyspace)> {
         crate::model::placement::longest_prefix(&self.keyspaces, key)
     }

@@ -1,12 +1,12 @@
-//! Where partitions ought to be: a pure function of the catalogue.
+//! The placement planner: computes the desired placement as a pure function of the catalogue.
 //!
-//! First every node gets a quota, by weight, within what zones allow ([`quotas`]). Then, starting from where the partitions
-//! are, as little as possible is changed until every quota holds: a node that has too much gives a partition to one that has
-//! too little, if need be by way of others ([`Assignment::rebalance`]). The same goes for leaderships, among the nodes that
-//! hold a partition ([`lead`]).
+//! Every node first gets a quota by weight, within the zone constraints ([`quotas`]). The current placement
+//! is then changed as little as possible until every quota is met: a node over its quota gives a replica to
+//! one under its quota, if necessary through intermediate nodes ([`Assignment::rebalance`]). Leaderships are
+//! balanced the same way among each partition's replicas ([`balance_leaders`]).
 //!
-//! Replicas of a partition are in different zones as far as there are zones enough, else spread over them evenly; that goes
-//! before balance.
+//! A partition's replicas are in different zones if there are enough zones, and otherwise spread evenly over
+//! them. This takes priority over balance.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,9 +15,9 @@ use consort_core::NodeId;
 use super::{CATALOGUE_VOTERS, Catalogue, Member, MemberState};
 use crate::model::replica_set::Replicas;
 
-/// For each partition, in order: the nodes that ought to hold it, the preferred leader first.
+/// Returns the desired nodes of each partition, preferred leader first.
 pub fn plan(catalogue: &Catalogue) -> Vec<Vec<NodeId>> {
-    let nodes = Nodes::of(catalogue);
+    let nodes = Nodes::eligible(catalogue);
     let present: Vec<Vec<NodeId>> =
         catalogue.partitions.iter().map(|record| record.wanted().to_vec()).collect();
     if nodes.ids.is_empty() {
@@ -27,24 +27,27 @@ pub fn plan(catalogue: &Catalogue) -> Vec<Vec<NodeId>> {
     let mut assignment = Assignment::new(&nodes, &present, copies);
     assignment.fill();
     assignment.rebalance();
-    lead(&nodes, assignment.lists)
+    balance_leaders(&nodes, assignment.lists)
 }
 
-/// Who votes on the catalogue: in as many zones as possible, and as many of the present voters as possible.
+/// Chooses the catalogue voters, covering as many zones and keeping as many current voters as possible.
 pub fn catalogue_voters(catalogue: &Catalogue) -> Vec<NodeId> {
     catalogue_voters_among(catalogue, &|_| true)
 }
 
-/// The same, if only these may.
-pub(super) fn catalogue_voters_among(catalogue: &Catalogue, may: &dyn Fn(NodeId) -> bool) -> Vec<NodeId> {
-    let able = |state: MemberState| matches!(state, MemberState::Active | MemberState::Draining);
-    let members = catalogue.members.iter().filter(|(id, member)| able(member.state) && may(**id));
+/// Like [`catalogue_voters`], but considers only nodes that `is_allowed` accepts.
+pub(super) fn catalogue_voters_among(
+    catalogue: &Catalogue,
+    is_allowed: &dyn Fn(NodeId) -> bool,
+) -> Vec<NodeId> {
+    let eligible = |state: MemberState| matches!(state, MemberState::Active | MemberState::Draining);
+    let members = catalogue.members.iter().filter(|(id, member)| eligible(member.state) && is_allowed(**id));
     let mut candidates: Vec<NodeId> = members.map(|(id, _)| *id).collect();
     if candidates.is_empty() {
         return catalogue.voters.clone();
     }
     let most = CATALOGUE_VOTERS.min(candidates.len());
-    // An even number can lose no more nodes than one less.
+    // An even number of voters tolerates no more failures than one voter fewer.
     let count = if most.is_multiple_of(2) && most > 2 { most - 1 } else { most };
     let zone = |id: &NodeId| catalogue.members[id].zone.as_str();
     let preference = |id: &NodeId| {
@@ -69,12 +72,12 @@ pub(super) fn catalogue_voters_among(catalogue: &Catalogue, may: &dyn Fn(NodeId)
     chosen
 }
 
-/// The nodes that are to hold a keyspace which takes writes on all of its replicas: in as many zones as possible, and as many of those
-/// that hold it as possible.
-pub fn primaries(catalogue: &Catalogue, replicas: Replicas, present: &[NodeId]) -> Vec<NodeId> {
-    let able = |member: &Member| member.weight > 0 && member.state == MemberState::Active;
+/// Chooses the nodes of a `multi-primary` keyspace, covering as many zones and keeping as many `present`
+/// nodes as possible.
+pub fn multi_primary_nodes(catalogue: &Catalogue, replicas: Replicas, present: &[NodeId]) -> Vec<NodeId> {
+    let eligible = |member: &Member| member.weight > 0 && member.state == MemberState::Active;
     let mut candidates: Vec<(&NodeId, &Member)> =
-        catalogue.members.iter().filter(|(_, member)| able(member)).collect();
+        catalogue.members.iter().filter(|(_, member)| eligible(member)).collect();
     if candidates.is_empty() {
         return present.to_vec();
     }
@@ -96,13 +99,13 @@ pub fn primaries(catalogue: &Catalogue, replicas: Replicas, present: &[NodeId]) 
     chosen.into_iter().map(|(id, _)| *id).collect()
 }
 
-/// The nodes that are to hold a group of a keyspace without leaders: those of the partition that it lies over, the first of them if it is to be on
-/// fewer, and others beside them if it is to be on more.
-pub fn peers(catalogue: &Catalogue, first_slot: u16, replicas: u32) -> Vec<NodeId> {
-    primaries(catalogue, Replicas::Count(replicas), &catalogue.nodes_at(first_slot, replicas))
+/// Chooses the nodes of a `leaderless` group: those of the partition that holds its first slot, truncated or
+/// extended to `replicas` nodes.
+pub fn leaderless_nodes(catalogue: &Catalogue, first_slot: u16, replicas: u32) -> Vec<NodeId> {
+    multi_primary_nodes(catalogue, Replicas::Count(replicas), &catalogue.nodes_at(first_slot, replicas))
 }
 
-/// The nodes that may hold partitions; from here on they go by their place in this list.
+/// The nodes eligible to hold partitions. The planner identifies them by their index in these lists.
 struct Nodes {
     ids: Vec<NodeId>,
     weights: Vec<u64>,
@@ -111,29 +114,29 @@ struct Nodes {
 }
 
 impl Nodes {
-    fn of(catalogue: &Catalogue) -> Nodes {
+    fn eligible(catalogue: &Catalogue) -> Nodes {
         let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
         let mut nodes = Nodes { ids: Vec::new(), weights: Vec::new(), zones: Vec::new(), zone_count: 0 };
         let in_states = |states: &[MemberState]| -> Vec<_> {
-            let able = |member: &Member| member.weight > 0 && states.contains(&member.state);
-            catalogue.members.iter().filter(|(_, member)| able(member)).collect()
+            let eligible = |member: &Member| member.weight > 0 && states.contains(&member.state);
+            catalogue.members.iter().filter(|(_, member)| eligible(member)).collect()
         };
-        // With too few nodes left a copy stays where it is rather than nowhere.
+        // If too few active nodes remain, a replica stays where it is rather than being dropped.
         let tiers: [&[MemberState]; 3] = [
             &[MemberState::Active],
             &[MemberState::Active, MemberState::Silent],
             &[MemberState::Active, MemberState::Silent, MemberState::Draining, MemberState::Leaving],
         ];
         let copies = catalogue.settings.replication_factor as usize;
-        let mut able = Vec::new();
+        let mut eligible = Vec::new();
         for tier in tiers {
-            able = in_states(tier);
-            if able.len() >= copies {
+            eligible = in_states(tier);
+            if eligible.len() >= copies {
                 break;
             }
         }
-        able.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
-        for (id, member) in able {
+        eligible.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
+        for (id, member) in eligible {
             let next = zones.len();
             nodes.ids.push(*id);
             nodes.weights.push(u64::from(member.weight));
@@ -143,13 +146,13 @@ impl Nodes {
         nodes
     }
 
-    fn place_of(&self) -> BTreeMap<NodeId, usize> {
-        self.ids.iter().enumerate().map(|(place, id)| (*id, place)).collect()
+    fn index_of(&self) -> BTreeMap<NodeId, usize> {
+        self.ids.iter().enumerate().map(|(index, id)| (*id, index)).collect()
     }
 }
 
-/// Cuts `total` into shares proportional to `weights`, each between its floor and its cap. `total` lies between the sums of
-/// the floors and the caps.
+/// Divides `total` into shares proportional to `weights`, each between its floor and its cap. `total` must
+/// lie between the sum of the floors and the sum of the caps.
 fn exact_shares(total: u64, weights: &[u64], bounds: &[(u64, u64)]) -> Vec<f64> {
     let shares_at = |level: f64| {
         let share = move |(&weight, &(floor, cap)): (&u64, &(u64, u64))| {
@@ -157,7 +160,7 @@ fn exact_shares(total: u64, weights: &[u64], bounds: &[(u64, u64)]) -> Vec<f64> 
         };
         weights.iter().zip(bounds).map(share)
     };
-    // The level at which the shares add up to the total; their sum rises with it.
+    // Bisect for the level at which the shares add up to the total; their sum is monotonic in it.
     let (mut low, mut high) = (0.0, total as f64 + 1.0);
     for _ in 0..128 {
         let middle = (low + high) / 2.0;
@@ -169,12 +172,12 @@ fn exact_shares(total: u64, weights: &[u64], bounds: &[(u64, u64)]) -> Vec<f64> 
     shares_at(high).collect()
 }
 
-/// A share rounded down, and rounded up.
+/// Returns a share's floor and ceiling.
 fn rounded(exact: f64) -> (u64, u64) {
     ((exact + 1e-6).floor() as u64, (exact - 1e-6).ceil() as u64)
 }
 
-/// The same in integers. Where shares have to be rounded, those with the higher `present` are rounded up.
+/// Like [`exact_shares`], but in integers. Shares with a higher `present` count are rounded up first.
 fn shares(total: u64, weights: &[u64], bounds: &[(u64, u64)], present: &[u64]) -> Vec<u64> {
     let exact = exact_shares(total, weights, bounds);
     let fraction = |index: usize| exact[index].fract();
@@ -182,7 +185,8 @@ fn shares(total: u64, weights: &[u64], bounds: &[(u64, u64)], present: &[u64]) -
     let mut rest = total.saturating_sub(share.iter().sum());
     let mut order: Vec<usize> =
         (0..weights.len()).filter(|&index| rounded(exact[index]).1 > share[index]).collect();
-    // Each is rounded down or up, never further. What is there already is kept, else the larger remainder goes first.
+    // Each share becomes its floor or its ceiling. Prefer keeping existing replicas, then the larger
+    // remainder.
     order.sort_by(|&a, &b| {
         let keeps = |index: usize| present[index] > share[index];
         keeps(b).cmp(&keeps(a)).then(fraction(b).total_cmp(&fraction(a))).then(a.cmp(&b))
@@ -196,8 +200,8 @@ fn shares(total: u64, weights: &[u64], bounds: &[(u64, u64)], present: &[u64]) -
     share
 }
 
-/// How many replicas of one partition each zone holds: all at least `level - 1` (or as many as they have nodes), and `extra`
-/// of them `level`.
+/// The distribution of one partition's replicas over zones: every zone holds at least `level - 1` (or one per
+/// node, if it has fewer nodes), and `extra` zones hold `level`.
 #[derive(Clone, Copy)]
 struct Spread {
     level: usize,
@@ -205,25 +209,26 @@ struct Spread {
 }
 
 impl Spread {
-    fn of(nodes: &Nodes, copies: usize) -> Spread {
-        let sizes: Vec<usize> =
-            (0..nodes.zone_count).map(|zone| nodes.zones.iter().filter(|&&of| of == zone).count()).collect();
+    fn new(nodes: &Nodes, copies: usize) -> Spread {
+        let sizes: Vec<usize> = (0..nodes.zone_count)
+            .map(|zone| nodes.zones.iter().filter(|&&new| new == zone).count())
+            .collect();
         let room = |level: usize| sizes.iter().map(|&size| size.min(level)).sum::<usize>();
         let level = (1..copies).find(|&level| room(level) >= copies).unwrap_or(copies);
         Spread { level, extra: copies.saturating_sub(room(level - 1)) }
     }
 
-    /// Is a list with so many replicas by zone within it (though perhaps not yet complete)?
+    /// Returns true if these per-zone counts, possibly of an incomplete list, fit the distribution.
     fn allows(self, by_zone: &[usize]) -> bool {
         by_zone.iter().all(|&count| count <= self.level)
             && by_zone.iter().filter(|&&count| count == self.level).count() <= self.extra
     }
 }
 
-/// How many replicas each node ought to hold.
+/// Returns the target number of replicas for each node.
 fn quotas(nodes: &Nodes, partitions: u64, copies: usize, spread: Spread, present: &[u64]) -> Vec<u64> {
     let zones: Vec<usize> = (0..nodes.zone_count).collect();
-    let in_zone = |zone: usize| (0..nodes.ids.len()).filter(move |&place| nodes.zones[place] == zone);
+    let in_zone = |zone: usize| (0..nodes.ids.len()).filter(move |&index| nodes.zones[index] == zone);
     let bounds: Vec<(u64, u64)> = zones
         .iter()
         .map(|&zone| {
@@ -232,51 +237,51 @@ fn quotas(nodes: &Nodes, partitions: u64, copies: usize, spread: Spread, present
         })
         .collect();
     let weights: Vec<u64> =
-        zones.iter().map(|&zone| in_zone(zone).map(|place| nodes.weights[place]).sum()).collect();
-    let held: Vec<u64> = zones.iter().map(|&zone| in_zone(zone).map(|place| present[place]).sum()).collect();
+        zones.iter().map(|&zone| in_zone(zone).map(|index| nodes.weights[index]).sum()).collect();
+    let held: Vec<u64> = zones.iter().map(|&zone| in_zone(zone).map(|index| present[index]).sum()).collect();
     let of_zone = shares(partitions * copies as u64, &weights, &bounds, &held);
     let mut quotas = vec![0; nodes.ids.len()];
     for zone in zones {
-        let places: Vec<usize> = in_zone(zone).collect();
-        let weights: Vec<u64> = places.iter().map(|&place| nodes.weights[place]).collect();
-        let held: Vec<u64> = places.iter().map(|&place| present[place]).collect();
-        let bounds = vec![(0, partitions); places.len()];
-        for (place, share) in places.iter().zip(shares(of_zone[zone], &weights, &bounds, &held)) {
-            quotas[*place] = share;
+        let indexes: Vec<usize> = in_zone(zone).collect();
+        let weights: Vec<u64> = indexes.iter().map(|&index| nodes.weights[index]).collect();
+        let held: Vec<u64> = indexes.iter().map(|&index| present[index]).collect();
+        let bounds = vec![(0, partitions); indexes.len()];
+        for (index, share) in indexes.iter().zip(shares(of_zone[zone], &weights, &bounds, &held)) {
+            quotas[*index] = share;
         }
     }
     quotas
 }
 
-/// Who holds what, on the way to what ought to be.
+/// The placement under construction.
 struct Assignment<'a> {
     nodes: &'a Nodes,
     copies: usize,
     spread: Spread,
-    /// By partition, in the order of preference; places in `nodes`.
+    /// For each partition, indexes into `nodes` in order of preference.
     lists: Vec<Vec<usize>>,
-    /// By node: the partitions that it holds.
+    /// For each node, the partitions assigned to it.
     held: Vec<BTreeSet<usize>>,
-    /// By node: those that it held from the beginning. Moving another one costs nothing.
+    /// For each node, the partitions it held at the start. Reassigning any other partition is free.
     held_before: Vec<BTreeSet<usize>>,
     quotas: Vec<u64>,
 }
 
 impl<'a> Assignment<'a> {
     fn new(nodes: &'a Nodes, present: &[Vec<NodeId>], copies: usize) -> Assignment<'a> {
-        let place_of = nodes.place_of();
+        let index_of = nodes.index_of();
         let mut lists: Vec<Vec<usize>> = Vec::with_capacity(present.len());
         for list in present {
-            lists.push(list.iter().filter_map(|id| place_of.get(id).copied()).collect());
+            lists.push(list.iter().filter_map(|id| index_of.get(id).copied()).collect());
         }
         let count = |lists: &[Vec<usize>]| {
             let mut counts = vec![0u64; nodes.ids.len()];
-            lists.iter().flatten().for_each(|&place| counts[place] += 1);
+            lists.iter().flatten().for_each(|&index| counts[index] += 1);
             counts
         };
-        let spread = Spread::of(nodes, copies);
+        let spread = Spread::new(nodes, copies);
         let quotas = quotas(nodes, present.len() as u64, copies, spread, &count(&lists));
-        // What is too much in one place goes first: copies above the number, and above what a zone may hold.
+        // First remove surplus replicas: those above the replication factor or a zone's limit.
         let mut counts = count(&lists);
         for list in &mut lists {
             loop {
@@ -286,45 +291,45 @@ impl<'a> Assignment<'a> {
                 if list.len() <= copies && !crowded {
                     break;
                 }
-                let surplus = |&place: &usize| counts[place] as i64 - quotas[place] as i64;
+                let surplus = |&index: &usize| counts[index] as i64 - quotas[index] as i64;
                 let victims =
-                    list.iter().copied().filter(|&place| !crowded || by_zone[nodes.zones[place]] == fullest);
+                    list.iter().copied().filter(|&index| !crowded || by_zone[nodes.zones[index]] == fullest);
                 let Some(victim) = victims.max_by_key(surplus) else { break };
                 counts[victim] -= 1;
-                list.retain(|&place| place != victim);
+                list.retain(|&index| index != victim);
             }
         }
         let mut held = vec![BTreeSet::new(); nodes.ids.len()];
         for (partition, list) in lists.iter().enumerate() {
-            list.iter().for_each(|&place| {
-                held[place].insert(partition);
+            list.iter().for_each(|&index| {
+                held[index].insert(partition);
             });
         }
         let held_before = held.clone();
         Assignment { nodes, copies, spread, lists, held, held_before, quotas }
     }
 
-    /// How many more partitions a node ought to hold.
-    fn lacks(&self, place: usize) -> i64 {
-        self.quotas[place] as i64 - self.held[place].len() as i64
+    /// Returns how far a node is below its quota.
+    fn deficit(&self, index: usize) -> i64 {
+        self.quotas[index] as i64 - self.held[index].len() as i64
     }
 
-    /// May the node get a replica of the partition, if the one on `instead_of` goes?
-    fn may_hold(&self, place: usize, partition: usize, instead_of: Option<usize>) -> bool {
+    /// Returns true if the node may take a replica of the partition, replacing the one on `instead_of`.
+    fn may_hold(&self, index: usize, partition: usize, instead_of: Option<usize>) -> bool {
         let list = &self.lists[partition];
-        if list.contains(&place) {
+        if list.contains(&index) {
             return false;
         }
         let mut by_zone = by_zone(self.nodes, list);
         if let Some(leaves) = instead_of {
             by_zone[self.nodes.zones[leaves]] -= 1;
         }
-        by_zone[self.nodes.zones[place]] += 1;
+        by_zone[self.nodes.zones[index]] += 1;
         self.spread.allows(&by_zone)
     }
 
-    /// Partitions that have too few replicas get more, on nodes that lack some: those first that share few partitions with
-    /// the nodes which hold this one, so that the load of a node that fails goes to many.
+    /// Adds replicas to under-replicated partitions on nodes below their quota. Prefers nodes that share few
+    /// partitions with the existing replicas, so that a failed node's load spreads over many nodes.
     fn fill(&mut self) {
         let count = self.nodes.ids.len();
         if self.lists.iter().all(|list| list.len() >= self.copies) {
@@ -338,19 +343,19 @@ impl<'a> Assignment<'a> {
         }
         for partition in 0..self.lists.len() {
             while self.lists[partition].len() < self.copies {
-                let able = (0..count).filter(|&place| self.may_hold(place, partition, None));
-                let quota = |place: usize| self.quotas[place].max(1) as f64;
-                let relation = |place: usize| {
-                    let with = |&other: &usize| shared[place * count + other];
-                    f64::from(self.lists[partition].iter().map(with).sum::<u32>()) / quota(place)
+                let eligible = (0..count).filter(|&index| self.may_hold(index, partition, None));
+                let quota = |index: usize| self.quotas[index].max(1) as f64;
+                let overlap = |index: usize| {
+                    let with = |&other: &usize| shared[index * count + other];
+                    f64::from(self.lists[partition].iter().map(with).sum::<u32>()) / quota(index)
                 };
-                let filled = |place: usize| self.held[place].len() as f64 / quota(place);
-                let turn = |place: usize| (place + count - partition % count) % count;
-                let best = able.min_by(|&a, &b| {
-                    let full = |place: usize| self.lacks(place) <= 0;
+                let filled = |index: usize| self.held[index].len() as f64 / quota(index);
+                let turn = |index: usize| (index + count - partition % count) % count;
+                let best = eligible.min_by(|&a, &b| {
+                    let full = |index: usize| self.deficit(index) <= 0;
                     full(a)
                         .cmp(&full(b))
-                        .then(relation(a).total_cmp(&relation(b)))
+                        .then(overlap(a).total_cmp(&overlap(b)))
                         .then(filled(a).total_cmp(&filled(b)))
                         .then(turn(a).cmp(&turn(b)))
                 });
@@ -365,15 +370,15 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// Moves replicas from nodes that have too many to nodes that have too few, each by the fewest moves.
+    /// Moves replicas from nodes over their quota to nodes under it, each by the fewest moves.
     fn rebalance(&mut self) {
         for from in 0..self.nodes.ids.len() {
-            while self.lacks(from) < 0 {
+            while self.deficit(from) < 0 {
                 let Some(path) = self.path(from) else { break };
                 for (source, target, partition) in path {
                     let list = &mut self.lists[partition];
-                    let place = list.iter().position(|&node| node == source).unwrap_or_default();
-                    list[place] = target;
+                    let index = list.iter().position(|&node| node == source).unwrap_or_default();
+                    list[index] = target;
                     self.held[source].remove(&partition);
                     self.held[target].insert(partition);
                 }
@@ -381,11 +386,11 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// The moves (source, target, partition) that take one replica off `from` and give one to a node that lacks one, with
-    /// the fewest that were there before. (A breadth-first search in which moves that cost nothing go first.)
+    /// Returns the moves (source, target, partition) that take one replica from `from` and add one to a node
+    /// below its quota, moving the fewest existing replicas. This is a 0-1 breadth-first search.
     fn path(&self, from: usize) -> Option<Vec<(usize, usize, usize)>> {
         let count = self.nodes.ids.len();
-        let mut came: Vec<Option<(usize, usize)>> = vec![None; count];
+        let mut predecessors: Vec<Option<(usize, usize)>> = vec![None; count];
         let mut cost = vec![u32::MAX; count];
         let mut done = vec![false; count];
         cost[from] = 0;
@@ -394,24 +399,24 @@ impl<'a> Assignment<'a> {
             if std::mem::replace(&mut done[source], true) {
                 continue;
             }
-            if self.lacks(source) > 0 {
-                return Some(unwind(&came, from, source));
+            if self.deficit(source) > 0 {
+                return Some(unwind(&predecessors, from, source));
             }
             let mut targets: Vec<usize> = (0..count).filter(|&target| !done[target]).collect();
-            // Those who lack most first.
-            targets.sort_by_key(|&target| std::cmp::Reverse(self.lacks(target)));
+            // Largest deficit first.
+            targets.sort_by_key(|&target| std::cmp::Reverse(self.deficit(target)));
             for target in targets {
-                let may = |partition: &&usize| self.may_hold(target, **partition, Some(source));
-                let free = self.held[source].difference(&self.held_before[source]).find(may);
+                let is_allowed = |partition: &&usize| self.may_hold(target, **partition, Some(source));
+                let free = self.held[source].difference(&self.held_before[source]).find(is_allowed);
                 if let Some(&partition) = free.filter(|_| cost[source] < cost[target]) {
                     cost[target] = cost[source];
-                    came[target] = Some((source, partition));
+                    predecessors[target] = Some((source, partition));
                     queue.push_front(target);
                 } else if cost[source] + 1 < cost[target]
-                    && let Some(&partition) = self.held[source].iter().find(may)
+                    && let Some(&partition) = self.held[source].iter().find(is_allowed)
                 {
                     cost[target] = cost[source] + 1;
-                    came[target] = Some((source, partition));
+                    predecessors[target] = Some((source, partition));
                     queue.push_back(target);
                 }
             }
@@ -420,36 +425,38 @@ impl<'a> Assignment<'a> {
     }
 }
 
-/// How many of these nodes are in each zone.
+/// Counts the listed nodes in each zone.
 fn by_zone(nodes: &Nodes, list: &[usize]) -> Vec<usize> {
     let mut by_zone = vec![0; nodes.zone_count];
-    list.iter().for_each(|&place| by_zone[nodes.zones[place]] += 1);
+    list.iter().for_each(|&index| by_zone[nodes.zones[index]] += 1);
     by_zone
 }
 
-/// The steps from `from` to `end`, the last first: what comes later has to make room before what goes there.
-fn unwind(came: &[Option<(usize, usize)>], from: usize, end: usize) -> Vec<(usize, usize, usize)> {
+/// Returns the steps from `from` to `end` in reverse order, because each step makes room for the one before
+/// it.
+fn unwind(predecessors: &[Option<(usize, usize)>], from: usize, end: usize) -> Vec<(usize, usize, usize)> {
     let mut path = Vec::new();
     let mut target = end;
     while target != from {
-        let Some((source, partition)) = came[target] else { break };
+        let Some((source, partition)) = predecessors[target] else { break };
         path.push((source, target, partition));
         target = source;
     }
     path
 }
 
-/// Puts the preferred leader of each partition first, so that leaderships are balanced by weight with the fewest changes:
-/// none leads more than its share rounded up, none less than its share rounded down.
+/// Puts each partition's preferred leader first, balancing leaderships by weight with the fewest changes.
+/// Every node ends up between the floor and the ceiling of its share.
 ///
-/// Every change brings some node closer to its share and none further from it. So this comes to rest, provided that all
-/// of them are made at once (half of a chain of changes leaves those in its middle with too many or too few).
-fn lead(nodes: &Nodes, mut lists: Vec<Vec<usize>>) -> Vec<Vec<NodeId>> {
+/// Every change brings some node closer to its share and none further from it. The process therefore
+/// converges, provided that all changes are applied at once: half of a chain leaves its intermediate nodes
+/// unbalanced.
+fn balance_leaders(nodes: &Nodes, mut lists: Vec<Vec<usize>>) -> Vec<Vec<NodeId>> {
     let count = nodes.ids.len();
     let mut leads: Vec<BTreeSet<usize>> = vec![BTreeSet::new(); count];
     let mut holds = vec![0u64; count];
     for (partition, list) in lists.iter().enumerate() {
-        list.iter().for_each(|&place| holds[place] += 1);
+        list.iter().for_each(|&index| holds[index] += 1);
         if let Some(&first) = list.first() {
             leads[first].insert(partition);
         }
@@ -460,43 +467,43 @@ fn lead(nodes: &Nodes, mut lists: Vec<Vec<usize>>) -> Vec<Vec<NodeId>> {
     let mut pass = |enough: &[u64], takes: &dyn Fn(usize, u64) -> bool| {
         for (from, &enough) in enough.iter().enumerate() {
             while leads[from].len() as u64 > enough {
-                let Some(path) = lead_path(&lists, &leads, from, takes) else { break };
+                let Some(path) = leadership_path(&lists, &leads, from, takes) else { break };
                 for (source, target, partition) in path {
                     leads[source].remove(&partition);
                     leads[target].insert(partition);
                     let list = &mut lists[partition];
-                    let place = list.iter().position(|&node| node == target).unwrap_or_default();
-                    list.swap(0, place);
+                    let index = list.iter().position(|&node| node == target).unwrap_or_default();
+                    list.swap(0, index);
                 }
             }
         }
     };
-    let too_few = |place: usize, leads: u64| leads < fewest[place];
-    // Those who lead too many pass them on to those who lead too few, else to those who may lead one more; then those who
-    // may lead one less to those who still lead too few.
+    let too_few = |index: usize, leads: u64| leads < fewest[index];
+    // Nodes above their ceiling pass leaderships to nodes below their floor, then to nodes below their
+    // ceiling. Finally, nodes above their floor pass them to nodes still below theirs.
     pass(&most, &too_few);
-    pass(&most, &|place, leads| leads < most[place]);
+    pass(&most, &|index, leads| leads < most[index]);
     pass(&fewest, &too_few);
-    lists.into_iter().map(|list| list.into_iter().map(|place| nodes.ids[place]).collect()).collect()
+    lists.into_iter().map(|list| list.into_iter().map(|index| nodes.ids[index]).collect()).collect()
 }
 
-fn lead_path(
+fn leadership_path(
     lists: &[Vec<usize>],
     leads: &[BTreeSet<usize>],
     from: usize,
     takes: &dyn Fn(usize, u64) -> bool,
 ) -> Option<Vec<(usize, usize, usize)>> {
-    let mut came: Vec<Option<(usize, usize)>> = vec![None; leads.len()];
+    let mut predecessors: Vec<Option<(usize, usize)>> = vec![None; leads.len()];
     let mut queue = VecDeque::from([from]);
     while let Some(source) = queue.pop_front() {
         for &partition in &leads[source] {
             for &target in &lists[partition][1..] {
-                if target == from || came[target].is_some() {
+                if target == from || predecessors[target].is_some() {
                     continue;
                 }
-                came[target] = Some((source, partition));
+                predecessors[target] = Some((source, partition));
                 if takes(target, leads[target].len() as u64) {
-                    return Some(unwind(&came, from, target));
+                    return Some(unwind(&predecessors, from, target));
                 }
                 queue.push_back(target);
             }

@@ -1,53 +1,57 @@
-//! Copies for reads alone. Where more reads are asked for than the replicas should answer, and more than one replica may answer them, other nodes get the
-//! log as learners and answer some of them for as long as that lasts.
+//! Read replicas. When a partition's weak reads exceed the configured rate, other nodes join as learners and
+//! serve some of those reads for as long as the load lasts.
 //!
-//! Who answers many of them says so once a second ([`Wish::Heat`]); the node that leads the catalogue adds up what all replicas say. From `hot` a second for
-//! each copy on there is one copy more, and then another, one at a time, each once the one before has caught up and says so ([`Wish::Ready`]). One goes when
-//! those that are left would have half of that to answer: between the two nothing changes, or copies would come and go. Nobody counts on them: they are in no
-//! majority and never in sync. So one is dropped at once where anything else is to happen: its node goes, or is to hold a replica, or the partition is divided.
+//! Busy replicas report their read rate once a second ([`Reconfiguration::ReadLoad`]), and the controller
+//! sums the reports. Above `hot` reads per second and copy, it adds read replicas one at a time, each after
+//! the previous one has reported that it has caught up ([`Reconfiguration::Ready`]). It removes one when the
+//! remaining copies would serve less than half that rate; the gap prevents oscillation.
+//!
+//! Read replicas never count towards a majority or an in-sync set. One is therefore dropped immediately if
+//! its node leaves or is assigned a regular replica, or if the partition is to be split.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use consort_core::{NodeId, PartitionId};
-use consort_raft::group::Wish;
+use consort_raft::group::Reconfiguration;
 
 use super::change::{Refusal, refuse};
-use super::{Catalogue, Change, MemberState, Record, Situation};
-use crate::model::placement::Reader;
+use super::{Catalogue, Change, ControllerInput, MemberState, Record};
+use crate::model::placement::ReadReplica;
 
-/// Those who hold a partition or group, or are to, beside its readers; `None`: there is none, or it has no followers.
+/// Returns the current and desired nodes of a partition or group, excluding read replicas; `None` if it does
+/// not exist or is not ordered.
 fn holders(catalogue: &Catalogue, partition: PartitionId) -> Option<BTreeSet<NodeId>> {
     if partition.keyspace() == 0 {
         let record = catalogue.partitions.get(partition.0 as usize)?;
         return Some(record.replicas.iter().chain(&record.moving_to).copied().collect());
     }
     let group = catalogue.groups.get(&partition)?;
-    Some(catalogue.members.keys().copied().filter(|node| group.places(*node)).collect())
+    Some(catalogue.members.keys().copied().filter(|node| group.involves(*node)).collect())
 }
 
-/// Notes who holds copies for reads.
+/// Validates and records read replicas.
 pub(super) fn set(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
-    decided: &[(PartitionId, Vec<Reader>)],
+    decided: &[(PartitionId, Vec<ReadReplica>)],
 ) -> Result<(), Refusal> {
-    for (partition, readers) in decided {
+    for (partition, read_replicas) in decided {
         let holders = holders(catalogue, *partition);
-        let distinct: BTreeSet<NodeId> = readers.iter().map(|reader| reader.node).collect();
-        let may = |node: &NodeId| {
+        let distinct: BTreeSet<NodeId> = read_replicas.iter().map(|replica| replica.node).collect();
+        let is_eligible = |node: &NodeId| {
             let holds = holders.as_ref().is_none_or(|holders| holders.contains(node));
             catalogue.members.contains_key(node) && !holds
         };
-        if distinct.len() != readers.len() || !distinct.iter().all(may) {
+        if distinct.len() != read_replicas.len() || !distinct.iter().all(is_eligible) {
             return refuse(format!("partition {} cannot be read there", partition.0));
         }
-        match readers.is_empty() {
-            true => catalogue.readers.remove(partition),
-            false => catalogue.readers.insert(*partition, readers.clone()),
+        match read_replicas.is_empty() {
+            true => catalogue.read_replicas.remove(partition),
+            false => catalogue.read_replicas.insert(*partition, read_replicas.clone()),
         };
-        touched.insert(Record::Readers(*partition));
+        touched.insert(Record::ReadReplicas(*partition));
         if let Some(group) = catalogue.groups.get_mut(partition) {
-            // Its replicas go by versions.
+            // A group's replicas notice changes only by its version.
             group.version += 1;
             touched.insert(Record::Group(*partition));
         }
@@ -55,74 +59,76 @@ pub(super) fn set(
     Ok(())
 }
 
-/// One copy more or less, where it is time for that.
-pub(super) fn next(situation: &Situation<'_>) -> Option<Change> {
-    let Situation { catalogue, heat, .. } = situation;
-    let hot = heat.iter().flat_map(|heat| heat.keys());
-    let looked_at: BTreeSet<PartitionId> = catalogue.readers.keys().chain(hot).copied().collect();
-    let mut decided: BTreeMap<PartitionId, Vec<Reader>> = BTreeMap::new();
-    for partition in looked_at {
-        let had = catalogue.readers.get(&partition).cloned().unwrap_or_default();
-        let next = wanted(situation, partition, &had, &decided);
-        if next != had {
+/// Returns the next change to the read replicas, if one is due.
+pub(super) fn next(input: &ControllerInput<'_>) -> Option<Change> {
+    let ControllerInput { catalogue, read_load, .. } = input;
+    let hot = read_load.iter().flat_map(|read_load| read_load.keys());
+    let candidates: BTreeSet<PartitionId> = catalogue.read_replicas.keys().chain(hot).copied().collect();
+    let mut decided: BTreeMap<PartitionId, Vec<ReadReplica>> = BTreeMap::new();
+    for partition in candidates {
+        let current = catalogue.read_replicas.get(&partition).cloned().unwrap_or_default();
+        let next = wanted(input, partition, &current, &decided);
+        if next != current {
             decided.insert(partition, next);
         }
     }
-    (!decided.is_empty()).then(|| Change::Readers(decided.into_iter().collect()))
+    (!decided.is_empty()).then(|| Change::ReadReplicas(decided.into_iter().collect()))
 }
 
 fn wanted(
-    situation: &Situation<'_>,
+    input: &ControllerInput<'_>,
     partition: PartitionId,
-    had: &[Reader],
-    decided: &BTreeMap<PartitionId, Vec<Reader>>,
-) -> Vec<Reader> {
-    let Situation { catalogue, asks, heat, hot, .. } = situation;
+    current: &[ReadReplica],
+    decided: &BTreeMap<PartitionId, Vec<ReadReplica>>,
+) -> Vec<ReadReplica> {
+    let ControllerInput { catalogue, requests, read_load, hot_read_rate: hot, .. } = input;
     let Some(holders) = holders(catalogue, partition) else { return Vec::new() };
-    let to_be_divided = catalogue.partitions.len() < catalogue.partitions_wanted as usize;
-    let is_divided = partition.keyspace() == 0 && (catalogue.split.is_some() || to_be_divided);
-    if *hot == 0 || is_divided {
+    let split_pending = catalogue.partitions.len() < catalogue.partitions_wanted as usize;
+    let is_splitting = partition.keyspace() == 0 && (catalogue.split.is_some() || split_pending);
+    if *hot == 0 || is_splitting {
         return Vec::new();
     }
-    let is_ready = |reader: &Reader| {
-        let says_so = |node| {
-            let mut of_partition = asks.iter().filter(|ask| ask.partition == partition);
-            of_partition.any(|ask| ask.from == node && ask.wish == Wish::Ready)
+    let is_ready = |replica: &ReadReplica| {
+        let reports_ready = |node| {
+            let mut of_partition = requests.iter().filter(|request| request.partition == partition);
+            of_partition
+                .any(|request| request.from == node && request.reconfiguration == Reconfiguration::Ready)
         };
-        reader.ready || says_so(reader.node)
+        replica.ready || reports_ready(replica.node)
     };
-    let stays = |node: NodeId| may_read(situation, node) && !holders.contains(&node);
-    let mut next: Vec<Reader> = had
+    let stays = |node: NodeId| may_host(input, node) && !holders.contains(&node);
+    let mut next: Vec<ReadReplica> = current
         .iter()
-        .filter(|reader| stays(reader.node))
-        .map(|reader| Reader { ready: is_ready(reader), ..*reader })
+        .filter(|replica| stays(replica.node))
+        .map(|replica| ReadReplica { ready: is_ready(replica), ..*replica })
         .collect();
-    let Some(heat) = heat else { return next };
-    let rate = u64::from(heat.get(&partition).copied().unwrap_or(0));
+    let Some(read_load) = read_load else { return next };
+    let rate = u64::from(read_load.get(&partition).copied().unwrap_or(0));
     let (hot, copies) = (u64::from(*hot), (holders.len() + next.len()) as u64);
-    if rate > hot * copies && next.iter().all(|reader| reader.ready) {
+    if rate > hot * copies && next.iter().all(|replica| replica.ready) {
         let free = catalogue.members.keys().copied().filter(|&node| {
-            stays(node) && situation.is_heard(node) && next.iter().all(|reader| reader.node != node)
+            stays(node) && input.is_alive(node) && next.iter().all(|replica| replica.node != node)
         });
         let load = |node: &NodeId| {
-            let reads =
-                |(_, readers): (&PartitionId, &Vec<Reader>)| readers.iter().any(|of| of.node == *node);
-            let read = catalogue.readers.iter().filter(|entry| reads(*entry)).count()
+            let reads = |(_, read_replicas): (&PartitionId, &Vec<ReadReplica>)| {
+                read_replicas.iter().any(|replica| replica.node == *node)
+            };
+            let read = catalogue.read_replicas.iter().filter(|entry| reads(*entry)).count()
                 + decided.iter().filter(|entry| reads(*entry)).count();
-            let held = catalogue.partitions.iter().filter(|record| record.places(*node)).count()
-                + catalogue.groups.values().filter(|group| group.places(*node)).count();
+            let held = catalogue.partitions.iter().filter(|record| record.includes(*node)).count()
+                + catalogue.groups.values().filter(|group| group.involves(*node)).count();
             (read, held)
         };
-        next.extend(free.min_by_key(load).map(|node| Reader { node, ready: false }));
+        next.extend(free.min_by_key(load).map(|node| ReadReplica { node, ready: false }));
     } else if !next.is_empty() && 2 * rate < hot * (copies - 1) {
         next.pop();
     }
     next
 }
 
-/// May the node hold copies for reads at all?
-fn may_read(situation: &Situation<'_>, node: NodeId) -> bool {
-    let member = situation.catalogue.members.get(&node);
+/// Returns true if the node is eligible to hold read replicas.
+fn may_host(input: &ControllerInput<'_>, node: NodeId) -> bool {
+    let member = input.catalogue.members.get(&node);
     member.is_some_and(|member| member.weight > 0 && member.state == MemberState::Active)
 }
 
@@ -130,7 +136,7 @@ fn may_read(situation: &Situation<'_>, node: NodeId) -> bool {
 mod tests {
     use std::time::Duration;
 
-    use consort_raft::group::Ask;
+    use consort_raft::group::ReconfigurationRequest;
 
     use super::*;
     use crate::catalogue::{Member, Settings};
@@ -138,7 +144,7 @@ mod tests {
     const FIRST: PartitionId = PartitionId(0);
     const HOT: u32 = 100;
 
-    /// One partition on the first three of so many nodes.
+    /// Returns a cluster of `nodes` nodes with one partition on the first three.
     fn catalogue(nodes: u64) -> Catalogue {
         let member = |id: u64| Member {
             name: format!("n{id}"),
@@ -156,119 +162,122 @@ mod tests {
         catalogue
     }
 
-    /// Lets it act until there is nothing to do. `ready`: copies say at once that they have caught up.
-    fn run(catalogue: &mut Catalogue, heat: Option<u32>, ready: bool) {
+    /// Applies changes until none is due. If `ready`, read replicas immediately report that they have caught
+    /// up.
+    fn run(catalogue: &mut Catalogue, read_load: Option<u32>, ready: bool) {
         for _ in 0..20 {
-            let heat = heat.map(|rate| BTreeMap::from([(FIRST, rate)]));
-            let readers = catalogue.readers.get(&FIRST).into_iter().flatten();
-            let asks = readers.map(|reader| {
-                let (partition, from, wish) = (FIRST, reader.node, Wish::Ready);
-                Ask { partition, version: 0, from, wish }
+            let read_load = read_load.map(|rate| BTreeMap::from([(FIRST, rate)]));
+            let read_replicas = catalogue.read_replicas.get(&FIRST).into_iter().flatten();
+            let requests = read_replicas.map(|replica| {
+                let (partition, from, reconfiguration) = (FIRST, replica.node, Reconfiguration::Ready);
+                ReconfigurationRequest { partition, version: 0, from, reconfiguration }
             });
-            let asks: Vec<Ask> = if ready { asks.collect() } else { Vec::new() };
-            let situation = Situation {
+            let requests: Vec<ReconfigurationRequest> = if ready { requests.collect() } else { Vec::new() };
+            let input = ControllerInput {
                 catalogue,
                 silent_for: &|_| Duration::ZERO,
-                has_spoken: &|_| true,
+                has_contact: &|_| true,
                 reports: &[],
-                asks: &asks,
-                heat: heat.as_ref(),
-                hot: HOT,
+                requests: &requests,
+                read_load: read_load.as_ref(),
+                hot_read_rate: HOT,
             };
-            let Some(change) = next(&situation) else { return };
+            let Some(change) = next(&input) else { return };
             *catalogue = change.apply(catalogue).expect("it makes sense").0;
         }
-        panic!("it comes to no rest: {:?}", catalogue.readers);
+        panic!("it comes to no rest: {:?}", catalogue.read_replicas);
     }
 
-    fn read_at(catalogue: &Catalogue) -> Vec<u64> {
-        let readers = catalogue.readers.get(&FIRST).into_iter().flatten();
-        readers.filter(|reader| reader.ready).map(|reader| reader.node.0).collect()
+    fn ready_nodes(catalogue: &Catalogue) -> Vec<u64> {
+        let read_replicas = catalogue.read_replicas.get(&FIRST).into_iter().flatten();
+        read_replicas.filter(|replica| replica.ready).map(|replica| replica.node.0).collect()
     }
 
     #[test]
-    fn copies_come_while_many_reads_do_and_go_when_half_would_do_without() {
+    fn read_replicas_follow_the_load_with_hysteresis() {
         let mut catalogue = catalogue(6);
         run(&mut catalogue, Some(3 * HOT), true);
-        assert!(read_at(&catalogue).is_empty(), "as many as three are to answer");
+        assert!(ready_nodes(&catalogue).is_empty(), "as many as three are to answer");
         run(&mut catalogue, Some(3 * HOT + 1), true);
-        assert_eq!(read_at(&catalogue), [4]);
+        assert_eq!(ready_nodes(&catalogue), [4]);
         run(&mut catalogue, Some(5 * HOT + 1), true);
-        assert_eq!(read_at(&catalogue), [4, 5, 6], "there are no more nodes");
+        assert_eq!(ready_nodes(&catalogue), [4, 5, 6], "there are no more nodes");
         run(&mut catalogue, Some(5 * HOT / 2), true);
-        assert_eq!(read_at(&catalogue).len(), 3, "half of what five answer: it stays");
+        assert_eq!(ready_nodes(&catalogue).len(), 3, "half of what five answer: it stays");
         run(&mut catalogue, Some(5 * HOT / 2 - 1), true);
-        assert_eq!(read_at(&catalogue).len(), 2);
+        assert_eq!(ready_nodes(&catalogue).len(), 2);
         run(&mut catalogue, None, true);
-        assert_eq!(read_at(&catalogue).len(), 2, "who has just begun to lead knows nothing yet");
+        assert_eq!(ready_nodes(&catalogue).len(), 2, "who has just begun to lead knows nothing yet");
         run(&mut catalogue, Some(0), true);
-        assert!(catalogue.readers.is_empty());
+        assert!(catalogue.read_replicas.is_empty());
     }
 
     #[test]
-    fn the_next_one_waits_until_the_one_before_is_there() {
+    fn next_read_replica_waits_until_the_previous_is_ready() {
         let mut catalogue = catalogue(6);
         run(&mut catalogue, Some(90 * HOT), false);
-        assert_eq!(catalogue.readers[&FIRST].len(), 1);
-        assert!(read_at(&catalogue).is_empty());
+        assert_eq!(catalogue.read_replicas[&FIRST].len(), 1);
+        assert!(ready_nodes(&catalogue).is_empty());
         run(&mut catalogue, Some(90 * HOT), true);
-        assert_eq!(read_at(&catalogue), [4, 5, 6]);
+        assert_eq!(ready_nodes(&catalogue), [4, 5, 6]);
     }
 
     #[test]
-    fn a_copy_for_reads_stands_in_the_way_of_nothing() {
+    fn read_replica_yields_to_other_changes() {
         let hot = Some(90 * HOT);
         let mut catalogue = catalogue(5);
         run(&mut catalogue, hot, true);
         let all = catalogue.clone();
-        assert_eq!(read_at(&all), [4, 5]);
-        assert!(all.holds_anything(NodeId(5)));
-        // Its node goes, or falls silent, or is to hold nothing.
+        assert_eq!(ready_nodes(&all), [4, 5]);
+        assert!(all.has_replicas(NodeId(5)));
+        // Its node leaves, is drained or falls silent.
         for state in [MemberState::Leaving, MemberState::Draining, MemberState::Silent] {
             let mut catalogue = all.clone();
             catalogue.members.get_mut(&NodeId(5)).expect("it is there").state = state;
             run(&mut catalogue, hot, true);
-            assert_eq!(read_at(&catalogue), [4], "{state:?}");
-            assert!(!catalogue.holds_anything(NodeId(5)));
+            assert_eq!(ready_nodes(&catalogue), [4], "{state:?}");
+            assert!(!catalogue.has_replicas(NodeId(5)));
         }
-        // It is to be a replica.
+        // Its node is assigned a regular replica.
         catalogue.partitions[0].moving_to = [1, 2, 5].map(NodeId).to_vec();
         run(&mut catalogue, hot, true);
-        assert_eq!(read_at(&catalogue), [4]);
-        // The partition is to be divided.
+        assert_eq!(ready_nodes(&catalogue), [4]);
+        // The partition is to be split.
         let mut catalogue = all.clone();
         catalogue.partitions_wanted = 2;
         run(&mut catalogue, hot, true);
-        assert!(catalogue.readers.is_empty());
-        // Nobody wants any.
+        assert!(catalogue.read_replicas.is_empty());
+        // Read replicas are disabled.
         let mut catalogue = all.clone();
-        let heat = BTreeMap::from([(FIRST, u32::MAX)]);
-        let situation = Situation {
+        let read_load = BTreeMap::from([(FIRST, u32::MAX)]);
+        let input = ControllerInput {
             catalogue: &catalogue,
             silent_for: &|_| Duration::ZERO,
-            has_spoken: &|_| true,
+            has_contact: &|_| true,
             reports: &[],
-            asks: &[],
-            heat: Some(&heat),
-            hot: 0,
+            requests: &[],
+            read_load: Some(&read_load),
+            hot_read_rate: 0,
         };
-        let change = next(&situation).expect("they go");
+        let change = next(&input).expect("they go");
         catalogue = change.apply(&catalogue).expect("it makes sense").0;
-        assert!(catalogue.readers.is_empty());
+        assert!(catalogue.read_replicas.is_empty());
     }
 
     #[test]
-    fn nobody_reads_where_a_replica_is_or_nobody_is_known() {
+    fn read_replica_must_be_on_a_member_without_a_replica() {
         let catalogue = catalogue(5);
         let at = |nodes: &[u64]| {
-            let readers = nodes.iter().map(|node| Reader { node: NodeId(*node), ready: false }).collect();
-            Change::Readers(vec![(FIRST, readers)]).apply(&catalogue)
+            let read_replicas =
+                nodes.iter().map(|node| ReadReplica { node: NodeId(*node), ready: false }).collect();
+            Change::ReadReplicas(vec![(FIRST, read_replicas)]).apply(&catalogue)
         };
         assert!(at(&[4, 5]).is_ok());
-        for wrong in [&[1][..], &[9], &[4, 4]] {
-            assert!(at(wrong).is_err(), "{wrong:?}");
+        for invalid in [&[1][..], &[9], &[4, 4]] {
+            assert!(at(invalid).is_err(), "{invalid:?}");
         }
-        let nowhere = Change::Readers(vec![(PartitionId(7), vec![Reader { node: NodeId(4), ready: true }])]);
+        let nowhere =
+            Change::ReadReplicas(vec![(PartitionId(7), vec![ReadReplica { node: NodeId(4), ready: true }])]);
         assert!(nowhere.apply(&catalogue).is_err());
     }
 }

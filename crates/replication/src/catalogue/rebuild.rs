@@ -1,7 +1,7 @@
-//! Nodes that are rebuilt: they come back empty, each under another id, which takes the place of the former one.
+//! Node rebuilds: a node rejoins empty under a new id, which replaces its old one.
 //!
-//! Whoever is rebuilt throws away what it had, so others have to hold enough by then; and while one that was rebuilt before it is still being given its
-//! copies they do not ([`Catalogue::blocks_rebuild_of`]).
+//! A rebuilt node discards its data, so the other nodes must hold enough copies. They do not while an earlier
+//! rebuild is still being filled ([`Catalogue::blocks_rebuild_of`]).
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use consort_core::NodeId;
 use super::change::refuse;
 use super::{Catalogue, Member, MemberState, Record, Refusal};
 
-/// Gives the place of the member `old` to a node that is to be one.
-pub(super) fn take_place_of(
+/// Replaces the member `old` with a joining node.
+pub(super) fn replace_member(
     catalogue: &mut Catalogue,
     touched: &mut BTreeSet<Record>,
     old: NodeId,
@@ -20,7 +20,7 @@ pub(super) fn take_place_of(
     let Some(former) = catalogue.members.remove(&old) else {
         return refuse(format!("node {:016x}, which is to be replaced, is no member", old.0));
     };
-    // What operators have decided of it still holds. That it was silent is over.
+    // Operator decisions carry over; the silent state does not.
     member.weight = former.weight;
     if matches!(former.state, MemberState::Draining | MemberState::Leaving) {
         member.state = former.state;
@@ -76,7 +76,7 @@ mod tests {
         change.apply(catalogue).expect("it can be").0
     }
 
-    /// The node of that number comes back under another id.
+    /// Node `number` rejoins under a new id.
     fn rebuilt(catalogue: &Catalogue, number: u64) -> Catalogue {
         let (node, member) = (NodeId(10 + number), Member { format: 10 + number, ..member(number) });
         after(catalogue, Change::Join { node, member, replaces: Some(NodeId(number)) })
@@ -87,12 +87,12 @@ mod tests {
     }
 
     #[test]
-    fn a_second_node_is_needed_until_the_first_one_that_is_rebuilt_has_its_copies() {
-        let whole = founded(3, 3);
-        assert_eq!(needs(&whole, 2), None, "the two others are a majority");
-        let is_there = |node| node != NodeId(1);
-        assert!(whole.needs_copies_of(NodeId(2), &is_there).is_some(), "one of them is away");
-        let mut catalogue = rebuilt(&whole, 3);
+    fn second_rebuild_waits_until_the_first_has_its_copies() {
+        let healthy = founded(3, 3);
+        assert_eq!(needs(&healthy, 2), None, "the two others are a majority");
+        let is_reachable = |node| node != NodeId(1);
+        assert!(healthy.needs_copies_of(NodeId(2), &is_reachable).is_some(), "one of them is away");
+        let mut catalogue = rebuilt(&healthy, 3);
         assert_eq!(needs(&catalogue, 2).as_deref(), Some("partition 0"));
         for partition in [0, 1].map(PartitionId) {
             assert!(needs(&catalogue, 2).is_some(), "{partition:?} is still on its way");
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_operators_have_decided_of_a_node_holds_when_it_is_rebuilt() {
+    fn rebuild_preserves_weight_and_state() {
         use crate::catalogue::MemberState::{Active, Draining, Leaving, Silent};
         for (before, expected) in
             [(Active, Active), (Silent, Active), (Draining, Draining), (Leaving, Leaving)]
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn who_holds_what_others_lack_of_a_keyspace_is_needed() {
+    fn node_is_needed_while_other_keyspace_replicas_are_behind() {
         let create = |policy| Change::CreateKeyspace { prefix: "p:".into(), policy, read: None };
         let options = PrimaryReplica::new(Acknowledgement::SemiSync(1));
         let founded = founded(5, 3);
@@ -132,16 +132,16 @@ mod tests {
         let (read, write) = (Level::Quorum, Level::Quorum);
         let options = Leaderless { replicas: 3, read, write, conflict: Conflict::Lww, sloppy: false };
         let mut catalogue = after(&founded, create(Policy::Leaderless { number: 0, options }));
-        for seat in catalogue.primaries.values_mut().flat_map(|group| group.seats.values_mut()) {
-            (seat.origin, seat.joined) = (1, true);
+        for set_member in catalogue.replica_sets.values_mut().flat_map(|group| group.members.values_mut()) {
+            (set_member.origin, set_member.joined) = (1, true);
         }
-        let group = catalogue.primaries.values().next().expect("it has one");
-        let nodes: Vec<NodeId> = group.seats.keys().copied().collect();
+        let group = catalogue.replica_sets.values().next().expect("it has one");
+        let nodes: Vec<NodeId> = group.members.keys().copied().collect();
         assert_eq!(needs(&catalogue, nodes[0].0), None);
-        let last = |group: &mut crate::model::replica_set::Primaries| {
-            group.seats.get_mut(&nodes[2]).into_iter().for_each(|seat| seat.joined = false);
+        let last = |group: &mut crate::model::replica_set::ReplicaSet| {
+            group.members.get_mut(&nodes[2]).into_iter().for_each(|set_member| set_member.joined = false);
         };
-        catalogue.primaries.values_mut().for_each(last);
+        catalogue.replica_sets.values_mut().for_each(last);
         assert!(needs(&catalogue, nodes[0].0).is_some(), "one of the others has not caught up");
     }
 }

@@ -1,4 +1,5 @@
-//! The records that the catalogue's table holds: a key each, and a version byte and postcard as value.
+//! The records in the catalogue's table. Each has its own key; its value is a version byte followed by
+//! postcard.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +16,14 @@ use crate::model::placement::PartitionPlacement;
 use crate::model::policy::{Keyspace, Policy};
 use crate::model::version::Version;
 
-/// The version byte of all values.
+/// The default version byte.
 const VERSION: u8 = 1;
-/// But this is that of a keyspace whose copies are not durable at once; for the rest it looks the same.
+/// The version byte of a keyspace with relaxed durability. The payload is unchanged.
 const VERSION_RELAXED: u8 = 2;
-/// And this that of a group with [`Configuration::dismissed`], which comes behind the rest.
+/// The version byte of a group whose payload is followed by [`Configuration::dismissed`].
 const VERSION_DISMISSED: u8 = 3;
 
-/// Names a record.
+/// Identifies a record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Record {
     /// [`Catalogue::epoch`].
@@ -57,19 +58,19 @@ pub enum Record {
     Group(PartitionId),
     /// [`Catalogue::keyspaces_numbered`].
     KeyspacesNumbered,
-    /// [`Catalogue::told`].
-    Told,
-    /// One of [`Catalogue::primaries`].
-    Primaries(PartitionId),
-    /// One of [`Catalogue::readers`].
-    Readers(PartitionId),
+    /// [`Catalogue::notification_filter`].
+    NotificationFilter,
+    /// One of [`Catalogue::replica_sets`].
+    ReplicaSet(PartitionId),
+    /// One of [`Catalogue::read_replicas`].
+    ReadReplicas(PartitionId),
     /// [`Catalogue::version`]; absent at [`Version::V1`].
     Version,
 }
 
-/// A record cannot be understood: another version of the program wrote it.
+/// A record cannot be decoded because another version of the program wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unreadable(pub String);
+pub struct RecordError(pub String);
 
 impl Record {
     /// The cluster version that must be active before this record is written.
@@ -78,13 +79,14 @@ impl Record {
         match self {
             Epoch | Settings | Voters | Member(_) | Removed(_) | Keyspace(_) | Read(_) | User(_)
             | Library(_) | Partition(_) | PartitionsWanted | Split | Parents | Group(_)
-            | KeyspacesNumbered | Told | Primaries(_) | Readers(_) => crate::model::version::Version::V1,
+            | KeyspacesNumbered | NotificationFilter | ReplicaSet(_) | ReadReplicas(_) => {
+                crate::model::version::Version::V1
+            }
             Passwords => crate::model::version::Version::V2,
             Version => crate::model::version::Version::V2,
         }
     }
 
-    /// The key of the record.
     pub fn key(&self) -> Bytes {
         let mut key = BytesMut::new();
         match self {
@@ -95,14 +97,16 @@ impl Record {
             Record::Split => key.put_slice(b"split"),
             Record::Parents => key.put_slice(b"parents"),
             Record::KeyspacesNumbered => key.put_slice(b"keyspaces-numbered"),
-            Record::Told => key.put_slice(b"told"),
+            Record::NotificationFilter => key.put_slice(b"told"),
             Record::Passwords => key.put_slice(b"passwords"),
             Record::Version => key.put_slice(b"version"),
             Record::Group(PartitionId(number)) => key.put_slice(format!("group/{number:08x}").as_bytes()),
-            Record::Primaries(PartitionId(number)) => {
+            Record::ReplicaSet(PartitionId(number)) => {
                 key.put_slice(format!("primaries/{number:08x}").as_bytes());
             }
-            Record::Readers(PartitionId(number)) => key.put_slice(format!("readers/{number:08x}").as_bytes()),
+            Record::ReadReplicas(PartitionId(number)) => {
+                key.put_slice(format!("readers/{number:08x}").as_bytes())
+            }
             Record::Member(id) => key.put_slice(format!("member/{:016x}", id.0).as_bytes()),
             Record::Removed(id) => key.put_slice(format!("removed/{:016x}", id.0).as_bytes()),
             Record::Keyspace(prefix) => {
@@ -126,8 +130,8 @@ impl Record {
         key.freeze()
     }
 
-    /// The record of that key.
-    pub fn of_key(key: &[u8]) -> Option<Record> {
+    /// Parses a record key.
+    pub fn from_key(key: &[u8]) -> Option<Record> {
         let hexadecimal = |digits: &[u8]| u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
         let record = match key {
             b"epoch" => Record::Epoch,
@@ -137,7 +141,7 @@ impl Record {
             b"split" => Record::Split,
             b"parents" => Record::Parents,
             b"keyspaces-numbered" => Record::KeyspacesNumbered,
-            b"told" => Record::Told,
+            b"told" => Record::NotificationFilter,
             b"passwords" => Record::Passwords,
             b"version" => Record::Version,
             _ => {
@@ -150,8 +154,8 @@ impl Record {
                     b"user/" => Record::User(Bytes::copy_from_slice(rest)),
                     b"library/" => Record::Library(Bytes::copy_from_slice(rest)),
                     b"group/" => Record::Group(PartitionId(hexadecimal(rest)?.try_into().ok()?)),
-                    b"primaries/" => Record::Primaries(PartitionId(hexadecimal(rest)?.try_into().ok()?)),
-                    b"readers/" => Record::Readers(PartitionId(hexadecimal(rest)?.try_into().ok()?)),
+                    b"primaries/" => Record::ReplicaSet(PartitionId(hexadecimal(rest)?.try_into().ok()?)),
+                    b"readers/" => Record::ReadReplicas(PartitionId(hexadecimal(rest)?.try_into().ok()?)),
                     b"partition/" => Record::Partition(hexadecimal(rest)?.try_into().ok()?),
                     _ => return None,
                 }
@@ -160,7 +164,7 @@ impl Record {
         (record.key() == key).then_some(record)
     }
 
-    /// The value of the record in `catalogue`; `None`: it is not there.
+    /// Returns the record's encoded value in `catalogue`, or `None` if it is absent.
     pub fn value(&self, catalogue: &Catalogue) -> Option<Bytes> {
         match self {
             Record::Epoch => (catalogue.epoch > 0).then(|| encode(&catalogue.epoch)),
@@ -178,19 +182,21 @@ impl Record {
             }
             Record::Split => catalogue.split.as_ref().map(encode),
             Record::Group(number) => catalogue.groups.get(number).map(encode_group),
-            Record::Primaries(number) => catalogue.primaries.get(number).map(encode),
-            Record::Readers(number) => catalogue.readers.get(number).map(encode),
+            Record::ReplicaSet(number) => catalogue.replica_sets.get(number).map(encode),
+            Record::ReadReplicas(number) => catalogue.read_replicas.get(number).map(encode),
             Record::KeyspacesNumbered => {
                 (catalogue.keyspaces_numbered > 0).then(|| encode(&catalogue.keyspaces_numbered))
             }
             Record::Passwords => (!catalogue.passwords.is_empty()).then(|| encode(&catalogue.passwords)),
-            Record::Told => (!catalogue.told.is_empty()).then(|| encode(&catalogue.told)),
+            Record::NotificationFilter => {
+                (!catalogue.notification_filter.is_empty()).then(|| encode(&catalogue.notification_filter))
+            }
             Record::Version => (catalogue.version > Version::V1).then(|| encode(&catalogue.version)),
             Record::Parents => (!catalogue.parents.is_empty()).then(|| encode(&catalogue.parents)),
         }
     }
 
-    /// Every record that `catalogue` has.
+    /// Returns every record present in `catalogue`.
     pub fn all(catalogue: &Catalogue) -> Vec<Record> {
         let members = catalogue.members.keys().map(|id| Record::Member(*id));
         let removed = catalogue.removed.keys().map(|id| Record::Removed(*id));
@@ -201,21 +207,21 @@ impl Record {
         let partitions = (0..catalogue.partitions.len() as u32).map(Record::Partition);
         let single = [Record::Epoch, Record::Settings, Record::Voters];
         let groups = catalogue.groups.keys().map(|number| Record::Group(*number));
-        let primaries = catalogue.primaries.keys().map(|number| Record::Primaries(*number));
-        let readers = catalogue.readers.keys().map(|number| Record::Readers(*number));
-        let rare = [
+        let replica_sets = catalogue.replica_sets.keys().map(|number| Record::ReplicaSet(*number));
+        let read_replicas = catalogue.read_replicas.keys().map(|number| Record::ReadReplicas(*number));
+        let optional = [
             Record::PartitionsWanted,
             Record::Split,
             Record::Parents,
             Record::KeyspacesNumbered,
-            Record::Told,
+            Record::NotificationFilter,
             Record::Passwords,
             Record::Version,
         ];
-        let rare = rare.into_iter().filter(|record| record.value(catalogue).is_some());
+        let optional = optional.into_iter().filter(|record| record.value(catalogue).is_some());
         single
             .into_iter()
-            .chain(rare)
+            .chain(optional)
             .chain(members)
             .chain(removed)
             .chain(keyspaces)
@@ -224,8 +230,8 @@ impl Record {
             .chain(libraries)
             .chain(partitions)
             .chain(groups)
-            .chain(primaries)
-            .chain(readers)
+            .chain(replica_sets)
+            .chain(read_replicas)
             .collect()
     }
 }
@@ -246,7 +252,7 @@ fn encode_keyspace(keyspace: &Keyspace) -> Bytes {
     }
 }
 
-fn decode_keyspace(record: &Record, bytes: &[u8]) -> Result<Keyspace, Unreadable> {
+fn decode_keyspace(record: &Record, bytes: &[u8]) -> Result<Keyspace, RecordError> {
     let is_relaxed = bytes.first() == Some(&VERSION_RELAXED);
     let version = if is_relaxed { VERSION_RELAXED } else { VERSION };
     let mut keyspace: Keyspace = decode_as(version, record, bytes)?;
@@ -263,7 +269,7 @@ fn encode_group(group: &Configuration) -> Bytes {
     }
 }
 
-fn decode_group(record: &Record, bytes: &[u8]) -> Result<Configuration, Unreadable> {
+fn decode_group(record: &Record, bytes: &[u8]) -> Result<Configuration, RecordError> {
     if bytes.first() != Some(&VERSION_DISMISSED) {
         return decode(record, bytes);
     }
@@ -271,52 +277,52 @@ fn decode_group(record: &Record, bytes: &[u8]) -> Result<Configuration, Unreadab
     Ok(Configuration { dismissed, ..group })
 }
 
-fn decode<T: DeserializeOwned>(record: &Record, bytes: &[u8]) -> Result<T, Unreadable> {
+fn decode<T: DeserializeOwned>(record: &Record, bytes: &[u8]) -> Result<T, RecordError> {
     decode_as(VERSION, record, bytes)
 }
 
-fn decode_as<T: DeserializeOwned>(version: u8, record: &Record, bytes: &[u8]) -> Result<T, Unreadable> {
+fn decode_as<T: DeserializeOwned>(version: u8, record: &Record, bytes: &[u8]) -> Result<T, RecordError> {
     let value = match bytes.split_first() {
         Some((&found, rest)) if found == version => postcard::take_from_bytes(rest).ok(),
         _ => None,
     };
     match value {
         Some((value, [])) => Ok(value),
-        _ => Err(Unreadable(format!("the catalogue's record {record:?} was written by another version"))),
+        _ => Err(RecordError(format!("the catalogue's record {record:?} was written by another version"))),
     }
 }
 
-/// The epoch that a table's records are of; 0: it holds no catalogue.
+/// Returns the epoch stored in a table, or 0 if it holds no catalogue.
 ///
 /// # Errors
-/// See [`Unreadable`].
-pub fn epoch_of(table: &Table) -> Result<u64, Unreadable> {
+/// See [`RecordError`].
+pub fn epoch_of(table: &Table) -> Result<u64, RecordError> {
     match table.get(b"epoch").map(|entry| entry.value) {
         Some(ValueRef::String(bytes)) => decode(&Record::Epoch, bytes),
-        Some(ValueRef::Collection(_)) => Err(Unreadable("the catalogue's epoch is no record".into())),
+        Some(ValueRef::Collection(_)) => Err(RecordError("the catalogue's epoch is no record".into())),
         _ => Ok(0),
     }
 }
 
-/// The epoch that the record of it says, as `GET` answers.
+/// Decodes the epoch record's value, as returned by `GET`.
 ///
 /// # Errors
-/// See [`Unreadable`].
-pub fn read_epoch(bytes: &[u8]) -> Result<u64, Unreadable> {
+/// See [`RecordError`].
+pub fn read_epoch(bytes: &[u8]) -> Result<u64, RecordError> {
     decode(&Record::Epoch, bytes)
 }
 
-/// The catalogue that a table holds.
+/// Decodes the catalogue from its table.
 ///
 /// # Errors
-/// See [`Unreadable`].
-pub fn load(table: &Table) -> Result<Catalogue, Unreadable> {
+/// See [`RecordError`].
+pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
     let mut catalogue = Catalogue { version: Version::V1, ..Catalogue::default() };
     let mut partitions: BTreeMap<u32, PartitionPlacement> = BTreeMap::new();
     for (_, entry) in table.entries_from(0) {
         let key = entry.key_bytes();
-        let unknown = || Unreadable(format!("the catalogue holds an unknown record {key:?}"));
-        let record = Record::of_key(&key).ok_or_else(unknown)?;
+        let unknown = || RecordError(format!("the catalogue holds an unknown record {key:?}"));
+        let record = Record::from_key(&key).ok_or_else(unknown)?;
         let bytes = entry.value.as_string().ok_or_else(unknown)?;
         match &record {
             Record::Epoch => catalogue.epoch = decode(&record, bytes)?,
@@ -351,24 +357,24 @@ pub fn load(table: &Table) -> Result<Catalogue, Unreadable> {
             Record::Parents => catalogue.parents = decode(&record, bytes)?,
             Record::KeyspacesNumbered => catalogue.keyspaces_numbered = decode(&record, bytes)?,
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
-            Record::Told => catalogue.told = decode(&record, bytes)?,
+            Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,
             Record::Version => catalogue.version = decode(&record, bytes)?,
             Record::Group(number) => {
                 catalogue.groups.insert(*number, decode_group(&record, bytes)?);
             }
-            Record::Readers(number) => {
-                catalogue.readers.insert(*number, decode(&record, bytes)?);
+            Record::ReadReplicas(number) => {
+                catalogue.read_replicas.insert(*number, decode(&record, bytes)?);
             }
-            Record::Primaries(number) => {
-                // Those of before there were former numbers end without them.
+            Record::ReplicaSet(number) => {
+                // Records written before former quorums were tracked lack the trailing fields.
                 let group =
                     decode(&record, bytes).or_else(|_| decode(&record, &[bytes, &[0, 0]].concat()))?;
-                catalogue.primaries.insert(*number, group);
+                catalogue.replica_sets.insert(*number, group);
             }
         }
     }
     if partitions.keys().copied().ne(0..partitions.len() as u32) {
-        return Err(Unreadable("the catalogue's partitions are not numbered without gaps".into()));
+        return Err(RecordError("the catalogue's partitions are not numbered without gaps".into()));
     }
     catalogue.partitions = partitions.into_values().collect();
     Ok(catalogue)

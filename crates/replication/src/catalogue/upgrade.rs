@@ -1,4 +1,4 @@
-//! Raises the [cluster version](crate::version), and keeps newer records out of an older catalogue.
+//! Raises the [cluster version](crate::model::version), and keeps newer records out of an older catalogue.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn finalization_needs_every_member_whatever_its_state() {
+    fn finalization_needs_every_member_regardless_of_state() {
         let before = first_release();
         let refusal = |supported| finalize(supported).apply(&before).unwrap_err().0;
         assert!(refusal(&[(1, 2), (3, 2)]).contains("n2 does not answer"));
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_catalogue_of_the_first_release_takes_no_newer_record() {
+    fn first_release_catalogue_refuses_newer_records() {
         let before = first_release();
         assert!(Record::all(&before).iter().all(|record| record.since() == Version::V1));
         let refusal = check_records(&before, &[Record::Version].into()).unwrap_err();

@@ -1,79 +1,80 @@
-//! Whether replicas hold what they ought to, all the time, and what is done if one does not.
+//! Anti-entropy: continuous digest comparison between replicas, and the repair of a diverged replica.
 //!
-//! Under load two of them seldom have applied the same, so they cannot compare their states whole. Each goes round its keys, a range at a time:
-//! it tells the others the digest of a range, and its vector at that moment. Who has all of that vector, and of what is not in it nothing
-//! that touches the range, must come to the same digest. Collections of very many elements are left out, since a digest of them takes too long at once; they are
-//! in the digest of the whole, which is compared whenever two have applied the same (`receive`).
+//! Under load, two replicas have rarely applied the same mutations, so they cannot compare their whole
+//! states. Instead, each cycles through its keys and sends its peers the digest of one range at a time, with
+//! its current vector. A peer that has applied that vector, and nothing else that touches the range, must
+//! compute the same digest. Very large collections are skipped, because hashing them would take too long;
+//! they are covered by the whole-table digest, which is compared whenever two replicas have equal vectors
+//! (`receive`).
 //!
-//! Where nothing is written all keys are gone over every ten minutes.
+//! Without writes, all keys are checked every ten minutes.
 //!
-//! A difference is an alarm: memory that went bad, or a fault in this program. If more than half of all members agree with the one that asks, who does not is
-//! the one that is wrong: it is told so, takes a state from the one that asked, and puts on top what it keeps for others, as ever. Otherwise
-//! nobody can say who is right, and it stays an alarm.
+//! A mismatch is an alarm: it means corrupted memory or a bug. If a majority of all members agrees with the
+//! sender, each disagreeing replica is instructed to fetch the sender's full state and, as usual, reapplies
+//! its retained log on top. Without such a majority the correct state is unknown, and only the alarm remains.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_core::{NodeId, Now, Time};
 use consort_data::Position;
-use consort_data::crdt::{Merge, VersionVector};
+use consort_data::crdt::{CrdtMutation, VersionVector};
 use consort_data::table::position_of;
 
 use super::{Causal, Event, Message};
 
-/// How often a range is gone over.
-const EVERY: Duration = Duration::from_millis(500);
-/// How long nothing is gone over once all keys were, and nothing has changed meanwhile.
-const REST: Duration = Duration::from_secs(600);
-/// The elements in a range, about. All replicas of all groups go over theirs and those of the others, whatever else there is to do: with 2 000 that took
-/// a tenth or more of the CPU of three nodes under writes.
-const ELEMENTS: usize = 250;
-/// Who has not what belongs to a range waits for it so long.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The interval between two range checks.
+const RANGE_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a full pass during which nothing changed.
+const IDLE_PAUSE: Duration = Duration::from_secs(600);
+/// The approximate number of elements in a range. Every replica of every group checks its own and its peers'
+/// ranges regardless of load; with 2,000 elements this took a tenth or more of three nodes' CPU under writes.
+const RANGE_ELEMENTS: usize = 250;
+/// How long a replica waits for the mutations in a range's vector.
+const VECTOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The digest of a range of keys.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Range {
-    /// The number of this round, of the one that asks.
+pub struct DigestRange {
+    /// The sender's round number.
     pub round: u64,
-    /// From this position on, and up to this one; `None`: to the end.
+    /// The range of key positions; a `to` of `None` extends to the end.
     pub from: Position,
     pub to: Option<Position>,
-    /// What was applied when it was read.
+    /// The applied vector when the digest was computed.
     pub vector: VersionVector,
-    /// Its digest.
     pub digest: u128,
 }
 
-/// See the module.
+/// The anti-entropy state of one replica.
 #[derive(Debug, Default)]
-pub(super) struct Audits {
+pub(super) struct AntiEntropy {
     next: Position,
     due: Time,
-    /// What was applied when the first range of this round through all keys was gone over, and whether that was all that has been since.
-    begun_with: VersionVector,
-    rests: bool,
-    /// What is gone over, and whether it was told.
-    own: Option<(Range, bool)>,
-    /// What others said of it, and who was told to be wrong.
+    /// The applied vector at the start of this pass, and whether the pass finished without any change.
+    pass_start: VersionVector,
+    idle: bool,
+    /// The range being checked, and whether it has been sent.
+    own: Option<(DigestRange, bool)>,
+    /// The peers' digests of that range, and the peers instructed to rebuild.
     answers: BTreeMap<NodeId, u128>,
-    told: Vec<NodeId>,
-    /// What others ask, until when it is waited for what belongs to it.
-    asked: BTreeMap<NodeId, (Range, Time)>,
-    /// The last round of another in which this replica came to something else.
+    sent_rebuild: Vec<NodeId>,
+    /// Peers' ranges that wait for missing mutations, with their deadlines.
+    pending: BTreeMap<NodeId, (DigestRange, Time)>,
+    /// For each peer, its last round in which the local digest differed.
     differed: BTreeMap<NodeId, u64>,
-    /// A state is to be taken from there.
+    /// The peer from which to fetch a full state.
     rebuild_from: Option<NodeId>,
 }
 
-impl Audits {
-    /// From whom a state is to be taken since this replica is wrong.
+impl AntiEntropy {
+    /// Returns the peer from which to fetch a full state, if this replica has diverged.
     pub fn rebuild_from(&self) -> Option<NodeId> {
         self.rebuild_from
     }
 
-    /// A state was taken.
-    pub fn is_rebuilt(&mut self) {
+    /// Records that a full state was installed.
+    pub fn mark_rebuilt(&mut self) {
         self.rebuild_from = None;
     }
 
@@ -81,115 +82,118 @@ impl Audits {
         self.due
     }
 
-    /// Were all keys gone over since something changed?
-    pub fn rest(&self) -> bool {
-        self.rests
+    /// Returns true if all keys have been checked since the last change.
+    pub fn is_idle(&self) -> bool {
+        self.idle
     }
 }
 
 impl Causal {
-    /// Goes over the next range, and answers what others ask.
-    pub(super) fn audit(&mut self, now: Now) {
-        let waiting = std::mem::take(&mut self.audits.asked);
+    /// Checks the next range and answers the peers' pending checks.
+    pub(super) fn run_anti_entropy(&mut self, now: Now) {
+        let waiting = std::mem::take(&mut self.anti_entropy.pending);
         for (from, (range, until)) in waiting {
-            self.answer_audit(from, range, until, now);
+            self.answer_range(from, range, until, now);
         }
-        if self.audits.rests && self.audits.begun_with != self.vector {
-            self.audits.rests = false;
-            self.audits.due = now.time + EVERY;
+        if self.anti_entropy.idle && self.anti_entropy.pass_start != self.vector {
+            self.anti_entropy.idle = false;
+            self.anti_entropy.due = now.time + RANGE_INTERVAL;
         }
-        if self.audits.due <= now.time && !self.peers.is_empty() {
-            let (from, to) = (self.audits.next, self.table.range_from(self.audits.next, ELEMENTS));
+        if self.anti_entropy.due <= now.time && !self.peers.is_empty() {
+            let (from, to) =
+                (self.anti_entropy.next, self.table.range_end(self.anti_entropy.next, RANGE_ELEMENTS));
             if from == 0 {
-                self.audits.begun_with.clone_from(&self.vector);
+                self.anti_entropy.pass_start.clone_from(&self.vector);
             }
-            self.audits.rests = to.is_none() && self.audits.begun_with == self.vector;
-            self.audits.due = now.time + if self.audits.rests { REST } else { EVERY };
-            self.audits.next = to.unwrap_or(0);
-            // Of another life than the rounds before a restart, whose answers may still come.
-            self.next_want += 1;
-            let (vector, digest) = (self.vector.clone(), self.table.digest_of(from, to));
-            let range = Range { round: self.next_want, from, to, vector, digest };
-            self.audits.own = Some((range, false));
-            (self.audits.answers, self.audits.told) = (BTreeMap::new(), Vec::new());
+            self.anti_entropy.idle = to.is_none() && self.anti_entropy.pass_start == self.vector;
+            self.anti_entropy.due =
+                now.time + if self.anti_entropy.idle { IDLE_PAUSE } else { RANGE_INTERVAL };
+            self.anti_entropy.next = to.unwrap_or(0);
+            // Must differ from the rounds before a restart, whose replies may still arrive.
+            self.next_request_id += 1;
+            let (vector, digest) = (self.vector.clone(), self.table.range_digest(from, to));
+            let range = DigestRange { round: self.next_request_id, from, to, vector, digest };
+            self.anti_entropy.own = Some((range, false));
+            (self.anti_entropy.answers, self.anti_entropy.sent_rebuild) = (BTreeMap::new(), Vec::new());
         }
-        // What is not durable may be made anew under the same name.
-        if let Some((range, told)) = &mut self.audits.own
-            && !*told
+        // The dot of a non-durable mutation may be reused after a crash.
+        if let Some((range, is_sent)) = &mut self.anti_entropy.own
+            && !*is_sent
             && self.durable.includes(&range.vector)
         {
-            *told = true;
+            *is_sent = true;
             for &node in self.peers.keys() {
                 self.effects.send.push((node, Message::Range(range.clone())));
             }
         }
     }
 
-    /// Another replica asks what a range comes to here.
-    pub(super) fn on_range(&mut self, from: NodeId, range: Range, now: Now) {
+    /// Handles a peer's request for the local digest of a range.
+    pub(super) fn on_range(&mut self, from: NodeId, range: DigestRange, now: Now) {
         if self.peers.contains_key(&from) {
-            self.answer_audit(from, range, now.time + PATIENCE, now);
+            self.answer_range(from, range, now.time + VECTOR_TIMEOUT, now);
         }
     }
 
-    fn answer_audit(&mut self, from: NodeId, range: Range, until: Time, now: Now) {
+    fn answer_range(&mut self, from: NodeId, range: DigestRange, until: Time, now: Now) {
         if !self.vector.includes(&range.vector) {
             if until > now.time {
-                self.audits.asked.insert(from, (range, until));
+                self.anti_entropy.pending.insert(from, (range, until));
             }
             return;
         }
         if self.incoming.is_some() || self.has_touched(&range) {
             return;
         }
-        let digest = self.table.digest_of(range.from, range.to);
+        let digest = self.table.range_digest(range.from, range.to);
         if digest != range.digest {
-            self.audits.differed.insert(from, range.round);
+            self.anti_entropy.differed.insert(from, range.round);
         }
-        self.effects.send.push((from, Message::RangeIs { round: range.round, digest }));
+        self.effects.send.push((from, Message::RangeDigest { round: range.round, digest }));
     }
 
-    /// Is there anything here that touches the range, or may, and is not in its vector?
-    fn has_touched(&self, range: &Range) -> bool {
+    /// Returns true if a mutation outside the range's vector may have changed the range.
+    fn has_touched(&self, range: &DigestRange) -> bool {
         let is_in = |key: &[u8]| {
             let at = position_of(key);
             at >= range.from && range.to.is_none_or(|to| at < to)
         };
         let touches = |bytes| {
-            Merge::decode(bytes).is_ok_and(|merge| merge.changes.iter().any(|change| is_in(change.key())))
+            CrdtMutation::decode(bytes)
+                .is_ok_and(|mutation| mutation.changes.iter().any(|change| is_in(change.key())))
         };
-        let mut later = self.kept.recent().filter(|entry| !range.vector.covers(entry.dot));
-        !range.vector.includes(&self.kept.folded) || later.any(|entry| touches(&entry.bytes))
+        let mut later = self.retained.recent().filter(|entry| !range.vector.covers(entry.dot));
+        !range.vector.includes(&self.retained.compacted) || later.any(|entry| touches(&entry.bytes))
     }
 
-    /// What a range comes to at another replica.
-    pub(super) fn on_range_is(&mut self, from: NodeId, round: u64, theirs: u128) {
-        let Some((range, true)) = &self.audits.own else { return };
-        if range.round != round || self.audits.answers.insert(from, theirs).is_some() {
+    /// Handles a peer's digest of the range being checked.
+    pub(super) fn on_range_digest(&mut self, from: NodeId, round: u64, theirs: u128) {
+        let Some((range, true)) = &self.anti_entropy.own else { return };
+        if range.round != round || self.anti_entropy.answers.insert(from, theirs).is_some() {
             return;
         }
         let ours = range.digest;
         if theirs != ours {
-            self.differences += 1;
-            self.effects.events.push(Event::Differs { from, ours, theirs });
+            self.digest_mismatches += 1;
+            self.effects.events.push(Event::DigestMismatch { from, ours, theirs });
         }
-        let agree = self.audits.answers.values().filter(|digest| **digest == ours).count();
+        let agree = self.anti_entropy.answers.values().filter(|digest| **digest == ours).count();
         if 2 * (agree + 1) <= self.peers.len() + 1 {
             return;
         }
-        for (&node, _) in self.audits.answers.iter().filter(|(_, digest)| **digest != ours) {
-            if !self.audits.told.contains(&node) {
-                self.audits.told.push(node);
+        for (&node, _) in self.anti_entropy.answers.iter().filter(|(_, digest)| **digest != ours) {
+            if !self.anti_entropy.sent_rebuild.contains(&node) {
+                self.anti_entropy.sent_rebuild.push(node);
                 self.effects.send.push((node, Message::Rebuild { round }));
             }
         }
     }
 
-    /// This replica is wrong, says another one with which most agree.
+    /// Handles a peer's notice that this replica disagrees with the majority.
     pub(super) fn on_rebuild(&mut self, from: NodeId, round: u64) {
-        if self.audits.differed.get(&from) == Some(&round) {
-            self.differences += 1;
-            self.audits.rebuild_from = Some(from);
+        if self.anti_entropy.differed.get(&from) == Some(&round) {
+            self.digest_mismatches += 1;
+            self.anti_entropy.rebuild_from = Some(from);
         }
     }
 }

@@ -1,74 +1,74 @@
-//! Faults built in on purpose, one at a time, to show that the tests, the simulator and `consort verify` find them. Not in a normal build.
+//! Planted bugs, enabled one at a time to prove that the tests, the simulator and `consort verify` detect
+//! them. Absent from normal builds.
 
 use serde::{Deserialize, Serialize};
 
-/// A fault to plant.
+/// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Bug {
-    /// A mutation is applied though what it depends on is not.
+    /// A mutation is applied before its dependencies.
     DependenciesIgnored,
-    /// A write is told to others before it is durable here.
+    /// A write is sent to peers before it is locally durable.
     ToldBeforeDurable,
-    /// A write has the time of the wall clock, whatever was seen.
+    /// A write is stamped with the wall clock, ignoring observed timestamps.
     ClockTakenRaw,
-    /// A mutation that comes twice is applied twice.
+    /// A duplicate mutation is applied again.
     AppliedTwice,
-    /// What is applied is told to be durable.
+    /// Applied mutations are reported as durable.
     HoldsBeforeDurable,
-    /// Mutations of one origin are applied in the order in which they come.
+    /// One origin replica's mutations are applied in arrival order.
     GapsIgnored,
-    /// What others made is not passed on.
+    /// Other replicas' mutations are not relayed.
     NothingRelayed,
-    /// A mutation with a timestamp far ahead waits until the wall clock gets there.
+    /// A mutation with a timestamp far ahead waits until the wall clock reaches it.
     FutureWritesHeld,
-    /// What is durable here is forgotten, whoever else has it.
+    /// Locally durable mutations are no longer retained, even if peers lack them.
     ForgottenEarly,
-    /// What was made here is not added to a state from elsewhere.
+    /// Local writes are not reapplied to a received state.
     StateWithoutOwn,
-    /// What is made while a state is on its way may be forgotten.
+    /// Writes made during a state transfer may be dropped from the retained log.
     ForgottenMeanwhile,
-    /// Pieces of two lists of steps are put together.
+    /// Pieces of two different deltas are combined.
     ListsMixed,
-    /// A write is acknowledged, and what was read answered, before it is durable.
+    /// Writes and reads are answered before the data is durable.
     AnsweredBeforeDurable,
-    /// What is taken from a counter that has a bound is not looked at.
+    /// Decrements of a bounded counter ignore the escrow.
     RightsIgnored,
-    /// A request of a leaderless keyspace goes on before what others hold is here.
+    /// A `leaderless` request proceeds before the quorum's mutations are applied locally.
     ReadBeforeCovered,
-    /// One replica less is asked than there should be.
+    /// The read quorum is one replica too small.
     ReadQuorumShort,
-    /// A write is acknowledged when one replica less holds it than should.
+    /// The write quorum is one replica too small.
     WriteQuorumShort,
-    /// Who has nothing yet answers for what it ought to hold.
+    /// An empty replica counts towards quorums before it has caught up.
     CountsBeforeCaughtUp,
-    /// A replica that is to go does so before others hold what it has.
+    /// A leaving replica is dropped before its peers hold its data.
     LeavesAtOnce,
-    /// A record of the catalogue from before it had a seat makes a replica drop what it holds.
+    /// A catalogue record that predates a replica's membership makes it drop its data.
     OldCatalogueTaken,
-    /// A replica that gets another origin takes itself for one of the others.
+    /// A replica with a new replica id counts itself as a peer.
     CountsItself,
-    /// What a node holds that stands in counts though the quorum is strict.
+    /// A fallback node's copy counts although the quorum is strict.
     HintCounted,
-    /// A node that stands in says that it holds what is not durable there.
+    /// A fallback node acknowledges hints that are not durable.
     HintedBeforeDurable,
-    /// What is held for others is dropped when one of them has it.
+    /// Hints are dropped as soon as one member has them.
     HintsDroppedEarly,
-    /// There may be one replica more though not all know of the one before.
+    /// The replica count is raised again before all members have confirmed the previous raise.
     RaisedUnknown,
-    /// Other quorums hold as soon as they are heard of.
+    /// New quorums take effect without waiting for confirmation.
     QuorumsAtOnce,
-    /// What was seen of parts is forgotten while a replica is away.
+    /// The context of removals is discarded while a replica is excluded.
     SeenForgotten,
-    /// What replaces or removes takes away whatever is there, also what its maker had not seen.
+    /// An overwrite or removal also deletes values that its writer had not seen.
     RemovedWithoutContext,
-    /// A replica at rest does not answer who asks what it holds.
+    /// A quiesced replica ignores requests for a progress report.
     QuestionIgnored,
     /// A new replica reports a complete copy as soon as it is a member.
     CompleteWhileEmpty,
 }
 
 impl Bug {
-    /// All of them.
     pub const ALL: [Bug; 30] = [
         Bug::DependenciesIgnored,
         Bug::ToldBeforeDurable,

@@ -8,14 +8,14 @@ use super::Causal;
 impl Causal {
     /// A member's reported durable vector; `None` until its first report.
     pub fn held_by(&self, node: NodeId) -> Option<&VersionVector> {
-        self.peers.get(&node).filter(|peer| peer.heard).map(|peer| &peer.holds)
+        self.peers.get(&node).filter(|peer| peer.has_reported).map(|peer| &peer.durable)
     }
 
-    /// How many writes this replica has made, and how many of them another member is known to hold.
+    /// Returns the number of local writes, and how many of them a peer is known to hold.
     pub fn own_writes(&self) -> (u64, u64) {
         let origin = self.options.origin;
         let written = self.vector.get(origin);
-        let reported = self.peers.values().map(|peer| peer.holds.get(origin));
-        (written, reported.fold(self.kept.base.get(origin), u64::max).min(written))
+        let reported = self.peers.values().map(|peer| peer.durable.get(origin));
+        (written, reported.fold(self.retained.base.get(origin), u64::max).min(written))
     }
 }

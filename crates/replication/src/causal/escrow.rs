@@ -1,45 +1,48 @@
-//! Rights to take from counters that must not fall below zero ([`data::merged::bounded`]): asked for by who lacks some, handed over by who has
-//! them, with a write of its own. So they come as every other write does, in order and once. What is asked may get lost, or come twice.
+//! Escrow transfer for bounded counters ([`consort_data::crdt::bounded`]). A replica that lacks escrow
+//! requests it, and a holder grants it with an ordinary write, so grants arrive in order and exactly once.
+//! Requests may be lost or duplicated.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{NodeId, Now};
-use consort_data::crdt::bounded::{ALL, grant, rights};
+use consort_data::crdt::bounded::{ALL, escrow, grant};
 
 use super::{Causal, Message};
 
 impl Causal {
-    /// The other members that have rights to a counter, as far as is known here, and were heard within this time: the one with the most first.
-    pub fn holders(&self, key: &[u8], within: Duration, now: Now) -> Vec<(NodeId, i128)> {
-        let rights = rights(key, &self.table);
+    /// Returns the peers known to hold escrow for a counter that were reachable within this time, largest
+    /// share first.
+    pub fn escrow_holders(&self, key: &[u8], within: Duration, now: Now) -> Vec<(NodeId, i128)> {
+        let rights = escrow(key, &self.table);
         let of = |origin: u64| rights.iter().find(|(of, rights)| *of == origin && *rights > 0);
-        let heard = self.peers.iter().filter(|(_, peer)| peer.heard && peer.is_heard(within, now));
-        let mut holders: Vec<(NodeId, i128)> =
-            heard.filter_map(|(&node, peer)| Some((node, of(peer.origin)?.1))).collect();
-        holders.sort_by_key(|(_, rights)| std::cmp::Reverse(*rights));
-        holders
+        let reachable = self.peers.iter().filter(|(_, peer)| peer.has_reported && peer.is_live(within, now));
+        let mut escrow_holders: Vec<(NodeId, i128)> =
+            reachable.filter_map(|(&node, peer)| Some((node, of(peer.origin)?.1))).collect();
+        escrow_holders.sort_by_key(|(_, rights)| std::cmp::Reverse(*rights));
+        escrow_holders
     }
 
-    /// Asks another replica for so many rights.
-    pub fn ask_for_rights(&mut self, from: NodeId, key: Bytes, amount: i128) {
-        self.effects.send.push((from, Message::Rights { key, amount }));
+    /// Requests escrow from a peer.
+    pub fn request_escrow(&mut self, from: NodeId, key: Bytes, amount: i128) {
+        self.effects.send.push((from, Message::EscrowRequest { key, amount }));
     }
 
-    /// Another replica asks for rights.
-    pub(super) fn on_rights(&mut self, from: NodeId, key: &Bytes, amount: i128, now: Now) {
+    /// Handles a peer's escrow request.
+    pub(super) fn on_escrow_request(&mut self, from: NodeId, key: &Bytes, amount: i128, now: Now) {
         let Some(peer) = self.peers.get(&from) else { return };
         let Some(change) = grant(key, peer.origin, amount, &self.table, self.next_dot()) else { return };
-        // It is small.
+        // A grant is too small to need a size limit.
         let _ = self.write(vec![change], usize::MAX, now);
     }
 
-    /// Hands the rights to up to `most` counters over to another member. Says to how many: 0, if there are none left.
-    pub fn hand_over(&mut self, to: u64, most: usize, now: Now) -> usize {
+    /// Transfers all escrow of up to `limit` counters to another member. Returns the number of counters,
+    /// which is 0 once none are left.
+    pub fn hand_over_escrow(&mut self, to: u64, limit: usize, now: Now) -> usize {
         let dot = self.next_dot();
         let keys = self.table.keys_from(0).map(|(_, key)| Bytes::copy_from_slice(key));
         let changes: Vec<_> =
-            keys.filter_map(|key| grant(&key, to, ALL, &self.table, dot)).take(most).collect();
+            keys.filter_map(|key| grant(&key, to, ALL, &self.table, dot)).take(limit).collect();
         let count = changes.len();
         if count > 0 {
             let _ = self.write(changes, usize::MAX, now);

@@ -1,10 +1,12 @@
-//! Nodes that stand in for members that cannot be reached, as a member sees them (sloppy quorum and hinted handoff: DeCandia et al., Dynamo, SOSP
-//! 2007, section 4.6). What they do is in [`crate::merged::hints`].
+//! The replica's side of sloppy quorums and hinted handoff (DeCandia et al., Dynamo, SOSP 2007, section 4.6):
+//! sends hints to fallback nodes for unreachable members. The fallback node's side is in `leaderless::hints`.
 //!
-//! One is told all that is durable here and not with all members, in the order of this log, whoever made it: so it has the causes of all that it
-//! has, and what it holds is one vector, as with members. It counts for a write when that vector covers it.
+//! A fallback node receives every durable mutation that is not yet stable, in log order and regardless of
+//! origin. Its hints are therefore causally closed and described by one vector, like a member's state. It
+//! counts towards a write once that vector covers the write.
 //!
-//! What is folded here cannot be told one by one, so one that has not got it by then does not count until members have it.
+//! Compacted mutations cannot be sent individually, so a fallback node that lacks one does not count until
+//! the members have it.
 
 use std::time::Duration;
 
@@ -14,97 +16,104 @@ use consort_data::crdt::{Dot, VersionVector};
 
 use super::{Causal, Message};
 
-/// What is known of one.
+/// The local view of a fallback node.
 #[derive(Debug)]
-pub(super) struct StandIn {
-    /// All of this is durable there, or with all members.
-    holds: VersionVector,
-    heard: bool,
-    heard_at: Time,
-    /// It has room.
-    takes: bool,
-    /// Entries of this log up to this one were sent.
+pub(super) struct Fallback {
+    /// The mutations that are durable there or on all members.
+    durable: VersionVector,
+    has_reported: bool,
+    last_message_at: Time,
+    /// Whether it has room for more hints.
+    accepts_more: bool,
+    /// The last local log index sent to it.
     sent: u64,
-    /// When something was sent first that it has not said to hold since, or when it last said more.
+    /// The start of the resend timer: the first unacknowledged send, or its last progress since then.
     waiting_since: Option<Time>,
-    told_at: Option<Time>,
+    last_sent_at: Option<Time>,
 }
 
-impl StandIn {
+impl Fallback {
     pub fn wake_at(&self, options: &super::Options) -> Time {
-        let tell_at = self.told_at.map_or(Time::default(), |told_at| told_at + options.tell_every);
-        let again_at = self.waiting_since.map_or(Time::NEVER, |since| since + options.resend_after);
-        tell_at.min(again_at)
+        let heartbeat_at =
+            self.last_sent_at.map_or(Time::default(), |last_sent_at| last_sent_at + options.report_interval);
+        let resend_at = self.waiting_since.map_or(Time::NEVER, |since| since + options.resend_after);
+        heartbeat_at.min(resend_at)
     }
 }
 
 impl Causal {
-    /// These stand in from now on, and no others.
-    pub fn set_stand_ins(&mut self, nodes: &[NodeId], now: Now) {
+    /// Replaces the set of fallback nodes.
+    pub fn set_fallbacks(&mut self, nodes: &[NodeId], now: Now) {
         if !nodes.is_empty() {
-            self.untold.clear();
+            self.unshared_keys.clear();
         }
-        self.stand_ins.retain(|node, _| nodes.contains(node));
+        self.fallbacks.retain(|node, _| nodes.contains(node));
         for &node in nodes {
-            self.stand_ins.entry(node).or_insert_with(|| StandIn {
-                holds: VersionVector::new(),
-                heard: false,
-                heard_at: now.time,
-                takes: true,
+            self.fallbacks.entry(node).or_insert_with(|| Fallback {
+                durable: VersionVector::new(),
+                has_reported: false,
+                last_message_at: now.time,
+                accepts_more: true,
                 sent: 0,
                 waiting_since: None,
-                told_at: None,
+                last_sent_at: None,
             });
         }
     }
 
-    /// Those that stand in.
-    pub fn stand_ins(&self) -> impl Iterator<Item = NodeId> {
-        self.stand_ins.keys().copied()
+    pub fn fallbacks(&self) -> impl Iterator<Item = NodeId> {
+        self.fallbacks.keys().copied()
     }
 
-    /// Was one heard within this time, or asked to stand in, and has it room?
-    pub fn may_stand_in(&self, node: NodeId, within: Duration, now: Now) -> bool {
-        let stand_in = self.stand_ins.get(&node);
-        stand_in.is_some_and(|stand_in| stand_in.takes && stand_in.heard_at + within > now.time)
+    /// Returns true if a fallback node has room, and replied or was chosen within this time.
+    pub fn is_fallback_usable(&self, node: NodeId, within: Duration, now: Now) -> bool {
+        let fallback = self.fallbacks.get(&node);
+        fallback.is_some_and(|fallback| fallback.accepts_more && fallback.last_message_at + within > now.time)
     }
 
-    /// Does that node stand in, and take what it is told?
-    pub fn has_stand_in(&self, node: NodeId) -> bool {
-        self.stand_ins.get(&node).is_some_and(|stand_in| stand_in.heard && stand_in.takes)
+    /// Returns true if the node is a fallback node that has replied and accepts hints.
+    pub fn has_fallback(&self, node: NodeId) -> bool {
+        self.fallbacks.get(&node).is_some_and(|fallback| fallback.has_reported && fallback.accepts_more)
     }
 
-    /// Can it be told what is written from now on? Not if it lacks what is folded here.
+    /// Returns true if new writes can be sent to a fallback node, which requires that it lacks no compacted
+    /// mutation.
     pub fn can_hold_writes(&self, node: NodeId) -> bool {
-        let Some(stand_in) = self.stand_ins.get(&node) else { return false };
-        // The base it is told with each message.
-        self.kept.folded.iter().all(|dot| stand_in.holds.covers(dot) || self.kept.base.covers(dot))
+        let Some(fallback) = self.fallbacks.get(&node) else { return false };
+        // Every message carries the base.
+        self.retained
+            .compacted
+            .iter()
+            .all(|dot| fallback.durable.covers(dot) || self.retained.base.covers(dot))
     }
 
-    /// How many of those that stand in, of whom `counts` says so, hold a mutation durably, as far as known here.
-    pub fn stand_in_copies(&self, dot: Dot, counts: impl Fn(NodeId) -> bool) -> usize {
+    /// Returns how many fallback nodes that `counts` accepts are known to hold a mutation durably.
+    pub fn fallback_copies(&self, dot: Dot, counts: impl Fn(NodeId) -> bool) -> usize {
         let holders =
-            self.stand_ins.iter().filter(|(node, stand_in)| counts(**node) && stand_in.holds.covers(dot));
+            self.fallbacks.iter().filter(|(node, fallback)| counts(**node) && fallback.durable.covers(dot));
         holders.count()
     }
 
-    /// Tells them what they have not got.
-    pub(super) fn hint(&mut self, now: Now) {
-        for (&node, stand_in) in &mut self.stand_ins {
-            if stand_in.waiting_since.is_some_and(|since| since + self.options.resend_after <= now.time) {
-                // Nothing came of what was sent: all of it again.
-                (stand_in.sent, stand_in.waiting_since) = (0, None);
+    /// Sends each fallback node the mutations it lacks.
+    pub(super) fn send_hints(&mut self, now: Now) {
+        for (&node, fallback) in &mut self.fallbacks {
+            if fallback.waiting_since.is_some_and(|since| since + self.options.resend_after <= now.time) {
+                // No progress: resend everything.
+                (fallback.sent, fallback.waiting_since) = (0, None);
             }
-            let has_causes = stand_in.heard && stand_in.takes && stand_in.holds.includes(&self.kept.folded);
+            let has_dependencies = fallback.has_reported
+                && fallback.accepts_more
+                && fallback.durable.includes(&self.retained.compacted);
             let mut batches: Vec<Vec<Bytes>> = Vec::new();
-            if has_causes && stand_in.sent < self.persisted {
-                // From the end, where they are.
-                let unsent = self.kept.recent().rev().take_while(|entry| entry.index > stand_in.sent);
+            if has_dependencies && fallback.sent < self.persisted {
+                // Search from the end, where the unsent entries are.
+                let unsent = self.retained.recent().rev().take_while(|entry| entry.index > fallback.sent);
                 let durable = unsent.filter(|entry| entry.index <= self.persisted);
-                let mut entries: Vec<_> = durable.filter(|entry| !stand_in.holds.covers(entry.dot)).collect();
+                let mut entries: Vec<_> =
+                    durable.filter(|entry| !fallback.durable.covers(entry.dot)).collect();
                 entries.reverse();
                 entries.truncate(self.options.window as usize);
-                stand_in.sent = entries.last().map_or(self.persisted, |entry| entry.index);
+                fallback.sent = entries.last().map_or(self.persisted, |entry| entry.index);
                 let mut bytes = usize::MAX;
                 for entry in entries {
                     if bytes >= self.options.batch_bytes {
@@ -115,31 +124,34 @@ impl Causal {
                     batches.last_mut().expect("one was begun").push(entry.bytes.clone());
                 }
             }
-            let is_due = stand_in.told_at.is_none_or(|told_at| told_at + self.options.tell_every <= now.time);
+            let is_due = fallback
+                .last_sent_at
+                .is_none_or(|last_sent_at| last_sent_at + self.options.report_interval <= now.time);
             if !batches.is_empty() {
-                stand_in.waiting_since.get_or_insert(now.time);
+                fallback.waiting_since.get_or_insert(now.time);
             } else if is_due {
-                // A sign of life, which is answered.
+                // An empty batch is a heartbeat, which the node acknowledges.
                 batches.push(Vec::new());
             }
             for mutations in batches {
-                stand_in.told_at = Some(now.time);
-                self.effects.send.push((node, Message::Hint { base: self.kept.base.clone(), mutations }));
+                fallback.last_sent_at = Some(now.time);
+                self.effects.send.push((node, Message::Hint { base: self.retained.base.clone(), mutations }));
             }
         }
     }
 
-    /// One of them says what it holds.
-    pub(super) fn on_hinted(&mut self, from: NodeId, vector: VersionVector, takes: bool, now: Now) {
-        let Some(stand_in) = self.stand_ins.get_mut(&from) else { return };
-        (stand_in.heard, stand_in.heard_at, stand_in.takes) = (true, now.time, takes);
-        let is_more = !stand_in.holds.includes(&vector);
-        // It may be another life, which has less: what it said before was true, and is not what it has got now.
-        stand_in.holds = vector;
-        if stand_in.holds.includes(&self.durable) {
-            stand_in.waiting_since = None;
-        } else if is_more && stand_in.waiting_since.is_some() {
-            stand_in.waiting_since = Some(now.time);
+    /// Handles a fallback node's acknowledgement.
+    pub(super) fn on_hint_ack(&mut self, from: NodeId, vector: VersionVector, accepts_more: bool, now: Now) {
+        let Some(fallback) = self.fallbacks.get_mut(&from) else { return };
+        (fallback.has_reported, fallback.last_message_at, fallback.accepts_more) =
+            (true, now.time, accepts_more);
+        let made_progress = !fallback.durable.includes(&vector);
+        // Replace rather than merge: after a restart the node may hold less than it reported before.
+        fallback.durable = vector;
+        if fallback.durable.includes(&self.durable) {
+            fallback.waiting_since = None;
+        } else if made_progress && fallback.waiting_since.is_some() {
+            fallback.waiting_since = Some(now.time);
         }
     }
 }

@@ -1,28 +1,28 @@
-//! Hybrid logical clocks (Kulkarni, Demirbas, Madappa, Avva and Leone 2014): times that are close to those of the wall clock, and
-//! in which an effect is always later than its cause, however wrong the clocks are.
+//! Hybrid logical clocks (Kulkarni, Demirbas, Madappa, Avva and Leone 2014): timestamps that stay close to
+//! the wall clock, and in which an effect is always later than its cause, however wrong the clocks are.
 
 use consort_core::{CommandClock, Now, Time};
 use consort_data::crdt::HybridTime;
 
-/// The clock of one replica.
+/// The hybrid clock of one replica.
 ///
-/// After it has seen a time from a clock that was ahead, it runs on at half speed until the wall clock catches
-/// up. If it stood still, only the logical counter would order concurrent writes, and the busier replica would
-/// win instead of the later write.
+/// After observing a timestamp from a clock that was ahead, it runs at half speed until the wall clock
+/// catches up. If it stood still, only the logical counter would order concurrent writes, and the busier
+/// replica would win instead of the later write.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HybridClock {
-    /// The latest time that was given or seen.
+    /// The latest timestamp issued or observed.
     latest: HybridTime,
     floor: Option<CommandClock>,
 }
 
 impl HybridClock {
-    /// One that goes on after `latest`.
+    /// Creates a clock that continues after `latest`.
     pub fn after(latest: HybridTime) -> HybridClock {
         HybridClock { latest, floor: None }
     }
 
-    /// The time of something that happens now: later than all that was given or seen.
+    /// Issues a timestamp later than all those issued or observed.
     pub fn tick(&mut self, now: Now) -> HybridTime {
         let wall_ms = self.physical_ms(now);
         self.latest = match self.latest {
@@ -33,60 +33,60 @@ impl HybridClock {
         self.latest
     }
 
-    /// The physical part of the next time.
+    /// Returns the physical part of the next timestamp.
     pub fn physical_ms(&self, now: Now) -> u64 {
         self.floor.map_or(now.wall_ms, |floor| floor.at(now)).max(self.latest.ms)
     }
 
-    /// Keeps the clock running from the latest time that it has seen. Called once per batch.
+    /// Keeps the clock running from the latest observed timestamp. Called once per batch.
     pub fn advance(&mut self, now: Time) {
         let latest_ms = self.latest.ms;
-        self.floor.get_or_insert(CommandClock::after(latest_ms, now)).saw(latest_ms, now);
+        self.floor.get_or_insert(CommandClock::after(latest_ms, now)).observe(latest_ms, now);
     }
 
-    /// Something that happened then was seen.
     pub fn observe(&mut self, time: HybridTime) {
         self.latest = self.latest.max(time);
     }
 
-    /// The latest time that was given or seen.
+    /// Returns the latest timestamp issued or observed.
     pub fn latest(&self) -> HybridTime {
         self.latest
     }
 }
 
-/// What the wall clocks of most nodes show: what is in the middle of all, this node's own among them. So one that jumps decides nothing.
+/// The median of all nodes' wall clocks, including the local one, so that a single clock that jumps has no
+/// effect.
 #[derive(Clone, Copy, Debug)]
-pub struct WallOfMost {
-    /// The own one is in the middle if it is so far ahead of this node's monotonic clock at the least, and at the most.
-    ahead_ms: (i64, i64),
+pub struct MedianClock {
+    /// The range of offsets from the local monotonic clock within which the local wall clock is the median.
+    offset_range_ms: (i64, i64),
 }
 
-impl Default for WallOfMost {
-    /// Nothing is known of others.
-    fn default() -> WallOfMost {
-        WallOfMost::of(Vec::new())
+impl Default for MedianClock {
+    /// No peer's clock is known.
+    fn default() -> MedianClock {
+        MedianClock::from_offsets(Vec::new())
     }
 }
 
-impl WallOfMost {
-    /// `others`: how far the wall clocks of others are [ahead](Now::offset_ms).
-    pub fn of(mut others: Vec<i64>) -> WallOfMost {
+impl MedianClock {
+    /// `others` are the [offsets](Now::offset_ms) of the peers' wall clocks.
+    pub fn from_offsets(mut others: Vec<i64>) -> MedianClock {
         others.sort_unstable();
         let middle = others.len() / 2;
-        let least = middle.checked_sub(1).map_or(i64::MIN, |before| others[before]);
-        WallOfMost { ahead_ms: (least, others.get(middle).copied().unwrap_or(i64::MAX)) }
+        let min = middle.checked_sub(1).map_or(i64::MIN, |before| others[before]);
+        MedianClock { offset_range_ms: (min, others.get(middle).copied().unwrap_or(i64::MAX)) }
     }
 
-    /// Is that of any other node known?
-    pub fn knows_others(self) -> bool {
-        self.ahead_ms != WallOfMost::default().ahead_ms
+    /// Returns true if any peer's clock is known.
+    pub fn has_peers(self) -> bool {
+        self.offset_range_ms != MedianClock::default().offset_range_ms
     }
 
-    /// What they show now.
+    /// Returns the median wall time at `now`.
     pub fn at(self, now: Now) -> u64 {
-        let (least, most) = self.ahead_ms;
-        let off_ms = now.offset_ms().clamp(least, most).saturating_sub(now.offset_ms());
+        let (min, max) = self.offset_range_ms;
+        let off_ms = now.offset_ms().clamp(min, max).saturating_sub(now.offset_ms());
         now.wall_ms.saturating_add_signed(off_ms)
     }
 }
@@ -100,7 +100,7 @@ mod tests {
         let mut clock = HybridClock::default();
         let at = |wall_ms| Now { time: Time(0), wall_ms };
         let mut last = clock.tick(at(5));
-        // The wall clock stands, goes back, and jumps; somebody else's runs ahead.
+        // The wall clock stands still, goes back and jumps; then a peer's clock runs ahead.
         for wall_ms in [5, 5, 3, 9, 1, 9] {
             let time = clock.tick(at(wall_ms));
             assert!(time > last);
@@ -113,14 +113,14 @@ mod tests {
     }
 
     #[test]
-    fn most_clocks_show_what_is_in_the_middle() {
-        let shown = |own: u64, others: &[i64]| {
+    fn median_clock_picks_the_middle_offset() {
+        let median = |own: u64, others: &[i64]| {
             let now = Now { time: consort_core::Time(5_000_000_000), wall_ms: 5_000 + own };
-            WallOfMost::of(others.to_vec()).at(now) - 5_000
+            MedianClock::from_offsets(others.to_vec()).at(now) - 5_000
         };
-        assert_eq!(shown(70, &[]), 70);
-        assert_eq!((shown(70, &[10]), shown(10, &[70])), (10, 10), "of two the earlier one");
-        assert_eq!((shown(70, &[20, 10]), shown(15, &[20, 10]), shown(0, &[20, 10])), (20, 15, 10));
-        assert_eq!((shown(70, &[10, 90, 20]), shown(15, &[10, 90, 20])), (20, 15));
+        assert_eq!(median(70, &[]), 70);
+        assert_eq!((median(70, &[10]), median(10, &[70])), (10, 10), "of two the earlier one");
+        assert_eq!((median(70, &[20, 10]), median(15, &[20, 10]), median(0, &[20, 10])), (20, 15, 10));
+        assert_eq!((median(70, &[10, 90, 20]), median(15, &[10, 90, 20])), (20, 15));
     }
 }

@@ -1,104 +1,125 @@
-//! What replicas say to one another.
+//! Messages between merged replicas.
 
 use bytes::Bytes;
 use consort_data::crdt::{HybridTime, VersionVector};
 
-use super::Range;
+use super::DigestRange;
 use super::state::Cursor;
 
-/// See the module.
+/// A message between merged replicas.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Message {
-    /// Mutations, causes before effects.
+    /// Mutations in causal order.
     Mutations(Vec<Bytes>),
-    /// What the sender has.
-    Holds(Holds),
-    /// The sender has missed something.
-    Want(Want),
-    /// Something that was wanted.
-    Piece { id: u64, body: Body },
-    /// What a range of keys comes to, and what with.
-    Range(Range),
-    /// What the range of a round comes to at the sender.
-    RangeIs { round: u64, digest: u128 },
-    /// The receiver holds something else in the range of that round than it ought to.
-    Rebuild { round: u64 },
-    /// The sender is asked by a client for what all have, and has applied `vector`.
-    Ask { round: Round, vector: VersionVector },
-    /// All that was durable with the sender when it was asked in that round.
-    Told { round: Round, vector: VersionVector },
-    /// For a node that stands in for members ([`crate::merged::hints`]): all members hold `base`, and these mutations come after it, causes
-    /// before effects.
-    Hint { base: VersionVector, mutations: Vec<Bytes> },
-    /// The sender stands in for members: all of this is durable there, or with all members. Does it take more?
-    Hinted { vector: VersionVector, takes: bool },
-    /// The sender lacks rights to a counter that is not to fall below zero.
-    Rights { key: Bytes, amount: i128 },
+    Progress(ReplicaProgress),
+    RepairRequest(RepairRequest),
+    /// Part of the response to the repair request `id`.
+    Piece {
+        id: u64,
+        body: PieceBody,
+    },
+    /// The sender's digest of a key range, to be compared by the receiver.
+    Range(DigestRange),
+    /// The sender's digest of the range of that round.
+    RangeDigest {
+        round: u64,
+        digest: u128,
+    },
+    /// The receiver's digest in that round disagrees with the majority.
+    Rebuild {
+        round: u64,
+    },
+    /// Requests the receiver's vector for a quorum round. The sender has applied `vector`.
+    QuorumQuery {
+        round: Round,
+        vector: VersionVector,
+    },
+    /// The sender's durable vector when it received that round's query.
+    QuorumReply {
+        round: Round,
+        vector: VersionVector,
+    },
+    /// Hints for a fallback node: all members hold `base`, and these mutations follow it in causal order.
+    Hint {
+        base: VersionVector,
+        mutations: Vec<Bytes>,
+    },
+    /// From a fallback node: `vector` is durable there or on all members, and `accepts_more` is whether it
+    /// accepts more hints.
+    HintAck {
+        vector: VersionVector,
+        accepts_more: bool,
+    },
+    /// Requests escrow for a bounded counter.
+    EscrowRequest {
+        key: Bytes,
+        amount: i128,
+    },
 }
 
-/// A question that a replica asks others, in one of its lives.
+/// Identifies a quorum round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Round {
-    /// Another one in each life.
-    pub life: u64,
-    /// Rises from one to the next.
+    /// Differs on every start of the replica.
+    pub incarnation: u64,
+    /// Increases with every round.
     pub number: u64,
 }
 
-/// What a replica has.
+/// A replica's progress report.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Holds {
-    /// All that is durable.
+pub struct ReplicaProgress {
+    /// The durable mutations.
     pub vector: VersionVector,
-    /// Who has less than this can only take a state.
+    /// A peer that lacks part of this needs a full state.
     pub base: VersionVector,
-    /// Who has less than this can only take steps, or a state.
-    pub folded: VersionVector,
-    /// The digest of the state, if all that is applied is durable.
+    /// A peer that lacks part of this needs a delta or a full state.
+    pub compacted: VersionVector,
+    /// The table's digest, if all applied mutations are durable.
     pub digest: Option<u128>,
-    /// The version of the catalogue's record of the group that the sender goes by.
-    pub knows: u64,
-    /// The sender wants to be told the same of the receiver. One that is at rest says nothing else by itself.
-    pub asks: bool,
+    /// The replica set version that the sender has applied.
+    pub applied_version: u64,
+    /// Requests a report in return, which a quiesced receiver would not otherwise send.
+    pub wants_report: bool,
 }
 
-/// What a replica has missed.
+/// A request for missed mutations.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Want {
-    /// Rises from one to the next of a replica; pieces of one thing have the same.
+pub struct RepairRequest {
+    /// Increases with each repair by the sender; all pieces of one repair share it.
     pub id: u64,
-    /// What it has.
+    /// The mutations that the sender already has.
     pub vector: VersionVector,
-    /// What it wants.
-    pub what: What,
+    pub kind: RepairKind,
 }
 
-/// See [`Want`].
+/// The data requested by a [`RepairRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
-    /// That many pieces of steps have come, of the list of that number: the next one.
-    Steps { list: u64, have: u32 },
-    /// The slice of the state that begins there. Of the reading of that number so many bytes have come.
-    State { from: Cursor, reading: u64, have: u64 },
+pub enum RepairKind {
+    /// The next piece of the delta `delta_id`, of which `received` pieces have arrived.
+    Delta { delta_id: u64, received: u32 },
+    /// The slice of the full state that starts at `from`. `received` bytes of the read `read_id` have
+    /// arrived.
+    State { from: Cursor, read_id: u64, received: u64 },
 }
 
-/// A piece of what was wanted.
+/// One piece of a repair.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Body {
-    /// Piece `number`, from 0 on, of `of` of a list; with all of them all that is in `vector` is known.
-    Steps { list: u64, number: u32, of: u32, vector: VersionVector, bytes: Bytes },
-    /// A slice as it was read, of `of` bytes those from `offset` on; and where the next one begins. What it has is `vector`, and nothing in it is of
-    /// later than `latest`.
+pub enum PieceBody {
+    /// Piece `number` (from 0) of `total` pieces of a delta. Together they cover `vector`.
+    Delta { delta_id: u64, number: u32, total: u32, vector: VersionVector, bytes: Bytes },
+    /// The bytes from `offset` on of a slice that is `total` bytes long; `next` is the start of the following
+    /// slice. The slice covers `vector` and has no timestamp later than `latest`.
     Slice {
         from: Cursor,
         next: Option<Cursor>,
         vector: VersionVector,
         latest: HybridTime,
-        reading: u64,
+        read_id: u64,
         offset: u64,
-        of: u64,
+        total: u64,
         bytes: Bytes,
     },
-    /// It is not kept: a state has to be taken.
-    Gone,
+    /// The requested mutations are no longer retained, so a full state is needed.
+    NotRetained,
 }

@@ -1,29 +1,33 @@
-//! A replica of a `multi-primary` keyspace: it takes writes by itself, tells the others, and applies theirs once it has applied all that
-//! they depend on (causal broadcast: Birman, Schiper and Stephenson 1991; causal+ consistency: Lloyd et al., COPS, SOSP 2011).
+//! Causal broadcast between the replicas of a merged keyspace. Each replica accepts writes on its own, sends
+//! them to its peers, and applies a peer's mutation once it has applied all its dependencies (Birman, Schiper
+//! and Stephenson 1991; causal+ consistency: Lloyd et al., COPS, SOSP 2011).
 //!
-//! - A *write* gets the next dot of this replica, a hybrid time, and as dependencies the vector of all that is applied here. It is
-//!   applied at once and goes to the log. It is acknowledged, and told to others, only once it is durable here: a replica that dies with a
-//!   write that nobody else has gives its dot to another one, and there must never be two mutations of one name.
-//! - A *mutation from elsewhere* is applied when it is the next of its origin and its dependencies are covered; until then it is held. So
-//!   what is applied here is always closed under causes. It is logged as well, so a replica can pass on what others made.
-//! - Replicas tell one another their vectors of what is *durable*. Each sends its own mutations that another one has not, in order, again from
-//!   where that one stands if there is no progress; and those of others if it has had them for a while and the other one still has not
-//!   (their origin may be dead, or cut off from there).
-//! - Two replicas that know of each other to hold the same are at *rest*: they say nothing until something changes, one of them asks, or the node of the other
-//!   one shows no sign of life ([`Causal::suspect`]).
-//! - What all members hold durably that are not *away* is *stable*: nobody will ask for it again. Of what is not, the last mutations are kept one by one and those
-//!   before as a fold ([`kept`]), which a member that was away takes all together ([`repair`]). One that is too far behind for that,
-//!   or has nothing, takes a state whole ([`state`]), and adds to it what it has made itself.
-//! - Timestamps never delay a mutation, however far ahead they are: all later mutations would wait behind it.
-//!   Wrong clocks are corrected where a write is stamped ([`crate::cluster_clock`], [`write`]).
+//! - A *local write* gets the replica's next dot, a hybrid timestamp, and the current version vector as its
+//!   dependencies. It is applied and logged immediately, but acknowledged and sent only once it is durable. A
+//!   replica that crashes before then reuses the dot, and two mutations must never share one.
+//! - A *remote mutation* is applied when it is the next from its origin replica and its dependencies are
+//!   covered; until then it is buffered. The applied state is therefore always causally closed. Remote
+//!   mutations are logged too, so that they can be relayed.
+//! - Replicas exchange their *durable* version vectors. Each sends a peer the local mutations that it lacks,
+//!   in order, and resends from the peer's position if there is no progress. It also relays other replicas'
+//!   mutations that a peer still lacks after a delay, since their origin may be dead or cut off from that
+//!   peer.
+//! - Two replicas that both know that they hold the same mutations are *quiesced*: they send nothing until
+//!   something changes, one requests a report, or the other node's heartbeats stop ([`Causal::suspect`]).
+//! - A mutation is *stable* once it is durable on all members that are not *excluded*, and is then no longer
+//!   retained. Recent unstable mutations are retained individually and older ones as a delta, which a lagging
+//!   member applies atomically. A member that is too far behind for that, or is empty, fetches a full state
+//!   and reapplies its own writes on top.
+//! - Timestamps never delay a mutation, however far ahead they are, because all later mutations would wait
+//!   behind it. Wrong clocks are corrected before a write is stamped.
 //!
-//! No I/O, no clock, no chance: see the crate. What is read here may not be durable yet; [`Causal::is_durable`] says whether an answer about a
-//! key has to wait for that, so that a session never goes back.
+//! This module does no I/O and uses no clock or randomness. The applied state may not be durable yet;
+//! [`Causal::is_durable`] reports whether a reply about a key has to wait, so that a session never goes back
+//! in time.
 //!
-//! Where to read next: `write`, `receive`, `ship`, `repair`.
+//! Start reading at `write`, then `receive`, `ship` and `repair`.
 
 mod anti_entropy;
-#[cfg(any(test, feature = "planted-bugs"))]
 mod bug;
 mod copies;
 mod escrow;
@@ -45,310 +49,309 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::histogram::{Histogram, Recent};
-use consort_core::{NodeId, Now, Time};
+use consort_core::histogram::{Histogram, RecentHistogram};
+use consort_core::{NodeId, Now, Time, planted};
 use consort_data::Position;
-use consort_data::crdt::{Dot, HybridTime, Merge, MergedTable, VersionVector};
+use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
 use consort_data::table::position_of;
 
-use self::anti_entropy::Audits;
-pub use self::anti_entropy::Range;
-#[cfg(any(test, feature = "planted-bugs"))]
+use self::anti_entropy::AntiEntropy;
+pub use self::anti_entropy::DigestRange;
 pub use self::bug::Bug;
-use self::fallbacks::StandIn;
-pub use self::message::{Body, Holds, Message, Round, Want, What};
-use self::quorum_round::Asked;
-use self::repair::{Incoming, Outgoing};
-use self::retention::{Kept, Logged};
-use self::snapshot::Reading;
-pub use self::snapshot::Taking;
+use self::fallbacks::Fallback;
+pub use self::message::{Message, PieceBody, RepairKind, RepairRequest, ReplicaProgress, Round};
+use self::quorum_round::QuorumRounds;
+use self::repair::{IncomingRepair, OutgoingRepair};
+use self::retention::{LoggedMutation, RetainedLog};
+pub use self::snapshot::PendingSnapshot;
+use self::snapshot::RetentionPin;
 use self::state::State;
-use crate::causal::hlc::{HybridClock, WallOfMost};
+use crate::causal::hlc::{HybridClock, MedianClock};
 
-/// The numbers.
+/// A replica's identity and tuning parameters.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The number by which what is written here is named.
+    /// The replica id used in the dots of local writes.
     pub origin: u64,
-    /// Another number in each life of the replica.
-    pub life: u64,
+    /// Differs on every start of the replica.
+    pub incarnation: u64,
     /// A mutation that moves the hybrid clock forward by more than this is reported.
     pub max_skew: Duration,
-    /// How long after something was sent without any progress it is sent again.
+    /// The minimum time without progress before mutations are resent.
     pub resend_after: Duration,
-    /// How long a mutation of another origin is here before it is passed on to who has not got it.
+    /// The age at which another replica's mutation is relayed to peers that lack it.
     pub relay_after: Duration,
-    /// How often a replica tells what it holds though nothing has changed.
-    pub tell_every: Duration,
-    /// The most bytes of mutations in one message (one mutation more may be in it).
+    /// The interval of progress reports when nothing has changed.
+    pub report_interval: Duration,
+    /// The size limit of a message of mutations; it may be exceeded by one mutation.
     pub batch_bytes: usize,
-    /// Mutations that wait for what they depend on, at most; what comes beyond is dropped, and sent again later.
-    pub held_limit: usize,
-    /// So many bytes of mutations are kept one by one; older ones are folded.
+    /// The maximum number of buffered mutations. Further ones are dropped and resent later.
+    pub max_buffered: usize,
+    /// The size of the individually retained mutations; older ones are compacted into the delta.
     pub recent_bytes: usize,
-    /// So many while another replica takes something from here: it is told one by one what came after that. But over a slow line it may take for hours.
-    pub taken_bytes: usize,
-    /// A sixteenth of the former, if all who lack them have been silent for so long: they will ask for what is folded anyway, and then the fewer there
-    /// are beside it, the less they have to take.
-    pub fold_for_silent_after: Duration,
-    /// So many mutations are sent to a replica that has not said to have them.
+    /// Replaces `recent_bytes` while a peer is being repaired from here, so that it can then receive later
+    /// mutations individually. It is still bounded, because a repair over a slow link may take hours.
+    pub recent_bytes_during_repair: usize,
+    /// If all peers that lack the oldest mutation have been silent for this long, only a sixteenth of
+    /// `recent_bytes` is retained individually. They will need the delta anyway, and compacting more makes
+    /// their repair smaller.
+    pub compact_for_silent_after: Duration,
+    /// The maximum number of unacknowledged mutations per peer.
     pub window: u64,
-    /// The bytes of a slice of a state on its way to another replica, about.
+    /// The approximate size of a slice in a state transfer.
     pub slice_bytes: usize,
-    /// A fault to show that the tests find it.
-    #[cfg(any(test, feature = "planted-bugs"))]
+    /// A planted bug that the tests must detect.
     pub planted: Option<Bug>,
 }
 
 impl Options {
-    /// The defaults of a node.
+    /// Returns the production defaults.
     pub fn new(origin: u64) -> Options {
         Options {
             origin,
-            life: 0,
+            incarnation: 0,
             max_skew: Duration::from_secs(60),
             resend_after: Duration::from_millis(200),
             relay_after: Duration::from_secs(1),
-            tell_every: Duration::from_millis(500),
+            report_interval: Duration::from_millis(500),
             batch_bytes: 1 << 20,
-            held_limit: 100_000,
+            max_buffered: 100_000,
             recent_bytes: 4 << 20,
-            taken_bytes: 32 << 20,
-            fold_for_silent_after: Duration::from_secs(10),
+            recent_bytes_during_repair: 32 << 20,
+            compact_for_silent_after: Duration::from_secs(10),
             window: 10_000,
             slice_bytes: 1 << 20,
-            #[cfg(any(test, feature = "planted-bugs"))]
             planted: None,
         }
     }
 }
 
-/// Something to be noticed.
+/// An event for logs and metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A mutation of this origin was applied whose timestamp is this far ahead of cluster time.
+    /// A mutation from this origin replica was applied whose timestamp is this far ahead of cluster time.
     Skewed { origin: u64, ahead_ms: u64 },
-    /// A message could not be read.
+    /// A message could not be decoded.
     Malformed { from: NodeId },
-    /// Two replicas that have applied the same hold different states, of all keys or of a range ([`audit`]): an alarm.
-    Differs { from: NodeId, ours: u128, theirs: u128 },
-    /// What this node holds for members that cannot be reached has come to so many bytes: no more is taken.
+    /// An alarm: two replicas that applied the same mutations have different digests, for all keys or for a
+    /// range.
+    DigestMismatch { from: NodeId, ours: u128, theirs: u128 },
+    /// This node's hints have reached this size, and it accepts no more.
     HintsFull { bytes: u64 },
-    /// What was missed is here now, as steps, or with a state.
+    /// A repair finished, using a delta or a full state.
     Repaired { from: NodeId, with_state: bool },
 }
 
-/// What is to be done, in this order.
+/// Actions for the caller to carry out, in field order.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// To be made durable: the number of each entry, and its bytes.
+    /// Log entries to persist, with their indexes.
     pub persist: Vec<(u64, Bytes)>,
-    /// To be sent. May be lost.
+    /// Messages to send. They may be lost.
     pub send: Vec<(NodeId, Message)>,
-    /// To be noticed.
     pub events: Vec<Event>,
-    /// A state that came from elsewhere is to be made durable.
+    /// A received full state to persist.
     pub state: Option<StateFile>,
 }
 
-/// A state that is to be made durable; [`Causal::state_is_durable`] when it is.
+/// A received full state to persist. Call [`Causal::state_is_durable`] afterwards.
 #[derive(Debug)]
 pub struct StateFile {
-    /// The chunks.
     pub chunks: Vec<Bytes>,
-    /// What stands beside them.
+    /// The encoded snapshot metadata.
     pub meta: Bytes,
-    /// The entries of the log up to this one are in it.
+    /// The last log index that the state covers.
     pub index: u64,
 }
 
-/// A replica as storage found it.
+/// A replica's data as recovered from storage.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// A state, and what stands beside it.
+    /// The snapshot and its metadata.
     pub state: Option<(State, Bytes)>,
-    /// The entries of the log, in order: numbers and bytes. Those that are in the state may be among them.
+    /// The log entries in order, with their indexes. Some may already be covered by the snapshot.
     pub log: Vec<(u64, Bytes)>,
 }
 
-/// A replica that was heard within this time is not cut off.
-const BACK_FOR: Duration = Duration::from_secs(5);
+/// A peer counts as reachable for this long after its last message.
+const REACHABLE_FOR: Duration = Duration::from_secs(5);
 
-/// One that has not said for so long to hold more, though there is more, takes nothing.
-const TAKES_NOTHING: Duration = Duration::from_secs(10);
+/// A lagging peer that reports no progress for this long is stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
 
-/// Steps that are folded in one batch.
-const FOLDED_AT_ONCE: usize = 1_000;
+/// The number of delta entries compacted per batch.
+const COMPACTION_BATCH: usize = 1_000;
 
-/// What is known of another member.
+/// The local view of another member.
 #[derive(Debug, Default)]
 struct Peer {
-    /// What it kept of what is not stable, as it said last.
+    /// The bounds of the peer's retained log, as last reported.
     base: VersionVector,
-    folded: VersionVector,
-    /// When it was heard last, if it is not at rest.
-    heard_at: Time,
-    /// It holds what is here, and has nothing to say.
-    rests: bool,
-    /// Its node showed no sign of life since it was heard last: it may have missed something.
+    compacted: VersionVector,
+    /// The time of its last message; meaningless while it is quiesced.
+    last_message_at: Time,
+    /// Whether it holds the same mutations and has stopped reporting.
+    quiesced: bool,
+    /// Whether its node's heartbeats stopped after its last message, so that it may have missed messages.
     suspected: bool,
-    /// When it was heard again after it had been silent.
-    back_at: Time,
-    /// When it last said to hold more, or all that is here.
-    more_at: Time,
-    /// The catalogue says that it is not waited for.
-    away: bool,
-    /// When something that it has is missing here, since when.
+    /// When it last returned after a silence.
+    returned_at: Time,
+    /// When it last reported progress or was fully caught up.
+    progress_at: Time,
+    /// Whether the catalogue has excluded it.
+    excluded: bool,
+    /// Since when it has held compacted mutations that this replica lacks.
     lacking_since: Option<Time>,
-    /// The version of the catalogue's record that it goes by.
-    knows: u64,
-    /// The number by which its writes are named.
+    /// The replica set version that it has applied.
+    applied_version: u64,
+    /// Its replica id.
     origin: u64,
-    /// What is durable there; nothing is known before it has said so.
-    holds: VersionVector,
-    heard: bool,
-    /// Of this replica's own mutations all up to this one were sent there.
+    /// Its reported durable vector; unknown until its first report.
+    durable: VersionVector,
+    has_reported: bool,
+    /// The counter of the last local mutation sent to it.
     sent: u64,
-    /// When something was sent first that it has not said to hold since, or when it last said more.
+    /// The start of the resend timer: the first unacknowledged send, or its last progress since then.
     waiting_since: Option<Time>,
-    /// What was sent may be on its way for so long: lines differ, and copies take as long as what they are copies of.
-    patience: Duration,
-    /// What it was told to be durable here, and when.
-    told: VersionVector,
-    told_known: u64,
-    told_at: Option<Time>,
-    /// What was relayed to it is not relayed again before then.
+    /// The adaptive resend timeout. Link speeds vary, and a premature resend takes as long as the original.
+    resend_timeout: Duration,
+    /// The last progress report sent to it, and when.
+    last_report: VersionVector,
+    last_report_version: u64,
+    last_report_at: Option<Time>,
+    /// The earliest time of the next relay to it.
     relay_at: Time,
 }
 
-/// Who was not heard for so long may be gone.
-const SILENT: Duration = Duration::from_secs(2);
-/// What was sent and has not arrived after this time is lost, however slow the line is.
-const MOST_PATIENCE: Duration = Duration::from_secs(10);
+/// A peer that has sent nothing for this long may be down.
+const SILENT_AFTER: Duration = Duration::from_secs(2);
+/// A message that has not arrived after this time is presumed lost, however slow the link.
+const MAX_RESEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Peer {
-    /// When what was sent is sent again.
     fn resend_at(&self, options: &Options) -> Time {
-        self.waiting_since.map_or(Time::NEVER, |since| since + options.resend_after.max(self.patience))
+        self.waiting_since.map_or(Time::NEVER, |since| since + options.resend_after.max(self.resend_timeout))
     }
 
     fn is_silent(&self, now: Now) -> bool {
-        self.heard && !self.is_heard(SILENT, now)
+        self.has_reported && !self.is_live(SILENT_AFTER, now)
     }
 
-    /// Was it heard within this time, or is at rest?
-    fn is_heard(&self, within: Duration, now: Now) -> bool {
-        self.rests || self.heard_at + within > now.time
+    /// Returns true if the peer is quiesced or sent a message within this time.
+    fn is_live(&self, within: Duration, now: Now) -> bool {
+        self.quiesced || self.last_message_at + within > now.time
     }
 
-    /// It will say more from now on.
-    fn end_rest(&mut self, now: Now) {
-        if std::mem::take(&mut self.rests) {
-            (self.heard_at, self.more_at) = (now.time, now.time);
+    /// Ends quiescence, so that reports are expected again.
+    fn unquiesce(&mut self, now: Now) {
+        if std::mem::take(&mut self.quiesced) {
+            (self.last_message_at, self.progress_at) = (now.time, now.time);
         }
     }
 
-    /// A sign of life.
-    fn hear(&mut self, now: Now) {
+    /// Records that a message arrived.
+    fn note_message(&mut self, now: Now) {
         if self.is_silent(now) {
-            // It is back: all that it lacks, at once, and what there is, so that it can ask before it has much else to do.
+            // The peer is back: immediately resend everything it lacks, with a progress report so that it can
+            // request a repair early.
             (self.sent, self.waiting_since, self.relay_at) = (0, None, now.time);
-            (self.told_at, self.patience) = (None, Duration::ZERO);
-            (self.back_at, self.more_at) = (now.time, now.time);
+            (self.last_report_at, self.resend_timeout) = (None, Duration::ZERO);
+            (self.returned_at, self.progress_at) = (now.time, now.time);
         }
-        self.heard_at = now.time;
+        self.last_message_at = now.time;
         self.suspected = false;
     }
 }
 
-/// See the module.
+/// The causal broadcast state machine of one replica.
 #[derive(Debug)]
 pub struct Causal {
     options: Options,
     table: MergedTable,
     clock: HybridClock,
-    wall_of_most: WallOfMost,
-    /// All that is applied.
+    median_clock: MedianClock,
+    /// The applied mutations.
     vector: VersionVector,
-    /// All that is durable.
+    /// The locally durable mutations.
     durable: VersionVector,
-    /// Keys that were made here and that nobody else can know of, by position ([`write`]).
-    untold: BTreeSet<Position>,
-    /// What is not stable.
-    kept: Kept,
-    /// Who reads it little by little.
-    reading: Reading,
-    /// All that was here when nobody was away any more.
-    nobody_away_since: Option<VersionVector>,
-    /// How much later than made mutations of others came.
-    staleness: Recent,
-    /// After what was missed could not be taken it is not asked for before then.
-    repair_again_at: Time,
-    /// The number of the last entry, and of the last durable one.
+    /// The table positions of locally created keys that no other node can have seen yet.
+    unshared_keys: BTreeSet<Position>,
+    /// The mutations that are not yet stable.
+    retained: RetainedLog,
+    /// Blocks compaction while a snapshot reads the retained log.
+    retention_pin: RetentionPin,
+    /// The applied vector at the time when the last exclusion ended.
+    all_active_since: Option<VersionVector>,
+    /// The delay between the creation and the local application of remote mutations.
+    staleness: RecentHistogram,
+    /// The earliest time to retry after a failed repair.
+    repair_retry_at: Time,
+    /// The last log index, and the last durable one.
     last_index: u64,
     persisted: u64,
-    /// What is not durable yet.
-    under_way: VecDeque<UnderWay>,
-    /// For each key, by its position, the last entry about it that is not durable. Keys of one position wait for one another.
-    unstable: BTreeMap<Position, u64>,
-    /// What made them so, in the order of the entries.
+    /// The log entries that are not yet durable.
+    unpersisted: VecDeque<UnpersistedEntry>,
+    /// For each key position, the last non-durable entry that changes it. Keys that share a position wait for
+    /// each other.
+    unpersisted_keys: BTreeMap<Position, u64>,
+    /// The insertions into `unpersisted_keys`, in log order.
     touched: VecDeque<(u64, Position)>,
-    /// Until this one is durable, all keys are as if it were about them.
-    unstable_all: u64,
-    /// Mutations that wait for what they depend on, by origin and number.
-    held: BTreeMap<u64, BTreeMap<u64, Merge>>,
-    held_count: usize,
-    /// When what is held is looked at again though nothing has come.
+    /// Every key counts as non-durable until this entry is durable.
+    all_keys_barrier: u64,
+    /// Mutations waiting for their dependencies, by origin replica id and counter.
+    buffered: BTreeMap<u64, BTreeMap<u64, CrdtMutation>>,
+    buffered_count: usize,
+    /// When to retry the buffered mutations if no message arrives.
     retry_at: Time,
     peers: BTreeMap<NodeId, Peer>,
-    /// Who stands in for members that cannot be reached.
-    stand_ins: BTreeMap<NodeId, StandIn>,
-    /// What is being given to others, by who takes it.
-    outgoing: BTreeMap<NodeId, Outgoing>,
-    /// What is being taken.
-    incoming: Option<Incoming>,
-    /// There is no room for anything.
+    /// Fallback nodes for unreachable members.
+    fallbacks: BTreeMap<NodeId, Fallback>,
+    /// Repairs served to peers, by receiver.
+    outgoing: BTreeMap<NodeId, OutgoingRepair>,
+    /// The repair being received.
+    incoming: Option<IncomingRepair>,
     disk_full: bool,
-    /// What is kept by others cannot be taken: a state is wanted.
-    wants_state: bool,
-    next_want: u64,
-    audits: Audits,
-    asked: Asked,
-    /// The version of the catalogue's record of the group that this replica goes by.
-    knows: u64,
-    /// Not all members may be known here: nothing is forgotten.
+    /// Whether the peers' deltas are unusable, so that a full state is needed.
+    needs_full_state: bool,
+    next_request_id: u64,
+    anti_entropy: AntiEntropy,
+    quorum_rounds: QuorumRounds,
+    /// The replica set version that this replica has applied.
+    applied_version: u64,
+    /// While false, some members may be unknown, so nothing is discarded from the retained log.
     knows_all_members: bool,
-    /// All members are to go by this version, which is waited for.
-    awaited: u64,
-    /// All that any member held when all of them went by that version.
+    /// The replica set version that all members are awaited to apply.
+    awaited_version: u64,
+    /// A version, and the union of all members' vectors once all had applied it.
     held_by_any: Option<(u64, VersionVector)>,
-    /// It is to go, and others hold this much of what it holds.
-    holds_at_end: Option<VersionVector>,
+    /// While the replica is leaving, the vector at which its progress reports are frozen.
+    frozen_progress: Option<VersionVector>,
     effects: Effects,
     duplicates: u64,
     repairs: u64,
-    differences: u64,
+    digest_mismatches: u64,
 }
 
-/// An entry that is not durable yet.
+/// A log entry that is not yet durable.
 #[derive(Debug)]
-struct UnderWay {
+struct UnpersistedEntry {
     index: u64,
-    known: Known,
+    coverage: Coverage,
 }
 
-/// What is known with an entry.
+/// The mutations that a log entry makes durable.
 #[derive(Debug)]
-enum Known {
+enum Coverage {
     Mutation(Dot),
-    Steps(VersionVector),
+    Delta(VersionVector),
 }
 
 impl Causal {
-    /// A replica among these members: nodes, and their origins. This one may be in it.
+    /// Creates a replica. `members` lists nodes with their replica ids, and may include this replica.
     ///
     /// # Errors
-    /// An entry of the log is not a mutation, or comes before what it depends on: damage that storage did not see.
+    /// A log entry is malformed or precedes its dependencies, which is corruption that storage did not
+    /// detect.
     pub fn new(
         options: Options,
         members: &[(NodeId, u64)],
@@ -358,343 +361,358 @@ impl Causal {
         let mut causal = Causal {
             table: MergedTable::new(),
             clock: HybridClock::default(),
-            wall_of_most: WallOfMost::default(),
+            median_clock: MedianClock::default(),
             vector: VersionVector::new(),
             durable: VersionVector::new(),
-            untold: BTreeSet::new(),
-            kept: Kept::default(),
-            reading: Reading::default(),
-            nobody_away_since: None,
-            staleness: Recent::default(),
-            repair_again_at: Time::default(),
+            unshared_keys: BTreeSet::new(),
+            retained: RetainedLog::default(),
+            retention_pin: RetentionPin::default(),
+            all_active_since: None,
+            staleness: RecentHistogram::default(),
+            repair_retry_at: Time::default(),
             last_index: 0,
             persisted: 0,
-            under_way: VecDeque::new(),
-            unstable: BTreeMap::new(),
+            unpersisted: VecDeque::new(),
+            unpersisted_keys: BTreeMap::new(),
             touched: VecDeque::new(),
-            unstable_all: 0,
-            held: BTreeMap::new(),
-            held_count: 0,
+            all_keys_barrier: 0,
+            buffered: BTreeMap::new(),
+            buffered_count: 0,
             retry_at: now.time,
             peers: BTreeMap::new(),
-            stand_ins: BTreeMap::new(),
+            fallbacks: BTreeMap::new(),
             outgoing: BTreeMap::new(),
             incoming: None,
             disk_full: false,
-            wants_state: false,
-            // Of another life than what was asked for before.
-            next_want: now.wall_ms << 20,
-            audits: Audits::default(),
-            asked: Asked::default(),
-            knows: 0,
+            needs_full_state: false,
+            // Must differ from the request ids used before a restart.
+            next_request_id: now.wall_ms << 20,
+            anti_entropy: AntiEntropy::default(),
+            quorum_rounds: QuorumRounds::default(),
+            applied_version: 0,
             knows_all_members: true,
-            awaited: 0,
+            awaited_version: 0,
             held_by_any: None,
-            holds_at_end: None,
+            frozen_progress: None,
             effects: Effects::default(),
             duplicates: 0,
             repairs: 0,
-            differences: 0,
+            digest_mismatches: 0,
             options,
         };
         causal.recover(recovered, now)?;
         causal.effects = Effects::default();
         causal.persisted = causal.last_index;
-        causal.unstable.clear();
-        causal.unstable_all = 0;
-        causal.under_way.clear();
+        causal.unpersisted_keys.clear();
+        causal.all_keys_barrier = 0;
+        causal.unpersisted.clear();
         causal.durable = causal.vector.clone();
         causal.set_members(members);
         Ok(causal)
     }
 
-    /// These are the members from now on. What is held of an origin that is none any more may wait for what nobody has; it is let go. If
-    /// somebody has that, all of it comes again from there.
+    /// Replaces the member list. Buffered mutations of former members are dropped, because their dependencies
+    /// may no longer exist anywhere. A peer that has those dependencies will resend all of them.
     pub fn set_members(&mut self, members: &[(NodeId, u64)]) {
         let me = self.options.origin;
-        self.awaited = 0;
+        self.awaited_version = 0;
         self.peers.retain(|node, peer| members.contains(&(*node, peer.origin)));
-        self.held.retain(|origin, _| members.iter().any(|(_, other)| other == origin));
-        self.held_count = self.held.values().map(BTreeMap::len).sum();
+        self.buffered.retain(|origin, _| members.iter().any(|(_, other)| other == origin));
+        self.buffered_count = self.buffered.values().map(BTreeMap::len).sum();
         for &(node, origin) in members.iter().filter(|(_, origin)| *origin != me) {
             self.peers.entry(node).or_insert(Peer { origin, ..Peer::default() });
         }
     }
 
-    /// These members are not waited for from now on: they take a state if what they lack is kept no more.
-    pub fn set_away(&mut self, is_away: impl Fn(NodeId) -> bool) {
-        self.peers.iter_mut().for_each(|(node, peer)| peer.away = is_away(*node));
+    /// Sets the members that are no longer waited for. They need a full state if the mutations they lack are
+    /// no longer retained.
+    pub fn set_excluded(&mut self, is_excluded: impl Fn(NodeId) -> bool) {
+        self.peers.iter_mut().for_each(|(node, peer)| peer.excluded = is_excluded(*node));
     }
 
-    /// The node of another member has shown no sign of life for so long, or has started anew. Returns whether that is news here.
+    /// Records that a peer's node has sent no heartbeat for `silent_for`, or has restarted. Returns false if
+    /// it was already suspected.
     pub fn suspect(&mut self, node: NodeId, silent_for: Duration, now: Now) -> bool {
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| !peer.suspected) else { return false };
-        peer.end_rest(now);
-        peer.heard_at = peer.heard_at.min(now.time - silent_for);
+        peer.unquiesce(now);
+        peer.last_message_at = peer.last_message_at.min(now.time - silent_for);
         peer.suspected = true;
         true
     }
 
-    /// Have all others what is here, and does nobody have anything to say?
-    pub fn rests(&self) -> bool {
-        self.incoming.is_none() && self.audits.rest() && self.peers.values().all(|peer| peer.rests)
+    /// Returns true if all peers are quiesced and no repair or anti-entropy pass is in progress.
+    pub fn is_quiesced(&self) -> bool {
+        self.incoming.is_none()
+            && self.anti_entropy.is_idle()
+            && self.peers.values().all(|peer| peer.quiesced)
     }
 
-    /// This is what the wall clocks of most nodes show.
-    pub fn set_wall_of_most(&mut self, of_most: WallOfMost) {
-        self.wall_of_most = of_most;
+    /// Sets the median of the nodes' wall clocks.
+    pub fn set_median_clock(&mut self, clock: MedianClock) {
+        self.median_clock = clock;
     }
 
-    /// What they show.
-    pub fn wall_of_most(&self) -> WallOfMost {
-        self.wall_of_most
+    pub fn median_clock(&self) -> MedianClock {
+        self.median_clock
     }
 
-    /// This replica is as good as gone: others must not count on what comes to it from now on, so they are told of no more than it held by now.
-    pub fn set_going(&mut self, is_going: bool) {
-        match is_going {
-            true => drop(self.holds_at_end.get_or_insert_with(|| self.durable.clone())),
-            false => self.holds_at_end = None,
+    /// Freezes the reported progress while the replica is about to be dropped, so that peers do not count on
+    /// mutations it receives from now on.
+    pub fn set_leaving(&mut self, is_leaving: bool) {
+        match is_leaving {
+            true => drop(self.frozen_progress.get_or_insert_with(|| self.durable.clone())),
+            false => self.frozen_progress = None,
         }
     }
 
-    /// What is written from now on is named by another number.
+    /// Changes the replica id of future writes.
     pub fn set_origin(&mut self, origin: u64) {
         if self.options.origin != origin {
             self.options.origin = origin;
-            // What was made under the former one is passed on like that of others.
-            self.untold.clear();
-            // Nothing of that was sent to anybody.
+            // Writes under the former id are relayed like those of other replicas.
+            self.unshared_keys.clear();
+            // Nothing has been sent under the new id.
             self.peers.values_mut().for_each(|peer| (peer.sent, peer.waiting_since) = (0, None));
         }
     }
 
-    /// The state.
     pub fn table(&self) -> &MergedTable {
         &self.table
     }
 
-    /// All that is applied.
+    /// Returns the vector of applied mutations.
     pub fn vector(&self) -> &VersionVector {
         &self.vector
     }
 
-    /// All that is durable.
+    /// Returns the vector of locally durable mutations.
     pub fn durable(&self) -> &VersionVector {
         &self.durable
     }
 
-    /// What all members hold durably that are not away, as far as known here.
+    /// Returns the mutations known to be durable on all active members.
     pub fn stable(&self) -> VersionVector {
         let mut stable = self.durable.clone();
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.has_bug(Bug::ForgottenEarly) {
+        if planted!(self.options, Bug::ForgottenEarly) {
             return stable;
         }
-        self.peers.values().filter(|peer| !peer.away).for_each(|peer| stable.meet(&peer.holds));
+        self.peers.values().filter(|peer| !peer.excluded).for_each(|peer| stable.meet(&peer.durable));
         stable
     }
 
-    /// How many members, this one among them, hold that mutation durably, as far as known here.
+    /// Returns how many members, including this one, are known to hold a mutation durably.
     pub fn copies_of(&self, dot: Dot) -> usize {
-        let others = self.peers.values().filter(|peer| peer.holds.covers(dot)).count();
-        others + usize::from(self.durable.covers(dot))
+        let on_peers = self.peers.values().filter(|peer| peer.durable.covers(dot)).count();
+        on_peers + usize::from(self.durable.covers(dot))
     }
 
-    /// How many members, this one among them, hold all of these mutations durably, as far as known here.
+    /// Returns how many members, including this one, are known to hold all these mutations durably.
     pub fn copies_of_all(&self, mutations: &VersionVector) -> usize {
-        let others = self.peers.values().filter(|peer| peer.holds.includes(mutations)).count();
-        others + usize::from(self.durable.includes(mutations))
+        let on_peers = self.peers.values().filter(|peer| peer.durable.includes(mutations)).count();
+        on_peers + usize::from(self.durable.includes(mutations))
     }
 
-    /// The other members, as far as known.
-    pub fn others(&self) -> usize {
+    pub fn peer_count(&self) -> usize {
         self.peers.len()
     }
 
-    /// Is all here that so many others have, of those of whom `counts` says so? Where none does and nobody has anything, more than half of so many `seats`
-    /// have to say so.
-    pub fn has_caught_up_with(&self, others: usize, counts: impl Fn(NodeId) -> bool, seats: usize) -> bool {
+    /// Returns true if this replica durably holds everything reported by `others` of the peers that `counts`
+    /// accepts. If no peer counts and all reports are empty, it instead requires reports from a majority of
+    /// `member_count`, including itself.
+    pub fn has_caught_up_with(
+        &self,
+        needed: usize,
+        counts: impl Fn(NodeId) -> bool,
+        member_count: usize,
+    ) -> bool {
         let nothing = VersionVector::new();
-        let mut heard = self.peers.iter().filter(|(_, peer)| peer.heard);
-        let nobody_counts = !self.peers.keys().any(|node| counts(*node));
-        if nobody_counts && heard.clone().all(|(_, peer)| peer.holds == nothing) {
-            return 2 * (heard.count() + 1) > seats;
+        let mut heard = self.peers.iter().filter(|(_, peer)| peer.has_reported);
+        let none_counts = !self.peers.keys().any(|node| counts(*node));
+        if none_counts && heard.clone().all(|(_, peer)| peer.durable == nothing) {
+            return 2 * (heard.count() + 1) > member_count;
         }
         let has_all_of =
-            |(node, peer): &(&NodeId, &Peer)| counts(**node) && self.durable.includes(&peer.holds);
-        heard.by_ref().filter(has_all_of).count() >= others
+            |(node, peer): &(&NodeId, &Peer)| counts(**node) && self.durable.includes(&peer.durable);
+        heard.by_ref().filter(has_all_of).count() >= needed
     }
 
-    /// This replica goes by that version of the catalogue's record of the group.
-    pub fn set_knows(&mut self, version: u64) {
-        self.knows = version;
+    /// Sets the replica set version that this replica has applied.
+    pub fn set_applied_version(&mut self, version: u64) {
+        self.applied_version = version;
     }
 
-    /// Are all members known here? A node that has restarted may read an old catalogue first, which lacks some.
-    pub fn set_knows_all_members(&mut self, knows: bool) {
-        self.knows_all_members = knows;
+    /// Sets whether the member list is complete. A restarted node may first read an old catalogue that lacks
+    /// some members.
+    pub fn set_knows_all_members(&mut self, is_complete: bool) {
+        self.knows_all_members = is_complete;
     }
 
-    /// Do all of these members go by that version, or a later one, and has each of them all that any had then?
-    pub fn is_known_to(&mut self, members: &[NodeId], version: u64) -> bool {
-        self.awaited = version;
+    /// Returns true if all these members have applied `version` or a later one, and each holds every mutation
+    /// that any of them held at that point.
+    pub fn is_version_confirmed(&mut self, members: &[NodeId], version: u64) -> bool {
+        self.awaited_version = version;
         let peers: Option<Vec<&Peer>> = members.iter().map(|node| self.peers.get(node)).collect();
-        let Some(peers) = peers.filter(|peers| peers.iter().all(|peer| peer.heard && peer.knows >= version))
+        let Some(peers) = peers
+            .filter(|peers| peers.iter().all(|peer| peer.has_reported && peer.applied_version >= version))
         else {
             self.held_by_any = None;
             return false;
         };
         if self.held_by_any.as_ref().is_none_or(|(known, _)| *known != version) {
             let mut all = self.vector.clone();
-            peers.iter().for_each(|peer| all.merge(&peer.holds));
+            peers.iter().for_each(|peer| all.merge(&peer.durable));
             self.held_by_any = Some((version, all));
         }
         let Some((_, all)) = &self.held_by_any else { return false };
-        self.durable.includes(all) && peers.iter().all(|peer| peer.holds.includes(all))
+        self.durable.includes(all) && peers.iter().all(|peer| peer.durable.includes(all))
     }
 
-    /// Is all here that another member has? If those of whom was heard have nothing, they have to be a majority of so many `seats`, this
-    /// one among them: nobody has anything, then.
-    pub fn has_caught_up(&self, seats: usize) -> bool {
+    /// Returns true if this replica has applied everything that some non-empty peer reported. If all reports
+    /// are empty, the reporting peers and this replica must form a majority of `member_count`, which shows
+    /// that the group is empty.
+    pub fn has_caught_up(&self, member_count: usize) -> bool {
         let nothing = VersionVector::new();
-        let heard = self.peers.values().filter(|peer| peer.heard);
-        let (empty, filled): (Vec<&Peer>, Vec<&Peer>) = heard.partition(|peer| peer.holds == nothing);
+        let heard = self.peers.values().filter(|peer| peer.has_reported);
+        let (empty, filled): (Vec<&Peer>, Vec<&Peer>) = heard.partition(|peer| peer.durable == nothing);
         match filled.is_empty() {
-            true => 2 * (empty.len() + 1) > seats,
-            false => filled.iter().any(|peer| self.vector.includes(&peer.holds)),
+            true => 2 * (empty.len() + 1) > member_count,
+            false => filled.iter().any(|peer| self.vector.includes(&peer.durable)),
         }
     }
 
-    /// Has this replica nothing, and never had?
+    /// Returns true if this replica has never logged anything.
     pub fn is_blank(&self) -> bool {
         self.last_index == 0
     }
 
-    /// Do all others hold everything that is durable here, as far as known? Of those alone of whom `counts` says so.
+    /// Returns true if all peers that `counts` accepts are known to hold everything applied here.
     pub fn is_held_by_others(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let mut counted = self.peers.iter().filter(|(node, _)| counts(**node)).peekable();
         counted.peek().is_some()
             && self.durable == self.vector
-            && counted.all(|(_, peer)| peer.heard && peer.holds.includes(&self.durable))
+            && counted.all(|(_, peer)| peer.has_reported && peer.durable.includes(&self.durable))
     }
 
-    /// How many of those of whom `counts` says so hold everything that is here, as far as known; none while some of it is not durable.
+    /// Returns how many peers that `counts` accepts are known to hold everything applied here; 0 while some
+    /// of it is not locally durable.
     pub fn copies_held(&self, counts: impl Fn(NodeId) -> bool) -> usize {
         if self.durable != self.vector {
             return 0;
         }
-        let holds = |peer: &Peer| peer.heard && peer.holds.includes(&self.durable);
+        let holds = |peer: &Peer| peer.has_reported && peer.durable.includes(&self.durable);
         self.peers.iter().filter(|(node, peer)| counts(**node) && holds(peer)).count()
     }
 
-    /// Can this replica take from all others that are not away what it lacks, mutation after mutation? Then it need not be away either.
-    pub fn is_level(&self, now: Now) -> bool {
-        let heard = |peer: &&Peer| peer.heard && peer.is_heard(BACK_FOR, now);
-        let mut present = self.peers.values().filter(|peer| !peer.away).filter(heard).peekable();
+    /// Returns true if this replica can catch up from the retained log of every reachable active peer, so
+    /// that it need not be excluded.
+    pub fn can_catch_up_from_logs(&self, now: Now) -> bool {
+        let heard = |peer: &&Peer| peer.has_reported && peer.is_live(REACHABLE_FOR, now);
+        let mut present = self.peers.values().filter(|peer| !peer.excluded).filter(heard).peekable();
         present.peek().is_some()
             && self.incoming.is_none()
             && present.all(|peer| self.durable.includes(&peer.base))
     }
 
-    /// Has another member something that is not here?
-    pub fn lacks_something(&self) -> bool {
-        self.peers.values().any(|peer| !self.vector.includes(&peer.holds))
+    /// Returns true if a peer holds mutations that this replica lacks.
+    pub fn is_behind(&self) -> bool {
+        self.peers.values().any(|peer| !self.vector.includes(&peer.durable))
     }
 
-    /// Is a member heard that takes nothing? Its disk may be full.
-    fn takes_nothing(&self, node: NodeId, peer: &Peer, now: Now) -> bool {
-        !peer.rests && peer.more_at + TAKES_NOTHING <= now.time && !self.outgoing.contains_key(&node)
+    /// Returns true if a peer makes no progress although it is not being repaired. Its disk may be full.
+    fn is_stalled(&self, node: NodeId, peer: &Peer, now: Now) -> bool {
+        !peer.quiesced && peer.progress_at + STALLED_AFTER <= now.time && !self.outgoing.contains_key(&node)
     }
 
-    /// A member that was not heard for so long, or takes nothing, and for which more than `most` bytes are kept.
-    pub fn is_kept_for(&self, silent: Duration, most: u64, now: Now) -> Option<NodeId> {
-        if (self.kept.bytes() as u64) <= most {
+    /// Returns a silent or stalled peer for which more than `max_bytes` bytes are retained.
+    pub fn exclusion_candidate(&self, silent: Duration, max_bytes: u64, now: Now) -> Option<NodeId> {
+        if (self.retained.bytes() as u64) <= max_bytes {
             return None;
         }
-        let lacks = |peer: &Peer| !peer.holds.includes(&self.kept.folded);
-        let is_gone = |node, peer: &Peer| !peer.is_heard(silent, now) || self.takes_nothing(node, peer, now);
-        let peer = self.peers.iter().find(|(node, peer)| !peer.away && is_gone(**node, peer) && lacks(peer));
+        let lacks = |peer: &Peer| !peer.durable.includes(&self.retained.compacted);
+        let is_gone = |node, peer: &Peer| !peer.is_live(silent, now) || self.is_stalled(node, peer, now);
+        let peer =
+            self.peers.iter().find(|(node, peer)| !peer.excluded && is_gone(**node, peer) && lacks(peer));
         peer.map(|(node, _)| *node)
     }
 
-    /// The bytes of what is kept since some member may ask for it, about.
-    pub fn kept_bytes(&self) -> u64 {
-        self.kept.bytes() as u64
+    /// Returns the approximate size of the retained log.
+    pub fn retained_bytes(&self) -> u64 {
+        self.retained.bytes() as u64
     }
 
-    /// Is everything durable that the state of this key comes from?
+    /// Returns true if all mutations that affect this key are durable.
     pub fn is_durable(&self, key: &[u8]) -> bool {
-        self.unstable_at(key) == 0
+        self.barrier_index(key) == 0
     }
 
-    /// The entry that has to be durable for an answer about this key; 0 if there is none.
-    pub fn unstable_at(&self, key: &[u8]) -> u64 {
-        if self.unstable.is_empty() && self.unstable_all <= self.persisted {
+    /// Returns the log index that must be durable before a reply about this key is sent, or 0 if there is
+    /// none.
+    pub fn barrier_index(&self, key: &[u8]) -> u64 {
+        if self.unpersisted_keys.is_empty() && self.all_keys_barrier <= self.persisted {
             return 0;
         }
-        let of_key = self.unstable.get(&position_of(key)).copied().unwrap_or(0);
-        if self.unstable_all > self.persisted { of_key.max(self.unstable_all) } else { of_key }
+        let of_key = self.unpersisted_keys.get(&position_of(key)).copied().unwrap_or(0);
+        if self.all_keys_barrier > self.persisted { of_key.max(self.all_keys_barrier) } else { of_key }
     }
 
-    /// The last entry.
     pub fn last_index(&self) -> u64 {
         self.last_index
     }
 
-    /// The last entry that is durable.
     pub fn persisted_index(&self) -> u64 {
         self.persisted
     }
 
-    /// What was missed came as a fold or a state so often.
+    /// Returns the number of completed repairs, by delta or full state.
     pub fn repairs(&self) -> u64 {
         self.repairs
     }
 
-    /// So often another replica had another state than it ought to.
-    pub fn differences(&self) -> u64 {
-        self.differences
+    /// Returns the number of digest mismatches detected.
+    pub fn digest_mismatches(&self) -> u64 {
+        self.digest_mismatches
     }
 
-    /// Is something that was missed being taken or given, here or between others who can be heard? All of it is kept until everybody has it.
+    /// Returns true if a repair is being sent or received, or a reachable peer needs one. Its data stays
+    /// retained until all peers have it.
     pub fn is_healing(&self, now: Now) -> bool {
-        let lacks =
-            |peer: &Peer| peer.heard && !peer.is_silent(now) && !peer.holds.includes(&self.kept.folded);
+        let lacks = |peer: &Peer| {
+            peer.has_reported && !peer.is_silent(now) && !peer.durable.includes(&self.retained.compacted)
+        };
         self.incoming.is_some() || !self.outgoing.is_empty() || self.peers.values().any(lacks)
     }
 
-    /// Mutations that wait for what they depend on.
-    pub fn held(&self) -> usize {
-        self.held_count
+    /// Returns the number of mutations waiting for their dependencies.
+    pub fn buffered(&self) -> usize {
+        self.buffered_count
     }
 
-    /// Mutations that came again.
+    /// Returns the number of duplicate mutations received.
     pub fn duplicates(&self) -> u64 {
         self.duplicates
     }
 
-    /// Entries that are kept since some member may ask for them.
-    pub fn kept(&self) -> usize {
-        self.kept.len()
+    /// Returns the number of entries in the retained log.
+    pub fn retained(&self) -> usize {
+        self.retained.len()
     }
 
-    /// The latest time that was given or seen: to be kept with a snapshot.
+    /// Returns the latest timestamp issued or observed, which snapshots must preserve.
     pub fn latest(&self) -> HybridTime {
         self.clock.latest()
     }
 
-    /// Everything up to this entry is durable.
+    /// Records that the log is durable up to and including `index`.
     pub fn persisted(&mut self, index: u64) {
         self.persisted = self.persisted.max(index);
-        while let Some(done) = self.under_way.pop_front_if(|entry| entry.index <= self.persisted) {
-            match done.known {
-                Known::Mutation(dot) => self.durable.raise(dot.origin, dot.counter),
-                Known::Steps(vector) => self.durable.merge(&vector),
+        while let Some(done) = self.unpersisted.pop_front_if(|entry| entry.index <= self.persisted) {
+            match done.coverage {
+                Coverage::Mutation(dot) => self.durable.raise(dot.origin, dot.counter),
+                Coverage::Delta(vector) => self.durable.merge(&vector),
             }
         }
         while let Some((index, position)) = self.touched.pop_front_if(|(index, _)| *index <= self.persisted) {
-            if let Entry::Occupied(last) = self.unstable.entry(position)
+            if let Entry::Occupied(last) = self.unpersisted_keys.entry(position)
                 && *last.get() == index
             {
                 last.remove();
@@ -702,139 +720,133 @@ impl Causal {
         }
     }
 
-    /// Gives out what is to be done.
+    /// Ends a batch and returns its effects.
     pub fn finish(&mut self, now: Now) -> Effects {
-        self.retry_held(now);
+        self.retry_buffered(now);
         self.retry_at = now.time + self.options.resend_after;
         self.repair(now);
         self.clock.advance(now.time);
-        self.audit(now);
+        self.run_anti_entropy(now);
         self.ship(now);
-        self.hint(now);
-        self.forget_stable(now);
+        self.send_hints(now);
+        self.trim_retained(now);
         std::mem::take(&mut self.effects)
     }
 
-    /// Applies a mutation that is next, and logs it.
-    fn apply(&mut self, merge: Merge, bytes: Bytes, now: Now) {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let merge = match self.has_bug(Bug::RemovedWithoutContext) {
-            true => Merge { vector: self.vector.clone(), ..merge },
-            false => merge,
+    /// Applies and logs a mutation whose dependencies are satisfied.
+    fn apply(&mut self, mutation: CrdtMutation, bytes: Bytes, now: Now) {
+        let mutation = match planted!(self.options, Bug::RemovedWithoutContext) {
+            true => CrdtMutation { vector: self.vector.clone(), ..mutation },
+            false => mutation,
         };
-        self.table.apply(&merge);
-        self.vector.raise(merge.dot.origin, merge.dot.counter);
-        if merge.dot.origin != self.options.origin {
-            self.report_skew(&merge, now);
-            let late = Duration::from_millis(now.wall_ms.saturating_sub(merge.time.ms));
+        self.table.apply(&mutation);
+        self.vector.raise(mutation.dot.origin, mutation.dot.counter);
+        if mutation.dot.origin != self.options.origin {
+            self.report_skew(&mutation, now);
+            let late = Duration::from_millis(now.wall_ms.saturating_sub(mutation.time.ms));
             self.staleness.add(late, now.time.0 / 1000);
         }
-        self.clock.observe(merge.time);
-        let index = self.note(Known::Mutation(merge.dot), bytes.clone());
+        self.clock.observe(mutation.time);
+        let index = self.append(Coverage::Mutation(mutation.dot), bytes.clone());
         let mut last: Option<&Bytes> = None;
-        for key in merge.changes.iter().map(consort_data::crdt::Change::key) {
-            // Of most mutations all changes are of one key.
+        for key in mutation.changes.iter().map(consort_data::crdt::Change::key) {
+            // Most mutations change only one key.
             if last != Some(key) {
                 let position = position_of(key);
-                self.unstable.insert(position, index);
+                self.unpersisted_keys.insert(position, index);
                 self.touched.push_back((index, position));
             }
             last = Some(key);
         }
-        self.kept.push(Logged { index, dot: merge.dot, bytes, at: now.time });
+        self.retained.push(LoggedMutation { index, dot: mutation.dot, bytes, at: now.time });
     }
 
-    /// The next entry of the log.
-    fn note(&mut self, known: Known, bytes: Bytes) -> u64 {
+    /// Appends a log entry and returns its index.
+    fn append(&mut self, coverage: Coverage, bytes: Bytes) -> u64 {
         self.last_index += 1;
         let index = self.last_index;
-        self.under_way.push_back(UnderWay { index, known });
+        self.unpersisted.push_back(UnpersistedEntry { index, coverage });
         self.effects.persist.push((index, bytes));
         index
     }
 
-    /// What everybody holds need not be kept, and what is old is folded.
-    fn forget_stable(&mut self, now: Now) {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let forgets = self.has_bug(Bug::ForgottenMeanwhile);
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        let forgets = false;
-        if !self.knows_all_members || self.reading.goes_on() {
+    /// Discards stable mutations from the retained log and compacts old ones.
+    fn trim_retained(&mut self, now: Now) {
+        let forgets = planted!(self.options, Bug::ForgottenMeanwhile);
+        if !self.knows_all_members || self.retention_pin.is_pinned() {
             return;
         }
         if self.incoming.is_some() && !forgets {
-            // What is made here until a state is here has to be added to it; and steps that were read elsewhere may be older than the moment
-            // at which all came to hold what tells how much of them is new (seed 889 of the tests).
+            // Local writes made during a state transfer must be reapplied to that state. Also, a peer may
+            // have read its delta before the entries needed to resolve it became stable (test seed 889).
             return;
         }
         let mut stable = self.stable();
-        // Who is back is not left behind again, and who takes a state asks for what came after its beginning.
+        // Do not leave a returned excluded peer behind again. A peer that fetches a full state will also need
+        // everything since the transfer began.
         for (node, peer) in &self.peers {
-            let is_back = peer.is_heard(BACK_FOR, now) && !self.takes_nothing(*node, peer, now);
-            if peer.away && peer.heard && is_back && peer.holds.includes(&self.kept.base) {
-                stable.meet(&peer.holds);
+            let is_back = peer.is_live(REACHABLE_FOR, now) && !self.is_stalled(*node, peer, now);
+            if peer.excluded && peer.has_reported && is_back && peer.durable.includes(&self.retained.base) {
+                stable.meet(&peer.durable);
             }
         }
-        self.outgoing.values().filter_map(Outgoing::since).for_each(|since| stable.meet(since));
-        let counted = self.peers.values().filter(|peer| !peer.away).map(|peer| peer.origin);
+        self.outgoing.values().filter_map(OutgoingRepair::since).for_each(|since| stable.meet(since));
+        let counted = self.peers.values().filter(|peer| !peer.excluded).map(|peer| peer.origin);
         let counted: Vec<u64> = counted.chain([self.options.origin]).collect();
         let is_awaited = |origin: u64| !counted.contains(&origin);
-        let somebody_away = self.peers.values().any(|peer| peer.away);
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let somebody_away = somebody_away && !self.has_bug(Bug::SeenForgotten);
-        self.kept.forget(&stable, self.persisted, somebody_away.then_some(&is_awaited));
-        self.forget_former(somebody_away);
-        self.kept.shrink(FOLDED_AT_ONCE);
-        while self.kept.oldest().is_some_and(|entry| entry.index <= self.persisted)
-            && self.kept.recent_bytes() > self.most_recent_bytes(now)
+        let any_excluded = self.peers.values().any(|peer| peer.excluded);
+        let any_excluded = any_excluded && !planted!(self.options, Bug::SeenForgotten);
+        self.retained.discard_stable(&stable, self.persisted, any_excluded.then_some(&is_awaited));
+        self.trim_removal_context(any_excluded);
+        self.retained.shrink(COMPACTION_BATCH);
+        while self.retained.oldest().is_some_and(|entry| entry.index <= self.persisted)
+            && self.retained.recent_bytes() > self.recent_bytes_limit(now)
         {
-            if self.kept.has_unfolded() {
-                // Much may be; it goes on with the next batch.
-                self.kept.fold_some(FOLDED_AT_ONCE);
+            if self.retained.has_uncompacted() {
+                // There may be a lot; continue in the next batch.
+                self.retained.compact_some(COMPACTION_BATCH);
                 break;
             }
-            self.kept.fold_oldest();
+            self.retained.compact_oldest();
         }
     }
 
-    /// How much is kept one by one.
-    fn most_recent_bytes(&self, now: Now) -> usize {
+    /// Returns the current size limit of the individually retained mutations.
+    fn recent_bytes_limit(&self, now: Now) -> usize {
         if !self.outgoing.is_empty() {
-            return self.options.recent_bytes.max(self.options.taken_bytes);
+            return self.options.recent_bytes.max(self.options.recent_bytes_during_repair);
         }
-        let silent_for = self.options.fold_for_silent_after;
-        let asks_anyway =
-            |peer: &Peer, dot| peer.holds.covers(dot) || (peer.heard && !peer.is_heard(silent_for, now));
+        let silent_for = self.options.compact_for_silent_after;
+        let needs_no_single_copy = |peer: &Peer, dot| {
+            peer.durable.covers(dot) || (peer.has_reported && !peer.is_live(silent_for, now))
+        };
         let is_for_silent = self
-            .kept
+            .retained
             .oldest()
-            .is_some_and(|entry| self.peers.values().all(|peer| asks_anyway(peer, entry.dot)));
+            .is_some_and(|entry| self.peers.values().all(|peer| needs_no_single_copy(peer, entry.dot)));
         if is_for_silent { self.options.recent_bytes / 16 } else { self.options.recent_bytes }
     }
 
-    /// Once nobody is away, and all have told what they have since, and that is here, no additions will come to what was taken away before.
-    fn forget_former(&mut self, somebody_away: bool) {
-        if somebody_away || !self.kept.has_former() {
-            self.nobody_away_since = None;
+    /// Discards the context of old removals once no member is excluded, and all have reported since then and
+    /// those mutations are applied here. No more additions to removed values can arrive after that.
+    fn trim_removal_context(&mut self, any_excluded: bool) {
+        if any_excluded || !self.retained.has_removal_context() {
+            self.all_active_since = None;
             return;
         }
-        let since = self.nobody_away_since.get_or_insert_with(|| self.vector.clone());
-        let has_told =
-            |peer: &Peer| peer.heard && peer.holds.includes(since) && self.vector.includes(&peer.holds);
-        if self.peers.values().all(has_told) {
-            self.kept.drop_former();
-            self.nobody_away_since = None;
+        let since = self.all_active_since.get_or_insert_with(|| self.vector.clone());
+        let is_in_step = |peer: &Peer| {
+            peer.has_reported && peer.durable.includes(since) && self.vector.includes(&peer.durable)
+        };
+        if self.peers.values().all(is_in_step) {
+            self.retained.drop_removal_context();
+            self.all_active_since = None;
         }
     }
 
-    /// How much later than made, by the clocks of both, mutations of others came lately.
+    /// Returns the recent replication delay of remote mutations, measured between the two nodes' clocks.
     pub fn staleness(&self) -> Option<Histogram> {
-        self.staleness.shown()
-    }
-
-    #[cfg(any(test, feature = "planted-bugs"))]
-    fn has_bug(&self, bug: Bug) -> bool {
-        self.options.planted == Some(bug)
+        self.staleness.snapshot()
     }
 }
 

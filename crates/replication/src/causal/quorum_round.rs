@@ -1,9 +1,11 @@
-//! What others hold, asked before a client is answered (quorums: Gifford 1979; Dynamo, section 4.5).
+//! Quorum rounds: querying the peers' version vectors before replying to a client (Gifford 1979; Dynamo,
+//! section 4.5).
 //!
-//! A replica applies everything in causal order, so all that it holds is one vector. So a replica that is to answer for
-//! others asks for their vectors, whatever the keys, once for all requests of a batch, and answers when it has applied itself what enough
-//! of them held. Nothing is asked for that a key has: what is missing comes as it always does, but at once. Whoever is asked sees by the vector
-//! what the other one lacks, and sends it (read repair).
+//! Mutations are applied in causal order, so one vector describes everything a replica holds. A coordinator
+//! therefore requests its peers' vectors once for all requests of a batch, regardless of their keys, and
+//! replies once it has applied everything that enough of them held. No values are fetched: missing mutations
+//! arrive through normal replication, but sooner. The queried peer sees from the coordinator's vector which
+//! mutations it lacks, and sends them (read repair).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,115 +15,122 @@ use consort_data::crdt::{Dot, VersionVector};
 
 use super::{Causal, Message, Peer, Round};
 
-/// What is here for so long has come to others by itself, or was lost on the way.
-const REPAIRED_AFTER: Duration = Duration::from_millis(20);
-/// So often something is sent to a replica that was found to lack it, at the most.
-const REPAIRED_EVERY: Duration = Duration::from_millis(20);
+/// A mutation of this age has either arrived through normal replication or been lost.
+const READ_REPAIR_MIN_AGE: Duration = Duration::from_millis(20);
+/// The minimum interval between read repairs of one peer.
+const READ_REPAIR_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What is asked, what was told, and what came of it.
+/// The current round number, the replies received and the read repair state.
 #[derive(Debug, Default)]
-pub(super) struct Asked {
+pub(super) struct QuorumRounds {
     number: u64,
-    told: Vec<(NodeId, u64, VersionVector)>,
+    replies: Vec<(NodeId, u64, VersionVector)>,
     repaired_at: BTreeMap<NodeId, Time>,
     repairs: u64,
 }
 
 impl Causal {
-    /// Asks all others what they hold, and gives the number of the round; answers come with [`Causal::take_told`].
-    pub fn ask_what_others_hold(&mut self) -> u64 {
-        self.asked.number += 1;
-        let number = self.asked.number;
-        self.ask_again(number, |_| true);
+    /// Requests all peers' vectors and returns the round number. Collect the replies with
+    /// [`Causal::take_quorum_replies`].
+    pub fn start_quorum_round(&mut self) -> u64 {
+        self.quorum_rounds.number += 1;
+        let number = self.quorum_rounds.number;
+        self.resend_quorum_query(number, |_| true);
         number
     }
 
-    /// Asks again those of whom `lacks` says so.
-    pub fn ask_again(&mut self, number: u64, lacks: impl Fn(NodeId) -> bool) {
-        let round = Round { life: self.options.life, number };
-        for node in self.peers.keys().chain(self.stand_ins.keys()).filter(|node| lacks(**node)) {
-            self.effects.send.push((*node, Message::Ask { round, vector: self.vector.clone() }));
+    /// Repeats a round's query to the nodes that `lacks` accepts.
+    pub fn resend_quorum_query(&mut self, number: u64, lacks: impl Fn(NodeId) -> bool) {
+        let round = Round { incarnation: self.options.incarnation, number };
+        for node in self.peers.keys().chain(self.fallbacks.keys()).filter(|node| lacks(**node)) {
+            self.effects.send.push((*node, Message::QuorumQuery { round, vector: self.vector.clone() }));
         }
     }
 
-    /// What was told since this was asked last: by whom, in which round, and what.
-    pub fn take_told(&mut self) -> Vec<(NodeId, u64, VersionVector)> {
-        std::mem::take(&mut self.asked.told)
+    /// Returns the replies received since the last call: sender, round number and vector.
+    pub fn take_quorum_replies(&mut self) -> Vec<(NodeId, u64, VersionVector)> {
+        std::mem::take(&mut self.quorum_rounds.replies)
     }
 
-    /// Was this member heard lately?
-    pub fn is_heard(&self, node: NodeId, within: Duration, now: Now) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.heard && peer.is_heard(within, now))
+    /// Returns true if the peer is quiesced or sent a message within this time.
+    pub fn is_peer_live(&self, node: NodeId, within: Duration, now: Now) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.has_reported && peer.is_live(within, now))
     }
 
-    /// Is all here that members hold who are heard, as far as they have said?
-    pub fn has_what_is_told(&self, now: Now) -> bool {
-        let heard = self.peers.values().filter(|peer| peer.heard && !peer.is_silent(now));
-        heard.into_iter().all(|peer| self.vector.includes(&peer.holds))
+    /// Returns true if this replica has applied everything that reachable peers have reported.
+    pub fn has_all_reported(&self, now: Now) -> bool {
+        let reachable = self.peers.values().filter(|peer| peer.has_reported && !peer.is_silent(now));
+        reachable.into_iter().all(|peer| self.vector.includes(&peer.durable))
     }
 
-    /// Is all here that there is of these mutations? What an origin has made that `is_gone`, and no member holds, was lost with it; all of them have
-    /// to be heard to know that.
-    pub fn has_all_there_is_of(
+    /// Returns true if all surviving mutations in `mutations` are applied here. A mutation is lost if its
+    /// origin replica `is_gone` and no member holds it, which requires reports from all members.
+    pub fn has_all_surviving(
         &self,
         mutations: &VersionVector,
         is_gone: impl Fn(u64) -> bool,
         now: Now,
     ) -> bool {
-        let lacks = |peer: &Peer, origin| peer.holds.get(origin) <= self.vector.get(origin);
+        let lacks = |peer: &Peer, origin| peer.durable.get(origin) <= self.vector.get(origin);
         let all_lack = |origin| {
-            self.peers.values().all(|peer| peer.heard && !peer.is_silent(now) && lacks(peer, origin))
+            self.peers.values().all(|peer| peer.has_reported && !peer.is_silent(now) && lacks(peer, origin))
         };
         let is_lost = |dot: Dot| is_gone(dot.origin) && all_lack(dot.origin);
         self.vector.includes(mutations) || mutations.iter().all(|dot| self.vector.covers(dot) || is_lost(dot))
     }
 
-    /// How many of the members of whom `counts` says so hold a mutation durably, as far as known here.
+    /// Returns how many peers that `counts` accepts are known to hold a mutation durably.
     pub fn copies_among(&self, dot: Dot, counts: impl Fn(NodeId) -> bool) -> usize {
-        let others = self.peers.iter().filter(|(node, peer)| counts(**node) && peer.holds.covers(dot));
+        let others = self.peers.iter().filter(|(node, peer)| counts(**node) && peer.durable.covers(dot));
         others.count()
     }
 
-    /// So often mutations were sent to a replica that was found to lack them when it asked.
+    /// Returns the number of read repairs sent.
     pub fn read_repairs(&self) -> u64 {
-        self.asked.repairs
+        self.quorum_rounds.repairs
     }
 
-    pub(super) fn on_ask(&mut self, from: NodeId, round: Round, vector: &VersionVector, now: Now) {
-        let told = Message::Told { round, vector: self.durable.clone() };
-        self.effects.send.push((from, told));
+    pub(super) fn on_quorum_query(&mut self, from: NodeId, round: Round, vector: &VersionVector, now: Now) {
+        let reply = Message::QuorumReply { round, vector: self.durable.clone() };
+        self.effects.send.push((from, reply));
         if vector.includes(&self.durable) || !self.peers.contains_key(&from) {
             return;
         }
-        let due_at = self.asked.repaired_at.get(&from).map_or(Time::default(), |at| *at + REPAIRED_EVERY);
+        let due_at = self
+            .quorum_rounds
+            .repaired_at
+            .get(&from)
+            .map_or(Time::default(), |at| *at + READ_REPAIR_INTERVAL);
         if due_at > now.time {
             return;
         }
-        self.asked.repaired_at.insert(from, now.time);
-        // From the end, where they mostly are: while somebody is gone much is kept.
+        self.quorum_rounds.repaired_at.insert(from, now.time);
+        // Search from the end, where they usually are: the retained log is long while a peer is down.
         let missing = self.vector.iter().map(|dot| dot.counter.saturating_sub(vector.get(dot.origin)));
         let missing = missing.sum::<u64>().try_into().unwrap_or(usize::MAX);
-        let newest_first = self.kept.recent().rev().filter(|entry| !vector.covers(entry.dot)).take(missing);
-        let is_late =
-            |entry: &&super::Logged| entry.at + REPAIRED_AFTER <= now.time && entry.index <= self.persisted;
+        let newest_first =
+            self.retained.recent().rev().filter(|entry| !vector.covers(entry.dot)).take(missing);
+        let is_late = |entry: &&super::LoggedMutation| {
+            entry.at + READ_REPAIR_MIN_AGE <= now.time && entry.index <= self.persisted
+        };
         let mut lacking: Vec<_> = newest_first.filter(is_late).collect();
         lacking.reverse();
-        let batch = super::ship::first_of(lacking.into_iter(), self.options.batch_bytes);
+        let batch = super::ship::first_batch(lacking.into_iter(), self.options.batch_bytes);
         if !batch.is_empty() {
-            self.asked.repairs += 1;
+            self.quorum_rounds.repairs += 1;
             self.effects.send.push((from, Message::Mutations(batch)));
         }
     }
 
-    pub(super) fn on_told(&mut self, from: NodeId, round: Round, vector: VersionVector, now: Now) {
-        if round.life != self.options.life {
+    pub(super) fn on_quorum_reply(&mut self, from: NodeId, round: Round, vector: VersionVector, now: Now) {
+        if round.incarnation != self.options.incarnation {
             return;
         }
         match self.peers.get_mut(&from) {
-            Some(peer) => peer.hear(now),
-            None if self.stand_ins.contains_key(&from) => {}
+            Some(peer) => peer.note_message(now),
+            None if self.fallbacks.contains_key(&from) => {}
             None => return,
         }
-        self.asked.told.push((from, round.number, vector));
+        self.quorum_rounds.replies.push((from, round.number, vector));
     }
 }

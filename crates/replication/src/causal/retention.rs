@@ -1,397 +1,419 @@
-//! What is kept for members that have not got it: the last mutations one by one, those before as a fold, and nothing from before `base`.
+//! The retained log for lagging members: recent mutations individually, older ones compacted into a delta,
+//! and nothing from before `base`.
 //!
-//! So what is kept for a member that is away grows with what was changed and not with how often, and no removed element costs anything once
-//! all have seen the removal. `base` is what all members hold, never more: else some of them could each lack what another one
-//! does not keep, and none could be brought up. (With it, of all that a member lacks take what depends on nothing else that it lacks. Its origin
-//! keeps that and all from after it, so what it does not keep is a cause of that, which the member has.)
+//! Its size therefore grows with the amount of changed data, not with the number of changes, and a removed
+//! element costs nothing once all members have seen the removal.
 //!
-//! A member that is *away*, as the catalogue says, does not count there. When it comes back it takes a state, and the others take what it has as
-//! steps. Among these may be additions to parts of which the others know the first, and which they have taken away since: what was seen
-//! then is what tells how much of them is new ([`data::merged::resolve`]). So that much of what is forgotten is kept on (`former`), of the
-//! parts of origins that do not count alone: no more than there were of those when it went away.
+//! `base` never exceeds the mutations that all members hold. Otherwise each of several members could lack
+//! something that another no longer retains, and none could catch up. (Proof of progress: among the mutations
+//! that a member lacks, take one that depends on none of the others. Its origin replica retains it and
+//! everything after it, so anything not retained there is a dependency of it, which the member has.)
+//!
+//! An *excluded* member does not hold `base` back. When it returns, it fetches a full state, and its peers
+//! fetch its writes as a delta. That delta may contain additions to values of which the peers saw a first
+//! part and have since removed it; the context of the removal determines how much is new
+//! ([`consort_data::crdt::resolve`]). This context is therefore kept after the removal is discarded
+//! (`removal_context`), but only for the origin replicas that are not counted, so it is bounded by their
+//! contributions at the time of exclusion.
 
 use std::collections::VecDeque;
 use std::vec::IntoIter;
 
 use bytes::Bytes;
 use consort_core::Time;
-use consort_data::crdt::{Dot, Fold, FoldPlace, Merge, Piece, Pieces, Remains, Step, VersionVector};
+use consort_data::crdt::{
+    ChunkWriter, CrdtMutation, Delta, DeltaChunk, DeltaCursor, DeltaEntry, DeltaGarbage, Dot, VersionVector,
+};
 
-use super::state::Which;
+use super::state::ChunkKind;
 
-/// So many steps are read together.
-const READ_AT_ONCE: usize = 64;
+/// The number of delta entries read in one call.
+const READ_BATCH: usize = 64;
 
 /// A mutation in the log.
 #[derive(Debug)]
-pub(super) struct Logged {
+pub(super) struct LoggedMutation {
     pub index: u64,
     pub dot: Dot,
     pub bytes: Bytes,
-    /// When it was applied here.
+    /// When it was applied locally.
     pub at: Time,
 }
 
-/// What stands behind the fold and is to be folded some time: much of it comes at once when a partition heals, and is mostly forgotten soon.
+/// An item that follows the delta and awaits compaction. Many arrive at once when a network partition heals,
+/// and most are discarded soon after.
 #[derive(Debug)]
-enum Unfolded {
-    Mutation(Logged),
-    Piece(Piece),
-    Steps(IntoIter<Step>),
+enum Uncompacted {
+    Mutation(LoggedMutation),
+    Piece(DeltaChunk),
+    Entries(IntoIter<DeltaEntry>),
 }
 
-impl Unfolded {
-    /// As steps, in order.
-    fn for_each(&self, take: &mut dyn FnMut(&Step<&[u8]>)) {
+impl Uncompacted {
+    /// Visits the item as delta entries, in order.
+    fn for_each(&self, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
         match self {
-            Unfolded::Mutation(entry) => steps_of(entry).for_each(|step| take(&step.lend())),
-            Unfolded::Piece(piece) => piece.lent_steps().for_each(|step| take(&step)),
-            Unfolded::Steps(steps) => steps.as_slice().iter().for_each(|step| take(&step.lend())),
+            Uncompacted::Mutation(entry) => entries_of(entry).for_each(|step| visit(&step.as_borrowed())),
+            Uncompacted::Piece(piece) => piece.borrowed_entries().for_each(|step| visit(&step)),
+            Uncompacted::Entries(steps) => {
+                steps.as_slice().iter().for_each(|step| visit(&step.as_borrowed()))
+            }
         }
     }
 }
 
-/// See the module.
+/// The retained log of one replica.
 #[derive(Debug, Default)]
-pub(super) struct Kept {
-    /// Whoever has all of this can take what is kept.
+pub(super) struct RetainedLog {
+    /// A peer that holds this vector can catch up from the retained log.
     pub base: VersionVector,
-    pub fold: Fold,
-    /// In order, behind the fold.
-    unfolded: VecDeque<Unfolded>,
-    unfolded_len: usize,
-    unfolded_bytes: usize,
-    /// All that is in the fold, behind it to be folded, and in `base`.
-    pub folded: VersionVector,
-    /// All of that but the mutations behind the fold: those are sent as they are, the rest others have to ask for.
-    pub asked_for: VersionVector,
-    /// The last entry of those.
-    pub fold_index: u64,
-    recent: VecDeque<Logged>,
+    pub delta: Delta,
+    /// Items that follow the delta, in order.
+    uncompacted: VecDeque<Uncompacted>,
+    uncompacted_len: usize,
+    uncompacted_bytes: usize,
+    /// Covers `base`, the delta and the items awaiting compaction.
+    pub compacted: VersionVector,
+    /// Like `compacted`, but without the whole mutations awaiting compaction. Those are sent as they are;
+    /// peers must request everything else.
+    pub repair_only: VersionVector,
+    /// The last log index that `compacted` covers.
+    pub compacted_index: u64,
+    recent: VecDeque<LoggedMutation>,
     recent_bytes: usize,
-    /// What was seen of parts by steps that are forgotten.
-    former: Fold,
-    /// What is forgotten, and takes memory still.
-    forgotten: Vec<Forgotten>,
+    /// The causal context of discarded removals.
+    removal_context: Delta,
+    /// Discarded data whose memory has not been freed yet.
+    discarded: Vec<Discarded>,
 }
 
-/// How far it was read by who reads it little by little. Nothing may be folded or forgotten until that is done.
+/// The position of an incremental reader. Nothing may be compacted or discarded until it finishes.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
-    at: At,
-    /// So much stood behind the fold when it began.
-    behind: usize,
+pub(super) struct RetainedCursor {
+    at: Section,
+    /// The number of items after the delta when reading began.
+    tail_len: usize,
 }
 
 #[derive(Clone, Debug)]
-enum At {
-    Former(Option<FoldPlace>),
-    Fold(Option<FoldPlace>),
-    /// So much of what is behind the fold was read, and so many steps of the next.
-    Behind(usize, usize),
+enum Section {
+    RemovalContext(Option<DeltaCursor>),
+    Delta(Option<DeltaCursor>),
+    /// The number of items read after the delta, and of entries read within the next item.
+    Tail(usize, usize),
 }
 
-impl Place {
-    /// What comes next; `None`: nothing.
-    pub fn next(&self) -> Option<Which> {
+impl RetainedCursor {
+    /// Returns the kind of the next entries, or `None` at the end.
+    pub fn next(&self) -> Option<ChunkKind> {
         match self.at {
-            At::Former(_) => Some(Which::Former),
-            At::Fold(_) => Some(Which::Kept),
-            At::Behind(read, _) => (read < self.behind).then_some(Which::Kept),
+            Section::RemovalContext(_) => Some(ChunkKind::RemovalContext),
+            Section::Delta(_) => Some(ChunkKind::Retained),
+            Section::Tail(read, _) => (read < self.tail_len).then_some(ChunkKind::Retained),
         }
     }
 }
 
-/// A fold and what stood behind it.
+/// A discarded delta and the items that followed it.
 #[derive(Debug)]
-struct Forgotten {
-    fold: Remains,
-    unfolded: VecDeque<Unfolded>,
+struct Discarded {
+    delta: DeltaGarbage,
+    uncompacted: VecDeque<Uncompacted>,
 }
 
-impl Forgotten {
-    /// Gives back what so many keys and steps take. Says whether there is more.
-    fn shrink(&mut self, most: usize) -> bool {
-        for _ in 0..most {
-            let is_done = match self.unfolded.front_mut() {
-                Some(Unfolded::Steps(steps)) => steps.next().is_none(),
-                Some(Unfolded::Mutation(_) | Unfolded::Piece(_)) => true,
+impl Discarded {
+    /// Frees up to `limit` keys and entries. Returns true if more remain.
+    fn shrink(&mut self, limit: usize) -> bool {
+        for _ in 0..limit {
+            let is_done = match self.uncompacted.front_mut() {
+                Some(Uncompacted::Entries(steps)) => steps.next().is_none(),
+                Some(Uncompacted::Mutation(_) | Uncompacted::Piece(_)) => true,
                 None => break,
             };
             if is_done {
-                self.unfolded.pop_front();
+                self.uncompacted.pop_front();
             }
         }
-        self.fold.shrink(most) || !self.unfolded.is_empty()
+        self.delta.shrink(limit) || !self.uncompacted.is_empty()
     }
 }
 
-impl Kept {
-    /// What is kept as steps, from `base` on; all of it is in `folded`.
-    pub fn of(
+impl RetainedLog {
+    /// Creates a retained log from the delta entries after `base`, all of which `compacted` covers.
+    pub fn from_entries(
         base: VersionVector,
-        steps: Vec<Step>,
-        folded: VersionVector,
+        steps: Vec<DeltaEntry>,
+        compacted: VersionVector,
         index: u64,
-        former: Vec<Step>,
-    ) -> Kept {
-        let mut kept = Kept { base, folded, fold_index: index, ..Kept::default() };
-        kept.folded.merge(&kept.base);
-        kept.asked_for.clone_from(&kept.folded);
+        removal_context: Vec<DeltaEntry>,
+    ) -> RetainedLog {
+        let mut retained = RetainedLog { base, compacted, compacted_index: index, ..RetainedLog::default() };
+        retained.compacted.merge(&retained.base);
+        retained.repair_only.clone_from(&retained.compacted);
         if !steps.is_empty() {
-            kept.unfolded_len = steps.len();
-            kept.unfolded_bytes += steps.iter().map(Step::weight).sum::<usize>();
-            kept.unfolded.push_back(Unfolded::Steps(steps.into_iter()));
+            retained.uncompacted_len = steps.len();
+            retained.uncompacted_bytes += steps.iter().map(DeltaEntry::weight).sum::<usize>();
+            retained.uncompacted.push_back(Uncompacted::Entries(steps.into_iter()));
         }
-        former.iter().for_each(|step| kept.take_former(&step.lend(), &|_| true));
-        kept
+        removal_context.iter().for_each(|step| retained.add_removal_context(&step.as_borrowed(), &|_| true));
+        retained
     }
 
-    /// All mutations that are kept as they are, in order.
-    pub fn mutations(&self) -> impl DoubleEndedIterator<Item = &Logged> {
-        let unfolded = self.unfolded.iter().filter_map(|item| match item {
-            Unfolded::Mutation(entry) => Some(entry),
-            Unfolded::Piece(_) | Unfolded::Steps(_) => None,
+    /// Returns all individually retained mutations, in order.
+    pub fn mutations(&self) -> impl DoubleEndedIterator<Item = &LoggedMutation> {
+        let uncompacted = self.uncompacted.iter().filter_map(|item| match item {
+            Uncompacted::Mutation(entry) => Some(entry),
+            Uncompacted::Piece(_) | Uncompacted::Entries(_) => None,
         });
-        unfolded.chain(&self.recent)
+        uncompacted.chain(&self.recent)
     }
 
-    /// The last mutations, in order.
-    pub fn recent(&self) -> impl DoubleEndedIterator<Item = &Logged> {
+    /// Returns the recent mutations, in order.
+    pub fn recent(&self) -> impl DoubleEndedIterator<Item = &LoggedMutation> {
         self.recent.iter()
     }
 
-    /// How many entries and steps there are.
+    /// Returns the number of mutations and delta entries.
     pub fn len(&self) -> usize {
-        self.recent.len() + self.unfolded_len + self.fold.len() + self.former.len()
+        self.recent.len() + self.uncompacted_len + self.delta.len() + self.removal_context.len()
     }
 
-    /// The bytes of what is kept, about.
+    /// Returns the approximate size.
     pub fn bytes(&self) -> usize {
-        self.recent_bytes + self.unfolded_bytes + self.fold.bytes() + self.former.bytes()
+        self.recent_bytes + self.uncompacted_bytes + self.delta.bytes() + self.removal_context.bytes()
     }
 
-    /// Where to begin to read all that is kept now.
-    pub fn start(&self) -> Place {
-        Place { at: At::Former(None), behind: self.unfolded.len() + self.recent.len() }
+    /// Returns a cursor over everything currently retained.
+    pub fn start(&self) -> RetainedCursor {
+        RetainedCursor {
+            at: Section::RemovalContext(None),
+            tail_len: self.uncompacted.len() + self.recent.len(),
+        }
     }
 
-    /// Reads some of it, and what is kept of what is forgotten, as steps, in order.
-    pub fn read_some(&self, place: &mut Place, take: &mut dyn FnMut(&Step<&[u8]>)) {
-        place.at = match &place.at {
-            At::Former(behind) => match self.former.for_next(behind.as_ref(), take) {
-                Some(last) => At::Former(Some(last)),
-                None => At::Fold(None),
-            },
-            At::Fold(behind) => match self.fold.for_next(behind.as_ref(), take) {
-                Some(last) => At::Fold(Some(last)),
-                None => At::Behind(0, 0),
-            },
-            &At::Behind(read, steps_read) => match self.unfolded.get(read) {
-                Some(Unfolded::Steps(steps)) if steps.len() > steps_read + READ_AT_ONCE => {
-                    let some = &steps.as_slice()[steps_read..][..READ_AT_ONCE];
-                    some.iter().for_each(|step| take(&step.lend()));
-                    At::Behind(read, steps_read + READ_AT_ONCE)
+    /// Reads the next few items, including the removal context, as delta entries in order.
+    pub fn read_some(&self, cursor: &mut RetainedCursor, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
+        cursor.at = match &cursor.at {
+            Section::RemovalContext(behind) => {
+                match self.removal_context.visit_next(behind.as_ref(), visit) {
+                    Some(last) => Section::RemovalContext(Some(last)),
+                    None => Section::Delta(None),
                 }
-                Some(Unfolded::Steps(steps)) => {
-                    steps.as_slice()[steps_read..].iter().for_each(|step| take(&step.lend()));
-                    At::Behind(read + 1, 0)
+            }
+            Section::Delta(behind) => match self.delta.visit_next(behind.as_ref(), visit) {
+                Some(last) => Section::Delta(Some(last)),
+                None => Section::Tail(0, 0),
+            },
+            &Section::Tail(read, steps_read) => match self.uncompacted.get(read) {
+                Some(Uncompacted::Entries(steps)) if steps.len() > steps_read + READ_BATCH => {
+                    let some = &steps.as_slice()[steps_read..][..READ_BATCH];
+                    some.iter().for_each(|step| visit(&step.as_borrowed()));
+                    Section::Tail(read, steps_read + READ_BATCH)
+                }
+                Some(Uncompacted::Entries(steps)) => {
+                    steps.as_slice()[steps_read..].iter().for_each(|step| visit(&step.as_borrowed()));
+                    Section::Tail(read + 1, 0)
                 }
                 Some(item) => {
-                    item.for_each(take);
-                    At::Behind(read + 1, 0)
+                    item.for_each(visit);
+                    Section::Tail(read + 1, 0)
                 }
                 None => {
-                    let entry = self.recent.get(read - self.unfolded.len());
-                    entry.into_iter().flat_map(steps_of).for_each(|step| take(&step.lend()));
-                    At::Behind(read + 1, 0)
+                    let entry = self.recent.get(read - self.uncompacted.len());
+                    entry.into_iter().flat_map(entries_of).for_each(|step| visit(&step.as_borrowed()));
+                    Section::Tail(read + 1, 0)
                 }
             },
         };
     }
 
-    /// Is something kept of what is forgotten?
-    pub fn has_former(&self) -> bool {
-        !self.former.is_empty()
+    pub fn has_removal_context(&self) -> bool {
+        !self.removal_context.is_empty()
     }
 
-    /// Nobody will bring additions to what was taken away.
-    pub fn drop_former(&mut self) {
-        self.former = Fold::new();
+    /// Discards the removal context, once no additions to removed values can arrive.
+    pub fn drop_removal_context(&mut self) {
+        self.removal_context = Delta::new();
     }
 
-    /// The bytes of the last mutations.
     pub fn recent_bytes(&self) -> usize {
         self.recent_bytes
     }
 
-    pub fn push(&mut self, logged: Logged) {
+    pub fn push(&mut self, logged: LoggedMutation) {
         self.recent_bytes += logged.bytes.len();
         self.recent.push_back(logged);
     }
 
-    /// What everybody holds need not be kept. The fold goes as a whole and before what came after it: `base` is all up to an entry of the log, so
-    /// that who took something away is not forgotten before what was added to it. `awaited`: the origins of which more may come from who is away.
-    pub fn forget(&mut self, stable: &VersionVector, persisted: u64, awaited: Option<&dyn Fn(u64) -> bool>) {
-        if !self.fold.is_empty() || !self.unfolded.is_empty() {
-            if !stable.includes(&self.folded) {
+    /// Discards stable mutations. The delta is discarded as a whole and before anything later, so that `base`
+    /// always covers a prefix of the log and a removal is never discarded before the additions it removed.
+    /// `awaited` accepts the origin replicas whose mutations may still arrive from excluded members.
+    pub fn discard_stable(
+        &mut self,
+        stable: &VersionVector,
+        persisted: u64,
+        awaited: Option<&dyn Fn(u64) -> bool>,
+    ) {
+        if !self.delta.is_empty() || !self.uncompacted.is_empty() {
+            if !stable.includes(&self.compacted) {
                 return;
             }
-            let fold = std::mem::take(&mut self.fold);
-            let unfolded = std::mem::take(&mut self.unfolded);
-            (self.unfolded_len, self.unfolded_bytes) = (0, 0);
+            let delta = std::mem::take(&mut self.delta);
+            let uncompacted = std::mem::take(&mut self.uncompacted);
+            (self.uncompacted_len, self.uncompacted_bytes) = (0, 0);
             if let Some(is_awaited) = awaited {
-                fold.for_each(|step| self.take_former(step, is_awaited));
-                for item in &unfolded {
-                    item.for_each(&mut |step| self.take_former(step, is_awaited));
+                delta.for_each(|step| self.add_removal_context(step, is_awaited));
+                for item in &uncompacted {
+                    item.for_each(&mut |step| self.add_removal_context(step, is_awaited));
                 }
             }
-            // Much was kept if somebody was cut off for long: to drop it at once would hold up everybody else.
-            self.forgotten.push(Forgotten { fold: fold.into(), unfolded });
-            self.base.merge(&self.folded);
-            self.asked_for.merge(&self.folded);
+            // The log is large after a long outage, and freeing it at once would stall the worker.
+            self.discarded.push(Discarded { delta: delta.into(), uncompacted });
+            self.base.merge(&self.compacted);
+            self.repair_only.merge(&self.compacted);
         }
-        let is_done = |entry: &mut Logged| entry.index <= persisted && stable.covers(entry.dot);
+        let is_done = |entry: &mut LoggedMutation| entry.index <= persisted && stable.covers(entry.dot);
         while let Some(entry) = self.recent.pop_front_if(|entry| is_done(entry)) {
             self.recent_bytes -= entry.bytes.len();
-            for all in [&mut self.base, &mut self.folded, &mut self.asked_for] {
+            for all in [&mut self.base, &mut self.compacted, &mut self.repair_only] {
                 all.raise(entry.dot.origin, entry.dot.counter);
             }
             if let Some(is_awaited) = awaited {
-                steps_of(&entry).for_each(|step| self.take_former(&step.lend(), is_awaited));
+                entries_of(&entry).for_each(|step| self.add_removal_context(&step.as_borrowed(), is_awaited));
             }
         }
     }
 
-    fn take_former(&mut self, step: &Step<&[u8]>, is_awaited: &dyn Fn(u64) -> bool) {
-        if let Some(step) = step.seen_alone(is_awaited) {
-            self.former.take_steps([step.own()]);
+    fn add_removal_context(&mut self, step: &DeltaEntry<&[u8]>, is_awaited: &dyn Fn(u64) -> bool) {
+        if let Some(step) = step.observed_only(is_awaited) {
+            self.removal_context.push_entries([step.to_owned_entry()]);
         }
     }
 
-    /// Folds the oldest of the last mutations. Nothing may be unfolded before them.
-    pub fn fold_oldest(&mut self) {
+    /// Compacts the oldest recent mutation into the delta. No earlier item may be awaiting compaction.
+    pub fn compact_oldest(&mut self) {
         let Some(entry) = self.recent.pop_front() else { return };
         self.recent_bytes -= entry.bytes.len();
-        self.fold.take(decode(&entry));
-        self.folded.raise(entry.dot.origin, entry.dot.counter);
-        self.asked_for.raise(entry.dot.origin, entry.dot.counter);
-        self.fold_index = entry.index;
+        self.delta.push(decode(&entry));
+        self.compacted.raise(entry.dot.origin, entry.dot.counter);
+        self.repair_only.raise(entry.dot.origin, entry.dot.counter);
+        self.compacted_index = entry.index;
     }
 
-    /// Is something to be folded before the last mutations?
-    pub fn has_unfolded(&self) -> bool {
-        !self.unfolded.is_empty()
+    /// Returns true if items before the recent mutations await compaction.
+    pub fn has_uncompacted(&self) -> bool {
+        !self.uncompacted.is_empty()
     }
 
-    /// Folds some of what is behind the fold.
-    pub fn fold_some(&mut self, mut most: usize) {
-        while let Some(item) = self.unfolded.front_mut().filter(|_| most > 0) {
-            most -= 1;
+    /// Compacts up to `limit` of the items that follow the delta.
+    pub fn compact_some(&mut self, mut limit: usize) {
+        while let Some(item) = self.uncompacted.front_mut().filter(|_| limit > 0) {
+            limit -= 1;
             let done = match item {
-                Unfolded::Mutation(entry) => {
-                    self.unfolded_len -= 1;
-                    self.unfolded_bytes -= entry.bytes.len();
-                    self.asked_for.raise(entry.dot.origin, entry.dot.counter);
-                    self.fold.take(decode(entry));
+                Uncompacted::Mutation(entry) => {
+                    self.uncompacted_len -= 1;
+                    self.uncompacted_bytes -= entry.bytes.len();
+                    self.repair_only.raise(entry.dot.origin, entry.dot.counter);
+                    self.delta.push(decode(entry));
                     true
                 }
-                Unfolded::Piece(piece) => {
-                    self.unfolded_bytes -= piece.bytes().len();
-                    let steps: Vec<Step> = piece.steps().collect();
-                    self.unfolded_bytes += steps.iter().map(Step::weight).sum::<usize>();
-                    *item = Unfolded::Steps(steps.into_iter());
+                Uncompacted::Piece(piece) => {
+                    self.uncompacted_bytes -= piece.bytes().len();
+                    let steps: Vec<DeltaEntry> = piece.entries().collect();
+                    self.uncompacted_bytes += steps.iter().map(DeltaEntry::weight).sum::<usize>();
+                    *item = Uncompacted::Entries(steps.into_iter());
                     false
                 }
-                Unfolded::Steps(steps) => match steps.next() {
+                Uncompacted::Entries(steps) => match steps.next() {
                     Some(step) => {
-                        self.unfolded_len -= 1;
-                        self.unfolded_bytes -= step.weight();
-                        self.fold.take_steps([step]);
+                        self.uncompacted_len -= 1;
+                        self.uncompacted_bytes -= step.weight();
+                        self.delta.push_entries([step]);
                         steps.as_slice().is_empty()
                     }
                     None => true,
                 },
             };
             if done {
-                self.unfolded.pop_front();
+                self.uncompacted.pop_front();
             }
         }
     }
 
-    /// Gives back some of the memory of what is forgotten: of each fold, so that they do not become more where they come fast.
-    pub fn shrink(&mut self, most: usize) {
-        self.forgotten.retain_mut(|forgotten| forgotten.shrink(most));
+    /// Frees some discarded data. Every discarded delta shrinks, so that they cannot pile up when they arrive
+    /// quickly.
+    pub fn shrink(&mut self, limit: usize) {
+        self.discarded.retain_mut(|discarded| discarded.shrink(limit));
     }
 
-    /// Is there memory left to be given back?
+    /// Returns true if discarded data remains to be freed.
     pub fn is_shrinking(&self) -> bool {
-        !self.forgotten.is_empty()
+        !self.discarded.is_empty()
     }
 
-    /// The oldest of the last mutations.
-    pub fn oldest(&self) -> Option<&Logged> {
+    /// Returns the oldest recent mutation.
+    pub fn oldest(&self) -> Option<&LoggedMutation> {
         self.recent.front()
     }
 
-    /// Everything is to be folded, and then these steps, with which all in `vector` is known, up to that entry.
-    pub fn take_pieces(&mut self, pieces: Vec<Piece>, vector: &VersionVector, index: u64) {
-        self.unfolded_len += self.recent.len() + pieces.iter().map(Piece::len).sum::<usize>();
+    /// Queues all recent mutations for compaction, followed by a received delta that covers `vector` and ends
+    /// at log entry `index`.
+    pub fn append_pieces(&mut self, pieces: Vec<DeltaChunk>, vector: &VersionVector, index: u64) {
+        self.uncompacted_len += self.recent.len() + pieces.iter().map(DeltaChunk::len).sum::<usize>();
         for entry in self.recent.drain(..) {
-            self.folded.raise(entry.dot.origin, entry.dot.counter);
-            self.unfolded_bytes += entry.bytes.len();
-            self.unfolded.push_back(Unfolded::Mutation(entry));
+            self.compacted.raise(entry.dot.origin, entry.dot.counter);
+            self.uncompacted_bytes += entry.bytes.len();
+            self.uncompacted.push_back(Uncompacted::Mutation(entry));
         }
         self.recent_bytes = 0;
-        self.unfolded_bytes += pieces.iter().map(|piece| piece.bytes().len()).sum::<usize>();
-        self.unfolded.extend(pieces.into_iter().map(Unfolded::Piece));
-        self.folded.merge(vector);
-        self.asked_for.merge(vector);
-        self.fold_index = index;
+        self.uncompacted_bytes += pieces.iter().map(|piece| piece.bytes().len()).sum::<usize>();
+        self.uncompacted.extend(pieces.into_iter().map(Uncompacted::Piece));
+        self.compacted.merge(vector);
+        self.repair_only.merge(vector);
+        self.compacted_index = index;
     }
 
-    /// All that is kept for others, and what tells more about what they have already, as steps, in order.
-    pub fn all_steps(&self, up_to: u64) -> Vec<Step> {
+    /// Returns the removal context and everything retained as delta entries, in order.
+    pub fn all_entries(&self, up_to: u64) -> Vec<DeltaEntry> {
         let mut steps = Vec::new();
-        self.for_all(up_to, &mut |step| steps.push(step.own()));
+        self.for_all(up_to, &mut |step| steps.push(step.to_owned_entry()));
         steps
     }
 
-    /// The same, one after the other, lent.
-    pub fn for_all(&self, up_to: u64, take: &mut dyn FnMut(&Step<&[u8]>)) {
-        self.former.for_each(&mut *take);
-        self.fold.for_each(&mut *take);
-        self.for_behind_fold(up_to, take);
+    /// Like [`Kept::all_entries`], but visits borrowed entries.
+    pub fn for_all(&self, up_to: u64, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
+        self.removal_context.for_each(&mut *visit);
+        self.delta.for_each(&mut *visit);
+        self.for_tail(up_to, visit);
     }
 
-    /// The same, to a list for others.
-    pub fn write_to(&self, pieces: &mut Pieces<'_>, up_to: u64) {
-        pieces.push_fold(&self.former);
-        pieces.push_fold(&self.fold);
-        self.for_behind_fold(up_to, &mut |step| pieces.push(step));
+    /// Like [`Kept::all_entries`], but encodes the entries into pieces for a peer.
+    pub fn write_to(&self, pieces: &mut ChunkWriter<'_>, up_to: u64) {
+        pieces.push_delta(&self.removal_context);
+        pieces.push_delta(&self.delta);
+        self.for_tail(up_to, &mut |step| pieces.push(step));
     }
 
-    fn for_behind_fold(&self, up_to: u64, take: &mut dyn FnMut(&Step<&[u8]>)) {
-        self.unfolded.iter().for_each(|item| item.for_each(take));
-        self.for_recent(0, up_to, take);
+    fn for_tail(&self, up_to: u64, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
+        self.uncompacted.iter().for_each(|item| item.for_each(visit));
+        self.for_recent(0, up_to, visit);
     }
 
-    /// Those of the last mutations from behind an entry up to another one, as steps, in order.
-    pub fn for_recent(&self, after: u64, up_to: u64, take: &mut dyn FnMut(&Step<&[u8]>)) {
+    /// Visits the recent mutations with indexes in `(after, up_to]` as delta entries, in order.
+    pub fn for_recent(&self, after: u64, up_to: u64, visit: &mut dyn FnMut(&DeltaEntry<&[u8]>)) {
         let entries = self.recent.iter().skip_while(|entry| entry.index <= after);
         for entry in entries.take_while(|entry| entry.index <= up_to) {
-            steps_of(entry).for_each(|step| take(&step.lend()));
+            entries_of(entry).for_each(|step| visit(&step.as_borrowed()));
         }
     }
 }
 
-/// The steps of a mutation.
-fn steps_of(entry: &Logged) -> impl Iterator<Item = Step> {
-    Step::all_of(decode(entry))
+fn entries_of(entry: &LoggedMutation) -> impl Iterator<Item = DeltaEntry> {
+    DeltaEntry::from_mutation(decode(entry))
 }
 
-fn decode(entry: &Logged) -> Merge {
-    Merge::decode(&entry.bytes).expect("it was encoded or decoded here")
+fn decode(entry: &LoggedMutation) -> CrdtMutation {
+    CrdtMutation::decode(&entry.bytes).expect("it was encoded or decoded here")
 }
 
 #[cfg(test)]
@@ -400,35 +422,36 @@ mod tests {
 
     use super::*;
 
-    fn logged(counter: u64) -> Logged {
+    fn logged(counter: u64) -> LoggedMutation {
         let words = ["SET".to_owned(), format!("key{counter}"), "value".to_owned()].map(Bytes::from);
         let dot = Dot { origin: 1, counter };
         let command = consort_data::Command::lookup(&words[0]).expect("a command");
         let stamp = consort_data::Stamp::default();
         let changes = consort_data::prepare_merged(command, &words, &MergedTable::new(), dot, &stamp).changes;
-        let merge = Merge { dot, time: HybridTime::default(), vector: VersionVector::new(), changes };
-        Logged { index: counter, dot, bytes: merge.encode(), at: Time::default() }
+        let mutation =
+            CrdtMutation { dot, time: HybridTime::default(), vector: VersionVector::new(), changes };
+        LoggedMutation { index: counter, dot, bytes: mutation.encode(), at: Time::default() }
     }
 
     #[test]
-    fn the_memory_of_what_is_forgotten_is_given_back_a_little_at_a_time() {
-        let mut kept = Kept::default();
-        let all: Vec<Logged> = (1..=30).map(logged).collect();
+    fn discarded_memory_is_freed_incrementally() {
+        let mut retained = RetainedLog::default();
+        let all: Vec<LoggedMutation> = (1..=30).map(logged).collect();
         let memory: Vec<Bytes> = all.iter().map(|entry| entry.bytes.clone()).collect();
-        all.into_iter().for_each(|entry| kept.push(entry));
-        (0..10).for_each(|_| kept.fold_oldest());
-        kept.take_pieces(Vec::new(), &VersionVector::new(), 30);
+        all.into_iter().for_each(|entry| retained.push(entry));
+        (0..10).for_each(|_| retained.compact_oldest());
+        retained.append_pieces(Vec::new(), &VersionVector::new(), 30);
         let mut stable = VersionVector::new();
         stable.raise(1, 30);
-        kept.forget(&stable, 30, None);
-        assert_eq!((kept.len(), kept.bytes()), (0, 0));
+        retained.discard_stable(&stable, 30, None);
+        assert_eq!((retained.len(), retained.bytes()), (0, 0));
         let is_free = |memory: &&Bytes| memory.is_unique();
         assert_eq!(memory.iter().filter(is_free).count(), 10, "a fold has memory of its own");
-        kept.shrink(7);
+        retained.shrink(7);
         assert_eq!(memory.iter().filter(is_free).count(), 17);
-        assert_eq!(kept.forgotten.len(), 1);
-        (0..2).for_each(|_| kept.shrink(7));
+        assert_eq!(retained.discarded.len(), 1);
+        (0..2).for_each(|_| retained.shrink(7));
         assert_eq!(memory.iter().filter(is_free).count(), 30);
-        assert!(kept.forgotten.is_empty());
+        assert!(retained.discarded.is_empty());
     }
 }

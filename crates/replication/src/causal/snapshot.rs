@@ -1,111 +1,118 @@
-//! Snapshots of this replica's own state, taken while it serves, and the start from one.
+//! Takes snapshots of the local state while the replica serves requests, and recovers from them.
 
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use consort_core::Now;
-use consort_data::crdt::{Merge, Piece, Pieces, VersionVector};
+use consort_data::crdt::{ChunkWriter, CrdtMutation, DeltaChunk, VersionVector};
 
-use super::repair::StepsEnd;
-use super::retention::{Kept, Logged, Place};
-use super::state::{Cursor, Meta, START, Slices, State, Which, slice_chunk, steps_chunk};
-use super::{Causal, Known, Recovered};
+use super::repair::DeltaEnd;
+use super::retention::{LoggedMutation, RetainedCursor, RetainedLog};
+use super::state::{ChunkKind, Cursor, Meta, START, Slices, State, delta_chunk, slice_chunk};
+use super::{Causal, Coverage, Recovered};
 use crate::causal::hlc::HybridClock;
 
-/// A snapshot that is being taken.
+/// A snapshot in progress.
 #[derive(Debug)]
-pub struct Taking {
+pub struct PendingSnapshot {
     meta: Meta,
-    /// How far what is kept for others was read, and what of it comes next, the last first. It stays as it was at the beginning until all is read.
-    kept: Option<(Place, Reading)>,
-    steps: Vec<Bytes>,
+    /// The cursor into the retained log, followed by its pending chunks in reverse order. The retained log is
+    /// pinned until it has been read completely.
+    retained: Option<(RetainedCursor, RetentionPin)>,
+    retained_chunks: Vec<Bytes>,
     next: Option<Cursor>,
-    /// The last entry when the last slice was read.
+    /// The last log index when the last slice was read.
     last_index: u64,
 }
 
-/// While one of these is there nothing is folded or forgotten.
+/// While a copy of this pin exists, the retained log is neither compacted nor trimmed.
 #[derive(Debug, Default)]
-pub(super) struct Reading(Arc<()>);
+pub(super) struct RetentionPin(Arc<()>);
 
-impl Reading {
-    fn begin(&self) -> Reading {
-        Reading(self.0.clone())
+impl RetentionPin {
+    fn acquire(&self) -> RetentionPin {
+        RetentionPin(self.0.clone())
     }
 
-    /// Is there another one, begun from this one?
-    pub fn goes_on(&self) -> bool {
+    /// Returns true if a copy of this pin exists.
+    pub fn is_pinned(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 }
 
-impl Taking {
-    /// The last entry of the log that is in it.
+impl PendingSnapshot {
+    /// Returns the last log index that the snapshot covers.
     pub fn index(&self) -> u64 {
         self.meta.index
     }
 }
 
 impl Causal {
-    /// Begins a snapshot. `None`: not now. There are steps in the log whose end is not, and it would have the log up to them.
-    pub fn begin_snapshot(&self) -> Option<Taking> {
-        if self.is_logging_steps() {
+    /// Starts a snapshot. Returns `None` while the log holds delta pieces without their end marker, which the
+    /// snapshot would wrongly cover.
+    pub fn begin_snapshot(&self) -> Option<PendingSnapshot> {
+        if self.is_logging_delta() {
             return None;
         }
-        Some(Taking {
+        Some(PendingSnapshot {
             meta: Meta {
-                base: self.kept.base.clone(),
+                base: self.retained.base.clone(),
                 from: self.vector.clone(),
-                given: self.vector.clone(),
+                donor_vector: self.vector.clone(),
                 to: self.vector.clone(),
                 index: self.last_index,
                 latest: self.latest(),
                 slices: Slices::default(),
             },
-            kept: Some((self.kept.start(), self.reading.begin())),
-            steps: Vec::new(),
+            retained: Some((self.retained.start(), self.retention_pin.acquire())),
+            retained_chunks: Vec::new(),
             next: Some(START),
             last_index: self.last_index,
         })
     }
 
-    /// The next chunk; `None` when there are no more.
-    pub fn snapshot_chunk(&self, taking: &mut Taking) -> Option<Bytes> {
-        while let Some((place, _)) = taking.kept.as_mut().filter(|_| taking.steps.is_empty()) {
-            match place.next() {
-                Some(which) => taking.steps = self.read_kept(place, which),
-                None => taking.kept = None,
+    /// Returns the next chunk, or `None` at the end.
+    pub fn snapshot_chunk(&self, snapshot: &mut PendingSnapshot) -> Option<Bytes> {
+        while let Some((cursor, _)) =
+            snapshot.retained.as_mut().filter(|_| snapshot.retained_chunks.is_empty())
+        {
+            match cursor.next() {
+                Some(kind) => snapshot.retained_chunks = self.read_retained(cursor, kind),
+                None => snapshot.retained = None,
             }
         }
-        if let Some(steps) = taking.steps.pop() {
+        if let Some(steps) = snapshot.retained_chunks.pop() {
             return Some(steps);
         }
-        let cursor = taking.next?;
+        let cursor = snapshot.next?;
         let mut slice = BytesMut::new();
-        taking.next = self.table.slice(cursor, self.options.slice_bytes, &mut slice);
-        taking.meta.slices.0.push((cursor, self.vector.clone()));
-        taking.last_index = self.last_index;
+        snapshot.next = self.table.slice(cursor, self.options.slice_bytes, &mut slice);
+        snapshot.meta.slices.0.push((cursor, self.vector.clone()));
+        snapshot.last_index = self.last_index;
         Some(slice_chunk(cursor.0, &slice))
     }
 
-    /// What comes next of what is kept for others, the last chunk first: about one, since there may be much, and others wait meanwhile.
-    fn read_kept(&self, place: &mut Place, which: Which) -> Vec<Bytes> {
+    /// Reads about one chunk of the retained log, in reverse order. The log may be large, and reading it
+    /// blocks the worker.
+    fn read_retained(&self, cursor: &mut RetainedCursor, kind: ChunkKind) -> Vec<Bytes> {
         let nothing = VersionVector::new();
-        let mut pieces = Pieces::new(&nothing, self.options.slice_bytes);
-        while place.next() == Some(which) && pieces.has_none() {
-            self.kept.read_some(place, &mut |step| pieces.push(step));
+        let mut pieces = ChunkWriter::new(&nothing, self.options.slice_bytes);
+        while cursor.next() == Some(kind) && pieces.has_no_full_chunk() {
+            self.retained.read_some(cursor, &mut |step| pieces.push(step));
         }
         let pieces = pieces.finish().into_iter().rev().filter(|piece| piece.len() > 1);
-        pieces.map(|piece| steps_chunk(&piece[1..], which)).collect()
+        pieces.map(|piece| delta_chunk(&piece[1..], kind)).collect()
     }
 
-    /// What stands beside the chunks, once it may be written: when the log holds all that is in any of them durably.
-    pub fn snapshot_end(&self, taking: &Taking) -> Option<Bytes> {
-        let is_whole = taking.next.is_none() && taking.kept.is_none() && taking.steps.is_empty();
-        (is_whole && self.persisted >= taking.last_index).then(|| taking.meta.encode())
+    /// Returns the snapshot's metadata once it may be written: when every mutation in its chunks is durable
+    /// in the log.
+    pub fn snapshot_end(&self, snapshot: &PendingSnapshot) -> Option<Bytes> {
+        let is_complete =
+            snapshot.next.is_none() && snapshot.retained.is_none() && snapshot.retained_chunks.is_empty();
+        (is_complete && self.persisted >= snapshot.last_index).then(|| snapshot.meta.encode())
     }
 
-    /// Starts from what storage found.
+    /// Restores the replica from its snapshot and log.
     pub(super) fn recover(&mut self, recovered: Recovered, now: Now) -> Result<(), &'static str> {
         let mut slices = Slices::default();
         if let Some((state, meta)) = recovered.state {
@@ -120,15 +127,15 @@ impl Causal {
             }
             self.last_index = index - 1;
             match bytes.first() {
-                Some(&Piece::FIRST) => {
-                    pieces.push(Piece::read(bytes).map_err(|malformed| malformed.0)?);
+                Some(&DeltaChunk::TAG) => {
+                    pieces.push(DeltaChunk::read(bytes).map_err(|malformed| malformed.0)?);
                     self.last_index = index;
                 }
-                Some(&StepsEnd::FIRST) => {
-                    let end = StepsEnd::decode(bytes).map_err(|malformed| malformed.0)?;
-                    // Before them may stand some that lack their end: this replica died while it wrote them.
+                Some(&DeltaEnd::TAG) => {
+                    let end = DeltaEnd::decode(bytes).map_err(|malformed| malformed.0)?;
+                    // Earlier pieces may lack their end marker, if the replica crashed while writing them.
                     let begin = pieces.len().checked_sub(end.pieces).ok_or("pieces of steps are missing")?;
-                    self.recover_steps(pieces.split_off(begin), &end.vector, &mut slices);
+                    self.recover_delta(pieces.split_off(begin), &end.vector, &mut slices);
                     pieces.clear();
                 }
                 _ => self.recover_mutation(bytes, &slices, now)?,
@@ -141,48 +148,50 @@ impl Causal {
     }
 
     fn recover_state(&mut self, state: State, meta: Meta) -> Result<Slices, &'static str> {
-        let Meta { base, from, given, to, index, latest, slices } = meta;
-        let State { mut table, steps, own, former } = state;
-        let known = |facet, key: &[u8]| slices.of(facet, key).unwrap_or(&from);
-        // They were resolved when they came. Those of a snapshot of our own are in it already.
-        table.apply_steps(&steps, known);
-        table.apply_steps(&own, |_, _| &given);
-        // Of a state from elsewhere all but what was made here is in its base.
+        let Meta { base, from, donor_vector, to, index, latest, slices } = meta;
+        let State { mut table, steps, own, removal_context } = state;
+        let known = |crdt_kind, key: &[u8]| slices.vector_of(crdt_kind, key).unwrap_or(&from);
+        // These entries were resolved on arrival. In a local snapshot, the slices already contain them.
+        table.apply_entries(&steps, known);
+        table.apply_entries(&own, |_, _| &donor_vector);
+        // In a received state, `base` covers everything except the local mutations.
         let steps = steps.into_iter().filter(|step| !base.covers(step.dot()));
-        let kept = steps.chain(own).collect();
+        let retained = steps.chain(own).collect();
         self.table = table;
         self.vector = to;
         self.clock = HybridClock::after(latest);
         self.last_index = index;
-        self.kept = Kept::of(base, kept, self.vector.clone(), index, former);
+        self.retained =
+            RetainedLog::from_entries(base, retained, self.vector.clone(), index, removal_context);
         let mut slices = slices;
-        // The steps are in all of them now; those of a snapshot of our own were before.
+        // All slices now contain the delta; in a local snapshot they already did.
         slices.merge(&self.vector.clone());
         Ok(slices)
     }
 
     fn recover_mutation(&mut self, bytes: Bytes, slices: &Slices, now: Now) -> Result<(), &'static str> {
-        let merge = Merge::decode(&bytes).map_err(|malformed| malformed.0)?;
-        if !self.vector.includes(&merge.vector) {
+        let mutation = CrdtMutation::decode(&bytes).map_err(|malformed| malformed.0)?;
+        if !self.vector.includes(&mutation.vector) {
             return Err("a mutation stands before what it depends on");
         }
-        let dot = merge.dot;
-        self.table
-            .apply_where(&merge, |facet, key| !slices.of(facet, key).is_some_and(|known| known.covers(dot)));
+        let dot = mutation.dot;
+        self.table.apply_where(&mutation, |crdt_kind, key| {
+            !slices.vector_of(crdt_kind, key).is_some_and(|known| known.covers(dot))
+        });
         self.vector.raise(dot.origin, dot.counter);
-        self.clock.observe(merge.time);
-        let index = self.note(Known::Mutation(dot), Bytes::new());
-        self.kept.push(Logged { index, dot, bytes, at: now.time });
+        self.clock.observe(mutation.time);
+        let index = self.append(Coverage::Mutation(dot), Bytes::new());
+        self.retained.push(LoggedMutation { index, dot, bytes, at: now.time });
         Ok(())
     }
 
-    fn recover_steps(&mut self, pieces: Vec<Piece>, vector: &VersionVector, slices: &mut Slices) {
+    fn recover_delta(&mut self, pieces: Vec<DeltaChunk>, vector: &VersionVector, slices: &mut Slices) {
         slices.merge(&self.vector);
         let all = self.vector.clone();
-        self.table.apply_pieces(&pieces, |facet, key| slices.of(facet, key).unwrap_or(&all));
+        self.table.apply_chunks(&pieces, |crdt_kind, key| slices.vector_of(crdt_kind, key).unwrap_or(&all));
         self.vector.merge(vector);
         pieces.iter().for_each(|piece| self.clock.observe(piece.latest()));
-        let index = self.note(Known::Steps(vector.clone()), Bytes::new());
-        self.kept.take_pieces(pieces, vector, index);
+        let index = self.append(Coverage::Delta(vector.clone()), Bytes::new());
+        self.retained.append_pieces(pieces, vector, index);
     }
 }

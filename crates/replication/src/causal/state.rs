@@ -1,141 +1,143 @@
-//! A state as it stands in a file, and as it comes from another replica.
+//! The format of a full state, in snapshot files and in transfers between replicas.
 //!
-//! It is read slice after slice while writes go on, so each slice is of another moment: beside it stands the vector of that moment. A mutation
-//! is applied to a slice if its vector does not cover it. So the slices, and all mutations from the first slice on, give an exact
-//! state, whatever order they come in.
+//! The table is read slice by slice while writes continue, so each slice carries the vector at which it was
+//! read. A mutation is applied to a slice only if that vector does not cover it. The slices and all mutations
+//! since the first slice therefore give an exact state, in any order.
 //!
 //! ```text
-//! chunk  0xE0 + facet, slice         or  0xE8, steps (what is kept for others; of a state from elsewhere also what came after its slices)
-//!        or  0xE9, steps (of a state from elsewhere: what was made here and is not in it)
-//!        or  0xEA, steps (what is kept of those that are forgotten)
-//! meta   version (2), base, from, given, to, index (8), milliseconds (8), logical (4), then for each slice: facet, position (8), vector
+//! chunk  0xE0 + CRDT kind, slice
+//!        or  0xE8, delta entries (the retained log; in a received state also the changes after its slices)
+//!        or  0xE9, delta entries (in a received state: local mutations that the donor lacked)
+//!        or  0xEA, delta entries (the context of discarded removals)
+//! meta   version (2), base, from, donor vector, to, index (8), milliseconds (8), logical (4),
+//!        then for each slice: CRDT kind, position (8), vector
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_data::Position;
-use consort_data::crdt::{Facet, HybridTime, MergedTable, Step, VersionVector};
+use consort_data::crdt::{CrdtKind, DeltaEntry, HybridTime, MergedTable, VersionVector};
 use consort_data::table::{Malformed, position_of};
 
 const VERSION: u8 = 2;
 const SLICE: u8 = 0xe0;
-const STEPS: u8 = 0xe8;
-const OWN_STEPS: u8 = 0xe9;
-const FORMER_STEPS: u8 = 0xea;
+const RETAINED_DELTA: u8 = 0xe8;
+const LOCAL_DELTA: u8 = 0xe9;
+const REMOVAL_CONTEXT: u8 = 0xea;
 
-/// Which steps are in a chunk.
+/// The kind of delta entries in a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Which {
-    /// Those kept for others, or those that came after the slices.
-    Kept,
-    /// Those made here that are not in the state.
-    Own,
-    /// What is left of those that are forgotten.
-    Former,
+pub(super) enum ChunkKind {
+    /// The retained log, or the changes after the slices.
+    Retained,
+    /// Local mutations that a received state lacks.
+    Local,
+    /// The context of discarded removals.
+    RemovalContext,
 }
 
-/// Where a slice begins.
-pub type Cursor = (Facet, Position);
+/// The start of a slice.
+pub type Cursor = (CrdtKind, Position);
 
-/// The first.
-pub const START: Cursor = (Facet::String, 0);
+/// The start of the first slice.
+pub const START: Cursor = (CrdtKind::String, 0);
 
-/// What is in the chunks of a state.
+/// The decoded chunks of a state.
 #[derive(Debug, Default)]
 pub struct State {
     /// The slices.
     pub table: MergedTable,
-    /// What is kept for others.
-    pub steps: Vec<Step>,
-    /// What was made here and is not in it.
-    pub own: Vec<Step>,
-    /// What is kept of steps that are forgotten.
-    pub former: Vec<Step>,
+    /// The retained log.
+    pub steps: Vec<DeltaEntry>,
+    /// Local mutations that the slices lack.
+    pub own: Vec<DeltaEntry>,
+    /// The context of discarded removals.
+    pub removal_context: Vec<DeltaEntry>,
 }
 
-/// Is it a chunk of such a state, and not of a table?
+/// Returns true for a chunk of a merged state, as opposed to one of an ordered table.
 pub fn is_chunk(bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|&first| first >= SLICE)
 }
 
-/// The chunk of a slice.
-pub(super) fn slice_chunk(facet: Facet, slice: &[u8]) -> Bytes {
+pub(super) fn slice_chunk(crdt_kind: CrdtKind, slice: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(slice.len() + 1);
-    out.put_u8(SLICE + facet as u8);
+    out.put_u8(SLICE + crdt_kind as u8);
     out.put_slice(slice);
     out.freeze()
 }
 
-/// The chunk of steps.
-pub(super) fn steps_chunk(steps: &[u8], which: Which) -> Bytes {
+/// Encodes a chunk of delta entries.
+pub(super) fn delta_chunk(steps: &[u8], kind: ChunkKind) -> Bytes {
     let mut out = BytesMut::with_capacity(steps.len() + 1);
-    out.put_u8(match which {
-        Which::Kept => STEPS,
-        Which::Own => OWN_STEPS,
-        Which::Former => FORMER_STEPS,
+    out.put_u8(match kind {
+        ChunkKind::Retained => RETAINED_DELTA,
+        ChunkKind::Local => LOCAL_DELTA,
+        ChunkKind::RemovalContext => REMOVAL_CONTEXT,
     });
     out.put_slice(steps);
     out.freeze()
 }
 
 impl State {
-    /// Takes the next chunk.
+    /// Loads the next chunk.
     ///
     /// # Errors
-    /// It is none.
+    /// The chunk is malformed.
     pub fn load(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
         let (&kind, rest) = chunk.split_first().ok_or(Malformed("an empty chunk"))?;
-        if kind >= STEPS {
-            let steps = Step::read_all(&Bytes::copy_from_slice(rest))?;
+        if kind >= RETAINED_DELTA {
+            let steps = DeltaEntry::read_all(&Bytes::copy_from_slice(rest))?;
             match kind {
-                STEPS => self.steps.extend(steps),
-                OWN_STEPS => self.own.extend(steps),
-                FORMER_STEPS => self.former.extend(steps),
+                RETAINED_DELTA => self.steps.extend(steps),
+                LOCAL_DELTA => self.own.extend(steps),
+                REMOVAL_CONTEXT => self.removal_context.extend(steps),
                 _ => return Err(Malformed("a chunk of an unknown kind")),
             }
             return Ok(());
         }
-        let facet = kind.checked_sub(SLICE).ok_or(Malformed("a chunk of an unknown kind"))?;
-        self.table.load(Facet::from_number(facet)?, rest)
+        let crdt_kind = kind.checked_sub(SLICE).ok_or(Malformed("a chunk of an unknown kind"))?;
+        self.table.load(CrdtKind::from_number(crdt_kind)?, rest)
     }
 }
 
-/// What stands beside the chunks.
+/// A snapshot's metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Meta {
-    /// What is kept for others is from here on.
+    /// The start of the retained log.
     pub base: VersionVector,
-    /// All that was applied when the first slice was read.
+    /// The applied vector when the first slice was read.
     pub from: VersionVector,
-    /// All that is known with the steps; and with those of what was made here, too.
-    pub given: VersionVector,
+    /// The mutations covered after applying the delta; `to` also includes the local mutations.
+    pub donor_vector: VersionVector,
     pub to: VersionVector,
-    /// The entries of the log up to this one are in it.
+    /// The last log index that the state covers.
     pub index: u64,
-    /// The latest time that was given or seen.
+    /// The latest timestamp issued or observed.
     pub latest: HybridTime,
     pub slices: Slices,
 }
 
-/// Where slices begin, in order, and what each of them has.
+/// The start and the vector of each slice, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Slices(pub Vec<(Cursor, VersionVector)>);
 
 impl Slices {
-    /// What the slice with this facet of the key has; `None`: all have the same.
-    pub fn of(&self, facet: Facet, key: &[u8]) -> Option<&VersionVector> {
-        let at = (facet, position_of(key));
+    /// Returns the vector of the slice that holds this CRDT kind of the key; `None` if all slices have the
+    /// same vector.
+    pub fn vector_of(&self, crdt_kind: CrdtKind, key: &[u8]) -> Option<&VersionVector> {
+        let at = (crdt_kind, position_of(key));
         let behind = self.0.partition_point(|(cursor, _)| *cursor <= at);
         self.0.get(behind.checked_sub(1)?).map(|(_, vector)| vector)
     }
 
-    /// What some of them has.
+    /// Returns the union of the slices' vectors.
     pub fn all(&self) -> VersionVector {
         let mut all = VersionVector::new();
         self.0.iter().for_each(|(_, vector)| all.merge(vector));
         all
     }
 
-    /// All of them have this, too.
+    /// Adds `vector` to every slice's vector.
     pub fn merge(&mut self, vector: &VersionVector) {
         self.0.iter_mut().for_each(|(_, known)| known.merge(vector));
     }
@@ -147,13 +149,13 @@ impl Meta {
         out.put_u8(VERSION);
         self.base.encode(&mut out);
         self.from.encode(&mut out);
-        self.given.encode(&mut out);
+        self.donor_vector.encode(&mut out);
         self.to.encode(&mut out);
         out.put_u64_le(self.index);
         out.put_u64_le(self.latest.ms);
         out.put_u32_le(self.latest.logical);
-        for ((facet, position), vector) in &self.slices.0 {
-            out.put_u8(*facet as u8);
+        for ((crdt_kind, position), vector) in &self.slices.0 {
+            out.put_u8(*crdt_kind as u8);
             out.put_u64_le(*position);
             vector.encode(&mut out);
         }
@@ -161,27 +163,27 @@ impl Meta {
     }
 
     /// # Errors
-    /// They are none.
+    /// The metadata is malformed.
     pub fn decode(mut bytes: Bytes) -> Result<Meta, Malformed> {
-        const CUT: Malformed = Malformed("the description of a state is cut off");
-        if bytes.try_get_u8().map_err(|_| CUT)? != VERSION {
+        const TRUNCATED: Malformed = Malformed("the description of a state is cut off");
+        if bytes.try_get_u8().map_err(|_| TRUNCATED)? != VERSION {
             return Err(Malformed("a state of an unknown version"));
         }
         let base = VersionVector::decode(&mut bytes)?;
         let from = VersionVector::decode(&mut bytes)?;
-        let given = VersionVector::decode(&mut bytes)?;
+        let donor_vector = VersionVector::decode(&mut bytes)?;
         let to = VersionVector::decode(&mut bytes)?;
-        let index = bytes.try_get_u64_le().map_err(|_| CUT)?;
-        let ms = bytes.try_get_u64_le().map_err(|_| CUT)?;
-        let logical = bytes.try_get_u32_le().map_err(|_| CUT)?;
+        let index = bytes.try_get_u64_le().map_err(|_| TRUNCATED)?;
+        let ms = bytes.try_get_u64_le().map_err(|_| TRUNCATED)?;
+        let logical = bytes.try_get_u32_le().map_err(|_| TRUNCATED)?;
         let mut slices = Vec::new();
         while !bytes.is_empty() {
-            let facet = Facet::from_number(bytes.get_u8())?;
-            let position = bytes.try_get_u64_le().map_err(|_| CUT)?;
-            slices.push(((facet, position), VersionVector::decode(&mut bytes)?));
+            let crdt_kind = CrdtKind::from_number(bytes.get_u8())?;
+            let position = bytes.try_get_u64_le().map_err(|_| TRUNCATED)?;
+            slices.push(((crdt_kind, position), VersionVector::decode(&mut bytes)?));
         }
         let latest = HybridTime { ms, logical };
-        Ok(Meta { base, from, given, to, index, latest, slices: Slices(slices) })
+        Ok(Meta { base, from, donor_vector, to, index, latest, slices: Slices(slices) })
     }
 }
 
@@ -190,14 +192,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_stands_beside_a_state_comes_back() {
+    fn metadata_round_trips() {
         let vector = |counter| VersionVector::from_iter([(1, counter), (3, 7)]);
-        let slices = vec![(START, vector(5)), ((Facet::Set, 77), vector(9))];
+        let slices = vec![(START, vector(5)), ((CrdtKind::Set, 77), vector(9))];
         let latest = HybridTime { ms: 5, logical: 6 };
         let meta = Meta {
             base: vector(1),
             from: vector(2),
-            given: vector(3),
+            donor_vector: vector(3),
             to: vector(9),
             index: 44,
             latest,
@@ -205,13 +207,13 @@ mod tests {
         };
         let bytes = meta.encode();
         assert_eq!(Meta::decode(bytes.clone()), Ok(meta.clone()));
-        // A state without its last slices is cut where it may be: the rest of it has to be cut off as well.
+        // Truncation at a slice boundary still decodes; every other truncation must fail.
         let whole = Meta { slices: Slices(Vec::new()), ..meta.clone() }.encode().len();
         for length in (0..bytes.len()).filter(|length| *length != whole && *length != whole + 14) {
             assert!(Meta::decode(bytes.slice(..length)).is_err(), "cut at {length}");
         }
-        assert_eq!(meta.slices.of(Facet::Hash, b"k"), Some(&vector(5)));
-        assert_eq!(meta.slices.of(Facet::SortedSet, b"k"), Some(&vector(9)));
+        assert_eq!(meta.slices.vector_of(CrdtKind::Hash, b"k"), Some(&vector(5)));
+        assert_eq!(meta.slices.vector_of(CrdtKind::SortedSet, b"k"), Some(&vector(9)));
         assert_eq!(meta.slices.all(), vector(9));
     }
 }

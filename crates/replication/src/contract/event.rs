@@ -6,52 +6,51 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use consort_core::{NodeId, PartitionId, Role, Time};
 use consort_data::Mutation;
 use consort_data::crdt::VersionVector;
-use consort_data::events::{Happened, Wanted};
+use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_raft::group::Acknowledgement;
 
 use crate::catalogue::{Catalogue, Change};
 
-/// What is to be told of keys. Shared with the driver, which may change it at any time: nothing that a shard does depends on it.
+/// Selects the key events that a shard emits. The worker may change it at any time, because nothing else in
+/// the shard depends on it.
 #[derive(Debug, Default)]
-pub struct Telling {
-    wanted: AtomicU32,
+pub struct SharedNotificationFilter {
+    filter: AtomicU32,
     changes: AtomicBool,
 }
 
-impl Telling {
-    /// What is told with [`Event::Happened`].
-    pub fn wanted(&self) -> Wanted {
-        Wanted::of_bits(self.wanted.load(Ordering::Relaxed))
+impl SharedNotificationFilter {
+    /// Returns the notifications to emit as [`Event::KeyspaceEvents`].
+    pub fn filter(&self) -> NotificationFilter {
+        NotificationFilter::from_bits(self.filter.load(Ordering::Relaxed))
     }
 
-    /// Tells this from now on.
-    pub fn set_wanted(&self, wanted: Wanted) {
-        self.wanted.store(wanted.bits(), Ordering::Relaxed);
+    pub fn set_filter(&self, filter: NotificationFilter) {
+        self.filter.store(filter.bits(), Ordering::Relaxed);
     }
 
-    /// Is everything told that is applied here ([`Event::Changed`])?
-    pub fn has_changes(&self) -> bool {
+    /// Returns true if every applied mutation is emitted as [`Event::Changed`].
+    pub fn reports_changes(&self) -> bool {
         self.changes.load(Ordering::Relaxed)
     }
 
-    /// Tells that from now on, or no more.
-    pub fn set_changes(&self, changes: bool) {
+    pub fn set_reports_changes(&self, changes: bool) {
         self.changes.store(changes, Ordering::Relaxed);
     }
 }
 
-/// Things worth telling.
+/// An event for logs, metrics, oracles and notifications.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A replica became leader, follower, candidate...
+    /// A replica changed its role.
     Role { partition: PartitionId, term: u64, role: Role, leader: Option<NodeId> },
-    /// An entry was applied here (for oracles; the driver may drop it). `hash` is that of term and payload.
+    /// An entry was applied (for oracles; the worker may drop it). `hash` covers the term and payload.
     Applied { partition: PartitionId, index: u64, term: u64, hash: u64 },
-    /// The leader holds a lease until then, on its own clock.
+    /// The leader holds a lease until this time on its own clock.
     Lease { partition: PartitionId, term: u64, until: Time },
-    /// Two replicas hold different states at the same index: an alarm.
+    /// An alarm: two replicas have different states at the same index.
     DigestMismatch { partition: PartitionId, index: u64, ours: u128, theirs: u128, peer: NodeId },
-    /// The members of a partition changed (effective when appended, `committed` when it is final).
+    /// A partition's membership changed. It takes effect when appended and is final once `committed`.
     Membership {
         partition: PartitionId,
         index: u64,
@@ -60,42 +59,45 @@ pub enum Event {
         learners: Vec<NodeId>,
         committed: bool,
     },
-    /// A snapshot transfer to a peer began, ended or went on after a break.
+    /// A snapshot transfer to a peer started, resumed or finished.
     SnapshotSent { partition: PartitionId, to: NodeId, index: u64, resumed: bool, finished: bool },
-    /// A snapshot from a peer took the place of this replica's state.
+    /// A peer's snapshot replaced this replica's state.
     SnapshotInstalled { partition: PartitionId, index: u64 },
-    /// A snapshot of our own became durable and the log before it was dropped.
+    /// A local snapshot became durable and the log before it was dropped.
     SnapshotTaken { partition: PartitionId, index: u64 },
-    /// The catalogue is another one now, as far as known here: after that entry of its log (index and term).
+    /// The local catalogue changed, as of this log entry (index, term).
     Catalogue(Arc<Catalogue>, (u64, u64)),
-    /// This node leads the catalogue and asks for this change of it.
-    Steered(Box<Change>),
-    /// A replica of the partition is here from now on, empty at first.
+    /// The controller on this node proposed this change.
+    ControllerProposed(Box<Change>),
+    /// An empty replica of the partition was created here.
     Opened { partition: PartitionId },
-    /// An entry was applied that makes two partitions of one.
+    /// A split entry was applied.
     Split { partition: PartitionId, child: PartitionId, index: u64 },
-    /// A replica of the partition is here from now on, with the part of its parent's state that is its own.
-    Born { partition: PartitionId },
-    /// A deposed primary had entries that its successor has not: they are kept.
+    /// A child's replica was created here from its part of the parent's state.
+    ChildCreated { partition: PartitionId },
+    /// A deposed primary had entries that its successor lacks; they are saved as lost writes.
     Lost { partition: PartitionId, entries: u64 },
-    /// A replica begins anew, and what it had more than its primary is kept, but for so many entries: its log did not have them any more.
+    /// A replica was reset and its lost writes were saved, except for this many that were no longer in its
+    /// log.
     LostUnlisted { partition: PartitionId, entries: u64 },
-    /// A read that had no answer for long was sent to another replica as well.
+    /// A slow read was also sent to another replica.
     Hedged { partition: PartitionId },
-    /// Reads of one connection that had no answer for long were taken to another replica.
-    TakenElsewhere { partition: PartitionId },
-    /// A client is told that the write at this entry is done, as was asked for (for oracles).
-    Acknowledged { partition: PartitionId, index: u64, term: u64, demand: Option<Acknowledgement> },
-    /// A replica of a `leaderless` keyspace asks the others what they hold (for oracles).
-    Asked { partition: PartitionId, round: u64 },
-    /// A request of that round goes on: so many replicas were asked, this one among them, and it has applied `vector` (for oracles).
+    /// One connection's stuck reads were rerouted to another replica.
+    Rerouted { partition: PartitionId },
+    /// The write at this entry was acknowledged to its client, at the requested level (for oracles).
+    Acknowledged { partition: PartitionId, index: u64, term: u64, ack_level: Option<Acknowledgement> },
+    /// A `leaderless` replica started a quorum round (for oracles).
+    QuorumRoundStarted { partition: PartitionId, round: u64 },
+    /// A request of this round may proceed: `needed` replicas were consulted, including this one, which has
+    /// applied `vector` (for oracles).
     Covered { partition: PartitionId, round: u64, needed: usize, vector: VersionVector },
-    /// Of a replica among those that all take writes.
+    /// An event from a merged replica.
     Causal { partition: PartitionId, event: crate::causal::Event },
-    /// The partition is no longer held here.
-    GivenUp { partition: PartitionId },
-    /// Something has happened to keys, and stays so. Told once, by whoever prepared it, in the order in which it happened.
-    Happened(Vec<Happened>),
-    /// This was applied to a partition here.
+    /// The local replica was dropped.
+    Dropped { partition: PartitionId },
+    /// Keyspace events of writes that can no longer be rolled back. Emitted once, in order, by the replica
+    /// that prepared the writes.
+    KeyspaceEvents(Vec<KeyspaceEvent>),
+    /// A mutation was applied to a local replica.
     Changed(Mutation),
 }

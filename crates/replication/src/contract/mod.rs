@@ -1,21 +1,23 @@
-//! The contract between the core and whatever drives it: the server's driver or the simulator.
+//! The contract between a shard and its worker, which is a server thread or the simulator.
 //!
 //! ```text
 //! Input  : Request | Message | Persisted | Fetched | SnapshotWritten | SnapshotFailed | Disk | Placement | Wake
 //! Output : Send | Persist | Fetch | Snapshot | Reply | Event
 //! ```
 //!
-//! The driver calls [`Shard::step`](crate::Shard::step) for each input it has at hand and then
-//! [`Shard::finish`](crate::Shard::finish) once; `finish` gives out what the whole batch needs to be sent and persisted,
-//! so that one frame per peer and one fsync serve many requests and many partitions. It calls again at
-//! [`Shard::wake_at`](crate::Shard::wake_at) if nothing came before.
+//! The worker calls [`Shard::step`](crate::Shard::step) for each available input and then
+//! [`Shard::finish`](crate::Shard::finish) once. `finish` emits the messages and log writes of the whole
+//! batch, so that one frame per peer and one fsync serve many requests and partitions. If no input arrives,
+//! the worker calls again at [`Shard::wake_at`](crate::Shard::wake_at).
 //!
-//! Rules. (1) Writes of a [`Batch`] become durable in order; [`Input::Persisted`] names the last batch that is. The
-//! core claims durability of its own copy only after that, so the driver may send, write and sync in any order and
-//! merge batches. (2) Messages may be lost, delayed, duplicated and reordered. (3) Every [`Request`] gets exactly one
-//! [`Output::Reply`] as long as the process lives: done, refused (it did not happen and never will) or unknown (it may
-//! have happened or may still happen). (4) How soon a batch is to be durable is its [`Batch::urgency`]; with
-//! [`Batch::tells_written`] the core also wants to know when it would survive the death of the process ([`Input::Written`]).
+//! - The writes of a [`Batch`] become durable in order, and [`Input::Persisted`] names the last durable
+//!   batch. The shard claims local durability only after that, so the worker may send, write and sync in any
+//!   order and merge batches.
+//! - Messages may be lost, delayed, duplicated and reordered.
+//! - Unless the process dies, every [`Request`] gets exactly one [`Output::Reply`]: done, refused (it did not
+//!   happen and never will) or unknown (it may have happened or may still happen).
+//! - [`Batch::urgency`] sets how soon a batch should be durable. With [`Batch::notify_written`], the worker
+//!   must also report when the batch would survive a process crash ([`Input::Written`]).
 
 pub mod event;
 pub(crate) mod outbox;
@@ -25,62 +27,89 @@ pub mod wire;
 use std::sync::Arc;
 
 use consort_core::{Batch, Entry, NodeId, PartitionId, SnapshotWrite};
-pub use event::{Event, Telling};
+pub use event::{Event, SharedNotificationFilter};
 
 use crate::contract::wire::Message;
-use crate::model::consistency::Seen;
+use crate::model::consistency::SessionPosition;
 use crate::model::placement::Placement;
 use crate::model::request::{Reply, Request, RequestId};
 
-/// What comes into a shard.
+/// An input to a shard.
 #[derive(Debug)]
 pub enum Input {
-    /// A client (through this node's own connections) asks for something.
+    /// A request from a client connected to this node.
     Request(Request),
-    /// A peer's shard says something. `incarnation` is drawn anew at each start of the sender.
-    Message { from: NodeId, incarnation: u64, message: Message },
+    /// A message from a peer's shard. `incarnation` is drawn at random each time the sender starts.
+    Message {
+        from: NodeId,
+        incarnation: u64,
+        message: Message,
+    },
     /// All batches up to and including `number` are durable.
-    Persisted { number: u64 },
-    /// All batches up to and including `number` are written: they survive the death of the process. That they are durable says the
-    /// same and more.
-    Written { number: u64 },
-    /// The answer to [`Output::Fetch`]: consecutive entries from the one asked for, as many as fitted (at least one,
-    /// unless they are gone from the log).
-    Fetched { partition: PartitionId, from: u64, entries: Vec<Entry> },
-    /// A piece of a snapshot file is written ([`SnapshotWrite::Chunk`]) or the whole file is durable
+    Persisted {
+        number: u64,
+    },
+    /// All batches up to and including `number` are written and would survive a process crash. `Persisted`
+    /// implies this.
+    Written {
+        number: u64,
+    },
+    /// The response to [`Output::Fetch`]: as many consecutive entries as fit, starting at `from`. There is at
+    /// least one unless they are no longer in the log.
+    Fetched {
+        partition: PartitionId,
+        from: u64,
+        entries: Vec<Entry>,
+    },
+    /// A snapshot chunk is written ([`SnapshotWrite::Chunk`]) or the whole file is durable
     /// ([`SnapshotWrite::Finish`]).
-    SnapshotWritten { partition: PartitionId, snapshot: u64, sequence: u64 },
-    /// The file could not be finished for lack of space and is gone.
-    SnapshotFailed { partition: PartitionId, snapshot: u64 },
-    /// The disk has run full (writes are refused, reads go on) or has space again.
-    Disk { full: bool },
-    /// The connection to a peer broke: a hint for failure detection, nothing more.
-    PeerLost { node: NodeId },
-    /// A new placement.
+    SnapshotWritten {
+        partition: PartitionId,
+        snapshot: u64,
+        sequence: u64,
+    },
+    /// The snapshot file was deleted because the disk ran out of space.
+    SnapshotFailed {
+        partition: PartitionId,
+        snapshot: u64,
+    },
+    /// The disk has become full (writes are refused, reads continue) or has space again.
+    Disk {
+        full: bool,
+    },
+    /// The link to a peer broke. This only speeds up failure detection.
+    PeerLost {
+        node: NodeId,
+    },
     Placement(Arc<Placement>),
-    /// For the shard that holds the catalogue: another one of this node goes by that of this epoch.
-    LaneGoesBy { lane: u8, epoch: u64 },
-    /// [`Shard::wake_at`](crate::Shard::wake_at) has come.
+    /// For the shard that holds the catalogue: another shard of this node has applied this epoch.
+    AppliedEpoch {
+        shard: u8,
+        epoch: u64,
+    },
+    /// The time given by [`Shard::wake_at`](crate::Shard::wake_at) has been reached.
     Wake,
 }
 
-/// A batch has hundreds of each on their way, and all take as much memory as the largest: what is large and rare stands behind a pointer.
+/// A batch holds hundreds of inputs and outputs, each as large as the largest variant, so large and rare
+/// variants are boxed.
 const _: () = assert!(size_of::<Input>() <= 128 && size_of::<Output>() <= 128);
 
-/// What a shard wants done.
+/// An action that a shard requests from its worker.
 #[derive(Debug)]
 pub enum Output {
-    /// Send this to a peer. May be lost.
+    /// Sends a message to a peer. It may be lost.
     Send { to: NodeId, message: Message },
-    /// Make this durable.
+    /// Makes a batch durable.
     Persist(Batch),
-    /// Read entries back from the log, from `from` on, up to and including `to`, at most about `max_bytes`.
+    /// Reads the log entries `from..=to`, up to about `max_bytes`.
     Fetch { partition: PartitionId, from: u64, to: u64, max_bytes: usize },
-    /// Write a piece of a snapshot file.
+    /// Writes part of a snapshot file.
     Snapshot(SnapshotWrite),
-    /// Answer a request. `seen`: what its session has seen of which group by that, if the request was one [`Call::At`].
-    Reply { id: RequestId, reply: Reply, seen: Option<(PartitionId, Seen)> },
-    /// Something happened that logs, metrics, oracles or an operator want to know.
+    /// Answers a request. For a [`Call::WithConsistency`], `position` is the resulting session position and
+    /// its group.
+    Reply { id: RequestId, reply: Reply, position: Option<(PartitionId, SessionPosition)> },
+    /// An event for logs, metrics and oracles.
     Event(Event),
 }
 

@@ -1,4 +1,5 @@
-//! What a batch of inputs leads to, gathered until the batch ends: one frame per peer, one log batch for all partitions.
+//! Collects the effects of a batch of inputs, so that it ends in one frame per peer and one log batch for all
+//! partitions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -7,155 +8,162 @@ use bytes::Bytes;
 use consort_core::{Batch, Lost, NodeId, PartitionId, Time, Urgency, Write};
 use consort_data::Command;
 use consort_raft as raft;
-use consort_raft::group::{Acknowledgement, Ask};
+use consort_raft::group::{Acknowledgement, ReconfigurationRequest};
 
 use super::wire::call::encode_call;
 use crate::catalogue::Report;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::wire::Message;
-use crate::model::consistency::{Consistency, Seen};
+use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::placement::Placement;
 use crate::model::replica_set::Quorum;
 use crate::model::request::{Call, Reply, RequestId};
-use crate::ordered::split::Birth;
+use crate::ordered::split::ChildState;
 
-/// Who waits for an answer.
+/// The destination of a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
-    /// A connection of this node. `tells`: the reply says what the session has seen of that group.
-    Local { id: RequestId, tells: Option<PartitionId> },
-    /// Another node, which forwarded what one of its connections asked for.
-    Remote { node: NodeId, incarnation: u64, sequence: u64, generation: u64, tells: Option<PartitionId> },
-    /// The shard itself, which looks at what came of it.
-    Nobody,
+    /// A local connection. If `tells` is set, the reply carries the session position for that group.
+    Local { id: RequestId, position_group: Option<PartitionId> },
+    /// Another node, which forwarded the request of one of its connections.
+    Remote {
+        node: NodeId,
+        incarnation: u64,
+        sequence: u64,
+        generation: u64,
+        position_group: Option<PartitionId>,
+    },
+    /// The shard itself, which needs no reply and observes the effect instead.
+    Internal,
 }
 
 impl Requester {
-    /// The reply says what its session has seen of this group, if it says anything of that.
-    pub fn now_of(&mut self, partition: PartitionId) {
-        if let Requester::Local { tells, .. } | Requester::Remote { tells, .. } = self
-            && tells.is_some()
+    /// Changes the group whose session position the reply carries, if it carries one.
+    pub fn retarget(&mut self, partition: PartitionId) {
+        if let Requester::Local { position_group, .. } | Requester::Remote { position_group, .. } = self
+            && position_group.is_some()
         {
-            *tells = Some(partition);
+            *position_group = Some(partition);
         }
     }
 }
 
-/// What a client asks for beside what its keyspace says.
+/// Per-request options that override the keyspace's settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Wishes {
-    /// It is to be acknowledged by so much, if that is more than what the keyspace asks for.
-    pub demand: Option<Acknowledgement>,
-    /// So many replicas are asked, if the client says so itself.
+pub(crate) struct RequestOptions {
+    /// The acknowledgement level, used if it is stricter than the keyspace's.
+    pub ack_level: Option<Acknowledgement>,
+    /// The quorum sizes, if the client set them.
     pub quorum: Option<Quorum>,
-    /// A read is to be so fresh.
+    /// The consistency level of a read.
     pub consistency: Option<Consistency>,
-    /// But by now it has to see all that was acknowledged.
+    /// The read has been upgraded to `strong`.
     pub strict: bool,
-    /// The reply says what its session has seen.
-    pub tells: bool,
-    /// Its session has seen so much.
-    pub seen: Option<Seen>,
+    /// Whether the reply carries the session position.
+    pub wants_position: bool,
+    /// The session position that the replica must have reached.
+    pub position: Option<SessionPosition>,
 }
 
-impl Wishes {
-    /// What is asked for, and what is wished.
-    pub fn of(mut call: Call) -> (Call, Wishes) {
-        let mut wishes = Wishes::default();
+impl RequestOptions {
+    /// Splits a wrapped call into the inner call and its options.
+    pub fn unwrap_call(mut call: Call) -> (Call, RequestOptions) {
+        let mut options = RequestOptions::default();
         loop {
             call = match call {
-                Call::Demanding { demand, call } => {
-                    wishes.demand = Some(demand);
+                Call::WithAckLevel { ack_level, call } => {
+                    options.ack_level = Some(ack_level);
                     *call
                 }
                 Call::Quorum { quorum, call } => {
-                    wishes.quorum = Some(quorum);
+                    options.quorum = Some(quorum);
                     *call
                 }
-                Call::At { consistency, call } => {
-                    (wishes.consistency, wishes.tells) = (consistency, true);
+                Call::WithConsistency { consistency, call } => {
+                    (options.consistency, options.wants_position) = (consistency, true);
                     *call
                 }
-                Call::After { seen, call } => {
-                    wishes.seen = Some(seen);
+                Call::After { position, call } => {
+                    options.position = Some(position);
                     *call
                 }
-                call => return (call, wishes),
+                call => return (call, options),
             }
         }
     }
 
-    /// The call with all that is wished.
-    pub fn with(self, mut call: Call) -> Call {
-        if let Some(seen) = self.seen {
-            call = Call::After { seen, call: Box::new(call) };
+    /// Wraps a call in these options.
+    pub fn wrap_call(self, mut call: Call) -> Call {
+        if let Some(position) = self.position {
+            call = Call::After { position, call: Box::new(call) };
         }
-        if self.tells {
+        if self.wants_position {
             let consistency = if self.strict { Some(Consistency::Strong) } else { self.consistency };
-            call = Call::At { consistency, call: Box::new(call) };
+            call = Call::WithConsistency { consistency, call: Box::new(call) };
         }
         if let Some(quorum) = self.quorum {
             call = Call::Quorum { quorum, call: Box::new(call) };
         }
-        if let Some(demand) = self.demand {
-            call = Call::Demanding { demand, call: Box::new(call) };
+        if let Some(ack_level) = self.ack_level {
+            call = Call::WithAckLevel { ack_level, call: Box::new(call) };
         }
         call
     }
 }
 
-/// A request while this shard has it.
+/// A request being processed by this shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Work {
     pub requester: Requester,
-    /// Whose it is: [`Request::origin`](crate::contract::Request::origin).
-    pub origin: u64,
+    /// The client connection: [`Request::connection`](crate::contract::Request::connection).
+    pub connection: u64,
     pub call: Call,
-    pub wishes: Wishes,
+    pub options: RequestOptions,
     pub deadline: Time,
-    /// It has to take effect in the order of its connection's requests: at the leader.
+    /// Whether it must take effect in its connection's order, and therefore at the leader.
     pub ordered: bool,
-    /// How many partitions there were when it was routed.
-    pub layout: u32,
-    /// How many keyspaces had been given groups of their own, for whoever routed it.
-    pub keyspaces: u16,
-    /// Its number among the requests of this shard.
+    /// The partition count at the time it was routed.
+    pub partition_count: u32,
+    /// The number of keyspaces with their own groups that were known when it was routed.
+    pub keyspace_count: u16,
+    /// Its sequence number among this shard's requests.
     pub arrival: u64,
 }
 
 impl Work {
-    /// The bytes of the call with all that is wished.
+    /// Encodes the call with its options.
     pub fn encode_call(&self) -> Bytes {
-        encode_call(&self.wishes.clone().with(self.call.clone()))
+        encode_call(&self.options.clone().wrap_call(self.call.clone()))
     }
 
-    /// How fresh it is to be, if it is a read that need not see all that was acknowledged. What `WATCH` sees is compared where the transaction runs.
-    pub fn relaxed(&self) -> Option<Consistency> {
-        let level = self.wishes.consistency.filter(|_| !self.wishes.strict)?;
-        let may_be = is_read(&self.call) && !matches!(self.call, Call::Fingerprint { .. });
-        (level != Consistency::Strong && may_be).then_some(level)
+    /// The consistency level, if this is a weak read. `WATCH` never is one, because its fingerprints are
+    /// compared where the transaction runs.
+    pub fn weak_level(&self) -> Option<Consistency> {
+        let level = self.options.consistency.filter(|_| !self.options.strict)?;
+        let is_eligible = is_read(&self.call) && !matches!(self.call, Call::Fingerprint { .. });
+        (level != Consistency::Strong && is_eligible).then_some(level)
     }
 
-    /// The same, seeing all that was acknowledged.
+    /// Upgrades the request to `strong`.
     #[must_use]
-    pub fn strictly(mut self) -> Work {
-        self.wishes.strict = true;
+    pub fn into_strong(mut self) -> Work {
+        self.options.strict = true;
         self
     }
 
-    /// What a read is told whose time is over; `otherwise`: if it has no time of its own.
-    pub fn is_late(&self, otherwise: &str) -> Reply {
-        match self.wishes.consistency.filter(|_| is_read(&self.call)) {
+    /// The reply on timeout: `STALE` for a bounded read, else `default_text`.
+    pub fn timeout_reply(&self, default_text: &str) -> Reply {
+        match self.options.consistency.filter(|_| is_read(&self.call)) {
             Some(Consistency::Bounded(bound)) => Reply::Refused(format!(
                 "STALE no replica that could be asked is known to be at most {bound} ms old, nothing was done"
             )),
-            _ => Reply::Refused(otherwise.into()),
+            _ => Reply::Refused(default_text.into()),
         }
     }
 }
 
-/// Does it change nothing?
+/// Whether the call is a read command or a `WATCH` fingerprint.
 pub(crate) fn is_read(call: &Call) -> bool {
     match call {
         Call::Command { command, .. } => command.is_read(),
@@ -164,8 +172,8 @@ pub(crate) fn is_read(call: &Call) -> bool {
     }
 }
 
-/// Is it a command, a transaction or a script that only reads?
-pub(crate) fn only_looks(call: &Call) -> bool {
+/// Whether the call is a read-only command, transaction or script.
+pub(crate) fn is_read_only(call: &Call) -> bool {
     let only_reads = |command: &Command| command.is_read() || command.name == "eval_ro";
     match call {
         Call::Transaction { commands, .. } => commands.iter().all(|(command, _)| only_reads(command)),
@@ -174,7 +182,7 @@ pub(crate) fn only_looks(call: &Call) -> bool {
     }
 }
 
-/// Does it tell what keys hold? What changes nothing does, and so does a transaction with a read among its commands.
+/// Whether the call is a read, or a transaction that contains one.
 pub(crate) fn has_reads(call: &Call) -> bool {
     match call {
         Call::Transaction { commands, .. } => commands.iter().any(|(command, _)| command.is_read()),
@@ -182,151 +190,152 @@ pub(crate) fn has_reads(call: &Call) -> bool {
     }
 }
 
-/// Everything that a batch leads to.
+/// The pending effects of the current batch.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    /// Where keys live, for whoever prepares scripts: they make up names of keys.
-    pub homes: Arc<Placement>,
-    /// Requests that are settled.
+    /// Key locations, needed to prepare scripts, which can compute key names.
+    pub locations: Arc<Placement>,
+    /// Replies to completed requests.
     pub answers: Vec<(Requester, Reply)>,
-    /// Whose writes were proposed ([`Work::origin`]).
+    /// The connections whose writes were proposed ([`Work::connection`]).
     pub writers: Vec<u64>,
-    /// What sessions have seen by answers that came from other nodes.
-    pub seen: BTreeMap<RequestId, Seen>,
-    /// Requests whose time is over, and that have had no effect.
-    pub unserved: Vec<(PartitionId, Work)>,
-    /// Requests that this replica cannot serve and that have had no effect: to be tried at that node, or later.
-    pub elsewhere: Vec<(PartitionId, Work, Option<NodeId>)>,
-    /// What leaders here have to tell the catalogue.
+    /// Session positions from the replies of other nodes.
+    pub positions: BTreeMap<RequestId, SessionPosition>,
+    /// Requests that timed out without effect.
+    pub timed_out: Vec<(PartitionId, Work)>,
+    /// Requests that the local replica cannot serve and that had no effect. They are retried at the given
+    /// node, or later.
+    pub redirected: Vec<(PartitionId, Work, Option<NodeId>)>,
+    /// Membership reports from local leaders to the controller.
     pub reports: Vec<Report>,
-    /// What replicas here ask the catalogue for.
-    pub asks: Vec<Ask>,
-    /// Writes that were lost, as they were found.
-    pub losses: Vec<(PartitionId, Vec<Lost>)>,
-    /// Groups whose replica here is to begin anew, with nothing.
-    pub forsaken: Vec<PartitionId>,
-    /// Partitions that come about here.
-    pub births: Vec<Birth>,
-    /// Everything else, in order.
+    /// Reconfiguration requests from local replicas.
+    pub reconfigurations: Vec<ReconfigurationRequest>,
+    /// Newly found lost writes.
+    pub lost_writes: Vec<(PartitionId, Vec<Lost>)>,
+    /// Groups whose local replica must be reset to empty.
+    pub to_reset: Vec<PartitionId>,
+    /// Child partitions created by splits.
+    pub children: Vec<ChildState>,
+    /// All other outputs, in order.
     pub outputs: Vec<Output>,
     consensus: BTreeMap<NodeId, Vec<(PartitionId, raft::Message)>>,
     writes: Vec<Write>,
-    /// How soon one of the writes is to be durable; does someone wait for them to be written?
+    /// The highest urgency among the writes. `notify_written` is set if something waits for them to be
+    /// written.
     urgency: Option<Urgency>,
-    tells_written: bool,
+    notify_written: bool,
     tokens: Vec<(PartitionId, consort_core::PersistToken)>,
-    gated_now: Vec<Gated>,
+    deferred: Vec<DeferredMessage>,
 }
 
-/// A message that claims something of what its partition has persisted so far.
+/// A message that must wait for the writes that its partition has issued so far.
 #[derive(Debug)]
-struct Gated {
+struct DeferredMessage {
     partition: PartitionId,
     to: NodeId,
     message: raft::Message,
-    /// That it is durable, or else that it is written.
+    /// Whether the writes must be durable, or only written.
     durable: bool,
 }
 
 impl Outbox {
-    /// Where keys live so.
-    pub fn new(homes: Arc<Placement>) -> Outbox {
-        Outbox { homes, ..Outbox::default() }
+    pub fn new(locations: Arc<Placement>) -> Outbox {
+        Outbox { locations, ..Outbox::default() }
     }
 
-    /// A message of one partition's consensus; goes out with others for the same node.
+    /// Queues a Raft message, to be coalesced with others for the same node.
     pub fn send_consensus(&mut self, partition: PartitionId, to: NodeId, message: raft::Message) {
         self.consensus.entry(to).or_default().push((partition, message));
     }
 
-    /// Any other message.
+    /// Queues any other message.
     pub fn send(&mut self, to: NodeId, message: Message) {
         self.outputs.push(Output::Send { to, message });
     }
 
-    /// Something to be told.
     pub fn event(&mut self, event: Event) {
         self.outputs.push(Output::Event(event));
     }
 
-    /// Records of a partition, and the token that says what they make durable.
+    /// Queues a partition's log records, with the token to return once they are durable.
     pub fn persist(
         &mut self,
         partition: PartitionId,
         writes: &mut Vec<Write>,
         token: Option<consort_core::PersistToken>,
     ) {
-        self.persist_as((Urgency::AtOnce, false), partition, writes, token);
+        self.persist_as((Urgency::Immediate, false), partition, writes, token);
     }
 
-    /// The same; they are to be durable so soon. `tells_written`: something waits for them to be written.
+    /// Like `persist`, with an urgency. `notify_written` requests a notification once the records are
+    /// written.
     pub fn persist_as(
         &mut self,
-        (urgency, tells_written): (Urgency, bool),
+        (urgency, notify_written): (Urgency, bool),
         partition: PartitionId,
         writes: &mut Vec<Write>,
         token: Option<consort_core::PersistToken>,
     ) {
         if !writes.is_empty() || token.is_some() {
-            self.urgency = Some(self.urgency.map_or(urgency, |most| most.min(urgency)));
+            self.urgency = Some(self.urgency.map_or(urgency, |current| current.min(urgency)));
         }
-        self.tells_written |= tells_written;
+        self.notify_written |= notify_written;
         self.writes.append(writes);
         self.tokens.extend(token.map(|token| (partition, token)));
     }
 
-    /// Entries that a deposed primary drops: they become durable elsewhere before that.
-    pub fn lost(&mut self, partition: PartitionId, entries: Vec<Lost>) {
-        self.losses.push((partition, entries));
+    /// Records entries that a deposed primary truncates. They are persisted separately before the truncation.
+    pub fn record_lost(&mut self, partition: PartitionId, entries: Vec<Lost>) {
+        self.lost_writes.push((partition, entries));
     }
 
-    /// The replica of a partition is given up: nothing of it goes out any more.
+    /// Discards the queued messages and tokens of a dropped replica.
     pub fn forget(&mut self, partition: PartitionId) {
-        self.tokens.retain(|(of, _)| *of != partition);
-        self.gated_now.retain(|gated| gated.partition != partition);
-        self.consensus.values_mut().for_each(|messages| messages.retain(|(of, _)| *of != partition));
+        self.tokens.retain(|(owner, _)| *owner != partition);
+        self.deferred.retain(|deferred| deferred.partition != partition);
+        self.consensus.values_mut().for_each(|messages| messages.retain(|(owner, _)| *owner != partition));
     }
 
-    /// A message that claims durability of what `partition` has persisted so far.
-    pub fn send_gated(&mut self, partition: PartitionId, to: NodeId, message: raft::Message) {
-        self.gated_now.push(Gated { partition, to, message, durable: true });
+    /// Sends a message once the writes that `partition` has issued so far are durable.
+    pub fn send_when_durable(&mut self, partition: PartitionId, to: NodeId, message: raft::Message) {
+        self.deferred.push(DeferredMessage { partition, to, message, durable: true });
     }
 
-    /// A message that claims that what `partition` has persisted so far survives the death of the process.
-    pub fn send_written(&mut self, partition: PartitionId, to: NodeId, message: raft::Message) {
-        self.gated_now.push(Gated { partition, to, message, durable: false });
+    /// Sends a message once the writes that `partition` has issued so far would survive a process crash.
+    pub fn send_when_written(&mut self, partition: PartitionId, to: NodeId, message: raft::Message) {
+        self.deferred.push(DeferredMessage { partition, to, message, durable: false });
     }
 }
 
-/// Log batches under way, and what waits for them.
+/// Tracks log batches in flight and holds back the tokens and messages that depend on them.
 #[derive(Debug, Default)]
-pub(crate) struct Gate {
+pub(crate) struct DurabilityBarrier {
     last_number: u64,
     persisted: u64,
     written: u64,
-    /// By partition: the last batch that carries something of it.
-    last_of: BTreeMap<PartitionId, u64>,
-    waiting: VecDeque<Waiting>,
+    /// The last batch with records of each partition.
+    last_batch: BTreeMap<PartitionId, u64>,
+    waiting: VecDeque<PendingBatch>,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingBatch {
     number: u64,
     tokens: Vec<(PartitionId, consort_core::PersistToken)>,
     messages: Vec<(PartitionId, NodeId, raft::Message)>,
-    /// These wait only for it to be written.
+    /// Messages that need the batch only to be written, not synced.
     once_written: Vec<(PartitionId, NodeId, raft::Message)>,
 }
 
-/// What became durable, or was written.
+/// The tokens and messages released when batches are written or become durable.
 #[derive(Debug, Default)]
 pub(crate) struct Released {
     pub tokens: Vec<(PartitionId, consort_core::PersistToken)>,
     pub messages: Vec<(PartitionId, NodeId, raft::Message)>,
 }
 
-impl Gate {
-    /// All batches up to `number` are written.
+impl DurabilityBarrier {
+    /// Records that all batches up to `number` are written.
     pub fn written(&mut self, number: u64) -> Released {
         assert!(number <= self.last_number, "a batch is written that was never given out");
         let mut released = Released::default();
@@ -339,7 +348,7 @@ impl Gate {
         released
     }
 
-    /// All batches up to `number` are durable.
+    /// Records that all batches up to `number` are durable.
     pub fn persisted(&mut self, number: u64) -> Released {
         assert!(number <= self.last_number, "a batch is durable that was never given out");
         self.persisted = self.persisted.max(number);
@@ -355,7 +364,7 @@ impl Gate {
         released
     }
 
-    /// The last batch that was given out.
+    /// The last batch issued.
     pub fn last_number(&self) -> u64 {
         self.last_number
     }
@@ -365,66 +374,72 @@ impl Gate {
         self.persisted
     }
 
-    /// The replica of a partition is given up: a later one must not take what becomes durable for its own.
+    /// Discards everything that waits for a dropped replica, so that a later replica of the partition does
+    /// not take those completions for its own.
     pub fn forget(&mut self, partition: PartitionId) {
         for waiting in &mut self.waiting {
-            waiting.tokens.retain(|(of, _)| *of != partition);
-            waiting.messages.retain(|(of, ..)| *of != partition);
-            waiting.once_written.retain(|(of, ..)| *of != partition);
+            waiting.tokens.retain(|(owner, _)| *owner != partition);
+            waiting.messages.retain(|(owner, ..)| *owner != partition);
+            waiting.once_written.retain(|(owner, ..)| *owner != partition);
         }
     }
 
-    /// Is anything on its way to the disk?
+    /// Whether all batches are durable.
     pub fn is_idle(&self) -> bool {
         self.persisted == self.last_number
     }
 
-    /// Turns what the outbox gathered into outputs: first messages (a leader's appends need not wait for its own
-    /// disk), then one batch.
+    /// Drains the outbox into outputs: messages first, since a leader's appends need not wait for its own
+    /// disk, then one log batch.
     pub fn flush(&mut self, outbox: &mut Outbox, outputs: &mut Vec<Output>) {
         let number = self.last_number + 1;
         for (partition, _) in &outbox.tokens {
-            self.last_of.insert(*partition, number);
+            self.last_batch.insert(*partition, number);
         }
-        let mut waits: Vec<(u64, Gated)> = Vec::new();
-        for gated in outbox.gated_now.drain(..) {
-            let reached = if gated.durable { self.persisted } else { self.written };
-            match self.last_of.get(&gated.partition) {
-                Some(&batch) if batch > reached => waits.push((batch, gated)),
-                _ => outbox.consensus.entry(gated.to).or_default().push((gated.partition, gated.message)),
+        let mut waits: Vec<(u64, DeferredMessage)> = Vec::new();
+        for deferred in outbox.deferred.drain(..) {
+            let reached = if deferred.durable { self.persisted } else { self.written };
+            match self.last_batch.get(&deferred.partition) {
+                Some(&batch) if batch > reached => waits.push((batch, deferred)),
+                _ => outbox
+                    .consensus
+                    .entry(deferred.to)
+                    .or_default()
+                    .push((deferred.partition, deferred.message)),
             }
         }
         outputs.append(&mut outbox.outputs);
         for (to, messages) in std::mem::take(&mut outbox.consensus) {
-            send_together(to, messages, outputs);
+            send_coalesced(to, messages, outputs);
         }
         if !outbox.writes.is_empty() || !outbox.tokens.is_empty() {
             self.last_number = number;
             let tokens = std::mem::take(&mut outbox.tokens);
-            self.waiting.push_back(Waiting {
+            self.waiting.push_back(PendingBatch {
                 number,
                 tokens,
                 messages: Vec::new(),
                 once_written: Vec::new(),
             });
-            // The next batch will have about as many.
-            let room = Vec::with_capacity(outbox.writes.len().next_power_of_two().min(1024));
-            let writes = std::mem::replace(&mut outbox.writes, room);
+            // The next batch is likely to be of similar size.
+            let next_writes = Vec::with_capacity(outbox.writes.len().next_power_of_two().min(1024));
+            let writes = std::mem::replace(&mut outbox.writes, next_writes);
             let urgency = outbox.urgency.take().unwrap_or_default();
-            let tells_written = std::mem::take(&mut outbox.tells_written);
-            outputs.push(Output::Persist(Batch { number, writes, urgency, tells_written }));
+            let notify_written = std::mem::take(&mut outbox.notify_written);
+            outputs.push(Output::Persist(Batch { number, writes, urgency, notify_written }));
         }
-        for (batch, Gated { partition, to, message, durable }) in waits {
-            let place = self.waiting.partition_point(|waiting| waiting.number < batch);
-            let waiting = &mut self.waiting[place];
-            let line = if durable { &mut waiting.messages } else { &mut waiting.once_written };
-            line.push((partition, to, message));
+        for (batch, DeferredMessage { partition, to, message, durable }) in waits {
+            let index = self.waiting.partition_point(|waiting| waiting.number < batch);
+            let waiting = &mut self.waiting[index];
+            let queue = if durable { &mut waiting.messages } else { &mut waiting.once_written };
+            queue.push((partition, to, message));
         }
     }
 }
 
-/// Small messages of many partitions share a frame; those with entries go alone, so that no frame grows without bound.
-fn send_together(to: NodeId, messages: Vec<(PartitionId, raft::Message)>, outputs: &mut Vec<Output>) {
+/// Coalesces the small messages of many partitions into one frame. Messages with entries go alone, which
+/// bounds the frame size.
+fn send_coalesced(to: NodeId, messages: Vec<(PartitionId, raft::Message)>, outputs: &mut Vec<Output>) {
     let mut small = Vec::new();
     for (partition, message) in messages {
         if message.carries_entries() {

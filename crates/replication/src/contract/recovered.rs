@@ -1,4 +1,4 @@
-//! What storage found of a partition when the node started: its promises, its newest snapshot, its log.
+//! The state of a partition recovered from storage at startup: hard state, newest snapshot and log.
 
 use bytes::Bytes;
 use consort_core::{Entry, PartitionId, SnapshotState};
@@ -9,29 +9,29 @@ use consort_raft as raft;
 use crate::causal::state::{State, is_chunk};
 use crate::ordered::split::child_in;
 
-/// What the chunks of a snapshot hold.
+/// The decoded contents of a snapshot.
 #[derive(Debug)]
-pub enum Content {
-    /// Slices of a table.
+pub enum SnapshotContent {
+    /// The table of an ordered replica.
     Table(Table),
-    /// The state of a replica among those that all take writes.
+    /// The state of a merged replica.
     Merged(Box<State>),
 }
 
-impl SnapshotState for Content {
-    /// Takes the next chunk.
+impl SnapshotState for SnapshotContent {
+    /// Loads the next chunk.
     ///
     /// # Errors
-    /// It is none.
+    /// Fails if the chunk is malformed.
     fn load(&mut self, chunk: &[u8]) -> Result<(), &'static str> {
-        if let (Content::Table(table), true) = (&*self, is_chunk(chunk))
+        if let (SnapshotContent::Table(table), true) = (&*self, is_chunk(chunk))
             && table.is_empty()
         {
-            *self = Content::Merged(Box::default());
+            *self = SnapshotContent::Merged(Box::default());
         }
         match self {
-            Content::Table(table) => table.load(chunk),
-            Content::Merged(state) => state.load(chunk),
+            SnapshotContent::Table(table) => table.load(chunk),
+            SnapshotContent::Merged(state) => state.load(chunk),
         }
         .map_err(|Malformed(reason)| reason)
     }
@@ -42,21 +42,21 @@ impl SnapshotState for Content {
 }
 
 /// The stored state of one replica.
-pub type Recovered = consort_core::Recovered<Content>;
+pub type Recovered = consort_core::Recovered<SnapshotContent>;
 
-/// Everything up to this entry was committed, as is known from elsewhere: a log with that entry agrees with all others up to it (Ongaro 2014,
-/// section 3.5).
-pub fn note_committed(stored: &mut Recovered, index: u64, term: u64) {
-    let has_it = stored.entries.term_at(index) == Some(term);
+/// Raises the commit index to an entry known from elsewhere to be committed. A log that has this entry
+/// matches all others up to it (Ongaro 2014, section 3.5).
+pub fn advance_commit(stored: &mut Recovered, index: u64, term: u64) {
+    let has_entry = stored.entries.term_at(index) == Some(term);
     let state = stored.state.as_ref().and_then(|state| raft::HardState::decode(state));
-    if let Some(mut state) = state.filter(|_| has_it) {
+    if let Some(mut state) = state.filter(|_| has_entry) {
         state.commit = state.commit.max(index);
         stored.state = Some(state.encode());
     }
 }
 
-/// Is nothing left of it but what a replica that was given up had promised?
-pub fn is_given_up(stored: &Recovered) -> bool {
-    let newcomer = |state: &Bytes| raft::HardState::decode(state).is_some_and(|state| state.newcomer);
-    stored.state.as_ref().is_some_and(newcomer) && stored.snapshot.is_none() && stored.entries.is_empty()
+/// Whether only the hard state of a dropped replica remains.
+pub fn is_dropped(stored: &Recovered) -> bool {
+    let is_unadmitted = |state: &Bytes| raft::HardState::decode(state).is_some_and(|state| state.unadmitted);
+    stored.state.as_ref().is_some_and(is_unadmitted) && stored.snapshot.is_none() && stored.entries.is_empty()
 }

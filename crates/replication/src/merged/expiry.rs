@@ -1,179 +1,185 @@
-//! Keys that have ended are hidden at once, and taken away a little later: somebody may have had them live on whom this replica has not heard.
+//! Key expiry in merged keyspaces. An expired key is hidden immediately but deleted later, because a peer may
+//! have extended its lifetime with a write that has not arrived yet.
 //!
-//! So others are asked first what they hold, and what more than half of them held after the end is here before a key goes (as in
-//! [`super::quorum`]). One question is enough for all keys that had ended when it was put: after its end nobody can have a key live on. As long as something is on its way here
-//! that others have, nothing is taken away: it may be about such a key. A replica that is cut off from most of the others takes away only what nobody else can know of:
-//! what it has not seen it cannot undo.
+//! Before deleting, the replica runs a quorum round (as in [`super::quorum`]) and applies everything that a
+//! majority held after the expiry time. One round covers all keys that had expired when it started, since an
+//! expired key cannot be extended. Nothing is deleted while a peer is known to hold mutations that this
+//! replica lacks, because they may affect such a key. A replica that is cut off from the majority deletes
+//! only keys that no other node can have seen.
 //!
-//! When a key ends is for the clocks of most nodes to say: one that is wrong takes nothing away.
+//! Expiry follows the median clock, so a single wrong clock deletes nothing.
 //!
-//! One replica is enough for that, the one that decided last when the key ends; others do it later, if that one does not.
+//! The replica that last set a key's expiry deletes it; the others do so later if it does not.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{NodeId, Now, Time};
-use consort_data::crdt::{Change, VersionVector, clearing};
+use consort_data::crdt::{Change, VersionVector, purge_changes};
 use consort_data::events;
-use consort_data::table::ExpiryPlace;
+use consort_data::table::ExpiryCursor;
 
 use super::Replica;
 
-/// Keys that are looked at together, and taken away in one mutation, at the most.
-const EXPIRED_AT_ONCE: usize = 512;
-/// A key that another replica ought to take away is taken away here after that time, once for each rank.
+/// The maximum number of keys examined together and deleted in one mutation.
+const EXPIRY_BATCH: usize = 512;
+/// The delay, per rank, before this replica deletes a key that another replica should have deleted.
 const EXPIRE_FOR_OTHERS_MS: u64 = 5_000;
-/// So long after its end a key has ended for all: by what each of them takes for the time, and with what they had done to it before on their disks.
+/// This long after its expiry time, a key has expired by every replica's clock, and their earlier changes to
+/// it are durable.
 const MARGIN_MS: u64 = 1_000;
-/// While nothing can be taken away it is looked again so often, and others are asked again.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// The interval at which blocked deletions and their queries are retried.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What is known of keys that have ended.
+/// The state of expired-key deletion.
 #[derive(Debug, Default)]
-pub(super) struct Ended {
-    /// What has others have it live on that ended until then is here.
+pub(super) struct ExpiryState {
+    /// All extensions of keys that expired by this time have been applied here.
     settled_ms: u64,
-    question: Option<Question>,
-    /// When the last one was put.
-    asked_at: Option<Time>,
-    /// Those up to this one were looked at, and wait; the others come next. `None`: it begins anew.
-    looked_at: Option<ExpiryPlace>,
-    /// There is no use in looking before.
-    look_at: Time,
+    round: Option<ExpiryRound>,
+    /// When the last round started.
+    round_started_at: Option<Time>,
+    /// The scan position: keys up to here were examined and are waiting. `None` restarts the scan.
+    scan_position: Option<ExpiryCursor>,
+    /// The earliest useful time for the next scan.
+    scan_at: Time,
 }
 
-/// What others hold, asked about all that ended until then.
+/// A quorum round for all keys that expired by `until_ms`.
 #[derive(Debug)]
-struct Question {
+struct ExpiryRound {
     number: u64,
     until_ms: u64,
-    told: BTreeMap<NodeId, VersionVector>,
+    replies: BTreeMap<NodeId, VersionVector>,
 }
 
-impl Ended {
-    /// Others have answered.
-    pub fn hear(&mut self, told: &[(NodeId, u64, VersionVector)]) {
-        let Some(question) = &mut self.question else { return };
-        for (node, number, vector) in told {
-            // What is held later was asked for earlier, too.
-            if *number >= question.number {
-                question.told.entry(*node).or_insert_with(|| vector.clone());
-                self.look_at = Time::default();
+impl ExpiryState {
+    /// Records the peers' quorum replies.
+    pub fn on_replies(&mut self, replies: &[(NodeId, u64, VersionVector)]) {
+        let Some(round) = &mut self.round else { return };
+        for (node, number, vector) in replies {
+            // A reply to a later round also answers earlier ones.
+            if *number >= round.number {
+                round.replies.entry(*node).or_insert_with(|| vector.clone());
+                self.scan_at = Time::default();
             }
         }
     }
 
-    /// Was something asked, or settled, about what ends after that?
+    /// Returns true if a pending or finished round covers expiry times after `now_ms`.
     fn is_ahead_of(&self, now_ms: u64) -> bool {
-        let asked_ms = self.question.as_ref().map_or(0, |question| question.until_ms);
+        let asked_ms = self.round.as_ref().map_or(0, |round| round.until_ms);
         self.settled_ms.max(asked_ms) > now_ms
     }
 }
 
 impl Replica {
-    /// The clock of commands: what those of most nodes show. It stands rather than go back a little, so that a key that has ended does not come back; where
-    /// it was further ahead it was wrong.
+    /// Returns the time for commands, from the median clock. It stands still rather than stepping back
+    /// slightly, so that an expired key does not reappear. A larger step back means that the earlier time was
+    /// wrong.
     fn clock_ms(&self, now: Now) -> u64 {
-        let of_most = self.causal.as_ref().map_or(now.wall_ms, |causal| causal.wall_of_most().at(now));
-        if self.last_clock_ms > of_most + MARGIN_MS { of_most } else { of_most.max(self.last_clock_ms) }
+        let median_ms = self.causal.as_ref().map_or(now.wall_ms, |causal| causal.median_clock().at(now));
+        if self.last_clock_ms > median_ms + MARGIN_MS { median_ms } else { median_ms.max(self.last_clock_ms) }
     }
 
-    /// The same, for something that happens.
+    /// Like [`Replica::clock_ms`], but records the time as used.
     pub(super) fn now_ms(&mut self, now: Now) -> u64 {
         self.last_clock_ms = self.clock_ms(now);
         self.last_clock_ms
     }
 
-    /// When to look whether there is something to take away.
+    /// Returns when to scan for expired keys.
     pub(super) fn expires_at(&self, now: Now) -> Time {
         let next = self.causal.as_ref().and_then(|causal| causal.table().next_expiry_ms());
         let Some(at_ms) = next.filter(|_| self.is_serving() && !self.disk_full) else { return Time::NEVER };
         let wait_ms = at_ms.saturating_add(MARGIN_MS).saturating_sub(self.clock_ms(now));
-        (now.time + Duration::from_millis(wait_ms.clamp(5, 60_000))).max(self.ended.look_at)
+        (now.time + Duration::from_millis(wait_ms.clamp(5, 60_000))).max(self.expiry.scan_at)
     }
 
-    /// Takes keys away that have ended.
+    /// Deletes expired keys.
     pub(super) fn expire_due(&mut self, now: Now) {
         let now_ms = self.now_ms(now).saturating_sub(MARGIN_MS);
-        if self.ended.is_ahead_of(now_ms) {
-            // The clock was wrong, and went back.
-            self.ended = Ended::default();
+        if self.expiry.is_ahead_of(now_ms) {
+            // The clock was wrong and has gone back.
+            self.expiry = ExpiryState::default();
         }
-        if self.disk_full || !self.is_serving() || now.time < self.ended.look_at {
+        if self.disk_full || !self.is_serving() || now.time < self.expiry.scan_at {
             return;
         }
-        // This is asked with each batch, and mostly nothing has ended.
+        // Fast path: this runs on every batch, and usually nothing has expired.
         let next = self.causal.as_ref().and_then(|causal| causal.table().next_expiry_ms());
         if next.is_none_or(|at_ms| at_ms > now_ms) {
-            self.ended.question = None;
+            self.expiry.round = None;
             return;
         }
-        let members = self.primaries.seats.len();
-        // Where a read sees what was acknowledged, so does this.
-        let strict = self.primaries.leaderless.filter(|of| of.is_strict(members) == Some(true));
-        let asked = strict.map_or(0, |_| self.primaries.needed(self.primaries.all_acknowledged()));
+        let members = self.replica_set.members.len();
+        // With strict quorums, expiry must see acknowledged writes just as a read does.
+        let strict = self.replica_set.leaderless.filter(|options| options.is_strict(members) == Some(true));
+        let asked = strict.map_or(0, |_| self.replica_set.needed(self.replica_set.covering_quorum()));
         let others_needed = asked.max(members / 2 + 1) - 1;
         let Some(causal) = &mut self.causal else { return };
         let table = causal.table();
-        if let Some(question) = &self.ended.question {
-            let is_here = |(node, vector): &(&NodeId, &VersionVector)| {
-                self.primaries.seats.contains_key(node) && causal.vector().includes(vector)
+        if let Some(round) = &self.expiry.round {
+            let is_applied = |(node, vector): &(&NodeId, &VersionVector)| {
+                self.replica_set.members.contains_key(node) && causal.vector().includes(vector)
             };
-            // Who has just started, and does not know yet what others take for the time, may have asked too early.
-            let knows_time = causal.wall_of_most().knows_others();
-            if knows_time && question.told.iter().filter(is_here).count() >= others_needed {
-                self.ended.settled_ms = question.until_ms;
-                (self.ended.question, self.ended.looked_at) = (None, None);
+            // A replica that has just started and has no peer clocks yet may have started the round too
+            // early.
+            let knows_time = causal.median_clock().has_peers();
+            if knows_time && round.replies.iter().filter(is_applied).count() >= others_needed {
+                self.expiry.settled_ms = round.until_ms;
+                (self.expiry.round, self.expiry.scan_position) = (None, None);
             }
         }
-        if !causal.has_what_is_told(now) {
-            self.ended.look_at = now.time + LOOK_AGAIN;
+        if !causal.has_all_reported(now) {
+            self.expiry.scan_at = now.time + RETRY_INTERVAL;
             return;
         }
         let origin = causal.next_dot().origin;
-        let rank = self.primaries.members().take_while(|(_, other)| *other != origin).count() as u64;
-        let patience_ms = EXPIRE_FOR_OTHERS_MS * (rank + 1);
-        let behind = table.expired_behind(self.ended.looked_at, now_ms);
-        let mut due: Vec<(ExpiryPlace, Bytes)> = behind.take(EXPIRED_AT_ONCE).collect();
-        self.ended.looked_at = due.get(EXPIRED_AT_ONCE - 1).map(|(place, _)| *place);
+        let rank = self.replica_set.origins().take_while(|(_, other)| *other != origin).count() as u64;
+        let delay_ms = EXPIRE_FOR_OTHERS_MS * (rank + 1);
+        let behind = table.expired_after(self.expiry.scan_position, now_ms);
+        let mut due: Vec<(ExpiryCursor, Bytes)> = behind.take(EXPIRY_BATCH).collect();
+        self.expiry.scan_position = due.get(EXPIRY_BATCH - 1).map(|(place, _)| *place);
         due.retain(|((at_ms, _), key)| {
-            table.expiry_origin(key) == Some(origin) || at_ms + patience_ms <= now_ms
+            table.expiry_origin(key) == Some(origin) || at_ms + delay_ms <= now_ms
         });
-        let is_settled = |((at_ms, _), key): &(ExpiryPlace, Bytes)| {
-            others_needed == 0 || *at_ms <= self.ended.settled_ms || causal.is_untold(key)
+        let is_settled = |((at_ms, _), key): &(ExpiryCursor, Bytes)| {
+            others_needed == 0 || *at_ms <= self.expiry.settled_ms || causal.is_unshared(key)
         };
         let (settled, open): (Vec<_>, Vec<_>) = due.into_iter().partition(is_settled);
         let settled: Vec<Bytes> = settled.into_iter().map(|(_, key)| key).collect();
-        let changes: Vec<Change> = clearing(&settled, table, causal.next_dot());
+        let changes: Vec<Change> = purge_changes(&settled, table, causal.next_dot());
         if !open.is_empty() {
-            match &mut self.ended.question {
-                Some(question) => {
-                    let told = &question.told;
-                    causal.ask_again(question.number, |node| !told.contains_key(&node));
+            match &mut self.expiry.round {
+                Some(round) => {
+                    let replies = &round.replies;
+                    causal.resend_quorum_query(round.number, |node| !replies.contains_key(&node));
                 }
-                // Others are not asked all the time because something ends all the time.
-                None if self.ended.asked_at.is_some_and(|at| now.time < at + LOOK_AGAIN) => {}
+                // Rate-limit the rounds, because keys may expire continuously.
+                None if self.expiry.round_started_at.is_some_and(|at| now.time < at + RETRY_INTERVAL) => {}
                 None => {
-                    self.ended.asked_at = Some(now.time);
-                    let number = causal.ask_what_others_hold();
-                    self.ended.question = Some(Question { number, until_ms: now_ms, told: BTreeMap::new() });
+                    self.expiry.round_started_at = Some(now.time);
+                    let number = causal.start_quorum_round();
+                    self.expiry.round =
+                        Some(ExpiryRound { number, until_ms: now_ms, replies: BTreeMap::new() });
                 }
             }
         }
         if changes.is_empty() {
-            self.ended.look_at = now.time + LOOK_AGAIN;
+            self.expiry.scan_at = now.time + RETRY_INTERVAL;
             return;
         }
-        // Of others only an expiry goes that was none.
+        // The other changes only remove expiry times that had no effect.
         let gone = changes.iter().filter_map(|change| match change {
             Change::Clear { key, .. } => Some(&key[..]),
             _ => None,
         });
-        let happened = events::expired(gone, self.options.telling.wanted());
-        // It has no more bytes than what it takes away.
+        let notifications = events::expired(gone, self.options.notification_filter.filter());
+        // A deletion is no larger than the data it deletes, so it needs no size limit.
         if let Ok(index) = causal.write(changes, usize::MAX, now) {
-            self.answers.tell(index, happened);
+            self.replies.queue_notifications(index, notifications);
         }
     }
 }

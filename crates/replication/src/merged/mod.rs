@@ -1,13 +1,15 @@
-//! One replica of a `multi-primary` or `leaderless` keyspace: takes requests of clients, and stands between [`Causal`] and the shard.
+//! One replica of a `multi-primary` or `leaderless` keyspace. It serves client requests and connects
+//! [`Causal`] to the shard.
 //!
-//! It serves once it has a seat with an origin ([`crate::primaries`]), has noted durably that the origin is its own, and holds something: what
-//! it had before, or what another replica has. A request is served at once, from what is here ([`serve`]); its answer goes out when all that it
-//! comes from is durable here. In a `multi-primary` keyspace no other replica is asked, so it does not matter who can be reached; in a `leaderless` one as
-//! many as the keyspace or the client says ([`quorum`]).
+//! It starts serving once the replica set has assigned it a replica id, it has recorded that id durably, and
+//! it has data: its own from before, or a peer's. A request runs immediately against the local state
+//! ([`serve`]), and the reply is sent once everything it depends on is locally durable. A `multi-primary`
+//! replica consults no peer, so reachability does not matter; a `leaderless` one consults as many as the
+//! keyspace or the client requires ([`quorum`]).
 //!
-//! [`snapshot`] makes states durable and lets the log before them go.
+//! [`snapshot`] persists states and trims the log before them.
 //!
-//! Invariant: as in `ordered::replica`, a request leaves in exactly one way.
+//! Invariant: as in an ordered replica, every request is completed in exactly one way.
 
 mod complete;
 mod escrow;
@@ -19,89 +21,89 @@ mod snapshot;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consort_core::{Entry, EntryKind, NodeId, Now, PartitionId, PersistToken, Role, Time, Write};
+use consort_core::{Entry, EntryKind, NodeId, Now, PartitionId, PersistToken, Role, Time, Write, planted};
 use consort_data::crdt::MergedTable;
-use consort_raft::group::{Ask, Wish};
+use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 use consort_raft::{Lag, Membership};
 
 use self::complete::Completion;
-use self::escrow::Short;
-use self::expiry::Ended;
+use self::escrow::EscrowWaits;
+use self::expiry::ExpiryState;
 use self::leaderless::quorum::Rounds;
-use self::leaderless::sloppy::Sloppy;
-use self::serve::Answers;
+use self::leaderless::sloppy::FallbackSelection;
+use self::serve::PendingReplies;
 use self::snapshot::Snapshots;
 use crate::causal;
-use crate::causal::hlc::WallOfMost;
+use crate::causal::hlc::MedianClock;
 use crate::causal::{Causal, Message};
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::contract::wire;
 use crate::model::placement::Placement;
-use crate::model::replica_set::{Primaries, Seat};
-use crate::shard::{Content, MergedStatus, Options, PartitionStatus, Recovered};
+use crate::model::replica_set::{ReplicaSet, ReplicaSetMember};
+use crate::shard::{MergedStatus, Options, PartitionStatus, Recovered, SnapshotContent};
 
-/// How often the catalogue is asked again.
-const ASK_INTERVAL: Duration = Duration::from_millis(500);
-/// A replica that was not heard for so long is not waited for if much is kept for it.
-const SILENT: Duration = Duration::from_secs(2);
-/// So many times `snapshot_log_bytes` are kept for it anyway: to take that is faster than to take a state.
-const KEPT_FOR_SILENT: u64 = 4;
-/// To so many counters rights are handed over with one write.
-const HANDED_OVER_AT_ONCE: usize = 512;
-/// The token of a state record.
+/// The interval at which a reconfiguration request is repeated.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
+/// A replica that is silent for this long may be excluded if much is retained for it.
+const SILENT_AFTER: Duration = Duration::from_secs(2);
+/// This multiple of `snapshot_log_bytes` is always retained for a silent replica, because catching up from it
+/// is faster than fetching a full state.
+const RETENTION_FACTOR: u64 = 4;
+/// The number of counters whose escrow is handed over in one write.
+const ESCROW_HANDOVER_BATCH: usize = 512;
+/// The token of a state record with a new replica id.
 const STATE_TOKEN: PersistToken = PersistToken(u64::MAX);
-/// The same, of one that says what is known.
-const KNOWN_TOKEN: PersistToken = PersistToken(u64::MAX - 1);
-/// The version of state records; no other strategy's begin with it.
+/// The token of a state record with a new replica set version.
+const VERSION_TOKEN: PersistToken = PersistToken(u64::MAX - 1);
+/// The version byte of state records, distinct from those of other strategies.
 const STATE_VERSION: u8 = 0xc2;
-/// All entries are of this term: nobody is elected.
+/// The term of all entries, since there are no elections.
 const TERM: u64 = 1;
 
-/// See the module.
+/// A replica of a merged keyspace.
 #[derive(Debug)]
 pub(crate) struct Replica {
     partition: PartitionId,
     options: Options,
-    primaries: Primaries,
-    /// The number that is drawn for a claim.
+    replica_set: ReplicaSet,
+    /// The random number that identifies its claim to a replica id.
     claim: u64,
-    /// The origin that is durably this replica's.
+    /// The durably recorded replica id.
     origin: Option<u64>,
-    /// The one that is being made so.
-    noting: Option<u64>,
-    /// The version of the catalogue's record in which one of the two was given to it, 0: none was.
-    seated_in: u64,
-    /// It goes durably by this version of the catalogue's record, or a later one: with an older one, as a node reads it that has just started, it
-    /// does nothing that others rely on.
-    known: u64,
-    /// The version that is being made so.
-    noting_known: u64,
-    /// The version since which the members are these.
+    /// The replica id being persisted.
+    pending_origin: Option<u64>,
+    /// The replica set version that assigned either of those ids; 0 if none has.
+    assigned_version: u64,
+    /// The durably recorded replica set version. While it sees only an older version, as just after a
+    /// restart, the replica does nothing that others rely on.
+    durable_version: u64,
+    /// The version being persisted.
+    pending_version: u64,
+    /// The version in which the member list last changed.
     members_since: u64,
-    asked_at: Option<Time>,
-    /// What storage found, until it is begun with.
-    found: Option<Recovered>,
+    requested_at: Option<Time>,
+    /// The recovered data, until `causal` is started from it.
+    recovered: Option<Recovered>,
     causal: Option<Causal>,
-    /// It holds what another one had, or had something itself.
+    /// Whether it has caught up with a peer, or had data of its own.
     is_filled: bool,
     completion: Completion,
     /// The node is stopping, and other replicas take the requests.
     stopping: bool,
-    answers: Answers,
+    replies: PendingReplies,
     rounds: Rounds,
-    ended: Ended,
-    sloppy: Sloppy,
-    /// Of the members of the cluster.
+    expiry: ExpiryState,
+    sloppy: FallbackSelection,
+    /// The zone of each cluster member.
     zones: BTreeMap<NodeId, u16>,
-    short: Short,
+    escrow_waits: EscrowWaits,
     snapshots: Snapshots,
     writes: Vec<Write>,
-    /// What commands took for the time last.
+    /// The time last used by a command.
     last_clock_ms: u64,
-    /// What the wall clocks of most nodes show.
-    wall_of_most: WallOfMost,
-    /// When this node's own clock will do if nothing is known of others.
+    median_clock: MedianClock,
+    /// When to fall back to the local clock if no peer's clock is known.
     own_clock_at: Time,
     /// Whether the time is known. A wrong clock would expire keys and decide conflicts.
     knows_time: bool,
@@ -111,12 +113,18 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// A replica as it starts, from what storage found. It goes by this node's own clock from then on, or once it has heard of [others](Replica::set_wall_of_most).
-    pub fn new(options: Options, recovered: Recovered, primaries: &Primaries, own_clock_at: Time) -> Replica {
+    /// Creates a replica from its recovered data. It uses the local clock from `own_clock_at` on, or earlier
+    /// once it has [peers' clocks](Replica::set_median_clock).
+    pub fn new(
+        options: Options,
+        recovered: Recovered,
+        replica_set: &ReplicaSet,
+        own_clock_at: Time,
+    ) -> Replica {
         let partition = recovered.partition;
         let seed = options.seed ^ options.incarnation.rotate_left(17) ^ u64::from(partition.0);
         let number = |bytes: &[u8]| bytes.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte));
-        let noted = recovered.state.as_ref().map(|state| match &state[..] {
+        let stored = recovered.state.as_ref().map(|state| match &state[..] {
             [STATE_VERSION, rest @ ..] if rest.len() == 16 => (number(&rest[..8]), number(&rest[8..])),
             _ => panic!("the state record of group {:08x} was written by another version", partition.0),
         });
@@ -125,28 +133,28 @@ impl Replica {
             claim: consort_core::Random::new(seed).draw() | 1,
             snapshots: Snapshots::after(recovered.newest_snapshot),
             options,
-            primaries: primaries.clone(),
-            origin: noted.map(|(origin, _)| origin),
-            noting: None,
-            seated_in: noted.map_or(0, |(_, version)| version),
-            known: noted.map_or(0, |(_, version)| version),
-            noting_known: 0,
-            members_since: primaries.version,
-            asked_at: None,
-            found: Some(recovered),
+            replica_set: replica_set.clone(),
+            origin: stored.map(|(origin, _)| origin),
+            pending_origin: None,
+            assigned_version: stored.map_or(0, |(_, version)| version),
+            durable_version: stored.map_or(0, |(_, version)| version),
+            pending_version: 0,
+            members_since: replica_set.version,
+            requested_at: None,
+            recovered: Some(recovered),
             causal: None,
             is_filled: false,
             completion: Completion::default(),
             stopping: false,
-            answers: Answers::default(),
+            replies: PendingReplies::default(),
             rounds: Rounds::default(),
-            ended: Ended::default(),
-            sloppy: Sloppy::default(),
+            expiry: ExpiryState::default(),
+            sloppy: FallbackSelection::default(),
             zones: BTreeMap::new(),
-            short: Short::default(),
+            escrow_waits: EscrowWaits::default(),
             writes: Vec::new(),
             last_clock_ms: 0,
-            wall_of_most: WallOfMost::default(),
+            median_clock: MedianClock::default(),
             own_clock_at,
             knows_time: false,
             seed,
@@ -155,74 +163,73 @@ impl Replica {
         }
     }
 
-    /// The catalogue says who takes part.
-    pub fn set_primaries(&mut self, primaries: &Primaries, placement: &Placement) {
+    /// Applies the catalogue's replica set.
+    pub fn set_replica_set(&mut self, replica_set: &ReplicaSet, placement: &Placement) {
         let zones = &placement.zones;
         self.sloppy.set_active(&placement.active);
         self.completion.active.clone_from(&placement.active);
         if self.zones != *zones {
             self.zones.clone_from(zones);
         }
-        if primaries.version <= self.primaries.version {
+        if replica_set.version <= self.replica_set.version {
             return;
         }
-        if !self.primaries.members().eq(primaries.members()) {
-            self.members_since = primaries.version;
+        if !self.replica_set.origins().eq(replica_set.origins()) {
+            self.members_since = replica_set.version;
         }
-        self.rounds.look_anew();
+        self.rounds.invalidate_reachability();
         if self
-            .primaries
+            .replica_set
             .counted_origins()
-            .any(|counted| !primaries.counted_origins().any(|one| one == counted))
+            .any(|counted| !replica_set.counted_origins().any(|one| one == counted))
         {
-            self.rounds.ask_anew();
+            self.rounds.restart();
         }
-        self.primaries = primaries.clone();
-        self.asked_at = None;
+        self.replica_set = replica_set.clone();
+        self.requested_at = None;
         let members = self.other_members();
         if let Some(causal) = &mut self.causal {
             causal.set_members(&members);
-            causal.set_away(|node| primaries.seats.get(&node).is_some_and(|seat| seat.away));
+            causal.set_excluded(|node| replica_set.members.get(&node).is_some_and(|member| member.excluded));
         }
     }
 
-    /// This node may have a seat again, with another origin than what it has written by so far: that is no other replica.
+    /// Returns the peers. This node may have been added again under a new replica id, and must not count as
+    /// its own peer.
     fn other_members(&self) -> Vec<(NodeId, u64)> {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.options.planted == Some(causal::Bug::CountsItself) {
-            return self.primaries.members().collect();
+        if planted!(self.options, causal::Bug::CountsItself) {
+            return self.replica_set.origins().collect();
         }
-        self.primaries.members().filter(|(node, _)| *node != self.options.node).collect()
+        self.replica_set.origins().filter(|(node, _)| *node != self.options.node).collect()
     }
 
-    /// Does a record without a seat for this replica say that it has none any more? A node that has restarted may know only an old catalogue for
-    /// a while, from a time when it had none yet.
-    pub fn has_lost_its_seat(&self, primaries: &Primaries) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.options.planted == Some(causal::Bug::OldCatalogueTaken) {
+    /// Returns true if a replica set that lacks this replica proves that it was removed. A restarted node may
+    /// briefly see only an old catalogue from before the replica was added.
+    pub fn is_removed_from(&self, replica_set: &ReplicaSet) -> bool {
+        if planted!(self.options, causal::Bug::OldCatalogueTaken) {
             return true;
         }
-        primaries.version > self.seated_in
+        replica_set.version > self.assigned_version
     }
 
-    fn seat(&self) -> Option<Seat> {
-        self.primaries.seats.get(&self.options.node).copied()
+    fn member(&self) -> Option<ReplicaSetMember> {
+        self.replica_set.members.get(&self.options.node).copied()
     }
 
-    /// Does it take requests?
+    /// Returns true if the replica accepts requests.
     pub fn is_serving(&self) -> bool {
         self.is_filled
             && !self.stopping
             && self.knows_time
             && self.causal.is_some()
-            && self.seat().is_some_and(|seat| {
-                let counts = seat.joined || self.primaries.leaderless.is_none();
-                !seat.leaving && counts && Some(seat.origin) == self.origin
+            && self.member().is_some_and(|member| {
+                let counts = member.joined || self.replica_set.leaderless.is_none();
+                !member.leaving && counts && Some(member.origin) == self.origin
             })
-            && self.primaries.version >= self.known
+            && self.replica_set.version >= self.durable_version
     }
 
-    fn note(&mut self, origin: u64, version: u64, token: PersistToken, outbox: &mut Outbox) {
+    fn persist_state(&mut self, origin: u64, version: u64, token: PersistToken, outbox: &mut Outbox) {
         let mut state = vec![STATE_VERSION];
         state.extend_from_slice(&origin.to_le_bytes());
         state.extend_from_slice(&version.to_le_bytes());
@@ -231,157 +238,162 @@ impl Replica {
         outbox.persist(self.partition, &mut self.writes, Some(token));
     }
 
-    /// Does this replica go durably by that version? It will soon.
-    fn note_known(&mut self, version: u64, outbox: &mut Outbox) -> bool {
-        let Some(origin) = self.origin.filter(|_| self.known < version) else { return true };
-        if self.noting_known <= self.known && self.noting.is_none() {
-            self.noting_known = version;
-            self.note(origin, version, KNOWN_TOKEN, outbox);
+    /// Returns true if `version` is durably recorded; otherwise starts recording it.
+    fn persist_version(&mut self, version: u64, outbox: &mut Outbox) -> bool {
+        let Some(origin) = self.origin.filter(|_| self.durable_version < version) else { return true };
+        if self.pending_version <= self.durable_version && self.pending_origin.is_none() {
+            self.pending_version = version;
+            self.persist_state(origin, version, VERSION_TOKEN, outbox);
         }
         false
     }
 
-    /// Gets an origin, begins with it, goes.
-    fn take_seat(&mut self, now: Now, outbox: &mut Outbox) {
-        let Some(seat) = self.seat() else { return };
+    /// Drives the replica's membership: claiming a replica id, starting, joining and leaving.
+    fn drive_membership(&mut self, now: Now, outbox: &mut Outbox) {
+        let Some(member) = self.member() else { return };
         match self.origin {
-            Some(origin) if origin == seat.origin => self.begin(origin, now),
-            _ if seat.origin != 0 && seat.claim == self.claim => {
-                if self.noting != Some(seat.origin) {
-                    self.noting = Some(seat.origin);
-                    self.seated_in = self.primaries.version;
-                    self.note(seat.origin, self.seated_in, STATE_TOKEN, outbox);
+            Some(origin) if origin == member.origin => self.begin(origin, now),
+            _ if member.origin != 0 && member.claim == self.claim => {
+                if self.pending_origin != Some(member.origin) {
+                    self.pending_origin = Some(member.origin);
+                    self.assigned_version = self.replica_set.version;
+                    self.persist_state(member.origin, self.assigned_version, STATE_TOKEN, outbox);
                 }
                 return;
             }
-            _ => return self.ask(Wish::Claim(self.claim), now, outbox),
+            _ => return self.request_reconfiguration(Reconfiguration::Claim(self.claim), now, outbox),
         }
-        // What is forgotten since all members hold it must not be forgotten after a start with fewer of them.
-        let knows_all = self.note_known(self.members_since, outbox) && self.primaries.version >= self.known;
+        // Mutations are discarded once all members hold them, which is unsafe after a restart with an older,
+        // shorter member list.
+        let knows_all = self.persist_version(self.members_since, outbox)
+            && self.replica_set.version >= self.durable_version;
         if let Some(causal) = &mut self.causal {
             causal.set_knows_all_members(knows_all);
         }
         // Strict quorums have their own rule: any `needed_to_join` replicas hold every acknowledged write.
-        let copies = self.primaries.copies as usize;
-        let is_strict = self.primaries.leaderless.is_some_and(|of| of.is_strict(copies) == Some(true));
-        let may_join = !seat.joined && !seat.leaving && (is_strict || self.holds_all_of_others(now));
-        if may_join && self.primaries.leaderless.is_none() {
-            self.ask(Wish::Join, now, outbox);
+        let copies = self.replica_set.copies as usize;
+        let is_strict =
+            self.replica_set.leaderless.is_some_and(|entry| entry.is_strict(copies) == Some(true));
+        let may_join = !member.joined && !member.leaving && (is_strict || self.is_complete_copy(now));
+        if may_join && self.replica_set.leaderless.is_none() {
+            self.request_reconfiguration(Reconfiguration::Join, now, outbox);
         }
-        self.ask_about_absence(seat, now, outbox);
-        self.tell_what_is_known(seat, now, outbox);
+        self.request_exclusion_changes(member, now, outbox);
+        self.confirm_quorums(member, now, outbox);
         let Some(causal) = &self.causal else { return };
-        let seats = self.primaries.seats.len();
-        self.is_filled |= match self.primaries.leaderless {
-            None => !causal.is_blank() || causal.has_caught_up(seats),
+        let member_count = self.replica_set.members.len();
+        self.is_filled |= match self.replica_set.leaderless {
+            None => !causal.is_blank() || causal.has_caught_up(member_count),
             Some(_) => {
-                let needed = self.primaries.needed_to_join(self.options.node);
-                let counts = |node: NodeId| self.primaries.counted().any(|other| other == node);
-                seat.joined || causal.has_caught_up_with(needed, counts, seats)
+                let needed = self.replica_set.needed_to_join(self.options.node);
+                let counts = |node: NodeId| self.replica_set.counted().any(|other| other == node);
+                member.joined || causal.has_caught_up_with(needed, counts, member_count)
             }
         };
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.options.planted == Some(causal::Bug::CountsBeforeCaughtUp) {
+        if planted!(self.options, causal::Bug::CountsBeforeCaughtUp) {
             self.is_filled = true;
         }
-        if self.primaries.leaderless.is_some() && !seat.joined && !seat.leaving {
+        if self.replica_set.leaderless.is_some() && !member.joined && !member.leaving {
             if self.is_filled && may_join {
-                self.ask(Wish::Join, now, outbox);
+                self.request_reconfiguration(Reconfiguration::Join, now, outbox);
             }
             return;
         }
-        let stays =
-            |node: NodeId| self.primaries.seats.get(&node).is_some_and(|seat| !seat.leaving && !seat.away);
-        let is_idle = self.answers.is_empty() && self.short.is_empty() && self.rounds.is_empty();
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let at_once = self.options.planted == Some(causal::Bug::LeavesAtOnce);
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        let at_once = false;
+        let stays = |node: NodeId| {
+            self.replica_set.members.get(&node).is_some_and(|member| !member.leaving && !member.excluded)
+        };
+        let is_idle = self.replies.is_empty() && self.escrow_waits.is_empty() && self.rounds.is_empty();
+        let leaves_early = planted!(self.options, causal::Bug::LeavesAtOnce);
         let me = self.options.node;
-        // All that stay and are not away: a read that was asked before this one goes may be answered by the fewer that are there then. And so many of
-        // all, since those that are away are asked again.
+        // All staying active replicas must hold the data, because a read that started before this replica
+        // leaves may be answered by the smaller set. Enough of all staying replicas must hold it too, because
+        // excluded ones are consulted again later.
         let is_held = || {
-            let counts = |node| self.primaries.staying(me).any(|other| other == node);
-            let needed = match self.primaries.leaderless {
-                Some(_) => self.primaries.needed_to_go(me),
+            let counts = |node| self.replica_set.staying(me).any(|other| other == node);
+            let needed = match self.replica_set.leaderless {
+                Some(_) => self.replica_set.needed_to_leave(me),
                 None => Some(0),
             };
             causal.is_held_by_others(stays)
                 && needed.is_some_and(|needed| causal.copies_held(counts) >= needed)
         };
-        if seat.leaving && is_idle && self.knows_time && (at_once || is_held()) {
-            let heir = self.primaries.members().find(|(node, _)| stays(*node));
-            let is_due = self.asked_at.is_none_or(|at| at + ASK_INTERVAL <= now.time);
-            if let (true, Some((_, heir)), true, Some(causal)) =
-                (self.primaries.bounded, heir, is_due, &mut self.causal)
-                && causal.hand_over(heir, HANDED_OVER_AT_ONCE, now) > 0
+        if member.leaving && is_idle && self.knows_time && (leaves_early || is_held()) {
+            let successor = self.replica_set.origins().find(|(node, _)| stays(*node));
+            let is_due = self.requested_at.is_none_or(|at| at + REQUEST_INTERVAL <= now.time);
+            if let (true, Some((_, successor)), true, Some(causal)) =
+                (self.replica_set.bounded, successor, is_due, &mut self.causal)
+                && causal.hand_over_escrow(successor, ESCROW_HANDOVER_BATCH, now) > 0
             {
-                // When they hold that, too.
+                // Leave once the peers hold that write too.
                 return;
             }
-            if !self.note_known(self.primaries.version, outbox) {
+            if !self.persist_version(self.replica_set.version, outbox) {
                 return;
             }
             if let Some(causal) = &mut self.causal {
-                causal.set_going(true);
+                causal.set_leaving(true);
             }
-            self.ask(Wish::Leave, now, outbox);
-        } else if !seat.leaving
-            && self.primaries.version >= self.known
+            self.request_reconfiguration(Reconfiguration::Leave, now, outbox);
+        } else if !member.leaving
+            && self.replica_set.version >= self.durable_version
             && let Some(causal) = &mut self.causal
         {
-            causal.set_going(false);
+            causal.set_leaving(false);
         }
     }
 
-    /// All replicas go by the number of copies that it was raised to.
-    fn tell_what_is_known(&mut self, seat: Seat, now: Now, outbox: &mut Outbox) {
-        let raised = self.primaries.raised;
-        if raised == 0 || !self.note_known(raised, outbox) || !seat.joined {
+    /// Reports to the controller once all replicas use the raised replica count.
+    fn confirm_quorums(&mut self, member: ReplicaSetMember, now: Now, outbox: &mut Outbox) {
+        let raised = self.replica_set.unsettled_version;
+        if raised == 0 || !self.persist_version(raised, outbox) || !member.joined {
             return;
         }
         let me = self.options.node;
-        let others: Vec<NodeId> = self.primaries.counted().filter(|node| *node != me).collect();
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let others = match self.options.planted {
-            Some(causal::Bug::RaisedUnknown) => Vec::new(),
-            _ => others,
-        };
-        if self.causal.as_mut().is_some_and(|causal| causal.is_known_to(&others, raised)) {
-            self.ask(Wish::Known, now, outbox);
+        let others: Vec<NodeId> = self.replica_set.counted().filter(|node| *node != me).collect();
+        let others = if planted!(self.options, causal::Bug::RaisedUnknown) { Vec::new() } else { others };
+        if self.causal.as_mut().is_some_and(|causal| causal.is_version_confirmed(&others, raised)) {
+            self.request_reconfiguration(Reconfiguration::ConfirmQuorums, now, outbox);
         }
     }
 
-    /// Another replica is not to be waited for any more, or this one need not be, or can be again.
-    fn ask_about_absence(&mut self, seat: Seat, now: Now, outbox: &mut Outbox) {
+    /// Requests the exclusion of a peer, or this replica's own exclusion or reactivation.
+    fn request_exclusion_changes(&mut self, member: ReplicaSetMember, now: Now, outbox: &mut Outbox) {
         let Some(causal) = &self.causal else { return };
         if self.disk_full {
-            // It takes nothing, and is heard all the same: so it says itself that it may be left behind, if others keep too much for it.
-            if !seat.away && !seat.leaving && causal.lacks_something() {
-                self.ask(Wish::Eject(self.options.node), now, outbox);
+            // It accepts nothing but still sends heartbeats, so it must itself permit its exclusion in case
+            // the peers retain too much for it.
+            if !member.excluded && !member.leaving && causal.is_behind() {
+                self.request_reconfiguration(Reconfiguration::Exclude(self.options.node), now, outbox);
             }
             return;
         }
-        if seat.away && causal.is_level(now) {
-            return self.ask(Wish::Return, now, outbox);
+        if member.excluded && causal.can_catch_up_from_logs(now) {
+            return self.request_reconfiguration(Reconfiguration::Reactivate, now, outbox);
         }
-        let most = (KEPT_FOR_SILENT * self.options.snapshot_log_bytes).max(causal.table().bytes());
-        // Leaving replicas report no progress. Two of them would spend every request on excluding each
-        // other, and neither would ask to leave.
-        let both_leave =
-            |node: &NodeId| seat.leaving && self.primaries.seats.get(node).is_some_and(|of| of.leaving);
-        if let Some(node) =
-            causal.is_kept_for(SILENT, most, now).filter(|node| !seat.away && !both_leave(node))
+        let max_retained = (RETENTION_FACTOR * self.options.snapshot_log_bytes).max(causal.table().bytes());
+        // Leaving replicas report no progress. Two of them would spend every request on excluding each other,
+        // and neither would request to leave.
+        let both_leave = |node: &NodeId| {
+            member.leaving && self.replica_set.members.get(node).is_some_and(|entry| entry.leaving)
+        };
+        if let Some(node) = causal
+            .exclusion_candidate(SILENT_AFTER, max_retained, now)
+            .filter(|node| !member.excluded && !both_leave(node))
         {
-            self.ask(Wish::Eject(node), now, outbox);
+            self.request_reconfiguration(Reconfiguration::Exclude(node), now, outbox);
         }
     }
 
-    fn ask(&mut self, wish: Wish, now: Now, outbox: &mut Outbox) {
-        if self.asked_at.is_none_or(|at| at + ASK_INTERVAL <= now.time) {
-            self.asked_at = Some(now.time);
-            let (partition, version, from) = (self.partition, self.primaries.version, self.options.node);
-            outbox.asks.push(Ask { partition, version, from, wish });
+    fn request_reconfiguration(&mut self, reconfiguration: Reconfiguration, now: Now, outbox: &mut Outbox) {
+        if self.requested_at.is_none_or(|at| at + REQUEST_INTERVAL <= now.time) {
+            self.requested_at = Some(now.time);
+            let (partition, version, from) = (self.partition, self.replica_set.version, self.options.node);
+            outbox.reconfigurations.push(ReconfigurationRequest {
+                partition,
+                version,
+                from,
+                reconfiguration,
+            });
         }
     }
 
@@ -389,58 +401,60 @@ impl Replica {
         if let Some(causal) = &mut self.causal {
             causal.set_origin(origin);
         }
-        let Some(found) = self.found.take() else { return };
+        let Some(recovered) = self.recovered.take() else { return };
         let members = self.other_members();
-        let state = found.snapshot.map(|(meta, content)| match content {
-            Content::Merged(state) => (*state, meta),
-            Content::Table(_) => panic!("group {:08x} has a snapshot of another strategy", self.partition.0),
+        let state = recovered.snapshot.map(|(meta, content)| match content {
+            SnapshotContent::Merged(state) => (*state, meta),
+            SnapshotContent::Table(_) => {
+                panic!("group {:08x} has a snapshot of another strategy", self.partition.0)
+            }
         });
-        let end = found.log_start + found.entries.count();
-        let log: Vec<_> = found.entries.into_entries().map(|entry| (entry.index, entry.payload)).collect();
-        // Else each start would put the next snapshot off, and the log grow for ever.
+        let end = recovered.log_start + recovered.entries.count();
+        let log: Vec<_> =
+            recovered.entries.into_entries().map(|entry| (entry.index, entry.payload)).collect();
+        // Otherwise each restart would postpone the next snapshot, and the log could grow without limit.
         self.snapshots.log_bytes = log.iter().map(|(_, payload)| payload.len() as u64).sum();
-        let mut options = causal::Options { life: self.options.incarnation, ..causal::Options::new(origin) };
-        #[cfg(any(test, feature = "planted-bugs"))]
-        {
-            options.planted = self.options.planted;
-        }
-        // What is small there is small here, so that a simulator sees all of it.
+        let mut options =
+            causal::Options { incarnation: self.options.incarnation, ..causal::Options::new(origin) };
+        options.planted = self.options.planted;
+        // Scale these limits with the snapshot threshold, so that the simulator exercises all paths.
         options.recent_bytes = options.recent_bytes.min(self.options.snapshot_log_bytes as usize / 16);
-        options.taken_bytes = options.taken_bytes.min(self.options.snapshot_log_bytes as usize / 2);
-        if self.primaries.leaderless.is_some_and(|options| options.sloppy) {
-            // What is folded a node that begins to stand in cannot take.
+        options.recent_bytes_during_repair =
+            options.recent_bytes_during_repair.min(self.options.snapshot_log_bytes as usize / 2);
+        if self.replica_set.leaderless.is_some_and(|options| options.sloppy) {
+            // A new fallback node cannot receive compacted mutations.
             options.recent_bytes *= 8;
-            options.fold_for_silent_after = Duration::MAX;
+            options.compact_for_silent_after = Duration::MAX;
         }
         options.slice_bytes = options.slice_bytes.min(self.options.snapshot_log_bytes as usize);
         let mut causal = Causal::new(options, &members, causal::Recovered { state, log }, now)
             .unwrap_or_else(|reason| panic!("group {:08x}: {reason}", self.partition.0));
-        causal.set_wall_of_most(self.wall_of_most);
+        causal.set_median_clock(self.median_clock);
         causal.set_disk_full(self.disk_full);
-        causal.set_knows(self.known);
-        // It may have said that it is to go.
-        causal.set_going(self.primaries.version < self.known);
-        causal.set_away(|node| self.primaries.seats.get(&node).is_some_and(|seat| seat.away));
+        causal.set_applied_version(self.durable_version);
+        // It may already have requested to leave.
+        causal.set_leaving(self.replica_set.version < self.durable_version);
+        causal.set_excluded(|node| self.replica_set.members.get(&node).is_some_and(|member| member.excluded));
         if causal.last_index() > end {
-            // The state is from after all that the log holds.
+            // The snapshot is newer than the whole log.
             self.writes.push(Write::Reset { partition: self.partition, index: causal.last_index() });
         }
         self.causal = Some(causal);
     }
 
-    /// A message of another replica.
+    /// Handles a peer's message.
     pub fn receive(&mut self, from: NodeId, message: Message, now: Now) {
-        // They are handed over with a write.
+        // Granting escrow requires a write.
         let may_write = self.knows_time && !self.disk_full;
-        if matches!(message, Message::Rights { .. }) && !(may_write && self.primaries.bounded) {
+        if matches!(message, Message::EscrowRequest { .. }) && !(may_write && self.replica_set.bounded) {
             return;
         }
-        // What there is no room for is told again, since it is not said to be held here.
+        // Dropped mutations are resent, since they are never reported as durable.
         if self.disk_full && matches!(message, Message::Mutations(_) | Message::Piece { .. }) {
             return;
         }
-        // Who has not caught up yet does not know what it ought to hold.
-        if matches!(message, Message::Ask { .. }) && !self.is_filled {
+        // A replica that has not caught up cannot answer for the data it should hold.
+        if matches!(message, Message::QuorumQuery { .. }) && !self.is_filled {
             return;
         }
         if let Some(causal) = &mut self.causal {
@@ -448,37 +462,37 @@ impl Replica {
         }
     }
 
-    /// The node of another replica has shown no sign of life for so long, or has started anew. Returns whether that is news here.
+    /// Records that a peer's node has sent no heartbeat for `silent_for`, or has restarted. Returns false if
+    /// it was already suspected.
     pub fn suspect(&mut self, node: NodeId, silent_for: Duration, now: Now) -> bool {
         self.causal.as_mut().is_some_and(|causal| causal.suspect(node, silent_for, now))
     }
 
-    /// What the token stands for is durable.
+    /// Records that the writes up to `token` are durable.
     pub fn persisted(&mut self, token: PersistToken) {
         if token == STATE_TOKEN {
-            self.origin = self.noting.take().or(self.origin);
-            self.known = self.known.max(self.seated_in);
-        } else if token == KNOWN_TOKEN {
-            self.known = self.known.max(self.noting_known);
-            self.seated_in = self.seated_in.max(self.known);
+            self.origin = self.pending_origin.take().or(self.origin);
+            self.durable_version = self.durable_version.max(self.assigned_version);
+        } else if token == VERSION_TOKEN {
+            self.durable_version = self.durable_version.max(self.pending_version);
+            self.assigned_version = self.assigned_version.max(self.durable_version);
             if let Some(causal) = &mut self.causal {
-                causal.set_knows(self.known);
+                causal.set_applied_version(self.durable_version);
             }
         } else if let Some(causal) = &mut self.causal {
             causal.persisted(token.0);
         }
     }
 
-    /// This is what the wall clocks of most nodes show.
-    pub fn set_wall_of_most(&mut self, of_most: WallOfMost) {
-        self.wall_of_most = of_most;
-        self.knows_time |= of_most.knows_others();
+    /// Sets the median of the nodes' wall clocks.
+    pub fn set_median_clock(&mut self, clock: MedianClock) {
+        self.median_clock = clock;
+        self.knows_time |= clock.has_peers();
         if let Some(causal) = &mut self.causal {
-            causal.set_wall_of_most(of_most);
+            causal.set_median_clock(clock);
         }
     }
 
-    /// The disk ran full, or has space again.
     pub fn set_disk_full(&mut self, full: bool) {
         self.disk_full = full;
         if let Some(causal) = &mut self.causal {
@@ -486,16 +500,16 @@ impl Replica {
         }
     }
 
-    /// When [`Replica::finish`] is to be called.
+    /// Returns when to call [`Replica::finish`].
     pub fn wake_at(&self, now: Now) -> Time {
         let mut at = self
-            .answers
+            .replies
             .wake_at()
-            .min(self.short.wake_at())
+            .min(self.escrow_waits.wake_at())
             .min(self.rounds.wake_at())
             .min(self.sloppy.wake_at());
-        if let Some(asked_at) = self.asked_at {
-            at = at.min(asked_at + ASK_INTERVAL);
+        if let Some(requested_at) = self.requested_at {
+            at = at.min(requested_at + REQUEST_INTERVAL);
         }
         if !self.knows_time {
             at = at.min(self.own_clock_at);
@@ -507,25 +521,25 @@ impl Replica {
     /// Ends a batch.
     pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {
         self.knows_time |= self.own_clock_at <= now.time;
-        self.take_seat(now, outbox);
-        // What is not asked for any more need not be asked for again.
-        self.asked_at = self.asked_at.filter(|at| *at + ASK_INTERVAL > now.time);
-        self.retry_short(now, outbox);
-        self.find_stand_ins(now);
+        self.drive_membership(now, outbox);
+        // Clear the timer of a request that was not repeated.
+        self.requested_at = self.requested_at.filter(|at| *at + REQUEST_INTERVAL > now.time);
+        self.retry_escrow_waits(now, outbox);
+        self.choose_fallbacks(now);
         self.run_rounds(now, outbox);
         self.expire_due(now);
         self.resume_parked(now, outbox);
-        self.give_out(now, outbox);
+        self.emit_effects(now, outbox);
         if self.resume_parked(now, outbox) {
-            // What is written by that is not to wait for the next batch.
-            self.give_out(now, outbox);
+            // Writes of resumed requests must not wait for the next batch.
+            self.emit_effects(now, outbox);
         }
         self.answer_durable(now, outbox);
         self.take_snapshot(now, outbox);
     }
 
-    /// Gives out what there is to persist and to send.
-    fn give_out(&mut self, now: Now, outbox: &mut Outbox) {
+    /// Emits pending log writes, messages and events.
+    fn emit_effects(&mut self, now: Now, outbox: &mut Outbox) {
         let partition = self.partition;
         if let Some(causal) = &mut self.causal {
             let causal::Effects { persist, send, events, state } = causal.finish(now);
@@ -551,19 +565,17 @@ impl Replica {
         }
     }
 
-    /// The replica is given up: who waits is answered.
-    pub fn give_up(&mut self, outbox: &mut Outbox) {
-        self.answers.give_up(outbox);
-        self.rounds.give_up(outbox);
-        self.short.give_up(outbox);
+    /// Answers all pending requests, because the replica is being dropped.
+    pub fn fail_pending(&mut self, outbox: &mut Outbox) {
+        self.replies.fail_pending(outbox);
+        self.rounds.fail_pending(outbox);
+        self.escrow_waits.fail_pending(outbox);
     }
 
-    /// The state.
     pub fn merged_table(&self) -> Option<&MergedTable> {
         self.causal.as_ref().map(Causal::table)
     }
 
-    /// The replica's causal state.
     pub fn causal(&self) -> Option<&Causal> {
         self.causal.as_ref()
     }
@@ -575,26 +587,25 @@ impl Replica {
             replicated,
             catching_up: causal.is_catching_up(),
             origin: self.origin.unwrap_or(0),
-            others: causal.others() as u64,
-            away: self.primaries.seats.values().filter(|seat| seat.away).count() as u64,
-            not_everywhere: applied - causal.stable().iter().map(|dot| dot.counter).sum::<u64>(),
-            kept: causal.kept() as u64,
-            kept_bytes: causal.kept_bytes(),
-            held: causal.held() as u64,
+            others: causal.peer_count() as u64,
+            excluded: self.replica_set.members.values().filter(|member| member.excluded).count() as u64,
+            unreplicated: applied - causal.stable().iter().map(|dot| dot.counter).sum::<u64>(),
+            retained: causal.retained() as u64,
+            retained_bytes: causal.retained_bytes(),
+            buffered: causal.buffered() as u64,
             repairs: causal.repairs(),
-            conflicts: causal.table().conflicts().noted,
-            leaderless: self.primaries.leaderless.is_some(),
-            rounds: self.rounds.asked,
+            conflicts: causal.table().conflicts().recorded,
+            leaderless: self.replica_set.leaderless.is_some(),
+            rounds: self.rounds.started,
             read_repairs: causal.read_repairs(),
-            stand_ins: causal.stand_ins().filter(|node| causal.has_stand_in(*node)).count() as u64,
+            fallbacks: causal.fallbacks().filter(|node| causal.has_fallback(*node)).count() as u64,
         }
     }
 
-    /// A look at this replica.
     pub fn status(&self) -> PartitionStatus {
         let empty = MergedTable::new();
         let table = self.merged_table().unwrap_or(&empty);
-        let mut voters: Vec<NodeId> = self.primaries.seats.keys().copied().collect();
+        let mut voters: Vec<NodeId> = self.replica_set.members.keys().copied().collect();
         voters.sort_unstable();
         let applied =
             self.causal.as_ref().map_or(0, |causal| causal.vector().iter().map(|dot| dot.counter).sum());
@@ -615,9 +626,9 @@ impl Replica {
             expiring: table.expiring() as u64,
             bytes: table.bytes(),
             digest: table.digest(),
-            digest_mismatches: self.causal.as_ref().map_or(0, Causal::differences),
+            digest_mismatches: self.causal.as_ref().map_or(0, Causal::digest_mismatches),
             tokens: 0,
-            quiet: self.causal.as_ref().is_some_and(Causal::rests),
+            quiesced: self.causal.as_ref().is_some_and(Causal::is_quiesced),
             caught_up: serving,
             group: None,
             stable: self

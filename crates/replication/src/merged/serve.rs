@@ -1,56 +1,57 @@
-//! Requests of clients.
+//! Executes client requests on a merged replica.
 //!
-//! A write is prepared over the state as it is, applied, and answered once it is durable here, or held by as many as its client asks for
-//! (`CLIENT ACK`). A read looks at the state at once; its answer waits until all that is said about its keys is durable, so that what
-//! somebody has seen is not gone after a crash.
+//! A write is prepared against the current state, applied, and answered once it is locally durable, or held
+//! by as many replicas as the client requires (`CLIENT ACK`). A read runs immediately, but its reply waits
+//! until all mutations of its keys are durable, so that a crash cannot undo a value that a client has seen.
 //!
-//! A key that has ended is hidden everywhere at that moment. It is taken away by the replica that decided last when it ends, once, and by
-//! others only if that one does not for a while.
+//! An expired key is hidden immediately on every replica. The replica that last set its expiry deletes it;
+//! the others do so only if that replica fails to for a while.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use consort_core::{Now, Time};
-use consort_data::crdt::bounded::Unbounded;
+use consort_core::{Now, Time, planted};
+use consort_data::crdt::bounded::EscrowError;
 use consort_data::crdt::{Change, Dot, VersionVector, bounded};
-use consort_data::events::{Happened, Wanted};
+use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_data::{Answer, Stamp, View, crdt, events};
 use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 
 use super::Replica;
-use super::escrow::Lacking;
+use super::escrow::EscrowShortfall;
 use crate::contract::Output;
 use crate::contract::event::Event;
-use crate::contract::outbox::{Outbox, Requester, Wishes, Work};
-use crate::model::consistency::{Consistency, Seen};
+use crate::contract::outbox::{Outbox, RequestOptions, Requester, Work};
+use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::replica_set::Level;
 use crate::model::request::{Admin, Call, Reply};
 
-/// How long the answer to what was seen waits for the disk.
-const SEEN_WAITS: Duration = Duration::from_secs(10);
-/// How often answers past their deadline are looked for.
+/// How long the reply to a session position request waits for durability.
+const POSITION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval at which replies are checked against their deadlines.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
-/// A node that has passed a request on gives it up at its deadline, and cannot say what was lacking: it is told so long before that.
-const TOLD_AHEAD: Duration = Duration::from_millis(500);
-/// With more changes than this counters are not waited for to which others have rights.
-const MOST_AT_ONCE: usize = 64;
+/// A forwarding node gives up at the request's deadline without knowing the cause, so it is sent the error
+/// this much earlier.
+const FORWARD_MARGIN: Duration = Duration::from_millis(500);
+/// A write with more changes than this does not wait for other replicas' escrow.
+const MAX_CHANGES_FOR_ESCROW: usize = 64;
 pub(super) const DISK_FULL: &str = "DISKFULL the disk of this replica is full, nothing was written";
 
-/// What waits to be answered.
+/// Replies that cannot be sent yet.
 #[derive(Debug, Default)]
-pub(super) struct Answers {
-    /// Until the entry of that number is durable.
+pub(super) struct PendingReplies {
+    /// Waiting for this log index to become durable.
     durable: BTreeMap<u64, Vec<Waiting>>,
-    /// Until enough others hold it.
-    held_back: Vec<(Dot, Holders, Waiting)>,
-    waits: Vec<Waits>,
-    /// Requests of sessions that have seen more than what is here.
+    /// Waiting for enough peers to hold the write.
+    awaiting_peers: Vec<(Dot, AckRequirement, Waiting)>,
+    waits: Vec<PendingWait>,
+    /// Requests whose session position is ahead of this replica.
     parked: Vec<(VersionVector, Work)>,
     next_sweep: Option<Time>,
-    /// What is to be told once the entry of that number is durable, in their order.
-    happened: VecDeque<(u64, Vec<Happened>)>,
+    /// Keyspace events to emit once this log index is durable, in order.
+    notifications: VecDeque<(u64, Vec<KeyspaceEvent>)>,
 }
 
 #[derive(Debug)]
@@ -58,30 +59,30 @@ struct Waiting {
     requester: Requester,
     reply: Value,
     deadline: Time,
-    /// What was written, and by how many it is to be held.
-    written: Option<(Dot, Holders)>,
+    /// The write's dot and its replication requirement.
+    written: Option<(Dot, AckRequirement)>,
 }
 
-/// By whom a write is to be held before it is acknowledged.
+/// The replicas that must hold a write before it is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Holders {
-    /// As the client asks for.
-    demand: Option<Acknowledgement>,
-    /// As the keyspace says, if it is for the keyspace to say.
+struct AckRequirement {
+    /// The client's acknowledgement level.
+    ack_level: Option<Acknowledgement>,
+    /// The write quorum, in a `leaderless` keyspace.
     level: Option<Level>,
 }
 
-impl Holders {
-    /// Are there any but the replica that wrote it?
-    fn are_others(self, others: usize) -> bool {
-        self.demand.is_some_and(|demand| demand.copies(others) > 0) || self.level.is_some()
+impl AckRequirement {
+    /// Returns true if replicas other than the writer may be required.
+    fn needs_peers(self, others: usize) -> bool {
+        self.ack_level.is_some_and(|ack_level| ack_level.copies(others) > 0) || self.level.is_some()
     }
 }
 
-/// A `WAIT`.
+/// A pending `WAIT`.
 #[derive(Debug)]
-struct Waits {
-    /// All that its session has written is among these mutations.
+struct PendingWait {
+    /// Covers all of the session's writes.
     written: VersionVector,
     copies: u32,
     durably: bool,
@@ -89,36 +90,40 @@ struct Waits {
     until: Time,
 }
 
-/// Writes of an origin that are to be held by the same ones, and the last of them that is.
-struct Held {
-    holders: Holders,
+/// The last write of one origin replica that meets a given requirement.
+struct Replicated {
+    requirement: AckRequirement,
     last: Dot,
 }
 
-impl Held {
-    fn includes(&self, dot: Dot, holders: Holders) -> bool {
-        self.holders == holders && self.last.origin == dot.origin && dot.counter <= self.last.counter
+impl Replicated {
+    fn includes(&self, dot: Dot, requirement: AckRequirement) -> bool {
+        self.requirement == requirement && self.last.origin == dot.origin && dot.counter <= self.last.counter
     }
 }
 
-/// Whoever holds a write holds all before it of its origin. So of those that wait in order a few need to be looked at, of many in a pipeline.
-fn last_held(waiting: &[(Dot, Holders, Waiting)], is_held: impl Fn(Dot, Holders) -> bool) -> Vec<Held> {
-    let mut alike: BTreeMap<(u64, Holders), Vec<Dot>> = BTreeMap::new();
-    for (dot, holders, _) in waiting {
-        alike.entry((dot.origin, *holders)).or_default().push(*dot);
+/// Finds the last satisfied write for each origin replica and requirement. A replica that holds a write also
+/// holds all earlier ones from that origin, so a binary search checks only a few writes of a long pipeline.
+fn last_replicated(
+    waiting: &[(Dot, AckRequirement, Waiting)],
+    is_replicated: impl Fn(Dot, AckRequirement) -> bool,
+) -> Vec<Replicated> {
+    let mut alike: BTreeMap<(u64, AckRequirement), Vec<Dot>> = BTreeMap::new();
+    for (dot, requirement, _) in waiting {
+        alike.entry((dot.origin, *requirement)).or_default().push(*dot);
     }
-    let last = |((_, holders), dots): ((u64, Holders), Vec<Dot>)| {
-        let held = dots.partition_point(|dot| is_held(*dot, holders));
+    let last = |((_, requirement), dots): ((u64, AckRequirement), Vec<Dot>)| {
+        let held = dots.partition_point(|dot| is_replicated(*dot, requirement));
         let last = *dots.get(held.checked_sub(1)?)?;
-        Some(Held { holders, last })
+        Some(Replicated { requirement, last })
     };
     alike.into_iter().filter_map(last).collect()
 }
 
-impl Answers {
+impl PendingReplies {
     pub fn is_empty(&self) -> bool {
         self.durable.is_empty()
-            && self.held_back.is_empty()
+            && self.awaiting_peers.is_empty()
             && self.waits.is_empty()
             && self.parked.is_empty()
     }
@@ -132,18 +137,19 @@ impl Answers {
         self.next_sweep.get_or_insert(now.time + SWEEP_INTERVAL);
     }
 
-    /// To be told once that entry is durable.
-    pub fn tell(&mut self, index: u64, happened: Vec<Happened>) {
-        if !happened.is_empty() {
-            self.happened.push_back((index, happened));
+    /// Queues keyspace events until the log entry `index` is durable.
+    pub fn queue_notifications(&mut self, index: u64, notifications: Vec<KeyspaceEvent>) {
+        if !notifications.is_empty() {
+            self.notifications.push_back((index, notifications));
         }
     }
 
-    /// Nobody will answer any more.
-    pub fn give_up(&mut self, outbox: &mut Outbox) {
+    /// Answers all pending requests, because the replica is being dropped.
+    pub fn fail_pending(&mut self, outbox: &mut Outbox) {
         let durable = std::mem::take(&mut self.durable).into_values().flatten();
-        let held_back = std::mem::take(&mut self.held_back).into_iter().map(|(.., waiting)| waiting);
-        for waiting in durable.chain(held_back) {
+        let awaiting_peers =
+            std::mem::take(&mut self.awaiting_peers).into_iter().map(|(.., waiting)| waiting);
+        for waiting in durable.chain(awaiting_peers) {
             let reply = match waiting.written {
                 Some(_) => Reply::Unknown("the keyspace was dropped, or is no longer held here".into()),
                 None => Reply::Refused("TRYAGAIN the keyspace is no longer held here".into()),
@@ -154,38 +160,39 @@ impl Answers {
             outbox.answers.push((wait.requester, Reply::Done(Value::Integer(0))));
         }
         for (_, work) in self.parked.drain(..) {
-            outbox.answers.push((work.requester, behind()));
+            outbox.answers.push((work.requester, behind_session()));
         }
     }
 }
 
-fn behind() -> Reply {
+fn behind_session() -> Reply {
     let text = "TRYAGAIN the replica that was asked has not yet what the session has seen, nothing was done";
     Reply::Refused(text.into())
 }
 
-/// Is it of no use any more to wait for what its session has seen?
-fn is_given_up(work: &Work, now: Now) -> bool {
-    // Of a read with a bound the other node can say itself what is so.
-    let has_bound = matches!(work.wishes.consistency, Some(Consistency::Bounded(_)));
-    let is_told_ahead = matches!(work.requester, Requester::Remote { .. }) && !has_bound;
-    work.deadline <= now.time + if is_told_ahead { TOLD_AHEAD } else { Duration::ZERO }
+/// Returns true if a request should stop waiting for its session position.
+fn has_timed_out(work: &Work, now: Now) -> bool {
+    // For a bounded read, the forwarding node can report the cause itself.
+    let has_bound = matches!(work.options.consistency, Some(Consistency::Bounded(_)));
+    let replies_early = matches!(work.requester, Requester::Remote { .. }) && !has_bound;
+    work.deadline <= now.time + if replies_early { FORWARD_MARGIN } else { Duration::ZERO }
 }
 
-/// What is written as one mutation each: all of it, but for a flush, which names every key. That is no atomic step anyway.
-fn parts_of(call: &Call, changes: Vec<Change>, most_bytes: usize) -> Vec<Vec<Change>> {
-    /// What a change takes beside its names, at the most.
+/// Divides a write into mutations. Only a flush, which names every key and is not atomic anyway, becomes more
+/// than one.
+fn parts_of(call: &Call, changes: Vec<Change>, max_bytes: usize) -> Vec<Vec<Change>> {
+    /// The maximum size of a change excluding its names.
     const FIXED: usize = 16;
     let is_flush =
         matches!(call, Call::Command { command, .. } if ["flushall", "flushdb"].contains(&command.name));
     let weight = |change: &Change| FIXED + change.weight();
-    if !is_flush || changes.iter().any(|change| weight(change) > most_bytes) {
+    if !is_flush || changes.iter().any(|change| weight(change) > max_bytes) {
         return vec![changes];
     }
     let (mut parts, mut bytes) = (vec![Vec::new()], 0);
     for change in changes {
         bytes += weight(&change);
-        if bytes > most_bytes {
+        if bytes > max_bytes {
             parts.push(Vec::new());
             bytes = weight(&change);
         }
@@ -194,14 +201,14 @@ fn parts_of(call: &Call, changes: Vec<Change>, most_bytes: usize) -> Vec<Vec<Cha
     parts
 }
 
-/// Nothing was written.
-pub(super) fn refuse(work: Work, text: impl Into<String>, outbox: &mut Outbox) -> Option<Lacking> {
+/// Refuses a request that has written nothing.
+pub(super) fn refuse(work: Work, text: impl Into<String>, outbox: &mut Outbox) -> Option<EscrowShortfall> {
     outbox.answers.push((work.requester, Reply::Refused(text.into())));
     None
 }
 
 impl Replica {
-    /// Takes a request; the caller has seen to it that this replica serves.
+    /// Handles a request. The caller must have checked that this replica is serving.
     pub fn handle(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         match self.in_force() {
             Some(options) if !matches!(work.call, Call::Admin(_)) => {
@@ -211,15 +218,15 @@ impl Replica {
         }
     }
 
-    /// Carries a request out.
+    /// Executes a request.
     pub(super) fn run(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        let Some(work) = self.short.queue(work) else { return };
+        let Some(work) = self.escrow_waits.queue(work) else { return };
         if let Call::Admin(Admin::Wait { copies, milliseconds, durably, .. }) = work.call {
             let until = now.time + Duration::from_millis(u64::from(milliseconds));
             return self.wait_for_copies(work, (copies, durably), until, now, outbox);
         }
-        if work.wishes.seen.is_some() {
-            return self.after(work, now, outbox);
+        if work.options.position.is_some() {
+            return self.run_at_position(work, now, outbox);
         }
         match &work.call {
             Call::Command { command, .. } if command.is_read() => self.read(work, now, outbox),
@@ -233,60 +240,67 @@ impl Replica {
                 let admin = admin.clone();
                 self.admin(work.requester, &admin, now, outbox);
             }
-            Call::Demanding { .. } | Call::Quorum { .. } | Call::At { .. } | Call::After { .. } => {
+            Call::WithAckLevel { .. }
+            | Call::Quorum { .. }
+            | Call::WithConsistency { .. }
+            | Call::After { .. } => {
                 unreachable!("the shard takes wishes apart")
             }
         }
     }
 
-    /// A request of a session that has seen something, perhaps elsewhere: at once, or when that has come.
-    fn after(&mut self, mut work: Work, now: Now, outbox: &mut Outbox) {
-        let Some(Seen::Vector(vector)) = work.wishes.seen.take() else {
+    /// Runs a request once this replica has reached its session position, which may come from another
+    /// replica.
+    fn run_at_position(&mut self, mut work: Work, now: Now, outbox: &mut Outbox) {
+        let Some(SessionPosition::Vector(vector)) = work.options.position.take() else {
             let text = "ERR the session token is of another keyspace, nothing was done";
             return outbox.answers.push((work.requester, Reply::Refused(text.into())));
         };
-        // Nothing overtakes what waits.
-        match self.answers.parked.is_empty() && self.has_all_there_is_of(&vector, now) {
+        // No request may overtake a parked one.
+        match self.replies.parked.is_empty() && self.has_reached(&vector, now) {
             true => self.run(work, now, outbox),
             false => {
-                self.answers.parked.push((*vector, work));
-                self.answers.next_sweep.get_or_insert(now.time + SWEEP_INTERVAL);
+                self.replies.parked.push((*vector, work));
+                self.replies.next_sweep.get_or_insert(now.time + SWEEP_INTERVAL);
             }
         }
     }
 
-    /// Is what a session has seen here, but for what was lost with the disk of a replica that has no seat any more?
-    fn has_all_there_is_of(&self, seen: &VersionVector, now: Now) -> bool {
-        // A node that has restarted may know only an old catalogue for a while, and origins are numbered in turn.
+    /// Returns true if this replica has reached a session position, apart from mutations lost with the disk
+    /// of a removed replica.
+    fn has_reached(&self, position: &VersionVector, now: Now) -> bool {
+        // A restarted node may briefly see only an old catalogue; replica ids are sequential, so a higher id
+        // is new rather than gone.
         let is_gone = |origin: u64| {
-            origin <= self.primaries.origins && self.primaries.members().all(|(_, other)| other != origin)
+            origin <= self.replica_set.last_origin
+                && self.replica_set.origins().all(|(_, other)| other != origin)
         };
-        self.causal.as_ref().is_some_and(|causal| causal.has_all_there_is_of(seen, is_gone, now))
+        self.causal.as_ref().is_some_and(|causal| causal.has_all_surviving(position, is_gone, now))
     }
 
-    /// `WAIT`: a session at this node has written here, up to the last write at the most. One at another node may have written through any
-    /// replica: its writes are among what it has seen, and if nothing is known of that, nobody is known to hold them.
+    /// Handles `WAIT`. A local session's writes are at most this replica's latest write. A remote session may
+    /// have written through any replica, so its session position is used; without one, no copies are known.
     fn wait_for_copies(
         &mut self,
-        Work { requester, wishes, .. }: Work,
+        Work { requester, options, .. }: Work,
         (copies, durably): (u32, bool),
         until: Time,
         now: Now,
         outbox: &mut Outbox,
     ) {
         let Some(causal) = &self.causal else { return };
-        let is_here = matches!(requester, Requester::Local { .. });
-        let mut written = match wishes.seen {
-            Some(Seen::Vector(seen)) => *seen,
-            _ if is_here => VersionVector::new(),
+        let is_local = matches!(requester, Requester::Local { .. });
+        let mut written = match options.position {
+            Some(SessionPosition::Vector(position)) => *position,
+            _ if is_local => VersionVector::new(),
             _ => return outbox.answers.push((requester, Reply::Done(Value::Integer(0)))),
         };
-        if is_here {
+        if is_local {
             let next = causal.next_dot();
             written.raise(next.origin, next.counter - 1);
         }
-        self.answers.waits.push(Waits { written, copies, durably, requester, until });
-        self.answers.next_sweep = Some(now.time);
+        self.replies.waits.push(PendingWait { written, copies, durably, requester, until });
+        self.replies.next_sweep = Some(now.time);
     }
 
     fn admin(&mut self, requester: Requester, admin: &Admin, now: Now, outbox: &mut Outbox) {
@@ -296,13 +310,13 @@ impl Replica {
             Admin::Await { .. } => refuse(
                 "ERR a command does not wait for elements in a keyspace whose replicas all take writes: several replicas might give the same one; ask again, or use a keyspace of another strategy",
             ),
-            Admin::Seen => {
+            Admin::SessionPosition => {
                 let Some(causal) = &self.causal else { return };
                 let mut vector = BytesMut::new();
                 causal.vector().encode(&mut vector);
                 let (index, reply) = (causal.last_index(), Value::Bulk(vector.freeze()));
-                let deadline = now.time + SEEN_WAITS;
-                self.answers.wait(index, Waiting { requester, reply, deadline, written: None }, now);
+                let deadline = now.time + POSITION_TIMEOUT;
+                self.replies.wait(index, Waiting { requester, reply, deadline, written: None }, now);
                 return;
             }
             Admin::Transfer { .. } => {
@@ -312,9 +326,10 @@ impl Replica {
                 refuse("ERR a keyspace whose replicas all take writes has no log that a Redis could follow")
             }
             Admin::Lost { .. } => Reply::Done(Value::Array(Vec::new())),
-            Admin::ForgetLost { .. } | Admin::Epoch { .. } | Admin::Whole { .. } | Admin::Heard { .. } => {
-                Reply::Done(Value::Integer(0))
-            }
+            Admin::ForgetLost { .. }
+            | Admin::Epoch { .. }
+            | Admin::IsComplete { .. }
+            | Admin::LiveNodes { .. } => Reply::Done(Value::Integer(0)),
         };
         outbox.answers.push((requester, reply));
     }
@@ -327,52 +342,52 @@ impl Replica {
     fn read(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         let (now_ms, seed) = (self.now_ms(now), self.next_seed());
         let Some(causal) = &self.causal else { return };
-        let view = View::of_merged(causal.table(), causal.next_dot(), now_ms);
-        let view = view.of_slots(self.primaries.slots);
+        let view = View::from_merged(causal.table(), causal.next_dot(), now_ms);
+        let view = view.with_slots(self.replica_set.slots);
         let reply = match &work.call {
             Call::Command { command, arguments, .. } => {
                 let Answer { reply, .. } = consort_data::answer(command, arguments, &view, seed);
-                if self.options.telling.wanted().has(Wanted::MISSED) {
+                if self.options.notification_filter.filter().has(NotificationFilter::MISSED) {
                     let missed = events::missed(command, arguments, &view);
                     outbox
                         .outputs
-                        .extend((!missed.is_empty()).then_some(Output::Event(Event::Happened(missed))));
+                        .extend((!missed.is_empty()).then_some(Output::Event(Event::KeyspaceEvents(missed))));
                 }
                 reply
             }
             Call::Fingerprint { keys } => {
-                let prints = keys.iter().map(|key| consort_data::fingerprint(key, &view).to_le_bytes());
-                Value::Array(prints.map(|print| Value::Bulk(Bytes::copy_from_slice(&print))).collect())
+                let fingerprints = keys.iter().map(|key| consort_data::fingerprint(key, &view).to_le_bytes());
+                Value::Array(fingerprints.map(|print| Value::Bulk(Bytes::copy_from_slice(&print))).collect())
             }
             Call::Transaction { .. }
             | Call::Admin(_)
-            | Call::Demanding { .. }
+            | Call::WithAckLevel { .. }
             | Call::Quorum { .. }
-            | Call::At { .. }
+            | Call::WithConsistency { .. }
             | Call::After { .. } => {
                 unreachable!("not a read")
             }
         };
-        let minimum = self.durable_for(&work.call);
+        let minimum = self.barrier_for(&work.call);
         self.answer_at(minimum, reply, work, None, now, outbox);
     }
 
-    /// The entry that has to be durable for an answer to this.
-    fn durable_for(&self, call: &Call) -> u64 {
+    /// Returns the log index that must be durable before the call is answered.
+    fn barrier_for(&self, call: &Call) -> u64 {
         let Some(causal) = &self.causal else { return 0 };
-        let of = |key: &Bytes| causal.unstable_at(key);
+        let barrier = |key: &Bytes| causal.barrier_index(key);
         let all = causal.last_index();
         if all <= causal.persisted_index() {
             return 0;
         }
         match call {
             Call::Command { command, arguments, .. } => {
-                match consort_data::route::keys_seen(command, arguments) {
-                    Some(keys) => keys.iter().map(|&key| of(&arguments[key])).max().unwrap_or(all),
+                match consort_data::route::keys_read(command, arguments) {
+                    Some(keys) => keys.iter().map(|&key| barrier(&arguments[key])).max().unwrap_or(all),
                     None => all,
                 }
             }
-            Call::Fingerprint { keys } => keys.iter().map(of).max().unwrap_or(all),
+            Call::Fingerprint { keys } => keys.iter().map(barrier).max().unwrap_or(all),
             _ => all,
         }
     }
@@ -386,36 +401,36 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let planted = self.options.planted == Some(crate::causal::Bug::AnsweredBeforeDurable);
-        #[cfg(any(test, feature = "planted-bugs"))]
+        let planted = planted!(self.options, crate::causal::Bug::AnsweredBeforeDurable);
         let index = if planted { 0 } else { index };
         let persisted = self.causal.as_ref().map_or(0, super::Causal::persisted_index);
         if index <= persisted && written.is_none() {
             return outbox.answers.push((work.requester, Reply::Done(reply)));
         }
-        let Work { requester, deadline, wishes: Wishes { demand, quorum, .. }, .. } = work;
-        let written = written.map(|dot| (dot, Holders { demand, level: self.write_level(quorum) }));
-        self.answers.wait(index, Waiting { requester, reply, deadline, written }, now);
+        let Work { requester, deadline, options: RequestOptions { ack_level, quorum, .. }, .. } = work;
+        let written = written.map(|dot| (dot, AckRequirement { ack_level, level: self.write_level(quorum) }));
+        self.replies.wait(index, Waiting { requester, reply, deadline, written }, now);
     }
 
     fn write(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        if let Some(lacking) = self.try_write(work, now, outbox) {
-            self.wait_for_rights(lacking, now, outbox);
+        if let Some(shortfall) = self.try_write(work, now, outbox) {
+            self.wait_for_escrow(shortfall, now, outbox);
         }
     }
 
-    /// Does a write, or refuses it; gives it back if it takes more from a counter than this replica may.
-    pub(super) fn try_write(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<Lacking> {
+    /// Executes or refuses a write. Returns it instead if it exceeds this replica's escrow for a counter.
+    pub(super) fn try_write(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<EscrowShortfall> {
         let (time_ms, seed) = (self.now_ms(now), self.next_seed());
         let causal = self.causal.as_mut()?;
-        // What finds that a key has ended is not to seem earlier than that, if this node's clock is behind most.
-        causal.go_on_from(time_ms);
+        // A write that finds a key expired must not be stamped before that expiry, even if the local clock is
+        // behind the median.
+        causal.advance_clock_to(time_ms);
         let dot = causal.next_dot();
-        let tells = self.options.telling.wanted();
-        let stamp = Stamp { time_ms, logical: 0, origin: dot.origin, sequence: dot.counter, seed, tells };
-        let mut view = View::of_merged(causal.table(), dot, time_ms);
-        view.homes = &*outbox.homes;
+        let filter = self.options.notification_filter.filter();
+        let stamp =
+            Stamp { time_ms, logical: 0, origin: dot.origin, sequence: dot.counter, seed, notify: filter };
+        let mut view = View::from_merged(causal.table(), dot, time_ms);
+        view.locator = &*outbox.locations;
         let prepared = match &work.call {
             Call::Command { command, arguments, .. } => {
                 consort_data::prepare(command, arguments, &view, &stamp)
@@ -425,61 +440,62 @@ impl Replica {
             }
             _ => unreachable!("not a write"),
         };
-        let prepared = crdt::Prepared::of(prepared, causal.table(), dot, time_ms);
+        let prepared = crdt::Prepared::new(prepared, causal.table(), dot, time_ms);
         if prepared.changes.is_empty() {
-            let minimum = self.durable_for(&work.call);
+            let minimum = self.barrier_for(&work.call);
             self.answer_at(minimum, prepared.reply, work, None, now, outbox);
             return None;
         }
-        // Not before: a transaction may do nothing but read.
+        // Checked only now, because a transaction may be read-only.
         if self.disk_full {
             return refuse(work, DISK_FULL, outbox);
         }
-        let others = causal.others();
-        if let Some(demand) = work.wishes.demand.filter(|demand| demand.copies(others) > others) {
-            let needed = demand.copies(others);
+        let others = causal.peer_count();
+        if let Some(ack_level) = work.options.ack_level.filter(|ack_level| ack_level.copies(others) > others)
+        {
+            let needed = ack_level.copies(others);
             let text = format!(
                 "NOREPLICAS there are {others} other replicas, and {needed} are asked for; nothing was written"
             );
             return refuse(work, text, outbox);
         }
-        if self.primaries.bounded {
+        if self.replica_set.bounded {
             let checked = bounded::check(&prepared.changes, causal.table(), dot.origin);
-            #[cfg(any(test, feature = "planted-bugs"))]
-            let planted = self.options.planted == Some(crate::causal::Bug::RightsIgnored);
-            #[cfg(any(test, feature = "planted-bugs"))]
+            let planted = planted!(self.options, crate::causal::Bug::RightsIgnored);
             let checked = if planted { Ok(()) } else { checked };
             match checked {
                 Ok(()) => {}
-                Err(Unbounded::Never(text)) => return refuse(work, text, outbox),
-                Err(Unbounded::Short { missing: bounded::ALL, .. })
-                    if prepared.changes.len() > MOST_AT_ONCE =>
+                Err(EscrowError::Unsupported(text)) => return refuse(work, text, outbox),
+                Err(EscrowError::Insufficient { missing: bounded::ALL, .. })
+                    if prepared.changes.len() > MAX_CHANGES_FOR_ESCROW =>
                 {
                     let text = format!(
-                        "ERR more than {MOST_AT_ONCE} keys would go, with counters among them to which others have rights: DEL a few at a \
+                        "ERR more than {MAX_CHANGES_FOR_ESCROW} keys would go, with counters among them to which others have rights: DEL a few at a \
                          time, or KEYSPACE DROP; nothing was written"
                     );
                     return refuse(work, text, outbox);
                 }
-                Err(Unbounded::Short { key, missing }) => return Some(Lacking { work, key, missing }),
+                Err(EscrowError::Insufficient { key, missing }) => {
+                    return Some(EscrowShortfall { work, key, missing });
+                }
             }
         }
         let mut parts = parts_of(&work.call, prepared.changes, self.options.max_payload_bytes / 2);
         let last = parts.pop().unwrap_or_default();
         for part in parts {
-            // It is short enough.
+            // Each part is already within the size limit.
             let _ = causal.write(part, usize::MAX, now);
         }
         let dot = causal.next_dot();
         match causal.write(last, self.options.max_payload_bytes, now) {
             Ok(index) => {
-                self.answers.tell(index, prepared.happened);
+                self.replies.queue_notifications(index, prepared.events);
                 self.answer_at(index, prepared.reply, work, Some(dot), now, outbox);
             }
             Err(bytes) => {
-                let most = self.options.max_payload_bytes;
+                let limit = self.options.max_payload_bytes;
                 let text = format!(
-                    "ERR the write takes {bytes} bytes in the log, and {most} is the most, nothing was done"
+                    "ERR the write takes {bytes} bytes in the log, and {limit} is the most, nothing was done"
                 );
                 refuse(work, text, outbox);
             }
@@ -487,12 +503,12 @@ impl Replica {
         None
     }
 
-    /// Goes on with what waited for something to come. Has any of it come?
+    /// Runs the parked requests whose session position has been reached. Returns true if there were any.
     pub(super) fn resume_parked(&mut self, now: Now, outbox: &mut Outbox) -> bool {
-        let mut parked = std::mem::take(&mut self.answers.parked);
-        let ready = parked.extract_if(.., |(seen, _)| self.has_all_there_is_of(seen, now));
+        let mut parked = std::mem::take(&mut self.replies.parked);
+        let ready = parked.extract_if(.., |(position, _)| self.has_reached(position, now));
         let ready: Vec<Work> = ready.map(|(_, work)| work).collect();
-        self.answers.parked = parked;
+        self.replies.parked = parked;
         let any = !ready.is_empty();
         for work in ready {
             self.run(work, now, outbox);
@@ -500,78 +516,83 @@ impl Replica {
         any
     }
 
-    /// Answers what is durable, what is held by enough, and what is past its deadline.
+    /// Sends the replies that are durable, sufficiently replicated or past their deadline.
     pub(super) fn answer_durable(&mut self, now: Now, outbox: &mut Outbox) {
         let Some(causal) = &self.causal else { return };
-        let answers = &mut self.answers;
+        let replies = &mut self.replies;
         let persisted = causal.persisted_index();
-        while let Some((_, happened)) = answers.happened.pop_front_if(|(index, _)| *index <= persisted) {
-            outbox.event(Event::Happened(happened));
+        while let Some((_, notifications)) =
+            replies.notifications.pop_front_if(|(index, _)| *index <= persisted)
+        {
+            outbox.event(Event::KeyspaceEvents(notifications));
         }
         let mut done = Vec::new();
-        while let Some(entry) = answers.durable.first_entry() {
+        while let Some(entry) = replies.durable.first_entry() {
             if *entry.key() > persisted {
                 break;
             }
             for waiting in entry.remove() {
                 match waiting.written {
-                    Some((dot, holders)) if holders.are_others(causal.others()) => {
-                        answers.held_back.push((dot, holders, waiting));
+                    Some((dot, requirement)) if requirement.needs_peers(causal.peer_count()) => {
+                        replies.awaiting_peers.push((dot, requirement, waiting));
                     }
                     _ => done.push(waiting),
                 }
             }
         }
-        let (primaries, zones, me) = (&self.primaries, &self.zones, self.options.node);
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let more = usize::from(self.options.planted == Some(crate::causal::Bug::WriteQuorumShort));
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        let more = 0;
-        let is_held = |dot: Dot, holders: Holders| {
-            let by_demand =
-                holders.demand.is_none_or(|demand| causal.copies_of(dot) > demand.copies(causal.others()));
-            by_demand
-                && holders.level.is_none_or(|level| {
-                    let needed = super::leaderless::quorum::needed(primaries, zones, me, level);
-                    let counts = |node| super::leaderless::quorum::counts(primaries, zones, me, node, needed);
-                    let stands_in =
-                        |node| super::leaderless::quorum::counts_as_stand_in(zones, me, node, needed);
-                    let copies = causal.copies_among(dot, counts) + causal.stand_in_copies(dot, stands_in);
+        let (replica_set, zones, me) = (&self.replica_set, &self.zones, self.options.node);
+        let more = usize::from(planted!(self.options, crate::causal::Bug::WriteQuorumShort));
+        let is_replicated = |dot: Dot, requirement: AckRequirement| {
+            let meets_ack_level = requirement
+                .ack_level
+                .is_none_or(|ack_level| causal.copies_of(dot) > ack_level.copies(causal.peer_count()));
+            meets_ack_level
+                && requirement.level.is_none_or(|level| {
+                    let needed = super::leaderless::quorum::needed(replica_set, zones, me, level);
+                    let counts =
+                        |node| super::leaderless::quorum::counts(replica_set, zones, me, node, needed);
+                    let is_fallback =
+                        |node| super::leaderless::quorum::counts_as_fallback(zones, me, node, needed);
+                    let copies = causal.copies_among(dot, counts) + causal.fallback_copies(dot, is_fallback);
                     1 + more + copies >= needed.replicas
                 })
         };
-        let last = last_held(&answers.held_back, is_held);
-        let is_held = |dot: &Dot, holders: &Holders| last.iter().any(|of| of.includes(*dot, *holders));
-        let held = answers.held_back.extract_if(.., |(dot, holders, _)| is_held(dot, holders));
+        let last = last_replicated(&replies.awaiting_peers, is_replicated);
+        let is_replicated = |dot: &Dot, requirement: &AckRequirement| {
+            last.iter().any(|last_of_origin| last_of_origin.includes(*dot, *requirement))
+        };
+        let held =
+            replies.awaiting_peers.extract_if(.., |(dot, requirement, _)| is_replicated(dot, requirement));
         done.extend(held.map(|(.., waiting)| waiting));
         for Waiting { requester, reply, written, .. } in done {
-            if let (true, Some((dot, holders))) = (self.options.announce_applied, written) {
+            if let (true, Some((dot, requirement))) = (self.options.announce_applied, written) {
                 let (partition, index, term) = (self.partition, dot.counter, dot.origin);
-                let replicas = holders.level.map_or(1, |level| self.primaries.needed(level) as u32);
-                let beside = Some(replicas - 1).filter(|copies| *copies > 0);
-                let demand = holders.demand.or(beside.map(Acknowledgement::SemiSync));
-                outbox.event(Event::Acknowledged { partition, index, term, demand });
+                let replicas = requirement.level.map_or(1, |level| self.replica_set.needed(level) as u32);
+                let on_peers = Some(replicas - 1).filter(|copies| *copies > 0);
+                let ack_level = requirement.ack_level.or(on_peers.map(Acknowledgement::SemiSync));
+                outbox.event(Event::Acknowledged { partition, index, term, ack_level });
             }
             outbox.answers.push((requester, Reply::Done(reply)));
         }
-        // Beside the one that took the write, or with it if disks are counted.
-        let copies_of =
-            |wait: &Waits| causal.copies_of_all(&wait.written).saturating_sub(usize::from(!wait.durably));
-        let is_done = |wait: &Waits| copies_of(wait) >= wait.copies as usize || wait.until <= now.time;
-        for wait in answers.waits.extract_if(.., |wait| is_done(wait)) {
+        // The replica that accepted the write counts only for `WAITAOF`.
+        let copies_of = |wait: &PendingWait| {
+            causal.copies_of_all(&wait.written).saturating_sub(usize::from(!wait.durably))
+        };
+        let is_done = |wait: &PendingWait| copies_of(wait) >= wait.copies as usize || wait.until <= now.time;
+        for wait in replies.waits.extract_if(.., |wait| is_done(wait)) {
             let copies = copies_of(&wait) as i64;
             outbox.answers.push((wait.requester, Reply::Done(Value::Integer(copies))));
         }
-        if answers.next_sweep.is_some_and(|at| at <= now.time) {
+        if replies.next_sweep.is_some_and(|at| at <= now.time) {
             self.sweep(now, outbox);
         }
     }
 
     fn sweep(&mut self, now: Now, outbox: &mut Outbox) {
-        let answers = &mut self.answers;
+        let replies = &mut self.replies;
         let late = |waiting: &Waiting| waiting.deadline <= now.time;
         for waiting in
-            answers.durable.values_mut().flat_map(|waiting| waiting.extract_if(.., |one| late(one)))
+            replies.durable.values_mut().flat_map(|waiting| waiting.extract_if(.., |one| late(one)))
         {
             let reply = match waiting.written {
                 Some(_) => {
@@ -581,15 +602,15 @@ impl Replica {
             };
             outbox.answers.push((waiting.requester, reply));
         }
-        answers.durable.retain(|_, waiting| !waiting.is_empty());
-        for (.., waiting) in answers.held_back.extract_if(.., |(.., waiting)| late(waiting)) {
+        replies.durable.retain(|_, waiting| !waiting.is_empty());
+        for (.., waiting) in replies.awaiting_peers.extract_if(.., |(.., waiting)| late(waiting)) {
             let text =
                 "the write is done here, and is not known to be held by as many replicas as are asked for";
             outbox.answers.push((waiting.requester, Reply::Unknown(text.into())));
         }
-        for (_, work) in answers.parked.extract_if(.., |(_, work)| is_given_up(work, now)) {
-            outbox.answers.push((work.requester, behind()));
+        for (_, work) in replies.parked.extract_if(.., |(_, work)| has_timed_out(work, now)) {
+            outbox.answers.push((work.requester, behind_session()));
         }
-        answers.next_sweep = (!answers.is_empty()).then(|| now.time + SWEEP_INTERVAL);
+        replies.next_sweep = (!replies.is_empty()).then(|| now.time + SWEEP_INTERVAL);
     }
 }

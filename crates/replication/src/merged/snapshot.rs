@@ -1,4 +1,4 @@
-//! States on their way to the disk: snapshots of this replica's own, and what came from another one.
+//! Writes snapshot files, for both local snapshots and states received from a peer.
 
 use std::collections::VecDeque;
 
@@ -6,38 +6,38 @@ use bytes::Bytes;
 use consort_core::{Now, PartitionId, SnapshotWrite, Write};
 
 use super::Replica;
-use crate::causal::{StateFile, Taking};
+use crate::causal::{PendingSnapshot, StateFile};
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 
-/// Chunks on their way to the disk at a time.
-const CHUNKS_AHEAD: u64 = 2;
+/// The maximum number of chunks being written at a time.
+const MAX_CHUNKS_IN_FLIGHT: u64 = 2;
 
-/// See the module.
+/// The snapshot state of a merged replica.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    /// The number of the last file.
+    /// The number of the newest file.
     newest: u64,
-    /// Bytes of the log since the last snapshot.
+    /// The bytes logged since the last snapshot.
     pub log_bytes: u64,
-    /// The log begins after this entry.
+    /// The log starts after this index.
     pub log_start: u64,
-    taking: Option<(File, Taking)>,
+    local: Option<(File, PendingSnapshot)>,
     incoming: Option<Incoming>,
 }
 
-/// A file that is being written.
+/// A file being written.
 #[derive(Debug, Default)]
 struct File {
     number: u64,
-    /// Of the next piece.
+    /// The sequence number of the next chunk.
     sequence: u64,
     written: u64,
     is_ending: bool,
 }
 
-/// A state that came from another replica.
+/// A state received from a peer.
 #[derive(Debug)]
 struct Incoming {
     file: File,
@@ -48,7 +48,7 @@ struct Incoming {
 
 impl File {
     fn has_room(&self) -> bool {
-        self.sequence < self.written + CHUNKS_AHEAD && !self.is_ending
+        self.sequence < self.written + MAX_CHUNKS_IN_FLIGHT && !self.is_ending
     }
 
     fn chunk(&mut self, partition: PartitionId, bytes: Bytes, outbox: &mut Outbox) {
@@ -63,7 +63,7 @@ impl File {
         outbox.outputs.push(Output::Snapshot(SnapshotWrite::Finish { partition, snapshot, sequence, meta }));
     }
 
-    /// A piece is on the disk. Says whether it was the last one.
+    /// Records that a chunk was written. Returns true if it completed the file.
     fn written(&mut self, sequence: u64) -> bool {
         self.written = self.written.max(sequence + 1);
         self.is_ending && sequence == self.sequence
@@ -71,7 +71,7 @@ impl File {
 }
 
 impl Snapshots {
-    /// Files have higher numbers than this.
+    /// New files get numbers above `newest`.
     pub fn after(newest: u64) -> Snapshots {
         Snapshots { newest, ..Snapshots::default() }
     }
@@ -85,9 +85,9 @@ impl Snapshots {
         outbox.outputs.push(Output::Snapshot(SnapshotWrite::Abort { partition, snapshot: number }));
     }
 
-    /// A state that came from another replica is to be made durable.
+    /// Starts persisting a state received from a peer, aborting any local snapshot.
     pub fn write_incoming(&mut self, partition: PartitionId, state: StateFile, outbox: &mut Outbox) {
-        if let Some((file, _)) = self.taking.take() {
+        if let Some((file, _)) = self.local.take() {
             self.abort(partition, file.number, outbox);
         }
         let file = self.next_file();
@@ -97,7 +97,7 @@ impl Snapshots {
 }
 
 impl Replica {
-    /// Begins, goes on with or ends a file.
+    /// Starts, continues or finishes a snapshot file.
     pub(super) fn take_snapshot(&mut self, now: Now, outbox: &mut Outbox) {
         let partition = self.partition;
         let Some(causal) = &self.causal else { return };
@@ -111,22 +111,22 @@ impl Replica {
             }
             return;
         }
-        if snapshots.taking.is_none() {
+        if snapshots.local.is_none() {
             let threshold = self.options.snapshot_log_bytes.max(causal.table().bytes());
-            // What is kept for others is in it, and most of that will be forgotten in a moment.
+            // A snapshot includes the retained log, most of which is about to be discarded after a repair.
             let threshold = if causal.is_healing(now) { 2 * threshold } else { threshold };
             if snapshots.log_bytes <= threshold || self.disk_full {
                 return;
             }
-            let Some(taking) = causal.begin_snapshot() else { return };
+            let Some(local) = causal.begin_snapshot() else { return };
             snapshots.log_bytes = 0;
-            snapshots.taking = Some((snapshots.next_file(), taking));
+            snapshots.local = Some((snapshots.next_file(), local));
         }
-        let Some((file, taking)) = &mut snapshots.taking else { return };
+        let Some((file, local)) = &mut snapshots.local else { return };
         while file.has_room() {
-            match causal.snapshot_chunk(taking) {
+            match causal.snapshot_chunk(local) {
                 Some(chunk) => file.chunk(partition, chunk, outbox),
-                None => match causal.snapshot_end(taking) {
+                None => match causal.snapshot_end(local) {
                     Some(meta) => file.end(partition, meta, outbox),
                     None => return,
                 },
@@ -134,7 +134,7 @@ impl Replica {
         }
     }
 
-    /// A piece of a file is on the disk.
+    /// Handles the completion of a snapshot write.
     pub fn snapshot_written(&mut self, number: u64, sequence: u64, outbox: &mut Outbox) {
         let partition = self.partition;
         let snapshots = &mut self.snapshots;
@@ -150,14 +150,13 @@ impl Replica {
             }
             outbox.event(Event::SnapshotInstalled { partition, index });
             index
-        } else if let Some((file, taking)) =
-            snapshots.taking.as_mut().filter(|(file, _)| file.number == number)
+        } else if let Some((file, local)) = snapshots.local.as_mut().filter(|(file, _)| file.number == number)
         {
             if !file.written(sequence) {
                 return;
             }
-            let index = taking.index();
-            snapshots.taking = None;
+            let index = local.index();
+            snapshots.local = None;
             outbox.event(Event::SnapshotTaken { partition, index });
             index
         } else {
@@ -169,10 +168,10 @@ impl Replica {
         }
     }
 
-    /// There was no room for a file, and what was written of it is gone. It is tried again when the log has grown as much again.
+    /// Handles a file that was deleted for lack of space. It is retried once the log has grown further.
     pub fn snapshot_failed(&mut self, number: u64) {
         let snapshots = &mut self.snapshots;
-        if snapshots.taking.take_if(|(file, _)| file.number == number).is_some() {
+        if snapshots.local.take_if(|(file, _)| file.number == number).is_some() {
             snapshots.log_bytes = self.options.snapshot_log_bytes / 2;
         }
         if snapshots.incoming.take_if(|incoming| incoming.file.number == number).is_some()

@@ -1,15 +1,18 @@
-//! How fresh a read has to be, and what a session has seen.
+//! Read consistency levels and session positions.
 //!
-//! A client chooses for its connection (`CLIENT CONSISTENCY`), a keyspace for all others (`READ`); without either a read is as its strategy
-//! makes it. What a level means does not depend on the strategy, but not every strategy can give every level ([`Consistency::refusal`]).
+//! A client sets the level for its connection (`CLIENT CONSISTENCY`) and a keyspace sets the default
+//! (`READ`); without either, the strategy's default applies. A level means the same under every strategy, but
+//! not every strategy supports every level ([`Consistency::refusal`]).
 //!
 //! - `strong`: linearizable (Herlihy and Wing 1990).
-//! - `bounded`: no older than so many milliseconds: all that was acknowledged that long before the read came is seen. The bound is kept without
-//!   anybody's wall clock: a replica that asks others at a time on *its own* clock, and has what they answered, is as fresh as that time. So
-//!   only the rates of clocks matter ([`Consistency::reaches_back`]).
-//! - `session`: read your writes, monotonic reads, writes follow reads (Terry et al., *Session guarantees for weakly consistent replicated
-//!   data*, 1994). What a session has seen is a place in a log, or a version vector, for each group that it has used ([`Seen`]).
-//! - `eventual`: whatever the nearest replica has.
+//! - `bounded`: the read sees every write acknowledged at least the given number of milliseconds before it
+//!   arrived. No wall clock is involved: a replica that queries others at some time on *its own* clock, and
+//!   then catches up with their replies, is fresh as of that time. Only clock rates matter
+//!   ([`Consistency::max_staleness`]).
+//! - `session`: read your writes, monotonic reads, writes follow reads (Terry et al., *Session guarantees for
+//!   weakly consistent replicated data*, 1994). A session keeps a log position or version vector for each
+//!   group that it has used ([`SessionPosition`]).
+//! - `eventual`: the nearest replica's current state.
 
 use std::time::Duration;
 
@@ -19,24 +22,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::policy::StrategyKind;
 
-/// How fresh a read has to be.
+/// The required freshness of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Consistency {
-    /// It sees all that was acknowledged before it was sent.
+    /// Sees every write acknowledged before the read was sent.
     Strong,
-    /// It sees all that was acknowledged so many milliseconds before.
+    /// Sees every write acknowledged at least this many milliseconds earlier.
     Bounded(u32),
-    /// It sees what its session has written and seen.
+    /// Sees everything that its session has written or read.
     Session,
-    /// It sees what the nearest replica has.
+    /// Sees the nearest replica's current state.
     Eventual,
 }
 
-/// The longest bound: a day.
-pub const LONGEST_BOUND_MS: u32 = 86_400_000;
+/// One day.
+pub const MAX_BOUND_MS: u32 = 86_400_000;
 
 impl Consistency {
-    /// The level that the words spell, and how many words that are; `None`: none.
+    /// Parses a level from the start of `words`. Returns it with the number of words consumed.
     pub fn parse(words: &[Bytes]) -> Option<(Consistency, usize)> {
         let word = words.first()?.to_ascii_lowercase();
         match &word[..] {
@@ -45,14 +48,14 @@ impl Consistency {
             b"eventual" => Some((Consistency::Eventual, 1)),
             b"bounded" => {
                 let bound = std::str::from_utf8(words.get(1)?).ok()?.parse::<u32>().ok()?;
-                let bound = (1..=LONGEST_BOUND_MS).contains(&bound).then_some(bound)?;
+                let bound = (1..=MAX_BOUND_MS).contains(&bound).then_some(bound)?;
                 Some((Consistency::Bounded(bound), 2))
             }
             _ => None,
         }
     }
 
-    /// As it is spelled.
+    /// Returns the level in command syntax.
     pub fn name(self) -> String {
         match self {
             Consistency::Strong => "strong".into(),
@@ -62,7 +65,7 @@ impl Consistency {
         }
     }
 
-    /// Why a keyspace of that strategy cannot give it.
+    /// Returns an error message if the strategy does not support this level.
     pub fn refusal(self, strategy: StrategyKind, is_sloppy: bool) -> Option<&'static str> {
         match (strategy, self) {
             (StrategyKind::MultiPrimary, Consistency::Strong) => Some(
@@ -83,27 +86,27 @@ impl Consistency {
         }
     }
 
-    /// How old what is known may be for this level, on a clock whose rate may be off by so much in either direction; `None`: it is not about
-    /// time.
-    pub fn reaches_back(self, clock_drift_ppm: u32) -> Option<Duration> {
+    /// Returns the permitted staleness, measured on a clock that may drift by `clock_drift_ppm` in either
+    /// direction; `None` unless the level is `bounded`.
+    pub fn max_staleness(self, clock_drift_ppm: u32) -> Option<Duration> {
         let Consistency::Bounded(bound) = self else { return None };
         let micros = u64::from(bound) * 1000;
-        // This clock may be slow, and then more time has passed than it says.
+        // The local clock may be slow, in which case more time has passed than it shows.
         Some(Duration::from_micros(micros - micros * u64::from(clock_drift_ppm) / 1_000_000))
     }
 
-    /// As a number, for [`Consistency::of_rank`].
+    /// Encodes the level as a number, for [`Consistency::from_rank`].
     pub(crate) fn rank(self) -> u32 {
         match self {
             Consistency::Strong => u32::MAX,
             Consistency::Session => u32::MAX - 1,
             Consistency::Eventual => u32::MAX - 2,
-            Consistency::Bounded(bound) => bound.min(LONGEST_BOUND_MS),
+            Consistency::Bounded(bound) => bound.min(MAX_BOUND_MS),
         }
     }
 
-    /// The one of that [rank](Consistency::rank).
-    pub(crate) fn of_rank(rank: u32) -> Consistency {
+    /// The inverse of [`Consistency::rank`].
+    pub(crate) fn from_rank(rank: u32) -> Consistency {
         match u32::MAX - rank {
             0 => Consistency::Strong,
             1 => Consistency::Session,
@@ -113,34 +116,29 @@ impl Consistency {
     }
 }
 
-/// What a session has seen of a group.
+/// A session's position in one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Seen {
-    /// Of one with a log: up to an entry. Terms come first: who has applied an entry of a later term has all of the earlier ones that there are.
-    Log {
-        /// The entry's term.
-        term: u64,
-        /// Its index.
-        index: u64,
-    },
-    /// Of one whose replicas all take writes: these mutations.
+pub enum SessionPosition {
+    /// A log position in an ordered group. Terms are compared first: a replica that has applied an entry of a
+    /// later term has all surviving entries of earlier terms.
+    Log { term: u64, index: u64 },
+    /// The mutations seen in a merged group.
     Vector(Box<VersionVector>),
 }
 
 const LOG: u8 = 0;
 const VECTOR: u8 = 1;
 
-impl Seen {
-    /// As bytes.
+impl SessionPosition {
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         match self {
-            Seen::Log { term, index } => {
+            SessionPosition::Log { term, index } => {
                 out.put_u8(LOG);
                 out.put_u64_le(*term);
                 out.put_u64_le(*index);
             }
-            Seen::Vector(vector) => {
+            SessionPosition::Vector(vector) => {
                 out.put_u8(VECTOR);
                 vector.encode(&mut out);
             }
@@ -148,38 +146,47 @@ impl Seen {
         out.freeze()
     }
 
-    /// What the bytes say; `None`: they are something else.
-    pub fn decode(bytes: &Bytes) -> Option<Seen> {
+    /// Returns `None` if the bytes are malformed.
+    pub fn decode(bytes: &Bytes) -> Option<SessionPosition> {
         let mut bytes = bytes.clone();
-        let seen = match bytes.try_get_u8().ok()? {
-            LOG => Seen::Log { term: bytes.try_get_u64_le().ok()?, index: bytes.try_get_u64_le().ok()? },
-            VECTOR => Seen::Vector(Box::new(VersionVector::decode(&mut bytes).ok()?)),
+        let position = match bytes.try_get_u8().ok()? {
+            LOG => SessionPosition::Log {
+                term: bytes.try_get_u64_le().ok()?,
+                index: bytes.try_get_u64_le().ok()?,
+            },
+            VECTOR => SessionPosition::Vector(Box::new(VersionVector::decode(&mut bytes).ok()?)),
             _ => return None,
         };
-        bytes.is_empty().then_some(seen)
+        bytes.is_empty().then_some(position)
     }
 
-    /// All that one of the two says. They are of one group, and so of one kind.
+    /// Returns the least position that covers both. They must belong to the same group, and are therefore of
+    /// the same kind.
     #[must_use]
-    pub fn and(self, other: Seen) -> Seen {
+    pub fn merge(self, other: SessionPosition) -> SessionPosition {
         match (self, other) {
-            (Seen::Vector(mut one), Seen::Vector(other)) => {
+            (SessionPosition::Vector(mut one), SessionPosition::Vector(other)) => {
                 one.merge(&other);
-                Seen::Vector(one)
+                SessionPosition::Vector(one)
             }
-            (Seen::Log { term, index }, Seen::Log { term: other_term, index: other_index }) => {
+            (
+                SessionPosition::Log { term, index },
+                SessionPosition::Log { term: other_term, index: other_index },
+            ) => {
                 let (term, index) = (term, index).max((other_term, other_index));
-                Seen::Log { term, index }
+                SessionPosition::Log { term, index }
             }
             (_, other) => other,
         }
     }
 
-    /// Has who has applied the entry at `index`, of `term`, all that was seen?
+    /// Returns true if a replica that has applied the entry at `index` of `term` has reached this position.
     pub(crate) fn is_covered_by(&self, term: u64, index: u64) -> bool {
         match self {
-            Seen::Log { term: seen_term, index: seen_index } => (term, index) >= (*seen_term, *seen_index),
-            Seen::Vector(_) => false,
+            SessionPosition::Log { term: seen_term, index: seen_index } => {
+                (term, index) >= (*seen_term, *seen_index)
+            }
+            SessionPosition::Vector(_) => false,
         }
     }
 }
@@ -193,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_read_as_they_are_spelled() {
+    fn levels_round_trip() {
         for (text, level) in [
             ("strong", Consistency::Strong),
             ("BOUNDED 100", Consistency::Bounded(100)),
@@ -203,33 +210,38 @@ mod tests {
             let words = words(text);
             assert_eq!(Consistency::parse(&words), Some((level, words.len())));
             assert_eq!(level.name(), text.to_ascii_lowercase());
-            assert_eq!(Consistency::of_rank(level.rank()), level);
+            assert_eq!(Consistency::from_rank(level.rank()), level);
         }
-        for wrong in ["", "stron", "bounded", "bounded 0", "bounded -1", "bounded x", "bounded 86400001"] {
-            assert_eq!(Consistency::parse(&words(wrong)), None, "{wrong}");
+        for invalid in ["", "stron", "bounded", "bounded 0", "bounded -1", "bounded x", "bounded 86400001"] {
+            assert_eq!(Consistency::parse(&words(invalid)), None, "{invalid}");
         }
     }
 
     #[test]
-    fn what_was_seen_comes_back_as_it_was() {
+    fn session_position_round_trips() {
         let mut vector = VersionVector::new();
         vector.raise(7, 3);
         vector.raise(9, u64::MAX);
-        for seen in [Seen::Log { term: 3, index: u64::MAX }, Seen::Vector(Box::new(vector))] {
-            let bytes = seen.encode();
-            assert_eq!(Seen::decode(&bytes), Some(seen));
+        for position in
+            [SessionPosition::Log { term: 3, index: u64::MAX }, SessionPosition::Vector(Box::new(vector))]
+        {
+            let bytes = position.encode();
+            assert_eq!(SessionPosition::decode(&bytes), Some(position));
             for length in 0..bytes.len() {
-                assert_eq!(Seen::decode(&bytes.slice(..length)), None, "cut at {length}");
+                assert_eq!(SessionPosition::decode(&bytes.slice(..length)), None, "cut at {length}");
             }
         }
     }
 
     #[test]
-    fn a_later_term_covers_all_of_an_earlier_one() {
-        let seen = Seen::Log { term: 2, index: 90 };
-        assert!(seen.is_covered_by(3, 5) && seen.is_covered_by(2, 90));
-        assert!(!seen.is_covered_by(2, 89) && !seen.is_covered_by(1, 100));
-        assert_eq!(seen.clone().and(Seen::Log { term: 3, index: 5 }), Seen::Log { term: 3, index: 5 });
-        assert_eq!(seen.clone().and(Seen::Log { term: 1, index: 500 }), seen);
+    fn later_term_covers_all_of_an_earlier_term() {
+        let position = SessionPosition::Log { term: 2, index: 90 };
+        assert!(position.is_covered_by(3, 5) && position.is_covered_by(2, 90));
+        assert!(!position.is_covered_by(2, 89) && !position.is_covered_by(1, 100));
+        assert_eq!(
+            position.clone().merge(SessionPosition::Log { term: 3, index: 5 }),
+            SessionPosition::Log { term: 3, index: 5 }
+        );
+        assert_eq!(position.clone().merge(SessionPosition::Log { term: 1, index: 500 }), position);
     }
 }

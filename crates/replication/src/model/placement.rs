@@ -1,4 +1,5 @@
-//! Which partition holds a slot and which nodes hold a partition. Data with an epoch; the catalogue will make it.
+//! The assignment of slots to partitions and of partitions to nodes. The catalogue derives a placement for
+//! each epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -11,127 +12,127 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::consistency::Consistency;
 use crate::model::policy::StrategyKind;
-use crate::model::replica_set::Primaries;
+use crate::model::replica_set::ReplicaSet;
 use crate::model::version::Version;
 
 /// The map from slots to partitions to nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// Rises with every change.
+    /// Increases with every change.
     pub epoch: u64,
     /// The active cluster version: nothing newer may be stored or sent.
     #[serde(skip)]
     pub version: Version,
-    /// The nodes that vote on the catalogue which this follows from; empty if it follows from none.
+    /// The catalogue's voters; empty if the placement does not come from a catalogue.
     pub catalogue: Vec<NodeId>,
-    /// All members of the cluster, if it follows from a catalogue.
+    /// All cluster members, if the placement comes from a catalogue.
     pub members: Vec<NodeId>,
-    /// How fast a partition is copied to a new member at the most; 0: as fast as it goes.
+    /// The maximum rate at which a partition is copied to a new member; 0 means unlimited.
     #[serde(default)]
     pub move_bytes_per_second: u64,
-    /// By partition number. Together they cover all slots, each once.
+    /// Indexed by partition id. Together they cover each slot exactly once.
     pub partitions: Vec<PartitionPlacement>,
-    /// The split that is under way.
+    /// The split in progress.
     #[serde(skip)]
     pub split: Option<Split>,
-    /// For each partition that came about by a split, in the order of their numbers, which are the last: the partition that
-    /// was split.
+    /// The parent of each partition created by a split, in id order. These partitions have the highest ids.
     #[serde(skip)]
     pub parents: Vec<PartitionId>,
-    /// The numbers of the partitions in the order of their slots.
+    /// Partition ids in slot order.
     #[serde(skip)]
     pub(crate) by_slot: Vec<u32>,
-    /// The groups of keyspaces that have groups of their own.
+    /// The groups of `primary-replica` keyspaces.
     #[serde(skip)]
     pub groups: BTreeMap<PartitionId, Group>,
-    /// The replicas of keyspaces that take writes on all of them: one group for all slots of a `multi-primary` keyspace, one for each range of
-    /// slots of a `leaderless` one.
+    /// The replica sets of merged keyspaces: one for a whole `multi-primary` keyspace, and one per slot range
+    /// of a `leaderless` keyspace.
     #[serde(skip)]
-    pub primaries: BTreeMap<PartitionId, Primaries>,
-    /// So many keyspaces were given a number so far.
+    pub replica_sets: BTreeMap<PartitionId, ReplicaSet>,
+    /// The count of keyspace numbers assigned so far.
     #[serde(skip)]
     pub keyspaces_numbered: u16,
-    /// The zones of the members, as numbers.
+    /// The zone number of each member.
     #[serde(skip)]
     pub zones: BTreeMap<NodeId, u16>,
-    /// The members that may be given something new to hold.
+    /// The members that may be assigned new data.
     #[serde(skip)]
     pub active: Vec<NodeId>,
-    /// How fresh reads are to be by the prefix of their keyspace, if any keyspace says so.
+    /// The default consistency level by keyspace prefix, if any keyspace sets one.
     #[serde(skip)]
     pub reads: BTreeMap<Bytes, Option<Consistency>>,
-    /// Nodes that hold copies for reads alone, by partition or group, if any do.
+    /// Read replicas by partition or group.
     #[serde(skip)]
-    pub readers: BTreeMap<PartitionId, Vec<Reader>>,
-    /// The prefixes of keyspaces and their numbers, if any of them has groups of its own: 0 where it has none.
+    pub read_replicas: BTreeMap<PartitionId, Vec<ReadReplica>>,
+    /// Keyspace numbers by prefix, if any keyspace has its own groups; 0 for those that do not.
     #[serde(skip)]
     pub prefixes: BTreeMap<Bytes, u16>,
 }
 
-/// A partition is being divided: its slots from `first_slot` on become a partition of their own.
+/// A split in progress: the slots from `first_slot` on become a new partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Split {
-    /// The partition that is divided.
+    /// The partition being split.
     pub parent: PartitionId,
-    /// The number of the new one: the next.
+    /// The new partition, which has the next unused id.
     pub child: PartitionId,
-    /// Its first slot.
+    /// The child's first slot.
     pub first_slot: u16,
 }
 
-/// A node that holds a copy for a while, to answer reads with: it has no say, and nobody counts on it.
+/// A temporary replica that serves weak reads. It does not vote or count towards durability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reader {
-    /// The node.
+pub struct ReadReplica {
+    /// The node that holds it.
     pub node: NodeId,
-    /// It has caught up once: it may be asked.
+    /// Whether it has caught up once and may serve reads.
     pub ready: bool,
 }
 
-/// Where one partition lives.
+/// The slots and nodes of one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionPlacement {
     /// The first slot.
     pub first_slot: u16,
-    /// The last slot, included.
+    /// The last slot, inclusive.
     pub last_slot: u16,
     /// The nodes that hold it; the first is the preferred leader.
     pub replicas: Vec<NodeId>,
-    /// The index, in the partition's own log, of the membership that `replicas` stands for; 0: the first one. A node that is
-    /// not wanted here and knows of no later membership may forget the partition.
+    /// The index in the partition's log of the membership that `replicas` reflects; 0 for the initial one. A
+    /// node that is not listed and knows of no later membership may drop the partition.
     pub settled_at: u64,
-    /// The nodes that are to hold it instead; empty: these.
+    /// The target nodes of a move; empty if there is none.
     pub moving_to: Vec<NodeId>,
 }
 
 impl PartitionPlacement {
-    /// Who is to hold it in the end, the preferred leader first.
+    /// The nodes that should eventually hold the partition, preferred leader first.
     pub fn wanted(&self) -> &[NodeId] {
         if self.moving_to.is_empty() { &self.replicas } else { &self.moving_to }
     }
 
-    /// Does the node hold it, or is it to?
-    pub fn places(&self, node: NodeId) -> bool {
+    /// Whether `node` is a current or target replica.
+    pub fn includes(&self, node: NodeId) -> bool {
         self.replicas.contains(&node) || self.moving_to.contains(&node)
     }
 }
 
 impl Placement {
-    /// What follows from these partitions.
-    pub fn of(partitions: Vec<PartitionPlacement>) -> Placement {
+    /// Builds a placement from its partitions.
+    pub fn new(partitions: Vec<PartitionPlacement>) -> Placement {
         Placement { partitions, ..Placement::default() }.indexed()
     }
 
-    /// The same, ready to be asked for slots: what was read back is not.
+    /// Builds the slot index, which a deserialized placement lacks.
     pub fn indexed(mut self) -> Placement {
         self.by_slot = (0..self.partitions.len() as u32).collect();
         self.by_slot.sort_by_key(|&number| self.partitions[number as usize].first_slot);
         self
     }
 
-    /// `partitions` equal ranges of slots, each on `replication_factor` of `nodes`, the preferred leader going round.
+    /// Creates `partitions` equal slot ranges, each on `replication_factor` of `nodes`, rotating the
+    /// preferred leader.
     pub fn round_robin(nodes: &[NodeId], partitions: u32, replication_factor: usize) -> Placement {
-        let mut placement = Placement { epoch: 1, ..Placement::of_slots(partitions) };
+        let mut placement = Placement { epoch: 1, ..Placement::with_equal_ranges(partitions) };
         let copies = replication_factor.min(nodes.len());
         for (number, placed) in placement.partitions.iter_mut().enumerate() {
             placed.replicas = (0..copies).map(|copy| nodes[(number + copy) % nodes.len()]).collect();
@@ -139,21 +140,21 @@ impl Placement {
         placement
     }
 
-    /// Which slots are in which partition, and nothing else.
-    pub fn of_slots(partitions: u32) -> Placement {
+    /// Creates equal slot ranges without any replicas.
+    pub fn with_equal_ranges(partitions: u32) -> Placement {
         let partitions = partitions.clamp(1, u32::from(SLOTS));
         let first = |partition: u32| (u64::from(partition) * u64::from(SLOTS) / u64::from(partitions)) as u16;
-        let place = |partition: u32| PartitionPlacement {
+        let range = |partition: u32| PartitionPlacement {
             first_slot: first(partition),
             last_slot: first(partition + 1).wrapping_sub(1).min(SLOTS - 1),
             replicas: Vec::new(),
             settled_at: 0,
             moving_to: Vec::new(),
         };
-        Placement::of((0..partitions).map(place).collect())
+        Placement::new((0..partitions).map(range).collect())
     }
 
-    /// How fresh the keyspace of a key wants its reads to be, if it says so.
+    /// The default consistency level of the key's keyspace, if it sets one.
     pub fn read_level(&self, key: &[u8]) -> Option<Consistency> {
         if self.reads.is_empty() {
             return None;
@@ -161,20 +162,21 @@ impl Placement {
         longest_prefix(&self.reads, key).and_then(|(_, level)| *level)
     }
 
-    /// Why the reads of a group cannot be so fresh, whatever the state of things.
+    /// The error to return if the group's strategy can never provide `level`.
     pub fn refusal(&self, partition: PartitionId, level: Consistency) -> Option<&'static str> {
-        match self.primaries.get(&partition)?.leaderless {
+        match self.replica_sets.get(&partition)?.leaderless {
             None => level.refusal(StrategyKind::MultiPrimary, false),
             Some(options) => level.refusal(StrategyKind::Leaderless, options.sloppy),
         }
     }
 
-    /// Of what a session has used the parts that were split off since there were so many partitions: what it did may have been done there.
-    pub fn with_children(&self, used: &mut BTreeSet<PartitionId>, layout: u32) {
+    /// Extends a session's `used` partitions with the children split off since the partition count was
+    /// `partition_count`, because its writes may now be there.
+    pub fn with_children(&self, used: &mut BTreeSet<PartitionId>, partition_count: u32) {
         let first = self.partitions.len() - self.parents.len().min(self.partitions.len());
         for (number, parent) in self.parents.iter().enumerate() {
             let child = PartitionId((first + number) as u32);
-            if child.0 >= layout && used.contains(parent) {
+            if child.0 >= partition_count && used.contains(parent) {
                 used.insert(child);
             }
         }
@@ -187,35 +189,36 @@ impl Placement {
         PartitionId(self.by_slot.get(after.saturating_sub(1)).copied().unwrap_or(0))
     }
 
-    /// The partition that is at home there, or the group of a keyspace of its own.
-    pub fn at(&self, home: consort_data::Home) -> PartitionId {
-        if home.keyspace == 0 {
-            return self.partition_of(home.slot);
+    /// The partition or group that holds a key location.
+    pub fn group_at(&self, location: consort_data::KeyLocation) -> PartitionId {
+        if location.keyspace == 0 {
+            return self.partition_of(location.slot);
         }
-        // In the order in which they are numbered.
+        // Group ids are in slot order.
         let groups = self
-            .groups_of(home.keyspace)
+            .groups_of(location.keyspace)
             .map(|(partition, group)| (partition, group.configuration.first_slot));
-        let primaries = self.primaries_of(home.keyspace).map(|(partition, group)| (partition, group.slots.0));
-        let up_to = groups.chain(primaries).take_while(|(_, first_slot)| *first_slot <= home.slot);
-        up_to.last().map_or(PartitionId::of_keyspace(home.keyspace, 0), |(partition, _)| partition)
+        let replica_sets =
+            self.replica_sets_of(location.keyspace).map(|(partition, group)| (partition, group.slots.0));
+        let up_to = groups.chain(replica_sets).take_while(|(_, first_slot)| *first_slot <= location.slot);
+        up_to.last().map_or(PartitionId::of_keyspace(location.keyspace, 0), |(partition, _)| partition)
     }
 
-    /// The groups of a keyspace whose replicas all take writes, in the order of their slots.
-    pub fn primaries_of(&self, keyspace: u16) -> impl Iterator<Item = (PartitionId, &Primaries)> {
-        self.primaries
+    /// The replica sets of a merged keyspace, in slot order.
+    pub fn replica_sets_of(&self, keyspace: u16) -> impl Iterator<Item = (PartitionId, &ReplicaSet)> {
+        self.replica_sets
             .range(PartitionId::all_of_keyspace(keyspace))
             .map(|(partition, group)| (*partition, group))
     }
 
-    /// The groups of a keyspace, in the order of their slots.
+    /// The groups of a `primary-replica` keyspace, in slot order.
     pub fn groups_of(&self, keyspace: u16) -> impl Iterator<Item = (PartitionId, &Group)> {
         self.groups
             .range(PartitionId::all_of_keyspace(keyspace))
             .map(|(partition, group)| (*partition, group))
     }
 
-    /// Is all of a keyspace in one group, whose leader or replicas see all of its keys at once?
+    /// Whether the keyspace is a single group, whose leader or replicas see all its keys at once.
     fn is_one_group(&self, keyspace: u16) -> bool {
         if keyspace == 0 {
             return self.partitions.len() == 1;
@@ -223,22 +226,22 @@ impl Placement {
         let first = PartitionId::of_keyspace(keyspace, 0);
         match self.groups.get(&first) {
             Some(group) => group.configuration.last_slot == SLOTS - 1,
-            None => self.primaries.get(&first).is_some_and(|group| group.leaderless.is_none()),
+            None => self.replica_sets.get(&first).is_some_and(|group| group.leaderless.is_none()),
         }
     }
 
-    /// Does anybody hold that partition or group, as far as is known?
+    /// Whether this placement includes the partition or group.
     pub fn has(&self, partition: PartitionId) -> bool {
         match partition {
             CATALOGUE => !self.catalogue.is_empty(),
             _ if partition.keyspace() != 0 => {
-                self.groups.contains_key(&partition) || self.primaries.contains_key(&partition)
+                self.groups.contains_key(&partition) || self.replica_sets.contains_key(&partition)
             }
             _ => self.get(partition).is_some(),
         }
     }
 
-    /// The first and the last slot of a partition, or of a group with a primary.
+    /// The first and last slot of a partition or `primary-replica` group.
     pub fn slots_of(&self, partition: PartitionId) -> Option<(u16, u16)> {
         match self.groups.get(&partition) {
             Some(group) => Some((group.configuration.first_slot, group.configuration.last_slot)),
@@ -246,23 +249,24 @@ impl Placement {
         }
     }
 
-    /// Everything that holds keys: partitions, then groups.
+    /// All partitions, followed by all groups.
     pub fn all(&self) -> impl Iterator<Item = PartitionId> {
-        let groups = self.groups.keys().chain(self.primaries.keys()).copied();
+        let groups = self.groups.keys().chain(self.replica_sets.keys()).copied();
         (0..self.partitions.len() as u32).map(PartitionId).chain(groups)
     }
 
-    /// All partitions, in the order of their slots.
+    /// All partitions, in slot order.
     pub fn in_order(&self) -> impl Iterator<Item = (PartitionId, &PartitionPlacement)> {
         self.by_slot.iter().map(|&number| (PartitionId(number), &self.partitions[number as usize]))
     }
 
-    /// Which of two placements knows of more splits: partitions only ever become more, one at a time.
-    pub fn layout(&self) -> u32 {
+    /// The partition count. It only grows, by one per split, so it orders placements by the splits they
+    /// include.
+    pub fn partition_count(&self) -> u32 {
         self.partitions.len() as u32
     }
 
-    /// The partition that was split to make this one; `None` for those of the beginning.
+    /// The partition that this one was split from; `None` for the initial partitions.
     pub fn parent_of(&self, partition: PartitionId) -> Option<PartitionId> {
         match self.split {
             Some(split) if split.child == partition => Some(split.parent),
@@ -273,7 +277,7 @@ impl Placement {
         }
     }
 
-    /// The partition of the beginning that this one's slots were in.
+    /// The initial partition that held this one's slots.
     pub fn root_of(&self, mut partition: PartitionId) -> PartitionId {
         while let Some(parent) = self.parent_of(partition) {
             partition = parent;
@@ -281,25 +285,25 @@ impl Placement {
         partition
     }
 
-    /// Which of a node's `lanes` shards has a partition, if the node has it: they go round by number, and what a partition
-    /// is split into stays where its data is.
-    pub fn lane_of(&self, partition: PartitionId, lanes: u8) -> u8 {
+    /// The index of the shard, among a node's `shard_count`, that owns a partition. Assignment is round-robin
+    /// by id, and a child stays on its parent's shard, where its data is.
+    pub fn shard_of(&self, partition: PartitionId, shard_count: u8) -> u8 {
         let partition = match partition.keyspace() {
             0 => partition,
             _ => PartitionId(partition.0 & 0xffff),
         };
-        (self.root_of(partition).0 % u32::from(lanes.max(1))) as u8
+        (self.root_of(partition).0 % u32::from(shard_count.max(1))) as u8
     }
 
-    /// Who holds a copy of a partition or group for reads alone.
-    pub fn readers_of(&self, partition: PartitionId) -> &[Reader] {
-        self.readers.get(&partition).map_or(&[], |readers| &readers[..])
+    /// The read replicas of a partition or group.
+    pub fn read_replicas_of(&self, partition: PartitionId) -> &[ReadReplica] {
+        self.read_replicas.get(&partition).map_or(&[], |read_replicas| &read_replicas[..])
     }
 
-    /// Does a node hold a copy of a partition, or is it to, if only for reads?
-    pub fn places(&self, partition: PartitionId, node: NodeId) -> bool {
-        self.get(partition).is_some_and(|placed| placed.places(node))
-            || self.readers_of(partition).iter().any(|reader| reader.node == node)
+    /// Whether `node` is a current, target or read replica of the partition.
+    pub fn includes(&self, partition: PartitionId, node: NodeId) -> bool {
+        self.get(partition).is_some_and(|placed| placed.includes(node))
+            || self.read_replicas_of(partition).iter().any(|reader| reader.node == node)
     }
 
     /// The placement of a partition.
@@ -308,35 +312,36 @@ impl Placement {
     }
 }
 
-impl consort_data::Homes for Placement {
+impl consort_data::KeyLocator for Placement {
     fn keyspace_of(&self, key: &[u8]) -> u16 {
         longest_prefix(&self.prefixes, key).map_or(0, |(_, number)| *number)
     }
 
-    fn group_of(&self, home: consort_data::Home) -> u32 {
-        self.at(home).0
+    fn group_of(&self, location: consort_data::KeyLocation) -> u32 {
+        self.group_at(location).0
     }
 
-    /// Where one group holds all slots, keys need not share one.
-    fn home_of(&self, key: &[u8]) -> consort_data::Home {
+    /// If one group holds all slots, keys used together need not share a slot.
+    fn location_of(&self, key: &[u8]) -> consort_data::KeyLocation {
         let keyspace = self.keyspace_of(key);
         let slot = if self.is_one_group(keyspace) { 0 } else { consort_data::slot::key_slot(key) };
-        consort_data::Home { keyspace, slot }
+        consort_data::KeyLocation { keyspace, slot }
     }
 
-    fn home_of_all(&self, beginning: &[u8]) -> Option<consort_data::Home> {
-        let home = self.home_of(beginning);
-        let longer = self.prefixes.range::<[u8], _>((Bound::Excluded(beginning), Bound::Unbounded));
-        let mut within = longer.take_while(|(prefix, _)| prefix.starts_with(beginning));
-        let is_one = within.all(|(_, keyspace)| *keyspace == home.keyspace);
-        let is_told = self.is_one_group(home.keyspace) || consort_data::slot::has_tag(beginning);
-        (is_one && is_told).then_some(home)
+    fn location_of_prefix(&self, key_prefix: &[u8]) -> Option<consort_data::KeyLocation> {
+        let location = self.location_of(key_prefix);
+        let longer = self.prefixes.range::<[u8], _>((Bound::Excluded(key_prefix), Bound::Unbounded));
+        let mut within = longer.take_while(|(prefix, _)| prefix.starts_with(key_prefix));
+        let is_one_keyspace = within.all(|(_, keyspace)| *keyspace == location.keyspace);
+        let is_slot_fixed = self.is_one_group(location.keyspace) || consort_data::slot::has_tag(key_prefix);
+        (is_one_keyspace && is_slot_fixed).then_some(location)
     }
 }
 
-/// The entry of a map by prefixes whose prefix is the longest that `key` has.
+/// The entry of `map` with the longest prefix of `key`.
 pub(crate) fn longest_prefix<'a, T>(map: &'a BTreeMap<Bytes, T>, key: &[u8]) -> Option<(&'a Bytes, &'a T)> {
-    // Prefixes of a key sort before it, the longest last; what lies between shares less with it.
+    // A key's prefixes sort before it, longest last. Any other entry in between shares a shorter prefix with
+    // it.
     let mut end = key.len();
     loop {
         let (prefix, value) =

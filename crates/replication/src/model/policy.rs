@@ -1,26 +1,25 @@
-//! Keyspaces: a key prefix and how its keys are replicated.
+//! Keyspaces and their replication policies.
 
 use consort_raft::group::PrimaryReplica;
 use serde::{Deserialize, Serialize};
 
 use crate::model::replica_set::{Leaderless, MultiPrimary};
 
-/// How the copies of a keyspace's keys agree. The set is closed.
+/// A replication strategy. The set is closed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StrategyKind {
     /// Consensus on a log (Ongaro 2014).
     #[default]
     Raft,
-    /// One writer and its replicas, chosen by the catalogue (Lin et al., MSR-TR-2008-25).
+    /// A primary appointed by the catalogue ships its log to replicas (Lin et al., MSR-TR-2008-25).
     PrimaryReplica,
-    /// Every replica takes writes; causal delivery and merging.
+    /// Every replica accepts writes, which are delivered in causal order and merged.
     MultiPrimary,
-    /// Any replica coordinates; quorums of reads and writes (DeCandia et al. 2007).
+    /// Any replica coordinates read and write quorums (DeCandia et al. 2007).
     Leaderless,
 }
 
 impl StrategyKind {
-    /// All of them.
     pub const ALL: [StrategyKind; 4] = [
         StrategyKind::Raft,
         StrategyKind::PrimaryReplica,
@@ -28,7 +27,7 @@ impl StrategyKind {
         StrategyKind::Leaderless,
     ];
 
-    /// As it is spelled in `KEYSPACE CREATE ... STRATEGY`.
+    /// Returns the name used in `KEYSPACE CREATE ... STRATEGY`.
     pub fn name(self) -> &'static str {
         match self {
             StrategyKind::Raft => "raft",
@@ -38,44 +37,39 @@ impl StrategyKind {
         }
     }
 
-    /// The one that is spelled so, in any case.
+    /// Parses a strategy name, ignoring case.
     pub fn parse(name: &[u8]) -> Option<StrategyKind> {
         StrategyKind::ALL.into_iter().find(|kind| name.eq_ignore_ascii_case(kind.name().as_bytes()))
     }
 }
 
-/// How a keyspace is replicated.
+/// A keyspace's strategy and its options.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Policy {
     /// Consensus; it has no options.
     #[default]
     Raft,
-    /// One primary and its replicas in each group of the keyspace's own.
+    /// The keyspace has its own groups, each with one primary.
     PrimaryReplica {
-        /// The keyspace's number, which its groups carry and which is never given to another one; 0 in a change that is asked
-        /// for.
+        /// The keyspace number, which is part of its group ids and is never reused; 0 in a proposed change.
         number: u16,
-        /// How writes are acknowledged, and what goes with it.
         options: PrimaryReplica,
     },
-    /// Every replica takes writes, and they merge.
+    /// Every replica accepts writes, which merge.
     MultiPrimary {
-        /// As above.
+        /// The keyspace number.
         number: u16,
-        /// What becomes of what was written at the same time, and on how many nodes.
         options: MultiPrimary,
     },
-    /// Any replica takes a request, and asks others before it answers.
+    /// Any replica coordinates a request and consults a quorum before it replies.
     Leaderless {
-        /// As above.
+        /// The keyspace number.
         number: u16,
-        /// How many are asked.
         options: Leaderless,
     },
 }
 
 impl Policy {
-    /// Its strategy.
     pub fn strategy(&self) -> StrategyKind {
         match self {
             Policy::Raft => StrategyKind::Raft,
@@ -85,7 +79,7 @@ impl Policy {
         }
     }
 
-    /// The number of the keyspace, if it has groups of its own; else 0.
+    /// Returns the keyspace number, or 0 if the keyspace has no groups of its own.
     pub fn number(&self) -> u16 {
         match self {
             Policy::Raft => 0,
@@ -99,8 +93,7 @@ impl Policy {
 /// A keyspace. Its prefix is its key in the catalogue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keyspace {
-    /// How it is replicated.
     pub policy: Policy,
-    /// The epoch of the catalogue that it was made in: another keyspace of the same prefix is another one.
-    pub since: u64,
+    /// The epoch of creation, which distinguishes this keyspace from a dropped one with the same prefix.
+    pub created_epoch: u64,
 }

@@ -1,7 +1,7 @@
-//! Clients that want to know a write held by more than their keyspace asks for: `CLIENT ACK` and `WAIT`.
+//! Per-client acknowledgement levels above the keyspace's: `CLIENT ACK` and `WAIT`.
 //!
-//! Such a write is applied, and others see it, when the keyspace's own acknowledgement is there; who asked for more is answered
-//! once that is there, too. If the primary is deposed before, nobody can say what became of it.
+//! Such a write is applied and visible once it meets the keyspace's level, but its client is answered only
+//! when the higher level is met too. If the primary is deposed before that, the outcome is unknown.
 
 use consort_core::{Now, Time};
 use consort_raft::group::Acknowledgement;
@@ -10,22 +10,22 @@ use consort_resp::Value;
 use super::Replica;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester};
-use crate::model::request::{ANOTHER_TERM, Reply};
+use crate::model::request::{Reply, TERM_CHANGED};
 
-/// A write that is done, and not yet held by as many as somebody wants to know.
+/// The reply to an applied write that does not yet have the requested number of copies.
 #[derive(Debug)]
-pub(crate) struct HeldBack {
+pub(crate) struct DeferredReply {
     index: u64,
     term: u64,
-    demand: Acknowledgement,
+    ack_level: Acknowledgement,
     requester: Requester,
     reply: Value,
     deadline: Time,
 }
 
-/// A `WAIT`.
+/// A pending `WAIT`.
 #[derive(Debug)]
-pub(crate) struct Waits {
+pub(crate) struct AckWait {
     index: u64,
     copies: u32,
     durably: bool,
@@ -34,18 +34,18 @@ pub(crate) struct Waits {
 }
 
 impl Replica {
-    /// Why the demand cannot be met, if so.
-    pub(super) fn refuse_demand(&self, demand: Acknowledgement) -> Option<String> {
+    /// The error to return if the acknowledgement level cannot be met.
+    pub(super) fn check_ack_level(&self, ack_level: Acknowledgement) -> Option<String> {
         let group = self.raft.group()?;
         let policy = group.policy.acknowledgement;
-        if demand.rank() < policy.rank() {
+        if ack_level.rank() < policy.rank() {
             return Some(
                 "ERR the keyspace asks for more than CLIENT ACK says, and that cannot be weakened; nothing was written"
                     .into(),
             );
         }
         let others = group.configuration.in_sync.len() - 1;
-        let needed = demand.copies(others);
+        let needed = ack_level.copies(others);
         (needed > others).then(|| {
             format!(
                 "NOREPLICAS {others} replicas are in sync beside the primary, and {needed} are asked for; nothing was written"
@@ -53,28 +53,35 @@ impl Replica {
         })
     }
 
-    /// A write is done: its client is told, or waits for more.
+    /// Answers an applied write, or defers the reply until its acknowledgement level is met.
     pub(super) fn answer_write(
         &mut self,
         (index, term): (u64, u64),
-        demand: Option<Acknowledgement>,
+        ack_level: Option<Acknowledgement>,
         (requester, deadline): (Requester, Time),
         reply: Value,
         outbox: &mut Outbox,
     ) {
-        if let Some(demand) = demand.filter(|demand| self.raft.held_by(*demand) < index) {
+        if let Some(ack_level) = ack_level.filter(|ack_level| self.raft.held_by(*ack_level) < index) {
             if self.raft.is_leader() && term == self.raft.term() {
-                return self.held_back.push(HeldBack { index, term, demand, requester, reply, deadline });
+                return self.deferred_replies.push(DeferredReply {
+                    index,
+                    term,
+                    ack_level,
+                    requester,
+                    reply,
+                    deadline,
+                });
             }
-            return outbox.answers.push((requester, too_few()));
+            return outbox.answers.push((requester, too_few_copies()));
         }
         if self.options.announce_applied {
-            outbox.event(Event::Acknowledged { partition: self.partition, index, term, demand });
+            outbox.event(Event::Acknowledged { partition: self.partition, index, term, ack_level });
         }
         outbox.answers.push((requester, Reply::Done(reply)));
     }
 
-    /// `WAIT` at the primary.
+    /// Handles `WAIT` on the primary.
     pub(super) fn wait_for_copies(
         &mut self,
         requester: Requester,
@@ -83,62 +90,62 @@ impl Replica {
         outbox: &mut Outbox,
     ) {
         if self.raft.term() != term {
-            return outbox.answers.push((requester, Reply::Done(Value::Integer(ANOTHER_TERM))));
+            return outbox.answers.push((requester, Reply::Done(Value::Integer(TERM_CHANGED))));
         }
         let until = now.time + std::time::Duration::from_millis(u64::from(milliseconds));
-        self.waits.push(Waits { index: self.raft.last_index(), copies, durably, requester, until });
-        self.answer_demands(now, outbox);
-        if !self.waits.is_empty() {
-            self.raft.hurry();
+        self.ack_waits.push(AckWait { index: self.raft.last_index(), copies, durably, requester, until });
+        self.answer_ack_waits(now, outbox);
+        if !self.ack_waits.is_empty() {
+            self.raft.request_sync();
         }
     }
 
-    /// Answers those whose demand is met, or who waited for long enough.
-    pub(super) fn answer_demands(&mut self, now: Now, outbox: &mut Outbox) {
-        if self.held_back.is_empty() && self.waits.is_empty() {
+    /// Answers requests whose acknowledgement level is met or whose deadline has passed.
+    pub(super) fn answer_ack_waits(&mut self, now: Now, outbox: &mut Outbox) {
+        if self.deferred_replies.is_empty() && self.ack_waits.is_empty() {
             return;
         }
-        for held in std::mem::take(&mut self.held_back) {
-            if self.raft.held_by(held.demand) >= held.index {
+        for deferred in std::mem::take(&mut self.deferred_replies) {
+            if self.raft.held_by(deferred.ack_level) >= deferred.index {
                 if self.options.announce_applied {
-                    let (partition, index, term) = (self.partition, held.index, held.term);
-                    let demand = Some(held.demand);
-                    outbox.event(Event::Acknowledged { partition, index, term, demand });
+                    let (partition, index, term) = (self.partition, deferred.index, deferred.term);
+                    let ack_level = Some(deferred.ack_level);
+                    outbox.event(Event::Acknowledged { partition, index, term, ack_level });
                 }
-                outbox.answers.push((held.requester, Reply::Done(held.reply)));
-            } else if held.deadline <= now.time {
-                outbox.answers.push((held.requester, too_few()));
+                outbox.answers.push((deferred.requester, Reply::Done(deferred.reply)));
+            } else if deferred.deadline <= now.time {
+                outbox.answers.push((deferred.requester, too_few_copies()));
             } else {
-                self.held_back.push(held);
+                self.deferred_replies.push(deferred);
             }
         }
-        for wait in std::mem::take(&mut self.waits) {
+        for wait in std::mem::take(&mut self.ack_waits) {
             let copies = self.raft.copies_of(wait.index, wait.durably);
             if copies >= wait.copies as usize || wait.until <= now.time {
                 outbox.answers.push((wait.requester, Reply::Done(Value::Integer(copies as i64))));
             } else {
-                self.waits.push(wait);
+                self.ack_waits.push(wait);
             }
         }
     }
 
-    /// This replica is primary no longer.
-    pub(super) fn give_up_demands(&mut self, outbox: &mut Outbox) {
-        for held in self.held_back.drain(..) {
-            outbox.answers.push((held.requester, too_few()));
+    /// Fails all waiting requests when this replica stops being primary.
+    pub(super) fn fail_ack_waits(&mut self, outbox: &mut Outbox) {
+        for deferred in self.deferred_replies.drain(..) {
+            outbox.answers.push((deferred.requester, too_few_copies()));
         }
-        for wait in self.waits.drain(..) {
-            outbox.answers.push((wait.requester, Reply::Done(Value::Integer(ANOTHER_TERM))));
+        for wait in self.ack_waits.drain(..) {
+            outbox.answers.push((wait.requester, Reply::Done(Value::Integer(TERM_CHANGED))));
         }
     }
 
-    pub(super) fn demands_wake_at(&self) -> Time {
-        let held = self.held_back.iter().map(|held| held.deadline);
-        held.chain(self.waits.iter().map(|wait| wait.until)).min().unwrap_or(Time::NEVER)
+    pub(super) fn ack_waits_wake_at(&self) -> Time {
+        let deferred = self.deferred_replies.iter().map(|deferred| deferred.deadline);
+        deferred.chain(self.ack_waits.iter().map(|wait| wait.until)).min().unwrap_or(Time::NEVER)
     }
 }
 
-fn too_few() -> Reply {
+fn too_few_copies() -> Reply {
     let text = "the write is done as the keyspace asks, and is not known to be held by as many as CLIENT ACK asks for";
     Reply::Unknown(text.into())
 }

@@ -1,7 +1,9 @@
-//! Clients that wait until there is something to pop (`BLPOP`) or to read (`XREAD`).
+//! Clients in blocking commands such as `BLPOP` and `XREAD`.
 //!
-//! The leader keeps them, and tells one for each element that has come that it may try (of a stream, all whom [`data::news`] says it is new to); trying is a write like any other, from
-//! wherever the client is. Nothing here has to be right for safety: who is told in vain waits again, in its old place.
+//! The leader tracks them and wakes one for each new element; for a stream, it wakes all for which
+//! [`consort_data::ready_waiters`] reports new entries. The client's node then retries the command as an
+//! ordinary write. Safety does not depend on this module: a client woken spuriously waits again and keeps its
+//! position.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,146 +17,153 @@ use super::Replica;
 use crate::contract::outbox::{Outbox, Requester};
 use crate::model::request::Reply;
 
-/// One that waits.
+/// A blocked client.
 #[derive(Debug)]
-pub(crate) struct Awaiting {
+pub(crate) struct BlockedClient {
     pub kind: Kind,
     pub keys: Vec<Bytes>,
-    /// Of streams: what it knows of each.
-    pub known: Vec<Bytes>,
+    /// For streams: the client's position in each.
+    pub stream_positions: Vec<Bytes>,
     pub requester: Requester,
     pub until: Time,
 }
 
-/// Whose turn it is: since when it waits, in milliseconds of this node's clock (below 0 for one that waited elsewhere before it
-/// started), then who came first.
-type Turn = (i64, u64);
+/// A client's position in the queue: when it started waiting, in milliseconds on this node's clock, then
+/// arrival order. The time is negative if it was waiting elsewhere before this node started.
+type QueuePosition = (i64, u64);
 
-/// All that wait at a replica.
+/// A replica's blocked clients.
 #[derive(Debug, Default)]
-pub(crate) struct Awaited {
-    waiting: BTreeMap<Turn, Awaiting>,
-    by_key: BTreeMap<Bytes, BTreeSet<Turn>>,
+pub(crate) struct BlockedClients {
+    waiting: BTreeMap<QueuePosition, BlockedClient>,
+    by_key: BTreeMap<Bytes, BTreeSet<QueuePosition>>,
     next: u64,
 }
 
-impl Awaited {
-    fn insert(&mut self, since: i64, awaiting: Awaiting) {
-        let turn = (since, self.next);
+impl BlockedClients {
+    fn insert(&mut self, since: i64, client: BlockedClient) {
+        let position = (since, self.next);
         self.next += 1;
-        for key in &awaiting.keys {
-            self.by_key.entry(key.clone()).or_default().insert(turn);
+        for key in &client.keys {
+            self.by_key.entry(key.clone()).or_default().insert(position);
         }
-        self.waiting.insert(turn, awaiting);
+        self.waiting.insert(position, client);
     }
 
-    fn remove(&mut self, turn: Turn) -> Option<Awaiting> {
-        let awaiting = self.waiting.remove(&turn)?;
-        for key in &awaiting.keys {
-            if let Some(turns) = self.by_key.get_mut(key) {
-                turns.remove(&turn);
-                if turns.is_empty() {
+    fn remove(&mut self, position: QueuePosition) -> Option<BlockedClient> {
+        let client = self.waiting.remove(&position)?;
+        for key in &client.keys {
+            if let Some(positions) = self.by_key.get_mut(key) {
+                positions.remove(&position);
+                if positions.is_empty() {
                     self.by_key.remove(key);
                 }
             }
         }
-        Some(awaiting)
+        Some(client)
     }
 
-    /// When the first has waited for long enough.
+    /// The earliest timeout.
     pub fn wake_at(&self) -> Time {
-        self.waiting.values().map(|awaiting| awaiting.until).min().unwrap_or(Time::NEVER)
+        self.waiting.values().map(|client| client.until).min().unwrap_or(Time::NEVER)
     }
 }
 
 impl Replica {
-    /// Somebody waits, and has waited for so long.
-    pub(super) fn wait_for_element(
+    /// Blocks a client that has already waited for `waited`, or wakes it at once if data is available.
+    pub(super) fn block_client(
         &mut self,
-        awaiting: Awaiting,
+        client: BlockedClient,
         waited: Duration,
         now: Now,
         outbox: &mut Outbox,
     ) {
-        // What a pending write does to the key is told when it is applied.
-        let is_there = |(place, key): (usize, &Bytes)| {
+        // A key with a pending write is checked when that write is applied.
+        let is_ready = |(index, key): (usize, &Bytes)| {
             self.pending.position_of(key).is_none()
-                && match awaiting.known.get(place) {
-                    Some(known) => consort_data::news(&self.table, key, known, 1) > 0,
-                    None => self.elements_in(key, awaiting.kind) > 0,
+                && match client.stream_positions.get(index) {
+                    Some(known) => consort_data::ready_waiters(&self.table, key, known, 1) > 0,
+                    None => self.elements_in(key, client.kind) > 0,
                 }
         };
-        if awaiting.keys.iter().enumerate().any(is_there) {
-            return outbox.answers.push((awaiting.requester, Reply::Done(Value::Integer(1))));
+        if client.keys.iter().enumerate().any(is_ready) {
+            return outbox.answers.push((client.requester, Reply::Done(Value::Integer(1))));
         }
         let since = now.time.since(Time::default()).as_millis() as i64 - waited.as_millis() as i64;
-        self.awaited.insert(since, awaiting);
+        self.blocked.insert(since, client);
     }
 
-    /// A mutation was applied: tells those who wait for its keys, one for each element.
-    pub(super) fn tell_awaiting(&mut self, mutation: &Mutation, outbox: &mut Outbox) {
-        if self.awaited.waiting.is_empty() || !self.raft.is_leader() {
+    /// Wakes clients blocked on the keys of an applied mutation, one per element.
+    pub(super) fn wake_blocked(&mut self, mutation: &Mutation, outbox: &mut Outbox) {
+        if self.blocked.waiting.is_empty() || !self.raft.is_leader() {
             return;
         }
         let keys = mutation.operations().filter_map(Result::ok).filter_map(|operation| operation.key());
         let keys: BTreeSet<Bytes> =
-            keys.filter_map(|key| Some(self.awaited.by_key.get_key_value(key)?.0.clone())).collect();
+            keys.filter_map(|key| Some(self.blocked.by_key.get_key_value(key)?.0.clone())).collect();
         for key in keys {
-            let turns = self.awaited.by_key.get(&key).into_iter().flatten().copied();
-            let mut told = Vec::new();
+            let positions = self.blocked.by_key.get(&key).into_iter().flatten().copied();
+            let mut ready = Vec::new();
             for kind in [Kind::List, Kind::SortedSet] {
-                let waits_for = |turn: &Turn| {
-                    self.awaited.waiting.get(turn).is_some_and(|awaiting| awaiting.kind == kind)
+                let waits_for = |position: &QueuePosition| {
+                    self.blocked.waiting.get(position).is_some_and(|client| client.kind == kind)
                 };
-                told.extend(turns.clone().filter(waits_for).take(self.elements_in(&key, kind)));
+                ready.extend(positions.clone().filter(waits_for).take(self.elements_in(&key, kind)));
             }
-            told.extend(self.who_has_news(&key, turns));
-            for turn in told {
-                if let Some(awaiting) = self.awaited.remove(turn) {
-                    outbox.answers.push((awaiting.requester, Reply::Done(Value::Integer(1))));
+            ready.extend(self.ready_stream_readers(&key, positions));
+            for position in ready {
+                if let Some(client) = self.blocked.remove(position) {
+                    outbox.answers.push((client.requester, Reply::Done(Value::Integer(1))));
                 }
             }
         }
     }
 
-    /// Of these, who may find something in a stream.
-    fn who_has_news(&self, key: &Bytes, turns: impl Iterator<Item = Turn> + Clone) -> Vec<Turn> {
-        let known = |turn: &Turn| {
-            let awaiting = self.awaited.waiting.get(turn)?;
-            awaiting.known.get(awaiting.keys.iter().position(|other| other == key)?)
+    /// The clients among `positions` that may find new entries in the stream.
+    fn ready_stream_readers(
+        &self,
+        key: &Bytes,
+        positions: impl Iterator<Item = QueuePosition> + Clone,
+    ) -> Vec<QueuePosition> {
+        let known = |position: &QueuePosition| {
+            let client = self.blocked.waiting.get(position)?;
+            client.stream_positions.get(client.keys.iter().position(|other| other == key)?)
         };
-        let most = turns.clone().count();
-        // Those who know the same share what is new to them.
+        let limit = positions.clone().count();
+        // Clients at the same position share the new entries.
         let mut left: BTreeMap<&Bytes, usize> = BTreeMap::new();
-        let may_find = |turn: &Turn| {
-            let Some(known) = known(turn) else { return false };
-            let left = left.entry(known).or_insert_with(|| consort_data::news(&self.table, key, known, most));
+        let may_find = |position: &QueuePosition| {
+            let Some(known) = known(position) else { return false };
+            let left = left
+                .entry(known)
+                .or_insert_with(|| consort_data::ready_waiters(&self.table, key, known, limit));
             let may_find = *left > 0;
             *left -= usize::from(may_find);
             may_find
         };
-        turns.filter(may_find).collect()
+        positions.filter(may_find).collect()
     }
 
-    /// Answers those who have waited for long enough.
-    pub(super) fn end_awaiting(&mut self, now: Now, outbox: &mut Outbox) {
-        let is_over = |(_, awaiting): &(&Turn, &Awaiting)| awaiting.until <= now.time;
-        let over: Vec<Turn> = self.awaited.waiting.iter().filter(is_over).map(|(turn, _)| *turn).collect();
-        for turn in over {
-            if let Some(awaiting) = self.awaited.remove(turn) {
-                outbox.answers.push((awaiting.requester, Reply::Done(Value::Integer(0))));
+    /// Answers clients whose timeout has expired.
+    pub(super) fn expire_blocked(&mut self, now: Now, outbox: &mut Outbox) {
+        let is_over = |(_, client): &(&QueuePosition, &BlockedClient)| client.until <= now.time;
+        let over: Vec<QueuePosition> =
+            self.blocked.waiting.iter().filter(is_over).map(|(position, _)| *position).collect();
+        for position in over {
+            if let Some(client) = self.blocked.remove(position) {
+                outbox.answers.push((client.requester, Reply::Done(Value::Integer(0))));
             }
         }
     }
 
-    /// This replica leads no longer: whoever waits has to ask elsewhere.
-    pub(super) fn send_awaiting_away(&mut self, outbox: &mut Outbox) {
-        for awaiting in std::mem::take(&mut self.awaited).waiting.into_values() {
-            outbox.answers.push((awaiting.requester, Reply::Done(Value::Integer(0))));
+    /// On stepping down, releases all blocked clients so that they retry elsewhere.
+    pub(super) fn release_blocked(&mut self, outbox: &mut Outbox) {
+        for client in std::mem::take(&mut self.blocked).waiting.into_values() {
+            outbox.answers.push((client.requester, Reply::Done(Value::Integer(0))));
         }
     }
 
-    /// The number of elements that a key holds, if it is of this kind.
+    /// The number of elements at `key`, or 0 if it is not of this kind.
     fn elements_in(&self, key: &[u8], kind: Kind) -> usize {
         match self.table.get(key).map(|entry| entry.value) {
             Some(ValueRef::Collection(collection)) if collection.kind == kind => collection.len(),

@@ -1,15 +1,15 @@
-//! Do the replicas hold the same state? Each keeps the digests of its state at some recent indexes; the leader tells
-//! its own, and who finds another one at the same index raises the alarm.
+//! Divergence detection. Each replica keeps the digests of its state at a few recent indexes. The leader
+//! sends its own, and a replica with a different digest at the same index reports a mismatch.
 
 use std::collections::VecDeque;
 
 use consort_core::NodeId;
 
 /// A digest is kept at every index that is a multiple of this.
-pub(crate) const DIGEST_EVERY: u64 = 256;
-const KEPT: usize = 16;
+pub(crate) const DIGEST_INTERVAL: u64 = 256;
+const MAX_DIGESTS: usize = 16;
 
-/// A difference.
+/// Two different digests for the same index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mismatch {
     pub index: u64,
@@ -22,26 +22,27 @@ pub(crate) struct Mismatch {
 #[derive(Debug, Default)]
 pub(crate) struct Digests {
     own: VecDeque<(u64, u128)>,
-    /// What the leader told for an index that is not applied here yet.
+    /// The leader's digest for an index that is not applied here yet.
     expected: Option<(u64, u128, NodeId)>,
-    /// What the leader told for an index up to which it is not settled yet that what is here stays.
-    told: Option<(u64, u128, NodeId)>,
-    /// Differences found.
+    /// The leader's digest for an index that is not stable here yet.
+    deferred: Option<(u64, u128, NodeId)>,
+    /// The number of mismatches found.
     pub mismatches: u64,
 }
 
 impl Digests {
-    /// Should the state's digest be kept at `index`?
+    /// Whether the digest at `index` should be recorded.
     pub fn wants(&self, index: u64) -> bool {
-        index.is_multiple_of(DIGEST_EVERY) || self.expected.is_some_and(|(expected, _, _)| expected == index)
+        index.is_multiple_of(DIGEST_INTERVAL)
+            || self.expected.is_some_and(|(expected, _, _)| expected == index)
     }
 
-    /// The state at `index` has this digest.
+    /// Records the local digest at `index`.
     pub fn record(&mut self, index: u64, digest: u128) -> Option<Mismatch> {
         if self.own.back().is_none_or(|&(last, _)| last < index) {
             self.own.push_back((index, digest));
         }
-        if self.own.len() > KEPT {
+        if self.own.len() > MAX_DIGESTS {
             self.own.pop_front();
         }
         match self.expected {
@@ -53,9 +54,9 @@ impl Digests {
         }
     }
 
-    /// A peer says that its state at `index` has this digest; `present` is our state: how far it is, and its digest. What is here behind
-    /// `stable` may be of a primary that has been deposed, and be taken back: with that nobody's state is compared.
-    pub fn hear(
+    /// Compares a peer's digest at `index`. `present` is the local applied index and digest. The comparison
+    /// is deferred beyond `stable`, where the local state may be a deposed primary's and be rolled back.
+    pub fn on_peer_digest(
         &mut self,
         index: u64,
         theirs: u128,
@@ -64,8 +65,9 @@ impl Digests {
         stable: u64,
     ) -> Option<Mismatch> {
         if index > stable {
-            // The first one, or each would take the place of the one before when there are many writes.
-            self.told.get_or_insert((index, theirs, peer));
+            // Keep the first; under heavy writes each would otherwise replace its predecessor before becoming
+            // stable.
+            self.deferred.get_or_insert((index, theirs, peer));
             return None;
         }
         let (applied, digest) = present;
@@ -78,12 +80,12 @@ impl Digests {
         self.compare(index, ours, theirs, peer)
     }
 
-    /// What was told of an index that is stable by now.
-    pub fn take_told(&mut self, stable: u64) -> Option<(u64, u128, NodeId)> {
-        self.told.take_if(|(index, ..)| *index <= stable)
+    /// Takes the deferred digest if its index is now stable.
+    pub fn take_deferred(&mut self, stable: u64) -> Option<(u64, u128, NodeId)> {
+        self.deferred.take_if(|(index, ..)| *index <= stable)
     }
 
-    /// The state came from elsewhere: what was known of it says nothing any more.
+    /// Forgets the local digests after the state was replaced.
     pub fn reset(&mut self) {
         self.own.clear();
         self.expected = None;
@@ -103,38 +105,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_difference_is_found_before_and_after_the_index_is_applied() {
+    fn mismatch_is_found_before_and_after_the_index_is_applied() {
         let peer = NodeId(2);
         let mut digests = Digests::default();
         assert_eq!(digests.record(256, 7), None);
-        assert_eq!(digests.hear(256, 7, peer, (300, 1), u64::MAX), None);
+        assert_eq!(digests.on_peer_digest(256, 7, peer, (300, 1), u64::MAX), None);
         let mismatch = Mismatch { index: 256, ours: 7, theirs: 8, peer };
-        assert_eq!(digests.hear(256, 8, peer, (300, 1), u64::MAX), Some(mismatch));
-        assert_eq!(digests.hear(290, 5, peer, (300, 1), u64::MAX), None, "not known any more");
-        assert_eq!(digests.hear(300, 1, peer, (300, 1), u64::MAX), None);
-        assert_eq!(digests.hear(300, 2, peer, (300, 1), u64::MAX).map(|mismatch| mismatch.ours), Some(1));
-        assert_eq!(digests.hear(301, 9, peer, (300, 1), u64::MAX), None);
+        assert_eq!(digests.on_peer_digest(256, 8, peer, (300, 1), u64::MAX), Some(mismatch));
+        assert_eq!(digests.on_peer_digest(290, 5, peer, (300, 1), u64::MAX), None, "not known any more");
+        assert_eq!(digests.on_peer_digest(300, 1, peer, (300, 1), u64::MAX), None);
+        assert_eq!(
+            digests.on_peer_digest(300, 2, peer, (300, 1), u64::MAX).map(|mismatch| mismatch.ours),
+            Some(1)
+        );
+        assert_eq!(digests.on_peer_digest(301, 9, peer, (300, 1), u64::MAX), None);
         assert!(digests.wants(301));
         assert_eq!(digests.record(301, 10), Some(Mismatch { index: 301, ours: 10, theirs: 9, peer }));
         assert_eq!(digests.mismatches, 3);
     }
 
-    /// It hears of the writes of its successor before it knows that there is one.
+    /// A deposed primary receives its successor's digest before it learns of the failover.
     #[test]
-    fn what_a_deposed_primary_has_too_much_is_no_difference() {
+    fn unstable_writes_of_a_deposed_primary_are_not_a_mismatch() {
         let (peer, own, successors) = (NodeId(2), 7, 8);
         let mut digests = Digests::default();
         assert_eq!(digests.record(256, own), None);
-        assert_eq!(digests.hear(256, successors, peer, (300, 1), 200), None);
-        assert_eq!(digests.take_told(255), None);
-        // It takes its own back, and has what the successor has.
+        assert_eq!(digests.on_peer_digest(256, successors, peer, (300, 1), 200), None);
+        assert_eq!(digests.take_deferred(255), None);
+        // It rolls back its own writes and applies the successor's.
         digests.reset();
         assert_eq!(digests.record(256, successors), None);
-        let told = digests.take_told(256);
-        assert_eq!(told, Some((256, successors, peer)));
-        assert_eq!(digests.hear(256, successors, peer, (280, 3), 256), None);
-        // Or it is another one still.
-        assert!(digests.hear(256, own, peer, (280, 3), 256).is_some());
-        assert_eq!(digests.take_told(u64::MAX), None, "once");
+        let deferred = digests.take_deferred(256);
+        assert_eq!(deferred, Some((256, successors, peer)));
+        assert_eq!(digests.on_peer_digest(256, successors, peer, (280, 3), 256), None);
+        // A digest that still differs is a mismatch.
+        assert!(digests.on_peer_digest(256, own, peer, (280, 3), 256).is_some());
+        assert_eq!(digests.take_deferred(u64::MAX), None, "once");
     }
 }

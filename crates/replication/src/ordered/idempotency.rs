@@ -1,76 +1,75 @@
 //! Idempotency tokens: a write that carries one runs once, however often it is sent.
 //!
-//! The table is part of the replicated state: the log entry of a write carries its token and its reply, so every replica
-//! remembers both. It is bounded by age and by number, oldest first; a token that has aged out is not recognised any more,
-//! which `INFO` and the documentation say. Ages go by the times of the entries, which a wall clock has shown: one that jumps makes
-//! nothing old ([`PARTS`]). Of replies no more than so many bytes
-//! are kept, since all go to a new replica in one piece: of older ones it is only known that their writes were done.
+//! The table is part of the replicated state: a write's log entry carries its token and reply, so every
+//! replica keeps both. It is bounded by age and count, evicting the oldest first. An evicted token is no
+//! longer recognised, as `INFO` and the manual state. Ages follow the entries' wall-clock timestamps, but a
+//! clock jump expires nothing ([`AGE_STEP_DIVISOR`]). The total size of replies is also bounded, because they
+//! are sent to a new replica in one piece; for older tokens only the fact that the write was done is kept.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// The longest token, in bytes.
+/// The maximum token length in bytes.
 pub const TOKEN_BYTES: usize = 64;
 
-/// From one write with a token to the next, tokens age by one part in so many of their time at the most: however far a clock jumps, they
-/// last for nearly as long as they should. Where such writes are rare they last longer.
-const PARTS: u64 = 64;
+/// Between two writes with tokens, tokens age by at most the retention time divided by this. They therefore
+/// last almost their full time however far a clock jumps, and longer where such writes are rare.
+const AGE_STEP_DIVISOR: u64 = 64;
 
-/// So many bytes of replies are kept.
-const REPLY_BYTES: usize = 64 << 20;
+/// The maximum total size of retained replies.
+const MAX_REPLY_BYTES: usize = 64 << 20;
 
-/// What applied writes answered, by token.
+/// The replies of applied writes, by token.
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
-    /// Empty ones are not kept.
+    /// An empty reply means that it was evicted.
     replies: BTreeMap<Bytes, Bytes>,
-    /// In the order of the log: when, by `now_ms`, and which.
+    /// Tokens in log order, each with the `now_ms` of its insertion.
     ages: VecDeque<(u64, Bytes)>,
-    /// Goes on by what passes between the entries, as far as that is believed.
+    /// A clock that advances by the capped time between entries.
     now_ms: u64,
-    /// The time of the last entry, if that is known.
+    /// The timestamp of the last entry, if known.
     last_ms: Option<u64>,
-    /// The replies of so many of the oldest are not kept.
+    /// The number of oldest tokens whose replies were evicted.
     without_reply: usize,
-    /// Bytes of replies.
+    /// The total size of the replies.
     bytes: usize,
 }
 
 impl Tokens {
-    /// What the write with this token answered.
+    /// The reply of the write with this token.
     pub fn reply(&self, token: &[u8]) -> Option<&Bytes> {
         self.replies.get(token)
     }
 
-    /// Forgets the one that was inserted last, if it is this one: the write is taken back.
+    /// Removes the token of a write that was rolled back.
     pub fn remove(&mut self, token: &[u8]) {
         self.bytes -= self.replies.remove(token).map_or(0, |reply| reply.len());
-        if let Some(place) = self.ages.iter().rposition(|(_, known)| known == token) {
-            self.ages.remove(place);
+        if let Some(position) = self.ages.iter().rposition(|(_, known)| known == token) {
+            self.ages.remove(position);
             self.without_reply = self.without_reply.min(self.ages.len());
         }
     }
 
-    /// How many are remembered.
     pub fn len(&self) -> usize {
         self.ages.len()
     }
 
-    /// Remembers a write that was applied at `time_ms` and forgets what is too old or too much.
+    /// Records a write applied at `time_ms`, and evicts tokens beyond the age and count limits.
     pub fn insert(&mut self, token: &[u8], reply: &[u8], time_ms: u64, retention_ms: u64, limit: usize) {
         let token = Bytes::copy_from_slice(token);
         self.bytes += reply.len();
         let passed_ms = self.last_ms.replace(time_ms).map_or(0, |last_ms| time_ms.saturating_sub(last_ms));
         self.now_ms = match self.now_ms {
             0 => time_ms,
-            now_ms => now_ms + passed_ms.min(retention_ms / PARTS),
+            now_ms => now_ms + passed_ms.min(retention_ms / AGE_STEP_DIVISOR),
         };
         match self.replies.insert(token.clone(), Bytes::copy_from_slice(reply)) {
             Some(former) => self.bytes -= former.len(),
             None => self.ages.push_back((self.now_ms, token)),
         }
-        while self.bytes > REPLY_BYTES
+        while self.bytes > MAX_REPLY_BYTES
             && let Some((_, oldest)) = self.ages.get(self.without_reply)
         {
             self.bytes -= self.replies.get_mut(oldest).map_or(0, |reply| std::mem::take(reply).len());
@@ -87,7 +86,7 @@ impl Tokens {
         }
     }
 
-    /// The bytes of the table, for snapshots, without these.
+    /// Encodes the table for a snapshot, omitting the tokens in `without`.
     pub fn encode(&self, without: &BTreeSet<&Bytes>, out: &mut BytesMut) {
         let encoded = self.ages.iter().filter(|(_, token)| !without.contains(token));
         out.put_u32_le(encoded.clone().count() as u32);
@@ -101,7 +100,7 @@ impl Tokens {
         }
     }
 
-    /// The table in `bytes`; `None` if they are not one.
+    /// Decodes a table; `None` if it is invalid.
     pub fn decode(bytes: &mut Bytes) -> Option<Tokens> {
         let mut tokens = Tokens::default();
         for _ in 0..bytes.try_get_u32_le().ok()? {
@@ -132,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_when_there_are_too_many_or_when_they_are_too_old() {
+    fn oldest_tokens_are_evicted_by_count_and_age() {
         let mut tokens = Tokens::default();
         for number in 0..5 {
             tokens.insert(&token(number), b"+OK\r\n", 1000 + u64::from(number), 100, 3);
@@ -147,9 +146,9 @@ mod tests {
         assert!(tokens.reply(b"token-4").is_some());
     }
 
-    /// Else a retry would run its write again, only because a node's clock was set wrong.
+    /// Otherwise a wrong clock would make a retry run its write again.
     #[test]
-    fn a_clock_that_jumps_makes_no_token_old() {
+    fn clock_jump_expires_no_token() {
         const HOUR: u64 = 3_600_000;
         let (mut tokens, retention_ms) = (Tokens::default(), HOUR / 6);
         tokens.insert(&token(0), b"", 50 * HOUR, retention_ms, 1000);
@@ -160,7 +159,7 @@ mod tests {
         tokens = Tokens::decode(&mut out.freeze()).expect("decodes");
         tokens.insert(&token(2), b"", 60 * HOUR, retention_ms, 1000);
         assert!(tokens.reply(&token(0)).is_some());
-        // From here on it is the time that passes.
+        // From here on, time passes normally.
         for second in 1..=600 {
             tokens.insert(&token(9), b"", 60 * HOUR + second * 1000, retention_ms, 1000);
         }
@@ -169,25 +168,28 @@ mod tests {
     }
 
     #[test]
-    fn long_replies_are_not_kept_for_ever() {
+    fn replies_are_evicted_by_total_size() {
         let mut tokens = Tokens::default();
-        let reply = Bytes::from(vec![b'x'; REPLY_BYTES / 4]);
+        let reply = Bytes::from(vec![b'x'; MAX_REPLY_BYTES / 4]);
         for number in 0..6 {
             tokens.insert(&token(number), &reply, 1, 100, 5);
         }
         let kept: Vec<usize> =
             (0..6).filter_map(|number| tokens.reply(&token(number)).map(Bytes::len)).collect();
-        assert_eq!(kept, [0, REPLY_BYTES / 4, REPLY_BYTES / 4, REPLY_BYTES / 4, REPLY_BYTES / 4]);
+        assert_eq!(
+            kept,
+            [0, MAX_REPLY_BYTES / 4, MAX_REPLY_BYTES / 4, MAX_REPLY_BYTES / 4, MAX_REPLY_BYTES / 4]
+        );
         let mut out = BytesMut::new();
         tokens.encode(&BTreeSet::new(), &mut out);
         tokens = Tokens::decode(&mut out.freeze()).expect("decodes");
         tokens.insert(&token(9), &reply, 1, 100, 9);
         assert_eq!(tokens.reply(&token(2)).map(Bytes::len), Some(0), "the oldest that was kept");
-        assert_eq!((tokens.len(), tokens.bytes), (6, REPLY_BYTES));
+        assert_eq!((tokens.len(), tokens.bytes), (6, MAX_REPLY_BYTES));
     }
 
     #[test]
-    fn the_table_survives_its_encoding() {
+    fn table_round_trips() {
         let mut tokens = Tokens::default();
         for number in 0..10 {
             tokens.insert(&token(number), &vec![7; number as usize], u64::from(number), 100, 100);

@@ -1,4 +1,4 @@
-//! Who takes part, step by step, and leadership going where it is wanted.
+//! Stepwise membership changes, and leadership transfer to the preferred node.
 
 use std::time::Duration;
 
@@ -7,17 +7,17 @@ use consort_raft::Membership;
 use consort_resp::Value;
 
 use super::Replica;
-use super::blocking::Awaiting;
+use super::blocking::BlockedClient;
 use crate::contract::outbox::{Outbox, Work};
-use crate::model::consistency::Seen;
+use crate::model::consistency::SessionPosition;
 use crate::model::request::{Admin, Call, Reply};
 
-/// A leader that is not the preferred one looks this often whether it could hand over.
-const HAND_OVER_EVERY: Duration = Duration::from_secs(2);
+/// How often a leader that is not the preferred one tries to transfer leadership.
+const TRANSFER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// These are to be the members.
+/// The target of a membership change.
 #[derive(Debug)]
-pub(crate) struct Change {
+pub(crate) struct TargetMembership {
     /// Sorted.
     pub voters: Vec<NodeId>,
     /// Sorted.
@@ -25,26 +25,26 @@ pub(crate) struct Change {
 }
 
 impl Replica {
-    /// Takes an operator's order.
+    /// Handles an administrative request on the leader.
     pub(super) fn admin(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         if !self.raft.is_leader() {
-            return outbox.elsewhere.push((self.partition, work, self.raft.leader()));
+            return outbox.redirected.push((self.partition, work, self.raft.leader()));
         }
         match &work.call {
             Call::Admin(Admin::Wait { term, copies, milliseconds, durably }) => {
-                let asked = (*term, *copies, *milliseconds, *durably);
-                self.wait_for_copies(work.requester, asked, now, outbox);
+                let wait = (*term, *copies, *milliseconds, *durably);
+                self.wait_for_copies(work.requester, wait, now, outbox);
             }
             Call::Admin(Admin::Await { kind, keys, known, waited_ms, milliseconds }) => {
                 let [waited, left] = [*waited_ms, *milliseconds].map(|ms| Duration::from_millis(ms.into()));
-                let awaiting = Awaiting {
+                let client = BlockedClient {
                     kind: *kind,
                     keys: keys.clone(),
-                    known: known.clone(),
+                    stream_positions: known.clone(),
                     requester: work.requester,
                     until: now.time + left,
                 };
-                self.wait_for_element(awaiting, waited, now, outbox);
+                self.block_client(client, waited, now, outbox);
             }
             Call::Admin(Admin::Transfer { to }) => {
                 let reply = match self.raft.transfer(*to, now.time) {
@@ -53,26 +53,28 @@ impl Replica {
                 };
                 outbox.answers.push((work.requester, reply));
             }
-            Call::Admin(Admin::Seen) => {
-                // Whoever has applied an entry of this term has all that was acknowledged in earlier ones.
-                let seen = Seen::Log { term: self.raft.term(), index: self.raft.commit() };
-                self.confirm(work, Value::Bulk(seen.encode()), 0, now, outbox);
+            Call::Admin(Admin::SessionPosition) => {
+                // A replica that has applied an entry of this term holds everything acknowledged in earlier
+                // terms.
+                let position = SessionPosition::Log { term: self.raft.term(), index: self.raft.commit() };
+                self.confirm(work, Value::Bulk(position.encode()), 0, now, outbox);
             }
             Call::Admin(Admin::Export(_)) if !self.is_serving() => {
                 let text = "TRYAGAIN the leader is new or hands over, nothing was done";
                 outbox.answers.push((work.requester, Reply::Refused(text.into())));
             }
-            Call::Admin(Admin::Export(question)) => {
-                let answer = self.export(question, now);
+            Call::Admin(Admin::Export(request)) => {
+                let answer = self.export(request, now);
                 self.confirm(work, Value::Bulk(answer.encode()), 0, now, outbox);
             }
             _ => unreachable!("not an order to a leader"),
         }
     }
 
-    /// Takes the next step of a change if the last one is done: learners, caught up, joint change, end.
-    pub(super) fn members_applied(&mut self, now: Now) {
-        let Some(Change { voters, learners }) = &self.change else { return };
+    /// Takes the next step of a membership change once the previous one is done: add learners, wait for them
+    /// to catch up, then change the voters jointly.
+    pub(super) fn advance_membership_change(&mut self, now: Now) {
+        let Some(TargetMembership { voters, learners }) = &self.change else { return };
         let present = self.raft.membership();
         if !self.is_serving() || !self.raft.membership_is_committed() || present.is_joint() {
             return;
@@ -82,25 +84,25 @@ impl Replica {
             return;
         }
         let without_vote = |node: &NodeId| !present.voters.contains(node);
-        let newcomers: Vec<NodeId> = voters.iter().copied().filter(without_vote).collect();
-        // Who was to come by an earlier change that was given up is not waited for, nor sent anything.
+        let new_voters: Vec<NodeId> = voters.iter().copied().filter(without_vote).collect();
+        // Learners left over from an abandoned change are neither awaited nor replicated to.
         let mut arriving: Vec<NodeId> =
-            learners.iter().chain(&newcomers).copied().filter(without_vote).collect();
+            learners.iter().chain(&new_voters).copied().filter(without_vote).collect();
         arriving.sort_unstable();
         let next = if present.learners == arriving {
-            // One that acknowledged nothing yet is not caught up, however short the log.
+            // A member that has acknowledged nothing is not caught up, however short the log.
             let behind = |matched: u64| matched == 0 || matched + 64 < self.raft.commit();
             let unready = |&node: &NodeId| {
-                !self.raft.has_settled(node) || self.raft.match_index(node).is_none_or(behind)
+                !self.raft.is_promotable(node) || self.raft.match_index(node).is_none_or(behind)
             };
-            if newcomers.iter().any(unready) {
+            if new_voters.iter().any(unready) {
                 return;
             }
             Membership { voters: voters.clone(), outgoing: Vec::new(), learners: learners.clone() }
         } else {
             Membership { voters: present.voters.clone(), outgoing: Vec::new(), learners: arriving }
         };
-        // A refusal is not the end: the step is tried again with the next entry or the next look at the placement.
+        // A refused step is retried with the next entry or placement check.
         let _ = self.raft.propose_membership(next, now.time);
     }
 
@@ -110,9 +112,9 @@ impl Replica {
         others
     }
 
-    /// Gives leadership back to the preferred node once that one is there and has nearly everything.
-    pub(super) fn lead_elsewhere(&mut self, now: Now, alive: &dyn Fn(NodeId) -> bool) {
-        if now.time < self.lead_elsewhere_at() {
+    /// Transfers leadership to the preferred node once it is up and nearly caught up.
+    pub(super) fn transfer_to_preferred(&mut self, now: Now, alive: &dyn Fn(NodeId) -> bool) {
+        if now.time < self.transfer_to_preferred_at() {
             return;
         }
         self.leading_since = now.time;
@@ -124,12 +126,17 @@ impl Replica {
         }
     }
 
-    pub(super) fn lead_elsewhere_at(&self) -> Time {
-        let elsewhere = self.preferred.is_some_and(|preferred| preferred != self.options.node);
-        if self.was_leader && elsewhere { self.leading_since + HAND_OVER_EVERY } else { Time::NEVER }
+    pub(super) fn transfer_to_preferred_at(&self) -> Time {
+        let prefers_other = self.preferred.is_some_and(|preferred| preferred != self.options.node);
+        if self.was_leader && prefers_other {
+            self.leading_since + TRANSFER_CHECK_INTERVAL
+        } else {
+            Time::NEVER
+        }
     }
 
-    /// Hands leadership to the most advanced other voter that is alive, and takes it no more (graceful stop).
+    /// For a graceful stop: transfers leadership to the most up-to-date live voter and declines it from now
+    /// on.
     pub fn hand_over(&mut self, now: Now, alive: &dyn Fn(NodeId) -> bool) {
         self.retiring = true;
         if !self.raft.is_leader() {

@@ -1,15 +1,14 @@
-//! One replica of one partition under a strategy that orders its writes in a log, which is `raft` so far: consensus
-//! decides the log, this module what stands in it and what clients are told.
+//! A replica of an ordered partition (`raft` or `primary-replica`). Raft replicates the log; this module
+//! decides what the entries contain and how clients are answered.
 //!
-//! A write ([`write`]) is prepared by the leader against the state *after* the writes ahead of it, proposed, and answered
-//! once it is committed and applied ([`apply`]). A read ([`read`]) is answered from the applied state, on any replica, once
-//! it is certain that this state holds everything that was committed when the read came. Expiry is a write too: a key is
-//! there until its deletion is committed. [`snapshot`] cuts the log, [`transfer`] brings a replica up that is too far
-//! behind for the log, [`members`] changes who takes part, [`split`] makes two partitions of one.
+//! The leader prepares a write against the state *after* the writes ahead of it, proposes it, and replies
+//! once it is committed and applied. Any replica answers a read from its applied state, once that state is
+//! known to include everything committed when the read arrived. Expiry is also a write: a key exists until
+//! its deletion commits. Submodules handle snapshots and their transfer, membership changes and splits.
 //!
-//! Invariants: nothing uncommitted is ever visible to a client. A request leaves in exactly one way: answered through
-//! [`Outbox::answers`], or handed back untouched through [`Outbox::elsewhere`], which is allowed only as long as it
-//! cannot have had an effect.
+//! Invariants: clients never see uncommitted data. A request leaves in exactly one way: it is answered
+//! through [`Outbox::answers`], or returned unchanged through [`Outbox::redirected`], which is allowed only
+//! if it cannot have had an effect.
 
 mod acks;
 mod apply;
@@ -35,35 +34,35 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use consort_core::{CATALOGUE, CommandClock, Lost, NodeId, Now, PartitionId, Role, Time};
-use consort_data::events::Happened;
+use consort_data::events::KeyspaceEvent;
 use consort_data::{Pending, Table};
 use consort_raft as raft;
-use consort_raft::group::{Ask, Group, Wish};
-use consort_raft::throttle::Pace;
+use consort_raft::group::{Group, Reconfiguration, ReconfigurationRequest};
+use consort_raft::throttle::Throttle;
 use consort_raft::{Effects, Fetch, Raft};
 pub use idempotency::TOKEN_BYTES;
 pub use payload::keys_written;
 pub(crate) use payload::operations_of;
-pub use split::FIRST_OF_CHILD;
+pub use split::CHILD_FIRST_INDEX;
 
-use self::blocking::Awaited;
+use self::blocking::BlockedClients;
 use self::digests::Digests;
 use self::idempotency::Tokens;
-use self::read::{Freshness, Waiting};
-use self::split::Extent;
+use self::read::{Freshness, PendingRead};
+use self::split::SplitState;
 use self::watch::Watched;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Work};
-use crate::model::consistency::Seen;
+use crate::model::consistency::SessionPosition;
 use crate::model::placement::{PartitionPlacement, Split};
 use crate::model::request::{Call, Reply};
 use crate::shard::{Options, PartitionStatus, Recovered, sweep_at};
 
-/// A partition that has just come about tries this often, and for this long, to have the leader that it is to have: the
-/// others may be there a moment later than this replica.
-const EAGER_EVERY: Duration = Duration::from_millis(20);
-const EAGER_FOR: Duration = Duration::from_secs(1);
+/// The preferred leader of a new partition campaigns at this interval and for this long, because the other
+/// replicas may start slightly later.
+const EAGER_CAMPAIGN_INTERVAL: Duration = Duration::from_millis(20);
+const EAGER_CAMPAIGN_PERIOD: Duration = Duration::from_secs(1);
 
 /// One replica of a partition.
 #[derive(Debug)]
@@ -71,94 +70,98 @@ pub(crate) struct Replica {
     partition: PartitionId,
     options: Options,
     slots: Option<(u16, u16)>,
-    /// Where the catalogue wants it; `None`: no catalogue says.
-    placed: Option<PartitionPlacement>,
+    /// The placement that the catalogue wants; `None` without a catalogue.
+    placement: Option<PartitionPlacement>,
     report_at: Time,
     raft: Raft,
     /// The state after entry `applied`.
     table: Table,
     applied: u64,
     applied_term: u64,
-    /// A loaded snapshot was taken while writes went on: the state is exact only from this entry on.
+    /// The state is exact only from this index on, because the loaded snapshot was taken during writes.
     exact_at: u64,
-    /// Stamps never go below the latest time in the log.
+    /// Timestamps never fall below the latest one in the log.
     clock: CommandClock,
     /// Whether cluster time is known. Until then a leader could expire keys by a wrong clock.
     clock_usable: bool,
     tokens: Tokens,
     digests: Digests,
 
-    /// What the payloads of the next entries are cut from.
+    /// The shared buffer that new payloads are encoded into.
     payloads: BytesMut,
     /// Prepared and not yet applied (leader only).
     pending: Pending,
-    /// Proposed and not yet settled, in the order of the log. Outlives leadership: what became of a proposal is known
-    /// when another entry stands in its place.
+    /// Unresolved proposals in log order. They outlive leadership: the outcome is known once an entry at the
+    /// same index is applied.
     proposals: VecDeque<write::Proposal>,
-    /// Tokens of proposals under way.
+    /// Idempotency tokens of unresolved proposals.
     pending_tokens: BTreeMap<Bytes, u64>,
-    /// Came to a leader that does not serve: it has not yet applied all that former leaders committed, or is handing over.
+    /// Requests received by a leader that is not serving, because it is still applying earlier terms' entries
+    /// or is transferring leadership.
     parked: Vec<Work>,
-    /// Reads since the last `finish`: they share one question to the consensus.
-    open_reads: Vec<Waiting>,
-    asked_reads: BTreeMap<u64, Vec<Waiting>>,
+    /// Reads since the last `finish`, which share one read index request.
+    open_reads: Vec<PendingRead>,
+    requested_reads: BTreeMap<u64, Vec<PendingRead>>,
     next_ticket: u64,
     freshness: Freshness,
-    /// Waiting until the entry of that index is applied.
-    apply_waits: BTreeMap<u64, Vec<Waiting>>,
+    /// Requests waiting for an index to be applied.
+    apply_waits: BTreeMap<u64, Vec<PendingRead>>,
     next_sweep: Time,
 
-    /// Answers that wait for more copies, and `WAIT`s.
-    held_back: Vec<acks::HeldBack>,
-    waits: Vec<acks::Waits>,
-    /// Clients that wait until there is something to pop.
-    awaited: Awaited,
+    /// Replies waiting for more copies, and pending `WAIT` commands.
+    deferred_replies: Vec<acks::DeferredReply>,
+    ack_waits: Vec<acks::AckWait>,
+    /// Clients in blocking commands.
+    blocked: BlockedClients,
     watched: Watched,
-    /// Which keys were written lately, while a leader is asked for that.
+    /// Recently written keys, tracked on the leader while an export polls it.
     changes: Option<export::Changes>,
-    /// Lost, and what their keys were before is not known yet.
-    lost_here: Vec<Lost>,
-    /// Applied, and not held by every member in sync: a primary's that may have to be taken back.
-    unstable: VecDeque<undo::Unstable>,
-    /// What is to be told of entries that are not stable yet, in their order.
-    happened: VecDeque<(u64, Vec<Happened>)>,
+    /// Lost writes for which the previous state of their keys is not recorded yet.
+    pending_lost: Vec<Lost>,
+    /// The undo log: entries that a primary has applied but may have to roll back, because some in-sync
+    /// member lacks them.
+    undo_log: VecDeque<undo::UndoRecord>,
+    /// Keyspace events of entries that are not stable yet, in log order.
+    pending_events: VecDeque<(u64, Vec<KeyspaceEvent>)>,
     /// Digests of states that are not stable yet.
-    untold_digests: VecDeque<(u64, u128)>,
-    /// The bytes that it takes to take them back.
+    unsent_digests: VecDeque<(u64, u128)>,
+    /// The size of the undo log.
     undo_bytes: u64,
     log_bytes: u64,
-    taking: Option<snapshot::Taking>,
+    snapshot_in_progress: Option<snapshot::SnapshotInProgress>,
     next_snapshot: u64,
     transfers: BTreeMap<NodeId, snapshot_transfer::Transfer>,
-    copies: Pace,
+    throttle: Throttle,
     incoming: Option<snapshot_transfer::Incoming>,
-    /// The newest durable snapshot of our own: the log up to it may go once no transfer needs it.
+    /// The index of the newest durable local snapshot. The log may be trimmed up to it once no transfer needs
+    /// it.
     compactable: u64,
-    change: Option<members::Change>,
+    change: Option<members::TargetMembership>,
     preferred: Option<NodeId>,
-    extent: Extent,
+    split_state: SplitState,
     /// The split that the catalogue wants.
     split_wanted: Option<Split>,
-    /// A split is proposed: what is from this slot on will not be here.
+    /// The first slot that a proposed split moves to the child.
     splitting: Option<u16>,
-    /// The catalogue has a record of the partition that this one was split into last; and the log is about to say so.
+    /// Whether the catalogue has a record of the latest child, and whether the entry that settles the split
+    /// has been proposed.
     child_has_record: bool,
     settling: bool,
-    /// What this one was split into, and is not durable by itself here.
-    children_to_come: Vec<PartitionId>,
-    /// Who is to hold a copy for reads alone; sorted.
-    readers: Vec<NodeId>,
-    /// Reads that came since the last look and that another replica could answer as well.
-    relaxed_reads: u32,
-    /// A snapshot is to be taken, however short the log.
+    /// Children whose state is not yet durable here without this partition's log.
+    pending_children: Vec<PartitionId>,
+    /// The nodes that should hold read replicas, sorted.
+    read_replicas: Vec<NodeId>,
+    /// Weak reads since the last load sample.
+    weak_reads: u32,
+    /// Forces a snapshot, however short the log.
     wants_snapshot: bool,
-    /// It asks for votes again and again until then, if there is no leader.
+    /// Until this time the replica keeps campaigning while there is no leader.
     eager_until: Time,
     was_leader: bool,
-    was_quiet: bool,
+    was_quiesced: bool,
     leading_since: Time,
     disk_full: bool,
-    /// This node is about to stop: leadership is not taken back.
+    /// Set when the node is shutting down, so that it accepts no leadership transfer.
     retiring: bool,
     seed: u64,
     announced_lease: Time,
@@ -166,7 +169,7 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// A replica as it starts, from what storage found.
+    /// Creates a replica from recovered state.
     pub fn new(
         options: Options,
         recovered: Recovered,
@@ -176,11 +179,12 @@ impl Replica {
         outbox: &mut Outbox,
     ) -> Replica {
         let partition = recovered.partition;
-        let telling = if partition == CATALOGUE { Arc::default() } else { options.telling.clone() };
-        let options = Options { telling, ..options };
-        // Another one in each life of each replica, whatever the driver gives.
-        let life = options.incarnation.rotate_left(32) ^ u64::from(partition.0);
-        let seed = options.seed ^ life.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let notification_filter =
+            if partition == CATALOGUE { Arc::default() } else { options.notification_filter.clone() };
+        let options = Options { notification_filter, ..options };
+        // The seed must differ for each replica and incarnation, whatever seed the worker supplies.
+        let incarnation = options.incarnation.rotate_left(32) ^ u64::from(partition.0);
+        let seed = options.seed ^ incarnation.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut start = snapshot::start_from(recovered, placement);
         let mut preferred = placement.and_then(|placement| placement.replicas.first().copied());
         let mut slots = placement.map(|placement| (placement.first_slot, placement.last_slot));
@@ -206,7 +210,7 @@ impl Replica {
         Replica {
             partition,
             slots,
-            placed: None,
+            placement: None,
             report_at: Time::default(),
             raft,
             table: start.table,
@@ -223,42 +227,42 @@ impl Replica {
             pending_tokens: BTreeMap::new(),
             parked: Vec::new(),
             open_reads: Vec::new(),
-            asked_reads: BTreeMap::new(),
+            requested_reads: BTreeMap::new(),
             next_ticket: 0,
             freshness: Freshness::default(),
             apply_waits: BTreeMap::new(),
             next_sweep: Time::NEVER,
-            held_back: Vec::new(),
-            waits: Vec::new(),
-            awaited: Awaited::default(),
+            deferred_replies: Vec::new(),
+            ack_waits: Vec::new(),
+            blocked: BlockedClients::default(),
             watched: Watched::new(seed),
             changes: None,
-            lost_here: Vec::new(),
-            unstable: VecDeque::new(),
-            happened: VecDeque::new(),
-            untold_digests: VecDeque::new(),
+            pending_lost: Vec::new(),
+            undo_log: VecDeque::new(),
+            pending_events: VecDeque::new(),
+            unsent_digests: VecDeque::new(),
             undo_bytes: 0,
             log_bytes: start.log_bytes,
-            taking: None,
+            snapshot_in_progress: None,
             next_snapshot: start.next_snapshot,
             transfers: BTreeMap::new(),
-            copies: Pace::default(),
+            throttle: Throttle::default(),
             incoming: None,
             compactable: 0,
             change: None,
             preferred,
-            extent: start.extent,
+            split_state: start.split_state,
             split_wanted: None,
             splitting: None,
             child_has_record: false,
             settling: false,
-            children_to_come: Vec::new(),
-            readers: Vec::new(),
-            relaxed_reads: 0,
+            pending_children: Vec::new(),
+            read_replicas: Vec::new(),
+            weak_reads: 0,
             wants_snapshot: false,
             eager_until: Time::default(),
             was_leader: false,
-            was_quiet: false,
+            was_quiesced: false,
             leading_since: Time::default(),
             disk_full: false,
             retiring: false,
@@ -269,22 +273,25 @@ impl Replica {
         }
     }
 
-    /// Takes a request.
+    /// Handles a request.
     pub fn handle(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         self.note_deadline(work.deadline, now.time);
-        let Some(work) = self.if_here(work, outbox) else { return };
+        let Some(work) = self.check_ownership(work, outbox) else { return };
         match &work.call {
             Call::Command { command, .. } if command.is_read() => self.read(work, now, outbox),
             Call::Fingerprint { .. } => self.read(work, now, outbox),
             Call::Command { .. } | Call::Transaction { .. } => self.write(work, now, outbox),
             Call::Admin(_) => self.admin(work, now, outbox),
-            Call::Demanding { .. } | Call::Quorum { .. } | Call::At { .. } | Call::After { .. } => {
+            Call::WithAckLevel { .. }
+            | Call::Quorum { .. }
+            | Call::WithConsistency { .. }
+            | Call::After { .. } => {
                 unreachable!("the shard takes wishes apart")
             }
         }
     }
 
-    /// A message of the consensus.
+    /// Handles a Raft message.
     pub fn step(&mut self, from: NodeId, message: raft::Message, now: Now) {
         if self.retiring && matches!(message, raft::Message::TimeoutNow { .. }) {
             return;
@@ -292,34 +299,33 @@ impl Replica {
         self.raft.step(from, message, now.time);
     }
 
-    /// What the token stands for is durable.
+    /// Reports that the writes up to `token` are durable.
     pub fn persisted(&mut self, token: consort_core::PersistToken, now: Now) {
         self.raft.persisted(token, now.time);
     }
 
-    /// What the token stands for survives the death of the process.
+    /// Reports that the writes up to `token` survive a process crash.
     pub fn written(&mut self, token: consort_core::PersistToken) {
         self.raft.written(token);
     }
 
-    /// Entries read back from the disk.
+    /// Delivers entries fetched from disk.
     pub fn fetched(&mut self, from: u64, entries: Vec<consort_core::Entry>, now: Now) {
         self.raft.fetched(from, entries, now.time);
     }
 
-    /// A node may have died.
+    /// Reports that `node` may be dead.
     pub fn suspect(&mut self, node: NodeId, now: Now) {
         self.raft.suspect(node, now.time);
     }
 
-    /// The disk ran full, or has space again.
     pub fn set_disk_full(&mut self, full: bool) {
         self.disk_full = full;
         self.raft.set_disk_full(full);
     }
 
-    /// Tells whether cluster time is known. The catalogue does not wait for that: its keys never expire, and it
-    /// says which clocks count.
+    /// Sets whether cluster time is known. The catalogue does not wait for it: its keys never expire, and it
+    /// defines which clocks count.
     pub fn set_clock_usable(&mut self, usable: bool) {
         self.clock_usable = usable || self.partition == CATALOGUE;
     }
@@ -329,68 +335,74 @@ impl Replica {
         self.clock.latest_ms()
     }
 
-    /// See [`Raft::set_patience`].
-    pub fn set_patience(&mut self, patience: Duration) {
-        self.raft.set_patience(patience);
+    /// See [`Raft::set_grace_period`].
+    pub fn set_grace_period(&mut self, grace_period: Duration) {
+        self.raft.set_grace_period(grace_period);
     }
 
-    /// A new placement: another node may be preferred as leader. With `governed` it is the catalogue's, and what it wants
-    /// is to be done.
-    pub fn set_placement(&mut self, placement: Option<&PartitionPlacement>, governed: bool) {
+    /// Updates the placement and the preferred leader. With `reconcile`, the placement comes from the
+    /// catalogue and the replica reconciles with it.
+    pub fn set_placement(&mut self, placement: Option<&PartitionPlacement>, reconcile: bool) {
         self.preferred = placement.and_then(|placement| placement.wanted().first().copied());
         self.slots = placement.map(|placement| (placement.first_slot, placement.last_slot));
-        if let (Some((first, last)), true) = (self.slots, self.extent == Extent::default()) {
+        if let (Some((first, last)), true) = (self.slots, self.split_state == SplitState::default()) {
             self.table.set_slots(first, last);
         }
-        self.placed = placement.filter(|_| governed).cloned();
+        self.placement = placement.filter(|_| reconcile).cloned();
         self.report_at = Time::default();
     }
 
-    /// What the catalogue says of the group, whose leaders it appoints.
+    /// Updates an appointed group from the catalogue.
     pub fn set_group(&mut self, group: &Group, now: Now) {
         let configuration = &group.configuration;
         let preferred = configuration.preferred();
         if self.preferred != preferred {
             self.preferred = preferred;
-            // What an operator wants, or a move, is not put off.
+            // An operator's choice or a move takes effect without delay.
             self.leading_since = Time::default();
         }
         self.slots = Some((configuration.first_slot, configuration.last_slot));
         self.table.set_slots(configuration.first_slot, configuration.last_slot);
-        self.readers.clone_from(&group.readers);
-        self.readers.sort_unstable();
+        self.read_replicas.clone_from(&group.read_replicas);
+        self.read_replicas.sort_unstable();
         self.raft.appoint(group, now.time);
     }
 
-    /// The latest version of the group's configuration that is known here.
+    /// The latest known version of the group's configuration.
     pub fn version_known(&self) -> u64 {
         self.raft.version_known()
     }
 
-    fn ask_catalogue(&self, wishes: &mut Vec<Wish>, outbox: &mut Outbox) {
+    fn request_reconfigurations(&self, changes: &mut Vec<Reconfiguration>, outbox: &mut Outbox) {
         let Some(group) = self.raft.group() else { return };
         let (partition, version, from) = (self.partition, group.configuration.version, self.options.node);
-        outbox.asks.extend(wishes.drain(..).map(|wish| Ask { partition, version, from, wish }));
+        outbox.reconfigurations.extend(changes.drain(..).map(|wish| ReconfigurationRequest {
+            partition,
+            version,
+            from,
+            reconfiguration: wish,
+        }));
     }
 
     fn empty_table(&self) -> Table {
         self.slots.map_or_else(Table::new, |(first, last)| Table::with_slots(first, last))
     }
 
-    /// Is the applied state exact?
+    /// Whether the applied state is exact, having caught up with a snapshot taken during writes.
     pub fn is_exact(&self) -> bool {
         self.applied >= self.exact_at
     }
 
-    /// Could this replica go on with what it holds, if nobody else can? Not with nothing, as long as the first state is on its way to it; nor while it lacks
-    /// part of what its state was sent with, nor when another state is about to take its place.
-    pub fn is_whole(&self) -> bool {
+    /// Whether this replica could continue alone. It cannot while it awaits its first snapshot, lacks entries
+    /// whose effects its snapshot includes, or is about to install another snapshot.
+    pub fn is_complete(&self) -> bool {
         self.raft.last_index() > 0
-            && self.raft.reaches_state()
+            && self.raft.log_covers_state()
             && !self.incoming.as_ref().is_some_and(snapshot_transfer::Incoming::is_finishing)
     }
 
-    /// Is this replica the leader, with everything that former leaders committed applied, and not about to hand over?
+    /// Whether this replica leads, has applied everything committed in earlier terms, and is not transferring
+    /// leadership.
     pub fn is_serving(&self) -> bool {
         self.raft.is_leader()
             && self.clock_usable
@@ -400,12 +412,12 @@ impl Replica {
             && self.applied >= self.exact_at
     }
 
-    /// The clock of commands: never behind what the log has seen.
+    /// The time used by commands, never earlier than the latest timestamp in the log.
     pub fn clock_ms(&self, now: Now) -> u64 {
         self.clock.at(now)
     }
 
-    /// Time-driven work that is due.
+    /// Runs the timers that are due.
     pub fn wake(&mut self, now: Now, alive: &dyn Fn(NodeId) -> bool, outbox: &mut Outbox) {
         if self.raft.wake_at() <= now.time {
             self.raft.tick(now.time);
@@ -413,26 +425,26 @@ impl Replica {
         if self.next_sweep <= now.time {
             self.sweep(now, outbox);
         }
-        self.changes.take_if(|changes| changes.wanted_until <= now.time);
-        self.hand_on_reads(now.time, outbox);
+        self.changes.take_if(|changes| changes.expires_at <= now.time);
+        self.reroute_reads_if_lagging(now.time, outbox);
         self.transfer_wake(now, outbox);
-        self.lead_elsewhere(now, alive);
+        self.transfer_to_preferred(now, alive);
         if now.time < self.eager_until && self.raft.leader().is_none() {
             self.raft.campaign(now.time);
         }
     }
 
-    /// When [`Replica::wake`] is to be called.
+    /// The time of the next [`Replica::wake`].
     pub fn wake_at(&self, now: Now) -> Time {
         let mut at = self.raft.wake_at().min(self.next_sweep);
-        at = at.min(self.demands_wake_at()).min(self.awaited.wake_at()).min(self.reads_wake_at());
-        at = at.min(self.transfer_wake_at()).min(self.lead_elsewhere_at()).min(self.report_wake_at());
-        at = at.min(self.changes.as_ref().map_or(Time::NEVER, |changes| changes.wanted_until));
+        at = at.min(self.ack_waits_wake_at()).min(self.blocked.wake_at()).min(self.reads_wake_at());
+        at = at.min(self.transfer_wake_at()).min(self.transfer_to_preferred_at()).min(self.report_wake_at());
+        at = at.min(self.changes.as_ref().map_or(Time::NEVER, |changes| changes.expires_at));
         if self.raft.has_more_to_apply() {
             at = now.time;
         }
         if now.time < self.eager_until && self.raft.leader().is_none() {
-            at = at.min(now.time + EAGER_EVERY);
+            at = at.min(now.time + EAGER_CAMPAIGN_INTERVAL);
         }
         if let (true, Some(expiry_ms)) =
             (self.raft.is_leader() && self.may_delete(), self.table.next_expiry_ms())
@@ -443,32 +455,32 @@ impl Replica {
         at
     }
 
-    /// Has this replica been told that it is no member any more, though its own log may not say so?
+    /// Whether a member has reported this replica's removal, which its own log may not show.
     pub fn is_removed(&self) -> bool {
         self.raft.is_removed()
     }
 
-    /// See [`Raft::hold`].
-    pub fn hold(&mut self, writes: raft::Hold, shipments: raft::Hold) {
-        self.raft.hold(writes, shipments);
+    /// See [`Raft::set_deferral`].
+    pub fn set_deferral(&mut self, writes: raft::Deferral, shipments: raft::Deferral) {
+        self.raft.set_deferral(writes, shipments);
     }
 
-    /// See [`Raft::to_ship`].
-    pub fn to_ship(&self) -> raft::Backlog {
-        self.raft.to_ship()
+    /// See [`Raft::shipping_backlog`].
+    pub fn shipping_backlog(&self) -> raft::Backlog {
+        self.raft.shipping_backlog()
     }
 
-    /// See [`Raft::to_commit`].
-    pub fn to_commit(&self) -> raft::Backlog {
-        self.raft.to_commit()
+    /// See [`Raft::commit_backlog`].
+    pub fn commit_backlog(&self) -> raft::Backlog {
+        self.raft.commit_backlog()
     }
 
-    /// Ends a batch: asks the consensus what came of it, applies, answers.
+    /// Ends a batch: collects Raft's effects, applies committed entries and answers requests.
     pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {
         self.expire_due(now);
-        // Applying may lead to new proposals (requests that were parked, keys found expired), hence the second round.
+        // Applying may cause new proposals (parked requests, expired keys), hence the loop.
         loop {
-            self.ask_reads(now, outbox);
+            self.request_read_index(now, outbox);
             let mut effects = self.effects.take().unwrap_or_default();
             self.raft.finish(now.time, &mut effects);
             let more = self.take_effects(&mut effects, now, outbox);
@@ -477,19 +489,19 @@ impl Replica {
                 break;
             }
         }
-        self.answer_demands(now, outbox);
-        self.end_awaiting(now, outbox);
-        self.follow_placement(now, outbox);
-        self.take_split_on(now);
-        let moves = self.placed.as_ref().is_some_and(|placed| !placed.moving_to.is_empty());
+        self.answer_ack_waits(now, outbox);
+        self.expire_blocked(now, outbox);
+        self.reconcile_placement(now, outbox);
+        self.advance_split(now);
+        let moves = self.placement.as_ref().is_some_and(|placement| !placement.moving_to.is_empty());
         self.raft.keep_awake(moves || self.change.is_some() || self.split_wanted.is_some());
-        self.compare_when_quiet(outbox);
+        self.compare_on_quiesce(outbox);
         self.take_snapshot(outbox);
         self.announce_lease(now, outbox);
     }
 
-    /// Oracles check that no two leaders hold leases at once. A lease that was told and is given up early (leadership is
-    /// handed over) is told as ending now.
+    /// Reports the lease to the oracles, which check that leases never overlap. A reported lease that is
+    /// released early, for a transfer, is reported as ending now.
     fn announce_lease(&mut self, now: Now, outbox: &mut Outbox) {
         if !self.options.announce_applied {
             return;
@@ -506,7 +518,7 @@ impl Replica {
         }
     }
 
-    /// Returns whether requests went on that may have led to proposals.
+    /// Returns true if resumed requests may have caused proposals.
     fn take_effects(&mut self, effects: &mut Effects, now: Now, outbox: &mut Outbox) -> bool {
         let partition = self.partition;
         if let Some(stable) = effects.rolled_back.take() {
@@ -529,24 +541,24 @@ impl Replica {
                 before: None,
             });
             let lost: Vec<Lost> = lost.collect();
-            outbox.lost(partition, lost.clone());
-            self.lost_here = lost;
-            self.print_lost(now, outbox);
+            outbox.record_lost(partition, lost.clone());
+            self.pending_lost = lost;
+            self.fingerprint_lost(now, outbox);
         }
-        if let Some(gone) = effects.forsaken.take() {
-            outbox.forsaken.push(partition);
-            if gone > 0 {
-                outbox.event(Event::LostUnlisted { partition, entries: gone });
+        if let Some(trimmed) = effects.diverged.take() {
+            outbox.to_reset.push(partition);
+            if trimmed > 0 {
+                outbox.event(Event::LostUnlisted { partition, entries: trimmed });
             }
         }
-        let how = (effects.urgency, effects.waits_for_write);
-        outbox.persist_as(how, partition, &mut effects.persist, effects.persist_token.take());
-        self.ask_catalogue(&mut effects.asks, outbox);
+        let durability = (effects.urgency, effects.waits_for_write);
+        outbox.persist_as(durability, partition, &mut effects.persist, effects.persist_token.take());
+        self.request_reconfigurations(&mut effects.reconfigurations, outbox);
         for (to, message) in effects.send_after_persist.drain(..) {
-            outbox.send_gated(partition, to, message);
+            outbox.send_when_durable(partition, to, message);
         }
         for (to, message) in effects.send_after_write.drain(..) {
-            outbox.send_written(partition, to, message);
+            outbox.send_when_written(partition, to, message);
         }
         for (index, membership, committed) in effects.memberships.drain(..) {
             outbox.event(Event::Membership {
@@ -565,23 +577,23 @@ impl Replica {
             self.start_transfer(node, now, outbox);
         }
         let mut more = false;
-        let (applied_before, layout_before) = (self.applied, self.extent.layout());
+        let (applied_before, partition_count_before) = (self.applied, self.split_state.partition_count());
         more |= self.apply_all(&mut effects.committed, now, outbox);
         if self.applied > applied_before {
             self.raft.applied(self.applied);
         }
-        // What was proposed behind a split goes out at once.
-        more |= self.extent.layout() > layout_before;
-        // Once more without an entry: a state from elsewhere may have gone past what they waited for.
+        // Proposals made after a split are sent at once.
+        more |= self.split_state.partition_count() > partition_count_before;
+        // Needed even without entries: an installed snapshot may have passed the awaited index.
         more |= self.wake_applied(now, outbox);
-        self.keep_stable(outbox);
+        self.release_stable(outbox);
         if self.change.is_some() {
-            self.members_applied(now);
+            self.advance_membership_change(now);
         }
         for (ticket, answer) in effects.reads.drain(..) {
-            more |= self.read_settled(ticket, answer.ok(), now, outbox);
+            more |= self.on_read_index(ticket, answer.ok(), now, outbox);
         }
-        if self.is_serving() && !self.parked.is_empty() && !self.has_to_wait(now) {
+        if self.is_serving() && !self.parked.is_empty() && !self.must_delay_writes(now) {
             more = true;
             for work in std::mem::take(&mut self.parked) {
                 self.handle(work, now, outbox);
@@ -595,7 +607,7 @@ impl Replica {
         let leader = self.raft.leader();
         outbox.event(Event::Role { partition: self.partition, term: self.raft.term(), role, leader });
         if leader.is_some() {
-            self.freshness.led_anew();
+            self.freshness.on_new_leader();
         }
         if role == Role::Leader {
             self.was_leader = true;
@@ -605,10 +617,10 @@ impl Replica {
         self.step_down(leader, outbox);
     }
 
-    /// Not the leader (any more): what has had no effect goes elsewhere, proposals wait for the log to tell.
+    /// Reroutes requests that have had no effect. Proposals wait for the log to decide their outcome.
     fn step_down(&mut self, leader: Option<NodeId>, outbox: &mut Outbox) {
-        self.give_up_demands(outbox);
-        self.send_awaiting_away(outbox);
+        self.fail_ack_waits(outbox);
+        self.release_blocked(outbox);
         self.pending.clear();
         self.pending_tokens.clear();
         self.watched.forget();
@@ -619,22 +631,22 @@ impl Replica {
         self.was_leader = false;
         let may_drop = self.raft.is_appointed();
         for work in self.parked.drain(..) {
-            // As in `give_up_wait`: it may have to be of no less than what this replica drops now.
-            let work = match work.relaxed() {
-                Some(_) if may_drop => Work { ordered: true, ..work.strictly() },
+            // As in `abandon_work`: the read may have to observe entries that this replica is about to drop.
+            let work = match work.weak_level() {
+                Some(_) if may_drop => Work { ordered: true, ..work.into_strong() },
                 _ => work,
             };
-            outbox.elsewhere.push((self.partition, work, leader));
+            outbox.redirected.push((self.partition, work, leader));
         }
         let mut lost = Vec::new();
-        for waits in self.apply_waits.values_mut() {
-            // What waits only for committed entries stays; what waited for proposals of ours may wait in vain.
-            lost.extend(waits.extract_if(.., |waiting| !waiting.survives_leadership()));
+        for ack_waits in self.apply_waits.values_mut() {
+            // Waits for committed entries remain; waits for this leader's proposals might never end.
+            lost.extend(ack_waits.extract_if(.., |waiting| !waiting.survives_leadership()));
         }
         for waiting in lost {
-            self.give_up_waiting(waiting, outbox);
+            self.abandon_pending(waiting, outbox);
         }
-        self.apply_waits.retain(|_, waits| !waits.is_empty());
+        self.apply_waits.retain(|_, ack_waits| !ack_waits.is_empty());
         self.change = None;
     }
 
@@ -644,7 +656,8 @@ impl Replica {
         }
     }
 
-    /// Answers what is past its deadline: a proposal is unknown, anything else never happened.
+    /// Answers requests past their deadline. A proposal's outcome is unknown; any other request had no
+    /// effect.
     fn sweep(&mut self, now: Now, outbox: &mut Outbox) {
         let late = |deadline: Time| deadline <= now.time;
         for proposal in &mut self.proposals {
@@ -662,9 +675,9 @@ impl Replica {
         let parked = self.parked.extract_if(.., |work| late(work.deadline));
         let (done, mut refused): (Vec<Work>, Vec<Work>) = parked.partition(is_done);
         outbox.answers.extend(done.into_iter().map(|work| (work.requester, retry_unknown())));
-        let waits = self.apply_waits.values_mut().chain(self.asked_reads.values_mut());
-        for waits in waits {
-            for waiting in waits.extract_if(.., |waiting| late(waiting.work.deadline)) {
+        let ack_waits = self.apply_waits.values_mut().chain(self.requested_reads.values_mut());
+        for ack_waits in ack_waits {
+            for waiting in ack_waits.extract_if(.., |waiting| late(waiting.work.deadline)) {
                 if waiting.is_retry() {
                     outbox.answers.push((waiting.work.requester, retry_unknown()));
                 } else {
@@ -672,18 +685,17 @@ impl Replica {
                 }
             }
         }
-        self.apply_waits.retain(|_, waits| !waits.is_empty());
-        outbox.unserved.extend(refused.into_iter().map(|work| (self.partition, work)));
+        self.apply_waits.retain(|_, ack_waits| !ack_waits.is_empty());
+        outbox.timed_out.extend(refused.into_iter().map(|work| (self.partition, work)));
         let waiting = self.proposals.iter().any(|proposal| proposal.requester.is_some())
             || !self.parked.is_empty()
             || !self.apply_waits.is_empty()
-            || self.asked_reads.values().any(|waits| !waits.is_empty());
-        let reads = self.apply_waits.values().chain(self.asked_reads.values()).flatten();
+            || self.requested_reads.values().any(|ack_waits| !ack_waits.is_empty());
+        let reads = self.apply_waits.values().chain(self.requested_reads.values()).flatten();
         let first = reads.map(|waiting| waiting.work.deadline).min().unwrap_or(Time::NEVER);
         self.next_sweep = if waiting { sweep_at(first, now.time) } else { Time::NEVER };
     }
 
-    /// A look at this replica.
     pub fn status(&self) -> PartitionStatus {
         PartitionStatus {
             partition: self.partition,
@@ -701,7 +713,7 @@ impl Replica {
             digest: self.table.digest(),
             digest_mismatches: self.digests.mismatches,
             tokens: self.tokens.len() as u64,
-            quiet: self.raft.is_quiet(),
+            quiesced: self.raft.is_quiesced(),
             caught_up: self.has_been_fresh(),
             group: self.raft.group().cloned(),
             stable: self.raft.stable(),
@@ -712,22 +724,22 @@ impl Replica {
         }
     }
 
-    /// What who is answered here has seen at the most.
-    pub fn seen(&self) -> Seen {
-        Seen::Log { term: self.applied_term, index: self.applied }
+    /// An upper bound on the session position of a client answered here.
+    pub fn session_position(&self) -> SessionPosition {
+        SessionPosition::Log { term: self.applied_term, index: self.applied }
     }
 
-    /// Everything up to here survives whatever happens, as far as known here.
+    /// The highest index known here to survive any failover.
     pub fn stable(&self) -> u64 {
         self.raft.stable()
     }
 
-    /// The term of an entry of the log here.
+    /// The term of a local log entry.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         self.raft.term_at(index)
     }
 
-    /// The last entry that is applied.
+    /// The last applied index.
     pub fn applied(&self) -> u64 {
         self.applied
     }
@@ -737,17 +749,16 @@ impl Replica {
         &self.table
     }
 
-    /// Who takes part, as far as known here.
+    /// The latest known membership.
     pub fn membership(&self) -> &raft::Membership {
         self.raft.membership()
     }
 
-    /// The leader, as far as known.
+    /// The leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
         self.raft.leader()
     }
 
-    /// Does this replica lead?
     pub fn is_leader(&self) -> bool {
         self.raft.is_leader()
     }

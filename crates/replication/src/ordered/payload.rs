@@ -1,67 +1,68 @@
-//! The payload of a log entry: when it was decided, the idempotency token with its reply if there is one, the mutation. Or
-//! what is to become of the partition itself.
+//! The payload of a log entry: a timestamp, an optional idempotency token with its reply, and a mutation.
+//! Alternatively, a split record.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::PartitionId;
 use consort_data::Mutation;
 
 const VERSION: u8 = 1;
-/// The version of entries that carry a [`Division`] and nothing else.
-const VERSION_DIVISION: u8 = 2;
+/// The version of entries that carry only a [`SplitRecord`].
+const VERSION_SPLIT_RECORD: u8 = 2;
 const SPLIT: u8 = 0;
 const SETTLED: u8 = 1;
 const HAS_TOKEN: u8 = 0x10;
 const HAS_MUTATION: u8 = 0x20;
-/// Of this size are the pieces that payloads are cut from.
-const ROOM_BYTES: usize = 16 << 10;
+/// The allocation size of the shared payload buffer.
+const BUFFER_BYTES: usize = 16 << 10;
 
 /// A decoded payload.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Payload {
-    /// Wall clock of the leader, never less than in an earlier entry.
+    /// The leader's wall clock, never lower than in an earlier entry.
     pub time_ms: u64,
     /// Token and encoded reply.
     pub token: Option<(Bytes, Bytes)>,
-    /// What changes.
+    /// The change to the table.
     pub mutation: Option<Mutation>,
-    /// Nothing else, but this.
-    pub division: Option<Division>,
+    /// If set, there is no token or mutation.
+    pub split_record: Option<SplitRecord>,
 }
 
-/// What becomes of a partition that is split.
+/// A step of a split, as recorded in the parent's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Division {
-    /// It has the slots `slots` (first and last). From this entry on those from `first_slot` on are those of `child`.
+pub(crate) enum SplitRecord {
+    /// The partition covers `slots` (first and last). From this entry on, the slots from `first_slot` belong
+    /// to `child`.
     Split { child: PartitionId, first_slot: u16, slots: (u16, u16) },
-    /// A majority holds the new partition by itself: this one's log is not needed for that any more.
+    /// A majority holds the child durably, so it no longer depends on the parent's log.
     Settled { child: PartitionId },
 }
 
 impl Payload {
-    /// The bytes of the entry.
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(self.bytes());
+        let mut out = BytesMut::with_capacity(self.encoded_len());
         self.put(&mut out);
         out.freeze()
     }
 
-    /// The same, cut from `room`, and the mutation as it stands in there. Entries come and go in the order of the log: those
-    /// that were made together share what is allocated for them, and what counts who holds it.
-    pub fn encode_into(&self, room: &mut BytesMut) -> (Bytes, Option<Mutation>) {
-        let bytes = self.bytes();
-        if room.capacity() < bytes {
-            room.reserve(bytes.max(ROOM_BYTES));
+    /// Encodes into the shared buffer `buffer`, and also returns the mutation as a slice of the result.
+    /// Entries are freed in log order, so neighbours can share an allocation and its reference count.
+    pub fn encode_into(&self, buffer: &mut BytesMut) -> (Bytes, Option<Mutation>) {
+        let encoded_len = self.encoded_len();
+        if buffer.capacity() < encoded_len {
+            buffer.reserve(encoded_len.max(BUFFER_BYTES));
         }
-        self.put(room);
-        let bytes = room.split().freeze();
+        self.put(buffer);
+        let encoded_len = buffer.split().freeze();
         let mutation = self.mutation.as_ref();
-        let mutation = mutation.map(|mutation| Mutation(bytes.slice(bytes.len() - mutation.0.len()..)));
-        (bytes, mutation)
+        let mutation =
+            mutation.map(|mutation| Mutation(encoded_len.slice(encoded_len.len() - mutation.0.len()..)));
+        (encoded_len, mutation)
     }
 
-    /// How many it takes.
-    fn bytes(&self) -> usize {
-        if self.division.is_some() {
+    /// The encoded size.
+    fn encoded_len(&self) -> usize {
+        if self.split_record.is_some() {
             return 16;
         }
         let token_bytes = self.token.as_ref().map_or(0, |(token, reply)| 5 + token.len() + reply.len());
@@ -70,8 +71,8 @@ impl Payload {
     }
 
     fn put(&self, out: &mut BytesMut) {
-        if let Some(division) = &self.division {
-            return self.put_division(division, out);
+        if let Some(split_record) = &self.split_record {
+            return self.put_split_record(split_record, out);
         }
         let mut head = VERSION;
         head |= if self.token.is_some() { HAS_TOKEN } else { 0 };
@@ -89,80 +90,80 @@ impl Payload {
         }
     }
 
-    fn put_division(&self, division: &Division, out: &mut BytesMut) {
-        out.put_u8(VERSION_DIVISION);
+    fn put_split_record(&self, split_record: &SplitRecord, out: &mut BytesMut) {
+        out.put_u8(VERSION_SPLIT_RECORD);
         out.put_u64_le(self.time_ms);
-        match *division {
-            Division::Split { child, first_slot, slots } => {
+        match *split_record {
+            SplitRecord::Split { child, first_slot, slots } => {
                 out.put_u8(SPLIT);
                 out.put_u32_le(child.0);
                 out.put_u16_le(first_slot);
                 out.put_u16_le(slots.0);
                 out.put_u16_le(slots.1);
             }
-            Division::Settled { child } => {
+            SplitRecord::Settled { child } => {
                 out.put_u8(SETTLED);
                 out.put_u32_le(child.0);
             }
         }
     }
 
-    /// The first key that the mutation in the payload of an entry is about, as far as can be told at a glance.
-    pub fn first_key(bytes: &[u8]) -> Option<&[u8]> {
-        Mutation::first_key(Parts::of(bytes)?.mutation?)
+    /// The first key of an encoded payload's mutation, if it can be found without decoding.
+    pub fn first_key(encoded_len: &[u8]) -> Option<&[u8]> {
+        Mutation::first_key(PayloadRef::parse(encoded_len)?.mutation?)
     }
 
-    /// The division in the payload of an entry, if it carries one.
-    pub fn division_in(bytes: &Bytes) -> Option<Division> {
-        if bytes.first() != Some(&VERSION_DIVISION) {
+    /// The split record in an encoded payload, if any.
+    pub fn split_record_in(encoded_len: &Bytes) -> Option<SplitRecord> {
+        if encoded_len.first() != Some(&VERSION_SPLIT_RECORD) {
             return None;
         }
-        Payload::decode(bytes.clone())?.division
+        Payload::decode(encoded_len.clone())?.split_record
     }
 
-    /// The payload in `bytes`; `None` if they are not one, which only damage or a newer version can bring about.
-    pub fn decode(mut bytes: Bytes) -> Option<Payload> {
-        if bytes.first() == Some(&VERSION_DIVISION) {
-            bytes.advance(1);
-            let time_ms = bytes.try_get_u64_le().ok()?;
-            let kind = bytes.try_get_u8().ok()?;
-            let child = PartitionId(bytes.try_get_u32_le().ok()?);
-            let division = match kind {
+    /// Decodes a payload. `None` means corruption or a newer format version.
+    pub fn decode(mut encoded_len: Bytes) -> Option<Payload> {
+        if encoded_len.first() == Some(&VERSION_SPLIT_RECORD) {
+            encoded_len.advance(1);
+            let time_ms = encoded_len.try_get_u64_le().ok()?;
+            let kind = encoded_len.try_get_u8().ok()?;
+            let child = PartitionId(encoded_len.try_get_u32_le().ok()?);
+            let split_record = match kind {
                 SPLIT => {
-                    let first_slot = bytes.try_get_u16_le().ok()?;
-                    let slots = (bytes.try_get_u16_le().ok()?, bytes.try_get_u16_le().ok()?);
+                    let first_slot = encoded_len.try_get_u16_le().ok()?;
+                    let slots = (encoded_len.try_get_u16_le().ok()?, encoded_len.try_get_u16_le().ok()?);
                     let divides = slots.0 < first_slot && first_slot <= slots.1;
-                    divides.then_some(Division::Split { child, first_slot, slots })?
+                    divides.then_some(SplitRecord::Split { child, first_slot, slots })?
                 }
-                SETTLED => Division::Settled { child },
+                SETTLED => SplitRecord::Settled { child },
                 _ => return None,
             };
-            let division = bytes.is_empty().then_some(division)?;
-            return Some(Payload { time_ms, token: None, mutation: None, division: Some(division) });
+            let split_record = encoded_len.is_empty().then_some(split_record)?;
+            return Some(Payload { time_ms, token: None, mutation: None, split_record: Some(split_record) });
         }
-        let Parts { time_ms, token, mutation } = Parts::of(&bytes)?;
-        let token = token.map(|(name, reply)| (bytes.slice_ref(name), bytes.slice_ref(reply)));
+        let PayloadRef { time_ms, token, mutation } = PayloadRef::parse(&encoded_len)?;
+        let token = token.map(|(name, reply)| (encoded_len.slice_ref(name), encoded_len.slice_ref(reply)));
         let mutation = mutation.map(<[u8]>::len).map(|length| {
-            // In place: a slice would cost a count of references for each write.
-            bytes.advance(bytes.len() - length);
-            Mutation(bytes)
+            // Advance in place: slicing would update the reference count for every write.
+            encoded_len.advance(encoded_len.len() - length);
+            Mutation(encoded_len)
         });
-        Some(Payload { time_ms, token, mutation, division: None })
+        Some(Payload { time_ms, token, mutation, split_record: None })
     }
 }
 
-/// A payload that is no [`Division`], read where it stands.
+/// A borrowed view of a payload that is not a [`SplitRecord`].
 #[derive(Debug, Default)]
-pub(crate) struct Parts<'p> {
+pub(crate) struct PayloadRef<'p> {
     pub time_ms: u64,
     /// Token and encoded reply.
     pub token: Option<(&'p [u8], &'p [u8])>,
     pub mutation: Option<&'p [u8]>,
 }
 
-impl Parts<'_> {
-    /// `None` for a division, and for what is no payload.
-    pub fn of(mut bytes: &[u8]) -> Option<Parts<'_>> {
+impl PayloadRef<'_> {
+    /// Returns `None` for a split record or invalid bytes.
+    pub fn parse(mut bytes: &[u8]) -> Option<PayloadRef<'_>> {
         let head = bytes.try_get_u8().ok().filter(|head| head & 0x0f == VERSION)?;
         let time_ms = bytes.try_get_u64_le().ok()?;
         let mut token = None;
@@ -172,11 +173,12 @@ impl Parts<'_> {
             let reply_length = bytes.try_get_u32_le().ok()? as usize;
             token = Some((name, bytes.split_off(..reply_length)?));
         }
-        Some(Parts { time_ms, token, mutation: (head & HAS_MUTATION != 0).then_some(bytes) })
+        Some(PayloadRef { time_ms, token, mutation: (head & HAS_MUTATION != 0).then_some(bytes) })
     }
 }
 
-/// The keys that the entry with this payload writes, in order; none if it writes all of them, or is no write.
+/// Returns the keys written by an entry's payload, in order. Empty if the entry writes all keys or is not a
+/// write.
 pub fn keys_written(payload: &Bytes) -> Vec<Bytes> {
     let mut keys: Vec<Bytes> = Vec::new();
     operations_of(payload, |operation| {
@@ -188,7 +190,7 @@ pub fn keys_written(payload: &Bytes) -> Vec<Bytes> {
     keys
 }
 
-/// Goes through what the entry with this payload does.
+/// Maps `each` over the operations in an entry's payload.
 pub(crate) fn operations_of<T>(
     payload: &Bytes,
     each: impl FnMut(consort_data::Operation<'_>) -> T,
@@ -202,14 +204,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_payload_survives_its_encoding() {
-        let (mut room, mut kept) = (BytesMut::new(), Vec::new());
+    fn payload_round_trips() {
+        let (mut buffer, mut kept) = (BytesMut::new(), Vec::new());
         for token in [None, Some((Bytes::from_static(b"t"), Bytes::from_static(b"+OK\r\n")))] {
             for mutation in [None, Some(Mutation(Bytes::from_static(b"\x01abc")))] {
-                let payload = Payload { time_ms: 1 << 40, token: token.clone(), mutation, division: None };
-                // Also where it stands behind others, and where there is no room for it any more.
-                for _ in 0..ROOM_BYTES / 8 {
-                    let (bytes, mutation) = payload.encode_into(&mut room);
+                let payload =
+                    Payload { time_ms: 1 << 40, token: token.clone(), mutation, split_record: None };
+                // Also after other payloads in the buffer, and when the buffer is full.
+                for _ in 0..BUFFER_BYTES / 8 {
+                    let (bytes, mutation) = payload.encode_into(&mut buffer);
                     assert_eq!((&bytes, &mutation), (&payload.encode(), &payload.mutation));
                     kept.push(bytes);
                 }
@@ -218,12 +221,13 @@ mod tests {
         }
         assert!(kept.iter().all(|bytes| Payload::decode(bytes.clone()).is_some()), "they stay as they are");
         let child = PartitionId(7);
-        for division in
-            [Division::Split { child, first_slot: 300, slots: (2, 400) }, Division::Settled { child }]
+        for split_record in
+            [SplitRecord::Split { child, first_slot: 300, slots: (2, 400) }, SplitRecord::Settled { child }]
         {
-            let payload = Payload { time_ms: 9, token: None, mutation: None, division: Some(division) };
+            let payload =
+                Payload { time_ms: 9, token: None, mutation: None, split_record: Some(split_record) };
             let bytes = payload.encode();
-            assert_eq!(Payload::division_in(&bytes), Some(division));
+            assert_eq!(Payload::split_record_in(&bytes), Some(split_record));
             assert_eq!(Payload::decode(bytes.clone()), Some(payload));
             for length in 0..bytes.len() {
                 assert_eq!(Payload::decode(bytes.slice(..length)), None);
@@ -240,10 +244,10 @@ mod tests {
         let mutation = builder.finish();
         assert!(mutation.is_some());
         for token in [None, Some((Bytes::from_static(b"t"), Bytes::from_static(b"+OK\r\n")))] {
-            let payload = Payload { time_ms: 9, token, mutation: mutation.clone(), division: None };
+            let payload = Payload { time_ms: 9, token, mutation: mutation.clone(), split_record: None };
             let bytes = payload.encode();
             assert_eq!(Payload::first_key(&bytes), Some(&b"first"[..]));
-            // Whatever else there is: nothing, and no panic.
+            // Truncated input must not panic.
             for length in 0..bytes.len() {
                 let _ = Payload::first_key(&bytes[..length]);
             }
@@ -253,7 +257,7 @@ mod tests {
         assert_eq!(Payload::first_key(b"\x02\x07\0\0\0\0\0\0\0\0\x05\0\0\0\x2c\x01\x02\0\x90\x01"), None);
     }
 
-    /// The bytes of version 1: whoever changes them must raise the version and keep reading these.
+    /// Pins the bytes of version 1. A format change must raise the version and keep reading these.
     #[test]
     fn version_1_is_still_read() {
         let bytes = Bytes::from_static(b"\x31\x07\0\0\0\0\0\0\0\x01t\x05\0\0\0+OK\r\nM");
@@ -264,13 +268,13 @@ mod tests {
         assert_eq!(payload.encode(), bytes);
         let bytes = Bytes::from_static(b"\x02\x07\0\0\0\0\0\0\0\0\x05\0\0\0\x2c\x01\x02\0\x90\x01");
         let payload = Payload::decode(bytes.clone()).expect("decodes");
-        let split = Division::Split { child: PartitionId(5), first_slot: 300, slots: (2, 400) };
-        assert_eq!(payload.division, Some(split));
+        let split = SplitRecord::Split { child: PartitionId(5), first_slot: 300, slots: (2, 400) };
+        assert_eq!(payload.split_record, Some(split));
         assert_eq!(payload.encode(), bytes);
     }
 
     #[test]
-    fn damage_is_not_a_payload() {
+    fn corrupt_bytes_are_rejected() {
         assert_eq!(Payload::decode(Bytes::from_static(b"")), None);
         assert_eq!(Payload::decode(Bytes::from_static(b"\x03\0\0\0\0\0\0\0\0")), None);
         assert_eq!(Payload::decode(Bytes::from_static(b"\x02\0\0\0\0\0\0\0\0\x09\0\0\0\0")), None);

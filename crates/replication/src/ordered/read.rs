@@ -1,163 +1,170 @@
-//! Reads: answered from the applied state of this replica, leader or not, once that state is known to hold everything
-//! that was committed when the read came (Ongaro's thesis, section 6.4: read-index, and leases to save the round).
+//! Reads. Any replica answers from its applied state, once that state is known to include everything
+//! committed when the read arrived (Ongaro's thesis, section 6.4: read index, and leases to save the round
+//! trip).
 //!
-//! At the leader a read looks at the state at its own place in the order of requests - after the writes that its
-//! connection sent before it, before those that came after it - and is answered once it is certain that this node led
-//! when it came. A follower asks for an index, applies up to there, and looks.
+//! On the leader, a read is evaluated at its position in the request order: after its connection's earlier
+//! writes and before later ones. The reply is released once it is certain that this node led when the read
+//! arrived. A follower requests a read index, applies up to it, and then evaluates the read.
 //!
-//! A read that need not see all of that ([`Consistency`]) is answered by any voter, or copy for reads alone, that has caught up once since it started and has what its session
-//! has seen, or is known to be fresh enough ([`Freshness`]): as fresh as the time, on this node's own clock, of the last question for an index that
-//! has been applied since. Else it goes the way of all reads. Replicas ask by themselves when another one begins to lead, and then while such reads come.
-//! Followers show nothing that a failover takes back, since they do not apply it. A primary may have to take back what it showed: who has applied anything of the
-//! next term has all that is left of it ([`Seen`]).
+//! A weak read ([`Consistency`]) is answered by any voter or read replica that has caught up once since it
+//! started and, as the level requires, covers the session's position or is fresh enough ([`Freshness`]).
+//! Freshness is the local time of the last read index request whose index has been applied. Otherwise the
+//! read takes the strong path. Replicas request a read index on their own when the leader changes, and
+//! periodically while weak reads arrive.
 //!
-//! Where a follower has lacked something for long that it knows of, it keeps no read waiting: the leader answers.
+//! Followers never expose writes that a failover can roll back, because they do not apply them. A primary
+//! may; a replica that has applied any entry of the next term holds all of those writes that survived
+//! ([`SessionPosition`]).
 //!
-//! Keys that have expired count as absent only once their deletion is committed. A read that meets such a key at the
-//! leader proposes the deletion and is answered with it; a follower passes the read on to the leader.
+//! A follower that has lagged for long does not hold reads but reroutes them to the leader.
+//!
+//! An expired key counts as absent only once its deletion is committed. A read that finds one on the leader
+//! proposes the deletion and is answered when it commits; a follower reroutes the read to the leader.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::histogram::{Histogram, Recent};
-use consort_core::{Now, Time};
-use consort_data::events::Wanted;
+use consort_core::histogram::{Histogram, RecentHistogram};
+use consort_core::{Now, Time, planted};
+use consort_data::events::NotificationFilter;
 use consort_data::{Answer, Prepared, View, events};
 use consort_resp::Value;
 
 use super::Replica;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
-use crate::model::consistency::{Consistency, Seen};
+use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::request::{Call, Reply};
 
-/// Reads wait no longer than this for what was there when they came: it may take long, and the leader has it.
-const CATCHES_UP_FOR: Duration = Duration::from_millis(100);
+/// How long reads wait for a follower to catch up before they are rerouted to the leader.
+const MAX_CATCH_UP_WAIT: Duration = Duration::from_millis(100);
 
-/// As of when this replica's state is known to hold everything that was acknowledged, on its own clock.
+/// Tracks the latest local time as of which this replica's state includes all acknowledged writes.
 #[derive(Debug, Default)]
 pub(super) struct Freshness {
-    /// `None`: not since it started.
+    /// `None` if the replica has not caught up since it started.
     as_of: Option<Time>,
-    /// Questions under way, when each was asked, and what was applied then.
-    asked: BTreeMap<u64, (Time, u64)>,
-    /// An index that has yet to be applied, when it was asked for, and what was applied then.
-    to_come: VecDeque<(u64, Time, u64)>,
-    /// An answer would help reads that are to come.
+    /// Pending read index requests by ticket, with the request time and the applied index at that time.
+    requested: BTreeMap<u64, (Time, u64)>,
+    /// Read indexes not yet applied, with the request time and the applied index at that time.
+    unapplied: VecDeque<(u64, Time, u64)>,
+    /// Whether to request a read index for the benefit of future reads.
     wanted: bool,
-    /// When the last question was asked.
-    asked_at: Option<Time>,
-    /// How long it took until all was here that had been acknowledged when it was asked.
-    staleness: Recent,
+    /// The time of the last read index request.
+    requested_at: Option<Time>,
+    /// Recent delays between requesting a read index and having applied it.
+    staleness: RecentHistogram,
 }
 
-/// While this replica answers reads that may be stale, it asks so often how stale they are.
-const SAMPLED_EVERY: Duration = Duration::from_millis(100);
+/// How often staleness is sampled while this replica serves weak reads.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Freshness {
-    /// Something was taken back that had been acknowledged.
+    /// Called when acknowledged writes were rolled back.
     pub fn forget(&mut self) {
         self.as_of = None;
     }
 
-    /// Another one leads. It is asked before a read comes, since it may be cut off by then, and since it may have less than the former one said.
-    pub fn led_anew(&mut self) {
-        self.wanted |= self.as_of.is_none() || !self.to_come.is_empty();
+    /// Requests a read index from a new leader in advance: it may be unreachable when a read arrives, and its
+    /// log may be shorter than the former leader reported.
+    pub fn on_new_leader(&mut self) {
+        self.wanted |= self.as_of.is_none() || !self.unapplied.is_empty();
     }
 
-    fn expects(&mut self, index: u64, asked_at: Time, had: u64) {
-        // What was asked later says as much of earlier times.
-        while self.to_come.pop_back_if(|(later, ..)| *later > index).is_some() {}
-        self.to_come.push_back((index, asked_at, had));
+    fn expect_index(&mut self, index: u64, requested_at: Time, applied_then: u64) {
+        // A later request also covers earlier times.
+        while self.unapplied.pop_back_if(|(later, ..)| *later > index).is_some() {}
+        self.unapplied.push_back((index, requested_at, applied_then));
     }
 
     fn applied(&mut self, applied: u64, is_leader: bool, now: Time) {
-        while let Some(&(index, asked_at, had)) = self.to_come.front()
+        while let Some(&(index, requested_at, applied_then)) = self.unapplied.front()
             && index <= applied
         {
             let may_answer = !is_leader && self.as_of.is_some();
-            self.as_of = self.as_of.max(Some(asked_at));
-            self.to_come.pop_front();
+            self.as_of = self.as_of.max(Some(requested_at));
+            self.unapplied.pop_front();
             if may_answer {
-                // What was here already was not stale; of the rest it is known that it was not there for so long at the most.
-                let stale = if index <= had { Duration::ZERO } else { now.since(asked_at) };
+                // If the index was already applied, the state was not stale. Otherwise the elapsed time is an
+                // upper bound.
+                let stale = if index <= applied_then { Duration::ZERO } else { now.since(requested_at) };
                 self.staleness.add(stale, now.0 / 1000);
             }
         }
     }
 }
 
-/// A request that waits for its answer to be certain.
+/// A request whose reply is not yet certain.
 #[derive(Debug)]
-pub(crate) struct Waiting {
+pub(crate) struct PendingRead {
     pub work: Work,
-    /// The index that has to be applied.
-    minimum: u64,
+    /// The index that must be applied first.
+    min_index: u64,
     stage: Stage,
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// A follower's read: the consensus is to name an index.
-    Ask,
-    /// It has; once that is applied, the state may be looked at.
-    Look,
-    /// The leader's state at `minimum` is to be looked at, with the clock of when the read came.
-    LookAt { clock_ms: u64 },
-    /// This is the answer, if the consensus confirms that this node leads in `term`, and `minimum` is applied.
+    /// A follower's read that needs a read index.
+    NeedsIndex,
+    /// The read index is known; the read is evaluated once it is applied.
+    Evaluate,
+    /// A leader's read, evaluated at `min_index` with the time of its arrival.
+    EvaluateAt { clock_ms: u64 },
+    /// The reply holds once Raft confirms leadership in `term` and `min_index` is applied.
     Confirm { reply: Value, term: u64 },
-    /// This is the answer once `minimum` is applied.
+    /// The reply holds once `min_index` is applied.
     Wait { reply: Value },
 }
 
-impl Waiting {
-    /// The answer is known and holds once the proposal at `index` is applied.
-    pub fn for_proposal(work: Work, reply: Value, index: u64) -> Waiting {
-        Waiting { work, minimum: index, stage: Stage::Wait { reply } }
+impl PendingRead {
+    /// A known reply that holds once the proposal at `index` is applied.
+    pub fn for_proposal(work: Work, reply: Value, index: u64) -> PendingRead {
+        PendingRead { work, min_index: index, stage: Stage::Wait { reply } }
     }
 
-    /// Is it the retry of a write that is proposed or done? Then nobody can say that nothing happened.
+    /// Whether this retries a write that was proposed or done, and so must never be reported as refused.
     pub fn is_retry(&self) -> bool {
         matches!(&self.work.call, Call::Command { token: Some(_), .. })
     }
 
-    /// Does it wait only for what is committed already?
+    /// Whether it waits only for entries that are already committed.
     pub fn survives_leadership(&self) -> bool {
-        matches!(self.stage, Stage::Look)
+        matches!(self.stage, Stage::Evaluate)
     }
 }
 
 impl Replica {
-    /// Takes a read.
+    /// Handles a read.
     pub(super) fn read(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        // Only the leader knows who writes to a watched key, and which writes are on their way to it.
+        // Only the leader tracks writes to watched keys, including pending ones.
         let watches = matches!(work.call, Call::Fingerprint { .. });
-        let is_behind_others = work.ordered || watches || matches!(work.requester, Requester::Remote { .. });
-        if let Some(level) = work.relaxed() {
-            self.relaxed_reads = self.relaxed_reads.saturating_add(1);
-            // Of a session nothing overtakes what waits.
-            if !(is_behind_others && self.waits(work.origin))
-                && self.is_fresh_enough(level, work.wishes.seen.as_ref(), now)
+        let is_sequenced = work.ordered || watches || matches!(work.requester, Requester::Remote { .. });
+        if let Some(level) = work.weak_level() {
+            self.weak_reads = self.weak_reads.saturating_add(1);
+            // A read must not overtake waiting requests of its session.
+            if !(is_sequenced && self.has_waiting(work.connection))
+                && self.is_fresh_enough(level, work.options.position.as_ref(), now)
             {
-                return self.look_now(work, level, now, outbox);
+                return self.answer_weak_read(work, level, now, outbox);
             }
         }
-        let ordered = is_behind_others && work.relaxed().is_none();
+        let ordered = is_sequenced && work.weak_level().is_none();
         if ordered && !self.parked.is_empty() {
             return self.parked.push(work);
         }
         if ordered && !self.raft.is_leader() {
-            return outbox.elsewhere.push((self.partition, work, self.raft.leader()));
+            return outbox.redirected.push((self.partition, work, self.raft.leader()));
         }
-        // None of its connection that waits here is to be answered from more than this one.
-        self.hand_on_reads(now.time, outbox);
-        let is_behind = self.raft.follows_late() || self.incoming.is_some() || self.lags(now.time);
+        // A waiting read of the same connection must not see a later state than this one.
+        self.reroute_reads_if_lagging(now.time, outbox);
+        let is_behind = self.raft.applies_late() || self.incoming.is_some() || self.lags(now.time);
         if !self.raft.is_leader() && is_behind {
-            return outbox.elsewhere.push((self.partition, work, self.raft.leader()));
+            return outbox.redirected.push((self.partition, work, self.raft.leader()));
         }
         if !self.raft.is_leader() {
-            return self.open_reads.push(Waiting { work, minimum: 0, stage: Stage::Ask });
+            return self.open_reads.push(PendingRead { work, min_index: 0, stage: Stage::NeedsIndex });
         }
         if !self.is_serving() {
             return self.parked.push(work);
@@ -166,65 +173,70 @@ impl Replica {
             self.watched.watch(keys);
         }
         let clock_ms = self.clock_ms(now);
-        // What comes later must not see an earlier time, whatever the clock does.
-        self.clock.saw(clock_ms, now.time);
-        let mut minimum = self.raft.commit();
+        // Later requests must not see an earlier time, even if the clock goes back.
+        self.clock.observe(clock_ms, now.time);
+        let mut min_index = self.raft.commit();
         if ordered {
-            minimum = minimum.max(self.pending_position(&work.call));
+            min_index = min_index.max(self.pending_position(&work.call));
         }
-        if minimum <= self.applied {
-            self.look_at(work, clock_ms, now, outbox);
+        if min_index <= self.applied {
+            self.evaluate_at(work, clock_ms, now, outbox);
         } else {
-            self.wait_applied(Waiting { work, minimum, stage: Stage::LookAt { clock_ms } });
+            self.wait_applied(PendingRead { work, min_index, stage: Stage::EvaluateAt { clock_ms } });
         }
     }
 
-    /// Does this follower lack for long what it was told that there is?
+    /// Whether this follower has failed to reach a read index for too long.
     fn lags(&self, now: Time) -> bool {
-        let lacking_since = self.freshness.to_come.front().map(|(_, asked_at, _)| *asked_at);
-        !self.raft.is_leader() && lacking_since.is_some_and(|since| now >= since + CATCHES_UP_FOR)
+        let lacking_since = self.freshness.unapplied.front().map(|(_, requested_at, _)| *requested_at);
+        !self.raft.is_leader() && lacking_since.is_some_and(|since| now >= since + MAX_CATCH_UP_WAIT)
     }
 
-    /// Reads that have waited here for too long go to the leader.
-    pub(super) fn hand_on_reads(&mut self, now: Time, outbox: &mut Outbox) {
+    /// Reroutes waiting reads to the leader if this follower lags.
+    pub(super) fn reroute_reads_if_lagging(&mut self, now: Time, outbox: &mut Outbox) {
         if self.lags(now) {
-            self.send_reads_away(outbox);
+            self.reroute_waiting_reads(outbox);
         }
     }
 
-    /// When that is due.
+    /// When waiting reads are due to be rerouted.
     pub(super) fn reads_wake_at(&self) -> Time {
-        let waits = || self.apply_waits.values().flatten().any(Waiting::survives_leadership);
-        match self.freshness.to_come.front() {
-            Some((_, asked_at, _)) if !self.raft.is_leader() && waits() => *asked_at + CATCHES_UP_FOR,
+        let has_waiting = || self.apply_waits.values().flatten().any(PendingRead::survives_leadership);
+        match self.freshness.unapplied.front() {
+            Some((_, requested_at, _)) if !self.raft.is_leader() && has_waiting() => {
+                *requested_at + MAX_CATCH_UP_WAIT
+            }
             _ => Time::NEVER,
         }
     }
 
-    /// Does anything of that connection wait here?
-    fn waits(&self, origin: u64) -> bool {
-        let asked = self.asked_reads.values().flatten();
+    /// Whether any request of that connection is waiting here.
+    fn has_waiting(&self, connection: u64) -> bool {
+        let asked = self.requested_reads.values().flatten();
         let waiting = self.open_reads.iter().chain(asked).chain(self.apply_waits.values().flatten());
-        self.parked.iter().chain(waiting.map(|waiting| &waiting.work)).any(|work| work.origin == origin)
+        self.parked
+            .iter()
+            .chain(waiting.map(|waiting| &waiting.work))
+            .any(|work| work.connection == connection)
     }
 
-    /// How stale what this replica answers was lately, if it answers anything that may be.
+    /// The recent staleness of this replica's weak reads, if it serves any.
     pub(super) fn staleness(&self) -> Option<Histogram> {
-        self.freshness.staleness.shown()
+        self.freshness.staleness.snapshot()
     }
 
-    /// Have reads come since the last look that another replica could answer as well?
-    pub fn has_relaxed_reads(&self) -> bool {
-        self.relaxed_reads > 0
+    /// Whether weak reads have arrived since the last load sample.
+    pub fn has_weak_reads(&self) -> bool {
+        self.weak_reads > 0
     }
 
-    /// How many came.
-    pub fn take_relaxed_reads(&mut self) -> u32 {
-        std::mem::take(&mut self.relaxed_reads)
+    /// Returns and resets the count of weak reads.
+    pub fn take_weak_reads(&mut self) -> u32 {
+        std::mem::take(&mut self.weak_reads)
     }
 
-    /// Has a copy for reads alone caught up, as far as it knows?
-    pub fn may_be_read(&self) -> bool {
+    /// Whether this read replica has caught up, as far as it can tell.
+    pub fn is_caught_up(&self) -> bool {
         let (node, membership) = (self.options.node, self.raft.membership());
         membership.contains(node)
             && self.raft.leader().is_some()
@@ -232,218 +244,227 @@ impl Replica {
             && self.applied >= self.exact_at.max(self.raft.commit())
     }
 
-    /// Has this replica held, at any time since it started, all that was committed then?
+    /// Whether this replica has been up to date at some point since it started.
     pub fn has_been_fresh(&self) -> bool {
         self.is_serving() || self.freshness.as_of.is_some()
     }
 
-    /// May a read of that level be answered from the state as it is?
-    fn is_fresh_enough(&mut self, level: Consistency, seen: Option<&Seen>, now: Now) -> bool {
+    /// Whether a read at `level` may be answered from the current state.
+    fn is_fresh_enough(&mut self, level: Consistency, position: Option<&SessionPosition>, now: Now) -> bool {
         let node = self.options.node;
-        let takes_part = self.raft.membership().voters.contains(&node) || self.readers.contains(&node);
-        if self.applied < self.exact_at || !takes_part {
+        let is_member = self.raft.membership().voters.contains(&node) || self.read_replicas.contains(&node);
+        if self.applied < self.exact_at || !is_member {
             return false;
         }
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let is_blind = self.options.raft.planted == Some(consort_raft::Bug::SeenIgnored);
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        let is_blind = false;
-        let has_seen =
-            is_blind || seen.is_none_or(|seen| seen.is_covered_by(self.applied_term, self.applied));
-        let asked_at = self.freshness.asked_at;
-        let asked_before = |age| asked_at.is_none_or(|asked_at| now.time.since(asked_at) >= age);
-        self.freshness.wanted |= !self.raft.is_leader() && asked_before(SAMPLED_EVERY);
-        // What a replica has found on its disk may be from long ago.
+        let ignores_session = planted!(self.options.raft, consort_raft::Bug::SeenIgnored);
+        let covers_session = ignores_session
+            || position.is_none_or(|position| position.is_covered_by(self.applied_term, self.applied));
+        let requested_at = self.freshness.requested_at;
+        let requested_before =
+            |age| requested_at.is_none_or(|requested_at| now.time.since(requested_at) >= age);
+        self.freshness.wanted |= !self.raft.is_leader() && requested_before(SAMPLE_INTERVAL);
+        // A state recovered from disk may be arbitrarily old.
         let Some(as_of) = self.freshness.as_of else { return false };
         match level {
             Consistency::Strong => false,
             Consistency::Eventual => true,
-            Consistency::Session => has_seen,
+            Consistency::Session => covers_session,
             Consistency::Bounded(_) if !self.options.raft.reads_trust_clock() => false,
             Consistency::Bounded(_) => {
-                let back = level.reaches_back(self.options.raft.clock_drift_ppm).unwrap_or_default();
+                let max_age = level.max_staleness(self.options.raft.clock_drift_ppm).unwrap_or_default();
                 let age = now.time.since(as_of);
-                // The next one need not wait for the answer that this one could do without.
-                self.freshness.wanted |= age > back / 2 && asked_before(back / 2);
-                #[cfg(any(test, feature = "planted-bugs"))]
-                let age = match self.options.raft.planted {
-                    Some(consort_raft::Bug::BoundIgnored) => Duration::ZERO,
-                    _ => age,
+                // Refresh early, so that the next read need not wait.
+                self.freshness.wanted |= age > max_age / 2 && requested_before(max_age / 2);
+                let age = if planted!(self.options.raft, consort_raft::Bug::BoundIgnored) {
+                    Duration::ZERO
+                } else {
+                    age
                 };
-                age <= back && has_seen
+                age <= max_age && covers_session
             }
         }
     }
 
-    /// Answers from the state as it is.
-    fn look_now(&mut self, work: Work, level: Consistency, now: Now, outbox: &mut Outbox) {
+    /// Answers a weak read from the current state.
+    fn answer_weak_read(&mut self, work: Work, level: Consistency, now: Now, outbox: &mut Outbox) {
         let answer = self.answer(&work.call, self.clock_ms(now), now);
-        // Other replicas may see a key that is gone for this one's clock: a session would go back.
+        // Other replicas may still show a key that has expired by this clock, so a session could go back in
+        // time.
         if !answer.expired.is_empty() && level != Consistency::Eventual {
-            return self.read(work.strictly(), now, outbox);
+            return self.read(work.into_strong(), now, outbox);
         }
         outbox.answers.push((work.requester, Reply::Done(answer.reply)));
     }
 
-    pub(super) fn wait_applied(&mut self, waiting: Waiting) {
-        self.apply_waits.entry(waiting.minimum).or_default().push(waiting);
+    pub(super) fn wait_applied(&mut self, waiting: PendingRead) {
+        self.apply_waits.entry(waiting.min_index).or_default().push(waiting);
     }
 
-    /// The last proposal that touches what `call` reads.
+    /// The index of the last pending proposal that affects what `call` reads.
     fn pending_position(&self, call: &Call) -> u64 {
         if self.pending.is_empty() {
             return 0;
         }
         let position = match call {
             Call::Command { command, arguments, .. } => {
-                match consort_data::route::keys_seen(command, arguments) {
+                match consort_data::route::keys_read(command, arguments) {
                     Some(keys) => {
                         keys.iter().filter_map(|&key| self.pending.position_of(&arguments[key])).max()
                     }
-                    // It reads the whole partition.
+                    // The command reads the whole partition.
                     None => self.proposals.back().map(|proposal| proposal.index),
                 }
             }
             Call::Fingerprint { keys } => keys.iter().filter_map(|key| self.pending.position_of(key)).max(),
             Call::Transaction { .. }
             | Call::Admin(_)
-            | Call::Demanding { .. }
+            | Call::WithAckLevel { .. }
             | Call::Quorum { .. }
-            | Call::At { .. }
+            | Call::WithConsistency { .. }
             | Call::After { .. } => None,
         };
         position.unwrap_or(0)
     }
 
-    /// Gives `reply` once it is certain that this node (still) leads and `minimum` is applied.
-    pub(super) fn confirm(&mut self, work: Work, reply: Value, minimum: u64, now: Now, outbox: &mut Outbox) {
+    /// Sends `reply` once this node's leadership is confirmed and `min_index` is applied.
+    pub(super) fn confirm(
+        &mut self,
+        work: Work,
+        reply: Value,
+        min_index: u64,
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
         if !self.raft.has_lease(now.time) {
             let stage = Stage::Confirm { reply, term: self.raft.term() };
-            return self.open_reads.push(Waiting { work, minimum, stage });
+            return self.open_reads.push(PendingRead { work, min_index, stage });
         }
-        // Nobody else has acknowledged anything by now.
+        // Under the lease, no other node can have acknowledged anything.
         if self.is_serving() && self.raft.commit() <= self.applied.max(self.exact_at) {
             self.freshness.as_of = self.freshness.as_of.max(Some(now.time));
         }
-        if minimum <= self.applied {
+        if min_index <= self.applied {
             outbox.answers.push((work.requester, Reply::Done(reply)));
         } else {
-            self.wait_applied(Waiting { work, minimum, stage: Stage::Wait { reply } });
+            self.wait_applied(PendingRead { work, min_index, stage: Stage::Wait { reply } });
         }
     }
 
-    /// Is a state on its way that is to take the place of this one?
-    fn awaits_state(&self) -> bool {
+    /// Whether a snapshot is being received to replace this state.
+    fn awaits_snapshot(&self) -> bool {
         !self.raft.is_leader() && self.incoming.is_some()
     }
 
-    /// Puts the one question of all reads since the last batch to the consensus.
-    pub(super) fn ask_reads(&mut self, now: Now, outbox: &mut Outbox) {
+    /// Issues one read index request for all reads since the last batch.
+    pub(super) fn request_read_index(&mut self, now: Now, outbox: &mut Outbox) {
         for waiting in std::mem::take(&mut self.open_reads) {
             self.keep_if_leading(waiting, outbox, |replica, waiting| replica.open_reads.push(waiting));
         }
-        let wanted =
-            !self.awaits_state() && std::mem::take(&mut self.freshness.wanted) && self.asked_reads.is_empty();
+        let wanted = !self.awaits_snapshot()
+            && std::mem::take(&mut self.freshness.wanted)
+            && self.requested_reads.is_empty();
         if self.open_reads.is_empty() && !wanted {
             return;
         }
         let ticket = self.next_ticket;
         self.next_ticket += 1;
-        self.asked_reads.insert(ticket, std::mem::take(&mut self.open_reads));
-        self.freshness.asked.insert(ticket, (now.time, self.applied));
-        self.freshness.asked_at = Some(now.time);
+        self.requested_reads.insert(ticket, std::mem::take(&mut self.open_reads));
+        self.freshness.requested.insert(ticket, (now.time, self.applied));
+        self.freshness.requested_at = Some(now.time);
         self.raft.read(ticket, now.time);
     }
 
-    /// What was looked up by a leader says nothing once that leader's term is over.
+    /// A leader's reply is invalid once its term has ended.
     fn keep_if_leading(
         &mut self,
-        waiting: Waiting,
+        waiting: PendingRead,
         outbox: &mut Outbox,
-        keep: impl FnOnce(&mut Self, Waiting),
+        keep: impl FnOnce(&mut Self, PendingRead),
     ) {
         match waiting.stage {
             Stage::Confirm { term, .. } if !self.raft.is_leader() || term != self.raft.term() => {
-                self.give_up_waiting(waiting, outbox);
+                self.abandon_pending(waiting, outbox);
             }
             _ => keep(self, waiting),
         }
     }
 
-    /// The same for one that may have had an effect before.
-    pub(super) fn give_up_waiting(&mut self, waiting: Waiting, outbox: &mut Outbox) {
+    /// Abandons a waiting request, which may be the retry of a write that had an effect.
+    pub(super) fn abandon_pending(&mut self, waiting: PendingRead, outbox: &mut Outbox) {
         match waiting.is_retry() {
             true => outbox.answers.push((waiting.work.requester, super::retry_unknown())),
-            false => self.give_up_wait(waiting.work, outbox),
+            false => self.abandon_work(waiting.work, outbox),
         }
     }
 
-    /// Leadership is lost before the answer was certain. Nothing was done; but what came later on the same connection
-    /// may have been, so only a request that stands alone is tried again.
-    pub(super) fn give_up_wait(&mut self, work: Work, outbox: &mut Outbox) {
-        let is_behind_others = work.ordered || matches!(work.requester, Requester::Remote { .. });
-        if is_behind_others && work.relaxed().is_none() {
+    /// Abandons a request whose reply was not confirmed before leadership was lost. It had no effect, but
+    /// later requests of its connection may have, so it is retried only if it is independent of them.
+    pub(super) fn abandon_work(&mut self, work: Work, outbox: &mut Outbox) {
+        let is_sequenced = work.ordered || matches!(work.requester, Requester::Remote { .. });
+        if is_sequenced && work.weak_level().is_none() {
             let text = "TRYAGAIN the leader changed before the answer was certain, nothing was done";
             outbox.answers.push((work.requester, Reply::Refused(text.into())));
         } else {
-            // Those of its connection that were answered here may have seen what this replica drops now.
-            let work = match work.relaxed() {
-                Some(_) => Work { ordered: true, ..work.strictly() },
+            // Earlier reads of the connection may have seen entries that this replica now drops.
+            let work = match work.weak_level() {
+                Some(_) => Work { ordered: true, ..work.into_strong() },
                 None => work,
             };
-            outbox.elsewhere.push((self.partition, work, self.raft.leader()));
+            outbox.redirected.push((self.partition, work, self.raft.leader()));
         }
     }
 
-    /// The consensus has answered: the index to be applied first, or that it cannot be told here.
-    pub(super) fn read_settled(
+    /// Handles Raft's answer for `ticket`: the read index, or `None` if it was refused.
+    pub(super) fn on_read_index(
         &mut self,
         ticket: u64,
         index: Option<u64>,
         now: Now,
         outbox: &mut Outbox,
     ) -> bool {
-        // Nor is a state waited for that is on its way here.
-        let index = index.filter(|_| !self.awaits_state());
-        // It asks again once that is here: no read may ever make it.
-        self.freshness.wanted |= self.awaits_state() && self.freshness.as_of.is_none();
-        let asked_at = self.freshness.asked.remove(&ticket);
-        let later = self.asked_reads.split_off(&(ticket + 1));
-        let waits = match index {
-            // What was answered to a later question does for earlier ones, too; so reads go on in the order in which they came.
+        // Reads do not wait for an incoming snapshot.
+        let index = index.filter(|_| !self.awaits_snapshot());
+        // Request again after the snapshot is installed, since no read may come to trigger it.
+        self.freshness.wanted |= self.awaits_snapshot() && self.freshness.as_of.is_none();
+        let requested_at = self.freshness.requested.remove(&ticket);
+        let later = self.requested_reads.split_off(&(ticket + 1));
+        let has_waiting = match index {
+            // A later read index also serves earlier requests, so reads proceed in arrival order.
             Some(index) => {
-                self.freshness.asked.retain(|earlier, _| *earlier > ticket);
-                // Of a state that is not the leader's it says nothing.
-                let follows = self.raft.is_in_sync() || self.readers.contains(&self.options.node);
-                if let Some((asked_at, had)) = asked_at.filter(|_| follows) {
-                    self.freshness.expects(index.max(self.exact_at), asked_at, had);
+                self.freshness.requested.retain(|earlier, _| *earlier > ticket);
+                // The index proves nothing about a state that may have diverged from the leader's.
+                let follows = self.raft.is_in_sync() || self.read_replicas.contains(&self.options.node);
+                if let Some((requested_at, applied_then)) = requested_at.filter(|_| follows) {
+                    self.freshness.expect_index(index.max(self.exact_at), requested_at, applied_then);
                     self.freshness.applied(self.applied, self.raft.is_leader(), now.time);
                 }
-                std::mem::replace(&mut self.asked_reads, later).into_values().flatten().collect()
+                std::mem::replace(&mut self.requested_reads, later).into_values().flatten().collect()
             }
             None => {
-                let waits = self.asked_reads.remove(&ticket).unwrap_or_default();
-                self.asked_reads.extend(later);
-                waits
+                let has_waiting = self.requested_reads.remove(&ticket).unwrap_or_default();
+                self.requested_reads.extend(later);
+                has_waiting
             }
         };
         if index.is_none() {
-            self.send_away(|_| false, outbox);
+            self.reroute_reads(|_| false, outbox);
         }
         let mut more = false;
-        for waiting in waits {
+        for waiting in has_waiting {
             let Some(index) = index else {
-                self.give_up_waiting(waiting, outbox);
+                self.abandon_pending(waiting, outbox);
                 continue;
             };
             self.keep_if_leading(waiting, outbox, |replica, mut waiting| {
                 match waiting.stage {
-                    Stage::Ask => {
-                        // Answers may overtake one another: none of a session is from less than those before it.
-                        let before = replica.apply_waits.last_key_value().map_or(0, |(minimum, _)| *minimum);
-                        let before = if waiting.work.relaxed().is_some() { before } else { 0 };
-                        waiting.minimum = index.max(replica.exact_at).max(before);
-                        waiting.stage = Stage::Look;
+                    Stage::NeedsIndex => {
+                        // Read index replies may be reordered, but a session's read must not see less than
+                        // earlier ones.
+                        let before =
+                            replica.apply_waits.last_key_value().map_or(0, |(min_index, _)| *min_index);
+                        let before = if waiting.work.weak_level().is_some() { before } else { 0 };
+                        waiting.min_index = index.max(replica.exact_at).max(before);
+                        waiting.stage = Stage::Evaluate;
                     }
                     Stage::Confirm { reply, .. } => waiting.stage = Stage::Wait { reply },
                     _ => {}
@@ -455,28 +476,29 @@ impl Replica {
         more
     }
 
-    /// These reads are answered from elsewhere. Those of their connections that are behind them must not be answered from less than that, and those
-    /// before them not from more: all that any replica may answer goes elsewhere, in the order in which it came.
-    fn send_away(&mut self, these: impl Fn(&Waiting) -> bool, outbox: &mut Outbox) {
-        let goes = |waiting: &mut Waiting| waiting.work.relaxed().is_some() || these(waiting);
-        let lists = self.apply_waits.values_mut().chain(self.asked_reads.values_mut());
+    /// Reroutes the selected reads. Later reads of their connections must not see an older state, nor earlier
+    /// ones a newer state, so all weak reads are rerouted with them in arrival order.
+    fn reroute_reads(&mut self, selected: impl Fn(&PendingRead) -> bool, outbox: &mut Outbox) {
+        let is_rerouted =
+            |waiting: &mut PendingRead| waiting.work.weak_level().is_some() || selected(waiting);
+        let lists = self.apply_waits.values_mut().chain(self.requested_reads.values_mut());
         let lists = lists.chain(std::iter::once(&mut self.open_reads));
-        let away: Vec<Waiting> = lists.flat_map(|reads| reads.extract_if(.., goes)).collect();
+        let rerouted: Vec<PendingRead> = lists.flat_map(|reads| reads.extract_if(.., is_rerouted)).collect();
         self.apply_waits.retain(|_, reads| !reads.is_empty());
-        for waiting in away {
-            self.give_up_wait(waiting.work, outbox);
+        for waiting in rerouted {
+            self.abandon_work(waiting.work, outbox);
         }
     }
 
-    /// A state is on its way here in the place of the entries that reads wait for, and that may take long.
-    pub(super) fn send_reads_away(&mut self, outbox: &mut Outbox) {
-        self.send_away(Waiting::survives_leadership, outbox);
+    /// Reroutes the reads that wait for entries, for example because a slow snapshot is replacing those.
+    pub(super) fn reroute_waiting_reads(&mut self, outbox: &mut Outbox) {
+        self.reroute_reads(PendingRead::survives_leadership, outbox);
     }
 
-    /// Goes on with what waited for entries that are now applied.
+    /// Resumes the requests whose index is now applied.
     pub(super) fn wake_applied(&mut self, now: Now, outbox: &mut Outbox) -> bool {
         let mut more = false;
-        // A state from elsewhere may be looked at only once it is exact, whatever a read asked for before it came.
+        // An installed snapshot must not be read until it is exact, whatever index a read was waiting for.
         if self.applied < self.exact_at {
             return more;
         }
@@ -486,21 +508,21 @@ impl Replica {
                 break;
             }
             for waiting in entry.remove() {
-                more |= self.go_on(waiting, now, outbox);
+                more |= self.resume(waiting, now, outbox);
             }
         }
         more
     }
 
-    fn go_on(&mut self, waiting: Waiting, now: Now, outbox: &mut Outbox) -> bool {
+    fn resume(&mut self, waiting: PendingRead, now: Now, outbox: &mut Outbox) -> bool {
         let is_retry = waiting.is_retry();
         match waiting.stage {
-            Stage::Look => {
-                self.look(waiting.work, now, outbox);
+            Stage::Evaluate => {
+                self.evaluate(waiting.work, now, outbox);
                 true
             }
-            Stage::LookAt { clock_ms } => {
-                self.look_at(waiting.work, clock_ms, now, outbox);
+            Stage::EvaluateAt { clock_ms } => {
+                self.evaluate_at(waiting.work, clock_ms, now, outbox);
                 true
             }
             Stage::Wait { reply } if is_retry => {
@@ -511,74 +533,76 @@ impl Replica {
                 outbox.answers.push((waiting.work.requester, Reply::Done(reply)));
                 false
             }
-            Stage::Ask | Stage::Confirm { .. } => unreachable!("those wait for the consensus"),
+            Stage::NeedsIndex | Stage::Confirm { .. } => unreachable!("those wait for the consensus"),
         }
     }
 
-    /// A read whose index the consensus has named.
-    fn look(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        let Some(work) = self.if_here(work, outbox) else { return };
+    /// Evaluates a read whose read index has been applied.
+    fn evaluate(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
+        let Some(work) = self.check_ownership(work, outbox) else { return };
         let answer = self.answer(&work.call, self.clock_ms(now), now);
         if answer.expired.is_empty() {
-            self.tell_missed(&work.call, self.clock_ms(now), outbox);
+            self.notify_key_misses(&work.call, self.clock_ms(now), outbox);
             return outbox.answers.push((work.requester, Reply::Done(answer.reply)));
         }
-        // Only the leader may say that a key is gone.
-        self.read(Work { ordered: true, ..work.strictly() }, now, outbox);
+        // Only the leader may decide that a key has expired.
+        self.read(Work { ordered: true, ..work.into_strong() }, now, outbox);
     }
 
-    /// Tells of keys that a read does not find, if somebody wants to know.
-    fn tell_missed(&self, call: &Call, clock_ms: u64, outbox: &mut Outbox) {
-        if !self.options.telling.wanted().has(Wanted::MISSED) {
+    /// Emits key-miss notifications, if they are enabled.
+    fn notify_key_misses(&self, call: &Call, clock_ms: u64, outbox: &mut Outbox) {
+        if !self.options.notification_filter.filter().has(NotificationFilter::MISSED) {
             return;
         }
         let Call::Command { command, arguments, .. } = call else { return };
         let missed = events::missed(command, arguments, &View::new(&self.table, None, clock_ms));
         if !missed.is_empty() {
-            outbox.event(Event::Happened(missed));
+            outbox.event(Event::KeyspaceEvents(missed));
         }
     }
 
-    /// Looks at the leader's present state.
-    fn look_at(&mut self, work: Work, clock_ms: u64, now: Now, outbox: &mut Outbox) {
-        let Some(work) = self.if_here(work, outbox) else { return };
-        self.tell_missed(&work.call, clock_ms, outbox);
+    /// Evaluates a read against the leader's current state.
+    fn evaluate_at(&mut self, work: Work, clock_ms: u64, now: Now, outbox: &mut Outbox) {
+        let Some(work) = self.check_ownership(work, outbox) else { return };
+        self.notify_key_misses(&work.call, clock_ms, outbox);
         let answer = self.answer(&work.call, clock_ms, now);
         if answer.expired.is_empty() {
             return self.confirm(work, answer.reply, 0, now, outbox);
         }
         if !self.may_delete() {
-            let before = self.before_any_ended(answer.expired.iter().map(|key| &key[..]));
+            let before = self.time_before_expiry(answer.expired.iter().map(|key| &key[..]));
             let answer = self.answer(&work.call, before, now);
             return self.confirm(work, answer.reply, 0, now, outbox);
         }
         if !self.is_serving() {
-            return self.give_up_wait(work, outbox);
+            return self.abandon_work(work, outbox);
         }
         let pending = answer.expired.iter().filter_map(|key| self.pending.position_of(key)).max();
         let (decided, due): (Vec<_>, Vec<_>) =
             answer.expired.into_iter().partition(|key| self.pending.position_of(key).is_some());
         if !decided.is_empty() && !work.ordered {
-            // Writes that were there before this read may have been prepared before the key expired: behind those.
-            return self.read(Work { ordered: true, ..work.strictly() }, now, outbox);
+            // Earlier writes may have been prepared before the key expired, so the read must be ordered after
+            // them.
+            return self.read(Work { ordered: true, ..work.into_strong() }, now, outbox);
         }
-        // Writes that came after this read were prepared when the key had expired already: with them it is gone. What
-        // none of them decides is deleted now, behind all of them.
+        // Writes that came after this read already treat the key as expired. Expired keys that none of them
+        // covers are deleted now, after all of them.
         let reply = answer.reply;
         match (Answer { reply: Value::Null, expired: due }).expire() {
             Some(mutation) => {
-                let happened = self.expired_by(&mutation);
-                let prepared = Prepared { reply, mutation: Some(mutation), happened };
+                let events = self.expiry_events(&mutation);
+                let prepared = Prepared { reply, mutation: Some(mutation), events };
                 self.propose(work, prepared, None, clock_ms, now, outbox);
             }
             None => self.confirm(work, reply, pending.unwrap_or(0), now, outbox),
         }
     }
 
-    /// A key is there until it is deleted. Where none can be, they are looked at as they were before the first of these ended.
-    pub(super) fn before_any_ended<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> u64 {
-        let ends = keys.filter_map(|key| self.table.get(key)?.expire_at_ms);
-        ends.min().unwrap_or_default().saturating_sub(1)
+    /// The time just before the first of `keys` expired. A key exists until it is deleted, so this time is
+    /// used when deletions are impossible.
+    pub(super) fn time_before_expiry<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> u64 {
+        let expiries = keys.filter_map(|key| self.table.get(key)?.expire_at_ms);
+        expiries.min().unwrap_or_default().saturating_sub(1)
     }
 
     fn answer(&mut self, call: &Call, clock_ms: u64, now: Now) -> Answer {
@@ -588,18 +612,20 @@ impl Replica {
         match call {
             Call::Command { command, arguments, .. } => consort_data::answer(command, arguments, &view, seed),
             Call::Fingerprint { keys } => {
-                let print = |key: &Bytes| {
+                let fingerprint = |key: &Bytes| {
                     consort_data::fingerprint(key, &view) ^ self.watched.mark(key, self.applied)
                 };
-                let prints = keys.iter().map(|key| print(key).to_le_bytes());
-                let prints = prints.map(|print| Value::Bulk(Bytes::copy_from_slice(&print))).collect();
-                Answer { reply: Value::Array(prints), expired: Vec::new() }
+                let fingerprints = keys.iter().map(|key| fingerprint(key).to_le_bytes());
+                let fingerprints = fingerprints
+                    .map(|fingerprint| Value::Bulk(Bytes::copy_from_slice(&fingerprint)))
+                    .collect();
+                Answer { reply: Value::Array(fingerprints), expired: Vec::new() }
             }
             Call::Transaction { .. }
             | Call::Admin(_)
-            | Call::Demanding { .. }
+            | Call::WithAckLevel { .. }
             | Call::Quorum { .. }
-            | Call::At { .. }
+            | Call::WithConsistency { .. }
             | Call::After { .. } => {
                 unreachable!("not a read")
             }

@@ -1,29 +1,31 @@
-//! What the catalogue wants of this replica: to move its partition, if it leads it, or to be given up.
+//! Reconciles a replica with the catalogue's placement: the leader moves the partition, and unwanted replicas
+//! are dropped.
 //!
-//! The leader of a partition whose record says `moving_to` changes the members to that and reports; so does the next
-//! leader, if this one dies in the middle of it. What the log says of members and what the catalogue says may differ for a
-//! while, in either direction (this node's catalogue may be old), so:
-//! - a move begins only from the members that the record says or ends at those that it wants: with others there has been a
-//!   change that this node's catalogue does not know, which is reported and otherwise left alone;
-//! - a replica is given up only if neither the latest membership that it knows to be committed nor any later one in its log has it, or if a member
-//!   says that it is none any more. One that has been let in since has that in its log before anyone counts on it, though it may not yet know it to be
-//!   committed. What the record says is not enough: it tells of voters alone, and a learner that holds a copy for reads may just be given a vote.
+//! When a partition's record has `moving_to`, the leader changes the membership accordingly and reports the
+//! result. If it dies midway, its successor continues. The log and this node's catalogue may disagree for a
+//! while, and either may be the older one, so:
+//! - A move proceeds only from the record's current or target members. Any other membership comes from a
+//!   change that this node's catalogue has not seen, and is only reported.
+//! - A replica is dropped only if it is in neither its latest committed membership nor any later one in its
+//!   log, or if a member reports its removal. A replica that was added again has that entry in its log before
+//!   anything depends on it, even if it does not know that the entry is committed. The record alone is not
+//!   enough: it lists only voters, and a read replica may be about to become one.
 
 use std::time::Duration;
 
-use consort_core::{NodeId, Now, SnapshotWrite, Time, Write};
+use consort_core::{NodeId, Now, SnapshotWrite, Time, Write, planted};
 use consort_raft::HardState;
 
 use super::Replica;
-use super::members::Change;
+use super::members::TargetMembership;
 use crate::catalogue::Report;
 use crate::contract::Output;
 use crate::contract::outbox::Outbox;
-use crate::model::placement::{PartitionPlacement, Reader};
+use crate::model::placement::{PartitionPlacement, ReadReplica};
 use crate::model::request::Reply;
 
-/// A report is made again until the catalogue shows that it has come.
-const REPORT_AGAIN: Duration = Duration::from_millis(400);
+/// The interval at which a report is repeated until the catalogue reflects it.
+const REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
 fn sorted(nodes: &[NodeId]) -> Vec<NodeId> {
     let mut nodes = nodes.to_vec();
@@ -32,15 +34,15 @@ fn sorted(nodes: &[NodeId]) -> Vec<NodeId> {
 }
 
 impl Replica {
-    /// The leader takes the next step towards what the catalogue wants, or says that it is so.
-    pub(super) fn follow_placement(&mut self, now: Now, outbox: &mut Outbox) {
-        let Some(placed) = &self.placed else { return };
-        // So it is nearly always, and this runs with every batch of writes.
+    /// On the leader: takes the next step towards the catalogue's placement, or reports that it is reached.
+    pub(super) fn reconcile_placement(&mut self, now: Now, outbox: &mut Outbox) {
+        let Some(placement) = &self.placement else { return };
+        // Fast path: this is the usual case, and it runs for every batch of writes.
         let present = self.raft.membership();
-        if placed.moving_to.is_empty()
+        if placement.moving_to.is_empty()
             && self.change.is_none()
-            && self.raft.membership_index() <= placed.settled_at
-            && self.readers == present.learners
+            && self.raft.membership_index() <= placement.settled_at
+            && self.read_replicas == present.learners
         {
             return;
         }
@@ -49,42 +51,42 @@ impl Replica {
             self.report_at = Time::default();
             return;
         }
-        let (held, wanted) = (sorted(&placed.replicas), sorted(placed.wanted()));
-        let known = present.voters == held || present.voters == wanted;
+        let (current, wanted) = (sorted(&placement.replicas), sorted(placement.wanted()));
+        let known = present.voters == current || present.voters == wanted;
         let voters = if known { wanted } else { present.voters.clone() };
         let learners: Vec<NodeId> =
-            self.readers.iter().copied().filter(|node| !voters.contains(node)).collect();
+            self.read_replicas.iter().copied().filter(|node| !voters.contains(node)).collect();
         if present.voters == voters && present.learners == learners {
             self.change = None;
             let index = self.raft.membership_index();
-            if index > placed.settled_at && now.time >= self.report_at {
-                self.report_at = now.time + REPORT_AGAIN;
+            if index > placement.settled_at && now.time >= self.report_at {
+                self.report_at = now.time + REPORT_INTERVAL;
                 outbox.reports.push(Report { partition: self.partition, index, voters });
             }
             return;
         }
         self.report_at = Time::default();
-        self.want_members(voters, learners, now);
+        self.set_target_membership(voters, learners, now);
     }
 
-    /// These are to be the members; both lists are sorted. What was wanted before is given up, if it is not done.
-    pub fn want_members(&mut self, voters: Vec<NodeId>, learners: Vec<NodeId>, now: Now) {
-        self.change = Some(Change { voters, learners });
-        self.members_applied(now);
+    /// Sets the target membership, replacing any unfinished change. Both lists must be sorted.
+    pub fn set_target_membership(&mut self, voters: Vec<NodeId>, learners: Vec<NodeId>, now: Now) {
+        self.change = Some(TargetMembership { voters, learners });
+        self.advance_membership_change(now);
     }
 
-    /// These are to hold copies for reads alone.
-    pub fn set_readers(&mut self, readers: &[Reader]) {
-        self.readers = readers.iter().map(|reader| reader.node).collect();
-        self.readers.sort_unstable();
+    /// Sets the nodes that should hold read replicas.
+    pub fn set_read_replicas(&mut self, read_replicas: &[ReadReplica]) {
+        self.read_replicas = read_replicas.iter().map(|reader| reader.node).collect();
+        self.read_replicas.sort_unstable();
     }
 
-    /// When a report is due again, if there is one to make.
+    /// When a pending report is next due.
     pub(super) fn report_wake_at(&self) -> Time {
-        let unsettled = |placed: &PartitionPlacement| self.raft.membership_index() > placed.settled_at;
-        match &self.placed {
-            Some(placed)
-                if self.raft.is_leader() && unsettled(placed) && self.report_at > Time::default() =>
+        let unsettled = |placement: &PartitionPlacement| self.raft.membership_index() > placement.settled_at;
+        match &self.placement {
+            Some(placement)
+                if self.raft.is_leader() && unsettled(placement) && self.report_at > Time::default() =>
             {
                 self.report_at
             }
@@ -92,40 +94,42 @@ impl Replica {
         }
     }
 
-    /// The catalogue does not want a replica here: may this one forget everything?
-    pub fn may_be_given_up(&self) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.raft.has_bug(consort_raft::Bug::GivenUpTooEarly) {
+    /// Whether this replica, which the catalogue no longer wants, may safely discard its data.
+    pub fn may_be_dropped(&self) -> bool {
+        if planted!(self.options.raft, consort_raft::Bug::GivenUpTooEarly) {
             return true;
         }
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.raft.has_bug(consort_raft::Bug::GivenUpByRecord)
-            && self.placed.as_ref().is_some_and(|placed| placed.settled_at >= self.raft.membership_index())
+        if planted!(self.options.raft, consort_raft::Bug::GivenUpByRecord)
+            && self
+                .placement
+                .as_ref()
+                .is_some_and(|placement| placement.settled_at >= self.raft.membership_index())
         {
             return true;
         }
-        // What it was split into lives on its log until it has a snapshot of its own here.
-        self.children_to_come.is_empty() && !self.raft.may_be_counted_on()
+        // A child depends on this log until it has its own snapshot here.
+        self.pending_children.is_empty() && !self.raft.may_be_counted_on()
     }
 
-    /// The catalogue does not want a replica here and this one cannot be given up: its members know whether it is one.
-    pub fn ask_whether_removed(&mut self, placed: &PartitionPlacement) {
-        self.raft.ask_whether_removed(&placed.replicas);
+    /// Asks the members whether this replica was removed. Used when the catalogue omits it but it cannot be
+    /// dropped yet.
+    pub fn query_removal(&mut self, placement: &PartitionPlacement) {
+        self.raft.query_removal(&placement.replicas);
     }
 
-    /// This replica ends: whoever waits is answered or goes elsewhere. Returns the promises that outlive it, and the
-    /// highest number of a snapshot file.
-    pub fn give_up(&mut self, outbox: &mut Outbox) -> (HardState, u64) {
+    /// Drops this replica, answering or rerouting all waiting requests. Returns the hard state that must
+    /// outlive it and the highest snapshot file number.
+    pub fn drop_replica(&mut self, outbox: &mut Outbox) -> (HardState, u64) {
         let (partition, leader) = (self.partition, self.raft.leader());
         self.step_down(leader.filter(|&leader| leader != self.options.node), outbox);
         let waiting = std::mem::take(&mut self.open_reads).into_iter();
-        let waiting = waiting.chain(std::mem::take(&mut self.asked_reads).into_values().flatten());
+        let waiting = waiting.chain(std::mem::take(&mut self.requested_reads).into_values().flatten());
         let waiting = waiting.chain(std::mem::take(&mut self.apply_waits).into_values().flatten());
         for waiting in waiting.collect::<Vec<_>>() {
             if waiting.is_retry() {
                 outbox.answers.push((waiting.work.requester, super::retry_unknown()));
             } else {
-                outbox.elsewhere.push((partition, waiting.work, None));
+                outbox.redirected.push((partition, waiting.work, None));
             }
         }
         for proposal in self.proposals.drain(..) {
@@ -140,9 +144,9 @@ impl Replica {
             outbox.outputs.push(Output::Snapshot(SnapshotWrite::Abort { partition, snapshot }));
         }
         outbox.forget(partition);
-        let promises = self.raft.promises().forgotten();
-        let state = Write::State { partition, state: promises.encode() };
+        let hard_state = self.raft.term_and_vote().after_drop();
+        let state = Write::State { partition, state: hard_state.encode() };
         outbox.persist(partition, &mut vec![state, Write::Reset { partition, index: 0 }], None);
-        (promises, self.next_snapshot)
+        (hard_state, self.next_snapshot)
     }
 }

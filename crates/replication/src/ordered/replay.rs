@@ -1,34 +1,35 @@
-//! At a start, what the log is known to have committed is applied before there is a replica.
+//! Fast replay at startup: entries known to be committed are applied before the replica exists.
 //!
-//! Nobody waits for anything then, and nothing has to be taken back. So all that counts of these entries is what they leave behind: the table, the tokens
-//! and the time. They are read once where storage put them, and the table takes all of them together ([`data::Table::apply_all`]). A split ends that: it
-//! needs a replica, which applies it and what follows like any other entry.
+//! No request is waiting and nothing can be rolled back then, so only the resulting table, tokens and
+//! timestamp matter. The entries are read once, in place, and applied as one batch
+//! ([`consort_data::Table::apply_all`]). Replay stops at a split, which needs a replica; the replica applies
+//! it and the later entries as usual.
 
 use consort_core::{EntryKind, PartitionId};
 
 use super::apply::{ENTRY_OVERHEAD_BYTES, hash_of};
-use super::payload::Parts;
-use super::snapshot::Start;
+use super::payload::PayloadRef;
+use super::snapshot::StartState;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::shard::Options;
 
-impl Start {
-    /// See the module.
+impl StartState {
+    /// Applies the committed entries, if there are enough to be worth a batch.
     ///
     /// # Panics
-    /// An entry holds no mutation where it should: going on would let replicas differ.
+    /// If an entry holds a malformed mutation, since continuing would let replicas diverge.
     pub(super) fn replay(&mut self, partition: PartitionId, options: &Options, outbox: &mut Outbox) {
         let committed = self.initial.committed();
         let (mut applied, count) = (committed.start - 1, committed.end - committed.start);
         if count < options.replay_from {
             return;
         }
-        let Start { initial, table, tokens, last_stamp_ms, log_bytes, applied_term, .. } = self;
+        let StartState { initial, table, tokens, last_stamp_ms, log_bytes, applied_term, .. } = self;
         let mutations = initial.entries.slices(committed).map_while(|(run, payload)| {
             let parts = match run.kind {
-                EntryKind::Normal => Parts::of(payload)?,
-                _ => Parts::default(),
+                EntryKind::Normal => PayloadRef::parse(payload)?,
+                _ => PayloadRef::default(),
             };
             (applied, *applied_term) = (applied + 1, run.term);
             *log_bytes += payload.len() as u64 + ENTRY_OVERHEAD_BYTES;

@@ -1,82 +1,80 @@
-//! Snapshots of this replica's own state, which let the log before them go, and the start from one.
+//! Local snapshots, which allow the log to be trimmed, and recovery from them.
 //!
-//! A snapshot is taken while the partition serves: slice after slice of the table, a few at a time on their way to the
-//! disk. It stands for `index`, the entry that was applied when it began; slices taken later also hold effects of later
-//! entries, up to `exact_at`. Mutations are absolute, so the slices plus all entries from `index` on give the exact state
-//! once `exact_at` is applied. The file is finished only when this node's own log holds entries up to `exact_at` durably.
+//! A snapshot is taken while the partition serves: the table is written in slices, a few in flight at a time.
+//! It covers `index`, the applied index when it began. Later slices also include effects of later entries, up
+//! to `exact_at`. Mutations are absolute, so applying all entries after `index` to the slices gives the exact
+//! state from `exact_at` on. The file is finished only once the local log is durable up to `exact_at`.
 
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use consort_core::{Now, SnapshotWrite};
+use consort_core::{Now, SnapshotWrite, planted};
 use consort_data::{Cursor, Table};
-#[cfg(any(test, feature = "planted-bugs"))]
-use consort_raft::Bug;
-use consort_raft::{HardState, Initial, Membership, SnapshotMeta};
+use consort_raft::{Bug, HardState, Initial, Membership, SnapshotMeta};
 
 use super::Replica;
 use super::idempotency::Tokens;
-use super::split::Extent;
-use super::undo::Unstable;
+use super::split::SplitState;
+use super::undo::UndoRecord;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::model::placement::PartitionPlacement;
-use crate::shard::{Content, Options, Recovered};
+use crate::shard::{Options, Recovered, SnapshotContent};
 
-/// The size of a slice, about: longer values go in several.
+/// The approximate size of a slice. Larger values span several.
 const SLICE_BYTES: usize = 256 << 10;
-/// The smallest one: each waits for the disk.
-const LEAST_SLICE_BYTES: usize = 256;
-/// Slices on their way to the disk at a time.
-const SLICES_AHEAD: u64 = 2;
+/// The minimum slice size, since each slice waits for the disk.
+const MIN_SLICE_BYTES: usize = 256;
+/// The maximum number of slices in flight to the disk.
+const MAX_SLICES_IN_FLIGHT: u64 = 2;
 const VERSION: u8 = 1;
-/// The version of snapshots of partitions that were split or came about by a split: the [`Extent`] stands first.
-const VERSION_EXTENT: u8 = 2;
-/// The version of snapshots of groups whose leaders are appointed: the [`Extent`], and where terms began.
+/// The snapshot version for the parent or child of a split, which starts with the [`SplitState`].
+const VERSION_SPLIT_STATE: u8 = 2;
+/// The snapshot version for appointed groups, which starts with the [`SplitState`] and the log's terms.
 const VERSION_TERMS: u8 = 3;
 
-/// A snapshot on its way to the disk.
+/// A snapshot that is being written.
 #[derive(Debug)]
-pub(crate) struct Taking {
+pub(crate) struct SnapshotInProgress {
     id: u64,
     meta: SnapshotMeta,
-    /// Where the next slice starts; `None` when all are given out.
+    /// The start of the next slice; `None` once all are submitted.
     cursor: Option<Cursor>,
-    /// Of the next piece.
+    /// The sequence number of the next chunk.
     sequence: u64,
     written: u64,
-    /// When all slices were taken: what has to be durable before the file is finished.
+    /// Set once all slices are taken: the index that must be durable before the file is finished.
     exact_at: Option<u64>,
     finishing: bool,
 }
 
-impl Taking {
-    /// Is the whole state in it, and only the end of the file missing?
+impl SnapshotInProgress {
+    /// Whether all slices are written and only the trailer remains.
     pub fn is_finishing(&self) -> bool {
         self.finishing
     }
 }
 
-/// What is small there is small here, so that a simulator sees states in more than one slice.
+/// Scales with the snapshot threshold, so that the simulator's small states span several slices.
 pub(super) fn slice_bytes(options: &Options) -> usize {
-    (options.snapshot_log_bytes as usize).clamp(LEAST_SLICE_BYTES, SLICE_BYTES)
+    (options.snapshot_log_bytes as usize).clamp(MIN_SLICE_BYTES, SLICE_BYTES)
 }
 
-/// What stands beside the table in a snapshot.
+/// The part of a snapshot that follows the table.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(super) struct Trailer {
     pub meta: SnapshotMeta,
-    pub extent: Extent,
+    pub split_state: SplitState,
     pub last_stamp_ms: u64,
     pub tokens: Tokens,
 }
 
-impl Tail {
-    /// The bytes for the snapshot file or the last chunk.
+impl Trailer {
+    /// Encodes the trailer of a snapshot file or transfer.
     pub fn encode(
         meta: &SnapshotMeta,
-        extent: &Extent,
+        split_state: &SplitState,
         last_stamp_ms: u64,
         (tokens, without): (&Tokens, &BTreeSet<&Bytes>),
     ) -> Bytes {
@@ -85,17 +83,17 @@ impl Tail {
         let mut out = BytesMut::with_capacity(32 + meta.len());
         if !meta_terms.is_empty() {
             out.put_u8(VERSION_TERMS);
-            extent.encode(&mut out);
+            split_state.encode(&mut out);
             out.put_u32_le(meta_terms.len() as u32);
             for &(first, term) in meta_terms {
                 out.put_u64_le(first);
                 out.put_u64_le(term);
             }
-        } else if *extent == Extent::default() {
+        } else if *split_state == SplitState::default() {
             out.put_u8(VERSION);
         } else {
-            out.put_u8(VERSION_EXTENT);
-            extent.encode(&mut out);
+            out.put_u8(VERSION_SPLIT_STATE);
+            split_state.encode(&mut out);
         }
         out.put_u64_le(last_stamp_ms);
         out.put_u32_le(meta.len() as u32);
@@ -104,18 +102,18 @@ impl Tail {
         out.freeze()
     }
 
-    /// What is in `bytes`, or `None`.
-    pub fn decode(mut bytes: Bytes) -> Option<Tail> {
+    /// Decodes a trailer; `None` if it is invalid.
+    pub fn decode(mut bytes: Bytes) -> Option<Trailer> {
         let mut terms = Vec::new();
-        let extent = match bytes.try_get_u8().ok()? {
-            VERSION => Extent::default(),
-            VERSION_EXTENT => Extent::decode(&mut bytes)?,
+        let split_state = match bytes.try_get_u8().ok()? {
+            VERSION => SplitState::default(),
+            VERSION_SPLIT_STATE => SplitState::decode(&mut bytes)?,
             VERSION_TERMS => {
-                let extent = Extent::decode(&mut bytes)?;
+                let split_state = SplitState::decode(&mut bytes)?;
                 for _ in 0..bytes.try_get_u32_le().ok()? {
                     terms.push((bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?));
                 }
-                extent
+                split_state
             }
             _ => return None,
         };
@@ -127,53 +125,53 @@ impl Tail {
         let meta = postcard::from_bytes(&bytes.split_to(length)).ok()?;
         let meta = SnapshotMeta { terms, ..meta };
         let tokens = Tokens::decode(&mut bytes)?;
-        Some(Tail { meta, extent, last_stamp_ms, tokens })
+        Some(Trailer { meta, split_state, last_stamp_ms, tokens })
     }
 }
 
 impl Replica {
-    /// Begins, goes on with or finishes a snapshot, as the log's size and the disk's progress ask for.
+    /// Starts, continues or finishes a snapshot, depending on the log size and the disk's progress.
     pub(super) fn take_snapshot(&mut self, outbox: &mut Outbox) {
         self.drop_overtaken_incoming(outbox);
-        if self.taking.is_none() && !self.begin_snapshot() {
+        if self.snapshot_in_progress.is_none() && !self.begin_snapshot() {
             return;
         }
-        let Some(taking) = &mut self.taking else { return };
+        let Some(writing) = &mut self.snapshot_in_progress else { return };
         let partition = self.partition;
-        let snapshot = taking.id;
-        while taking.sequence < taking.written + SLICES_AHEAD
-            && let Some(cursor) = taking.cursor.take()
+        let snapshot = writing.id;
+        while writing.sequence < writing.written + MAX_SLICES_IN_FLIGHT
+            && let Some(cursor) = writing.cursor.take()
         {
             let mut out = BytesMut::new();
-            taking.cursor = self.table.slice(&cursor, slice_bytes(&self.options), &mut out);
-            let (sequence, bytes) = (taking.sequence, out.freeze());
+            writing.cursor = self.table.slice(&cursor, slice_bytes(&self.options), &mut out);
+            let (sequence, bytes) = (writing.sequence, out.freeze());
             outbox.outputs.push(Output::Snapshot(SnapshotWrite::Chunk {
                 partition,
                 snapshot,
                 sequence,
                 bytes,
             }));
-            taking.sequence += 1;
+            writing.sequence += 1;
         }
-        if taking.cursor.is_some() || taking.finishing {
+        if writing.cursor.is_some() || writing.finishing {
             return;
         }
-        let exact_at = *taking.exact_at.get_or_insert(self.applied.max(self.exact_at));
+        let exact_at = *writing.exact_at.get_or_insert(self.applied.max(self.exact_at));
         if self.raft.durable_index() < exact_at || self.raft.stable() < exact_at || self.applied < exact_at {
             return;
         }
-        taking.finishing = true;
-        taking.meta.exact_at = exact_at;
-        let sequence = taking.sequence;
-        // Tokens are taken now, perhaps with those of later entries, which will be applied again.
-        let meta = taking.meta.clone();
-        let meta = self.tail(&meta);
+        writing.finishing = true;
+        writing.meta.exact_at = exact_at;
+        let sequence = writing.sequence;
+        // The tokens are captured now and may include those of later entries, which will be reapplied.
+        let meta = writing.meta.clone();
+        let meta = self.encode_trailer(&meta);
         outbox.outputs.push(Output::Snapshot(SnapshotWrite::Finish { partition, snapshot, sequence, meta }));
     }
 
     fn begin_snapshot(&mut self) -> bool {
         let threshold = self.options.snapshot_log_bytes.max(self.table.bytes());
-        // While a state from elsewhere is being received a snapshot of the present one is of no use.
+        // A local snapshot is useless while another one is being received.
         if (self.log_bytes <= threshold && !self.wants_snapshot)
             || self.is_needed_by_children()
             || self.incoming.is_some()
@@ -186,11 +184,10 @@ impl Replica {
         let id = self.next_snapshot_id();
         self.log_bytes = 0;
         self.wants_snapshot = false;
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.raft.has_bug(Bug::LogTruncatedTooEarly) {
+        if planted!(self.options.raft, Bug::LogTruncatedTooEarly) {
             self.raft.compact(self.applied);
         }
-        self.taking = Some(Taking {
+        self.snapshot_in_progress = Some(SnapshotInProgress {
             id,
             meta,
             cursor: Some(Cursor::default()),
@@ -207,30 +204,33 @@ impl Replica {
         self.next_snapshot
     }
 
-    /// A piece of a snapshot file is on the disk.
+    /// Reports that a chunk of a snapshot file is on disk.
     pub fn snapshot_written(&mut self, snapshot: u64, sequence: u64, now: Now, outbox: &mut Outbox) {
         if self.incoming_written(snapshot, sequence, now, outbox) {
             return;
         }
-        let Some(taking) = self.taking.as_mut().filter(|taking| taking.id == snapshot) else { return };
-        if !taking.finishing || sequence != taking.sequence {
-            taking.written = taking.written.max(sequence + 1);
+        let Some(writing) = self.snapshot_in_progress.as_mut().filter(|writing| writing.id == snapshot)
+        else {
+            return;
+        };
+        if !writing.finishing || sequence != writing.sequence {
+            writing.written = writing.written.max(sequence + 1);
             return;
         }
-        let index = taking.meta.index;
-        self.taking = None;
+        let index = writing.meta.index;
+        self.snapshot_in_progress = None;
         self.compactable = self.compactable.max(index);
         outbox.event(Event::SnapshotTaken { partition: self.partition, index });
         self.compact();
     }
 
-    /// There was no room for a snapshot file, and what was written of it is gone. It is begun again when the log has
-    /// grown as much again, or the leader offers it again.
+    /// Reports that a snapshot file was discarded for lack of space. It is retried when the log has grown
+    /// further or the leader offers it again.
     pub fn snapshot_failed(&mut self, snapshot: u64) {
-        if self.taking.as_ref().is_some_and(|taking| taking.id == snapshot) {
+        if self.snapshot_in_progress.as_ref().is_some_and(|writing| writing.id == snapshot) {
             let is_first = self.compactable == 0 && self.applied > 0;
-            self.wants_snapshot = is_first && self.extent != Extent::default();
-            self.taking = None;
+            self.wants_snapshot = is_first && self.split_state != SplitState::default();
+            self.snapshot_in_progress = None;
             self.log_bytes = self.options.snapshot_log_bytes / 2;
         }
         if self.incoming.as_ref().is_some_and(|incoming| incoming.is_file(snapshot)) {
@@ -238,14 +238,15 @@ impl Replica {
         }
     }
 
-    /// What ends a snapshot. Writes that may have to be taken back are not remembered by their tokens: whoever has the snapshot gets them from the log.
-    pub(super) fn tail(&self, meta: &SnapshotMeta) -> Bytes {
-        let unstable = self.unstable.iter().filter_map(Unstable::token).collect();
-        Tail::encode(meta, &self.extent, self.clock.latest_ms(), (&self.tokens, &unstable))
+    /// Encodes the trailer. It omits the tokens of writes that may be rolled back; a replica that loads the
+    /// snapshot gets those from the log.
+    pub(super) fn encode_trailer(&self, meta: &SnapshotMeta) -> Bytes {
+        let unstable = self.undo_log.iter().filter_map(UndoRecord::token).collect();
+        Trailer::encode(meta, &self.split_state, self.clock.latest_ms(), (&self.tokens, &unstable))
     }
 
-    /// Lets the log go up to the newest durable snapshot, but not what a transfer under way needs, nor what a
-    /// follower that answers is about to be sent.
+    /// Trims the log up to the newest durable snapshot, keeping entries that are unstable or that a transfer
+    /// or split still needs.
     pub(super) fn compact(&mut self) {
         let mut index = self.compactable.min(self.needed_for_split()).min(self.raft.stable());
         for transfer in self.transfers.values() {
@@ -256,44 +257,44 @@ impl Replica {
         }
     }
 
-    /// Gives up the snapshot under way.
+    /// Aborts the snapshot in progress.
     pub(super) fn abort_snapshot(&mut self, outbox: &mut Outbox) {
-        if let Some(taking) = self.taking.take() {
-            let (partition, snapshot) = (self.partition, taking.id);
+        if let Some(writing) = self.snapshot_in_progress.take() {
+            let (partition, snapshot) = (self.partition, writing.id);
             outbox.outputs.push(Output::Snapshot(SnapshotWrite::Abort { partition, snapshot }));
         }
     }
 }
 
-/// What a replica starts from.
-pub(super) struct Start {
+/// The recovered state of a replica.
+pub(super) struct StartState {
     pub initial: Initial,
     pub table: Table,
-    pub extent: Extent,
+    pub split_state: SplitState,
     pub last_stamp_ms: u64,
     pub tokens: Tokens,
     pub next_snapshot: u64,
-    /// The term of the last entry that the table has, and what the entries after the snapshot up to that one take.
+    /// The term of the last applied entry, and the size of the entries applied since the snapshot.
     pub applied_term: u64,
     pub log_bytes: u64,
 }
 
-/// Puts together what storage found. Where a snapshot from elsewhere had become durable and the log does not know of it
-/// yet, the consensus resets the log.
+/// Builds the initial state from what storage recovered. If a received snapshot became durable before the log
+/// was reset, Raft resets the log.
 ///
 /// # Panics
-/// If the snapshot's description or the hard state cannot be read (their checksums were right, so a newer version wrote
-/// them), or if entries between snapshot and log are missing.
-pub(super) fn start_from(recovered: Recovered, placement: Option<&PartitionPlacement>) -> Start {
+/// If the snapshot's trailer or the hard state cannot be decoded (their checksums were valid, so a newer
+/// version wrote them), or if entries are missing between the snapshot and the log.
+pub(super) fn start_from(recovered: Recovered, placement: Option<&PartitionPlacement>) -> StartState {
     let partition = recovered.partition;
     let hard_state = recovered.state.as_ref().map(|state| match HardState::decode(state) {
         Some(hard_state) => hard_state,
         None => panic!("the state record of partition {} was written by another version", partition.0),
     });
-    let mut start = Start {
+    let mut start = StartState {
         initial: Initial { hard_state: hard_state.unwrap_or_default(), ..Initial::default() },
         table: empty_table(placement),
-        extent: Extent::default(),
+        split_state: SplitState::default(),
         last_stamp_ms: 0,
         tokens: Tokens::default(),
         next_snapshot: 0,
@@ -301,22 +302,22 @@ pub(super) fn start_from(recovered: Recovered, placement: Option<&PartitionPlace
         log_bytes: 0,
     };
     match recovered.snapshot {
-        Some((_, Content::Merged(_))) => {
+        Some((_, SnapshotContent::Merged(_))) => {
             panic!("partition {} has a snapshot of another strategy", partition.0)
         }
-        Some((meta, Content::Table(table))) => {
-            let Some(tail) = Tail::decode(meta) else {
+        Some((meta, SnapshotContent::Table(table))) => {
+            let Some(trailer) = Trailer::decode(meta) else {
                 panic!("the snapshot of partition {} was written by another version", partition.0);
             };
             start.table = table;
-            tail.extent.narrow(&mut start.table);
-            start.extent = tail.extent;
-            start.last_stamp_ms = tail.last_stamp_ms;
-            start.tokens = tail.tokens;
-            (start.initial.applied, start.applied_term) = (tail.meta.index, tail.meta.term);
-            start.initial.snapshot = tail.meta;
+            trailer.split_state.narrow(&mut start.table);
+            start.split_state = trailer.split_state;
+            start.last_stamp_ms = trailer.last_stamp_ms;
+            start.tokens = trailer.tokens;
+            (start.initial.applied, start.applied_term) = (trailer.meta.index, trailer.meta.term);
+            start.initial.snapshot = trailer.meta;
         }
-        None if start.initial.hard_state.newcomer => {}
+        None if start.initial.hard_state.unadmitted => {}
         None => {
             let voters = placement.map(|placement| placement.replicas.clone()).unwrap_or_default();
             start.initial.snapshot.membership = sorted_voters(voters);
@@ -340,32 +341,38 @@ pub(super) fn sorted_voters(mut voters: Vec<consort_core::NodeId>) -> Membership
     Membership { voters, ..Membership::default() }
 }
 
-/// A table for the partition's slots.
+/// An empty table for the partition's slots.
 pub(super) fn empty_table(placement: Option<&PartitionPlacement>) -> Table {
     placement
         .map_or_else(Table::new, |placement| Table::with_slots(placement.first_slot, placement.last_slot))
 }
 
 impl Replica {
-    /// Takes over a state that came from elsewhere and is durable.
-    pub(super) fn install(&mut self, table: Table, tail: Tail, now: Now, outbox: &mut Outbox) -> bool {
-        if !self.raft.restore(&tail.meta, now.time) {
+    /// Installs a received, durable snapshot.
+    pub(super) fn install(
+        &mut self,
+        table: Table,
+        encode_trailer: Trailer,
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> bool {
+        if !self.raft.restore(&encode_trailer.meta, now.time) {
             return false;
         }
         self.abort_snapshot(outbox);
-        let index = tail.meta.index;
+        let index = encode_trailer.meta.index;
         self.table = table;
-        tail.extent.narrow(&mut self.table);
-        self.extent = tail.extent;
+        encode_trailer.split_state.narrow(&mut self.table);
+        self.split_state = encode_trailer.split_state;
         self.applied = index;
-        self.applied_term = tail.meta.term;
-        self.exact_at = tail.meta.exact_at;
-        self.clock.saw(tail.last_stamp_ms, now.time);
-        self.tokens = tail.tokens;
-        self.unstable.clear();
-        self.happened.clear();
+        self.applied_term = encode_trailer.meta.term;
+        self.exact_at = encode_trailer.meta.exact_at;
+        self.clock.observe(encode_trailer.last_stamp_ms, now.time);
+        self.tokens = encode_trailer.tokens;
+        self.undo_log.clear();
+        self.pending_events.clear();
         self.undo_bytes = 0;
-        self.lost_here.clear();
+        self.pending_lost.clear();
         self.digests.reset();
         self.log_bytes = 0;
         self.compactable = index;
@@ -405,34 +412,37 @@ mod tests {
         tokens
     }
 
-    /// Bytes that are on disks by now: a change of format adds a version and keeps these.
+    /// Pins bytes that exist on disks. A format change must add a version and keep reading these.
     #[test]
     fn versions_1_and_2_are_still_read() {
         let rest = b"\x0a\0\0\0\0\0\0\0\x0a\0\0\0\xac\x02\x07\x02\x01\x02\0\0\xad\x02\
             \x01\0\0\0\x09\0\0\0\0\0\0\0\x01t\x05\0\0\0+OK\r\n";
-        let mut split = Extent::default();
-        for (extent, head) in
+        let mut split = SplitState::default();
+        for (split_state, head) in
             [(&[][..], &b"\x01"[..]), (&b"\x05\0\x2c\x01\x09\0\0\0\x0b\0\0\0\0\0\0\0\x01"[..], &b"\x02"[..])]
         {
-            let bytes = Bytes::from([head, extent, rest].concat());
-            let tail = Tail::decode(bytes.clone()).expect("it is read");
-            assert_eq!((&tail.meta, tail.last_stamp_ms), (&meta(), 10));
-            assert_eq!(tail.tokens.reply(b"t"), Some(&Bytes::from_static(b"+OK\r\n")));
-            assert_eq!(Tail::encode(&tail.meta, &tail.extent, 10, (&tail.tokens, &BTreeSet::new())), bytes);
-            assert_eq!(tail.extent == Extent::default(), extent.is_empty());
-            split = tail.extent;
+            let bytes = Bytes::from([head, split_state, rest].concat());
+            let trailer = Trailer::decode(bytes.clone()).expect("it is read");
+            assert_eq!((&trailer.meta, trailer.last_stamp_ms), (&meta(), 10));
+            assert_eq!(trailer.tokens.reply(b"t"), Some(&Bytes::from_static(b"+OK\r\n")));
+            assert_eq!(
+                Trailer::encode(&trailer.meta, &trailer.split_state, 10, (&trailer.tokens, &BTreeSet::new())),
+                bytes
+            );
+            assert_eq!(trailer.split_state == SplitState::default(), split_state.is_empty());
+            split = trailer.split_state;
         }
         let mut table = Table::new();
         split.narrow(&mut table);
-        assert_eq!((table.slots(), split.layout(), split.split_at), ((5, 300), 9, 11));
+        assert_eq!((table.slots(), split.partition_count(), split.split_at), ((5, 300), 9, 11));
     }
 
     #[test]
-    fn damage_is_not_a_tail() {
-        let whole = Tail::encode(&meta(), &Extent::default(), 10, (&tokens(), &BTreeSet::new()));
+    fn corrupt_trailer_is_rejected() {
+        let whole = Trailer::encode(&meta(), &SplitState::default(), 10, (&tokens(), &BTreeSet::new()));
         for length in 0..whole.len() {
-            assert!(Tail::decode(whole.slice(..length)).is_none(), "{length} bytes of it");
+            assert!(Trailer::decode(whole.slice(..length)).is_none(), "{length} bytes of it");
         }
-        assert!(Tail::decode(Bytes::from_static(b"\x04")).is_none(), "a version that is not known");
+        assert!(Trailer::decode(Bytes::from_static(b"\x04")).is_none(), "a version that is not known");
     }
 }

@@ -1,10 +1,10 @@
-//! Snapshots to and from other replicas, in chunks.
+//! Chunked snapshot transfer between replicas.
 //!
-//! The leader offers (an empty chunk), the follower says what it has already, chunks go out a few at a time, each
-//! acknowledged with the position that the follower wants next. A break is gone over by another offer; a
-//! transfer that another leader began is gone on with if the new leader's log still reaches back to where that one
-//! started, since the slices may be of any later state as long as all entries since are applied after them. The log from
-//! the snapshot's index on is kept while the transfer runs, so that writes going on never make it start anew.
+//! The leader sends an offer (an empty chunk) and the follower replies with its position. Chunks are then
+//! sent a few at a time, each acknowledged with the next position wanted. An interruption is handled by
+//! another offer. A new leader resumes its predecessor's transfer if its log still reaches that snapshot's
+//! index: the slices may come from any later state, as long as all entries since are applied after them. The
+//! log from the snapshot's index on is kept during the transfer, so concurrent writes never force a restart.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,105 +15,108 @@ use consort_data::{Cursor, Position, Table};
 use consort_raft::SnapshotMeta;
 
 use super::Replica;
-use super::snapshot::{Tail, slice_bytes};
+use super::snapshot::{Trailer, slice_bytes};
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::contract::wire::{Message, SnapshotAck, SnapshotChunk};
 
-/// Chunks on their way at a time.
-const CHUNKS_AHEAD: usize = 4;
-/// Pieces that came and are not on the disk: with more the sender is held back, so that they do not pile up in memory.
-const PIECES_AHEAD: u64 = 8;
-/// Nothing acknowledged for this long: the follower is asked again how far it is.
+/// The maximum number of unacknowledged chunks.
+const MAX_CHUNKS_IN_FLIGHT: usize = 4;
+/// The maximum number of received chunks not yet on disk. Beyond it acknowledgements are withheld, to bound
+/// memory.
+const MAX_UNWRITTEN_CHUNKS: u64 = 8;
+/// After this long without an acknowledgement, the offer is sent again.
 const RESEND_AFTER: Duration = Duration::from_millis(500);
-/// Nothing acknowledged for this long: given up, so that the log need not be kept any longer.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
-/// Where to go on if only the tail is missing.
-const TAIL: Cursor = Cursor { position: Position::MAX, within: None };
+/// After this long without progress, the transfer is aborted so that the log can be trimmed.
+const ABORT_AFTER: Duration = Duration::from_secs(60);
+/// The cursor that means only the trailer is missing.
+const TRAILER: Cursor = Cursor { position: Position::MAX, within: None };
 
-/// A snapshot on its way to a follower.
+/// A snapshot being sent to a follower.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     meta: SnapshotMeta,
-    /// The follower has answered the offer.
+    /// Whether the follower has answered the offer.
     accepted: bool,
-    /// Where the next chunk starts; `None`: the tail was sent.
+    /// The start of the next chunk; `None` once all slices are sent.
     cursor: Option<Cursor>,
-    /// Where chunks that are not acknowledged start, oldest first.
+    /// The start of each unacknowledged chunk, oldest first.
     unacknowledged: Vec<Cursor>,
-    tail_sent: bool,
-    /// The last entry of which the slices may hold effects, once all are acknowledged: the tail waits until none of those can be taken back.
+    trailer_sent: bool,
+    /// Set once all slices are acknowledged: the last index whose effects they may include. The trailer waits
+    /// until it is stable.
     exact_at: Option<u64>,
-    /// The furthest that the follower ever was. One that begins again and again, since its disk is full, gets nowhere.
+    /// The follower's furthest position so far. One that keeps restarting because its disk is full makes no
+    /// progress.
     furthest: Cursor,
     progress_at: Time,
     sent_at: Time,
 }
 
-/// A snapshot on its way in.
+/// A snapshot being received.
 #[derive(Debug)]
 pub(crate) struct Incoming {
     meta: SnapshotMeta,
-    /// Whose it is: what another primary sent may have been taken back since.
+    /// The sender's term. Slices from an earlier primary may include writes that were rolled back.
     term: u64,
     table: Table,
-    /// What is wanted next; [`TAIL`]: only that is missing.
+    /// The next position wanted; [`TRAILER`] if only the trailer is missing.
     next: Cursor,
     file: u64,
     sequence: u64,
-    /// Pieces that are on the disk.
+    /// The number of chunks on disk.
     written: u64,
-    /// The leader waits for an acknowledgement that is held back until the disk has caught up.
-    owed_to: Option<NodeId>,
-    /// Everything came and the file is being made durable.
-    finishing: Option<(NodeId, Tail)>,
+    /// The leader whose acknowledgement is withheld until the disk catches up.
+    ack_owed_to: Option<NodeId>,
+    /// Set once everything is received and the file is being made durable.
+    finishing: Option<(NodeId, Trailer)>,
 }
 
 impl Transfer {
-    /// The entry that the snapshot stands for: the log after it has to be kept.
+    /// The snapshot's index. The log after it must be kept.
     pub fn index(&self) -> u64 {
         self.meta.index
     }
 
-    /// The follower is so far.
-    fn note_progress(&mut self, next: &Cursor, now: Time) {
+    /// Records the follower's position.
+    fn record_progress(&mut self, next: &Cursor, now: Time) {
         if *next > self.furthest {
             (self.furthest, self.progress_at) = (next.clone(), now);
         }
     }
 
-    /// Are there slices that could go out at once?
-    fn has_room(&self) -> bool {
-        self.accepted && self.cursor.is_some() && self.unacknowledged.len() < CHUNKS_AHEAD
+    /// Whether slices remain and the window allows another.
+    fn can_send(&self) -> bool {
+        self.accepted && self.cursor.is_some() && self.unacknowledged.len() < MAX_CHUNKS_IN_FLIGHT
     }
 }
 
 impl Incoming {
-    /// The number of the file that it is being written to.
+    /// The number of the snapshot file being written.
     pub fn file(&self) -> u64 {
         self.file
     }
 
-    /// Is it here, and being made durable?
+    /// Whether the snapshot is complete and being made durable.
     pub fn is_finishing(&self) -> bool {
         self.finishing.is_some()
     }
 
-    /// Is it being written to this file?
+    /// Whether the snapshot is being written to this file.
     pub fn is_file(&self, snapshot: u64) -> bool {
         self.file == snapshot
     }
 }
 
 impl Replica {
-    /// Copies for new members go no faster than this; 0: as fast as it goes.
+    /// Limits the rate of copying to new members; 0 means unlimited.
     pub fn limit_copies(&mut self, bytes_per_second: u64) {
-        self.copies.bytes_per_second = bytes_per_second;
-        self.raft.limit_copies(bytes_per_second);
+        self.throttle.bytes_per_second = bytes_per_second;
+        self.raft.set_copy_rate(bytes_per_second);
     }
 
-    /// A follower is too far behind for the log.
+    /// Starts sending a snapshot to a follower that is too far behind for the log.
     pub(super) fn start_transfer(&mut self, to: NodeId, now: Now, outbox: &mut Outbox) {
         if !self.raft.is_leader() {
             return;
@@ -124,7 +127,7 @@ impl Replica {
             accepted: false,
             cursor: Some(Cursor::default()),
             unacknowledged: Vec::new(),
-            tail_sent: false,
+            trailer_sent: false,
             exact_at: None,
             furthest: Cursor::default(),
             progress_at: now.time,
@@ -141,28 +144,33 @@ impl Replica {
     fn send_chunk(&self, to: NodeId, from: Cursor, next: Option<Cursor>, bytes: Bytes, outbox: &mut Outbox) {
         let Some(transfer) = self.transfers.get(&to) else { return };
         let (partition, term, mut meta) = (self.partition, self.raft.term(), transfer.meta.clone());
-        // What the slice may hold effects of: if another leader goes on with this transfer, it does not know. The tail holds none, and what was applied since may be taken back.
-        if !transfer.tail_sent {
+        // Report how far the slice's effects may reach, since a leader that resumes the transfer would not
+        // know. The trailer has no effects, and entries applied since may be rolled back.
+        if !transfer.trailer_sent {
             meta.exact_at = self.applied.max(self.exact_at);
         }
         let chunk = SnapshotChunk { partition, term, meta, from, next, bytes };
         outbox.send(to, Message::SnapshotChunk(Box::new(chunk)));
     }
 
-    /// Sends chunks as far as the window goes.
+    /// Sends chunks until the window is full.
     fn send_chunks(&mut self, to: NodeId, now: Now, outbox: &mut Outbox) {
-        let is_paced = !self.raft.membership().is_voter(to);
+        let is_throttled = !self.raft.membership().is_voter(to);
         loop {
             let Some(transfer) = self.transfers.get_mut(&to) else { return };
-            if !transfer.accepted || transfer.tail_sent || transfer.unacknowledged.len() >= CHUNKS_AHEAD {
+            if !transfer.accepted
+                || transfer.trailer_sent
+                || transfer.unacknowledged.len() >= MAX_CHUNKS_IN_FLIGHT
+            {
                 return;
             }
-            if is_paced && transfer.cursor.is_some() && !self.copies.allows(now.time) {
+            if is_throttled && transfer.cursor.is_some() && !self.throttle.allows(now.time) {
                 return;
             }
             transfer.sent_at = now.time;
             let Some(from) = transfer.cursor.take() else {
-                // All slices are there: the tail is made now, so that it covers the state of the last slice.
+                // All slices are sent. The trailer is built now, so that it covers the state of the last
+                // slice.
                 if !transfer.unacknowledged.is_empty() {
                     return;
                 }
@@ -170,29 +178,29 @@ impl Replica {
                 if self.raft.stable() < exact_at {
                     return;
                 }
-                transfer.tail_sent = true;
+                transfer.trailer_sent = true;
                 transfer.meta.exact_at = exact_at;
                 transfer.meta.terms = self.raft.terms_up_to(exact_at);
                 let meta = transfer.meta.clone();
-                let tail = self.tail(&meta);
-                return self.send_chunk(to, TAIL, None, tail, outbox);
+                let trailer = self.encode_trailer(&meta);
+                return self.send_chunk(to, TRAILER, None, trailer, outbox);
             };
             let mut out = BytesMut::new();
             let next = self.table.slice(&from, slice_bytes(&self.options), &mut out);
             transfer.cursor = next.clone();
             transfer.exact_at = None;
             transfer.unacknowledged.push(from.clone());
-            if is_paced {
-                self.copies.spend(out.len(), now.time);
+            if is_throttled {
+                self.throttle.spend(out.len(), now.time);
             }
-            self.send_chunk(to, from, Some(next.unwrap_or(TAIL)), out.freeze(), outbox);
+            self.send_chunk(to, from, Some(next.unwrap_or(TRAILER)), out.freeze(), outbox);
         }
     }
 
-    /// The follower says how far it is.
+    /// Handles a follower's report of its position.
     pub fn on_snapshot_ack(&mut self, from: NodeId, ack: SnapshotAck, now: Now, outbox: &mut Outbox) {
         let partition = self.partition;
-        // An answer of another term may be that of a replica which has forgotten everything since.
+        // A reply from another term may come from a replica that has since been dropped.
         if !self.raft.is_leader() || ack.term != self.raft.term() {
             return;
         }
@@ -208,48 +216,48 @@ impl Replica {
             return self.compact();
         };
         if !transfer.accepted {
-            return self.accept(from, ack.index, next, now, outbox);
+            return self.on_offer_accepted(from, ack.index, next, now, outbox);
         }
         if ack.index != transfer.meta.index {
             return;
         }
-        transfer.note_progress(&next, now.time);
+        transfer.record_progress(&next, now.time);
         let start = Cursor::default();
         if next == start && transfer.unacknowledged.first() != Some(&start) {
-            // The follower lost what it had (it restarted): from the beginning.
+            // The follower restarted and lost its progress.
             transfer.cursor = Some(start);
             transfer.unacknowledged.clear();
-            transfer.tail_sent = false;
+            transfer.trailer_sent = false;
         } else {
             transfer.unacknowledged.retain(|cursor| *cursor >= next);
-            if next < *transfer.unacknowledged.first().or(transfer.cursor.as_ref()).unwrap_or(&TAIL) {
-                // A late answer had made us go too far: back to what the follower wants.
+            if next < *transfer.unacknowledged.first().or(transfer.cursor.as_ref()).unwrap_or(&TRAILER) {
+                // A delayed reply moved the cursor too far, so go back.
                 transfer.cursor = Some(next);
                 transfer.unacknowledged.clear();
-                transfer.tail_sent = false;
+                transfer.trailer_sent = false;
             } else if transfer.cursor.as_ref().is_some_and(|cursor| *cursor < next) {
-                // A follower that is further than we thought (its answers came late) is not sent again what it has.
-                transfer.cursor = (next != TAIL).then_some(next);
+                // Delayed replies hid the follower's progress, so skip what it already has.
+                transfer.cursor = (next != TRAILER).then_some(next);
             }
         }
         self.send_chunks(from, now, outbox);
     }
 
-    /// The follower has answered the offer: it has nothing, or part of a snapshot that may be gone on with.
-    fn accept(&mut self, to: NodeId, index: u64, next: Cursor, now: Now, outbox: &mut Outbox) {
-        // Slices from before a split and slices from after it make no state.
-        let first = self.raft.log_start().max(self.extent.split_at);
+    /// Handles the reply to an offer: the follower has nothing, or part of a snapshot that may be resumable.
+    fn on_offer_accepted(&mut self, to: NodeId, index: u64, next: Cursor, now: Now, outbox: &mut Outbox) {
+        // Slices from before and after a split do not form a valid state.
+        let first = self.raft.log_start().max(self.split_state.split_at);
         let reachable = index >= first && index <= self.applied;
         let meta = if reachable { self.raft.meta_at(index) } else { None };
         let Some(transfer) = self.transfers.get_mut(&to) else { return };
         transfer.accepted = true;
-        transfer.note_progress(&next, now.time);
+        transfer.record_progress(&next, now.time);
         let (mut resumed, start) = (false, Cursor::default());
         match meta {
             Some(meta) if index != transfer.meta.index || next != start => {
                 transfer.meta = meta;
                 resumed = next != start;
-                transfer.cursor = (next != TAIL).then_some(next);
+                transfer.cursor = (next != TRAILER).then_some(next);
             }
             _ => transfer.cursor = Some(start),
         }
@@ -258,38 +266,38 @@ impl Replica {
         self.send_chunks(to, now, outbox);
     }
 
-    /// The state is not what it was: what was sent of it is of no use.
+    /// Restarts all transfers, because a split has invalidated the slices already sent.
     pub(super) fn restart_transfers(&mut self, now: Now) {
         for (to, _) in std::mem::take(&mut self.transfers) {
             self.raft.snapshot_delivered(to, None, now.time);
         }
     }
 
-    /// Sends again what was lost, gives up what leads nowhere.
+    /// Resumes stalled transfers and aborts those that make no progress.
     pub(super) fn transfer_wake(&mut self, now: Now, outbox: &mut Outbox) {
-        // The consensus may have stepped down and this replica not know it yet: no chunk may go out in a term that this
-        // node does not lead.
+        // Raft may have stepped down without this replica having noticed. No chunk may be sent in a term that
+        // this node does not lead.
         if !self.raft.is_leader() {
             return;
         }
         let waiting: Vec<NodeId> = self.transfers.keys().copied().collect();
         for to in waiting {
-            if self.transfers.get(&to).is_some_and(Transfer::has_room) {
-                // It was held back for its pace.
+            if self.transfers.get(&to).is_some_and(Transfer::can_send) {
+                // The transfer was throttled.
                 self.send_chunks(to, now, outbox);
             }
             let Some(transfer) = self.transfers.get_mut(&to) else { continue };
-            if now.time >= transfer.progress_at + GIVE_UP_AFTER {
+            if now.time >= transfer.progress_at + ABORT_AFTER {
                 self.transfers.remove(&to);
                 self.raft.snapshot_delivered(to, None, now.time);
                 self.compact();
             } else if now.time >= transfer.sent_at.max(transfer.progress_at) + RESEND_AFTER {
-                // What was sent may be lost, or the follower gone: it is asked how far it is. That costs next to nothing,
-                // so one that never answers does not use up the pace of those that do.
+                // Chunks may be lost or the follower down, so ask for its position. An offer is nearly free,
+                // so a dead follower does not use up the others' bandwidth.
                 transfer.sent_at = now.time;
                 transfer.accepted = false;
                 transfer.unacknowledged.clear();
-                transfer.tail_sent = false;
+                transfer.trailer_sent = false;
                 self.send_offer(to, outbox);
             }
         }
@@ -298,26 +306,26 @@ impl Replica {
     pub(super) fn transfer_wake_at(&self) -> Time {
         let due = |transfer: &Transfer| transfer.sent_at.max(transfer.progress_at) + RESEND_AFTER;
         let resend = self.transfers.values().map(due).min().unwrap_or(Time::NEVER);
-        match self.copies.bytes_per_second > 0 && self.transfers.values().any(Transfer::has_room) {
-            true => resend.min(self.copies.paid_at()),
+        match self.throttle.bytes_per_second > 0 && self.transfers.values().any(Transfer::can_send) {
+            true => resend.min(self.throttle.ready_at()),
             false => resend,
         }
     }
 
-    /// A chunk from the leader.
+    /// Handles a chunk from the leader.
     pub fn on_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotChunk, now: Now, outbox: &mut Outbox) {
-        if !self.raft.hear_leader(from, chunk.term, now.time) {
+        if !self.raft.accept_leader(from, chunk.term, now.time) {
             return;
         }
-        if self.raft.is_forsaken() {
+        if self.raft.has_diverged() {
             return;
         }
         if self.raft.contradicts(&chunk.meta) {
-            // Where the logs part stands at the end of the snapshot, so that is asked for at once.
+            // The trailer shows where the logs diverge, so request it at once.
             if chunk.next.is_some() {
-                self.acknowledge(from, chunk.meta.index, Some(TAIL), outbox);
-            } else if let Some(tail) = Tail::decode(chunk.bytes) {
-                self.raft.forsake_for(&tail.meta);
+                self.acknowledge(from, chunk.meta.index, Some(TRAILER), outbox);
+            } else if let Some(trailer) = Trailer::decode(chunk.bytes) {
+                self.raft.diverge_from_snapshot(&trailer.meta);
             }
             return;
         }
@@ -325,14 +333,15 @@ impl Replica {
             return self.acknowledge_log(from, chunk.meta.index, outbox);
         }
         if self.raft.has_more_to_apply() {
-            // Among it may be a split, and what that gives birth to must not be passed over. The leader offers again.
+            // The unapplied entries may include a split, whose child must not be skipped. The leader will
+            // offer again.
             return;
         }
         let appointed = self.raft.is_appointed();
-        let of_another = |incoming: &mut Incoming| {
+        let is_from_other_term = |incoming: &mut Incoming| {
             appointed && incoming.term != chunk.term && incoming.finishing.is_none()
         };
-        if let Some(former) = self.incoming.take_if(of_another) {
+        if let Some(former) = self.incoming.take_if(is_from_other_term) {
             let (partition, snapshot) = (self.partition, former.file);
             outbox.outputs.push(Output::Snapshot(SnapshotWrite::Abort { partition, snapshot }));
         }
@@ -370,10 +379,10 @@ impl Replica {
             file,
             sequence: 0,
             written: 0,
-            owed_to: None,
+            ack_owed_to: None,
             finishing: None,
         });
-        self.send_reads_away(outbox);
+        self.reroute_waiting_reads(outbox);
     }
 
     fn take_chunk(&mut self, from: NodeId, chunk: SnapshotChunk, outbox: &mut Outbox) {
@@ -385,18 +394,22 @@ impl Replica {
         }
         incoming.meta.exact_at = incoming.meta.exact_at.max(chunk.meta.exact_at);
         let Some(next) = chunk.next else {
-            if incoming.next != TAIL {
+            if incoming.next != TRAILER {
                 let wanted = incoming.next.clone();
                 return self.acknowledge(from, index, Some(wanted), outbox);
             }
-            let Some(mut tail) = Tail::decode(chunk.bytes) else { return };
-            if self.raft.forsake_for(&tail.meta) {
+            let Some(mut trailer) = Trailer::decode(chunk.bytes) else { return };
+            if self.raft.diverge_from_snapshot(&trailer.meta) {
                 return;
             }
-            tail.meta.exact_at = tail.meta.exact_at.max(incoming.meta.exact_at);
-            let meta =
-                Tail::encode(&tail.meta, &tail.extent, tail.last_stamp_ms, (&tail.tokens, &BTreeSet::new()));
-            incoming.finishing = Some((from, tail));
+            trailer.meta.exact_at = trailer.meta.exact_at.max(incoming.meta.exact_at);
+            let meta = Trailer::encode(
+                &trailer.meta,
+                &trailer.split_state,
+                trailer.last_stamp_ms,
+                (&trailer.tokens, &BTreeSet::new()),
+            );
+            incoming.finishing = Some((from, trailer));
             outbox.outputs.push(Output::Snapshot(SnapshotWrite::Finish {
                 partition,
                 snapshot,
@@ -416,16 +429,16 @@ impl Replica {
                 bytes,
             }));
         }
-        if incoming.sequence > incoming.written + PIECES_AHEAD {
-            incoming.owed_to = Some(from);
+        if incoming.sequence > incoming.written + MAX_UNWRITTEN_CHUNKS {
+            incoming.ack_owed_to = Some(from);
             return;
         }
         let wanted = incoming.next.clone();
         self.acknowledge(from, index, Some(wanted), outbox);
     }
 
-    /// The log here reaches as far as the snapshot: so much of it as is durable is acknowledged. If that is less, the
-    /// leader will ask again.
+    /// Acknowledges a snapshot that the local log already covers, if that part is durable. Otherwise the
+    /// leader will offer again.
     fn acknowledge_log(&self, to: NodeId, index: u64, outbox: &mut Outbox) {
         let held = self.applied.min(self.raft.durable_index());
         if held >= index {
@@ -438,7 +451,7 @@ impl Replica {
         outbox.send(to, Message::SnapshotAck(SnapshotAck { partition, term, index, next }));
     }
 
-    /// The log has overtaken a snapshot that came in part: it will not be gone on with.
+    /// Drops a partly received snapshot that the log has overtaken.
     pub(super) fn drop_overtaken_incoming(&mut self, outbox: &mut Outbox) {
         let overtaken =
             |incoming: &mut Incoming| incoming.finishing.is_none() && incoming.meta.index <= self.applied;
@@ -448,7 +461,8 @@ impl Replica {
         }
     }
 
-    /// Is the piece one of the snapshot that comes in? If it was the last one, the state is taken over.
+    /// Returns true if the written chunk belongs to the incoming snapshot. Installs the snapshot after its
+    /// last chunk.
     pub(super) fn incoming_written(
         &mut self,
         file: u64,
@@ -462,15 +476,15 @@ impl Replica {
         if sequence != incoming.sequence || incoming.finishing.is_none() {
             incoming.written = incoming.written.max(sequence + 1);
             let (index, wanted) = (incoming.meta.index, incoming.next.clone());
-            if let Some(leader) = incoming.owed_to.take() {
+            if let Some(leader) = incoming.ack_owed_to.take() {
                 self.acknowledge(leader, index, Some(wanted), outbox);
             }
             return true;
         }
         let Some(incoming) = self.incoming.take() else { return true };
-        if let Some((from, tail)) = incoming.finishing {
-            let index = tail.meta.index;
-            if self.install(incoming.table, tail, now, outbox) {
+        if let Some((from, trailer)) = incoming.finishing {
+            let index = trailer.meta.index;
+            if self.install(incoming.table, trailer, now, outbox) {
                 // The file is durable, and a restart resets the log to it.
                 self.acknowledge(from, index, None, outbox);
             } else {

@@ -1,84 +1,86 @@
-//! Splits: one partition becomes two while it serves.
+//! Online splits: one partition becomes two while it serves.
 //!
-//! The catalogue names the split; the partition's leader puts it into the partition's log ([`Division::Split`]). Where that
-//! entry is applied, on every member, the table is divided, and the upper part is the first state of a new group: the
-//! child, whose members are those of the parent at that entry, and whose log begins after index 1 ([`Birth`]). Nothing is
-//! copied between nodes, and both go on at once.
+//! The catalogue decides on a split, and the partition's leader logs it ([`SplitRecord::Split`]). Every
+//! member that applies the entry divides its table. The upper part becomes the initial state of the child, a
+//! new group with the parent's members at that entry and a log that starts after index 1 ([`ChildState`]). No
+//! data is copied between nodes, and both partitions continue at once.
 //!
-//! What makes that safe:
-//! - **The parent's log stands for the child until the child's own first snapshot is durable here**: the parent takes no
-//!   snapshot before that ([`Replica::children_to_come`]), so a restart applies the split again and has the same child. What the
-//!   child had logged by then is kept aside and put on top.
-//! - **The parent's log is kept on all members until a majority holds the child**: that is so once the child has a leader
-//!   that has committed something, which the catalogue shows by having a record of it; then the parent's leader says so in
-//!   the log ([`Division::Settled`]). Otherwise a member that had the split in its log and had not applied it could be
-//!   brought up by a snapshot from after it, and the child would be short of the copy that the split's majority had counted.
-//! - Snapshots on their way begin anew: slices from before the split and from after it make no state.
+//! Safety:
+//! - **The parent's log backs the child until the child's first snapshot is durable locally.** The parent
+//!   takes no snapshot before then ([`Replica::pending_children`]), so a restart reapplies the split and
+//!   recreates the same child. Entries that the child had logged are set aside and applied on top.
+//! - **All members keep the parent's log until a majority holds the child.** That is the case once the
+//!   child's leader has committed an entry, which the catalogue shows by having a record of the child. The
+//!   parent's leader then logs [`SplitRecord::Settled`]. Otherwise a member that had logged but not applied
+//!   the split could skip it by installing a later snapshot, and the child would lack a copy that the split's
+//!   majority counted.
+//! - Snapshots in progress restart, because slices from before and after the split do not form a valid state.
 //!
-//! Requests say how many partitions there were when they were routed ([`Work::layout`]). One from before the split is looked
-//! at: if what it means is not here any more it is handed back, and waits where it came from until the catalogue there
-//! tells where it goes now. From the moment that the split is proposed the leader takes nothing for what will not be its own.
+//! Requests carry the partition count with which they were routed ([`Work::partition_count`]). A request
+//! routed before the split is checked, and returned if its keys have left. It then waits on its original node
+//! until the catalogue there has the new route. From the moment the split is proposed, the leader accepts no
+//! requests for the child's slots.
 
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use consort_core::{Entry, Now, PartitionId};
+use consort_core::{Entry, Now, PartitionId, planted};
 use consort_data::Table;
-use consort_data::errors::{CROSS_KEYSPACE, CROSS_SLOT, SORT_ELSEWHERE};
-use consort_data::route::{Gather, Home, Homes, Route};
+use consort_data::errors::{CROSS_KEYSPACE, CROSS_SLOT, SORT_CROSS_SLOT};
+use consort_data::route::{Gather, KeyLocation, KeyLocator, Route};
 use consort_data::slot::key_slot;
 use consort_raft::{Membership, SnapshotMeta};
 
 use super::Replica;
-use super::payload::{Division, Payload};
-use super::snapshot::Tail;
+use super::payload::{Payload, SplitRecord};
+use super::snapshot::Trailer;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::placement::{PartitionPlacement, Placement, Split};
 use crate::model::request::{Call, Reply};
 
-/// The index, and the term, that the first state of a partition stands for which came about by a split.
-pub const FIRST_OF_CHILD: u64 = 1;
+/// The index and term of a child partition's initial state.
+pub const CHILD_FIRST_INDEX: u64 = 1;
 
-/// What splits have made of a partition: part of the replicated state.
+/// The effect of splits on a partition. Part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Extent {
-    /// The slots that it covers; `None`: no split had to do with it, and the placement says.
+pub(crate) struct SplitState {
+    /// The slots covered. `None` if no split has involved the partition, in which case the placement decides.
     pub(super) slots: Option<(u16, u16)>,
-    /// Requests that were routed when there were fewer partitions than this may mean what is elsewhere now.
-    layout: u32,
-    /// The entry that split it last.
+    /// Requests routed with a lower partition count may address keys that have left.
+    partition_count: u32,
+    /// The index of the latest split.
     pub split_at: u64,
-    /// A majority may not yet hold the new partition by itself.
+    /// Whether a majority may not yet hold the child durably.
     unsettled: bool,
 }
 
-impl Extent {
+impl SplitState {
     pub fn encode(&self, out: &mut BytesMut) {
         let (first, last) = self.slots.unwrap_or((1, 0));
         out.put_u16_le(first);
         out.put_u16_le(last);
-        out.put_u32_le(self.layout);
+        out.put_u32_le(self.partition_count);
         out.put_u64_le(self.split_at);
         out.put_u8(u8::from(self.unsettled));
     }
 
-    pub fn decode(bytes: &mut Bytes) -> Option<Extent> {
+    pub fn decode(bytes: &mut Bytes) -> Option<SplitState> {
         let (first, last) = (bytes.try_get_u16_le().ok()?, bytes.try_get_u16_le().ok()?);
-        Some(Extent {
+        Some(SplitState {
             slots: (first <= last).then_some((first, last)),
-            layout: bytes.try_get_u32_le().ok()?,
+            partition_count: bytes.try_get_u32_le().ok()?,
             split_at: bytes.try_get_u64_le().ok()?,
             unsettled: bytes.try_get_u8().ok()? != 0,
         })
     }
 
-    /// Rises with every split.
-    pub fn layout(&self) -> u32 {
-        self.layout
+    /// The partition count as of the latest split.
+    pub fn partition_count(&self) -> u32 {
+        self.partition_count
     }
 
-    /// The table covers what the partition does.
+    /// Restricts `table` to the partition's slots.
     pub fn narrow(&self, table: &mut Table) {
         if let Some((first, last)) = self.slots {
             table.set_slots(first, last);
@@ -86,197 +88,209 @@ impl Extent {
     }
 }
 
-/// A partition that comes about by a split, as a member of the parent makes it.
+/// The initial state of a child partition, created by a member of its parent.
 #[derive(Debug)]
-pub(crate) struct Birth {
+pub(crate) struct ChildState {
     pub parent: PartitionId,
     pub child: PartitionId,
-    /// What a snapshot's [`SnapshotWrite::Finish`](crate::contract::SnapshotWrite::Finish) would carry.
+    /// The trailer that a snapshot's [`SnapshotWrite::Finish`](crate::contract::SnapshotWrite::Finish) would
+    /// carry.
     pub meta: Bytes,
     pub table: Table,
-    /// Where it lives until the catalogue says.
-    pub placed: PartitionPlacement,
-    /// This node leads the parent, and is to lead the child at first.
+    /// The child's placement until the catalogue has a record of it.
+    pub placement: PartitionPlacement,
+    /// Whether this node leads the parent, and so should lead the child at first.
     pub leads: bool,
 }
 
-/// Where a request belongs, seen from a map of slots that is newer than the one it was routed by.
-pub(crate) enum Belongs {
-    /// All of it to this group.
-    To(u32),
-    /// To no group in particular: any will do.
-    Anywhere,
-    /// To several, or to all of which there are more now: whoever sent it has to begin anew.
-    Apart,
+/// A request's destination under a newer slot map than the one it was routed with.
+pub(crate) enum Destination {
+    /// All its keys belong to this group.
+    Group(u32),
+    /// Any group can serve it.
+    Any,
+    /// It spans several groups, or all of them, so the sender must route it again.
+    Multiple,
 }
 
-/// Where `call` belongs.
-pub(crate) fn where_belongs(call: &Call, homes: &dyn Homes) -> Belongs {
-    let together = |all: &mut dyn Iterator<Item = Home>| {
-        let mut groups = all.map(|home| homes.group_of(home));
-        let Some(first) = groups.next() else { return Belongs::Anywhere };
-        if groups.all(|group| group == first) { Belongs::To(first) } else { Belongs::Apart }
+/// Finds the destination of `call`.
+pub(crate) fn destination_of(call: &Call, locations: &dyn KeyLocator) -> Destination {
+    let together = |all: &mut dyn Iterator<Item = KeyLocation>| {
+        let mut groups = all.map(|location| locations.group_of(location));
+        let Some(first) = groups.next() else { return Destination::Any };
+        if groups.all(|group| group == first) { Destination::Group(first) } else { Destination::Multiple }
     };
-    let one = |command, arguments: &[Bytes]| match consort_data::route(command, arguments, homes, 0) {
-        Ok(Route::Home(home)) => Belongs::To(homes.group_of(home)),
-        Ok(Route::Scatter { .. }) => Belongs::Apart,
-        Ok(Route::Every { gather: Gather::PickOne { .. } }) => Belongs::Anywhere,
-        Ok(Route::Every { .. }) => Belongs::Apart,
-        // It was taken where one group had all keys.
-        Err(error) if [CROSS_SLOT, CROSS_KEYSPACE, SORT_ELSEWHERE].contains(&error) => Belongs::Apart,
-        // What is wrong with it is said where it is run.
-        Ok(Route::Server) | Err(_) => Belongs::Anywhere,
+    let one = |command, arguments: &[Bytes]| match consort_data::route(command, arguments, locations, 0) {
+        Ok(Route::Location(location)) => Destination::Group(locations.group_of(location)),
+        Ok(Route::Scatter { .. }) => Destination::Multiple,
+        Ok(Route::Every { gather: Gather::PickOne { .. } }) => Destination::Any,
+        Ok(Route::Every { .. }) => Destination::Multiple,
+        // The request was accepted when one group held all its keys.
+        Err(error) if [CROSS_SLOT, CROSS_KEYSPACE, SORT_CROSS_SLOT].contains(&error) => Destination::Multiple,
+        // Other errors are reported where the command runs.
+        Ok(Route::Server) | Err(_) => Destination::Any,
     };
     match call {
-        Call::Admin(_) => Belongs::Anywhere,
-        Call::Demanding { call, .. }
+        Call::Admin(_) => Destination::Any,
+        Call::WithAckLevel { call, .. }
         | Call::Quorum { call, .. }
-        | Call::At { call, .. }
-        | Call::After { call, .. } => where_belongs(call, homes),
+        | Call::WithConsistency { call, .. }
+        | Call::After { call, .. } => destination_of(call, locations),
         Call::Command { command, arguments, .. } => one(command, arguments),
-        Call::Fingerprint { keys } => together(&mut keys.iter().map(|key| homes.home_of(key))),
+        Call::Fingerprint { keys } => together(&mut keys.iter().map(|key| locations.location_of(key))),
         Call::Transaction { commands, watches } => {
-            let watched = together(&mut watches.iter().map(|watch| homes.home_of(&watch.key)));
+            let watched = together(&mut watches.iter().map(|watch| locations.location_of(&watch.key)));
             let parts = commands.iter().map(|(command, arguments)| one(command, arguments));
             parts.fold(watched, |all, part| match (all, part) {
-                (all, Belongs::Anywhere) => all,
-                (Belongs::Anywhere, part) => part,
-                (Belongs::To(one), Belongs::To(other)) if one == other => Belongs::To(one),
-                _ => Belongs::Apart,
+                (all, Destination::Any) => all,
+                (Destination::Any, part) => part,
+                (Destination::Group(one), Destination::Group(other)) if one == other => {
+                    Destination::Group(one)
+                }
+                _ => Destination::Multiple,
             })
         }
     }
 }
 
-/// Where keys live, as a leader knows it that prepares scripts, which make up names of keys. The catalogue may tell of a split later than the log does: from then on only keys of
-/// one slot are certain to stay together.
-pub(super) struct CertainHomes<'p> {
+/// Conservative key locations for scripts, which can construct key names. The catalogue may learn of a split
+/// later than the log, so after a split only keys of the same slot are certain to be together.
+pub(super) struct ConservativeLocations<'p> {
     placement: &'p Placement,
     is_split: bool,
 }
 
-impl Homes for CertainHomes<'_> {
+impl KeyLocator for ConservativeLocations<'_> {
     fn keyspace_of(&self, key: &[u8]) -> u16 {
         self.placement.keyspace_of(key)
     }
 
-    fn group_of(&self, home: Home) -> u32 {
-        self.placement.group_of(home)
+    fn group_of(&self, location: KeyLocation) -> u32 {
+        self.placement.group_of(location)
     }
 
-    fn home_of(&self, key: &[u8]) -> Home {
-        let home = self.placement.home_of(key);
-        if self.is_split { Home { slot: key_slot(key), ..home } } else { home }
+    fn location_of(&self, key: &[u8]) -> KeyLocation {
+        let location = self.placement.location_of(key);
+        if self.is_split { KeyLocation { slot: key_slot(key), ..location } } else { location }
     }
 }
 
-/// What a request gets that cannot be taken apart anew.
-pub(crate) fn refuse_apart(requester: Requester, outbox: &mut Outbox) {
+/// Refuses a request whose keys a split has separated.
+pub(crate) fn refuse_after_split(requester: Requester, outbox: &mut Outbox) {
     let text = "TRYAGAIN a partition was split meanwhile, nothing was done in it";
     outbox.answers.push((requester, Reply::Refused(text.into())));
 }
 
-/// The child that this entry gives birth to.
+/// The child that this entry creates, if it is a split.
 pub(crate) fn child_in(entry: &Entry) -> Option<PartitionId> {
-    match Payload::division_in(&entry.payload) {
-        Some(Division::Split { child, .. }) => Some(child),
+    match Payload::split_record_in(&entry.payload) {
+        Some(SplitRecord::Split { child, .. }) => Some(child),
         _ => None,
     }
 }
 
 impl Replica {
-    /// Takes a request only if what it means is here, as it has to be unless a split got in between; else that is seen to.
-    pub(super) fn if_here(&self, work: Work, outbox: &mut Outbox) -> Option<Work> {
-        if work.layout >= self.extent.layout && self.splitting.is_none() {
+    /// Returns the request if its keys belong here. If a split has moved them, reroutes or refuses it.
+    pub(super) fn check_ownership(&self, work: Work, outbox: &mut Outbox) -> Option<Work> {
+        if work.partition_count >= self.split_state.partition_count && self.splitting.is_none() {
             return Some(work);
         }
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.raft.has_bug(consort_raft::Bug::ServesWhatWasSplitOff) {
+        if planted!(self.options.raft, consort_raft::Bug::ServesWhatWasSplitOff) {
             return Some(work);
         }
-        let (first, last) = self.extent.slots.unwrap_or((0, u16::MAX));
+        let (first, last) = self.split_state.slots.unwrap_or((0, u16::MAX));
         let last = self.splitting.map_or(last, |first_slot| last.min(first_slot - 1));
-        match where_belongs(&work.call, &|slot| u32::from((first..=last).contains(&slot))) {
-            Belongs::To(1) | Belongs::Anywhere => Some(work),
-            Belongs::To(_) => {
-                outbox.elsewhere.push((self.partition, work, None));
+        match destination_of(&work.call, &|slot| u32::from((first..=last).contains(&slot))) {
+            Destination::Group(1) | Destination::Any => Some(work),
+            Destination::Group(_) => {
+                outbox.redirected.push((self.partition, work, None));
                 None
             }
-            Belongs::Apart => {
-                refuse_apart(work.requester, outbox);
+            Destination::Multiple => {
+                refuse_after_split(work.requester, outbox);
                 None
             }
         }
     }
 
-    /// See [`CertainHomes`].
-    pub(super) fn certain_homes<'p>(&self, placement: &'p Placement) -> CertainHomes<'p> {
-        CertainHomes { placement, is_split: self.splitting.is_some() || self.extent.slots.is_some() }
+    /// See [`ConservativeLocations`].
+    pub(super) fn conservative_locations<'p>(&self, placement: &'p Placement) -> ConservativeLocations<'p> {
+        ConservativeLocations {
+            placement,
+            is_split: self.splitting.is_some() || self.split_state.slots.is_some(),
+        }
     }
 
-    /// What the catalogue says of splits: this partition is to be split, or the one that it was split into has a record.
+    /// Records whether the catalogue wants this partition split, and whether it has a record of the latest
+    /// child.
     pub fn follow_splits(&mut self, placement: &Placement) {
         self.split_wanted = placement.split.filter(|split| split.parent == self.partition);
-        self.child_has_record = placement.layout() >= self.extent.layout;
+        self.child_has_record = placement.partition_count() >= self.split_state.partition_count;
     }
 
-    /// The leader does what the catalogue wants.
-    pub(super) fn take_split_on(&mut self, now: Now) {
-        if self.split_wanted.is_none() && !self.extent.unsettled {
+    /// On the leader: proposes the next step of a split.
+    pub(super) fn advance_split(&mut self, now: Now) {
+        if self.split_wanted.is_none() && !self.split_state.unsettled {
             return;
         }
         if !self.is_serving() || self.splitting.is_some() || self.disk_full {
             return;
         }
-        if self.extent.unsettled {
-            let child = PartitionId(self.extent.layout - 1);
+        if self.split_state.unsettled {
+            let child = PartitionId(self.split_state.partition_count - 1);
             if self.child_has_record && !self.settling {
-                self.settling = self.propose_division(Division::Settled { child }, now);
+                self.settling = self.propose_split_record(SplitRecord::Settled { child }, now);
             }
             return;
         }
         let Some(Split { child, first_slot, .. }) = self.split_wanted else { return };
-        let Some(placed) = &self.placed else { return };
+        let Some(placed) = &self.placement else { return };
         let present = self.raft.membership();
         let moves = !placed.moving_to.is_empty()
             || self.change.is_some()
             || present.is_joint()
             || !present.learners.is_empty();
-        if child.0 < self.extent.layout || moves || !self.raft.membership_is_committed() {
+        if child.0 < self.split_state.partition_count || moves || !self.raft.membership_is_committed() {
             return;
         }
-        let (first, last) = self.extent.slots.unwrap_or((placed.first_slot, placed.last_slot));
+        let (first, last) = self.split_state.slots.unwrap_or((placed.first_slot, placed.last_slot));
         if first_slot <= first || first_slot > last {
             return;
         }
         let slots = (first, last);
-        if self.propose_division(Division::Split { child, first_slot, slots }, now) {
+        if self.propose_split_record(SplitRecord::Split { child, first_slot, slots }, now) {
             self.splitting = Some(first_slot);
         }
     }
 
-    fn propose_division(&mut self, division: Division, now: Now) -> bool {
+    fn propose_split_record(&mut self, split_record: SplitRecord, now: Now) -> bool {
         let time_ms = self.clock_ms(now);
-        self.clock.saw(time_ms, now.time);
-        let payload = Payload { time_ms, token: None, mutation: None, division: Some(division) };
+        self.clock.observe(time_ms, now.time);
+        let payload = Payload { time_ms, token: None, mutation: None, split_record: Some(split_record) };
         self.raft.propose(payload.encode(), now.time).is_ok()
     }
 
-    /// The log says what becomes of the partition.
-    pub(super) fn divide(&mut self, division: Division, index: u64, now: Now, outbox: &mut Outbox) {
-        match division {
-            Division::Settled { child } => {
-                if child.0 + 1 == self.extent.layout {
-                    self.extent.unsettled = false;
+    /// Applies a split record.
+    pub(super) fn apply_split_record(
+        &mut self,
+        split_record: SplitRecord,
+        index: u64,
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
+        match split_record {
+            SplitRecord::Settled { child } => {
+                if child.0 + 1 == self.split_state.partition_count {
+                    self.split_state.unsettled = false;
                     self.compact();
                 }
             }
-            Division::Split { child, first_slot, slots } => {
+            SplitRecord::Split { child, first_slot, slots } => {
                 self.splitting = None;
                 let meta = self.raft.meta_at(index).expect("the entry that is applied is in the log");
-                // A second one from a leader that did not know of the first; or one that members which are about to leave
-                // would take part in.
-                if child.0 >= self.extent.layout && !meta.membership.is_joint() {
+                // Ignore a duplicate from a leader that did not know of the first split, and a split that
+                // would include departing members.
+                if child.0 >= self.split_state.partition_count && !meta.membership.is_joint() {
                     self.split(child, first_slot, slots, &meta.membership, index, now, outbox);
                 }
             }
@@ -294,50 +308,60 @@ impl Replica {
         outbox: &mut Outbox,
     ) {
         assert!(self.applied >= self.exact_at, "a split divides an exact state");
-        if self.taking.as_ref().is_some_and(|taking| !taking.is_finishing()) {
+        if self.snapshot_in_progress.as_ref().is_some_and(|taking| !taking.is_finishing()) {
             self.abort_snapshot(outbox);
         }
         self.restart_transfers(now);
         let mut table = self.table.split_off(first_slot);
         self.table.set_slots(first, first_slot - 1);
         table.set_slots(first_slot, last);
-        let layout = child.0 + 1;
-        self.extent =
-            Extent { slots: Some((first, first_slot - 1)), layout, split_at: index, unsettled: true };
+        let partition_count = child.0 + 1;
+        self.split_state = SplitState {
+            slots: Some((first, first_slot - 1)),
+            partition_count,
+            split_at: index,
+            unsettled: true,
+        };
         self.child_has_record = false;
         self.settling = false;
         outbox.event(Event::Split { partition: self.partition, child, index });
         let leads = self.raft.is_leader();
         if leads {
-            // The others learn with it that the split is committed.
+            // This empty entry carries the split's commit index to the followers.
             let payload =
-                Payload { time_ms: self.clock.latest_ms(), token: None, mutation: None, division: None };
+                Payload { time_ms: self.clock.latest_ms(), token: None, mutation: None, split_record: None };
             let _ = self.raft.propose(payload.encode(), now.time);
         }
         let node = self.options.node;
         if !membership.voters.contains(&node) {
             return;
         }
-        self.children_to_come.push(child);
+        self.pending_children.push(child);
         let voters = Membership { voters: membership.voters.clone(), ..Membership::default() };
         let meta = SnapshotMeta {
-            index: FIRST_OF_CHILD,
-            term: FIRST_OF_CHILD,
+            index: CHILD_FIRST_INDEX,
+            term: CHILD_FIRST_INDEX,
             membership: voters,
-            exact_at: FIRST_OF_CHILD,
+            exact_at: CHILD_FIRST_INDEX,
             terms: Vec::new(),
         };
-        let extent = Extent { slots: Some((first_slot, last)), layout, ..Extent::default() };
-        let order = self.placed.as_ref().map_or(&[][..], |placed| &placed.replicas);
+        let split_state =
+            SplitState { slots: Some((first_slot, last)), partition_count, ..SplitState::default() };
+        let order = self.placement.as_ref().map_or(&[][..], |placed| &placed.replicas);
         let mut replicas: Vec<_> =
             order.iter().copied().filter(|node| membership.voters.contains(node)).collect();
         replicas.extend(membership.voters.iter().filter(|node| !order.contains(node)));
-        outbox.births.push(Birth {
+        outbox.children.push(ChildState {
             parent: self.partition,
             child,
-            meta: Tail::encode(&meta, &extent, self.clock.latest_ms(), (&self.tokens, &BTreeSet::new())),
+            meta: Trailer::encode(
+                &meta,
+                &split_state,
+                self.clock.latest_ms(),
+                (&self.tokens, &BTreeSet::new()),
+            ),
             table,
-            placed: PartitionPlacement {
+            placement: PartitionPlacement {
                 first_slot,
                 last_slot: last,
                 replicas,
@@ -348,48 +372,46 @@ impl Replica {
         });
     }
 
-    /// The child needs this replica's log no more to be here after a restart.
+    /// Records that `child` survives a restart without this replica's log.
     pub fn child_is_durable(&mut self, child: PartitionId) {
-        self.children_to_come.retain(|expected| *expected != child);
+        self.pending_children.retain(|expected| *expected != child);
     }
 
-    /// Does a partition that came about from this one live on its log alone?
+    /// Whether a child still depends on this replica's log.
     pub(super) fn is_needed_by_children(&self) -> bool {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.raft.has_bug(consort_raft::Bug::SnapshotBeforeChildIsDurable) {
+        if planted!(self.options.raft, consort_raft::Bug::SnapshotBeforeChildIsDurable) {
             return false;
         }
-        !self.children_to_come.is_empty()
+        !self.pending_children.is_empty()
     }
 
-    /// The log after this index is needed for the split.
+    /// The highest index up to which an unsettled split allows the log to be trimmed.
     pub(super) fn needed_for_split(&self) -> u64 {
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.raft.has_bug(consort_raft::Bug::SplitForgottenTooEarly) {
+        if planted!(self.options.raft, consort_raft::Bug::SplitForgottenTooEarly) {
             return u64::MAX;
         }
-        if self.extent.unsettled { self.extent.split_at - 1 } else { u64::MAX }
+        if self.split_state.unsettled { self.split_state.split_at - 1 } else { u64::MAX }
     }
 
-    /// Has this replica applied the split that made `child`, or come by a state from after it?
-    pub fn knows_of(&self, child: PartitionId) -> bool {
-        self.extent.layout > child.0
+    /// Whether this replica has applied the split that created `child`, or installed a later snapshot.
+    pub fn has_applied_split(&self, child: PartitionId) -> bool {
+        self.split_state.partition_count > child.0
     }
 
-    /// It has just come about: it is to be durable by itself soon, and to have a leader at once.
-    pub fn begin_life(&mut self, leads: bool, now: Now) {
+    /// Starts a new child: requests a snapshot, so that it becomes durable by itself, and campaigns at once
+    /// if `leads`.
+    pub fn start_as_child(&mut self, leads: bool, now: Now) {
         self.wants_snapshot = true;
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.raft.has_bug(consort_raft::Bug::SnapshotBeforeChildIsDurable) {
+        if planted!(self.options.raft, consort_raft::Bug::SnapshotBeforeChildIsDurable) {
             self.wants_snapshot = false;
         }
         if leads {
-            self.eager_until = now.time + super::EAGER_FOR;
+            self.eager_until = now.time + super::EAGER_CAMPAIGN_PERIOD;
             self.raft.campaign(now.time);
         }
     }
 
-    /// Is there a snapshot of its own on the disk?
+    /// Whether this replica has its own snapshot on disk.
     pub fn has_snapshot(&self) -> bool {
         self.compactable > 0
     }

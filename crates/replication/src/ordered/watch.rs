@@ -1,8 +1,9 @@
-//! Keys that clients watch (`WATCH`), and which write was the last to each of them.
+//! Keys under `WATCH`, and the last write to each.
 //!
-//! `EXEC` goes ahead only if nobody wrote to the watched keys in between, though they may hold the same again: whoever read one after its `WATCH` may have seen it
-//! changed. So the fingerprint that a client is given is that of the value, mixed with a mark that changes with each write. The leader knows the marks,
-//! and it alone: with another leader they are others, and the client has to begin again.
+//! `EXEC` proceeds only if no watched key was written in between, even if it has its old value again, because
+//! the client may have read the intermediate value. The fingerprint given to a client therefore mixes the
+//! value with a mark that changes on every write. Only the leader has the marks; after a leader change they
+//! differ and the client must retry.
 
 use std::collections::BTreeMap;
 
@@ -10,26 +11,26 @@ use bytes::Bytes;
 use consort_data::Mutation;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// With more keys all are forgotten, and who watches one of them has to begin again.
-const MOST_KEYS: usize = 1 << 16;
+/// Beyond this many keys, all are forgotten and their watchers must retry.
+const MAX_KEYS: usize = 1 << 16;
 
-/// See the module.
+/// The leader's write marks for watched keys.
 #[derive(Debug)]
 pub(crate) struct Watched {
-    /// By the hash of a key the last entry that writes to it, of those that were proposed since it is watched.
+    /// By key hash: the index of the last write proposed since the key became watched.
     written: BTreeMap<u64, u64>,
-    /// Another number for each time that all were forgotten, and for each replica.
-    life: u64,
+    /// Differs between replicas and changes whenever the keys are forgotten.
+    generation: u64,
 }
 
 impl Watched {
     pub fn new(seed: u64) -> Watched {
-        Watched { written: BTreeMap::new(), life: seed }
+        Watched { written: BTreeMap::new(), generation: seed }
     }
 
-    /// From now on writes to these keys are noted.
+    /// Starts tracking writes to `keys`.
     pub fn watch(&mut self, keys: &[Bytes]) {
-        if self.written.len() + keys.len() > MOST_KEYS {
+        if self.written.len() + keys.len() > MAX_KEYS {
             self.forget();
         }
         for key in keys {
@@ -37,14 +38,14 @@ impl Watched {
         }
     }
 
-    /// This replica leads no longer, or there are too many.
+    /// Invalidates all marks, on stepping down or when there are too many keys.
     pub fn forget(&mut self) {
         self.written.clear();
-        self.life = self.life.wrapping_add(1);
+        self.generation = self.generation.wrapping_add(1);
     }
 
-    /// This mutation is proposed as the entry at `index`.
-    pub fn note(&mut self, index: u64, mutation: &Mutation) {
+    /// Records a mutation proposed at `index`.
+    pub fn record(&mut self, index: u64, mutation: &Mutation) {
         if self.written.is_empty() {
             return;
         }
@@ -58,10 +59,10 @@ impl Watched {
         }
     }
 
-    /// What the fingerprint of a key is mixed with, of whoever has seen the writes up to `seen`.
+    /// The mark for `key`, as seen by a reader of the writes up to index `seen`.
     pub fn mark(&self, key: &[u8], seen: u64) -> u128 {
         let last = self.written.get(&xxh3_64(key)).copied().unwrap_or(u64::MAX);
-        u128::from(self.life) << 64 | u128::from(last.min(seen))
+        u128::from(self.generation) << 64 | u128::from(last.min(seen))
     }
 }
 
@@ -83,19 +84,19 @@ mod tests {
         let key = Bytes::from_static(b"key");
         watched.watch(std::slice::from_ref(&key));
         let before = watched.mark(&key, 10);
-        watched.note(11, &write("other"));
+        watched.record(11, &write("other"));
         assert_eq!(watched.mark(&key, u64::MAX), before);
-        watched.note(12, &write("key"));
+        watched.record(12, &write("key"));
         assert_ne!(watched.mark(&key, u64::MAX), before);
         assert_ne!(watched.mark(&key, 11), watched.mark(&key, u64::MAX), "it was read before that write");
         let before = watched.mark(&key, 12);
         watched.forget();
         watched.watch(std::slice::from_ref(&key));
         assert_ne!(watched.mark(&key, u64::MAX), before);
-        let many: Vec<Bytes> = (0..MOST_KEYS).map(|number| Bytes::from(number.to_string())).collect();
+        let many: Vec<Bytes> = (0..MAX_KEYS).map(|number| Bytes::from(number.to_string())).collect();
         let before = watched.mark(&key, 12);
         watched.watch(&many);
         assert_ne!(watched.mark(&key, u64::MAX), before, "there is no end to it else");
-        assert_eq!(watched.written.len(), MOST_KEYS);
+        assert_eq!(watched.written.len(), MAX_KEYS);
     }
 }

@@ -1,59 +1,59 @@
-//! Writes at the leader: prepare, propose, remember whom to answer.
+//! The leader's write path: prepare a write, propose it and track its reply.
 
 use bytes::Bytes;
-use consort_core::{Now, Time, Watch};
-use consort_data::events::Happened;
+use consort_core::{Now, Time, Watch, planted};
+use consort_data::events::KeyspaceEvent;
 use consort_data::{Mutation, Prepared, Stamp, View, events};
 use consort_raft::ProposeRefused;
 use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 
 use super::payload::Payload;
-use super::read::Waiting;
+use super::read::PendingRead;
 use super::{Replica, TOKEN_BYTES};
-use crate::contract::outbox::{Outbox, Requester, Work, only_looks};
+use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};
 use crate::contract::wire::call::{decode_value, encode_value};
-use crate::model::consistency::Seen;
+use crate::model::consistency::SessionPosition;
 use crate::model::placement::Placement;
 use crate::model::request::{Call, Reply};
 
 const DISK_FULL: &str = "DISKFULL the disk of the partition's leader is full, nothing was written";
 
-/// A write that stands in the log and is not settled.
+/// A write that is in the log but whose outcome is not decided.
 #[derive(Debug)]
 pub(crate) struct Proposal {
     pub index: u64,
     pub term: u64,
-    /// `None`: nobody waits (any more).
+    /// `None` if no client is waiting.
     pub requester: Option<Requester>,
     pub deadline: Time,
     pub reply: Value,
-    /// It is answered once it is held by so many.
-    pub demand: Option<Acknowledgement>,
-    /// What is to be told once it is stable.
-    pub happened: Vec<Happened>,
+    /// The acknowledgement level that the client requested, if any.
+    pub ack_level: Option<Acknowledgement>,
+    /// Keyspace events to emit once the write is stable.
+    pub events: Vec<KeyspaceEvent>,
 }
 
 impl Replica {
-    /// Takes a write.
+    /// Handles a write.
     pub(super) fn write(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        let is_deposed =
-            matches!(&work.wishes.seen, Some(Seen::Log { term, .. }) if *term > self.raft.term());
+        let is_deposed = matches!(&work.options.position, Some(SessionPosition::Log { term, .. }) if *term > self.raft.term());
         if is_deposed && self.raft.is_appointed() {
-            // Whoever asks knows of a later primary.
-            outbox.elsewhere.push((self.partition, work, None));
+            // The session has seen a later primary.
+            outbox.redirected.push((self.partition, work, None));
         } else if !self.parked.is_empty() {
             self.parked.push(work);
         } else if !self.raft.is_leader() {
-            outbox.elsewhere.push((self.partition, work, self.raft.leader()));
-        } else if !self.is_serving() || self.has_to_wait(now) {
+            outbox.redirected.push((self.partition, work, self.raft.leader()));
+        } else if !self.is_serving() || self.must_delay_writes(now) {
             self.parked.push(work);
         } else if let Some(work) = self.answer_known_token(work, now, outbox) {
             self.prepare_and_propose(work, now, outbox);
         }
     }
 
-    /// A token that was seen before is answered as it was then; one that is under way is waited for.
+    /// Answers a known token with its stored reply, or waits if its write is pending. Returns the request if
+    /// it still has to run.
     fn answer_known_token(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<Work> {
         let Call::Command { token: Some(token), .. } = &work.call else { return Some(work) };
         if token.is_empty() || token.len() > TOKEN_BYTES {
@@ -63,14 +63,14 @@ impl Replica {
         }
         if let Some(reply) = self.tokens.reply(token) {
             match known_reply(reply) {
-                // A new primary has what was under way, perhaps with fewer than it takes.
+                // A new primary may have inherited the write with too few copies.
                 Reply::Done(_) if self.raft.may_acknowledge().is_err() => {
                     let text =
                         "the write with this token is done, and held by fewer than the keyspace asks for";
                     outbox.answers.push((work.requester, Reply::Unknown(text.into())));
                 }
-                // Somebody else may be primary by now and not have that write.
-                Reply::Done(reply) if self.raft.is_appointed() && work.wishes.demand.is_none() => {
+                // Another node may be primary by now and lack the write.
+                Reply::Done(reply) if self.raft.is_appointed() && work.options.ack_level.is_none() => {
                     self.confirm(work, reply, 0, now, outbox);
                 }
                 Reply::Done(reply) => self.answer_retry(work, reply, outbox),
@@ -79,93 +79,95 @@ impl Replica {
             return None;
         }
         if let Some(&index) = self.pending_tokens.get(token) {
-            let place = self.proposals.partition_point(|proposal| proposal.index < index);
-            let reply = self.proposals[place].reply.clone();
-            self.wait_applied(Waiting::for_proposal(work, reply, index));
+            let position = self.proposals.partition_point(|proposal| proposal.index < index);
+            let reply = self.proposals[position].reply.clone();
+            self.wait_applied(PendingRead::for_proposal(work, reply, index));
             return None;
         }
         Some(work)
     }
 
-    /// The write is applied: its client may ask for more copies than there are, or than it did before.
+    /// Answers the retry of an applied write. The client may request more copies than exist, or than it did
+    /// originally.
     pub(super) fn answer_retry(&mut self, work: Work, reply: Value, outbox: &mut Outbox) {
-        let Some(demand) = work.wishes.demand else {
+        let Some(ack_level) = work.options.ack_level else {
             return outbox.answers.push((work.requester, Reply::Done(reply)));
         };
-        // Who has all that is applied here has that write.
+        // A member that holds everything applied here also holds that write.
         let held = (self.applied, self.applied_term);
-        self.answer_write(held, Some(demand), (work.requester, work.deadline), reply, outbox);
-        self.raft.hurry();
+        self.answer_write(held, Some(ack_level), (work.requester, work.deadline), reply, outbox);
+        self.raft.request_sync();
     }
 
-    /// Why nothing can be written now, if so.
-    fn refusal(&self, demand: Option<Acknowledgement>) -> Option<String> {
+    /// The error to return if no write can be accepted now.
+    fn refusal(&self, ack_level: Option<Acknowledgement>) -> Option<String> {
         if self.disk_full {
             return Some(DISK_FULL.into());
         }
-        if self.has_too_much_to_undo() {
+        if self.is_undo_log_full() {
             let text = "NOREPLICAS the replicas in sync are behind and do not catch up, and to keep more of what a failover would have to take back takes too much memory; nothing was written";
             return Some(text.into());
         }
-        self.refuse_demand(demand?)
+        self.check_ack_level(ack_level?)
     }
 
     fn prepare_and_propose(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        let only_looks = only_looks(&work.call);
-        if let Some(refusal) = self.refusal(work.wishes.demand).filter(|_| !only_looks) {
+        let only_looks = is_read_only(&work.call);
+        if let Some(refusal) = self.refusal(work.options.ack_level).filter(|_| !only_looks) {
             return outbox.answers.push((work.requester, Reply::Refused(refusal)));
         }
         let mut stamp = self.stamp(now);
-        let mut prepared = self.prepare(&work.call, &stamp, &outbox.homes, now);
+        let mut prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
         if let Some(deleted) = prepared.mutation.as_ref().filter(|_| only_looks && !self.may_delete()) {
             // As in `look_at`.
             let keys = deleted.operations().filter_map(Result::ok).filter_map(|operation| operation.key());
-            stamp.time_ms = self.before_any_ended(keys);
-            prepared = self.prepare(&work.call, &stamp, &outbox.homes, now);
+            stamp.time_ms = self.time_before_expiry(keys);
+            prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
         }
         let token = match &work.call {
             Call::Command { token, .. } => token.clone(),
             _ => None,
         };
         if prepared.mutation.is_none() && token.is_none() {
-            // Nothing changes, so nothing need be logged; but what it says must be as certain as a read.
-            let minimum = if self.pending.is_empty() { 0 } else { self.raft.last_index() };
-            return self.confirm(work, prepared.reply, minimum, now, outbox);
+            // Nothing changes, so nothing is logged, but the reply must be confirmed like a read.
+            let min_index = if self.pending.is_empty() { 0 } else { self.raft.last_index() };
+            return self.confirm(work, prepared.reply, min_index, now, outbox);
         }
         self.propose(work, prepared, token, stamp.time_ms, now, outbox);
     }
 
     fn prepare(&self, call: &Call, stamp: &Stamp, placement: &Placement, now: Now) -> Prepared {
-        let homes = self.certain_homes(placement);
+        let locations = self.conservative_locations(placement);
         let mut view = View::new(&self.table, Some(&self.pending), stamp.time_ms);
-        (view.ahead_ms, view.homes) = (self.clock.ahead_ms(now), &homes);
+        (view.ahead_ms, view.locator) = (self.clock.ahead_ms(now), &locations);
         match call {
             Call::Command { command, arguments, .. } => {
                 consort_data::prepare(command, arguments, &view, stamp)
             }
             Call::Transaction { commands, watches } => {
                 let is_unchanged = |watch: &Watch| {
-                    let print = consort_data::fingerprint(&watch.key, &view);
-                    // Changes of the catalogue, and lost writes that are done again, ask for the value alone.
-                    [print, print ^ self.watched.mark(&watch.key, u64::MAX)].contains(&watch.fingerprint)
+                    let fingerprint = consort_data::fingerprint(&watch.key, &view);
+                    // Catalogue changes and replayed lost writes compare only the value.
+                    [fingerprint, fingerprint ^ self.watched.mark(&watch.key, u64::MAX)]
+                        .contains(&watch.fingerprint)
                 };
                 match watches.iter().all(is_unchanged) {
                     true => consort_data::prepare_transaction(commands, &[], &view, stamp),
-                    false => Prepared::nothing(Value::NullArray),
+                    false => Prepared::reply_only(Value::NullArray),
                 }
             }
             Call::Fingerprint { .. }
             | Call::Admin(_)
-            | Call::Demanding { .. }
+            | Call::WithAckLevel { .. }
             | Call::Quorum { .. }
-            | Call::At { .. }
+            | Call::WithConsistency { .. }
             | Call::After { .. } => {
                 unreachable!("not a write")
             }
         }
     }
 
-    /// Another seed for each command, reads included.
+    /// A new seed for each command, reads included.
     pub(super) fn next_seed(&mut self) -> u64 {
         self.seed = self.seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         self.seed ^ (self.seed >> 31)
@@ -180,45 +182,46 @@ impl Replica {
             origin: self.options.node.0,
             sequence,
             seed: self.next_seed(),
-            tells: self.options.telling.wanted(),
+            notify: self.options.notification_filter.filter(),
         }
     }
 
-    /// Proposes what `work` leads to; the reply is for when it is committed.
+    /// Proposes the prepared write. The reply is sent once it commits.
     pub(super) fn propose(
         &mut self,
         work: Work,
-        Prepared { reply, mutation, happened }: Prepared,
+        Prepared { reply, mutation, events }: Prepared,
         token: Option<Bytes>,
         time_ms: u64,
         now: Now,
         outbox: &mut Outbox,
     ) {
-        let kept = token.clone().map(|token| (token, encode_value(&reply)));
-        let payload = Payload { time_ms, token: kept, mutation, division: None };
+        let token_and_reply = token.clone().map(|token| (token, encode_value(&reply)));
+        let payload = Payload { time_ms, token: token_and_reply, mutation, split_record: None };
         let (bytes, mutation) = payload.encode_into(&mut self.payloads);
         if bytes.len() > self.options.max_payload_bytes {
-            let most = self.options.max_payload_bytes;
+            let limit = self.options.max_payload_bytes;
             let text = format!(
-                "ERR the write takes {} bytes in the log, and {most} is the most, nothing was done",
+                "ERR the write takes {} bytes in the log, and {limit} is the most, nothing was done",
                 bytes.len()
             );
             return outbox.answers.push((work.requester, Reply::Refused(text)));
         }
         match self.raft.propose(bytes, now.time) {
             Ok(index) => {
-                outbox.writers.push(work.origin);
+                outbox.writers.push(work.connection);
                 if let Some(mutation) = &mutation {
-                    self.note_proposed(index, mutation);
+                    self.record_proposed(index, mutation);
                 }
                 if let Some(token) = token {
                     self.pending_tokens.insert(token, index);
                 }
-                // Replies that later entries are prepared against must not run behind the clock of this one.
-                self.clock.saw(time_ms, now.time);
-                let (requester, deadline, demand) = (Some(work.requester), work.deadline, work.wishes.demand);
-                if demand.is_some() {
-                    self.raft.hurry();
+                // Later entries must not be prepared with an earlier time than this one.
+                self.clock.observe(time_ms, now.time);
+                let (requester, deadline, ack_level) =
+                    (Some(work.requester), work.deadline, work.options.ack_level);
+                if ack_level.is_some() {
+                    self.raft.request_sync();
                 }
                 self.proposals.push_back(Proposal {
                     index,
@@ -226,11 +229,11 @@ impl Replica {
                     requester,
                     deadline,
                     reply,
-                    demand,
-                    happened,
+                    ack_level,
+                    events,
                 });
             }
-            Err(ProposeRefused::NotLeader(leader)) => outbox.elsewhere.push((self.partition, work, leader)),
+            Err(ProposeRefused::NotLeader(leader)) => outbox.redirected.push((self.partition, work, leader)),
             Err(ProposeRefused::DiskFull) => {
                 outbox.answers.push((work.requester, Reply::Refused(DISK_FULL.into())));
             }
@@ -246,70 +249,69 @@ impl Replica {
                 );
                 outbox.answers.push((work.requester, Reply::Refused(text)));
             }
-            // Leadership is on its way to another node: the request follows it.
-            Err(_) => outbox.elsewhere.push((self.partition, work, None)),
+            // Leadership is being transferred, so the request is rerouted.
+            Err(_) => outbox.redirected.push((self.partition, work, None)),
         }
     }
 
-    /// Proposes a mutation that no client asked for (expiry). Nothing happens if it cannot be.
+    /// Proposes a mutation that no client requested (expiry). A refusal is ignored.
     pub(super) fn propose_own(&mut self, mutation: Mutation, now: Now) {
         let time_ms = self.clock_ms(now);
-        self.clock.saw(time_ms, now.time);
-        let happened = self.expired_by(&mutation);
-        let payload = Payload { time_ms, token: None, mutation: Some(mutation), division: None };
+        self.clock.observe(time_ms, now.time);
+        let events = self.expiry_events(&mutation);
+        let payload = Payload { time_ms, token: None, mutation: Some(mutation), split_record: None };
         let (bytes, mutation) = payload.encode_into(&mut self.payloads);
         if let Ok(index) = self.raft.propose(bytes, now.time)
             && let Some(mutation) = &mutation
         {
-            self.note_proposed(index, mutation);
-            if !happened.is_empty() {
+            self.record_proposed(index, mutation);
+            if !events.is_empty() {
                 self.proposals.push_back(Proposal {
                     index,
                     term: self.raft.term(),
                     requester: None,
                     deadline: Time::NEVER,
                     reply: Value::Null,
-                    demand: None,
-                    happened,
+                    ack_level: None,
+                    events,
                 });
             }
         }
     }
 
-    /// What is to be told of a mutation that deletes keys which have ended.
-    pub(super) fn expired_by(&self, mutation: &Mutation) -> Vec<Happened> {
+    /// The keyspace events for a mutation that deletes expired keys.
+    pub(super) fn expiry_events(&self, mutation: &Mutation) -> Vec<KeyspaceEvent> {
         let keys = mutation.operations().filter_map(Result::ok).filter_map(|operation| operation.key());
-        events::expired(keys, self.options.telling.wanted())
+        events::expired(keys, self.options.notification_filter.filter())
     }
 
-    /// What is prepared from now on is prepared over it.
-    fn note_proposed(&mut self, index: u64, mutation: &Mutation) {
+    /// Records a proposed mutation, so that later writes are prepared on top of it.
+    fn record_proposed(&mut self, index: u64, mutation: &Mutation) {
         self.pending.record(index, mutation);
-        self.watched.note(index, mutation);
-        self.note_taken_away(index, mutation);
+        self.watched.record(index, mutation);
+        self.record_removed_bytes(index, mutation);
     }
 
-    /// Can it be written that a key's time has come?
+    /// Whether deletions of expired keys can be proposed.
     pub(super) fn may_delete(&self) -> bool {
         !self.disk_full && self.raft.may_acknowledge().is_ok()
     }
 
-    /// Keys whose time has come are deleted through the log, so that every replica agrees on when they went.
+    /// Deletes expired keys through the log, so that all replicas agree on when they disappear.
     pub(super) fn expire_due(&mut self, now: Now) {
-        const MOST_AT_ONCE: usize = 512;
+        const MAX_EXPIRY_BATCH: usize = 512;
         let clock_ms = self.clock_ms(now);
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.raft.has_bug(consort_raft::Bug::ExpiryByFollower) && !self.raft.is_leader() {
-            let expired = self.table.expired(now.wall_ms, MOST_AT_ONCE);
+        if planted!(self.options.raft, consort_raft::Bug::ExpiryByFollower) && !self.raft.is_leader() {
+            let expired = self.table.expired(now.wall_ms, MAX_EXPIRY_BATCH);
             if let Some(mutation) = (consort_data::Answer { reply: Value::Null, expired }).expire() {
                 self.table.apply(&mutation).expect("an own mutation is well formed");
             }
         }
         let is_due = self.may_delete() && self.table.next_expiry_ms().is_some_and(|at| at <= clock_ms);
-        if !is_due || !self.is_serving() || self.has_to_wait(now) {
+        if !is_due || !self.is_serving() || self.must_delay_writes(now) {
             return;
         }
-        let mut expired = self.table.expired(clock_ms, MOST_AT_ONCE);
+        let mut expired = self.table.expired(clock_ms, MAX_EXPIRY_BATCH);
         expired.retain(|key| self.pending.position_of(key).is_none());
         if let Some(mutation) = (consort_data::Answer { reply: Value::Null, expired }).expire() {
             self.propose_own(mutation, now);

@@ -1,97 +1,100 @@
-//! Anticipation: a batch waits a moment for the clients that the one before it has answered.
+//! Commit delay: a batch briefly waits for the clients that the previous batch answered.
 //!
-//! Clients that write again as soon as they are answered fall into groups: the first one back finds nothing under way and gets a batch of its
-//! own, and the others wait for that. So there are two or three syncs where one would do. Here a batch waits until as many connections have
-//! written as were seen writing at the same time; from then on they go together (compare "deceptive idleness" in Iyer and Druschel,
-//! "Anticipatory Scheduling", SOSP 2001). A client that is alone waits for nobody, however many writes it sends.
+//! Clients that write again as soon as they get a reply split into groups: the first to return finds nothing
+//! in flight and gets its own batch, and the others wait for it. That costs two or three syncs where one
+//! would do. So a batch waits until as many connections have written as were seen writing concurrently, after
+//! which they stay together (compare "deceptive idleness" in Iyer and Druschel, "Anticipatory Scheduling",
+//! SOSP 2001). A single client never waits, however many writes it sends.
 //!
-//! Other clients do not come back, and to wait for them only adds latency. So waiting is paid from a credit, which is earned while writes are
-//! under way: much by a batch that all had come for, little by any other. When it is spent nobody is waited for until there is enough for
-//! another try.
+//! Waiting for clients that do not return only adds latency. Waiting is therefore paid from a credit, earned
+//! while writes are in flight: quickly by a batch that all expected clients joined, slowly by any other. Once
+//! the credit is spent, batches do not wait until there is enough for another attempt.
 
 use std::time::Duration;
 
 use consort_core::Time;
 use consort_raft::Backlog;
 
-/// A batch waits for no more connections: with so many it costs little beside its writes, and the worker would idle while all are under way.
-const MOST_WRITERS: usize = 24;
-/// For the same reason nobody is waited for while there are more writes than this, in pipelines.
-const MOST_WRITES: u64 = 512;
-/// A batch that all had come for earns all the time that it is under way: without waiting, most of them would have waited for a batch before
-/// theirs. Any other earns one part in so many, which is what it costs to find out again and again that waiting is no use.
-const EARNED_OTHERWISE: u32 = 32;
-/// In longest waits: the credit with which it is tried again, and the most that is saved up.
+/// The maximum number of connections to wait for. With more, a batch's overhead is small next to its writes,
+/// and the worker would idle while all are in flight.
+const MAX_WRITERS: usize = 24;
+/// For the same reason, batches do not wait while pipelines supply more writes than this.
+const MAX_WRITES: u64 = 512;
+/// A complete batch earns all its time in flight, since most of its clients would otherwise have waited for
+/// an earlier batch. Any other batch earns that time divided by this, which bounds the cost of repeatedly
+/// finding that waiting is useless.
+const INCOMPLETE_CREDIT_DIVISOR: u32 = 32;
+/// In multiples of the longest wait: the credit needed for a new attempt, and the maximum credit.
 const CREDIT_TO_TRY: u32 = 2;
-const MOST_CREDIT: u32 = 8;
+const MAX_CREDIT: u32 = 8;
 
-/// Connections, each once.
+/// A set of connection ids.
 #[derive(Debug, Default)]
 struct Writers(Vec<u64>);
 
 impl Writers {
-    fn add(&mut self, origin: u64) {
-        if self.0.len() < MOST_WRITERS && !self.0.contains(&origin) {
-            self.0.push(origin);
+    fn add(&mut self, connection: u64) {
+        if self.0.len() < MAX_WRITERS && !self.0.contains(&connection) {
+            self.0.push(connection);
         }
     }
 }
 
-/// Whom the next batch of a shard waits for.
+/// Decides whether a shard's next batch waits for more clients.
 #[derive(Debug, Default)]
-pub(super) struct Anticipation {
+pub(super) struct CommitDelay {
     longest_wait: Duration,
-    /// Who has written since the last batch went out.
+    /// Connections that have written since the last batch was released.
     arrived: Writers,
-    /// Who had a write in that batch, or came while it was under way.
+    /// Connections that had a write in that batch or wrote while it was in flight.
     expected: Writers,
-    /// The most writes that there have been at one time since then.
+    /// The peak number of outstanding writes since then.
     writes: u64,
-    /// All had come for that batch.
+    /// Whether all expected connections joined that batch.
     was_complete: bool,
-    /// Since when they are waited for.
+    /// When the current wait began.
     since: Option<Time>,
     credit: Duration,
     is_trying: bool,
-    /// How things have stood since `observed_at`.
-    is_under_way: bool,
+    /// The state since `observed_at`.
+    is_in_flight: bool,
     delays_writes: bool,
     observed_at: Time,
 }
 
-impl Anticipation {
-    /// No write waits for longer than `longest_wait`.
-    pub fn new(longest_wait: Duration) -> Anticipation {
-        Anticipation { longest_wait, ..Anticipation::default() }
+impl CommitDelay {
+    /// No write waits longer than `longest_wait`.
+    pub fn new(longest_wait: Duration) -> CommitDelay {
+        CommitDelay { longest_wait, ..CommitDelay::default() }
     }
 
-    /// A write of this connection was proposed.
-    pub fn on_write(&mut self, origin: u64) {
-        self.arrived.add(origin);
-        if self.is_under_way {
-            self.expected.add(origin);
+    /// Records a write proposed by this connection.
+    pub fn on_write(&mut self, connection: u64) {
+        self.arrived.add(connection);
+        if self.is_in_flight {
+            self.expected.add(connection);
         }
     }
 
-    /// Until when more writes are waited for, if any are missing.
+    /// The deadline for missing writes, if any are expected.
     pub fn until(&self, now: Time) -> Option<Time> {
         (self.expects_several() && !self.is_complete()).then(|| self.since.unwrap_or(now) + self.longest_wait)
     }
 
-    /// Do writes wait for this reason and no other?
+    /// Whether writes are waiting only for the commit delay.
     pub fn delays_writes(&self) -> bool {
         self.delays_writes
     }
 
     fn expects_several(&self) -> bool {
-        self.is_trying && self.expected.0.len() > 1 && self.writes <= MOST_WRITES
+        self.is_trying && self.expected.0.len() > 1 && self.writes <= MAX_WRITES
     }
 
     fn is_complete(&self) -> bool {
         self.arrived.0.len() >= self.expected.0.len()
     }
 
-    /// What was gathered goes out.
+    /// Called when the batch is released.
     pub fn on_release(&mut self) {
         self.was_complete = self.expects_several() && self.is_complete();
         std::mem::swap(&mut self.expected, &mut self.arrived);
@@ -99,23 +102,24 @@ impl Anticipation {
         (self.since, self.writes) = (None, 0);
     }
 
-    /// How things stand from now on. `waits_anyway`: what is gathered has another reason to wait.
+    /// Updates the credit and records the current state. `waits_anyway` means that the batch has another
+    /// reason to wait.
     pub fn observe(&mut self, backlog: Backlog, waits_anyway: bool, now: Time) {
-        // A process that stood still says nothing about its clients.
-        let passed = now.since(self.observed_at).min(self.longest_wait);
+        // A stall of this process reveals nothing about its clients.
+        let elapsed = now.since(self.observed_at).min(self.longest_wait);
         if self.delays_writes {
-            self.credit = self.credit.saturating_sub(passed);
-        } else if self.is_under_way {
-            let earned = if self.was_complete { passed } else { passed / EARNED_OTHERWISE };
-            self.credit = (self.credit + earned).min(self.longest_wait * MOST_CREDIT);
+            self.credit = self.credit.saturating_sub(elapsed);
+        } else if self.is_in_flight {
+            let earned = if self.was_complete { elapsed } else { elapsed / INCOMPLETE_CREDIT_DIVISOR };
+            self.credit = (self.credit + earned).min(self.longest_wait * MAX_CREDIT);
         }
         let needed = if self.is_trying { Duration::ZERO } else { self.longest_wait * CREDIT_TO_TRY };
         self.is_trying = self.credit > needed;
-        self.writes = self.writes.max(backlog.under_way + backlog.gathered);
-        self.is_under_way = backlog.under_way > 0;
-        self.delays_writes = backlog.gathered > 0 && !waits_anyway && self.until(now).is_some();
+        self.writes = self.writes.max(backlog.in_flight + backlog.unsent);
+        self.is_in_flight = backlog.in_flight > 0;
+        self.delays_writes = backlog.unsent > 0 && !waits_anyway && self.until(now).is_some();
         self.observed_at = now;
-        if backlog.holds_any() || !self.is_under_way {
+        if backlog.has_unsent() || !self.is_in_flight {
             self.since.get_or_insert(now);
         }
     }

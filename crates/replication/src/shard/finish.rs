@@ -1,53 +1,53 @@
-//! The end of a batch of inputs: each replica that it has touched says what came of it, and all of that goes out together.
+//! Ends a batch of inputs: collects the effects of every touched replica and emits them together.
 
 use consort_core::{CATALOGUE, Now};
-use consort_raft::Hold;
+use consort_raft::Deferral;
 
 use super::Shard;
 use crate::contract::Output;
 
 impl Shard {
-    /// Ends a batch of inputs: gives out what is to be sent and persisted for all of them.
+    /// Ends a batch of inputs, emitting the messages and writes of all of them.
     pub fn finish(&mut self, now: Now, outputs: &mut Vec<Output>) {
         let now = self.cluster_time(now);
         self.refresh_clock_usable();
-        self.outbox.writers.drain(..).for_each(|origin| self.gather.on_write(origin));
+        self.outbox.writers.drain(..).for_each(|connection| self.group_commit.on_write(connection));
         for partition in &self.touched {
-            self.gather.note(*partition, self.replicas.get(partition));
+            self.group_commit.update_backlog(*partition, self.replicas.get(partition));
         }
-        let holds = self.gather.begin(&mut self.touched, now.time);
-        let may_differ = self.touched.contains(&CATALOGUE);
-        self.finish_replicas(holds, now);
-        if may_differ && self.read_catalogue(now) {
-            // Partitions came and went.
-            self.finish_replicas(holds, now);
+        let deferrals = self.group_commit.begin(&mut self.touched, now.time);
+        let catalogue_touched = self.touched.contains(&CATALOGUE);
+        self.finish_replicas(deferrals, now);
+        if catalogue_touched && self.read_catalogue(now) {
+            // Replicas were opened or dropped.
+            self.finish_replicas(deferrals, now);
         }
-        for partition in std::mem::take(&mut self.outbox.forsaken) {
-            // It is opened again once that is durable.
-            self.give_up(partition);
+        for partition in std::mem::take(&mut self.outbox.to_reset) {
+            // The replica is reopened empty once the drop is durable.
+            self.drop_replica(partition);
         }
-        self.gather.end(now.time);
+        self.group_commit.end(now.time);
         self.release_hints(now);
-        self.tell_reports(now);
-        self.keep_lost();
+        self.send_to_controller(now);
+        self.update_lost_writes();
         self.settle(now, outputs);
-        self.gate.flush(&mut self.outbox, outputs);
-        self.note_given_up();
+        self.barrier.flush(&mut self.outbox, outputs);
+        self.assign_drops_to_batch();
     }
 
-    /// Partitions that come about are here when this ends, before it is looked at which ought to be.
-    fn finish_replicas(&mut self, holds: (Hold, Hold), now: Now) {
-        self.finish_touched(holds, now);
-        while self.deliver(now) {
-            self.finish_touched(holds, now);
+    /// Also starts the children of splits, so that they exist before the shard reconciles with the catalogue.
+    fn finish_replicas(&mut self, deferrals: (Deferral, Deferral), now: Now) {
+        self.finish_touched(deferrals, now);
+        while self.start_children(now) {
+            self.finish_touched(deferrals, now);
         }
     }
 
-    fn finish_touched(&mut self, (writes, shipments): (Hold, Hold), now: Now) {
+    fn finish_touched(&mut self, (writes, shipments): (Deferral, Deferral), now: Now) {
         for partition in std::mem::take(&mut self.touched) {
             let Some(replica) = self.replicas.get_mut(&partition) else {
-                match partition.hinted() {
-                    None => self.finish_primary(partition, now),
+                match partition.hinted_group() {
+                    None => self.finish_merged(partition, now),
                     Some(_) => self.finish_hints(partition, now),
                 }
                 continue;
@@ -55,15 +55,15 @@ impl Shard {
             replica.set_clock_usable(self.clock_usable);
             replica.hold(writes, shipments);
             replica.finish(now, &mut self.outbox);
-            self.gather.note(partition, Some(replica));
+            self.group_commit.update_backlog(partition, Some(replica));
             let (at, has_snapshot) = (replica.wake_at(now), replica.has_snapshot());
-            let was_read = replica.has_relaxed_reads();
+            let was_read = replica.has_weak_reads();
             self.set_timer(partition, at);
             if has_snapshot {
-                self.note_durable(partition);
+                self.mark_child_durable(partition);
             }
             if was_read && self.options.hot_reads > 0 {
-                self.heat.arm(now.time);
+                self.read_load.arm(now.time);
             }
         }
     }

@@ -1,29 +1,32 @@
-//! What is held here for members of groups that have no replica here ([`crate::merged::hints`]): it begins when a member says so, and ends when all
-//! members have it.
+//! Manages the hints that this shard stores for groups with no local replica
+//! ([`crate::merged::leaderless::hints`]). A hint store opens when a member sends a hint, and closes once all
+//! members have its mutations.
 
 use std::time::Duration;
 
 use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time};
-use consort_raft::group::{Ask, Wish};
+use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 
 use super::{Recovered, Shard};
 use crate::causal::Message;
 use crate::merged::leaderless::hints;
 use crate::merged::leaderless::hints::Hints;
 use crate::model::placement::Placement;
-use crate::model::replica_set::Primaries;
+use crate::model::replica_set::ReplicaSet;
 
-/// How often a node that is to go says that it holds nothing for others.
-const RELEASE_EVERY: Duration = Duration::from_millis(500);
+/// How often a leaving node reports that it holds no hints.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Shard {
-    /// A message about a group may be for what is held for others.
+    /// Passes a group's message to its hint store, if it is meant for that.
     pub(super) fn on_hint(&mut self, from: NodeId, group: PartitionId, message: &Message, now: Now) {
-        let has_replica = self.primaries.contains_key(&group);
+        let has_replica = self.merged_replicas.contains_key(&group);
         let is_for_hints = match message {
             Message::Hint { .. } => true,
-            Message::Told { round, .. } => round.life == hints::life(self.options.incarnation),
-            Message::Ask { .. } => !has_replica,
+            Message::QuorumReply { round, .. } => {
+                round.incarnation == hints::hint_incarnation(self.options.incarnation)
+            }
+            Message::QuorumQuery { .. } => !has_replica,
             _ => false,
         };
         if !is_for_hints {
@@ -32,7 +35,7 @@ impl Shard {
         if matches!(message, Message::Hint { .. }) && !has_replica {
             self.open_hints(group, now);
         }
-        let partition = group.of_hints();
+        let partition = group.hints_id();
         if let Some(hints) = self.hints.get_mut(&partition) {
             self.touched.insert(partition);
             hints.receive(from, message.clone(), now, &mut self.outbox);
@@ -40,41 +43,42 @@ impl Shard {
     }
 
     fn open_hints(&mut self, group: PartitionId, now: Now) {
-        let partition = group.of_hints();
-        let is_mine = self.placement.lane_of(group, self.options.lanes) == self.options.lane;
-        let primaries = self.placement.primaries.get(&group).filter(|of| of.leaderless.is_some());
-        let Some(primaries) = primaries.filter(|_| is_mine && !self.hints.contains_key(&partition)) else {
+        let partition = group.hints_id();
+        let is_mine = self.placement.shard_of(group, self.options.shard_count) == self.options.shard_index;
+        let replica_set = self.placement.replica_sets.get(&group).filter(|set| set.leaderless.is_some());
+        let Some(replica_set) = replica_set.filter(|_| is_mine && !self.hints.contains_key(&partition))
+        else {
             return;
         };
-        if self.governed.is_leaving(partition) {
+        if self.reconciler.is_dropping(partition) {
             return;
         }
-        let found = self.governed.take_given_up(partition);
-        let found = found.unwrap_or_else(|| Recovered::nothing(partition));
+        let found = self.reconciler.take_dropped(partition);
+        let found = found.unwrap_or_else(|| Recovered::empty(partition));
         let mut hints = Hints::new(self.options.clone(), found, group, now);
-        hints.set_members(primaries);
+        hints.set_members(replica_set);
         hints.set_disk_full(self.disk_full);
         hints.set_refusing(!self.placement.active.contains(&self.options.node));
         self.hints.insert(partition, hints);
         self.touched.insert(partition);
     }
 
-    /// What was held when the process ended is held on; what is of a keyspace that was dropped goes.
-    pub(super) fn open_and_close_hints(&mut self, placement: &Placement, now: Now) {
+    /// Reopens recovered hints, and deletes those of dropped keyspaces.
+    pub(super) fn reconcile_hints(&mut self, placement: &Placement, now: Now) {
         let mut gone = Vec::new();
-        for group in self.governed.remembered_hints() {
-            match placement.primaries.contains_key(&group) {
+        for group in self.reconciler.recovered_hint_groups() {
+            match placement.replica_sets.contains_key(&group) {
                 true => self.open_hints(group, now),
                 false if group.keyspace() > placement.keyspaces_numbered => {}
-                false => gone.push(group.of_hints()),
+                false => gone.push(group.hints_id()),
             }
         }
         for (&partition, hints) in &mut self.hints {
-            let Some(group) = partition.hinted() else { continue };
+            let Some(group) = partition.hinted_group() else { continue };
             hints.set_refusing(!placement.active.contains(&self.options.node));
-            match placement.primaries.get(&group) {
-                Some(primaries) => hints.set_members(primaries),
-                // A node that has restarted may know only an old catalogue for a while.
+            match placement.replica_sets.get(&group) {
+                Some(replica_set) => hints.set_members(replica_set),
+                // A restarted node may have a stale catalogue for a while.
                 None if group.keyspace() > placement.keyspaces_numbered => {}
                 None => gone.push(partition),
             }
@@ -83,39 +87,46 @@ impl Shard {
         gone.into_iter().for_each(|partition| self.drop_hints(partition));
     }
 
-    /// Nothing is held any more, or it is of no use.
+    /// Deletes a hint store that is empty or obsolete.
     fn drop_hints(&mut self, partition: PartitionId) {
         self.hints.remove(&partition);
-        self.governed.take_given_up(partition);
-        self.forget_all_of(partition);
+        self.reconciler.take_dropped(partition);
+        self.erase_partition(partition);
     }
 
-    /// A node that is to go takes nothing for others any more, and says so when it has nothing. Of a group for which nobody is to stand in any more every node says so.
+    /// Reports to the controller that no hints remain here. A leaving node, which accepts no new hints,
+    /// reports this for all groups. Every node reports it for a group that no longer uses fallback nodes.
     pub(super) fn release_hints(&mut self, now: Now) {
         if self.releases_at > now.time {
             return;
         }
         let (placement, options) = (&self.placement, &self.options);
-        let (from, lane, lanes) = (options.node, options.lane, options.lanes);
-        let may_have_hints = placement.primaries.values().any(|group| group.leaderless.is_some());
-        let goes = !placement.active.contains(&from) && placement.members.contains(&from) && may_have_hints;
-        let is_awaited = |(group, of): &(&PartitionId, &Primaries)| {
-            of.awaits_hints() && placement.lane_of(**group, lanes) == lane
+        let (from, shard_index, shard_count) = (options.node, options.shard_index, options.shard_count);
+        let may_have_hints = placement.replica_sets.values().any(|group| group.leaderless.is_some());
+        let is_leaving =
+            !placement.active.contains(&from) && placement.members.contains(&from) && may_have_hints;
+        let is_awaited = |(group, set): &(&PartitionId, &ReplicaSet)| {
+            set.awaits_hints() && placement.shard_of(**group, shard_count) == shard_index
         };
-        let awaited: Vec<_> = placement.primaries.iter().filter(is_awaited).collect();
-        self.releases_at = if goes || !awaited.is_empty() { now.time + RELEASE_EVERY } else { Time::NEVER };
-        let remembered = self.governed.remembered_hints();
+        let awaited: Vec<_> = placement.replica_sets.iter().filter(is_awaited).collect();
+        self.releases_at =
+            if is_leaving || !awaited.is_empty() { now.time + RELEASE_INTERVAL } else { Time::NEVER };
+        let recovered = self.reconciler.recovered_hint_groups();
         let holds = |group: PartitionId| {
-            let hints = self.hints.get(&group.of_hints());
-            remembered.contains(&group) || hints.is_some_and(|hints| !hints.is_empty())
+            let hints = self.hints.get(&group.hints_id());
+            recovered.contains(&group) || hints.is_some_and(|hints| !hints.is_empty())
         };
-        let holds_any = !remembered.is_empty() || !self.hints.values().all(Hints::is_empty);
-        let groups = awaited.into_iter().map(|(group, of)| (*group, of.version));
+        let holds_any = !recovered.is_empty() || !self.hints.values().all(Hints::is_empty);
+        let groups = awaited.into_iter().map(|(group, set)| (*group, set.version));
         let released = groups.filter(|(group, _)| !holds(*group));
-        let all = (goes && !holds_any).then_some((CATALOGUE, 0));
-        let ask =
-            |(partition, version)| Ask { partition, version, from, wish: Wish::Release { lane, lanes } };
-        self.outbox.asks.extend(released.chain(all).map(ask));
+        let all = (is_leaving && !holds_any).then_some((CATALOGUE, 0));
+        let request = |(partition, version)| ReconfigurationRequest {
+            partition,
+            version,
+            from,
+            reconfiguration: Reconfiguration::Release { shard: shard_index, shard_count },
+        };
+        self.outbox.reconfigurations.extend(released.chain(all).map(request));
     }
 
     pub(super) fn finish_hints(&mut self, partition: PartitionId, now: Now) {

@@ -1,11 +1,14 @@
-//! Writes that a primary had and its successor has not: kept until somebody says what is to become of them.
+//! Lost writes: entries that a primary had and its successor lacks. They are kept until an operator resolves
+//! them.
 //!
-//! A replica gives them out when it drops them. A successor that dies before it has made anything stable may itself be
-//! succeeded by one that has them after all: whatever turns up in the log again, stable, is not lost and not listed.
+//! A replica emits them when it truncates them. A successor that fails before making anything stable may be
+//! followed by one that has them after all, so an entry that reappears in the stable log is removed from the
+//! list.
 //!
-//! The answer to [`Admin::Lost`] has one array for each write: index, term, 1 acknowledged / 0 not / null not known, when it was
-//! found (milliseconds), its keys, the commands that would do it again (an array of strings each), and what its keys were before:
-//! an array of key and fingerprint (16 bytes, little endian) in turn, or null if that is not known.
+//! The reply to [`Admin::Lost`] has one array per write: index, term, acknowledged (1, 0, or null if
+//! unknown), time of discovery in milliseconds, keys, the commands that would redo it (each an array of
+//! strings), and the keys' previous state. The last is an array of alternating keys and fingerprints (16
+//! bytes, little endian), or null if unknown.
 
 use std::collections::BTreeSet;
 
@@ -19,26 +22,26 @@ use crate::contract::outbox::{Requester, Work};
 use crate::model::request::{Admin, Call, Reply};
 use crate::ordered::{keys_written, operations_of};
 
-/// Those of one group.
+/// The lost writes of one group.
 #[derive(Debug, Default)]
 pub(super) struct LostWrites {
     pub writes: Vec<Lost>,
-    /// Up to this entry it is known of each whether it is in the log.
+    /// Writes up to this index have been checked against the stable log.
     pub checked: u64,
 }
 
 impl Shard {
-    /// Keeps what was given out, and lets go of what is not lost after all.
-    pub(super) fn keep_lost(&mut self) {
+    /// Stores newly lost writes, and removes those that reappeared in the stable log.
+    pub(super) fn update_lost_writes(&mut self) {
         let mut changed: Vec<_> = Vec::new();
-        for (partition, found) in std::mem::take(&mut self.outbox.losses) {
+        for (partition, found) in std::mem::take(&mut self.outbox.lost_writes) {
             self.outbox.event(Event::Lost { partition, entries: found.len() as u64 });
-            let known = self.lost.entry(partition).or_default();
+            let stored = self.lost.entry(partition).or_default();
             let first = found.iter().map(|lost| lost.index).min().unwrap_or(0);
-            known.checked = known.checked.min(first.saturating_sub(1));
-            let places: BTreeSet<(u64, u64)> = found.iter().map(|new| (new.index, new.term)).collect();
-            known.writes.retain(|old| !places.contains(&(old.index, old.term)));
-            known.writes.extend(found);
+            stored.checked = stored.checked.min(first.saturating_sub(1));
+            let positions: BTreeSet<(u64, u64)> = found.iter().map(|new| (new.index, new.term)).collect();
+            stored.writes.retain(|old| !positions.contains(&(old.index, old.term)));
+            stored.writes.extend(found);
             changed.push(partition);
         }
         for (&partition, lost) in &mut self.lost {
@@ -63,21 +66,21 @@ impl Shard {
 }
 
 impl Shard {
-    /// Some requests are for one node, whatever part it plays in the group: those about lost writes, and about what it knows and holds.
-    pub(super) fn is_for_node(call: &Call) -> Option<NodeId> {
+    /// The target of a request that addresses one node regardless of its role in the group.
+    pub(super) fn target_node(call: &Call) -> Option<NodeId> {
         match call {
             Call::Admin(
                 Admin::Lost { node }
                 | Admin::ForgetLost { node, .. }
                 | Admin::Epoch { node }
-                | Admin::Heard { node }
-                | Admin::Whole { node },
+                | Admin::LiveNodes { node }
+                | Admin::IsComplete { node },
             ) => Some(*node),
             _ => None,
         }
     }
 
-    /// Takes such a request.
+    /// Answers a request addressed to `node`, or forwards it there.
     pub(super) fn on_request_for_node(&mut self, partition: PartitionId, work: Work, node: NodeId, now: Now) {
         if node != self.options.node {
             if let Requester::Remote { .. } = work.requester {
@@ -88,32 +91,32 @@ impl Shard {
         }
         let value = match &work.call {
             Call::Admin(Admin::ForgetLost { entries, .. }) => {
-                let (mut gone, entries) = (0, BTreeSet::from_iter(entries));
+                let (mut removed, entries) = (0, BTreeSet::from_iter(entries));
                 if let Some(lost) = self.lost.get_mut(&partition) {
                     let before = lost.writes.len();
                     lost.writes.retain(|lost| !entries.contains(&(lost.index, lost.term)));
-                    gone = before - lost.writes.len();
+                    removed = before - lost.writes.len();
                     let entries = lost.writes.clone();
                     self.outbox.persist(partition, &mut vec![Write::Lost { partition, entries }], None);
                 }
-                Value::Integer(gone as i64)
+                Value::Integer(removed as i64)
             }
-            Call::Admin(Admin::Epoch { .. }) => Value::Integer(self.known_by_all() as i64),
-            Call::Admin(Admin::Heard { .. }) => {
-                let heard = self.heard_lately(now).map(|node| Value::Integer(node.0 as i64));
+            Call::Admin(Admin::Epoch { .. }) => Value::Integer(self.min_applied_epoch() as i64),
+            Call::Admin(Admin::LiveNodes { .. }) => {
+                let heard = self.recently_heard(now).map(|node| Value::Integer(node.0 as i64));
                 Value::Array(heard.collect())
             }
-            Call::Admin(Admin::Whole { .. }) => Value::Integer(i64::from(self.is_whole(partition))),
+            Call::Admin(Admin::IsComplete { .. }) => Value::Integer(i64::from(self.is_complete(partition))),
             _ => {
                 let lost = self.lost.get(&partition).map_or(&[][..], |lost| &lost.writes);
-                Value::Array(lost.iter().map(described).collect())
+                Value::Array(lost.iter().map(describe).collect())
             }
         };
         self.outbox.answers.push((work.requester, Reply::Done(value)));
     }
 }
 
-fn described(lost: &Lost) -> Value {
+fn describe(lost: &Lost) -> Value {
     let strings = |strings: Vec<Bytes>| Value::Array(strings.into_iter().map(Value::Bulk).collect());
     let before = lost.before.as_ref().map(|watches| {
         let parts = watches

@@ -1,75 +1,76 @@
-//! Which replica is asked for a read that more than one may answer: one of the own zone before one of another, and of those the better of two
-//! that chance has picked (Mitzenmacher, *The power of two choices in randomized load balancing*, 2001), by how long it took to answer lately and how
-//! much it has not answered yet.
+//! Load balancing for weak reads. Replicas in the local zone are preferred. Among them, the better of two
+//! random ones is chosen (Mitzenmacher, *The power of two choices in randomized load balancing*, 2001), by
+//! recent latency and outstanding requests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_core::{NodeId, Time};
 
-/// A new measurement has this share in the mean: one in so many.
+/// A new sample has a weight of one over this in the moving average.
 const WEIGHT: u32 = 8;
 
-/// No other node is asked before this.
-const SHORTEST_PATIENCE: Duration = Duration::from_millis(2);
+/// The minimum delay before a read is hedged.
+const MIN_HEDGE_DELAY: Duration = Duration::from_millis(2);
 
-/// What is known of how busy other nodes are.
+/// Load estimates for other nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Loads {
-    of: BTreeMap<NodeId, Load>,
-    drawn: u64,
+    by_node: BTreeMap<NodeId, Load>,
+    random_state: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
-    /// Requests that are there and not answered.
-    under_way: u32,
-    /// How long answers took, lately.
+    /// The number of unanswered requests.
+    in_flight: u32,
+    /// The moving average of the latency.
     mean: Duration,
-    /// When the last one came.
+    /// The time of the last reply.
     answered_at: Time,
 }
 
-/// Of `candidates` those of the zone of `me`, if there are any.
-pub(crate) fn keep_near(me: NodeId, candidates: &mut Vec<NodeId>, zones: &BTreeMap<NodeId, u16>) {
-    let is_near = |node: &NodeId| zones.get(node) == zones.get(&me);
-    if candidates.iter().any(is_near) {
-        candidates.retain(is_near);
+/// Keeps only the candidates in the zone of `me`, if there are any.
+pub(crate) fn retain_local_zone(me: NodeId, candidates: &mut Vec<NodeId>, zones: &BTreeMap<NodeId, u16>) {
+    let is_local = |node: &NodeId| zones.get(node) == zones.get(&me);
+    if candidates.iter().any(is_local) {
+        candidates.retain(is_local);
     }
 }
 
 impl Loads {
-    /// A request goes there.
+    /// Records a request sent to a node.
     pub fn sent(&mut self, to: NodeId) {
-        self.of.entry(to).or_default().under_way += 1;
+        self.by_node.entry(to).or_default().in_flight += 1;
     }
 
-    /// It was answered after so long.
-    pub fn answered(&mut self, by: NodeId, took: Duration, now: Time) {
-        let load = self.of.entry(by).or_default();
-        load.under_way = load.under_way.saturating_sub(1);
-        load.mean = if load.mean.is_zero() { took } else { load.mean - load.mean / WEIGHT + took / WEIGHT };
+    /// Records a reply and its latency.
+    pub fn answered(&mut self, by: NodeId, latency: Duration, now: Time) {
+        let load = self.by_node.entry(by).or_default();
+        load.in_flight = load.in_flight.saturating_sub(1);
+        load.mean =
+            if load.mean.is_zero() { latency } else { load.mean - load.mean / WEIGHT + latency / WEIGHT };
         load.answered_at = now;
     }
 
-    /// Nobody waits for that answer any more.
-    pub fn given_up(&mut self, by: NodeId) {
-        let load = self.of.entry(by).or_default();
-        load.under_way = load.under_way.saturating_sub(1);
+    /// Records that a reply is no longer awaited.
+    pub fn abandoned(&mut self, by: NodeId) {
+        let load = self.by_node.entry(by).or_default();
+        load.in_flight = load.in_flight.saturating_sub(1);
     }
 
-    /// For how long an answer is waited for before another node is asked as well: some times what it takes where it is fast.
-    pub fn patience(&self) -> Duration {
-        let fastest = self.of.values().map(|load| load.mean).filter(|mean| !mean.is_zero()).min();
-        (fastest.unwrap_or_default() * 4).max(SHORTEST_PATIENCE)
+    /// How long to wait for a reply before hedging: a multiple of the fastest node's latency.
+    pub fn hedge_delay(&self) -> Duration {
+        let fastest = self.by_node.values().map(|load| load.mean).filter(|mean| !mean.is_zero()).min();
+        (fastest.unwrap_or_default() * 4).max(MIN_HEDGE_DELAY)
     }
 
-    /// The node is gone, and all that was under way there.
+    /// Forgets a lost node and its outstanding requests.
     pub fn lost(&mut self, node: NodeId) {
-        self.of.remove(&node);
+        self.by_node.remove(&node);
     }
 
-    /// The one of `candidates` to ask: of those of the zone of `me`, if there are any.
+    /// Picks one of `candidates`, preferring the zone of `me`.
     pub fn pick(
         &mut self,
         me: NodeId,
@@ -77,7 +78,7 @@ impl Loads {
         zones: &BTreeMap<NodeId, u16>,
         now: Time,
     ) -> Option<NodeId> {
-        keep_near(me, &mut candidates, zones);
+        retain_local_zone(me, &mut candidates, zones);
         let count = candidates.len();
         if count < 2 {
             return candidates.first().copied();
@@ -88,18 +89,19 @@ impl Loads {
         Some(if self.cost(one, now) <= self.cost(other, now) { one } else { other })
     }
 
-    /// How long an answer is to be expected to take. What was slow is forgotten after a while, or nobody would see that it is fast again.
+    /// The expected latency of a request. Old samples decay, so that a slow node is eventually tried again.
     pub fn cost(&self, node: NodeId, now: Time) -> Duration {
-        let load = self.of.get(&node).copied().unwrap_or_default();
+        let load = self.by_node.get(&node).copied().unwrap_or_default();
         let age = now.since(load.answered_at).as_secs().min(20) as u32;
-        (load.mean / (1 << age)).max(Duration::from_micros(50)) * (load.under_way + 1)
+        (load.mean / (1 << age)).max(Duration::from_micros(50)) * (load.in_flight + 1)
     }
 
-    /// A number below `below`. Chance need not be good here, and everything is to follow from the seed.
+    /// A number below `below`. The quality of the randomness does not matter here, but it must be
+    /// deterministic.
     fn draw(&mut self, below: usize) -> usize {
-        self.drawn =
-            self.drawn.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.drawn >> 33) as usize % below
+        self.random_state =
+            self.random_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.random_state >> 33) as usize % below
     }
 }
 
@@ -119,13 +121,13 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_slow_is_asked_rarely_and_not_for_ever() {
+    fn slow_node_is_avoided_for_a_while() {
         let (mut loads, mut now) = (Loads::default(), Time(1));
         let even = picks(&mut loads, &BTreeMap::new(), now);
         assert!(even.iter().all(|count| *count > 60), "{even:?}");
-        for (node, took) in [(1, 100), (2, 1), (3, 1)] {
+        for (node, latency) in [(1, 100), (2, 1), (3, 1)] {
             loads.sent(NodeId(node));
-            loads.answered(NodeId(node), Duration::from_millis(took), now);
+            loads.answered(NodeId(node), Duration::from_millis(latency), now);
         }
         assert_eq!(picks(&mut loads, &BTreeMap::new(), now)[0], 0, "the other one is always better");
         now = now + Duration::from_secs(12);
@@ -133,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn one_with_much_to_do_is_asked_rarely() {
+    fn busy_node_is_avoided() {
         let mut loads = Loads::default();
         (0..50).for_each(|_| loads.sent(NodeId(2)));
         assert_eq!(picks(&mut loads, &BTreeMap::new(), Time(1))[1], 0);
@@ -142,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_zone_comes_first() {
+    fn local_zone_is_preferred() {
         let zones = BTreeMap::from([(NodeId(9), 1), (NodeId(1), 0), (NodeId(2), 1), (NodeId(3), 1)]);
         let picked = picks(&mut Loads::default(), &zones, Time(1));
         assert!(picked[0] == 0 && picked[1] > 60 && picked[2] > 60, "{picked:?}");

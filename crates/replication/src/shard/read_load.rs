@@ -1,50 +1,56 @@
-//! How many reads a second that more than one replica may answer are answered here, and, at the node that leads the catalogue, by all: from that follows
-//! where copies for reads alone come and go ([`crate::catalogue`]'s `readers`).
+//! Measures the rate of weak reads on this shard, and sums the rates of all replicas on the controller, which
+//! adds and removes read replicas accordingly (see [`crate::catalogue`]).
 //!
-//! A rate is measured once a second, half of it from the second that is over and half from before. It is told while it is more than a small part of what
-//! makes a copy hot; who says nothing for some seconds answers few.
+//! Rates are measured once a second as a moving average that gives the last second half the weight. A rate is
+//! reported only while it exceeds a fraction of the hot threshold, so a replica that reports nothing for a
+//! few seconds counts as lightly loaded.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_core::{NodeId, Now, PartitionId, Time};
-use consort_raft::group::{Ask, Wish};
+use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 
 use super::{Shard, Strategy};
 
-/// How often rates are measured.
-const MEASURED_EVERY: Duration = Duration::from_secs(1);
-/// What was told longer ago says nothing.
-const FRESH: Duration = Duration::from_secs(3);
-/// A new leader of the catalogue has heard of all rates after this.
-const ALL_HEARD_AFTER: Duration = Duration::from_secs(5);
-/// Less than this part of what makes a copy hot is not told.
-const TOLD_FROM: u32 = 8;
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
+/// Older reports are ignored.
+const REPORT_TTL: Duration = Duration::from_secs(3);
+/// The time after which a new controller has received all rates.
+const WARM_UP: Duration = Duration::from_secs(5);
+/// Rates below the hot threshold divided by this are not reported.
+const REPORT_THRESHOLD_DIVISOR: u32 = 8;
 
 #[derive(Debug)]
-pub(super) struct Heat {
-    /// What is answered here a second.
+pub(super) struct ReadLoad {
+    /// Local weak reads per second.
     rates: BTreeMap<PartitionId, u32>,
     measured_at: Time,
-    /// When they are measured next; never while nothing is read.
+    /// The next measurement; `Time::NEVER` while there are no reads.
     next_at: Time,
-    /// What others and this node have told, and when; at the leader of the catalogue.
-    told: BTreeMap<(PartitionId, NodeId), (u32, Time)>,
-    /// Since when this node leads the catalogue.
+    /// On the controller: each replica's latest rate and when it was reported.
+    reported: BTreeMap<(PartitionId, NodeId), (u32, Time)>,
+    /// When this node became the controller.
     leads_since: Option<Time>,
 }
 
-impl Heat {
-    pub fn new() -> Heat {
+impl ReadLoad {
+    pub fn new() -> ReadLoad {
         let (measured_at, next_at) = (Time::default(), Time::NEVER);
-        Heat { rates: BTreeMap::new(), measured_at, next_at, told: BTreeMap::new(), leads_since: None }
+        ReadLoad {
+            rates: BTreeMap::new(),
+            measured_at,
+            next_at,
+            reported: BTreeMap::new(),
+            leads_since: None,
+        }
     }
 
-    /// There is something to be measured.
+    /// Schedules a measurement unless one is pending.
     pub fn arm(&mut self, now: Time) {
         if self.next_at == Time::NEVER {
             self.measured_at = now;
-            self.next_at = now + MEASURED_EVERY;
+            self.next_at = now + MEASURE_INTERVAL;
         }
     }
 
@@ -52,77 +58,93 @@ impl Heat {
         self.next_at
     }
 
-    /// A replica says what it answers; at the leader of the catalogue.
-    pub fn on_told(&mut self, partition: PartitionId, from: NodeId, rate: u32, now: Time) {
-        self.told.insert((partition, from), (rate, now));
+    /// Records a replica's rate on the controller.
+    pub fn on_report(&mut self, partition: PartitionId, from: NodeId, rate: u32, now: Time) {
+        self.reported.insert((partition, from), (rate, now));
     }
 
-    /// This node does not lead the catalogue.
-    pub fn forget_told(&mut self) {
-        self.told.clear();
+    /// Clears the reports when this node is not the controller.
+    pub fn clear_reports(&mut self) {
+        self.reported.clear();
         self.leads_since = None;
     }
 
-    /// What all replicas answer a second. `None`: this node leads the catalogue for too short a time to know.
-    pub fn all(&mut self, now: Time) -> Option<BTreeMap<PartitionId, u32>> {
+    /// Reads per second of each partition, summed over its replicas. `None` if this node became the
+    /// controller too recently to know.
+    pub fn totals(&mut self, now: Time) -> Option<BTreeMap<PartitionId, u32>> {
         let since = *self.leads_since.get_or_insert(now);
-        self.told.retain(|_, (_, at)| now.since(*at) < FRESH);
-        let mut all: BTreeMap<PartitionId, u32> = BTreeMap::new();
-        for ((partition, _), (rate, _)) in &self.told {
-            let sum = all.entry(*partition).or_default();
+        self.reported.retain(|_, (_, at)| now.since(*at) < REPORT_TTL);
+        let mut totals: BTreeMap<PartitionId, u32> = BTreeMap::new();
+        for ((partition, _), (rate, _)) in &self.reported {
+            let sum = totals.entry(*partition).or_default();
             *sum = sum.saturating_add(*rate);
         }
-        (now.since(since) >= ALL_HEARD_AFTER).then_some(all)
+        (now.since(since) >= WARM_UP).then_some(totals)
     }
 }
 
 impl Shard {
-    /// Is a copy for reads to be made here, and not known to have caught up?
-    fn is_awaited(&self, partition: PartitionId) -> bool {
-        let here = |reader: &&crate::model::placement::Reader| reader.node == self.options.node;
-        let reader = self.placement.readers_of(partition).iter().find(here);
+    /// Whether a read replica is placed here and not yet recorded as caught up.
+    fn is_read_replica_pending(&self, partition: PartitionId) -> bool {
+        let here = |reader: &&crate::model::placement::ReadReplica| reader.node == self.options.node;
+        let reader = self.placement.read_replicas_of(partition).iter().find(here);
         reader.is_some_and(|reader| !reader.ready)
     }
 
-    /// Copies for reads alone that are to be here say when they have caught up.
-    pub(super) fn await_readers(&mut self, now: Now) {
-        if self.placement.readers.keys().any(|partition| self.is_awaited(*partition)) {
-            self.heat.arm(now.time);
+    /// Arms the timer so that new local read replicas report when they have caught up.
+    pub(super) fn watch_pending_read_replicas(&mut self, now: Now) {
+        if self.placement.read_replicas.keys().any(|partition| self.is_read_replica_pending(*partition)) {
+            self.read_load.arm(now.time);
         }
     }
 
-    /// Measures what is answered, and tells it.
-    pub(super) fn measure_heat(&mut self, now: Now) {
-        if self.heat.next_at > now.time {
+    /// Measures read rates and reports them to the controller.
+    pub(super) fn measure_read_load(&mut self, now: Now) {
+        if self.read_load.next_at > now.time {
             return;
         }
-        let took = now.time.since(self.heat.measured_at).as_millis().max(1) as u64;
-        self.heat.next_at = Time::NEVER;
-        let (from, mut asks, mut goes_on) = (self.options.node, Vec::new(), false);
-        let mut rates = std::mem::take(&mut self.heat.rates);
+        let elapsed_ms = now.time.since(self.read_load.measured_at).as_millis().max(1) as u64;
+        self.read_load.next_at = Time::NEVER;
+        let (from, mut requests, mut rearm) = (self.options.node, Vec::new(), false);
+        let mut rates = std::mem::take(&mut self.read_load.rates);
         for (&partition, replica) in &mut self.replicas {
-            let lately =
-                (u64::from(replica.take_relaxed_reads()) * 1000 / took).min(u64::from(u32::MAX)) as u32;
-            let rate = rates.get(&partition).map_or(0, |rate| rate / 2).saturating_add(lately / 2);
+            let recent =
+                (u64::from(replica.take_weak_reads()) * 1000 / elapsed_ms).min(u64::from(u32::MAX)) as u32;
+            let rate = rates.get(&partition).map_or(0, |rate| rate / 2).saturating_add(recent / 2);
             rates.insert(partition, rate);
-            if rate >= (self.options.hot_reads / TOLD_FROM).max(1) {
-                asks.push(Ask { partition, version: 0, from, wish: Wish::Heat(rate) });
+            if rate >= (self.options.hot_reads / REPORT_THRESHOLD_DIVISOR).max(1) {
+                requests.push(ReconfigurationRequest {
+                    partition,
+                    version: 0,
+                    from,
+                    reconfiguration: Reconfiguration::ReadLoad(rate),
+                });
             }
         }
         rates.retain(|_, rate| *rate > 0);
-        goes_on |= !rates.is_empty();
-        self.heat.rates = rates;
-        let awaited: Vec<PartitionId> =
-            self.placement.readers.keys().copied().filter(|partition| self.is_awaited(*partition)).collect();
-        for partition in awaited {
-            goes_on = true;
-            if self.replicas.get(&partition).is_some_and(Strategy::may_be_read) {
-                asks.push(Ask { partition, version: 0, from, wish: Wish::Ready });
+        rearm |= !rates.is_empty();
+        self.read_load.rates = rates;
+        let pending: Vec<PartitionId> = self
+            .placement
+            .read_replicas
+            .keys()
+            .copied()
+            .filter(|partition| self.is_read_replica_pending(*partition))
+            .collect();
+        for partition in pending {
+            rearm = true;
+            if self.replicas.get(&partition).is_some_and(Strategy::is_readable) {
+                requests.push(ReconfigurationRequest {
+                    partition,
+                    version: 0,
+                    from,
+                    reconfiguration: Reconfiguration::Ready,
+                });
             }
         }
-        if goes_on {
-            self.heat.arm(now.time);
+        if rearm {
+            self.read_load.arm(now.time);
         }
-        self.outbox.asks.extend(asks);
+        self.outbox.reconfigurations.extend(requests);
     }
 }

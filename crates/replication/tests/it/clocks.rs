@@ -1,4 +1,4 @@
-//! A leader whose wall clock is wrong, and reads without leases.
+//! Tests of a leader with a wrong wall clock, and of reads without leases.
 
 use std::time::Duration;
 
@@ -14,26 +14,26 @@ use crate::support::{Cluster, bulk, command, integer, ok};
 const HOURS_8: i64 = 8 * 3_600_000;
 
 fn both_strategies() -> [Cluster; 2] {
-    [Cluster::new(3), Cluster::appointed(3, Acknowledgement::Sync, |_| {})]
+    [Cluster::new(3), Cluster::primary_replica(3, Acknowledgement::Sync, |_| {})]
 }
 
 fn ttl(cluster: &mut Cluster, node: NodeId, key: &str) -> i64 {
-    match cluster.ask(node, &["TTL", key]) {
+    match cluster.execute(node, &["TTL", key]) {
         Reply::Done(Value::Integer(seconds)) => seconds,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn keys_keep_their_time_to_live_under_a_leader_with_a_wrong_clock() {
+fn ttls_survive_a_leader_with_a_wrong_clock() {
     for error_ms in [HOURS_8, -HOURS_8] {
         for mut cluster in both_strategies() {
             let leader = cluster.leader();
-            assert_eq!(cluster.ask(leader, &["SET", "before", "1", "EX", "100"]), ok());
+            assert_eq!(cluster.execute(leader, &["SET", "before", "1", "EX", "100"]), ok());
             cluster.set_wall_error(leader, error_ms);
-            assert_eq!(cluster.ask(leader, &["GET", "before"]), bulk("1"), "before any heartbeat");
+            assert_eq!(cluster.execute(leader, &["GET", "before"]), bulk("1"), "before any heartbeat");
             cluster.run_for(Duration::from_secs(20));
-            assert_eq!(cluster.ask(leader, &["SET", "during", "1", "EX", "100"]), ok());
+            assert_eq!(cluster.execute(leader, &["SET", "during", "1", "EX", "100"]), ok());
             assert!(cluster.shard(leader).clock_status().alarm);
             cluster.set_wall_error(leader, 0);
             cluster.run_for(Duration::from_secs(10));
@@ -44,11 +44,11 @@ fn keys_keep_their_time_to_live_under_a_leader_with_a_wrong_clock() {
 }
 
 #[test]
-fn a_leader_that_starts_with_a_wrong_clock_expires_nothing() {
+fn leader_starting_with_a_wrong_clock_expires_nothing() {
     for other_is_down in [false, true] {
         let mut cluster = Cluster::new(3);
         let leader = cluster.leader();
-        assert_eq!(cluster.ask(leader, &["SET", "key", "1", "EX", "100"]), ok());
+        assert_eq!(cluster.execute(leader, &["SET", "key", "1", "EX", "100"]), ok());
         cluster.converge();
         cluster.set_wall_error(leader, HOURS_8);
         cluster.ids().into_iter().for_each(|id| cluster.restart(id));
@@ -56,7 +56,7 @@ fn a_leader_that_starts_with_a_wrong_clock_expires_nothing() {
             cluster.kill(NodeId(3));
         }
         assert_eq!(cluster.leader(), leader);
-        assert_eq!(cluster.ask(leader, &["EXISTS", "key"]), integer(1));
+        assert_eq!(cluster.execute(leader, &["EXISTS", "key"]), integer(1));
         assert!((95..=100).contains(&ttl(&mut cluster, leader, "key")));
     }
 }
@@ -67,22 +67,25 @@ fn stream_ids_follow_cluster_time() {
     let leader = cluster.leader();
     cluster.set_wall_error(leader, HOURS_8);
     cluster.run_for(Duration::from_secs(1));
-    let Reply::Done(Value::Bulk(id)) = cluster.ask(leader, &["XADD", "stream", "*", "a", "1"]) else {
+    let Reply::Done(Value::Bulk(id)) = cluster.execute(leader, &["XADD", "stream", "*", "a", "1"]) else {
         panic!("XADD answers an id")
     };
     assert!(id.starts_with(b"170000000"), "{id:?}");
 }
 
-/// A paused machine cannot tell that it has been cut off for long: to its clock the cut has only just begun.
+/// A paused machine cannot tell how long it has been isolated: by its clock, the network partition has only
+/// just begun.
 #[test]
-fn without_leases_a_replica_that_is_cut_off_answers_no_strong_or_bounded_read() {
+fn isolated_replica_without_leases_serves_no_strong_or_bounded_read() {
     for lease_reads in [true, false] {
         for consistency in [Consistency::Strong, Consistency::Bounded(1000)] {
             let mut cluster = Cluster::with(3, |options| options.raft.lease_reads = lease_reads);
             let leader = cluster.leader();
-            let get =
-                || Call::At { consistency: Some(consistency), call: Box::new(command(&["GET", "k"], None)) };
-            assert_eq!(cluster.ask(leader, &["SET", "k", "1"]), ok());
+            let get = || Call::WithConsistency {
+                consistency: Some(consistency),
+                call: Box::new(command(&["GET", "k"], None)),
+            };
+            assert_eq!(cluster.execute(leader, &["SET", "k", "1"]), ok());
             let read = cluster.send(leader, get(), false);
             assert_eq!(cluster.wait(read), bulk("1"));
             cluster.isolate(leader);

@@ -1,4 +1,4 @@
-//! Keys whose time has come.
+//! Tests of key expiry.
 
 use std::time::Duration;
 
@@ -9,15 +9,15 @@ use consort_resp::Value;
 use crate::support::{Cluster, bulk, ok};
 
 #[test]
-fn a_key_goes_everywhere_at_once_when_its_time_has_come() {
+fn key_expires_on_all_replicas_at_once() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
-    assert_eq!(cluster.ask(leader, &["SET", "key", "value", "PX", "5000"]), ok());
-    assert_eq!(cluster.ask(leader, &["SET", "other", "value"]), ok());
-    assert_eq!(cluster.ask(NodeId(3), &["GET", "key"]), bulk("value"));
+    assert_eq!(cluster.execute(leader, &["SET", "key", "value", "PX", "5000"]), ok());
+    assert_eq!(cluster.execute(leader, &["SET", "other", "value"]), ok());
+    assert_eq!(cluster.execute(NodeId(3), &["GET", "key"]), bulk("value"));
     cluster.advance_wall(5_000);
     for id in cluster.ids() {
-        assert_eq!(cluster.ask(id, &["GET", "key"]), Reply::Done(Value::Null));
+        assert_eq!(cluster.execute(id, &["GET", "key"]), Reply::Done(Value::Null));
     }
     cluster.converge();
     for id in cluster.ids() {
@@ -26,11 +26,11 @@ fn a_key_goes_everywhere_at_once_when_its_time_has_come() {
 }
 
 #[test]
-fn keys_expire_without_anyone_asking() {
+fn keys_expire_without_being_accessed() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
     for number in 0..300 {
-        assert_eq!(cluster.ask(leader, &["SET", &format!("key-{number}"), "value", "PX", "20"]), ok());
+        assert_eq!(cluster.execute(leader, &["SET", &format!("key-{number}"), "value", "PX", "20"]), ok());
     }
     cluster.advance_wall(1_000);
     cluster.run_for(Duration::from_secs(2));

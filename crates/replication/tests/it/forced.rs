@@ -1,9 +1,10 @@
-//! Primaries that an operator appoints by force: what they lack is listed by whoever comes back having it, and a copy that is of no use is known for that.
+//! Tests of forced failover: a returning replica lists the writes that the new primary lacks, and an
+//! incomplete copy is recognised as such.
 
 use std::time::Duration;
 
 use consort_core::NodeId;
-use consort_raft::group::{Acknowledgement, Wish};
+use consort_raft::group::{Acknowledgement, Reconfiguration};
 use consort_replication::Reply;
 use consort_replication::contract::event::Event;
 use consort_replication::model::request::{Admin, Call};
@@ -12,15 +13,18 @@ use consort_resp::Value;
 use crate::support::{Cluster, bulk, integer, ok};
 use crate::{NEW, OLD};
 
-/// So many writes only the first primary has.
-const ALONE: usize = 300;
+/// The number of writes that only the old primary has.
+const UNREPLICATED: usize = 300;
 
-/// They are made while the other node is gone; the log of the old primary is cut after `old_log` bytes. Then it dies, or is cut off, and the other one is appointed by
-/// force, writes so much, and cuts its log after `new_log` bytes. Ends when the old one is back.
-fn appointed_by_force(old_log: u64, dies: bool, writes: usize, new_log: u64) -> Cluster {
-    let mut cluster = Cluster::appointed(2, Acknowledgement::Sync, |options| {
-        options.snapshot_log_bytes = old_log;
-        // Most of it has to be read back from the disk.
+/// Sets up a forced failover and returns once the old primary is back.
+///
+/// The old primary takes `ALONE` writes while the other node is down, trimming its log after `old_log_bytes`
+/// bytes. It then dies or is isolated. The other node is appointed by force, takes `writes` writes, and trims
+/// its log after `new_log_bytes` bytes.
+fn appointed_by_force(old_log_bytes: u64, dies: bool, writes: usize, new_log_bytes: u64) -> Cluster {
+    let mut cluster = Cluster::primary_replica(2, Acknowledgement::Sync, |options| {
+        options.snapshot_log_bytes = old_log_bytes;
+        // Most of the log must be read back from disk.
         options.raft.memory_tail_bytes = 0;
         options.raft.max_append_bytes = 1000;
     });
@@ -37,15 +41,15 @@ fn appointed_by_force(old_log: u64, dies: bool, writes: usize, new_log: u64) -> 
     write(&mut cluster, OLD, "both", 20);
     cluster.kill(NEW);
     cluster.configure(|configuration| configuration.in_sync = vec![OLD]);
-    assert_eq!(cluster.ask(OLD, &["SET", "only-old", "x"]), ok());
-    write(&mut cluster, OLD, "old", ALONE - 1);
+    assert_eq!(cluster.execute(OLD, &["SET", "only-old", "x"]), ok());
+    write(&mut cluster, OLD, "old", UNREPLICATED - 1);
     match dies {
         true => cluster.kill(OLD),
         false => cluster.isolate(OLD),
     }
-    cluster.options.snapshot_log_bytes = new_log;
+    cluster.options.snapshot_log_bytes = new_log_bytes;
     cluster.restart(NEW);
-    // It hears no other clock, and waits for one first.
+    // It first waits for another node's clock, which never arrives.
     cluster.run_for(Duration::from_secs(10));
     cluster.configure(|configuration| {
         configuration.term += 1;
@@ -55,18 +59,18 @@ fn appointed_by_force(old_log: u64, dies: bool, writes: usize, new_log: u64) -> 
         configuration.handed_over = false;
     });
     write(&mut cluster, NEW, "new", writes);
-    cluster.options.snapshot_log_bytes = old_log;
+    cluster.options.snapshot_log_bytes = old_log_bytes;
     if dies {
         cluster.restart(OLD);
     }
     cluster.heal();
-    cluster.tell_placement();
+    cluster.send_placement();
     cluster
 }
 
-fn ask_about(cluster: &mut Cluster, admin: Admin) -> Reply {
-    let asked = cluster.send(NEW, Call::Admin(admin), false);
-    cluster.wait(asked)
+fn run_admin(cluster: &mut Cluster, admin: Admin) -> Reply {
+    let request = cluster.send(NEW, Call::Admin(admin), false);
+    cluster.wait(request)
 }
 
 fn listed(cluster: &Cluster) -> usize {
@@ -74,39 +78,50 @@ fn listed(cluster: &Cluster) -> usize {
 }
 
 #[test]
-fn what_a_primary_that_was_appointed_by_force_lacks_is_listed_and_gone() {
-    const WHOLE: u64 = u64::MAX;
-    // The log of the new one reaches back to where they part, or begins before or after the end of the old one's.
-    for (dies, writes, new_log) in [(true, 30, WHOLE), (false, 230, WHOLE), (true, 60, 1), (false, 500, 1)] {
-        let mut cluster = appointed_by_force(WHOLE, dies, writes, new_log);
-        let what = format!("{dies} {writes} {new_log}");
-        // The primary tells the digest of entry 256 before the other one knows that it holds another state.
+fn writes_missing_on_a_forced_primary_are_listed_and_rolled_back() {
+    const UNTRIMMED: u64 = u64::MAX;
+    // The new primary's log either reaches back to the divergence, or begins before or after the end of the
+    // old log.
+    for (dies, writes, new_log_bytes) in
+        [(true, 30, UNTRIMMED), (false, 230, UNTRIMMED), (true, 60, 1), (false, 500, 1)]
+    {
+        let mut cluster = appointed_by_force(UNTRIMMED, dies, writes, new_log_bytes);
+        let case = format!("{dies} {writes} {new_log_bytes}");
+        // The primary sends its digest at entry 256 before the other node knows that it has diverged.
         for _ in 0..10 {
             cluster.send_command(NEW, &["SET", "key-2", "new"]);
         }
-        assert_eq!(cluster.ask(OLD, &["GET", "key-1"]), bulk("new"), "{what}");
+        assert_eq!(cluster.execute(OLD, &["GET", "key-1"]), bulk("new"), "{case}");
         cluster.run_for(Duration::from_secs(2));
         cluster.converge();
-        cluster.assert_no_alarm();
-        assert_eq!(listed(&cluster), ALONE, "{what}");
-        assert!(cluster.wishes.contains(&Wish::Settled(OLD)), "{what}: {:?}", cluster.wishes);
+        cluster.assert_no_digest_mismatch();
+        assert_eq!(listed(&cluster), UNREPLICATED, "{case}");
+        assert!(
+            cluster.reconfigurations.contains(&Reconfiguration::Settled(OLD)),
+            "{case}: {:?}",
+            cluster.reconfigurations
+        );
         cluster.configure(|configuration| configuration.settling.clear());
         cluster.run_for(Duration::from_millis(500));
-        assert!(cluster.wishes.contains(&Wish::Admit(OLD)), "{what}: {:?}", cluster.wishes);
+        assert!(
+            cluster.reconfigurations.contains(&Reconfiguration::Admit(OLD)),
+            "{case}: {:?}",
+            cluster.reconfigurations
+        );
         cluster.configure(|configuration| configuration.in_sync = vec![OLD, NEW]);
         cluster.run_for(Duration::from_millis(100));
         for (key, value) in [("key-1", bulk("new")), ("only-old", Reply::Done(Value::Null))] {
-            assert_eq!(cluster.ask(OLD, &["GET", key]), value, "{what}");
+            assert_eq!(cluster.execute(OLD, &["GET", key]), value, "{case}");
         }
-        // The list outlives the process.
+        // The list survives a restart.
         cluster.restart(OLD);
         cluster.run_for(Duration::from_secs(1));
-        assert_eq!(listed(&cluster), ALONE, "{what}");
+        assert_eq!(listed(&cluster), UNREPLICATED, "{case}");
     }
 }
 
 #[test]
-fn of_what_a_primary_by_force_lacks_the_number_is_told_that_cannot_be_listed() {
+fn lost_writes_that_cannot_be_listed_are_counted() {
     let mut cluster = appointed_by_force(1, true, 30, u64::MAX);
     cluster.run_for(Duration::from_secs(2));
     cluster.converge();
@@ -115,19 +130,19 @@ fn of_what_a_primary_by_force_lacks_the_number_is_told_that_cannot_be_listed() {
         _ => None,
     });
     assert!(unlisted.is_some_and(|unlisted| unlisted > 0), "its log begins later");
-    assert_eq!(unlisted.map(|unlisted| unlisted + listed(&cluster)), Some(ALONE));
+    assert_eq!(unlisted.map(|unlisted| unlisted + listed(&cluster)), Some(UNREPLICATED));
 }
 
-/// It was sent while writes went on, and the primary dies before it has sent what was written meanwhile.
+/// The snapshot was sent during writes, and the primary dies before sending the entries that complete it.
 #[test]
-fn a_state_without_the_entries_that_belong_to_it_is_led_by_nobody() {
+fn replica_with_an_incomplete_snapshot_does_not_lead() {
     let mut cluster =
-        Cluster::appointed(2, Acknowledgement::Sync, |options| options.snapshot_log_bytes = 1_000_000);
+        Cluster::primary_replica(2, Acknowledgement::Sync, |options| options.snapshot_log_bytes = 1_000_000);
     cluster.kill(NEW);
     cluster.configure(|configuration| configuration.in_sync = vec![OLD]);
     let value = "v".repeat(300_000);
     for number in 0..60 {
-        assert_eq!(cluster.ask(OLD, &["SET", &format!("key-{}", number % 20), &value]), ok());
+        assert_eq!(cluster.execute(OLD, &["SET", &format!("key-{}", number % 20), &value]), ok());
     }
     cluster.restart(NEW);
     while !cluster.events.iter().any(|(_, event)| matches!(event, Event::SnapshotInstalled { .. })) {
@@ -135,7 +150,7 @@ fn a_state_without_the_entries_that_belong_to_it_is_led_by_nobody() {
         cluster.run_for(Duration::from_millis(1));
     }
     cluster.kill(OLD);
-    assert_eq!(ask_about(&mut cluster, Admin::Whole { node: NEW }), integer(0));
+    assert_eq!(run_admin(&mut cluster, Admin::IsComplete { node: NEW }), integer(0));
     let appoint = |cluster: &mut Cluster, node: NodeId| {
         cluster.configure(|configuration| {
             configuration.term += 1;
@@ -147,42 +162,42 @@ fn a_state_without_the_entries_that_belong_to_it_is_led_by_nobody() {
     appoint(&mut cluster, NEW);
     cluster.restart(OLD);
     cluster.run_for(Duration::from_secs(1));
-    assert!(!cluster.events.iter().any(|(_, event)| matches!(event, Event::GivenUp { .. })));
+    assert!(!cluster.events.iter().any(|(_, event)| matches!(event, Event::Dropped { .. })));
     appoint(&mut cluster, OLD);
-    for (key, held) in [("key-1", "later"), ("key-2", &value)] {
-        assert_eq!(cluster.ask(OLD, &["GET", key]), bulk(held));
+    for (key, expected) in [("key-1", "later"), ("key-2", &value)] {
+        assert_eq!(cluster.execute(OLD, &["GET", key]), bulk(expected));
     }
     cluster.converge();
-    cluster.assert_no_alarm();
+    cluster.assert_no_digest_mismatch();
 }
 
-/// Whoever would go on with it would make the others throw away all that there is.
+/// Promoting it would make the other replicas discard all data.
 #[test]
-fn a_copy_that_is_still_empty_is_no_whole_one() {
-    let mut cluster = Cluster::appointed(2, Acknowledgement::Sync, |_| {});
+fn empty_replica_is_not_complete() {
+    let mut cluster = Cluster::primary_replica(2, Acknowledgement::Sync, |_| {});
     cluster.kill(NEW);
     cluster.configure(|configuration| configuration.in_sync = vec![OLD]);
-    assert_eq!(cluster.ask(OLD, &["SET", "key", "value"]), ok());
+    assert_eq!(cluster.execute(OLD, &["SET", "key", "value"]), ok());
     cluster.isolate(NEW);
     cluster.add(NEW);
-    assert_eq!(ask_about(&mut cluster, Admin::Whole { node: NEW }), integer(0));
+    assert_eq!(run_admin(&mut cluster, Admin::IsComplete { node: NEW }), integer(0));
     cluster.heal();
     cluster.converge();
-    assert_eq!(ask_about(&mut cluster, Admin::Whole { node: NEW }), integer(1));
+    assert_eq!(run_admin(&mut cluster, Admin::IsComplete { node: NEW }), integer(1));
 }
 
-/// A node that was cut off for a moment is not to be taken for dead.
+/// A briefly isolated node must not be taken for dead.
 #[test]
-fn a_node_says_whom_it_has_heard_of_in_the_last_seconds() {
-    let mut cluster = Cluster::appointed(3, Acknowledgement::Sync, |_| {});
+fn node_lists_recently_heard_members() {
+    let mut cluster = Cluster::primary_replica(3, Acknowledgement::Sync, |_| {});
     let heard = |cluster: &mut Cluster, after: u64| {
         cluster.run_for(Duration::from_secs(after));
-        let Reply::Done(Value::Array(heard)) = ask_about(cluster, Admin::Heard { node: NEW }) else {
+        let Reply::Done(Value::Array(heard)) = run_admin(cluster, Admin::LiveNodes { node: NEW }) else {
             panic!("no list");
         };
         heard
     };
-    // Who holds the catalogue is none of these three, and has never said anything.
+    // The catalogue's node is not one of these three and has never sent anything.
     assert_eq!(heard(&mut cluster, 4), [1, 2, 3].map(Value::Integer));
     cluster.kill(NodeId(3));
     assert_eq!(heard(&mut cluster, 2), [1, 2, 3].map(Value::Integer));

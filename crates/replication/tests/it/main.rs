@@ -1,6 +1,6 @@
-//! What every strategy with strong consistency has to do, whatever it does inside: acknowledged writes survive, reads are
-//! never stale, refused means that it did not happen, each request is answered once. Strategies with weaker promises
-//! will run the parts that are theirs.
+//! The behaviour required of every strongly consistent strategy: acknowledged writes survive, reads are never
+//! stale, a refused request has no effect, and each request is answered once. Weaker strategies can run the
+//! parts that apply to them.
 
 mod clocks;
 mod expiry;
@@ -22,50 +22,54 @@ use consort_resp::Value;
 use support::{Cluster, bulk, command, integer, ok, transaction};
 
 #[test]
-fn a_write_at_any_node_is_seen_at_every_node() {
+fn write_at_any_node_is_visible_at_every_node() {
     let mut cluster = Cluster::new(3);
     for id in cluster.ids() {
         let value = format!("from {}", id.0);
-        assert_eq!(cluster.ask(id, &["SET", "key", &value]), ok());
+        assert_eq!(cluster.execute(id, &["SET", "key", &value]), ok());
         for reader in cluster.ids() {
-            assert_eq!(cluster.ask(reader, &["GET", "key"]), bulk(&value));
+            assert_eq!(cluster.execute(reader, &["GET", "key"]), bulk(&value));
         }
     }
 }
 
-/// They would wait for a leader that is not there.
+/// The strong read waits for an unreachable leader.
 #[test]
-fn a_read_that_may_be_stale_does_not_wait_for_those_of_other_connections() {
+fn weak_read_does_not_wait_for_reads_of_other_connections() {
     let mut cluster = Cluster::new(3);
     let follower = cluster.follower();
-    assert_eq!(cluster.ask(follower, &["SET", "key", "old"]), ok());
-    assert_eq!(cluster.ask(follower, &["GET", "key"]), bulk("old"));
+    assert_eq!(cluster.execute(follower, &["SET", "key", "old"]), ok());
+    assert_eq!(cluster.execute(follower, &["GET", "key"]), bulk("old"));
     cluster.isolate(follower);
     let strong = cluster.send_command(follower, &["GET", "key"]);
     cluster.run_for(Duration::from_millis(20));
     let call = Box::new(command(&["GET", "key"], None));
-    let stale = cluster.send(follower, Call::At { consistency: Some(Consistency::Eventual), call }, true);
+    let stale = cluster.send(
+        follower,
+        Call::WithConsistency { consistency: Some(Consistency::Eventual), call },
+        true,
+    );
     cluster.run_for(Duration::from_millis(20));
     assert_eq!((cluster.reply(stale), cluster.reply(strong)), (Some(&bulk("old")), None));
 }
 
 #[test]
-fn a_write_is_not_acknowledged_before_a_majority_holds_it_durably() {
+fn write_is_acknowledged_only_when_durable_on_a_majority() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
-    assert_eq!(cluster.ask(leader, &["SET", "key", "before"]), ok());
+    assert_eq!(cluster.execute(leader, &["SET", "key", "before"]), ok());
     for id in cluster.ids() {
-        cluster.stick_disk(id, true);
+        cluster.set_disk_stuck(id, true);
     }
     let write = cluster.send_command(leader, &["SET", "key", "after"]);
     cluster.run_for(Duration::from_millis(200));
     assert_eq!(cluster.reply(write), None, "nobody has synced it");
-    assert_eq!(cluster.ask(leader, &["GET", "key"]), bulk("before"), "and nobody may see it");
+    assert_eq!(cluster.execute(leader, &["GET", "key"]), bulk("before"), "and nobody may see it");
     let follower = cluster.follower();
-    cluster.stick_disk(leader, false);
+    cluster.set_disk_stuck(leader, false);
     cluster.run_for(Duration::from_millis(200));
     assert_eq!(cluster.reply(write), None, "one of three is no majority");
-    cluster.stick_disk(follower, false);
+    cluster.set_disk_stuck(follower, false);
     assert_eq!(cluster.wait(write), ok());
 }
 
@@ -74,7 +78,7 @@ fn acknowledged_writes_survive_the_crash_of_all_nodes() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
     for number in 0..50 {
-        assert_eq!(cluster.ask(leader, &["SET", &format!("key-{number}"), "value"]), ok());
+        assert_eq!(cluster.execute(leader, &["SET", &format!("key-{number}"), "value"]), ok());
     }
     for id in cluster.ids() {
         cluster.kill(id);
@@ -83,36 +87,36 @@ fn acknowledged_writes_survive_the_crash_of_all_nodes() {
         cluster.restart(id);
     }
     for number in 0..50 {
-        assert_eq!(cluster.ask(NodeId(2), &["GET", &format!("key-{number}")]), bulk("value"));
+        assert_eq!(cluster.execute(NodeId(2), &["GET", &format!("key-{number}")]), bulk("value"));
     }
 }
 
 #[test]
-fn the_others_go_on_when_the_leader_dies_and_it_catches_up_when_it_is_back() {
+fn cluster_survives_leader_crash_and_old_leader_catches_up() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
-    assert_eq!(cluster.ask(leader, &["INCR", "counter"]), integer(1));
+    assert_eq!(cluster.execute(leader, &["INCR", "counter"]), integer(1));
     cluster.kill(leader);
     let successor = cluster.leader();
     assert_ne!(successor, leader);
-    assert_eq!(cluster.ask(successor, &["INCR", "counter"]), integer(2));
+    assert_eq!(cluster.execute(successor, &["INCR", "counter"]), integer(2));
     cluster.restart(leader);
     cluster.converge();
-    assert_eq!(cluster.ask(leader, &["GET", "counter"]), bulk("2"));
-    cluster.assert_no_alarm();
+    assert_eq!(cluster.execute(leader, &["GET", "counter"]), bulk("2"));
+    cluster.assert_no_digest_mismatch();
 }
 
 #[test]
-fn a_leader_that_is_cut_off_answers_no_stale_read_and_its_lost_write_is_refused() {
+fn isolated_leader_serves_no_stale_read_and_its_write_is_refused() {
     let mut cluster = Cluster::new(3);
     let old = cluster.leader();
-    assert_eq!(cluster.ask(old, &["SET", "key", "old"]), ok());
+    assert_eq!(cluster.execute(old, &["SET", "key", "old"]), ok());
     cluster.isolate(old);
     let lost = cluster.send_command(old, &["SET", "key", "lost"]);
     cluster.run_for(Duration::from_millis(1_500));
     let new = cluster.leader();
     assert_ne!(new, old);
-    assert_eq!(cluster.ask(new, &["SET", "key", "new"]), ok());
+    assert_eq!(cluster.execute(new, &["SET", "key", "new"]), ok());
     let read = cluster.send_command(old, &["GET", "key"]);
     cluster.run_for(Duration::from_millis(300));
     assert_eq!(cluster.reply(read), None, "a replica that hears nobody cannot know what is current");
@@ -125,10 +129,10 @@ fn a_leader_that_is_cut_off_answers_no_stale_read_and_its_lost_write_is_refused(
 }
 
 #[test]
-fn without_a_majority_reads_are_refused_and_writes_are_unknown_in_time() {
+fn without_a_majority_reads_are_refused_and_writes_time_out_as_unknown() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
-    assert_eq!(cluster.ask(leader, &["SET", "key", "value"]), ok());
+    assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok());
     for id in cluster.ids() {
         if id != leader {
             cluster.kill(id);
@@ -144,7 +148,7 @@ fn without_a_majority_reads_are_refused_and_writes_are_unknown_in_time() {
 }
 
 #[test]
-fn a_read_behind_writes_of_its_connection_sees_them_on_every_node() {
+fn pipelined_read_sees_earlier_writes_on_every_node() {
     let mut cluster = Cluster::new(3);
     cluster.leader();
     for id in cluster.ids() {
@@ -158,7 +162,7 @@ fn a_read_behind_writes_of_its_connection_sees_them_on_every_node() {
 }
 
 #[test]
-fn pipelined_writes_are_prepared_one_over_the_other() {
+fn pipelined_writes_see_each_other() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
     let sent: Vec<_> = (0..100).map(|_| cluster.send_command(leader, &["INCR", "counter"])).collect();
@@ -172,7 +176,7 @@ fn pipelined_writes_are_prepared_one_over_the_other() {
 }
 
 #[test]
-fn a_token_runs_its_write_once_across_nodes_failover_and_restart() {
+fn token_runs_its_write_once_across_nodes_failover_and_restart() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
     let call = || command(&["INCR", "counter"], Some("token-1"));
@@ -194,16 +198,16 @@ fn a_token_runs_its_write_once_across_nodes_failover_and_restart() {
     }
     let again = cluster.send(leader, call(), false);
     assert_eq!(cluster.wait(again), integer(1));
-    assert_eq!(cluster.ask(leader, &["INCR", "counter"]), integer(2));
+    assert_eq!(cluster.execute(leader, &["INCR", "counter"]), integer(2));
 }
 
 #[test]
-fn doubled_messages_run_nothing_twice() {
+fn duplicated_messages_run_nothing_twice() {
     let mut cluster = Cluster::new(3);
     cluster.duplicate = true;
     let follower = cluster.follower();
     for count in 1..=30 {
-        assert_eq!(cluster.ask(follower, &["INCR", "counter"]), integer(count));
+        assert_eq!(cluster.execute(follower, &["INCR", "counter"]), integer(count));
     }
     cluster.converge();
 }
@@ -211,16 +215,19 @@ fn doubled_messages_run_nothing_twice() {
 fn watch(cluster: &mut Cluster, at: NodeId, key: &'static str) -> consort_core::Watch {
     let key = Bytes::from(key);
     let id = cluster.send(at, Call::Fingerprint { keys: vec![key.clone()] }, false);
-    let Reply::Done(Value::Array(prints)) = cluster.wait(id) else { panic!("no fingerprint") };
-    let Value::Bulk(print) = &prints[0] else { panic!("no fingerprint") };
-    consort_core::Watch { key, fingerprint: u128::from_le_bytes(print[..].try_into().expect("16 bytes")) }
+    let Reply::Done(Value::Array(fingerprints)) = cluster.wait(id) else { panic!("no fingerprint") };
+    let Value::Bulk(fingerprint) = &fingerprints[0] else { panic!("no fingerprint") };
+    consort_core::Watch {
+        key,
+        fingerprint: u128::from_le_bytes(fingerprint[..].try_into().expect("16 bytes")),
+    }
 }
 
 #[test]
-fn a_transaction_is_all_or_nothing_and_a_watched_key_stops_it() {
+fn transaction_is_atomic_and_aborts_on_a_changed_watch() {
     let mut cluster = Cluster::new(3);
     let follower = cluster.follower();
-    assert_eq!(cluster.ask(follower, &["SET", "{a}balance", "10"]), ok());
+    assert_eq!(cluster.execute(follower, &["SET", "{a}balance", "10"]), ok());
     let watch = watch(&mut cluster, follower, "{a}balance");
     let moves: &[&[&str]] =
         &[&["DECRBY", "{a}balance", "4"], &["INCRBY", "{a}other", "4"], &["GET", "{a}other"]];
@@ -230,28 +237,28 @@ fn a_transaction_is_all_or_nothing_and_a_watched_key_stops_it() {
     assert_eq!(cluster.wait(id), Reply::Done(expected));
     let id = cluster.send(follower, transaction(moves, vec![watch]), false);
     assert_eq!(cluster.wait(id), Reply::Done(Value::NullArray), "the watched key is another one now");
-    assert_eq!(cluster.ask(follower, &["GET", "{a}balance"]), bulk("6"));
+    assert_eq!(cluster.execute(follower, &["GET", "{a}balance"]), bulk("6"));
 }
 
-/// Whoever read it in between would write over the second change.
+/// A client that read the key between the two changes would overwrite the second.
 #[test]
-fn a_watched_key_that_was_changed_and_changed_back_stops_the_transaction() {
+fn watched_key_changed_and_restored_aborts_the_transaction() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
     let follower = cluster.follower();
-    assert_eq!(cluster.ask(leader, &["SET", "stock", "5"]), ok());
+    assert_eq!(cluster.execute(leader, &["SET", "stock", "5"]), ok());
     let set: &[&[&str]] = &[&["SET", "stock", "3"]];
     for at in [leader, follower] {
         let watched = watch(&mut cluster, at, "stock");
-        assert_eq!(cluster.ask(leader, &["DECR", "stock"]), integer(4));
-        assert_eq!(cluster.ask(at, &["GET", "stock"]), bulk("4"));
-        assert_eq!(cluster.ask(follower, &["INCR", "stock"]), integer(5));
+        assert_eq!(cluster.execute(leader, &["DECR", "stock"]), integer(4));
+        assert_eq!(cluster.execute(at, &["GET", "stock"]), bulk("4"));
+        assert_eq!(cluster.execute(follower, &["INCR", "stock"]), integer(5));
         let id = cluster.send(at, transaction(set, vec![watched]), false);
         assert_eq!(cluster.wait(id), Reply::Done(Value::NullArray));
     }
-    // A write that was under way when the watch began, and is seen only afterwards.
+    // Writes that are in flight when the watch begins and become visible only afterwards.
     for id in cluster.ids() {
-        cluster.stick_disk(id, true);
+        cluster.set_disk_stuck(id, true);
     }
     let writes = ["DECR", "INCR"].map(|command| cluster.send_command(leader, &[command, "stock"]));
     cluster.run_for(Duration::from_millis(5));
@@ -260,46 +267,47 @@ fn a_watched_key_that_was_changed_and_changed_back_stops_the_transaction() {
     cluster.run_for(Duration::from_millis(50));
     assert_eq!(cluster.reply(watching), None, "it would be of before");
     for id in cluster.ids() {
-        cluster.stick_disk(id, false);
+        cluster.set_disk_stuck(id, false);
     }
     assert_eq!(writes.map(|id| cluster.wait(id)), [integer(4), integer(5)]);
 
-    // Nobody knows what happened to it under another leader; the next attempt goes through.
+    // After a leader change the key's history is unknown, so the transaction aborts. The next attempt
+    // succeeds.
     let watched = watch(&mut cluster, follower, "stock");
     cluster.kill(leader);
     let id = cluster.send(follower, transaction(set, vec![watched]), false);
     assert_eq!(cluster.wait(id), Reply::Done(Value::NullArray));
     let watched = watch(&mut cluster, follower, "stock");
-    assert_eq!(cluster.ask(follower, &["SET", "other", "x"]), ok());
+    assert_eq!(cluster.execute(follower, &["SET", "other", "x"]), ok());
     let id = cluster.send(follower, transaction(set, vec![watched]), false);
     assert_eq!(cluster.wait(id), Reply::Done(Value::Array(vec![Value::OK])));
 }
 
 #[test]
-fn a_full_disk_refuses_writes_serves_reads_and_recovers() {
+fn full_disk_refuses_writes_serves_reads_and_recovers() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
-    assert_eq!(cluster.ask(leader, &["SET", "key", "value"]), ok());
-    assert_eq!(cluster.ask(leader, &["SET", "short", "lived", "PX", "30"]), ok());
+    assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok());
+    assert_eq!(cluster.execute(leader, &["SET", "short", "lived", "PX", "30"]), ok());
     for id in cluster.ids() {
-        cluster.disk_full(id, true);
+        cluster.set_disk_full(id, true);
     }
-    match cluster.ask(leader, &["SET", "key", "other"]) {
+    match cluster.execute(leader, &["SET", "key", "other"]) {
         Reply::Refused(text) => assert!(text.starts_with("DISKFULL "), "{text}"),
         other => panic!("{other:?}"),
     }
-    let looks: &[&[&str]] = &[&["GET", "key"], &["GET", "short"]];
+    let reads: &[&[&str]] = &[&["GET", "key"], &["GET", "short"]];
     cluster.run_for(Duration::from_millis(50));
     for id in cluster.ids() {
-        assert_eq!(cluster.ask(id, &["GET", "key"]), bulk("value"));
-        let looked = cluster.send(id, transaction(looks, Vec::new()), false);
+        assert_eq!(cluster.execute(id, &["GET", "key"]), bulk("value"));
+        let read = cluster.send(id, transaction(reads, Vec::new()), false);
         let values = ["value", "lived"].map(Value::bulk).to_vec();
-        assert_eq!(cluster.wait(looked), Reply::Done(Value::Array(values)), "nobody can write that it ended");
+        assert_eq!(cluster.wait(read), Reply::Done(Value::Array(values)), "nobody can write that it ended");
     }
     for id in cluster.ids() {
-        cluster.disk_full(id, false);
+        cluster.set_disk_full(id, false);
     }
-    assert_eq!(cluster.ask(leader, &["SET", "key", "other"]), ok());
+    assert_eq!(cluster.execute(leader, &["SET", "key", "other"]), ok());
 }
 
 fn fill(cluster: &mut Cluster, at: NodeId, round: u32) {
@@ -314,7 +322,7 @@ fn fill(cluster: &mut Cluster, at: NodeId, round: u32) {
 }
 
 #[test]
-fn a_replica_that_was_away_for_long_catches_up_while_writes_go_on() {
+fn long_absent_replica_catches_up_during_writes() {
     let mut cluster = Cluster::with(3, |options| options.snapshot_log_bytes = 100_000);
     let absent = cluster.follower();
     cluster.kill(absent);
@@ -334,23 +342,24 @@ fn a_replica_that_was_away_for_long_catches_up_while_writes_go_on() {
     let installed =
         |(node, event): &(NodeId, Event)| *node == absent && matches!(event, Event::SnapshotInstalled { .. });
     assert!(cluster.events.iter().any(installed), "the log no longer reached back");
-    cluster.assert_no_alarm();
+    cluster.assert_no_digest_mismatch();
     for id in cluster.ids() {
         cluster.restart(id);
     }
     cluster.converge();
-    assert_eq!(cluster.ask(absent, &["STRLEN", "key-7-2"]), integer(1_000));
+    assert_eq!(cluster.execute(absent, &["STRLEN", "key-7-2"]), integer(1_000));
 }
 
-/// It asks once how far the leader is, and what it hears while a state is on its way says nothing.
+/// The replica requests the leader's commit index once, and a reply that arrives during a snapshot transfer
+/// is of no use.
 #[test]
-fn a_replica_that_was_sent_a_state_finds_out_that_it_has_caught_up_though_nobody_reads() {
+fn replica_reports_caught_up_after_a_snapshot_without_reads() {
     for milliseconds in [1, 2, 3, 5, 10, 20, 40, 60, 80, 120] {
         let mut cluster = Cluster::with(3, |options| options.snapshot_log_bytes = 100_000);
         let (leader, absent) = (cluster.leader(), cluster.follower());
         cluster.kill(absent);
         (0..3).for_each(|round| fill(&mut cluster, leader, round));
-        // For a second time, so that a piece of the state may be the first that it hears.
+        // Restart twice, so that a snapshot chunk may be the first message that it receives.
         cluster.restart(absent);
         cluster.run_for(Duration::from_millis(milliseconds));
         cluster.restart(absent);
@@ -364,85 +373,85 @@ fn a_replica_that_was_sent_a_state_finds_out_that_it_has_caught_up_though_nobody
     }
 }
 
-/// A leader that takes long over a slice is deposed meanwhile, and the next one begins anew.
+/// A leader that spends too long on one slice is deposed, and its successor starts the transfer over.
 #[test]
-fn a_long_value_goes_to_another_replica_in_many_pieces() {
+fn large_value_is_transferred_in_many_chunks() {
     let mut cluster = Cluster::with(3, |options| options.snapshot_log_bytes = 100_000);
     let absent = cluster.follower();
     cluster.kill(absent);
     let leader = cluster.leader();
     let piece = "v".repeat(300_000);
     for number in 1..=10 {
-        assert_eq!(cluster.ask(leader, &["APPEND", "long", &piece]), integer(number * 300_000));
-        assert_eq!(cluster.ask(leader, &["HSET", "fields", &number.to_string(), &piece]), integer(1));
+        assert_eq!(cluster.execute(leader, &["APPEND", "long", &piece]), integer(number * 300_000));
+        assert_eq!(cluster.execute(leader, &["HSET", "fields", &number.to_string(), &piece]), integer(1));
     }
     for _ in 0..25 {
-        assert_eq!(cluster.ask(leader, &["SETRANGE", "long", "5", &piece]), integer(3_000_000));
+        assert_eq!(cluster.execute(leader, &["SETRANGE", "long", "5", &piece]), integer(3_000_000));
     }
     cluster.run_for(Duration::from_millis(200));
     cluster.restart(absent);
-    assert_eq!(cluster.ask(leader, &["SETRANGE", "long", "1499999", "middle"]), integer(3_000_000));
-    assert_eq!(cluster.ask(leader, &["APPEND", "long", "end"]), integer(3_000_003));
-    assert_eq!(cluster.ask(leader, &["HDEL", "fields", "7"]), integer(1));
+    assert_eq!(cluster.execute(leader, &["SETRANGE", "long", "1499999", "middle"]), integer(3_000_000));
+    assert_eq!(cluster.execute(leader, &["APPEND", "long", "end"]), integer(3_000_003));
+    assert_eq!(cluster.execute(leader, &["HDEL", "fields", "7"]), integer(1));
     cluster.converge();
     let installed =
         |(node, event): &(NodeId, Event)| *node == absent && matches!(event, Event::SnapshotInstalled { .. });
     assert!(cluster.events.iter().any(installed), "the log no longer reached back");
-    assert!((1..700_000).contains(&cluster.longest_piece), "{} bytes", cluster.longest_piece);
-    cluster.assert_no_alarm();
+    assert!((1..700_000).contains(&cluster.largest_chunk_bytes), "{} bytes", cluster.largest_chunk_bytes);
+    cluster.assert_no_digest_mismatch();
     for id in cluster.ids() {
         cluster.restart(id);
     }
     cluster.converge();
-    assert_eq!(cluster.ask(absent, &["GETRANGE", "long", "1499997", "1500006"]), bulk("vvmiddlevv"));
+    assert_eq!(cluster.execute(absent, &["GETRANGE", "long", "1499997", "1500006"]), bulk("vvmiddlevv"));
 }
 
 #[test]
-fn keys_end_though_a_clock_was_ahead_before() {
+fn keys_expire_after_a_clock_was_ahead() {
     const HOUR_MS: i64 = 3_600_000;
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
     cluster.advance_wall(HOUR_MS);
-    assert_eq!(cluster.ask(leader, &["SET", "key", "value"]), ok());
+    assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok());
     cluster.advance_wall(-HOUR_MS);
     for restarts in [false, true] {
         if restarts {
             cluster.ids().into_iter().for_each(|id| cluster.restart(id));
         }
         let leader = cluster.leader();
-        assert_eq!(cluster.ask(leader, &["SET", "lock", "1", "NX", "PX", "1500"]), ok());
-        assert_eq!(cluster.ask(leader, &["GET", "lock"]), bulk("1"));
+        assert_eq!(cluster.execute(leader, &["SET", "lock", "1", "NX", "PX", "1500"]), ok());
+        assert_eq!(cluster.execute(leader, &["GET", "lock"]), bulk("1"));
         cluster.run_for(Duration::from_millis(3_100));
-        assert_eq!(cluster.ask(leader, &["GET", "lock"]), Reply::Done(Value::Null));
+        assert_eq!(cluster.execute(leader, &["GET", "lock"]), Reply::Done(Value::Null));
     }
 }
 
 #[test]
-fn times_that_clients_name_are_those_of_the_wall_clock_though_it_was_ahead_before() {
+fn absolute_deadlines_use_the_wall_clock_after_it_was_ahead() {
     const HOUR_MS: i64 = 3_600_000;
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
     cluster.advance_wall(HOUR_MS);
-    assert_eq!(cluster.ask(leader, &["SET", "key", "value"]), ok());
+    assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok());
     cluster.advance_wall(-HOUR_MS);
     // In ten minutes.
     let (seconds, milliseconds) = ("1700000600", "1700000600000");
-    for (words, told) in [
+    for (words, expected) in [
         (&["SET", "key", "value", "EXAT", seconds][..], ok()),
         (&["SET", "key", "value", "PXAT", milliseconds], ok()),
         (&["GETEX", "key", "EXAT", seconds], bulk("value")),
         (&["EXPIREAT", "key", seconds], integer(1)),
         (&["PEXPIREAT", "key", milliseconds], integer(1)),
     ] {
-        assert_eq!(cluster.ask(leader, &["SET", "key", "value"]), ok());
-        assert_eq!(cluster.ask(leader, words), told, "{words:?}");
+        assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok());
+        assert_eq!(cluster.execute(leader, words), expected, "{words:?}");
         for id in cluster.ids() {
-            assert_eq!(cluster.ask(id, &["GET", "key"]), bulk("value"), "{words:?}");
-            assert_eq!(cluster.ask(id, &["EXPIRETIME", "key"]), integer(1_700_000_600), "{words:?}");
+            assert_eq!(cluster.execute(id, &["GET", "key"]), bulk("value"), "{words:?}");
+            assert_eq!(cluster.execute(id, &["EXPIRETIME", "key"]), integer(1_700_000_600), "{words:?}");
         }
     }
-    assert_eq!(cluster.ask(leader, &["SET", "key", "value", "EXAT", "1700000000"]), ok());
-    assert_eq!(cluster.ask(leader, &["GET", "key"]), Reply::Done(Value::Null), "that is over");
+    assert_eq!(cluster.execute(leader, &["SET", "key", "value", "EXAT", "1700000000"]), ok());
+    assert_eq!(cluster.execute(leader, &["GET", "key"]), Reply::Done(Value::Null), "that is over");
 }
 
 #[test]
@@ -463,7 +472,7 @@ fn tokens_survive_snapshots() {
 }
 
 #[test]
-fn a_log_that_is_replayed_at_a_start_leaves_all_that_it_does_when_applied_in_turn() {
+fn bulk_replay_matches_applying_entries_one_by_one() {
     for replay_from in [1, u64::MAX] {
         let mut cluster = Cluster::with(3, |options| {
             (options.replay_from, options.snapshot_log_bytes) = (replay_from, 2_000_000);
@@ -479,7 +488,7 @@ fn a_log_that_is_replayed_at_a_start_leaves_all_that_it_does_when_applied_in_tur
         cluster.ids().into_iter().for_each(|id| cluster.restart(id));
         let at_once = cluster.shard(leader).status().remove(0).applied;
         assert_eq!(at_once > 1_000, replay_from == 1, "{at_once} entries are applied by the start itself");
-        // The one that was away needs entries that the others have only on their disks.
+        // The absent replica needs entries that the others have only on disk.
         let leader = cluster.leader();
         cluster.converge();
         assert_eq!(cluster.shard(absent).status()[0].digest, before.digest);
@@ -494,18 +503,18 @@ fn a_log_that_is_replayed_at_a_start_leaves_all_that_it_does_when_applied_in_tur
         fill(&mut cluster, leader, 4);
         cluster.run_for(Duration::from_millis(500));
         assert!(taken(&cluster), "what was replayed counts for the size of the log");
-        cluster.assert_no_alarm();
+        cluster.assert_no_digest_mismatch();
     }
 }
 
 #[test]
-fn a_replica_goes_on_from_the_latest_time_that_it_has_replayed() {
+fn clock_resumes_from_the_latest_replayed_time() {
     let mut cluster = Cluster::with(3, |options| options.replay_from = 1);
     let leader = cluster.leader();
-    assert_eq!(cluster.ask(leader, &["SET", "lock", "1", "PX", "60000"]), ok());
+    assert_eq!(cluster.execute(leader, &["SET", "lock", "1", "PX", "60000"]), ok());
     cluster.advance_wall(50_000);
-    assert_eq!(cluster.ask(leader, &["SET", "key", "value"]), ok());
-    // What is committed goes to the disk with a new term, and the entry that begins one has no time.
+    assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok());
+    // Force a new term: it persists the commit index, and its first entry has no timestamp.
     cluster.converge();
     cluster.isolate(leader);
     cluster.run_for(Duration::from_secs(2));
@@ -516,12 +525,12 @@ fn a_replica_goes_on_from_the_latest_time_that_it_has_replayed() {
     let status = cluster.shard(leader).status().remove(0);
     assert_eq!(status.keys, 2, "both writes are replayed");
     let leader = cluster.leader();
-    let left = cluster.ask(leader, &["PTTL", "lock"]);
+    let left = cluster.execute(leader, &["PTTL", "lock"]);
     assert!(matches!(left, Reply::Done(Value::Integer(1..=10_000))), "{left:?}");
 }
 
 #[test]
-fn a_node_that_lost_its_disk_comes_back_under_a_new_name() {
+fn node_that_lost_its_disk_rejoins_with_a_new_id() {
     let mut cluster = Cluster::with(3, |options| options.snapshot_log_bytes = 100_000);
     let lost = cluster.follower();
     let leader = cluster.leader();
@@ -544,17 +553,17 @@ fn a_node_that_lost_its_disk_comes_back_under_a_new_name() {
     let membership = cluster.shard(leader).status()[0].membership.clone();
     assert!(membership.voters.contains(&new) && !membership.voters.contains(&lost), "{membership:?}");
     cluster.converge();
-    // The new one counts: with another node gone it makes up the majority.
+    // The new node votes: with another node down it completes the majority.
     let other =
         cluster.ids().into_iter().find(|&id| id != leader && id != new && id != lost).expect("a third node");
     cluster.kill(other);
-    assert_eq!(cluster.ask(leader, &["SET", "key", "value"]), ok());
-    assert_eq!(cluster.ask(new, &["GET", "key"]), bulk("value"));
+    assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok());
+    assert_eq!(cluster.execute(new, &["GET", "key"]), bulk("value"));
 }
 
-/// The node that was replaced still runs: it has no part in the partition, so it passes requests on, and rests.
+/// A replaced node that is still running has no replica, so it forwards requests and is otherwise idle.
 #[test]
-fn a_node_that_was_replaced_passes_requests_on() {
+fn replaced_node_forwards_requests() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
     let new = NodeId(9);
@@ -571,8 +580,8 @@ fn a_node_that_was_replaced_passes_requests_on() {
     });
     cluster.run_for(Duration::from_secs(1));
     assert!(cluster.shard(old).status().is_empty(), "it gave its replica up");
-    assert_eq!(cluster.ask(old, &["SET", "key", "value"]), ok());
-    assert_eq!(cluster.ask(old, &["GET", "key"]), bulk("value"));
+    assert_eq!(cluster.execute(old, &["SET", "key", "value"]), ok());
+    assert_eq!(cluster.execute(old, &["GET", "key"]), bulk("value"));
     cluster.run_for(Duration::from_secs(10));
     let before = cluster.wakes(old);
     cluster.run_for(Duration::from_secs(1));
@@ -581,72 +590,77 @@ fn a_node_that_was_replaced_passes_requests_on() {
 }
 
 #[test]
-fn leadership_is_handed_over_and_every_request_is_served() {
+fn leadership_transfer_serves_every_request() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
     let to = cluster.follower();
-    let order = Call::Admin(consort_replication::model::request::Admin::Transfer { to });
+    let transfer = Call::Admin(consort_replication::model::request::Admin::Transfer { to });
     let mut sent = Vec::new();
     for number in 0..40 {
         sent.push(cluster.send_command(leader, &["INCR", "counter"]));
         if number == 20 {
-            let order = cluster.send(leader, order.clone(), false);
-            sent.push(order);
+            let transfer = cluster.send(leader, transfer.clone(), false);
+            sent.push(transfer);
         }
         cluster.run_for(Duration::from_millis(2));
     }
     let done =
         sent.into_iter().filter(|&id| matches!(cluster.wait(id), Reply::Done(Value::Integer(_)))).count();
-    assert_eq!(cluster.ask(to, &["GET", "counter"]), bulk(&done.to_string()), "each that was done ran once");
+    assert_eq!(
+        cluster.execute(to, &["GET", "counter"]),
+        bulk(&done.to_string()),
+        "each that was done ran once"
+    );
     assert!(done >= 39, "a transfer refuses next to nothing: {done}");
 }
 
 #[test]
-fn a_write_that_fits_into_no_frame_is_refused() {
+fn oversized_write_is_refused() {
     let mut cluster = Cluster::with(3, |options| options.max_payload_bytes = 10_000);
     let leader = cluster.leader();
-    assert_eq!(cluster.ask(leader, &["SETRANGE", "{a}big", "9000", "x"]), integer(9_001));
-    assert_eq!(cluster.ask(leader, &["COPY", "{a}big", "{a}copy"]), integer(1));
+    assert_eq!(cluster.execute(leader, &["SETRANGE", "{a}big", "9000", "x"]), integer(9_001));
+    assert_eq!(cluster.execute(leader, &["COPY", "{a}big", "{a}copy"]), integer(1));
     let copies: &[&[&str]] = &[&["COPY", "{a}big", "{a}b"], &["COPY", "{a}big", "{a}c"]];
     let id = cluster.send(leader, transaction(copies, Vec::new()), false);
     match cluster.wait(id) {
         Reply::Refused(text) => assert!(text.starts_with("ERR "), "{text}"),
         other => panic!("{other:?}"),
     }
-    assert_eq!(cluster.ask(leader, &["EXISTS", "{a}b"]), integer(0));
+    assert_eq!(cluster.execute(leader, &["EXISTS", "{a}b"]), integer(0));
 }
 
-/// A node that stops hands over, to one that lives, and does not take leadership back although it is preferred.
+/// A stopping node transfers leadership to a live node, and does not take it back although it is the
+/// preferred leader.
 #[test]
-fn a_node_that_stops_leads_nothing_any_more() {
+fn stopping_node_gives_up_leadership() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader();
-    assert_eq!(cluster.ask(leader, &["SET", "key", "value"]), ok());
+    assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok());
     cluster.retire(leader);
     for _ in 0..50 {
         cluster.run_for(Duration::from_millis(100));
     }
     assert!(cluster.shard(leader).leads_none());
     assert_ne!(cluster.leader(), leader);
-    assert_eq!(cluster.ask(leader, &["GET", "key"]), bulk("value"), "it still serves until it is gone");
+    assert_eq!(cluster.execute(leader, &["GET", "key"]), bulk("value"), "it still serves until it is gone");
 }
 
-/// A request for a leader that is gone waits for the next one; it is not sent into the void and then called unknown.
+/// A request for a dead leader waits for the next one, instead of being sent anyway and reported as unknown.
 #[test]
 fn requests_wait_for_the_next_leader() {
     let mut cluster = Cluster::new(3);
     let follower = cluster.follower();
-    assert_eq!(cluster.ask(follower, &["INCR", "counter"]), integer(1));
+    assert_eq!(cluster.execute(follower, &["INCR", "counter"]), integer(1));
     let leader = cluster.leader();
     cluster.kill(leader);
     cluster.run_for(Duration::from_millis(5));
-    assert_eq!(cluster.ask(follower, &["INCR", "counter"]), integer(2));
+    assert_eq!(cluster.execute(follower, &["INCR", "counter"]), integer(2));
 }
 
-/// Commands of one connection take effect in the order in which they were sent, whoever leads meanwhile, and a read
-/// sees what stands before it and nothing of what stands behind it.
+/// A connection's commands take effect in the order sent, across leader changes. A read sees all earlier
+/// commands and no later ones.
 #[test]
-fn a_pipeline_keeps_its_order_while_the_leader_changes() {
+fn pipeline_keeps_its_order_across_leader_changes() {
     for at in 1..=3 {
         let mut cluster = Cluster::new(3);
         cluster.leader();
@@ -656,9 +670,9 @@ fn a_pipeline_keeps_its_order_while_the_leader_changes() {
             sent.push(cluster.send(NodeId(at), command(words, None), true));
             if number % 30 == 29 {
                 let to = cluster.follower();
-                let order = Call::Admin(consort_replication::model::request::Admin::Transfer { to });
+                let transfer = Call::Admin(consort_replication::model::request::Admin::Transfer { to });
                 let leader = cluster.leader();
-                cluster.send(leader, order, false);
+                cluster.send(leader, transfer, false);
             }
             if number % 3 == 0 {
                 cluster.run_for(Duration::from_millis(1));
@@ -685,33 +699,33 @@ fn a_pipeline_keeps_its_order_while_the_leader_changes() {
     }
 }
 
-/// After a restart of all, the node that is meant to lead does so at once: nobody has to hand leadership over again.
+/// After a full restart the preferred leader is elected at once, so no transfer is needed.
 #[test]
-fn after_a_restart_of_all_the_preferred_node_leads_first() {
+fn preferred_node_leads_first_after_a_full_restart() {
     for _ in 0..3 {
         let mut cluster = Cluster::new(3);
         cluster.run_for(Duration::from_secs(8));
         let preferred = cluster.ids()[0];
         assert_eq!(cluster.leader(), preferred, "it was handed over to it");
         let leader = cluster.leader();
-        assert_eq!(cluster.ask(leader, &["SET", "key", "value"]), ok());
+        assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok());
         cluster.ids().into_iter().for_each(|id| cluster.kill(id));
         cluster.ids().into_iter().for_each(|id| cluster.restart(id));
         cluster.run_for(Duration::from_millis(700));
         assert!(cluster.shard(preferred).leader(consort_core::PartitionId(0)) == Some(preferred));
-        assert_eq!(cluster.ask(preferred, &["GET", "key"]), bulk("value"));
+        assert_eq!(cluster.execute(preferred, &["GET", "key"]), bulk("value"));
     }
 }
 
-/// A peer whose frames are not what they should be is refused, and the node goes on.
+/// Malformed calls from a peer are refused, and the node keeps running.
 #[test]
-fn calls_that_no_node_would_forward_are_refused() {
+fn malformed_forwarded_calls_are_refused() {
     let mut cluster = Cluster::new(3);
     let (leader, follower) = (cluster.leader(), cluster.follower());
-    let about = |tag: u8, node: u64| [&[tag][..], &node.to_le_bytes()].concat();
-    // KEYSPACE LOST of a node that is not the one that gets the request, to whoever leads and to whoever does not.
-    let lost = [about(5, 99), about(6, 99)];
-    // A demand of a demand of a demand.
+    let admin_call = |tag: u8, node: u64| [&[tag][..], &node.to_le_bytes()].concat();
+    // `KEYSPACE LOST` addressed to a node other than the receiver, sent to both leader and follower.
+    let lost = [admin_call(5, 99), admin_call(6, 99)];
+    // Deeply nested acknowledgement levels.
     let nested = [7, 0, 0, 0, 0].repeat(1 << 20);
     let mut sequence = 1 << 40;
     for call in lost.into_iter().chain([nested, Vec::new(), vec![200]]) {
@@ -723,31 +737,31 @@ fn calls_that_no_node_would_forward_are_refused() {
             assert_eq!(cluster.refused_forwards, refused + 1, "{:?}", &call[..call.len().min(9)]);
         }
     }
-    assert_eq!(cluster.ask(leader, &["SET", "k", "v"]), Reply::Done(Value::OK));
+    assert_eq!(cluster.execute(leader, &["SET", "k", "v"]), Reply::Done(Value::OK));
 }
 
-/// What has to be applied first comes with a state, which may take minutes.
+/// The replica would have to wait for a snapshot, which may take minutes.
 #[test]
-fn a_replica_that_is_being_brought_up_has_reads_answered_by_the_leader() {
+fn replica_receiving_a_snapshot_forwards_reads_to_the_leader() {
     let mut cluster = Cluster::with(3, |options| options.snapshot_log_bytes = 1_000_000);
     let leader = cluster.leader();
-    let away = cluster.follower();
-    cluster.kill(away);
+    let absent = cluster.follower();
+    cluster.kill(absent);
     let value = "v".repeat(300_000);
     for round in 0..2 {
         for number in 0..100 {
-            assert_eq!(cluster.ask(leader, &["SET", &format!("key-{number}"), &value]), ok(), "{round}");
+            assert_eq!(cluster.execute(leader, &["SET", &format!("key-{number}"), &value]), ok(), "{round}");
         }
     }
-    assert_eq!(cluster.ask(leader, &["SET", "key", "value"]), ok());
-    cluster.restart(away);
+    assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok());
+    cluster.restart(absent);
     let is_sent = |(_, event): &(NodeId, Event)| matches!(event, Event::SnapshotSent { finished: false, .. });
     let is_installed = |(_, event): &(NodeId, Event)| matches!(event, Event::SnapshotInstalled { .. });
     while !cluster.events.iter().any(is_sent) {
         cluster.run_for(Duration::from_millis(1));
     }
     cluster.run_for(Duration::from_millis(3));
-    let read = cluster.send_command(away, &["GET", "key"]);
+    let read = cluster.send_command(absent, &["GET", "key"]);
     cluster.run_for(Duration::from_millis(8));
     assert!(!cluster.events.iter().any(is_installed), "it is under way");
     assert_eq!(cluster.reply(read), Some(&bulk("value")));
@@ -757,27 +771,27 @@ const OLD: NodeId = NodeId(1);
 const NEW: NodeId = NodeId(2);
 
 #[test]
-fn a_member_that_is_not_in_sync_has_reads_answered_by_the_primary() {
-    let mut cluster = Cluster::appointed(2, Acknowledgement::Sync, |_| {});
-    assert_eq!(cluster.ask(OLD, &["SET", "key", "before"]), ok());
-    // So it gets no further.
-    cluster.disk_full(NEW, true);
+fn out_of_sync_member_forwards_reads_to_the_primary() {
+    let mut cluster = Cluster::primary_replica(2, Acknowledgement::Sync, |_| {});
+    assert_eq!(cluster.execute(OLD, &["SET", "key", "before"]), ok());
+    // Stops it from catching up.
+    cluster.set_disk_full(NEW, true);
     cluster.configure(|configuration| configuration.in_sync = vec![OLD]);
-    assert_eq!(cluster.ask(OLD, &["SET", "key", "after"]), ok());
+    assert_eq!(cluster.execute(OLD, &["SET", "key", "after"]), ok());
     let read = cluster.send_command(NEW, &["GET", "key"]);
     cluster.run_for(Duration::from_millis(50));
     assert_eq!(cluster.reply(read), Some(&bulk("after")));
 }
 
-/// They are as far behind as one value is long, or as much as there was before all was flushed.
+/// A single large value, or a flush of much data, can put the members beyond the lag limit.
 #[test]
-fn writes_wait_while_the_members_in_sync_take_what_is_long() {
-    let mut cluster = Cluster::appointed(3, Acknowledgement::Async, |_| {});
+fn writes_wait_while_members_receive_a_large_write() {
+    let mut cluster = Cluster::primary_replica(3, Acknowledgement::Async, |_| {});
     cluster.alter(|group| group.policy.max_lag_bytes = 1 << 20);
     cluster.run_for(Duration::from_millis(100));
     let (part, whole) = ("v".repeat(800 << 10), "v".repeat(6 << 20));
     for number in 0..8 {
-        assert_eq!(cluster.ask(OLD, &["SET", &format!("key-{number}"), &part]), ok());
+        assert_eq!(cluster.execute(OLD, &["SET", &format!("key-{number}"), &part]), ok());
     }
     cluster.run_for(Duration::from_millis(500));
     for first in [&["FLUSHALL"][..], &["SET", "long", &whole]] {
@@ -785,24 +799,24 @@ fn writes_wait_while_the_members_in_sync_take_what_is_long() {
         for id in sent {
             assert_eq!(cluster.wait(id), ok(), "{}", first[0]);
         }
-        assert_eq!(cluster.ask(OLD, &["SET", "key", "value"]), ok(), "{}", first[0]);
+        assert_eq!(cluster.execute(OLD, &["SET", "key", "value"]), ok(), "{}", first[0]);
     }
-    // A disk that stands still is another matter.
-    cluster.stick_disk(NEW, true);
-    assert_eq!(cluster.ask(OLD, &["SET", "long", &whole]), ok());
+    // With a stuck disk, writes are refused.
+    cluster.set_disk_stuck(NEW, true);
+    assert_eq!(cluster.execute(OLD, &["SET", "long", &whole]), ok());
     let write = cluster.send_command(OLD, &["SET", "key", "value"]);
     let Reply::Refused(text) = cluster.wait(write) else { panic!("it was written") };
     assert!(text.starts_with("NOREPLICAS the replicas in sync are"), "{text}");
 }
 
 #[test]
-fn a_retry_of_what_was_done_is_never_told_that_nothing_was() {
-    let mut cluster = Cluster::appointed(2, Acknowledgement::Sync, |_| {});
+fn retry_of_a_completed_write_is_never_refused() {
+    let mut cluster = Cluster::primary_replica(2, Acknowledgement::Sync, |_| {});
     let add = || command(&["INCR", "counter"], Some("token"));
     let id = cluster.send(OLD, add(), false);
     assert_eq!(cluster.wait(id), integer(1));
     cluster.isolate(OLD);
-    // First its lease is over; then it knows that it hears nobody.
+    // First its lease expires; then it detects that it is isolated.
     for wait in [400, 600] {
         cluster.run_for(Duration::from_millis(wait));
         let again = cluster.send(OLD, add(), true);

@@ -1,76 +1,79 @@
-//! What is told of changed keys.
+//! Tests of keyspace notifications.
 
 use std::time::Duration;
 
-use consort_data::events::Wanted;
+use consort_data::events::NotificationFilter;
 use consort_raft::group::Acknowledgement;
 use consort_replication::contract::event::Event;
 
 use crate::support::{Cluster, ok};
 use crate::{NEW, OLD};
 
-/// All that any node has told so far, as `name key`.
-fn told(cluster: &Cluster) -> Vec<String> {
-    let told = cluster.events.iter().filter_map(|(_, event)| match event {
-        Event::Happened(happened) => Some(happened),
+/// All notifications emitted so far by any node, as `name key`.
+fn notifications(cluster: &Cluster) -> Vec<String> {
+    let notifications = cluster.events.iter().filter_map(|(_, event)| match event {
+        Event::KeyspaceEvents(events) => Some(events),
         _ => None,
     });
-    told.flatten().map(|of| format!("{} {}", of.name, String::from_utf8_lossy(&of.key))).collect()
+    notifications
+        .flatten()
+        .map(|event| format!("{} {}", event.name, String::from_utf8_lossy(&event.key)))
+        .collect()
 }
 
-fn tell(cluster: &Cluster) {
-    cluster.options.telling.set_wanted(Wanted::parse("KEA").expect("letters"));
+fn enable_notifications(cluster: &Cluster) {
+    cluster.options.notification_filter.set_filter(NotificationFilter::parse("KEA").expect("letters"));
 }
 
 #[test]
-fn a_change_is_told_once_whoever_asked_for_it() {
+fn change_is_notified_once_from_any_node() {
     let mut cluster = Cluster::new(3);
-    assert_eq!(cluster.ask(OLD, &["SET", "untold", "x"]), ok());
-    tell(&cluster);
+    assert_eq!(cluster.execute(OLD, &["SET", "untold", "x"]), ok());
+    enable_notifications(&cluster);
     for node in cluster.ids() {
-        assert_eq!(cluster.ask(node, &["SET", &format!("k{}", node.0), "x", "PX", "500"]), ok());
+        assert_eq!(cluster.execute(node, &["SET", &format!("k{}", node.0), "x", "PX", "500"]), ok());
     }
     cluster.run_for(Duration::from_secs(1));
-    let mut told = told(&cluster);
+    let mut told = notifications(&cluster);
     told.sort();
     let expected = ["expire", "expired", "set"].map(|name| [1, 2, 3].map(|node| format!("{name} k{node}")));
     assert_eq!(told, expected.concat());
 }
 
 #[test]
-fn what_a_leader_proposed_that_was_cut_off_is_not_told() {
+fn uncommitted_write_of_an_isolated_leader_is_not_notified() {
     let mut cluster = Cluster::new(3);
     let old = cluster.leader();
-    assert_eq!(cluster.ask(old, &["SET", "k", "x"]), ok());
-    tell(&cluster);
+    assert_eq!(cluster.execute(old, &["SET", "k", "x"]), ok());
+    enable_notifications(&cluster);
     cluster.isolate(old);
     cluster.send_command(old, &["SET", "lost", "x"]);
     cluster.run_for(Duration::from_millis(1_500));
     let new = cluster.leader();
-    assert_eq!(cluster.ask(new, &["SET", "k", "y"]), ok());
+    assert_eq!(cluster.execute(new, &["SET", "k", "y"]), ok());
     cluster.heal();
     cluster.run_for(Duration::from_secs(2));
     cluster.converge();
-    assert_eq!(told(&cluster), ["set k"]);
+    assert_eq!(notifications(&cluster), ["set k"]);
 }
 
-/// It had acknowledged it, since its keyspace asks for no more than that.
+/// The write was acknowledged, since the keyspace is asynchronous.
 #[test]
-fn what_a_failover_takes_back_is_not_told() {
-    let mut cluster = Cluster::appointed(2, Acknowledgement::Async, |_| {});
-    tell(&cluster);
-    assert_eq!(cluster.ask(OLD, &["SET", "k", "x"]), ok());
+fn write_lost_in_a_failover_is_not_notified() {
+    let mut cluster = Cluster::primary_replica(2, Acknowledgement::Async, |_| {});
+    enable_notifications(&cluster);
+    assert_eq!(cluster.execute(OLD, &["SET", "k", "x"]), ok());
     cluster.run_for(Duration::from_millis(100));
     cluster.isolate(OLD);
-    assert_eq!(cluster.ask(OLD, &["SET", "lost", "x"]), ok());
+    assert_eq!(cluster.execute(OLD, &["SET", "lost", "x"]), ok());
     cluster.configure(|configuration| {
         configuration.term += 1;
         configuration.primary = NEW;
         configuration.in_sync = vec![NEW];
     });
-    assert_eq!(cluster.ask(NEW, &["SET", "k", "y"]), ok());
+    assert_eq!(cluster.execute(NEW, &["SET", "k", "y"]), ok());
     cluster.heal();
-    cluster.tell_placement();
+    cluster.send_placement();
     cluster.run_for(Duration::from_secs(2));
-    assert_eq!(told(&cluster), ["set k", "set k"]);
+    assert_eq!(notifications(&cluster), ["set k", "set k"]);
 }

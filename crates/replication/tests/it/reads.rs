@@ -1,4 +1,4 @@
-//! Who answers reads, and from what: replicas that are cut off, that were primaries, that catch up.
+//! Tests of reads at isolated replicas, former primaries and replicas that are catching up.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use consort_replication::model::request::Call;
 use crate::support::{Cluster, bulk, command, ok};
 use crate::{NEW, OLD};
 
-const ANOTHER: NodeId = NodeId(4);
+const OUTSIDER: NodeId = NodeId(4);
 
-/// A group of three, and a node that has no vote in it.
-fn three_and_another(acknowledgement: Acknowledgement, change: impl FnOnce(&mut Group)) -> Cluster {
-    let mut cluster = Cluster::appointed(4, acknowledgement, |_| {});
+/// A group of three, and a fourth node that is not a member.
+fn group_and_outsider(acknowledgement: Acknowledgement, change: impl FnOnce(&mut Group)) -> Cluster {
+    let mut cluster = Cluster::primary_replica(4, acknowledgement, |_| {});
     cluster.alter(|group| {
-        group.configuration.replicas.retain(|node| *node != ANOTHER);
-        group.configuration.in_sync.retain(|node| *node != ANOTHER);
+        group.configuration.replicas.retain(|node| *node != OUTSIDER);
+        group.configuration.in_sync.retain(|node| *node != OUTSIDER);
         change(group);
     });
     cluster.run_for(Duration::from_millis(100));
@@ -25,23 +25,23 @@ fn three_and_another(acknowledgement: Acknowledgement, change: impl FnOnce(&mut 
 }
 
 fn get_at(consistency: Consistency) -> Call {
-    Call::At { consistency: Some(consistency), call: Box::new(command(&["GET", "key"], None)) }
+    Call::WithConsistency { consistency: Some(consistency), call: Box::new(command(&["GET", "key"], None)) }
 }
 
-/// Whatever writes wait for, and also where a copy is for reads alone.
+/// This holds at every acknowledgement level, and for read replicas too.
 #[test]
-fn every_replica_of_a_group_with_a_primary_answers_reads_that_may_be_stale() {
+fn every_replica_of_a_primary_serves_eventual_reads() {
     for (acknowledgement, relaxed) in [
         (Acknowledgement::Sync, false),
         (Acknowledgement::SemiSync(1), false),
         (Acknowledgement::Async, false),
         (Acknowledgement::Async, true),
     ] {
-        let mut cluster = three_and_another(acknowledgement, |group| {
+        let mut cluster = group_and_outsider(acknowledgement, |group| {
             group.policy.relaxed = relaxed;
-            group.readers = vec![ANOTHER];
+            group.read_replicas = vec![OUTSIDER];
         });
-        assert_eq!(cluster.ask(OLD, &["SET", "key", "value"]), ok());
+        assert_eq!(cluster.execute(OLD, &["SET", "key", "value"]), ok());
         cluster.run_for(Duration::from_millis(500));
         for id in cluster.ids() {
             cluster.isolate(id);
@@ -49,37 +49,37 @@ fn every_replica_of_a_group_with_a_primary_answers_reads_that_may_be_stale() {
         for id in cluster.ids() {
             let read = cluster.send(id, get_at(Consistency::Eventual), false);
             cluster.run_for(Duration::from_millis(5));
-            let what = format!("{id:?}, {acknowledgement:?}, {relaxed}");
-            assert_eq!(cluster.reply(read), Some(&bulk("value")), "{what}");
+            let case = format!("{id:?}, {acknowledgement:?}, {relaxed}");
+            assert_eq!(cluster.reply(read), Some(&bulk("value")), "{case}");
         }
     }
 }
 
-/// To ask a second one that cannot answer would take as long again.
+/// Trying another replica that cannot answer would double the delay.
 #[test]
-fn a_read_that_was_sent_back_goes_to_whom_the_replica_named() {
-    let mut cluster = three_and_another(Acknowledgement::Async, |_| {});
-    assert_eq!(cluster.ask(OLD, &["SET", "key", "before"]), ok());
+fn bounced_read_goes_to_the_suggested_node() {
+    let mut cluster = group_and_outsider(Acknowledgement::Async, |_| {});
+    assert_eq!(cluster.execute(OLD, &["SET", "key", "before"]), ok());
     cluster.run_for(Duration::from_millis(100));
-    // So nobody else can show it.
-    cluster.stick_disk(NodeId(3), true);
-    assert_eq!(cluster.ask(OLD, &["SET", "key", "after"]), ok());
+    // The write cannot become stable, so only the primary can serve it.
+    cluster.set_disk_stuck(NodeId(3), true);
+    assert_eq!(cluster.execute(OLD, &["SET", "key", "after"]), ok());
     cluster.run_for(Duration::from_millis(200));
     for _ in 0..30 {
-        let read = cluster.send(ANOTHER, get_at(Consistency::Bounded(100)), false);
+        let read = cluster.send(OUTSIDER, get_at(Consistency::Bounded(100)), false);
         cluster.run_for(Duration::from_millis(15));
         assert_eq!(cluster.reply(read), Some(&bulk("after")));
     }
 }
 
-/// It goes back to what all hold, and its successor has more that was acknowledged long ago.
+/// It rolls back to the stable state, while its successor has later writes that were acknowledged long ago.
 #[test]
-fn a_former_primary_keeps_a_bound() {
-    let mut cluster = Cluster::appointed(3, Acknowledgement::Async, |_| {});
-    assert_eq!(cluster.ask(OLD, &["SET", "key", "before"]), ok());
+fn former_primary_respects_the_staleness_bound() {
+    let mut cluster = Cluster::primary_replica(3, Acknowledgement::Async, |_| {});
+    assert_eq!(cluster.execute(OLD, &["SET", "key", "before"]), ok());
     cluster.run_for(Duration::from_millis(100));
-    cluster.stick_disk(NodeId(3), true);
-    assert_eq!(cluster.ask(OLD, &["SET", "key", "after"]), ok());
+    cluster.set_disk_stuck(NodeId(3), true);
+    assert_eq!(cluster.execute(OLD, &["SET", "key", "after"]), ok());
     cluster.run_for(Duration::from_millis(500));
     let bounded = || get_at(Consistency::Bounded(300));
     let read = cluster.send(OLD, bounded(), false);
@@ -93,37 +93,37 @@ fn a_former_primary_keeps_a_bound() {
         configuration.handed_over = false;
     });
     cluster.run_for(Duration::from_millis(3));
-    cluster.stick_disk(NodeId(3), false);
+    cluster.set_disk_stuck(NodeId(3), false);
     for _ in 0..20 {
         let read = cluster.send(OLD, bounded(), false);
-        // Until the successor serves, nobody can tell.
+        // The read may be refused until the successor serves.
         assert_ne!(cluster.wait(read), bulk("before"));
     }
-    assert_eq!(cluster.ask(OLD, &["GET", "key"]), bulk("after"));
+    assert_eq!(cluster.execute(OLD, &["GET", "key"]), bulk("after"));
 }
 
-/// The entries that it lacks are few and long.
+/// The missing entries are few but large.
 #[test]
-fn a_replica_that_catches_up_for_long_has_reads_answered_by_the_leader() {
+fn lagging_replica_forwards_reads_to_the_leader() {
     let mut cluster = Cluster::with(3, |options| {
         options.raft.max_append_bytes = 100_000;
         options.raft.max_inflight_bytes = 100_000;
     });
     let leader = cluster.leader();
-    let away = cluster.follower();
-    cluster.kill(away);
+    let absent = cluster.follower();
+    cluster.kill(absent);
     let value = "v".repeat(100_000);
     for _ in 0..400 {
-        assert_eq!(cluster.ask(leader, &["SET", "long", &value]), ok());
+        assert_eq!(cluster.execute(leader, &["SET", "long", &value]), ok());
     }
-    assert_eq!(cluster.ask(leader, &["SET", "key", "value"]), ok());
-    cluster.restart(away);
+    assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok());
+    cluster.restart(absent);
     cluster.run_for(Duration::from_millis(200));
     for wait in [150, 10, 10] {
-        let read = cluster.send_command(away, &["GET", "key"]);
+        let read = cluster.send_command(absent, &["GET", "key"]);
         cluster.run_for(Duration::from_millis(wait));
         assert_eq!(cluster.reply(read), Some(&bulk("value")));
     }
     let applied = |id| cluster.shard(id).status()[0].applied;
-    assert!(applied(away) < applied(leader), "it still does");
+    assert!(applied(absent) < applied(leader), "it still does");
 }

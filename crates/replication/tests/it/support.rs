@@ -1,8 +1,8 @@
-//! A cluster of shards whose network, disks and clocks the test moves by hand.
+//! A cluster of shards whose network, disks and clocks are driven by the test.
 //!
-//! Nothing happens by itself: [`Cluster::run_for`] lets time pass and delivers what is allowed through. A disk keeps what was
-//! given to it in order, and only what was synced survives [`Cluster::restart`]. Strategy-independent: a test names no
-//! role and no message.
+//! Nothing happens on its own: [`Cluster::run_for`] advances time and delivers the messages that are not
+//! blocked. A disk keeps writes in order, and only synced ones survive [`Cluster::restart`]. The harness is
+//! independent of the strategy, so tests need not name roles or messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -11,7 +11,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use consort_core::{Batch, Lost, NodeId, Now, PartitionId, SnapshotWrite, Time, Write};
 use consort_data::{Command, Table};
-use consort_raft::group::{Acknowledgement, Ask, Configuration, Group, PrimaryReplica, Wish};
+use consort_raft::group::{
+    Acknowledgement, Configuration, Group, PrimaryReplica, Reconfiguration, ReconfigurationRequest,
+};
 use consort_replication::contract::event::Event;
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
@@ -22,13 +24,13 @@ use consort_replication::{Input, Output, Placement, Reply, Request, Shard};
 use consort_resp::Value;
 
 const PARTITION: PartitionId = PartitionId(0);
-/// The one group of a `primary-replica` keyspace.
+/// The only group of a `primary-replica` keyspace.
 const GROUP: PartitionId = PartitionId(1 << 16);
-/// Votes on the catalogue: that is the test.
-const GOVERNOR: NodeId = NodeId(1000);
+/// The catalogue's only voter, played by the test itself.
+const CONTROLLER: NodeId = NodeId(1000);
 const STEP: Duration = Duration::from_millis(1);
 
-/// The disk of a node: what is synced and what is not.
+/// A node's disk, with its synced and unsynced writes.
 #[derive(Debug, Default)]
 struct Disk {
     durable: Vec<Write>,
@@ -42,19 +44,18 @@ struct Node {
     shard: Option<Shard>,
     inputs: VecDeque<Input>,
     disk: Disk,
-    /// The disk takes writes and never says that they are durable.
+    /// The disk accepts writes but never reports them durable.
     stuck: bool,
     incarnation: u64,
-    /// How often it wanted to be woken by the clock.
+    /// The number of timer wake-ups.
     wakes: u64,
     /// The error of its wall clock.
     wall_error_ms: i64,
 }
 
-/// The cluster.
 #[derive(Debug)]
 pub struct Cluster {
-    /// That which all requests are for.
+    /// The target of all requests.
     partition: PartitionId,
     nodes: BTreeMap<NodeId, Node>,
     placement: Arc<Placement>,
@@ -65,18 +66,18 @@ pub struct Cluster {
     replies: BTreeMap<RequestId, Reply>,
     next_request: u64,
     pub events: Vec<(NodeId, Event)>,
-    /// Answers to forwarded calls which say that nothing was done.
+    /// The number of forwarded calls that were refused.
     pub refused_forwards: u64,
-    /// Bytes of the longest piece of a state that one node sent another.
-    pub longest_piece: usize,
-    /// What replicas asked the catalogue for.
-    pub wishes: Vec<Wish>,
-    /// Of nodes that start from now on.
+    /// The size in bytes of the largest snapshot chunk sent.
+    pub largest_chunk_bytes: usize,
+    /// The reconfigurations that replicas requested.
+    pub reconfigurations: Vec<Reconfiguration>,
+    /// The options of nodes started from now on.
     pub options: Options,
 }
 
 impl Cluster {
-    /// Nodes 1 to `size`, all of them replicas of one partition, with every time in the options as is.
+    /// Nodes 1 to `size`, all replicas of one partition, with default options.
     pub fn new(size: u64) -> Cluster {
         Cluster::with(size, |_| {})
     }
@@ -84,32 +85,33 @@ impl Cluster {
     pub fn with(size: u64, adjust: impl FnOnce(&mut Options)) -> Cluster {
         let ids: Vec<NodeId> = (1..=size).map(NodeId).collect();
         let placement = Placement::round_robin(&ids, 1, size as usize);
-        Cluster::of(PARTITION, ids, placement, adjust)
+        Cluster::from_placement(PARTITION, ids, placement, adjust)
     }
 
-    /// Nodes 1 to `size`, all of them in sync in the one group of a `primary-replica` keyspace. The first is the primary.
-    pub fn appointed(
+    /// Nodes 1 to `size`, all in sync in the only group of a `primary-replica` keyspace. The first is the
+    /// primary.
+    pub fn primary_replica(
         size: u64,
         acknowledgement: Acknowledgement,
         adjust: impl FnOnce(&mut Options),
     ) -> Cluster {
         let ids: Vec<NodeId> = (1..=size).map(NodeId).collect();
         let configuration =
-            Configuration::founding((0, consort_data::slot::SLOTS - 1), ids.clone(), acknowledgement);
+            Configuration::initial((0, consort_data::slot::SLOTS - 1), ids.clone(), acknowledgement);
         let group =
-            Group { configuration, policy: PrimaryReplica::new(acknowledgement), readers: Vec::new() };
-        let mut placement = Placement::round_robin(&[GOVERNOR], 1, 1);
-        placement.catalogue = vec![GOVERNOR];
-        placement.members = ids.iter().copied().chain([GOVERNOR]).collect();
+            Group { configuration, policy: PrimaryReplica::new(acknowledgement), read_replicas: Vec::new() };
+        let mut placement = Placement::round_robin(&[CONTROLLER], 1, 1);
+        placement.catalogue = vec![CONTROLLER];
+        placement.members = ids.iter().copied().chain([CONTROLLER]).collect();
         placement.keyspaces_numbered = 1;
         placement.groups.insert(GROUP, group);
-        let mut cluster = Cluster::of(GROUP, ids, placement, adjust);
-        // The nodes compare clocks: a primary that has never heard a peer waits for one.
+        let mut cluster = Cluster::from_placement(GROUP, ids, placement, adjust);
+        // Let the nodes compare clocks: a primary waits until it has heard from a peer.
         cluster.run_for(STEP * 3);
         cluster
     }
 
-    fn of(
+    fn from_placement(
         partition: PartitionId,
         ids: Vec<NodeId>,
         placement: Placement,
@@ -128,8 +130,8 @@ impl Cluster {
             next_request: 0,
             events: Vec::new(),
             refused_forwards: 0,
-            longest_piece: 0,
-            wishes: Vec::new(),
+            largest_chunk_bytes: 0,
+            reconfigurations: Vec::new(),
             options,
         };
         for id in ids {
@@ -138,7 +140,7 @@ impl Cluster {
         cluster
     }
 
-    /// Adds a node with an empty disk, which knows the placement.
+    /// Adds a node with an empty disk and the current placement.
     pub fn add(&mut self, id: NodeId) {
         let disk = Disk::default();
         let node = Node {
@@ -158,7 +160,7 @@ impl Cluster {
         self.nodes.keys().copied().collect()
     }
 
-    /// Kills a node: what was not synced is gone.
+    /// Kills a node, losing its unsynced writes.
     pub fn kill(&mut self, id: NodeId) {
         let node = self.node(id);
         node.shard = None;
@@ -173,7 +175,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a node (again) from what is durable.
+    /// Starts or restarts a node from its durable state.
     pub fn restart(&mut self, id: NodeId) {
         self.kill(id);
         let (placement, now, mut options) = (self.placement.clone(), self.now_at(id), self.options.clone());
@@ -196,23 +198,23 @@ impl Cluster {
         self.nodes.get_mut(&id).expect("a node of the cluster")
     }
 
-    /// All nodes learn that the partition is to be moved, or has been.
+    /// Changes the partition's placement and sends it to all nodes.
     pub fn place(&mut self, change: impl FnOnce(&mut PartitionPlacement)) {
         let mut placement = (*self.placement).clone();
         placement.epoch += 1;
-        // Governed from somewhere else: what leaders report to it is of no interest here.
-        placement.catalogue = vec![GOVERNOR];
+        // The catalogue is on an absent node, so reports to it are discarded.
+        placement.catalogue = vec![CONTROLLER];
         change(&mut placement.partitions[0]);
         self.placement = Arc::new(placement);
-        self.tell_placement();
+        self.send_placement();
     }
 
-    /// The catalogue decides something of the group.
+    /// Changes the group's configuration, as the catalogue would.
     pub fn configure(&mut self, change: impl FnOnce(&mut Configuration)) {
         self.alter(|group| change(&mut group.configuration));
     }
 
-    /// The same, also of what its keyspace asks for and of copies for reads alone.
+    /// Like `configure`, but can also change the policy and the read replicas.
     pub fn alter(&mut self, change: impl FnOnce(&mut Group)) {
         let mut placement = (*self.placement).clone();
         placement.epoch += 1;
@@ -220,11 +222,11 @@ impl Cluster {
         group.configuration.version += 1;
         change(group);
         self.placement = Arc::new(placement);
-        self.tell_placement();
+        self.send_placement();
     }
 
-    /// All hear of it but those that are cut off.
-    pub fn tell_placement(&mut self) {
+    /// Sends the placement to all nodes that are not isolated.
+    pub fn send_placement(&mut self) {
         for id in self.ids() {
             let input = Input::Placement(self.placement.clone());
             if !self.cut.contains(&(id, id)) {
@@ -233,16 +235,16 @@ impl Cluster {
         }
     }
 
-    /// From now on the disk of this node syncs nothing.
-    pub fn stick_disk(&mut self, id: NodeId, stuck: bool) {
+    /// Stops or resumes syncs on this node's disk.
+    pub fn set_disk_stuck(&mut self, id: NodeId, stuck: bool) {
         self.node(id).stuck = stuck;
     }
 
-    pub fn disk_full(&mut self, id: NodeId, full: bool) {
+    pub fn set_disk_full(&mut self, id: NodeId, full: bool) {
         self.node(id).inputs.push_back(Input::Disk { full });
     }
 
-    /// Nothing passes between `id` and the others.
+    /// Blocks all messages to and from `id`.
     pub fn isolate(&mut self, id: NodeId) {
         for other in self.ids() {
             self.cut.insert((id, other));
@@ -260,7 +262,7 @@ impl Cluster {
         self.run_for(self.options.raft.heartbeat_interval * 3);
     }
 
-    /// Sets the wall clock of one node wrong, or right with 0.
+    /// Sets the error of one node's wall clock; 0 corrects it.
     pub fn set_wall_error(&mut self, id: NodeId, error_ms: i64) {
         self.node(id).wall_error_ms = error_ms;
     }
@@ -269,15 +271,16 @@ impl Cluster {
         Now { wall_ms: self.now.wall_ms.saturating_add_signed(self.nodes[&id].wall_error_ms), ..self.now }
     }
 
-    /// Sends a request to a node; the answer is looked up with [`Cluster::reply`].
+    /// Sends a request to a node. [`Cluster::reply`] returns the reply.
     pub fn send(&mut self, to: NodeId, call: Call, ordered: bool) -> RequestId {
         self.next_request += 1;
         let id = RequestId(self.next_request);
         let deadline = self.now.time + Duration::from_secs(3);
-        // What is to keep its order comes on one connection of the node.
-        let origin = if ordered { 0 } else { id.0 };
+        // Ordered requests share one connection.
+        let connection = if ordered { 0 } else { id.0 };
         let (partition, keyspaces) = (self.partition, self.placement.keyspaces_numbered);
-        let request = Request { id, origin, partition, layout: 1, keyspaces, call, deadline, ordered };
+        let request =
+            Request { id, connection, partition, partition_count: 1, keyspaces, call, deadline, ordered };
         self.node(to).inputs.push_back(Input::Request(request));
         id
     }
@@ -290,8 +293,8 @@ impl Cluster {
         self.replies.get(&id)
     }
 
-    /// Sends a command and lets time pass until it is answered.
-    pub fn ask(&mut self, to: NodeId, words: &[&str]) -> Reply {
+    /// Sends a command and advances time until it is answered.
+    pub fn execute(&mut self, to: NodeId, words: &[&str]) -> Reply {
         let id = self.send_command(to, words);
         self.wait(id)
     }
@@ -306,20 +309,20 @@ impl Cluster {
         panic!("request {id:?} was never answered");
     }
 
-    /// Lets time pass: a message or a sync takes one millisecond.
+    /// Advances time. A message or a sync takes one millisecond.
     pub fn run_for(&mut self, duration: Duration) {
         let until = self.now.time + duration;
         while self.now.time < until {
             self.now.time = self.now.time + STEP;
             self.now.wall_ms += 1;
             for id in self.ids() {
-                self.turn(id);
+                self.step_node(id);
             }
         }
     }
 
-    /// Everything that one node has to do at this moment.
-    fn turn(&mut self, id: NodeId) {
+    /// Processes one node's pending inputs, syncs and timers.
+    fn step_node(&mut self, id: NodeId) {
         let now = self.now_at(id);
         let node = self.node(id);
         let Some(mut shard) = node.shard.take() else { return };
@@ -342,13 +345,16 @@ impl Cluster {
         }
         node.shard = Some(shard);
         for output in outputs {
-            self.carry_out(id, output);
+            self.handle_output(id, output);
         }
     }
 
-    fn carry_out(&mut self, id: NodeId, output: Output) {
+    fn handle_output(&mut self, id: NodeId, output: Output) {
         match output {
-            Output::Send { message: Message::Ask(Ask { wish, .. }), .. } => self.wishes.push(wish),
+            Output::Send {
+                message: Message::Reconfigure(ReconfigurationRequest { reconfiguration: wish, .. }),
+                ..
+            } => self.reconfigurations.push(wish),
             Output::Send { to, message } => self.deliver(id, to, &message),
             Output::Persist(batch) => self.node(id).disk.waiting.push_back(batch),
             Output::Fetch { partition, from, to, .. } => {
@@ -380,7 +386,7 @@ impl Cluster {
         wire::encode(message, &mut bytes);
         let bytes = bytes.freeze();
         if matches!(message, Message::SnapshotChunk(_)) {
-            self.longest_piece = self.longest_piece.max(bytes.len());
+            self.largest_chunk_bytes = self.largest_chunk_bytes.max(bytes.len());
         }
         for _ in 0..if self.duplicate { 2 } else { 1 } {
             let message = wire::decode(bytes.clone()).expect("what was encoded can be decoded");
@@ -388,7 +394,7 @@ impl Cluster {
         }
     }
 
-    /// A peer forwards a call in these bytes, which it need not have made as we would.
+    /// Delivers a forward with arbitrary, possibly malformed, call bytes.
     pub fn forward(&mut self, from: NodeId, to: NodeId, sequence: u64, call: Vec<u8>) {
         let incarnation = from.0 * 1000 + self.node(from).incarnation;
         let receiver_incarnation = to.0 * 1000 + self.node(to).incarnation;
@@ -397,15 +403,15 @@ impl Cluster {
             receiver_incarnation,
             sequence,
             generation: 0,
-            origin: 1,
+            connection: 1,
             deadline_ms: 1000,
-            layout: 0,
+            routing_counts: 0,
             call: call.into(),
         };
         self.node(to).inputs.push_back(Input::Message { from, incarnation, message });
     }
 
-    /// The node is about to stop.
+    /// Begins a graceful shutdown of the node.
     pub fn retire(&mut self, id: NodeId) {
         let now = self.now;
         let node = self.node(id);
@@ -413,7 +419,7 @@ impl Cluster {
         node.inputs.push_back(Input::Wake);
     }
 
-    /// How often a node was woken by the clock so far.
+    /// The number of timer wake-ups of a node so far.
     pub fn wakes(&self, id: NodeId) -> u64 {
         self.nodes[&id].wakes
     }
@@ -422,16 +428,16 @@ impl Cluster {
         self.nodes[&id].shard.as_ref().expect("the node runs")
     }
 
-    /// The leader that a majority of the running nodes agrees on, after letting time pass until there is one.
+    /// Advances time until a majority of the nodes agrees on a running leader, and returns it.
     pub fn leader(&mut self) -> NodeId {
         for _ in 0..10_000 {
             self.run_for(STEP);
             let running: Vec<NodeId> =
                 self.ids().into_iter().filter(|id| self.nodes[id].shard.is_some()).collect();
-            let told: Vec<NodeId> =
+            let reported: Vec<NodeId> =
                 running.iter().filter_map(|&id| self.shard(id).leader(self.partition)).collect();
             for &leader in &running {
-                let votes = told.iter().filter(|&&told| told == leader).count();
+                let votes = reported.iter().filter(|&&reported| reported == leader).count();
                 if votes * 2 > self.nodes.len() && !self.shard(leader).leads_none() {
                     return leader;
                 }
@@ -440,14 +446,14 @@ impl Cluster {
         panic!("no leader");
     }
 
-    /// Some running node that does not lead.
+    /// A running node other than the leader.
     pub fn follower(&mut self) -> NodeId {
         let leader = self.leader();
         let others = self.ids().into_iter().filter(|&id| id != leader && self.nodes[&id].shard.is_some());
         others.into_iter().next().expect("a follower")
     }
 
-    /// Lets time pass until all running nodes have applied the same and hold the same.
+    /// Advances time until all running replicas have the same applied index and digest.
     pub fn converge(&mut self) {
         for _ in 0..10_000 {
             self.run_for(STEP);
@@ -464,8 +470,8 @@ impl Cluster {
         panic!("the replicas do not converge");
     }
 
-    /// No replica found another one's state to differ from its own.
-    pub fn assert_no_alarm(&self) {
+    /// Asserts that no replica reported a digest mismatch.
+    pub fn assert_no_digest_mismatch(&self) {
         for (node, event) in &self.events {
             assert!(!matches!(event, Event::DigestMismatch { .. }), "{node:?}: {event:?}");
         }
@@ -473,20 +479,20 @@ impl Cluster {
 }
 
 impl Disk {
-    /// The log of a partition: the index after which it begins, and its entries.
-    fn log(&self, of: PartitionId) -> (u64, Vec<consort_core::Entry>) {
+    /// A partition's log: the index after which it begins, and its entries.
+    fn log(&self, target: PartitionId) -> (u64, Vec<consort_core::Entry>) {
         let (mut start, mut entries) = (0, Vec::<consort_core::Entry>::new());
         for write in &self.durable {
             match write {
-                Write::Append { partition, entry } if *partition == of => {
+                Write::Append { partition, entry } if *partition == target => {
                     entries.retain(|former| former.index < entry.index);
                     entries.push(entry.clone());
                 }
-                Write::Trim { partition, index } if *partition == of && *index > start => {
+                Write::Trim { partition, index } if *partition == target && *index > start => {
                     start = *index;
                     entries.retain(|entry| entry.index > *index);
                 }
-                Write::Reset { partition, index } if *partition == of => {
+                Write::Reset { partition, index } if *partition == target => {
                     start = *index;
                     entries.clear();
                 }
@@ -496,17 +502,17 @@ impl Disk {
         (start, entries)
     }
 
-    fn recover(&self, of: PartitionId) -> Recovered {
+    fn recover(&self, target: PartitionId) -> Recovered {
         let state = self.durable.iter().rev().find_map(|write| match write {
-            Write::State { partition, state } if *partition == of => Some(state.clone()),
+            Write::State { partition, state } if *partition == target => Some(state.clone()),
             _ => None,
         });
         let lost: Option<Vec<Lost>> = self.durable.iter().rev().find_map(|write| match write {
-            Write::Lost { partition, entries } if *partition == of => Some(entries.clone()),
+            Write::Lost { partition, entries } if *partition == target => Some(entries.clone()),
             _ => None,
         });
-        let (log_start, entries) = self.log(of);
-        let found = self.snapshots.get(&of);
+        let (log_start, entries) = self.log(target);
+        let found = self.snapshots.get(&target);
         let snapshot = found.map(|(_, meta, chunks)| {
             let mut table = Table::with_slots(0, consort_data::slot::SLOTS - 1);
             for chunk in chunks {
@@ -516,9 +522,10 @@ impl Disk {
         });
         let newest_snapshot = found.map_or(0, |(id, ..)| *id);
         Recovered {
-            partition: of,
+            partition: target,
             state,
-            snapshot: snapshot.map(|(meta, table)| (meta, consort_replication::shard::Content::Table(table))),
+            snapshot: snapshot
+                .map(|(meta, table)| (meta, consort_replication::shard::SnapshotContent::Table(table))),
             newest_snapshot,
             log_start,
             entries: entries.into_iter().collect(),
@@ -545,7 +552,7 @@ impl Disk {
                 None
             }
             SnapshotWrite::Discard { partition } => {
-                self.chunks.retain(|(of, _), _| *of != partition);
+                self.chunks.retain(|(target, _), _| *target != partition);
                 self.snapshots.remove(&partition);
                 None
             }
@@ -557,14 +564,14 @@ fn arguments(words: &[&str]) -> Vec<Bytes> {
     words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
 }
 
-/// A call of a command by its words.
+/// Builds the call for a command.
 pub fn command(words: &[&str], token: Option<&str>) -> Call {
     let command = Command::lookup(words[0].as_bytes()).expect("a known command");
     let token = token.map(|token| Bytes::copy_from_slice(token.as_bytes()));
     Call::Command { command, arguments: arguments(words), token }
 }
 
-/// A call of `MULTI ... EXEC`.
+/// Builds the call for `MULTI ... EXEC`.
 pub fn transaction(commands: &[&[&str]], watches: Vec<consort_core::Watch>) -> Call {
     let commands = commands.iter().map(|words| {
         let command = Command::lookup(words[0].as_bytes()).expect("a known command");

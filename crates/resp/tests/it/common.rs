@@ -1,10 +1,11 @@
-//! What several tests need.
+//! Helpers shared by the integration tests.
 
 use bytes::Bytes;
 use consort_resp::Value;
 use proptest::prelude::*;
 
-/// Any value whose decoding gives it back (RESP3 has one null, and a NaN is not equal to itself).
+/// Generates values that round-trip exactly. This excludes `NullArray`, since RESP3 has a single null, and
+/// NaN.
 pub fn any_value() -> impl Strategy<Value = Value> {
     let text = "[ -~é]{0,12}";
     let bytes = || prop::collection::vec(any::<u8>(), 0..24).prop_map(Bytes::from);

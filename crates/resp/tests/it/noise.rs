@@ -1,9 +1,10 @@
-//! Millions of random and mutated bytes: no decoder panics, and none takes much more memory than it was sent bytes.
+//! Feeds millions of random and mutated bytes to the decoders, which must not panic or use memory out of
+//! proportion to their input.
 
 use bytes::BytesMut;
 use consort_resp::{Limits, Protocol, RequestDecoder, Value, ValueDecoder, encode, encode_request};
 
-/// A small seeded generator (splitmix64): the same bytes in every run.
+/// A deterministic random number generator (SplitMix64).
 struct Random(u64);
 
 impl Random {
@@ -26,7 +27,7 @@ impl Random {
 
 const ALPHABET: &[u8] = b"*$+-:_#,(!=%~>|?0123456789\r\n\r\n\"'\\x atf";
 
-/// A few kilobytes of one kind: nonsense, the protocol's own characters, or valid traffic with some bytes changed.
+/// Generates a few kilobytes of random bytes, protocol characters, or valid traffic with a few mutations.
 fn input(random: &mut Random) -> Vec<u8> {
     let length = 1 + random.below(4096);
     match random.below(4) {
@@ -42,8 +43,8 @@ fn input(random: &mut Random) -> Vec<u8> {
                 }
             }
             for _ in 0..random.below(3) {
-                let place = random.below(out.len());
-                out[place] =
+                let index = random.below(out.len());
+                out[index] =
                     if random.below(2) == 0 { random.byte() } else { ALPHABET[random.below(ALPHABET.len())] };
             }
             out.to_vec()
@@ -79,29 +80,30 @@ fn value(random: &mut Random, depth: usize) -> Value {
     }
 }
 
-/// What decoding `fed` bytes may hold at most: a value costs tens of bytes where its text may cost three, lists double
-/// as they grow, and every open aggregate reserves a little.
+/// Memory allowed after `fed` bytes of input. A three-byte value takes tens of bytes in memory, vectors
+/// double as they grow, and every open aggregate preallocates a little.
 fn allowed_bytes(fed: usize, overhead: usize) -> usize {
     64 * fed + overhead
 }
 
 /// A decoder under test.
 trait Decoder {
-    /// Takes one command or value off the buffer: was there one, is the connection broken, and what is held?
+    /// Decodes one item. Returns whether one was produced, whether an error occurred, and the bytes
+    /// allocated.
     fn step(&mut self, buffer: &mut BytesMut) -> (bool, bool, usize);
 }
 
 impl Decoder for RequestDecoder {
     fn step(&mut self, buffer: &mut BytesMut) -> (bool, bool, usize) {
         let outcome = self.decode(buffer);
-        (matches!(outcome, Ok(Some(_))), outcome.is_err(), self.held_bytes())
+        (matches!(outcome, Ok(Some(_))), outcome.is_err(), self.allocated_bytes())
     }
 }
 
 impl Decoder for ValueDecoder {
     fn step(&mut self, buffer: &mut BytesMut) -> (bool, bool, usize) {
         let outcome = self.decode(buffer);
-        (matches!(outcome, Ok(Some(_))), outcome.is_err(), self.held_bytes())
+        (matches!(outcome, Ok(Some(_))), outcome.is_err(), self.allocated_bytes())
     }
 }
 
@@ -109,11 +111,11 @@ impl Decoder for ValueDecoder {
 #[derive(Debug, Default)]
 struct Counts {
     decoded: usize,
-    broken: usize,
+    failed: usize,
 }
 
-/// Feeds `input` in random pieces. After an error the next piece begins a new connection, so that all of the input
-/// reaches a decoder that is still willing.
+/// Feeds `input` in random pieces. After an error, the next piece goes to a new decoder, so that all input is
+/// exercised.
 fn feed<D: Decoder>(
     random: &mut Random,
     input: &[u8],
@@ -130,12 +132,15 @@ fn feed<D: Decoder>(
         buffer.extend_from_slice(&input[at..at + piece]);
         (fed, at) = (fed + piece, at + piece);
         loop {
-            let (decoded, broken, held_bytes) = decoder.step(&mut buffer);
-            let held_bytes = held_bytes + buffer.capacity();
-            assert!(held_bytes <= allowed_bytes(fed, overhead), "{held_bytes} bytes held after {fed}");
+            let (decoded, failed, allocated_bytes) = decoder.step(&mut buffer);
+            let allocated_bytes = allocated_bytes + buffer.capacity();
+            assert!(
+                allocated_bytes <= allowed_bytes(fed, overhead),
+                "{allocated_bytes} bytes held after {fed}"
+            );
             counts.decoded += usize::from(decoded);
-            if broken {
-                counts.broken += 1;
+            if failed {
+                counts.failed += 1;
                 (decoder, buffer, fed) = (connect(), BytesMut::new(), 0);
             }
             if !decoded {
@@ -156,9 +161,9 @@ fn run(total_bytes: usize, seed: u64) {
         feed(&mut random, &input, 64 << 10, || ValueDecoder::new(Limits::default()), &mut values);
     }
     println!("{fed} bytes; requests: {requests:?}, values: {values:?}");
-    // A run that exercised nothing would prove nothing.
+    // Guard against a vacuous run.
     for counts in [requests, values] {
-        assert!(counts.decoded > total_bytes / 1000 && counts.broken > total_bytes / 1000, "{counts:?}");
+        assert!(counts.decoded > total_bytes / 1000 && counts.failed > total_bytes / 1000, "{counts:?}");
     }
 }
 

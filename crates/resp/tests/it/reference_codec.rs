@@ -1,4 +1,4 @@
-//! The same bytes through an independent implementation, the `redis-protocol` crate: both must read the same.
+//! Differential tests against an independent implementation, the `redis-protocol` crate.
 
 use bytes::{Bytes, BytesMut};
 use consort_resp::{Limits, Protocol, RequestDecoder, Value, ValueDecoder, encode, encode_request};
@@ -11,7 +11,8 @@ use redis_protocol::resp3::types::{BytesFrame as Frame3, VerbatimStringFormat};
 
 use crate::common::any_value;
 
-/// Does `frame` say what `value` says? (The other crate keeps maps and sets unordered and without duplicates.)
+/// Whether `frame` is equivalent to `value`. `redis-protocol` stores maps and sets unordered and
+/// deduplicated.
 fn same(value: &Value, frame: &Frame3) -> bool {
     let all = |items: &[Value], frames: &[Frame3]| {
         items.len() == frames.len() && items.iter().zip(frames).all(|(item, frame)| same(item, frame))
@@ -44,7 +45,7 @@ fn same(value: &Value, frame: &Frame3) -> bool {
     }
 }
 
-/// The other crate takes only strings and integers as keys of a map and members of a set.
+/// Replaces map keys and set members that `redis-protocol` rejects. It accepts only strings and integers.
 fn with_simple_keys(value: Value) -> Value {
     let all = |items: Vec<Value>| items.into_iter().map(with_simple_keys).collect::<Vec<_>>();
     let key = |value: Value| match value {
@@ -57,7 +58,7 @@ fn with_simple_keys(value: Value) -> Value {
         Value::Set(items) => Value::Set(items.into_iter().map(key).collect()),
         Value::Map(pairs) => {
             let mut pairs: Vec<_> = pairs.into_iter().map(|(k, v)| (key(k), with_simple_keys(v))).collect();
-            // It has no multimaps either.
+            // It does not support duplicate keys either.
             let mut seen: Vec<Value> = Vec::new();
             pairs.retain(|(key, _)| {
                 !seen.contains(key) && {
@@ -73,7 +74,7 @@ fn with_simple_keys(value: Value) -> Value {
 
 proptest! {
     #[test]
-    fn it_reads_what_we_write(value in any_value().prop_map(with_simple_keys)) {
+    fn reference_decodes_our_output(value in any_value().prop_map(with_simple_keys)) {
         let mut wire = BytesMut::new();
         encode(&value, Protocol::Resp3, &mut wire);
         let (frame, length) = resp3::decode_bytes(&wire.clone().freeze()).expect("valid").expect("complete");
@@ -82,7 +83,7 @@ proptest! {
     }
 
     #[test]
-    fn we_read_what_it_writes(value in any_value().prop_map(with_simple_keys)) {
+    fn we_decode_reference_output(value in any_value().prop_map(with_simple_keys)) {
         let mut wire = BytesMut::new();
         encode(&value, Protocol::Resp3, &mut wire);
         let (frame, _) = resp3::decode_bytes(&wire.freeze()).expect("valid").expect("complete");
@@ -93,17 +94,17 @@ proptest! {
         prop_assert!(wire.is_empty());
     }
 
-    /// Requests, some of them damaged: where both accept, both understand the same.
+    /// If both decoders accept a possibly corrupted request, they agree on its arguments.
     #[test]
-    fn requests(
+    fn request_decoders_agree(
         arguments in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..12), 1..5),
         damage in prop::option::of((any::<prop::sample::Index>(), prop::sample::select(b"*$0123\r\nx".to_vec()))),
     ) {
         let mut wire = BytesMut::new();
         encode_request(&arguments, &mut wire);
-        if let Some((place, byte)) = damage {
-            let place = place.index(wire.len());
-            wire[place] = byte;
+        if let Some((index, byte)) = damage {
+            let index = index.index(wire.len());
+            wire[index] = byte;
         }
         let input = wire.clone().freeze();
         let ours = RequestDecoder::new(Limits::default()).decode(&mut wire);

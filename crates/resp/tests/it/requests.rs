@@ -1,10 +1,11 @@
-//! Requests: a table of examples, limits, and the promises that hold for every input.
+//! Request decoder tests: examples, limits and properties.
 
 use bytes::{Bytes, BytesMut};
 use consort_resp::{Limits, ProtocolError, RequestDecoder, encode_request};
 use proptest::prelude::*;
 
-/// Everything that comes out of `input` when it arrives in pieces of the given lengths (repeated), and how it ended.
+/// Decodes `input` in pieces of the given lengths, repeated cyclically. Returns the commands, any error, and
+/// the number of bytes left over.
 fn decode_in_pieces(
     limits: Limits,
     input: &[u8],
@@ -57,7 +58,7 @@ fn commands() {
 }
 
 #[test]
-fn errors_are_those_of_redis() {
+fn errors_match_redis() {
     let small = Limits { bulk_bytes: 100, arguments: 20, inline_bytes: 30, request_bytes: 120, nesting: 1 };
     let table: [(&[u8], &str); 20] = [
         (b"*1\r\nx", "expected '$', got 'x'"),
@@ -96,7 +97,7 @@ fn errors_are_those_of_redis() {
 }
 
 #[test]
-fn a_broken_connection_stays_broken() {
+fn protocol_error_is_permanent() {
     let mut decoder = RequestDecoder::new(Limits::default());
     let mut buffer = BytesMut::from("*1\r\nx");
     let error = decoder.decode(&mut buffer).expect_err("broken");
@@ -106,7 +107,7 @@ fn a_broken_connection_stays_broken() {
 }
 
 #[test]
-fn strangers_are_held_to_less() {
+fn unauthenticated_clients_have_lower_limits() {
     let argument = "$1\r\na\r\n";
     let eleven = format!("*11\r\n{}", argument.repeat(11));
     let ten = format!("*10\r\n{}", argument.repeat(10));
@@ -149,13 +150,13 @@ fn arguments_are_slices_of_the_input() {
 }
 
 #[test]
-fn a_claimed_length_costs_no_memory() {
+fn announced_length_allocates_little() {
     let mut decoder = RequestDecoder::new(Limits::default());
     let mut buffer = BytesMut::from("*1048576\r\n$536870912\r\n");
     assert_eq!(decoder.decode(&mut buffer), Ok(None));
     assert!(buffer.capacity() < 64 << 10, "{}", buffer.capacity());
-    assert!(decoder.held_bytes() < 64 << 10, "{}", decoder.held_bytes());
-    // While the payload arrives, room grows with it.
+    assert!(decoder.allocated_bytes() < 64 << 10, "{}", decoder.allocated_bytes());
+    // The buffer grows only as the payload arrives.
     for received in 1..=64 {
         buffer.extend_from_slice(&[b'x'; 16 << 10]);
         assert_eq!(decoder.decode(&mut buffer), Ok(None));
@@ -163,7 +164,7 @@ fn a_claimed_length_costs_no_memory() {
     }
 }
 
-/// Input that is often a valid request, a mangled one, or nonsense.
+/// Generates a mix of valid requests, malformed ones and garbage.
 fn wire() -> impl Strategy<Value = Vec<u8>> {
     let request =
         prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 0..5).prop_map(|arguments| {
@@ -179,7 +180,7 @@ fn wire() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn what_is_encoded_is_decoded(
+    fn requests_round_trip(
         commands in prop::collection::vec(prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..6), 0..6),
     ) {
         let mut out = BytesMut::new();
@@ -192,7 +193,7 @@ proptest! {
     }
 
     #[test]
-    fn pieces_make_no_difference(input in wire(), pieces in prop::collection::vec(1_usize..9, 1..6)) {
+    fn fragmentation_does_not_affect_the_result(input in wire(), pieces in prop::collection::vec(1_usize..9, 1..6)) {
         let limits = Limits { bulk_bytes: 15, arguments: 3, inline_bytes: 12, request_bytes: 60, nesting: 1 };
         for limits in [limits, Limits::default()] {
             let whole = decode_in_pieces(limits, &input, &[usize::MAX]);

@@ -1,4 +1,4 @@
-//! Values: tables of examples in both directions, limits, and the promises that hold for every input.
+//! Value encoding and decoding tests: examples, limits and properties.
 
 use bytes::{Bytes, BytesMut};
 use consort_resp::{Limits, Protocol, ProtocolError, Value, ValueDecoder, encode};
@@ -45,7 +45,7 @@ fn pair() -> Vec<Value> {
 }
 
 #[test]
-fn both_versions_of_the_protocol() {
+fn encoding_in_both_protocols() {
     let table: Vec<(Value, &str, &str)> = vec![
         (Value::OK, "+OK\r\n", "+OK\r\n"),
         (simple(""), "+\r\n", "+\r\n"),
@@ -126,7 +126,7 @@ fn decoding() {
             Value::BigNumber("3492890328409238509324850943850943825024385".into()),
         ),
         (b"=6\r\ntxt:hi\r\n", Value::Verbatim(*b"txt", Bytes::from_static(b"hi"))),
-        // Attributes say something about the value that follows, wherever it stands; they are no values.
+        // An attribute annotates the following value at any depth, and is not a value itself.
         (b"|1\r\n+ttl\r\n:1\r\n:7\r\n", Value::Integer(7)),
         (b"*2\r\n|1\r\n+ttl\r\n*1\r\n:1\r\n:1\r\n|0\r\n$1\r\na\r\n", Value::Array(pair())),
     ];
@@ -140,7 +140,7 @@ fn decoding() {
 }
 
 #[test]
-fn refused() {
+fn invalid_input_is_rejected() {
     let small = Limits { bulk_bytes: 10, arguments: 1, inline_bytes: 30, request_bytes: 40, nesting: 3 };
     let table: [(&[u8], &str); 24] = [
         (b"?", "unknown type '?'"),
@@ -183,16 +183,16 @@ fn refused() {
 }
 
 #[test]
-fn a_claimed_length_costs_no_memory() {
+fn announced_length_allocates_little() {
     for claim in ["$536870912\r\n", "*1000000000\r\n", "*1000\r\n%1000\r\n~1000\r\n|1000\r\n"] {
         let mut decoder = ValueDecoder::new(Limits::default());
         let mut buffer = BytesMut::from(claim);
         assert_eq!(decoder.decode(&mut buffer), Ok(None));
-        assert!(buffer.capacity() + decoder.held_bytes() < 64 << 10, "{claim}");
+        assert!(buffer.capacity() + decoder.allocated_bytes() < 64 << 10, "{claim}");
     }
 }
 
-/// Arrays in many small pieces: what is decoded is taken out of the buffer, so nothing is read twice.
+/// Decoded elements are consumed from the buffer, so a fragmented array is never parsed twice.
 #[test]
 fn elements_leave_the_buffer_as_they_arrive() {
     let mut decoder = ValueDecoder::new(Limits::default());
@@ -208,7 +208,7 @@ fn elements_leave_the_buffer_as_they_arrive() {
     assert!(matches!(value, Value::Array(items) if items.len() == 100_000));
 }
 
-/// What is left of a value when it goes through RESP2.
+/// The value that results from a round trip through RESP2.
 fn as_resp2(value: Value) -> Value {
     let all = |items: Vec<Value>| items.into_iter().map(as_resp2).collect::<Vec<_>>();
     match value {
@@ -228,7 +228,7 @@ fn as_resp2(value: Value) -> Value {
 
 proptest! {
     #[test]
-    fn what_is_encoded_is_decoded(values in prop::collection::vec(any_value(), 1..4), piece in 1_usize..30) {
+    fn values_round_trip(values in prop::collection::vec(any_value(), 1..4), piece in 1_usize..30) {
         let wire: Vec<u8> = values.iter().flat_map(|value| encoded(value, Protocol::Resp3)).collect();
         prop_assert_eq!(decode_in_pieces(Limits::default(), &wire, usize::MAX), (values.clone(), None));
         prop_assert_eq!(decode_in_pieces(Limits::default(), &wire, piece), (values.clone(), None));
@@ -247,19 +247,19 @@ proptest! {
     }
 
     #[test]
-    fn pieces_make_no_difference(
+    fn fragmentation_does_not_affect_the_result(
         value in any_value(),
         edits in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..3),
         piece in 1_usize..9,
     ) {
         let mut wire = encoded(&value, Protocol::Resp3);
-        for (place, byte) in edits {
-            let place = place.index(wire.len());
-            wire[place] = byte;
+        for (index, byte) in edits {
+            let index = index.index(wire.len());
+            wire[index] = byte;
         }
         let small = Limits { bulk_bytes: 15, arguments: 3, inline_bytes: 12, request_bytes: 60, nesting: 3 };
         for limits in [small, Limits::default()] {
-            // Compared as text, because a mutation may make a NaN.
+            // Compare as text, because a mutation may produce a NaN.
             let whole = format!("{:?}", decode_in_pieces(limits, &wire, usize::MAX));
             prop_assert_eq!(format!("{:?}", decode_in_pieces(limits, &wire, piece)), whole.clone());
             prop_assert_eq!(format!("{:?}", decode_in_pieces(limits, &wire, 1)), whole);

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use consort_core::{Now, Time};
 
-/// Reads both clocks. The monotonic one counts from the start of the node, plus an hour (so that a point a little before
-/// the start has a number too).
+/// Reads the monotonic and wall clocks. Monotonic time counts from one hour before the node's start, so that
+/// instants shortly before the start are representable.
 ///
-/// Unlike [`Instant`], it keeps counting while the machine is suspended. Otherwise a leader would resume with a
-/// lease that its followers have long seen expire.
+/// Unlike [`Instant`], it keeps counting while the machine is suspended. Otherwise a leader would resume with
+/// a lease that its followers have long seen expire.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     start: Duration,
@@ -18,12 +18,10 @@ pub struct Clock {
 const OFFSET: Duration = Duration::from_secs(3600);
 
 impl Clock {
-    /// Starts now.
     pub fn start() -> Clock {
         Clock { start: since_boot() }
     }
 
-    /// Both clocks.
     pub fn now(&self) -> Now {
         let wall_ms = wall_clock_ms();
         Now { time: self.time(), wall_ms }
@@ -33,13 +31,14 @@ impl Clock {
         Time(0) + (since_boot().saturating_sub(self.start) + OFFSET)
     }
 
-    /// The core's name for a moment, provided that no suspend lies between it and now.
+    /// Converts an instant to a [`Time`], assuming no suspend between it and now.
     pub fn time_of(&self, instant: Instant) -> Time {
         let (now, time) = (Instant::now(), self.time());
         time + instant.saturating_duration_since(now) - now.saturating_duration_since(instant)
     }
 
-    /// The moment that the core means, on the same condition; `None`: never.
+    /// Converts a [`Time`] to an instant, assuming no suspend between it and now. Returns `None` for
+    /// [`Time::NEVER`].
     pub fn instant_of(&self, time: Time) -> Option<Instant> {
         if time == Time::NEVER {
             return None;
@@ -57,7 +56,7 @@ impl Clock {
 fn since_boot() -> Duration {
     #[cfg(target_os = "linux")]
     const CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
-    // On macOS this one counts sleep.
+    // On macOS this clock includes sleep.
     #[cfg(not(target_os = "linux"))]
     const CLOCK: libc::clockid_t = libc::CLOCK_MONOTONIC;
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
@@ -68,18 +67,18 @@ fn since_boot() -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// Time since the process first asked: for durations, which no change of the wall clock may bend.
+/// The time since the first call. For measuring durations, as it is unaffected by wall clock changes.
 pub fn monotonic() -> Duration {
     static START: OnceLock<Instant> = OnceLock::new();
     START.get_or_init(Instant::now).elapsed()
 }
 
-/// The same in milliseconds.
+/// [`monotonic`] in milliseconds.
 pub fn monotonic_ms() -> u64 {
     monotonic().as_millis() as u64
 }
 
-/// Milliseconds since the epoch; 0 if the clock stands before it.
+/// Milliseconds since the Unix epoch; 0 if the clock is set earlier.
 pub fn wall_clock_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_millis() as u64)
 }

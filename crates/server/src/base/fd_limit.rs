@@ -1,15 +1,18 @@
-//! File descriptors: each client takes one, and so does each segment of the log. With none left the log could not grow, so all are asked for that the system gives.
+//! The file descriptor limit. Each client and each log segment uses a descriptor, and the log cannot grow
+//! without one, so the limit is raised to the system's maximum.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::base::preauth::MOST_HELD;
+use crate::base::preauth::MAX_OPEN;
 
-/// Descriptors beside those of clients: log, snapshots and listeners, two for each of up to 64 other members, and whoever comes to the ports of peers and of `admin`.
-const OWN: usize = 100 + 2 * 64 + 2 * MOST_HELD;
+/// Descriptors reserved for the log, snapshots and listeners, two links to each of up to 64 peers, and
+/// unauthenticated connections on the peer and admin ports.
+const RESERVED: usize = 100 + 2 * 64 + 2 * MAX_OPEN;
 
-/// Asks the system for as many descriptors as so many clients need. Returns how many clients there are descriptors for, if those are fewer.
-pub fn ask_for(clients: usize) -> Option<usize> {
-    let needed = clients + OWN;
+/// Raises the descriptor limit. If it is too low for `clients`, returns the number of clients that it
+/// supports.
+pub fn raise_limit(clients: usize) -> Option<usize> {
+    let needed = clients + RESERVED;
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.unwrap_or(needed as u64);
     if current.is_some_and(|current| current < wanted) {
@@ -18,12 +21,12 @@ pub fn ask_for(clients: usize) -> Option<usize> {
             raised.inspect_err(|error| tracing::warn!(%error, "the limit of open files cannot be raised"));
     }
     let allowed = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |allowed| allowed as usize);
-    (allowed < needed).then(|| allowed.saturating_sub(OWN).max(1))
+    (allowed < needed).then(|| allowed.saturating_sub(RESERVED).max(1))
 }
 
-/// Takes fewer clients than the configuration says if there are not enough descriptors.
-pub fn fit(max_clients: &mut usize) {
-    if let Some(clients) = ask_for(*max_clients) {
+/// Lowers `max_clients` if there are not enough descriptors.
+pub fn cap_max_clients(max_clients: &mut usize) {
+    if let Some(clients) = raise_limit(*max_clients) {
         tracing::warn!(
             clients,
             wanted = *max_clients,
@@ -38,19 +41,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_clients_are_let_in_than_there_are_descriptors_for() {
+    fn max_clients_is_capped_by_the_descriptor_limit() {
         let mut clients = 100;
         let limit = |current, maximum| Rlimit { current: Some(current), maximum: Some(maximum) };
-        let own = OWN as u64;
-        setrlimit(Resource::Nofile, limit(150, own + 400)).unwrap();
-        fit(&mut clients);
+        let reserved = RESERVED as u64;
+        setrlimit(Resource::Nofile, limit(150, reserved + 400)).unwrap();
+        cap_max_clients(&mut clients);
         assert_eq!(
             (clients, getrlimit(Resource::Nofile).current),
-            (100, Some(own + 400)),
+            (100, Some(reserved + 400)),
             "the log may grow"
         );
         clients = 10_000;
-        fit(&mut clients);
-        assert_eq!((clients, getrlimit(Resource::Nofile).current), (400, Some(own + 400)));
+        cap_max_clients(&mut clients);
+        assert_eq!((clients, getrlimit(Resource::Nofile).current), (400, Some(reserved + 400)));
     }
 }

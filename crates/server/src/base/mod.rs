@@ -2,7 +2,6 @@
 
 pub mod clock;
 pub mod fd_limit;
-#[cfg(feature = "planted-bugs")]
 pub(crate) mod planted;
 pub(crate) mod preauth;
 pub(crate) mod random;

@@ -1,21 +1,22 @@
-//! Faults built in on purpose, one at a time, named by the environment variable `CONSORT_PLANTED`: those of the core
-//! ([`replication::ordered::raft::Bug`], [`replication::merged::causal::Bug`]) and those that only a whole node can have. Not in a normal build.
+//! Planted bugs, selected one at a time by the environment variable `CONSORT_PLANTED`. They include the
+//! core's ([`consort_raft::Bug`], [`consort_replication::causal::Bug`]) and those that need a whole node. A
+//! normal build ignores the variable.
 
 use std::sync::OnceLock;
 
 use consort_raft::Bug;
 use consort_replication::causal;
 
-/// A fault of the server's own.
+/// A planted bug in the server itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// A node that has just started serves keys before it knows the catalogue. (It did so until `consort verify` saw it.)
+    /// A starting node serves keys before it has loaded the catalogue.
     KeysBeforeCatalogue,
-    /// Messages of peers are taken whatever their checksum.
+    /// Peer messages are accepted regardless of their checksum.
     ChecksumIgnored,
-    /// `KEYSPACE CREATE`, `ALTER` and `DROP` are answered before the other nodes go by the change. (They were.)
+    /// `KEYSPACE CREATE`, `ALTER` and `DROP` reply before the other nodes have applied the change.
     ToldBeforeAllKnow,
-    /// The keys of a keyspace that shares its groups with others stay when it is dropped. (They did.)
+    /// Dropping a keyspace that shares its groups with others leaves its keys behind.
     DroppedKeysStay,
 }
 
@@ -28,25 +29,28 @@ const MUTANTS: [Mutant; 4] = [
 
 fn name() -> &'static str {
     static NAME: OnceLock<String> = OnceLock::new();
+    if !cfg!(feature = "planted-bugs") {
+        return "";
+    }
     NAME.get_or_init(|| std::env::var("CONSORT_PLANTED").unwrap_or_default())
 }
 
-/// The fault of the core that is planted.
+/// The selected Raft bug, if any.
 pub fn bug() -> Option<Bug> {
     Bug::ALL.into_iter().find(|bug| format!("{bug:?}") == name())
 }
 
-/// The fault of replicas that all take writes that is planted.
+/// The selected bug of merged replicas, if any.
 pub fn merged_bug() -> Option<causal::Bug> {
     causal::Bug::ALL.into_iter().find(|bug| format!("{bug:?}") == name())
 }
 
-/// Is this fault of the server planted?
+/// Whether this server bug is selected.
 pub fn has(mutant: Mutant) -> bool {
-    format!("{mutant:?}") == name()
+    cfg!(feature = "planted-bugs") && format!("{mutant:?}") == name()
 }
 
-/// Is what the variable says the name of a fault?
+/// Whether `CONSORT_PLANTED` is empty or names a known bug.
 pub fn is_known() -> bool {
     name().is_empty() || bug().is_some() || merged_bug().is_some() || MUTANTS.into_iter().any(has)
 }

@@ -1,52 +1,52 @@
-//! Connections of those of whom nothing is known yet: whoever reaches the port of peers or of `admin` can open them without any secret. Each takes a
-//! file descriptor, and a node that has none left cannot go on writing its log.
+//! Limits unauthenticated connections. Anyone who can reach the peer or `admin` port can open them without a
+//! secret. Each takes a file descriptor, and a node without free descriptors cannot write its log.
 //!
-//! So there is a bound, and where it is reached the one that came first has to go for the one that comes: who is silent keeps nobody out, and who
-//! introduces himself has done that long before it is his turn to go.
+//! At the limit, a new connection evicts the oldest. Silent connections therefore lock nobody out, and a
+//! legitimate one authenticates long before it could be evicted.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
 
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-/// So many may stay.
-const MOST: usize = 32;
-/// With those that were asked to go and have not gone yet there are so many at the most.
-pub const MOST_HELD: usize = 2 * MOST;
+/// The number of connections that may stay.
+const MAX_ACTIVE: usize = 32;
+/// The hard limit, including evicted connections that have not closed yet.
+pub const MAX_OPEN: usize = 2 * MAX_ACTIVE;
 
-/// Those who came to one port, in their order.
+/// The unauthenticated connections of one port, oldest first.
 #[derive(Debug, Default)]
-pub struct Strangers(VecDeque<Sender<()>>);
+pub struct PreAuthLimiter(VecDeque<Sender<()>>);
 
-/// The stay of one of them; it is dropped with the connection, or once it is known whose that is.
+/// One connection's permit. Drop it when the connection closes or authenticates.
 #[derive(Debug)]
-pub struct Visit(Receiver<()>);
+pub struct PreAuthPermit(Receiver<()>);
 
-impl Strangers {
-    /// Another one comes. `None`: too many are still about to go.
-    pub fn let_in(&mut self) -> Option<Visit> {
-        self.0.retain(|stranger| !stranger.is_closed());
-        if self.0.len() >= MOST_HELD {
+impl PreAuthLimiter {
+    /// Admits a connection. Returns `None` if too many evicted ones are still open.
+    pub fn admit(&mut self) -> Option<PreAuthPermit> {
+        self.0.retain(|sender| !sender.is_closed());
+        if self.0.len() >= MAX_OPEN {
             return None;
         }
-        if let Some(first) = self.0.len().checked_sub(MOST) {
-            // Those before it were asked already.
+        if let Some(first) = self.0.len().checked_sub(MAX_ACTIVE) {
+            // Older connections have already been evicted.
             let _ = self.0[first].try_send(());
         }
         let (sender, receiver) = channel(1);
         self.0.push_back(sender);
-        Some(Visit(receiver))
+        Some(PreAuthPermit(receiver))
     }
 }
 
-impl Visit {
-    /// Completes when the connection has to go.
-    pub async fn over(&mut self) {
-        std::future::poll_fn(|cx| self.poll_over(cx)).await;
+impl PreAuthPermit {
+    /// Completes when the connection is evicted.
+    pub async fn evicted(&mut self) {
+        std::future::poll_fn(|cx| self.poll_evicted(cx)).await;
     }
 
-    /// Ready when the connection has to go.
-    pub fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    /// Ready when the connection is evicted.
+    pub fn poll_evicted(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.0.poll_recv(cx).map(|_| ())
     }
 }
@@ -56,20 +56,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_has_to_go_for_the_next_and_nobody_comes_while_too_many_are_still_there() {
-        let mut strangers = Strangers::default();
-        let mut visits: VecDeque<Visit> = (0..MOST).map(|_| strangers.let_in().unwrap()).collect();
-        let asked = |visits: &mut VecDeque<Visit>| {
+    fn oldest_is_evicted_and_the_hard_limit_holds() {
+        let mut limiter = PreAuthLimiter::default();
+        let mut permits: VecDeque<PreAuthPermit> =
+            (0..MAX_ACTIVE).map(|_| limiter.admit().unwrap()).collect();
+        let evictions = |permits: &mut VecDeque<PreAuthPermit>| {
             let mut cx = Context::from_waker(std::task::Waker::noop());
-            visits.iter_mut().map(|visit| visit.poll_over(&mut cx).is_ready()).collect::<Vec<bool>>()
+            permits.iter_mut().map(|permit| permit.poll_evicted(&mut cx).is_ready()).collect::<Vec<bool>>()
         };
-        assert!(!asked(&mut visits).contains(&true));
-        visits.extend([strangers.let_in().unwrap(), strangers.let_in().unwrap()]);
-        assert_eq!(asked(&mut visits)[..3], [true, true, false]);
-        visits.drain(..2);
-        visits.extend((0..MOST).map(|_| strangers.let_in().unwrap()));
-        assert!(strangers.let_in().is_none());
-        visits.pop_front();
-        assert!(strangers.let_in().is_some());
+        assert!(!evictions(&mut permits).contains(&true));
+        permits.extend([limiter.admit().unwrap(), limiter.admit().unwrap()]);
+        assert_eq!(evictions(&mut permits)[..3], [true, true, false]);
+        permits.drain(..2);
+        permits.extend((0..MAX_ACTIVE).map(|_| limiter.admit().unwrap()));
+        assert!(limiter.admit().is_none());
+        permits.pop_front();
+        assert!(limiter.admit().is_some());
     }
 }

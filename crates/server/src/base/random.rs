@@ -1,9 +1,10 @@
-//! Randomness from the operating system, for identities, incarnations and seeds. Never for anything the core decides.
+//! Randomness from the operating system, for identities, incarnations and seeds. Never for anything the core
+//! decides.
 
-/// Fills `bytes` with random ones. Needs no file descriptor.
+/// Fills `bytes` with random data. Needs no file descriptor.
 ///
 /// # Panics
-/// The operating system has no random source: there is nothing to go on with.
+/// If the operating system has no random source.
 pub fn fill(bytes: &mut [u8]) {
     getrandom::fill(bytes).expect("the operating system has a random source");
 }

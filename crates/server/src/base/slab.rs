@@ -1,47 +1,47 @@
-//! Numbers for things that wait for an answer.
+//! Ids for requests that await a reply.
 
-/// Holds values under numbers that are not used again for a long time: 24 bits of place, 40 bits of a running number.
+/// Stores values under ids that are not reused for a long time: 24 bits of index and 40 bits of sequence
+/// number.
 #[derive(Debug)]
 pub struct Slab<T> {
-    places: Vec<Option<(u64, T)>>,
+    entries: Vec<Option<(u64, T)>>,
     free: Vec<u32>,
-    running: u64,
+    sequence: u64,
 }
 
-const PLACE_BITS: u32 = 24;
+const INDEX_BITS: u32 = 24;
 
 impl<T> Slab<T> {
-    /// An empty one.
     pub fn new() -> Slab<T> {
-        Slab { places: Vec::new(), free: Vec::new(), running: 0 }
+        Slab { entries: Vec::new(), free: Vec::new(), sequence: 0 }
     }
 
-    /// Is there room for another `count` values?
+    /// Whether there is room for `count` more values.
     pub fn has_room(&self, count: usize) -> bool {
-        self.free.len() + ((1 << PLACE_BITS) - self.places.len()) >= count
+        self.free.len() + ((1 << INDEX_BITS) - self.entries.len()) >= count
     }
 
-    /// Puts a value in and gives its number.
+    /// Inserts a value and returns its id.
     pub fn insert(&mut self, value: T) -> u64 {
-        let place = self.free.pop().unwrap_or_else(|| {
-            self.places.push(None);
-            (self.places.len() - 1) as u32
+        let index = self.free.pop().unwrap_or_else(|| {
+            self.entries.push(None);
+            (self.entries.len() - 1) as u32
         });
-        self.running += 1;
-        let number = (self.running << PLACE_BITS) | u64::from(place);
-        self.places[place as usize] = Some((number, value));
-        number
+        self.sequence += 1;
+        let id = (self.sequence << INDEX_BITS) | u64::from(index);
+        self.entries[index as usize] = Some((id, value));
+        id
     }
 
-    /// Takes a value out.
-    pub fn remove(&mut self, number: u64) -> Option<T> {
-        let place = (number & ((1 << PLACE_BITS) - 1)) as u32;
-        let held = self.places.get_mut(place as usize)?;
-        if held.as_ref().is_none_or(|(known, _)| *known != number) {
+    /// Removes a value; returns `None` for a stale id.
+    pub fn remove(&mut self, id: u64) -> Option<T> {
+        let index = (id & ((1 << INDEX_BITS) - 1)) as u32;
+        let entry = self.entries.get_mut(index as usize)?;
+        if entry.as_ref().is_none_or(|(stored_id, _)| *stored_id != id) {
             return None;
         }
-        self.free.push(place);
-        held.take().map(|(_, value)| value)
+        self.free.push(index);
+        entry.take().map(|(_, value)| value)
     }
 }
 
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_means_one_value_only() {
+    fn id_refers_to_one_value_only() {
         let mut slab = Slab::new();
         let (one, two) = (slab.insert("one"), slab.insert("two"));
         assert_eq!(slab.remove(one), Some("one"));

@@ -20,7 +20,7 @@ impl SmallFile {
     /// Opens the file, or creates it with the text `initial`.
     ///
     /// # Errors
-    /// The operating system's; the text names the file.
+    /// Returns I/O errors with the name of the file.
     pub fn open(path: &Path, length: usize, initial: &str) -> Result<SmallFile, String> {
         let open = || {
             let folder = File::open(path.parent().unwrap_or(Path::new(".")))?;
@@ -40,7 +40,7 @@ impl SmallFile {
     /// Replaces the text durably: by renaming a new file over this one, or in place if none can be created.
     ///
     /// # Errors
-    /// The disk's; the text names the file.
+    /// Returns I/O errors with the name of the file.
     pub fn write(&mut self, text: &str) -> Result<(), String> {
         let bytes = padded(text, self.length);
         let written = match replace(&self.path, &bytes) {
@@ -54,7 +54,7 @@ impl SmallFile {
     }
 }
 
-/// Writes and syncs a neighbour of `path` and renames it. After an error `path` is unchanged.
+/// Writes and syncs a temporary file beside `path` and renames it. After an error `path` is unchanged.
 fn replace(path: &Path, bytes: &[u8]) -> io::Result<File> {
     let temporary = path.with_extension("new");
     let file = File::create(&temporary)?;
@@ -78,7 +78,7 @@ mod tests {
     use crate::testing::Folder;
 
     #[test]
-    fn the_current_file_is_overwritten_when_no_new_one_can_be_created() {
+    fn overwrites_in_place_when_no_file_can_be_created() {
         let folder = Folder::new();
         let path = folder.path().join("note.toml");
         let read = || fs::read_to_string(&path).unwrap();

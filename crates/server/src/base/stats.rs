@@ -1,4 +1,4 @@
-//! Counters of a node, shared by its threads. Everything here only rises, except gauges that say so.
+//! A node's counters, shared by its threads. All are monotonic, except those marked as gauges.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -7,42 +7,39 @@ use std::time::Duration;
 
 use consort_core::histogram::{BUCKETS, Histogram, bucket_of};
 
-/// A counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Counts `n` more.
     pub fn add(&self, n: u64) {
         self.0.fetch_add(n, Ordering::Relaxed);
     }
 
-    /// The present count.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Takes from it (gauges).
+    /// Decreases a gauge.
     pub fn sub(&self, n: u64) {
         self.0.fetch_sub(n, Ordering::Relaxed);
     }
 
-    /// Puts another number in its place (gauges, `CONFIG RESETSTAT`).
+    /// Overwrites the value, for gauges and `CONFIG RESETSTAT`.
     pub fn set(&self, n: u64) {
         self.0.store(n, Ordering::Relaxed);
     }
 }
 
-/// The counters.
+/// A node's counters.
 #[derive(Debug, Default)]
 pub struct Stats {
     /// Connections accepted.
     pub connections_received: Counter,
-    /// Connections turned away because there were too many.
+    /// Connections rejected because of the client limit.
     pub connections_rejected: Counter,
-    /// Connections cut off because their replies piled up.
+    /// Connections closed because their output buffer overflowed.
     pub output_buffer_disconnections: Counter,
-    /// Requests that were not RESP or over a limit.
+    /// Requests that were not valid RESP or exceeded a limit.
     pub protocol_errors: Counter,
     /// Commands answered.
     pub commands: Counter,
@@ -54,66 +51,66 @@ pub struct Stats {
     pub peer_bytes_in: Counter,
     /// Bytes written to peers.
     pub peer_bytes_out: Counter,
-    /// Messages to peers that were dropped because the peer was away or its queue full.
+    /// Messages dropped because the peer was disconnected or its queue was full.
     pub peer_drops: Counter,
-    /// Connections to peers that were made.
+    /// Outbound peer connections established.
     pub peer_connects: Counter,
     /// Commands answered `UNKNOWN`.
     pub replies_unknown: Counter,
     /// Commands refused by the cluster (no leader, deadline, full disk).
     pub replies_refused: Counter,
-    /// How often something of the log was made durable.
+    /// Syncs of the log.
     pub fsyncs: Counter,
-    /// Batches that these calls made durable.
+    /// Batches made durable by those syncs.
     pub batches: Counter,
     /// Bytes written to the log.
     pub log_bytes: Counter,
-    /// The longest that took so far, in microseconds (a gauge).
+    /// The slowest sync so far, in microseconds (a gauge).
     pub fsync_max_us: Counter,
-    /// Logs that wait for room on their disk (a gauge; each worker has a log).
+    /// Logs waiting for disk space (a gauge; each worker has one log).
     pub full_logs: Counter,
-    /// 1 if this node goes by the keyspaces that it knew before it started, since the catalogue has no majority here.
-    pub goes_by_last_known: Counter,
-    /// Reads that were sent to another replica as well, since the first had not answered.
+    /// 1 while this node serves from its catalogue checkpoint because no catalogue majority is reachable.
+    pub serving_from_checkpoint: Counter,
+    /// Slow reads that were also sent to a second replica.
     pub hedged_reads: Counter,
-    /// How often all that a connection read at a replica was asked of another one instead, since no answer came.
-    pub reads_taken_elsewhere: Counter,
-    /// Snapshots of our own that became durable.
+    /// How often a connection's stuck reads were rerouted to another replica.
+    pub reads_rerouted: Counter,
+    /// Local snapshots that became durable.
     pub snapshots_taken: Counter,
-    /// Partitions of this node that were split.
+    /// Splits of this node's partitions.
     pub splits: Counter,
-    /// Writes that this node had as primary and its successor has not.
+    /// Writes that this node held as primary and its successor lacks.
     pub lost_writes: Counter,
-    /// Whole copies that were begun for replicas (`PSYNC`).
+    /// Full synchronizations started for Redis replicas (`PSYNC`).
     pub full_syncs: Counter,
     /// Snapshots sent to peers.
     pub snapshots_sent: Counter,
-    /// Snapshots of peers that took the place of our state.
+    /// Snapshots from peers that replaced local state.
     pub snapshots_installed: Counter,
-    /// Elections seen: a partition here got a new leader.
+    /// Leader changes observed in this node's partitions.
     pub leader_changes: Counter,
     errors: Mutex<BTreeMap<String, u64>>,
     samples: Mutex<VecDeque<Sample>>,
-    /// How long reads took, and how long writes: counts by length.
-    times: [Times; 2],
-    /// What these were, second by second.
-    times_before: Mutex<VecDeque<(u64, [[u64; BUCKETS]; 2])>>,
+    /// Latency buckets for reads and for writes.
+    latencies: [LatencyBuckets; 2],
+    /// Copies of those buckets, one per second.
+    latency_history: Mutex<VecDeque<(u64, [[u64; BUCKETS]; 2])>>,
 }
 
-/// Counts by length.
+/// The bucket counts of a latency histogram.
 #[derive(Debug)]
-struct Times([Counter; BUCKETS]);
+struct LatencyBuckets([Counter; BUCKETS]);
 
-impl Default for Times {
-    fn default() -> Times {
-        Times(std::array::from_fn(|_| Counter::default()))
+impl Default for LatencyBuckets {
+    fn default() -> LatencyBuckets {
+        LatencyBuckets(std::array::from_fn(|_| Counter::default()))
     }
 }
 
-/// Live latencies are those of so many seconds.
-const LIVE_SECONDS: usize = 10;
+/// The window for recent latencies.
+const RECENT_SECONDS: usize = 10;
 
-/// How far the counters were at one moment.
+/// Counter values at one instant.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     at_ms: u64,
@@ -122,10 +119,9 @@ struct Sample {
     bytes_out: u64,
 }
 
-/// Rates over the last samples, per second.
+/// Per-second rates over the recent samples.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Rates {
-    /// Commands.
     pub commands: u64,
     /// Bytes read from clients.
     pub bytes_in: u64,
@@ -133,34 +129,34 @@ pub struct Rates {
     pub bytes_out: u64,
 }
 
-/// Samples that a rate is taken over: at one each 100 ms the last 1.6 s, as Redis does.
+/// The number of samples per rate. At one every 100 ms this covers 1.6 s, as in Redis.
 const SAMPLES: usize = 16;
-/// Error prefixes that are told apart; a client can make up any number of them.
+/// The limit on distinct error prefixes, since a client can invent any number of them.
 const ERROR_PREFIXES: usize = 128;
 
 impl Stats {
-    /// A command of a client took so long, from its arrival to its answer: of those whose time is taken.
-    pub fn took(&self, is_write: bool, time: Duration) {
-        self.times[usize::from(is_write)].0[bucket_of(time)].add(1);
+    /// Records a sampled command's latency, from arrival to reply.
+    pub fn record_latency(&self, is_write: bool, time: Duration) {
+        self.latencies[usize::from(is_write)].0[bucket_of(time)].add(1);
     }
 
-    /// How long reads took since the start, or writes.
-    pub fn times(&self, is_write: bool) -> Histogram {
-        Histogram::of_counts(self.counts(is_write))
+    /// Read or write latencies since startup.
+    pub fn latencies(&self, is_write: bool) -> Histogram {
+        Histogram::from_counts(self.counts(is_write))
     }
 
-    /// How long reads took in the last seconds, or writes.
-    pub fn live_times(&self, is_write: bool) -> Histogram {
+    /// Read or write latencies over the last few seconds.
+    pub fn recent_latencies(&self, is_write: bool) -> Histogram {
         let mut counts = self.counts(is_write);
-        if let Some((_, before)) = lock(&self.times_before).front() {
+        if let Some((_, before)) = lock(&self.latency_history).front() {
             let before = &before[usize::from(is_write)];
             counts.iter_mut().zip(before).for_each(|(count, before)| *count = count.saturating_sub(*before));
         }
-        Histogram::of_counts(counts)
+        Histogram::from_counts(counts)
     }
 
     fn counts(&self, is_write: bool) -> [u64; BUCKETS] {
-        std::array::from_fn(|bucket| self.times[usize::from(is_write)].0[bucket].get())
+        std::array::from_fn(|bucket| self.latencies[usize::from(is_write)].0[bucket].get())
     }
 
     /// Counts an error reply by its prefix (`ERR`, `WRONGTYPE`, ...).
@@ -179,7 +175,7 @@ impl Stats {
         lock(&self.errors).clone()
     }
 
-    /// Notes how far the counters are, for the rates in `INFO`. To be called about every 100 ms.
+    /// Samples the counters for the rates in `INFO`. Call it about every 100 ms.
     pub fn sample(&self, now_ms: u64) {
         let sample = Sample {
             at_ms: now_ms,
@@ -187,14 +183,14 @@ impl Stats {
             bytes_in: self.client_bytes_in.get(),
             bytes_out: self.client_bytes_out.get(),
         };
-        let mut times = lock(&self.times_before);
-        if times.back().is_none_or(|(at_ms, _)| now_ms >= at_ms + 1000) {
-            if times.len() == LIVE_SECONDS {
-                times.pop_front();
+        let mut latencies = lock(&self.latency_history);
+        if latencies.back().is_none_or(|(at_ms, _)| now_ms >= at_ms + 1000) {
+            if latencies.len() == RECENT_SECONDS {
+                latencies.pop_front();
             }
-            times.push_back((now_ms, [self.counts(false), self.counts(true)]));
+            latencies.push_back((now_ms, [self.counts(false), self.counts(true)]));
         }
-        drop(times);
+        drop(latencies);
         let mut samples = lock(&self.samples);
         if samples.len() == SAMPLES {
             samples.pop_front();
@@ -215,7 +211,8 @@ impl Stats {
         }
     }
 
-    /// `CONFIG RESETSTAT`: what Redis resets. The counters of disk and peers stay, since they are read as totals.
+    /// `CONFIG RESETSTAT`: resets what Redis resets. Disk and peer counters are kept, since they are read as
+    /// totals.
     pub fn reset(&self) {
         let counters = [
             &self.connections_received,

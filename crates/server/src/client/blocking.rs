@@ -1,8 +1,9 @@
-//! Commands that wait until there is something to pop or to read: `BLPOP`, `XREAD BLOCK` and their like.
+//! Blocking commands such as `BLPOP` and `XREAD BLOCK`.
 //!
-//! Such a command is tried like any other. If it finds nothing, whoever leads the keys is asked to say when there is something
-//! ([`Admin::Await`]), and it is tried again. So at most one of those who wait gets an element, whatever breaks: a try is done,
-//! refused or unknown like any other write. While a client waits, nothing else of its connection runs.
+//! A blocking command first runs like any other. If it finds nothing, the keys' leader is asked to reply when
+//! data arrives ([`Admin::Await`]), and the command is retried. Each attempt is an ordinary write that is
+//! done, refused or unknown, so at most one waiter gets an element under any failure. Nothing else runs on a
+//! blocked connection.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -19,126 +20,139 @@ use crate::command;
 use crate::state::acl::User;
 use crate::state::clients::Client;
 use crate::worker::Worker;
-use crate::worker::replies::{Place, Shared};
+use crate::worker::replies::{ReplySlot, SharedPipeline};
 
-/// The leader is asked anew so often: it may have gone, or the keys may have moved.
-const STEP_MS: u64 = 1000;
-/// Who could not be asked is asked again after so long.
-const PAUSE: Duration = Duration::from_millis(20);
+/// The wait is renewed at this interval, because the leader may have failed or the keys may have moved.
+const RENEW_INTERVAL_MS: u64 = 1000;
+/// The delay before a retry when the leader could not be reached.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// A command that waits.
+/// A blocked command.
 #[derive(Debug)]
-pub struct Waiting {
-    /// Whose it is, as it was when it began.
+pub struct BlockedCommand {
+    /// The user at the time the command started.
     pub user: Arc<User>,
-    /// The command, as it is tried.
+    /// The command to retry.
     pub call: Call,
-    /// For what.
+    /// The condition to wait for.
     pub blocking: Blocking,
 }
 
-/// Tries until there is something, the time is over, or the client is gone.
+/// Retries until there is data, the timeout expires or the client disconnects.
 pub async fn run(
     worker: Rc<Worker>,
     client: Arc<Client>,
-    pipeline: Shared,
-    place: Place,
-    mut waiting: Waiting,
+    pipeline: SharedPipeline,
+    slot: ReplySlot,
+    mut waiting: BlockedCommand,
 ) {
-    let reply = match waiting.settle(&worker).await {
+    let reply = match waiting.resolve_ids(&worker).await {
         Ok(()) => wait(&worker, &client, &pipeline, &waiting).await,
         Err(reply) => reply,
     };
-    client.was_busy();
+    client.mark_active();
     client.set_blocked(false);
-    pipeline.borrow_mut().complete(place, 0, reply);
+    pipeline.borrow_mut().complete(slot, 0, reply);
     if waiting.call.command().is_some_and(|(command, _)| command.is_read()) {
-        worker.node.tell(worker.node.context.tracking.waited(client.id, &waiting.blocking.keys));
+        worker.node.send_to_subscribers(
+            worker.node.context.tracking.after_blocking_read(client.id, &waiting.blocking.keys),
+        );
     }
 }
 
-async fn wait(worker: &Worker, client: &Client, pipeline: &Shared, waiting: &Waiting) -> Reply {
-    let Waiting { call, blocking, .. } = waiting;
-    let begun = monotonic_ms();
-    let mut former = None;
+async fn wait(
+    worker: &Worker,
+    client: &Client,
+    pipeline: &SharedPipeline,
+    waiting: &BlockedCommand,
+) -> Reply {
+    let BlockedCommand { call, blocking, .. } = waiting;
+    let started_ms = monotonic_ms();
+    let mut previous = None;
     loop {
-        let nothing = match (attempt(worker, call, call).await, former.take()) {
-            (Reply::Done(nothing @ (Value::Null | Value::NullArray)), _) => nothing,
-            // Meanwhile the key holds something else, and perhaps a list later.
-            (Reply::Done(Value::Error(text)), Some(nothing)) if text.starts_with("WRONGTYPE") => nothing,
+        let null_reply = match (attempt(worker, call, call).await, previous.take()) {
+            (Reply::Done(null_reply @ (Value::Null | Value::NullArray)), _) => null_reply,
+            // The key now has another type, but may become a list later.
+            (Reply::Done(Value::Error(text)), Some(null_reply)) if text.starts_with("WRONGTYPE") => {
+                null_reply
+            }
             (reply, _) => return reply,
         };
         if !client.is_blocked() {
             client.set_blocked(true);
         }
-        let waited = monotonic_ms().saturating_sub(begun);
-        let left = blocking.timeout_ms.map_or(u64::MAX, |timeout_ms| timeout_ms.saturating_sub(waited));
-        if left > 0 && worker.is_draining() {
-            // Nothing says that there is nothing before the time is over: the connection breaks, and the client goes on elsewhere.
+        let waited = monotonic_ms().saturating_sub(started_ms);
+        let remaining_ms =
+            blocking.timeout_ms.map_or(u64::MAX, |timeout_ms| timeout_ms.saturating_sub(waited));
+        if remaining_ms > 0 && worker.is_draining() {
+            // A null reply before the timeout would be wrong. Close the connection so that the client retries
+            // on another node.
             client.kill();
         }
-        if left == 0 || worker.is_draining() {
-            return Reply::Done(nothing);
+        if remaining_ms == 0 || worker.is_draining() {
+            return Reply::Done(null_reply);
         }
-        // The leader answers after that time, so the request may take a little longer.
-        let milliseconds =
-            left.min(STEP_MS).min(worker.node.context.settings.request_timeout_ms.get() / 2).max(1);
-        let ask = Call::Admin(Admin::Await {
+        // The leader replies only after this time, so leave a margin below the request timeout.
+        let milliseconds = remaining_ms
+            .min(RENEW_INTERVAL_MS)
+            .min(worker.node.context.settings.request_timeout_ms.get() / 2)
+            .max(1);
+        let request = Call::Admin(Admin::Await {
             kind: blocking.kind,
             keys: blocking.keys.clone(),
-            known: blocking.known.clone(),
+            known: blocking.positions.clone(),
             waited_ms: waited.min(u64::from(u32::MAX)) as u32,
             milliseconds: milliseconds as u32,
         });
-        let mut told = pin!(attempt(worker, call, &ask));
+        let mut response = pin!(attempt(worker, call, &request));
         let mut unblocked = pin!(client.unblocked());
         let ended = std::future::poll_fn(|cx| {
-            if let Poll::Ready(how) = unblocked.as_mut().poll(cx) {
-                return Poll::Ready(Err(how));
+            if let Poll::Ready(mode) = unblocked.as_mut().poll(cx) {
+                return Poll::Ready(Err(mode));
             }
-            told.as_mut().poll(cx).map(Ok)
+            response.as_mut().poll(cx).map(Ok)
         });
         match ended.await {
-            Ok(Reply::Done(told)) => former = (told != Value::Integer(1)).then_some(nothing),
+            Ok(Reply::Done(response)) => previous = (response != Value::Integer(1)).then_some(null_reply),
             Ok(Reply::Refused(_) | Reply::Unknown(_)) => {
-                former = Some(nothing);
-                tokio::time::sleep(PAUSE).await;
+                previous = Some(null_reply);
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            Err(how) => return how.refusal().unwrap_or(Reply::Done(nothing)),
+            Err(mode) => return mode.refusal().unwrap_or(Reply::Done(null_reply)),
         }
-        // Nobody would get what is popped for a client that is gone.
+        // An element popped for a disconnected client would be lost.
         if pipeline.borrow().is_abandoned() {
             return Reply::Done(Value::Null);
         }
-        if let Some(refused) = waiting.refused(worker, client) {
-            return refused;
+        if let Some(recheck_permissions) = waiting.recheck_permissions(worker, client) {
+            return recheck_permissions;
         }
     }
 }
 
-impl Waiting {
-    /// An `XREAD` that waits for what comes after `$` is to wait for what comes after now, however often it is tried.
-    async fn settle(&mut self, worker: &Worker) -> Result<(), Reply> {
+impl BlockedCommand {
+    /// Resolves `$` in `XREAD` to the current last id, so that every retry waits for the same entries.
+    async fn resolve_ids(&mut self, worker: &Worker) -> Result<(), Reply> {
         let Call::Command { command, arguments, .. } = &mut self.call else { return Ok(()) };
-        let Some((question, places)) = consort_data::settled(command, arguments) else { return Ok(()) };
-        let asked = Command::lookup(&question[0]).expect("it is a command");
-        let question = Call::Command { command: asked, arguments: question, token: None };
-        let waits = Call::Command { command, arguments: arguments.clone(), token: None };
-        let last = match attempt(worker, &waits, &question).await {
+        let Some((query, indexes)) = consort_data::last_ids_query(command, arguments) else { return Ok(()) };
+        let query_command = Command::lookup(&query[0]).expect("it is a command");
+        let query = Call::Command { command: query_command, arguments: query, token: None };
+        let blocked = Call::Command { command, arguments: arguments.clone(), token: None };
+        let last = match attempt(worker, &blocked, &query).await {
             Reply::Done(Value::Array(last)) => last,
             other => return Err(other),
         };
-        for (place, last) in places.zip(last) {
-            if let (Value::Bulk(id), true) = (last, arguments[place] == "$") {
-                arguments[place] = id;
+        for (index, last) in indexes.zip(last) {
+            if let (Value::Bulk(id), true) = (last, arguments[index] == "$") {
+                arguments[index] = id;
             }
         }
         self.blocking = consort_data::blocking(command, arguments).unwrap_or_else(|| self.blocking.clone());
         Ok(())
     }
 
-    /// What it may do may have been taken away while it waited.
-    fn refused(&self, worker: &Worker, client: &Client) -> Option<Reply> {
+    /// Rechecks permissions, which may have been revoked during the wait.
+    fn recheck_permissions(&self, worker: &Worker, client: &Client) -> Option<Reply> {
         let name = client.names().user;
         let user = worker.node.context.users.find(&name).filter(|user| user.is_same(&self.user));
         let denied = match (user, self.call.command()) {
@@ -148,19 +162,19 @@ impl Waiting {
             (Some(user), Some((command, arguments))) => user.permits(command, arguments).err()?,
             _ => return None,
         };
-        Some(Reply::Refused(command::refusal(&denied, &name)))
+        Some(Reply::Refused(command::denial_message(&denied, &name)))
     }
 }
 
-/// Asks something about a command that waits of whoever leads its keys, as the placement is now: while it waited a keyspace may have been made, and nobody would find
-/// what it wrote where some of its keys were.
-async fn attempt(worker: &Worker, waits: &Call, asked: &Call) -> Reply {
+/// Sends `asked` to the leader of the blocked command's keys under the current placement. A keyspace may have
+/// been created during the wait, and a write to the keys' old location would be lost.
+async fn attempt(worker: &Worker, blocked: &Call, request: &Call) -> Reply {
     let placement = worker.placement();
-    let home =
-        waits.command().map(|(command, arguments)| consort_data::route(command, arguments, &*placement, 0));
-    match home {
-        Some(Ok(Route::Home(home))) => {
-            worker.ask_and_wait(placement.at(home), asked.clone(), worker.deadline()).await
+    let route =
+        blocked.command().map(|(command, arguments)| consort_data::route(command, arguments, &*placement, 0));
+    match route {
+        Some(Ok(Route::Location(route))) => {
+            worker.request(placement.group_at(route), request.clone(), worker.deadline()).await
         }
         _ => Reply::Refused("TRYAGAIN its keys came to live apart while it waited, nothing was done".into()),
     }

@@ -1,14 +1,14 @@
-//! One client connection: bytes to commands, and replies to bytes.
+//! A client connection: decodes commands and sends replies.
 //!
-//! [`Connection::poll`] is the whole life of a connection, called again whenever there is something to read, to flush or
-//! to go on with: read everything there is, run every command in it, write every reply that is ready with one call. Replies
-//! that come while it only listens to its client are sent without it ([`crate::pipeline`]). What commands mean is in
-//! [`crate::dispatch`].
+//! [`Connection::poll`] runs whenever there is something to read, flush or resume. It reads all available
+//! input, runs the commands in it and writes all ready replies with one call. While it waits only for input,
+//! replies are sent without waking it ([`crate::worker::replies`]). [`crate::client::dispatch`] interprets
+//! the commands.
 //!
-//! Bounds: no more than a number of commands (and of their bytes) is under way at once, and none is taken while replies
-//! of a size wait to be sent, the rest waits unread; for a client that sends all before it reads, replies
-//! may pile up to a limit, and if it then reads nothing for a while it is cut off; a request over a limit or not in RESP gets an
-//! error and the connection closes.
+//! Backpressure: the number and size of commands in flight are limited, and no input is read while too many
+//! reply bytes are unsent. For a client that sends everything before reading, replies may accumulate up to a
+//! higher limit; if it still reads nothing for a while, it is disconnected. An oversized or malformed request
+//! gets an error and closes the connection.
 
 use std::future::Future;
 use std::net::TcpStream;
@@ -27,79 +27,86 @@ use crate::client::dispatch::{Dispatch, REPLY_BYTES};
 use crate::ops::export;
 use crate::state::session::Session;
 use crate::worker::Worker;
-use crate::worker::replies::{Manner, Shared};
+use crate::worker::replies::{ReplyStyle, SharedPipeline};
 
-/// Half a request that is longer than this is read on in place; everything else goes through the worker's scratch buffer.
+/// The rest of a partial request longer than this is read in place; other reads use the worker's scratch
+/// buffer.
 const LONG_REQUEST_BYTES: usize = 32 << 10;
-/// The most room that is offered to a read, while a long request comes in.
+/// The maximum buffer space reserved for one read of a long request.
 const LARGE_READ_BYTES: usize = 1 << 20;
-/// A client to which much is to be sent, and that reads nothing for so long, is waiting to send more.
-const READS_WITHIN: Duration = Duration::from_millis(300);
-/// A client that reads nothing for so long, though as much waits for it as may, does not read at all. The system says that there is room again only when a good part of
-/// what it holds was read, so who reads less than some 50 kB a second seems to read nothing.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
-/// Reads in a row before other connections get their turn.
+/// A client with many pending replies that reads nothing for this long is assumed to be blocked on sending.
+const SEND_BLOCKED_AFTER: Duration = Duration::from_millis(300);
+/// A client at the output limit that reads nothing for this long is disconnected. The kernel reports a socket
+/// as writable only after much of its buffer has drained, so a client that reads less than about 50 kB/s
+/// appears stalled.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum consecutive reads before yielding to other connections.
 const READS_PER_TURN: usize = 8;
-/// How long a client may take to close after it was told an error, and how much it may still send.
+/// How long a client may take to close after a protocol error, and how much it may still send.
 const LINGER: Duration = Duration::from_millis(500);
 const LINGER_BYTES: usize = 1 << 20;
 
 /// Why a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
-    /// Everything was answered: the client closed, or said `QUIT`, or the node stops.
+enum CloseReason {
+    /// All replies were sent after the client closed or sent `QUIT`, or the node is stopping.
     Done,
-    /// The input was not RESP or over a limit; the client was told.
+    /// The input was malformed or over a limit, and the client got an error.
     Protocol,
     /// The client does not read its replies.
     TooSlow,
-    /// `CLIENT KILL`, or idle for too long.
+    /// `CLIENT KILL` or the idle timeout.
     Killed,
-    /// The network's doing.
+    /// A network error.
     Broken,
 }
 
 struct Connection {
-    client: OwnedReadHalf,
+    socket: OwnedReadHalf,
     decoder: RequestDecoder,
     input: BytesMut,
-    pipeline: Shared,
+    pipeline: SharedPipeline,
     dispatch: Dispatch,
     output_limit: usize,
-    /// While much waits to be sent: how much the client had taken when it read last, and until when it is waited for.
-    reader: Option<(u64, Pin<Box<Sleep>>)>,
-    /// Nothing more will be read, and why.
-    reading_ended: Option<End>,
+    /// While many replies are unsent: the bytes sent when the client last made progress, and the stall timer.
+    stall_timer: Option<(u64, Pin<Box<Sleep>>)>,
+    /// Why reading has stopped, if it has.
+    reading_ended: Option<CloseReason>,
 }
 
-/// Takes a connection out of the worker's books, however it ends.
-struct Leaving {
+/// Unregisters a connection from its worker on drop.
+struct ConnectionGuard {
     worker: Rc<Worker>,
     client: u64,
-    pipeline: Shared,
+    pipeline: SharedPipeline,
 }
 
-impl Drop for Leaving {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         if let Ok(mut pipeline) = self.pipeline.try_borrow_mut() {
             pipeline.abandon();
         }
-        self.worker.forget(self.client);
+        self.worker.remove_connection(self.client);
     }
 }
 
 /// Serves a client until either side closes.
-pub async fn serve(worker: Rc<Worker>, stream: TcpStream, session: Session, pipeline: Shared) {
+pub async fn serve(worker: Rc<Worker>, stream: TcpStream, session: Session, pipeline: SharedPipeline) {
     let client = session.client.id;
-    let leaving = Leaving { worker, client, pipeline };
+    let guard = ConnectionGuard { worker, client, pipeline };
     match tokio::net::TcpStream::from_std(stream) {
-        Ok(stream) => talk(&leaving.worker, stream, session, &leaving.pipeline).await,
+        Ok(stream) => run(&guard.worker, stream, session, &guard.pipeline).await,
         Err(error) => tracing::warn!(client, %error, "a connection cannot be served"),
     }
 }
 
-async fn talk(worker: &Rc<Worker>, stream: tokio::net::TcpStream, session: Session, pipeline: &Shared) {
-    worker.informed_soon().await;
+async fn run(
+    worker: &Rc<Worker>,
+    stream: tokio::net::TcpStream,
+    session: Session,
+    pipeline: &SharedPipeline,
+) {
+    worker.wait_for_catalogue().await;
     let context = &worker.node.context;
     let client = session.client.clone();
     let limits = Limits {
@@ -107,153 +114,161 @@ async fn talk(worker: &Rc<Worker>, stream: tokio::net::TcpStream, session: Sessi
         request_bytes: context.config.limits.request_bytes,
         ..Limits::default()
     };
-    let (client_says, client_hears) = stream.into_split();
-    pipeline.borrow_mut().lead_to(client_hears);
+    let (read_half, write_half) = stream.into_split();
+    pipeline.borrow_mut().attach(write_half);
     let mut connection = Connection {
-        client: client_says,
+        socket: read_half,
         decoder: RequestDecoder::new(limits),
         input: BytesMut::new(),
         pipeline: pipeline.clone(),
         dispatch: Dispatch::new(worker.clone(), session, pipeline.clone()),
         output_limit: context.settings.output_buffer_bytes.get() as usize,
-        reader: None,
+        stall_timer: None,
         reading_ended: None,
     };
     let mut killed = pin!(client.killed());
     let end = std::future::poll_fn(|cx| connection.poll(cx, killed.as_mut())).await;
     match end {
-        End::Done => {
+        CloseReason::Done => {
             let Some(follower) = connection.dispatch.follower.take() else { return };
-            let Some(client_hears) = pipeline.borrow_mut().hang_up() else { return };
+            let Some(write_half) = pipeline.borrow_mut().detach() else { return };
             tokio::select! {
-                // Few connections ever need what this takes.
-                () = Box::pin(export::serve(worker, &client, follower, (connection.client, client_hears))) => {}
+                // Boxed because the future is large and few connections need it.
+                () = Box::pin(export::serve(worker, &client, follower, (connection.socket, write_half))) => {}
                 () = killed => {}
             }
         }
-        End::Killed | End::Broken => {}
-        End::TooSlow => {
+        CloseReason::Killed | CloseReason::Broken => {}
+        CloseReason::TooSlow => {
             context.stats.output_buffer_disconnections.add(1);
             tracing::info!(client = client.id, peer = %client.peer, "cut off: it does not read its replies");
         }
-        End::Protocol => {
-            pipeline.borrow_mut().hang_up();
-            let _ = tokio::time::timeout(LINGER, linger(&mut connection.client)).await;
+        CloseReason::Protocol => {
+            pipeline.borrow_mut().detach();
+            let _ = tokio::time::timeout(LINGER, linger(&mut connection.socket)).await;
         }
     }
 }
 
-/// Lets the client read what it was told: closing with unread input would throw the reply away on its way.
-async fn linger(client: &mut OwnedReadHalf) {
+/// Drains the input so that the client can read its error. Closing with unread input would reset the
+/// connection and discard the reply.
+async fn linger(socket: &mut OwnedReadHalf) {
     let mut scratch = [0; 4096];
-    let mut left = LINGER_BYTES;
-    while let Ok(count @ 1..) = client.read(&mut scratch).await {
-        left = left.saturating_sub(count);
-        if left == 0 {
+    let mut remaining = LINGER_BYTES;
+    while let Ok(count @ 1..) = socket.read(&mut scratch).await {
+        remaining = remaining.saturating_sub(count);
+        if remaining == 0 {
             return;
         }
     }
 }
 
 impl Connection {
-    fn poll(&mut self, cx: &mut Context<'_>, killed: Pin<&mut impl Future<Output = ()>>) -> Poll<End> {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        killed: Pin<&mut impl Future<Output = ()>>,
+    ) -> Poll<CloseReason> {
         if killed.poll(cx).is_ready() {
-            return Poll::Ready(End::Killed);
+            return Poll::Ready(CloseReason::Killed);
         }
-        let has_heard_all = self.pipeline.borrow_mut().begin_turn(cx.waker());
-        if has_heard_all && self.input.is_empty() {
-            self.dispatch.client_has_heard_all();
+        let all_replies_sent = self.pipeline.borrow_mut().begin_poll(cx.waker());
+        if all_replies_sent && self.input.is_empty() {
+            self.dispatch.on_all_replies_sent();
         }
         for _ in 0..READS_PER_TURN {
             let stopped = self.run_commands();
             let flushed = match self.pipeline.borrow_mut().poll_send(cx, &self.dispatch.context().stats) {
-                Poll::Ready(Err(_)) => return Poll::Ready(End::Broken),
+                Poll::Ready(Err(_)) => return Poll::Ready(CloseReason::Broken),
                 flushed => flushed.is_ready(),
             };
             let unsent = self.pipeline.borrow().reply_bytes();
             self.dispatch.note_unsent(unsent);
             if !flushed {
-                self.dispatch.still_hears();
+                self.dispatch.mark_active();
                 if !self.wait_for_reader(cx, unsent) {
-                    return Poll::Ready(End::TooSlow);
+                    return Poll::Ready(CloseReason::TooSlow);
                 }
             }
-            if flushed && std::mem::replace(&mut self.dispatch.most_reply_bytes, REPLY_BYTES) > REPLY_BYTES {
+            if flushed && std::mem::replace(&mut self.dispatch.max_reply_bytes, REPLY_BYTES) > REPLY_BYTES {
                 self.pipeline.borrow_mut().encode_more(0);
             }
-            let takes_more = self.dispatch.takes_more();
+            let takes_more = self.dispatch.accepts_more();
             if stopped && takes_more {
-                continue; // the flush made room, and nobody is going to wake us for what is in the input
+                continue; // the flush made room, and buffered input will not trigger a wakeup
             }
             if self.dispatch.is_draining() && self.reading_ended.is_none() {
-                self.reading_ended = Some(End::Done);
+                self.reading_ended = Some(CloseReason::Done);
             }
             if let Some(end) = self.reading_ended {
-                let answered = flushed && self.pipeline.borrow().is_empty() && !self.dispatch.is_waiting();
+                let answered = flushed && self.pipeline.borrow().is_empty() && !self.dispatch.has_deferred();
                 return if answered { Poll::Ready(end) } else { Poll::Pending };
             }
-            // One that waits for an element may wait for ever: then only reading tells that the client is gone.
-            let watches = self.dispatch.is_blocked() && self.input.len() < LONG_REQUEST_BYTES;
-            // Before a read is answered that stands alone a client mostly says nothing, so that the driver can answer it.
-            let listens = !stopped && (takes_more || self.dispatch.is_alone());
-            if !listens && !watches {
-                return Poll::Pending; // woken by the pipeline, or by the stream if that is not flushed
+            // A blocked command may wait forever, and only reading detects a disconnect.
+            let watches_for_close = self.dispatch.is_blocked() && self.input.len() < LONG_REQUEST_BYTES;
+            // A client usually sends nothing until a lone read is answered, so keep waiting for input and let
+            // the worker send the reply.
+            let awaits_input = !stopped && (takes_more || self.dispatch.is_exclusive());
+            if !awaits_input && !watches_for_close {
+                return Poll::Pending; // woken by the pipeline, or by the stream if it is not flushed
             }
             match self.poll_read(cx) {
                 Poll::Pending => {
-                    if listens && flushed {
-                        self.pipeline.borrow_mut().listen();
+                    if awaits_input && flushed {
+                        self.pipeline.borrow_mut().await_input();
                     }
                     return Poll::Pending;
                 }
-                Poll::Ready(Ok(0)) if watches => return Poll::Ready(End::Broken),
-                Poll::Ready(Ok(0)) => self.reading_ended = Some(End::Done),
+                Poll::Ready(Ok(0)) if watches_for_close => return Poll::Ready(CloseReason::Broken),
+                Poll::Ready(Ok(0)) => self.reading_ended = Some(CloseReason::Done),
                 Poll::Ready(Ok(_)) => {}
-                Poll::Ready(Err(_)) => return Poll::Ready(End::Broken),
+                Poll::Ready(Err(_)) => return Poll::Ready(CloseReason::Broken),
             }
         }
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 
-    /// A client that reads is not read from while much waits for it. But many send all of a pipeline before they read: each would wait for the other for ever.
-    /// So more is taken from one that reads nothing, up to the limit. False: it goes on reading nothing.
+    /// Applies backpressure to a client with many unsent replies. Many clients send a whole pipeline before
+    /// reading, which would deadlock, so the limit is raised once for a client that reads nothing. Returns
+    /// false if it still reads nothing.
     fn wait_for_reader(&mut self, cx: &mut Context<'_>, unsent: usize) -> bool {
-        let most = self.dispatch.most_reply_bytes;
-        if unsent < most {
-            self.reader = None;
+        let limit = self.dispatch.max_reply_bytes;
+        if unsent < limit {
+            self.stall_timer = None;
             return true;
         }
-        let is_last_chance = most > REPLY_BYTES;
-        let within = if is_last_chance { GIVE_UP_AFTER } else { READS_WITHIN };
+        let is_last_chance = limit > REPLY_BYTES;
+        let timeout = if is_last_chance { STALL_TIMEOUT } else { SEND_BLOCKED_AFTER };
         let sent = self.pipeline.borrow().sent();
-        let (before, patience) = self.reader.get_or_insert_with(|| (sent, Box::pin(sleep(within))));
+        let (before, timer) = self.stall_timer.get_or_insert_with(|| (sent, Box::pin(sleep(timeout))));
         if sent > *before {
             *before = sent;
-            patience.as_mut().reset(Instant::now() + within);
+            timer.as_mut().reset(Instant::now() + timeout);
         }
-        if patience.as_mut().poll(cx).is_pending() {
+        if timer.as_mut().poll(cx).is_pending() {
             return true;
         }
-        self.reader = None;
+        self.stall_timer = None;
         if !is_last_chance {
-            self.dispatch.most_reply_bytes = unsent + self.output_limit;
+            self.dispatch.max_reply_bytes = unsent + self.output_limit;
             self.pipeline.borrow_mut().encode_more(unsent + self.output_limit);
         }
         !is_last_chance
     }
 
-    /// Runs the commands in the input, as many as may be under way. Returns whether that stopped it: there may be more.
+    /// Runs the buffered commands up to the in-flight limits. Returns true if a limit stopped it, so that
+    /// more may remain.
     fn run_commands(&mut self) -> bool {
-        if self.input.is_empty() && !self.dispatch.is_waiting() {
+        if self.input.is_empty() && !self.dispatch.has_deferred() {
             return false;
         }
-        if self.reading_ended.is_some_and(|end| end == End::Protocol) {
+        if self.reading_ended.is_some_and(|end| end == CloseReason::Protocol) {
             return false;
         }
         let mut stopped = false;
-        while self.dispatch.is_waiting() || !self.input.is_empty() {
-            if !self.dispatch.takes_more() {
+        while self.dispatch.has_deferred() || !self.input.is_empty() {
+            if !self.dispatch.accepts_more() {
                 stopped = true;
                 break;
             }
@@ -264,39 +279,39 @@ impl Connection {
                 Err(error) => {
                     self.dispatch.context().stats.protocol_errors.add(1);
                     let text = format!("ERR {error}");
-                    let manner = Manner { protocol: self.dispatch.protocol(), silent: false };
-                    self.pipeline.borrow_mut().ready(manner, Value::error(text));
+                    let reply_mode = ReplyStyle { protocol: self.dispatch.protocol(), silent: false };
+                    self.pipeline.borrow_mut().ready(reply_mode, Value::error(text));
                     self.input = BytesMut::new();
-                    self.reading_ended = Some(End::Protocol);
+                    self.reading_ended = Some(CloseReason::Protocol);
                     break;
                 }
             }
         }
         if self.dispatch.is_closing() {
             self.input = BytesMut::new();
-            self.reading_ended.get_or_insert(End::Done);
+            self.reading_ended.get_or_insert(CloseReason::Done);
         }
         if self.input.is_empty() {
-            // The commands under way share the memory; the next read gets its own.
+            // Commands in flight share this buffer; the next read gets a new one.
             self.input = BytesMut::new();
         }
         self.dispatch.end_turn(self.input.len());
         stopped
     }
 
-    /// Reads what there is. Through the worker's scratch buffer and into memory of exactly the right size: so idle
-    /// connections hold no buffer, commands under way hold no more than they need, and no memory is taken fresh from the
-    /// system for each read (which costs more than the copy).
+    /// Reads through the worker's scratch buffer into an allocation of exactly the right size. Idle
+    /// connections then hold no buffer, commands in flight hold no more than they need, and reads avoid fresh
+    /// memory from the system, which costs more than the copy.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<usize>> {
         let count = if self.input.len() < LONG_REQUEST_BYTES {
             let mut scratch = self.dispatch.scratch();
-            let mut room = ReadBuf::new(&mut scratch);
-            ready!(Pin::new(&mut self.client).poll_read(cx, &mut room))?;
-            self.input.extend_from_slice(room.filled());
-            room.filled().len()
+            let mut buf = ReadBuf::new(&mut scratch);
+            ready!(Pin::new(&mut self.socket).poll_read(cx, &mut buf))?;
+            self.input.extend_from_slice(buf.filled());
+            buf.filled().len()
         } else {
             self.input.reserve(self.input.len().min(LARGE_READ_BYTES));
-            ready!(pin!(self.client.read_buf(&mut self.input)).poll(cx))?
+            ready!(pin!(self.socket.read_buf(&mut self.input)).poll(cx))?
         };
         self.dispatch.context().stats.client_bytes_in.add(count as u64);
         Poll::Ready(Ok(count))

@@ -1,8 +1,8 @@
-//! `MULTI ... EXEC` and `WATCH` of one connection.
+//! `MULTI ... EXEC` and `WATCH` for one connection.
 //!
-//! Commands are queued here and go to their partition as one request at `EXEC`; so all keys, watched ones among them, must
-//! lie in one slot. `WATCH` asks the partition for the fingerprints of keys, and `EXEC` carries them: it goes ahead only
-//! if the keys still have them. What counts as a change is for the keyspace's strategy to say.
+//! Commands are queued here and sent to their partition as one request at `EXEC`, so all keys, including
+//! watched ones, must be in one slot. `WATCH` fetches the keys' fingerprints from the partition, and `EXEC`
+//! runs only if they still match. The keyspace's strategy defines what counts as a change.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,77 +12,77 @@ use consort_core::Watch;
 use consort_data::errors::{CROSS_KEYSPACE, CROSS_SLOT};
 use consort_data::registry::Kind;
 use consort_data::route::Route;
-use consort_data::{Command, Home, Homes};
+use consort_data::{Command, KeyLocation, KeyLocator};
 use consort_resp::Value;
 
 use crate::command::is_temporary;
 
-/// Commands that the server answers itself and that may stand in a transaction, because they change nothing.
+/// Commands that the server answers itself and that are allowed in a transaction, because they change no
+/// data.
 const LOCAL: [&str; 8] = ["ping", "echo", "time", "select", "info", "command", "publish", "spublish"];
 
-/// The state.
+/// A connection's transaction and watch state.
 #[derive(Debug, Default)]
 pub struct Transaction {
     open: bool,
-    spoilt: bool,
-    home: Option<Home>,
+    aborted: bool,
+    location: Option<KeyLocation>,
     bytes: usize,
     queued: Vec<Queued>,
-    /// The fingerprints of watched keys, as they were when each was watched first.
+    /// The fingerprint of each watched key when it was first watched.
     watches: BTreeMap<Bytes, u128>,
-    watched_home: Option<Home>,
-    /// A `WATCH` was refused: an `EXEC` that was sent before its client could know must not go ahead without it.
+    watched_location: Option<KeyLocation>,
+    /// A `WATCH` was refused. An `EXEC` pipelined behind it must not run unprotected.
     watch_failed: bool,
     /// Keys whose `WATCH` was refused for a temporary reason and has not succeeded since. `EXEC` refuses even
     /// after the client could have read that: the rest of a pipeline may arrive at any time.
-    missed: BTreeSet<Bytes>,
+    refused_watches: BTreeSet<Bytes>,
     /// A command could not be queued for a temporary reason.
     interrupted: bool,
 }
 
 #[derive(Debug)]
 struct Queued {
-    /// As the client called it: `EVALSHA` is queued as `EVAL`.
-    called: &'static Command,
+    /// The command as the client sent it; `EVALSHA` is queued as `EVAL`.
+    original: &'static Command,
     command: &'static Command,
     arguments: Vec<Bytes>,
 }
 
-/// Keys whose fingerprints were asked for.
+/// A `WATCH` that awaits its fingerprints.
 #[derive(Debug)]
-pub struct Watching {
-    /// Where they live.
-    pub home: Home,
-    /// The keys.
+pub struct PendingWatch {
+    /// The keys' location.
+    pub location: KeyLocation,
     pub keys: Vec<Bytes>,
 }
 
-/// What `EXEC` is to do.
+/// The work of an `EXEC`.
 #[derive(Debug)]
 pub struct Execution {
-    /// Where the keys live; `None`: nothing touches a key and nothing is watched.
-    pub home: Option<Home>,
-    /// For the partition, in order.
+    /// The keys' location, or `None` if no key is used or watched.
+    pub location: Option<KeyLocation>,
+    /// The commands for the partition, in order.
     pub commands: Vec<(&'static Command, Vec<Bytes>)>,
-    /// What the partition must find unchanged.
+    /// Fingerprints that must still match.
     pub watches: Vec<Watch>,
-    /// For the server itself, with their places among the replies, rising.
+    /// Commands that the server answers itself, by ascending reply index.
     pub local: Vec<(usize, &'static Command, Vec<Bytes>)>,
-    /// The places of scripts that may say something in channels, rising.
-    pub saying: Vec<usize>,
+    /// The ascending indexes of scripts that may publish.
+    pub publishing_scripts: Vec<usize>,
 }
 
-/// Homes are others by now.
-const MEANWHILE: Value =
+/// The keys' locations have changed since they were queued or watched.
+const PLACEMENT_CHANGED: Value =
     Value::Error(Cow::Borrowed("TRYAGAIN keyspaces or partitions changed meanwhile, nothing was done"));
 
 impl Transaction {
-    /// Are commands being queued?
+    /// Whether commands are being queued.
     pub fn is_open(&self) -> bool {
         self.open
     }
 
-    /// The number of queued commands; -1 outside of a transaction.
+    /// The number of queued commands, or -1 outside a transaction.
     pub fn queued(&self) -> i64 {
         if self.open { self.queued.len() as i64 } else { -1 }
     }
@@ -95,7 +95,7 @@ impl Transaction {
     /// `MULTI`.
     ///
     /// # Errors
-    /// One is open.
+    /// Fails if a transaction is already open.
     pub fn open(&mut self) -> Result<Value, Value> {
         if self.open {
             return Err(Value::error("ERR MULTI calls can not be nested"));
@@ -104,20 +104,20 @@ impl Transaction {
         Ok(Value::OK)
     }
 
-    /// A command could not be queued: `EXEC` will refuse.
-    pub fn spoil(&mut self, error: &Value) {
-        self.spoilt |= self.open;
+    /// Records that a command could not be queued, so that `EXEC` aborts.
+    pub fn abort(&mut self, error: &Value) {
+        self.aborted |= self.open;
         self.interrupted |= self.open && is_temporary(error);
     }
 
     /// Records a `WATCH` that was refused for a temporary reason.
-    pub fn miss(&mut self, keys: impl IntoIterator<Item = Bytes>) {
-        self.missed.extend(keys);
+    pub fn record_refused_watch(&mut self, keys: impl IntoIterator<Item = Bytes>) {
+        self.refused_watches.extend(keys);
     }
 
     /// Whether `EXEC` will refuse because of a temporary refusal.
     pub fn was_interrupted(&self) -> bool {
-        self.interrupted || !self.missed.is_empty()
+        self.interrupted || !self.refused_watches.is_empty()
     }
 
     /// Whether `SELECT` is queued.
@@ -128,13 +128,13 @@ impl Transaction {
     /// Whether `EXEC` would send a request to a partition.
     pub fn has_keys(&self) -> bool {
         let has_keys = || self.queued.iter().any(|queued| queued.command.kind != Kind::Server);
-        self.open && !self.spoilt && (!self.watches.is_empty() || has_keys())
+        self.open && !self.aborted && (!self.watches.is_empty() || has_keys())
     }
 
     /// `DISCARD`.
     ///
     /// # Errors
-    /// None is open.
+    /// Fails if no transaction is open.
     pub fn discard(&mut self) -> Result<Value, Value> {
         if !self.open {
             return Err(Value::error("ERR DISCARD without MULTI"));
@@ -143,16 +143,16 @@ impl Transaction {
         Ok(Value::OK)
     }
 
-    /// Queues a command. `limit` is the most bytes that the queue may hold.
+    /// Queues a command. `limit` bounds the queue's size in bytes.
     ///
     /// # Errors
-    /// The command may not stand in a transaction, or not in this one.
+    /// Fails if the command is not allowed in a transaction, or does not fit this one.
     pub fn queue(
         &mut self,
-        called: &'static Command,
+        original: &'static Command,
         (command, arguments): (&'static Command, Vec<Bytes>),
         limit: usize,
-        homes: &dyn Homes,
+        locator: &dyn KeyLocator,
     ) -> Result<Value, Value> {
         self.bytes += arguments.iter().map(|argument| argument.len() + 32).sum::<usize>();
         if self.bytes > limit {
@@ -162,147 +162,158 @@ impl Transaction {
             if !LOCAL.contains(&command.name) && command.name != "unwatch" {
                 return Err(Value::error("ERR Command not allowed inside a transaction"));
             }
-        } else if let Some(home) = home_of(command, &arguments, homes)? {
-            self.set_home(home, homes)?;
+        } else if let Some(location) = home_of(command, &arguments, locator)? {
+            self.set_location(location, locator)?;
         }
-        self.queued.push(Queued { called, command, arguments });
+        self.queued.push(Queued { original, command, arguments });
         Ok(Value::Simple("QUEUED".into()))
     }
 
-    fn set_home(&mut self, home: Home, homes: &dyn Homes) -> Result<(), Value> {
-        if let Some(fixed) = self.home.or(self.watched_home).filter(|fixed| *fixed != home) {
-            return Err(if self.is_still_at(fixed, homes) { apart(fixed, home) } else { MEANWHILE });
+    fn set_location(&mut self, location: KeyLocation, locator: &dyn KeyLocator) -> Result<(), Value> {
+        if let Some(current) = self.location.or(self.watched_location).filter(|current| *current != location)
+        {
+            return Err(if self.is_still_at(current, locator) {
+                cross_location_error(current, location)
+            } else {
+                PLACEMENT_CHANGED
+            });
         }
-        self.home = Some(home);
+        self.location = Some(location);
         Ok(())
     }
 
-    /// Is all that was queued and watched so far where it was then?
-    fn is_still_at(&self, home: Home, homes: &dyn Homes) -> bool {
+    /// Whether all queued and watched keys are still at `location`.
+    fn is_still_at(&self, location: KeyLocation, locator: &dyn KeyLocator) -> bool {
         let of_queued = |Queued { command, arguments, .. }: &Queued| match command.kind {
             Kind::Server => None,
-            _ => home_of(command, arguments, homes).ok().flatten(),
+            _ => home_of(command, arguments, locator).ok().flatten(),
         };
         let mut all = self.queued.iter().filter_map(of_queued);
-        all.all(|now| now == home) && self.watches.keys().all(|key| homes.home_of(key) == home)
+        all.all(|now| now == location) && self.watches.keys().all(|key| locator.location_of(key) == location)
     }
 
-    /// What the client has asked for, in its own words but for scripts, which are spelt out.
-    pub fn asked_for(&self) -> impl Iterator<Item = (&'static Command, &[Bytes])> {
-        self.queued.iter().map(|queued| (queued.called, &queued.arguments[..]))
+    /// The queued commands as the client sent them, except that script digests are resolved.
+    pub fn queued_commands(&self) -> impl Iterator<Item = (&'static Command, &[Bytes])> {
+        self.queued.iter().map(|queued| (queued.original, &queued.arguments[..]))
     }
 
-    /// `EXEC`: the transaction and the watches are over, whatever becomes of them.
+    /// `EXEC`. Ends the transaction and its watches, whatever the result.
     ///
     /// # Errors
-    /// None is open, or it is spoilt, or a keyspace was made or dropped since something was queued: it would be written where nobody looks for it.
-    pub fn take(&mut self, homes: &dyn Homes) -> Result<Execution, Value> {
+    /// Fails if no transaction is open, if it was aborted, or if a keyspace change has moved its keys, which
+    /// would otherwise be written in the wrong place.
+    pub fn take(&mut self, locator: &dyn KeyLocator) -> Result<Execution, Value> {
         if !self.open {
             return Err(Value::error("ERR EXEC without MULTI"));
         }
         let taken = std::mem::take(self);
-        if taken.spoilt || taken.watch_failed || !taken.missed.is_empty() {
+        if taken.aborted || taken.watch_failed || !taken.refused_watches.is_empty() {
             return Err(Value::error("EXECABORT Transaction discarded because of previous errors."));
         }
-        let (mut commands, mut local, mut saying) = (Vec::new(), Vec::new(), Vec::new());
-        for (place, Queued { command, arguments, .. }) in taken.queued.into_iter().enumerate() {
+        let (mut commands, mut local, mut publishing_scripts) = (Vec::new(), Vec::new(), Vec::new());
+        for (index, Queued { command, arguments, .. }) in taken.queued.into_iter().enumerate() {
             if command.kind == Kind::Server {
-                local.push((place, command, arguments));
+                local.push((index, command, arguments));
                 continue;
             }
-            if consort_data::script::may_say(command, &arguments) {
-                saying.push(place);
+            if consort_data::script::may_publish(command, &arguments) {
+                publishing_scripts.push(index);
             }
             commands.push((command, arguments));
         }
-        // What names no key goes where the others go.
-        let anywhere = (!commands.is_empty()).then(Home::default);
-        let home = taken.home.or(taken.watched_home).or(anywhere);
-        let is_there = |command: &&'static Command, arguments: &Vec<Bytes>| {
-            home_of(command, arguments, homes).is_ok_and(|now| now.is_none() || now == home)
+        // Commands without keys run wherever the others do.
+        let anywhere = (!commands.is_empty()).then(KeyLocation::default);
+        let location = taken.location.or(taken.watched_location).or(anywhere);
+        let is_at_location = |command: &&'static Command, arguments: &Vec<Bytes>| {
+            home_of(command, arguments, locator).is_ok_and(|now| now.is_none() || now == location)
         };
-        if !commands.iter().all(|(command, arguments)| is_there(command, arguments))
-            || !taken.watches.keys().all(|key| Some(homes.home_of(key)) == home)
+        if !commands.iter().all(|(command, arguments)| is_at_location(command, arguments))
+            || !taken.watches.keys().all(|key| Some(locator.location_of(key)) == location)
         {
-            return Err(MEANWHILE);
+            return Err(PLACEMENT_CHANGED);
         }
         let watches =
             taken.watches.into_iter().map(|(key, fingerprint)| Watch { key, fingerprint }).collect();
-        Ok(Execution { home, commands, watches, local, saying })
+        Ok(Execution { location, commands, watches, local, publishing_scripts })
     }
 
-    /// `WATCH`: what to ask the partition.
+    /// `WATCH`. Returns the keys whose fingerprints to fetch.
     ///
     /// # Errors
-    /// A transaction is open (which stays as it is), or the keys are in several slots.
-    pub fn watch(&mut self, keys: &[Bytes], homes: &dyn Homes) -> Result<Watching, Value> {
+    /// Fails if the keys span several slots, or if a transaction is open (which is left unchanged).
+    pub fn watch(&mut self, keys: &[Bytes], locator: &dyn KeyLocator) -> Result<PendingWatch, Value> {
         if self.open {
             return Err(Value::error("ERR WATCH inside MULTI is not allowed"));
         }
-        let home = homes.home_of(&keys[0]);
-        let mut others = keys.iter().map(|key| homes.home_of(key)).chain(self.watched_home);
-        if let Some(other) = others.find(|other| *other != home) {
+        let location = locator.location_of(&keys[0]);
+        let mut others = keys.iter().map(|key| locator.location_of(key)).chain(self.watched_location);
+        if let Some(other) = others.find(|other| *other != location) {
             self.watch_failed = true;
-            let is_still_there = self.watched_home.is_none_or(|fixed| self.is_still_at(fixed, homes));
-            return Err(if is_still_there { apart(home, other) } else { MEANWHILE });
+            let is_unmoved = self.watched_location.is_none_or(|current| self.is_still_at(current, locator));
+            return Err(if is_unmoved { cross_location_error(location, other) } else { PLACEMENT_CHANGED });
         }
-        // Each key is hashed with its whole value, so one that is named many times is asked for once.
+        // Deduplicate, since each fingerprint hashes the key's whole value.
         let (mut keys, mut seen) = (keys.to_vec(), std::collections::BTreeSet::new());
         keys.retain(|key| seen.insert(key.clone()));
-        Ok(Watching { home, keys })
+        Ok(PendingWatch { location, keys })
     }
 
-    /// The partition's answer to `WATCH`: 16 bytes a key, little endian, or an error. `None`: the node was
-    /// too busy to ask.
-    pub fn watched(&mut self, watching: Watching, answer: Option<Value>) {
+    /// Handles the partition's reply to `WATCH`: 16 little-endian bytes per key, or an error. `None` means
+    /// that the node was too busy to send the request.
+    pub fn complete_watch(&mut self, pending: PendingWatch, answer: Option<Value>) {
         let fingerprints = match answer {
             Some(Value::Array(fingerprints)) => fingerprints,
             Some(error) if !is_temporary(&error) => {
                 self.watch_failed = true;
                 return;
             }
-            _ => return self.miss(watching.keys),
+            _ => return self.record_refused_watch(pending.keys),
         };
-        self.watched_home = Some(watching.home);
-        for (key, fingerprint) in watching.keys.into_iter().zip(fingerprints) {
+        self.watched_location = Some(pending.location);
+        for (key, fingerprint) in pending.keys.into_iter().zip(fingerprints) {
             let Value::Bulk(bytes) = fingerprint else { continue };
             let Ok(bytes) = <[u8; 16]>::try_from(bytes.as_ref()) else { continue };
-            self.missed.remove(&key);
+            self.refused_watches.remove(&key);
             self.watches.entry(key).or_insert(u128::from_le_bytes(bytes));
         }
     }
 
-    /// The client has heard all answers before it says more. So a refused `WATCH` leaves nothing behind, as in Redis, unless `MULTI` was sent behind it before that: who
-    /// begins a transaction now may be somebody else who shares the connection.
-    pub fn heard_all(&mut self) {
+    /// Called when the client has received every reply before sending more. As in Redis, a refused `WATCH`
+    /// then has no lasting effect, unless `MULTI` was already pipelined behind it: the next transaction may
+    /// come from another user of a pooled connection.
+    pub fn on_replies_received(&mut self) {
         self.watch_failed &= self.open;
     }
 
     /// `UNWATCH`.
     pub fn unwatch(&mut self) {
         self.watches.clear();
-        self.missed.clear();
-        self.watched_home = None;
+        self.refused_watches.clear();
+        self.watched_location = None;
         self.watch_failed = false;
     }
 }
 
-/// Why keys of two homes cannot be in one transaction.
-fn apart(one: Home, other: Home) -> Value {
+/// The error for a transaction with keys in two locations.
+fn cross_location_error(one: KeyLocation, other: KeyLocation) -> Value {
     if one.keyspace == other.keyspace { CROSS_SLOT } else { CROSS_KEYSPACE }
 }
 
-/// The one home of a command's keys; `None`: it names none, and can be done anywhere.
-fn home_of(command: &'static Command, arguments: &[Bytes], homes: &dyn Homes) -> Result<Option<Home>, Value> {
+/// The single location of a command's keys, or `None` if it has none and can run anywhere.
+fn home_of(
+    command: &'static Command,
+    arguments: &[Bytes],
+    locator: &dyn KeyLocator,
+) -> Result<Option<KeyLocation>, Value> {
     if command.name == "scan" {
         return Err(Value::error("ERR Command not allowed inside a transaction"));
     }
-    // Every slot counts as a group here: what is atomic is one slot.
-    if let Some(home) = consort_data::route::one_home(command, arguments, homes)? {
-        return Ok(Some(home));
+    // Atomicity is per slot, so each slot counts as its own group here.
+    if let Some(location) = consort_data::route::common_location(command, arguments, locator)? {
+        return Ok(Some(location));
     }
-    match consort_data::route(command, arguments, homes, 0)? {
-        Route::Home(_) => Ok(None),
+    match consort_data::route(command, arguments, locator, 0)? {
+        Route::Location(_) => Ok(None),
         Route::Scatter { .. } => Err(CROSS_SLOT),
         Route::Every { .. } | Route::Server => Err(Value::error(format!(
             "ERR '{}' concerns every slot and is not allowed inside a transaction",
@@ -316,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_watch_stops_the_exec_that_was_sent_behind_it() {
+    fn refused_watch_aborts_a_pipelined_exec() {
         let mut transaction = Transaction::default();
         let keys = [Bytes::from_static(b"a"), Bytes::from_static(b"b")];
         assert_eq!(transaction.watch(&keys, &u32::from).unwrap_err(), CROSS_SLOT);
@@ -332,30 +343,30 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_whose_refusal_was_heard_leaves_nothing_behind() {
+    fn refused_watch_is_forgotten_once_the_client_has_the_reply() {
         let mut transaction = Transaction::default();
         let key = [Bytes::from_static(b"a")];
         let refused = |transaction: &mut Transaction| {
-            let watching = transaction.watch(&key, &u32::from).unwrap();
-            transaction.watched(watching, Some(Value::error("ERR this keyspace has no WATCH")));
+            let pending = transaction.watch(&key, &u32::from).unwrap();
+            transaction.complete_watch(pending, Some(Value::error("ERR this keyspace has no WATCH")));
         };
         refused(&mut transaction);
-        transaction.heard_all();
+        transaction.on_replies_received();
         transaction.open().unwrap();
         assert!(transaction.take(&u32::from).is_ok(), "this may be somebody else's");
         refused(&mut transaction);
         transaction.open().unwrap();
-        transaction.heard_all();
+        transaction.on_replies_received();
         assert!(transaction.take(&u32::from).is_err(), "MULTI stood behind the WATCH already");
     }
 
     #[test]
-    fn a_temporarily_refused_watch_stops_exec_until_its_keys_are_watched() {
+    fn temporarily_refused_watch_aborts_exec_until_retried() {
         let [a, b] = ["{1}a", "{1}b"].map(|key| [Bytes::from(key)]);
         let watch = |transaction: &mut Transaction, keys: &[Bytes], answer: Option<Value>| {
-            let watching = transaction.watch(keys, &u32::from).unwrap();
-            transaction.watched(watching, answer);
-            transaction.heard_all();
+            let pending = transaction.watch(keys, &u32::from).unwrap();
+            transaction.complete_watch(pending, answer);
+            transaction.on_replies_received();
         };
         let granted = || Some(Value::Array(vec![Value::Bulk(Bytes::from_static(&[7; 16]))]));
         for refusal in [None, Some(Value::error("TIMEOUT no leader")), Some(Value::error("TRYAGAIN moved"))] {
@@ -369,15 +380,15 @@ mod tests {
         }
     }
 
-    /// With each key compared with all before it this took minutes.
+    /// Guards against quadratic deduplication, which takes minutes at this size.
     #[test]
-    fn very_many_keys_can_be_watched_at_once() {
+    fn many_keys_can_be_watched_at_once() {
         let mut transaction = Transaction::default();
         let keys: Vec<Bytes> = (0..200_000).map(|number| Bytes::from(format!("{{a}}{number}"))).collect();
-        for print in [7, 8] {
-            let watching = transaction.watch(&keys, &u32::from).unwrap();
-            let prints = vec![Value::Bulk(Bytes::copy_from_slice(&[print; 16])); keys.len()];
-            transaction.watched(watching, Some(Value::Array(prints)));
+        for fingerprint in [7, 8] {
+            let pending = transaction.watch(&keys, &u32::from).unwrap();
+            let fingerprints = vec![Value::Bulk(Bytes::copy_from_slice(&[fingerprint; 16])); keys.len()];
+            transaction.complete_watch(pending, Some(Value::Array(fingerprints)));
         }
         transaction.open().unwrap();
         let watches = transaction.take(&u32::from).unwrap().watches;
@@ -388,27 +399,27 @@ mod tests {
         );
     }
 
-    /// Some keys are in a keyspace of their own, or none is.
+    /// Puts `cart:` keys in their own keyspace if the flag is set.
     struct Prefixed(bool);
 
-    impl Homes for Prefixed {
+    impl KeyLocator for Prefixed {
         fn keyspace_of(&self, key: &[u8]) -> u16 {
             u16::from(self.0 && key.starts_with(b"cart:"))
         }
 
-        fn group_of(&self, home: Home) -> u32 {
-            home.slot.into()
+        fn group_of(&self, location: KeyLocation) -> u32 {
+            location.slot.into()
         }
     }
 
     #[test]
-    fn a_watched_key_that_went_to_another_keyspace_stops_the_transaction() {
+    fn watched_key_moving_to_another_keyspace_aborts_exec() {
         let refused = "TRYAGAIN keyspaces or partitions changed meanwhile, nothing was done";
         for key in ["cart:{1}", "{1}"] {
             let mut transaction = Transaction::default();
-            let watching = transaction.watch(&[Bytes::from(key)], &Prefixed(false)).unwrap();
-            let print = Value::Bulk(Bytes::from_static(&[7; 16]));
-            transaction.watched(watching, Some(Value::Array(vec![print])));
+            let pending = transaction.watch(&[Bytes::from(key)], &Prefixed(false)).unwrap();
+            let fingerprint = Value::Bulk(Bytes::from_static(&[7; 16]));
+            transaction.complete_watch(pending, Some(Value::Array(vec![fingerprint])));
             transaction.open().unwrap();
             let set = Command::lookup(b"set").unwrap();
             let arguments = ["SET", "{1}", "x"].map(Bytes::from).to_vec();
@@ -419,7 +430,7 @@ mod tests {
         }
     }
     #[test]
-    fn a_script_without_keys_goes_where_the_others_go() {
+    fn keyless_script_runs_with_the_other_commands() {
         let [eval, set] = ["eval", "set"].map(|name| Command::lookup(name.as_bytes()).unwrap());
         let words = |words: &[&str]| words.iter().map(|word| Bytes::from((*word).to_owned())).collect();
         for with_key in [true, false] {
@@ -431,8 +442,8 @@ mod tests {
                 transaction.queue(set, (set, words(&["SET", "a", "1"])), 1000, &u32::from).unwrap();
                 transaction.queue(eval, script, 1000, &u32::from).unwrap();
             }
-            let home = transaction.take(&u32::from).unwrap().home.expect("a partition answers");
-            assert_eq!(home.slot > 0, with_key);
+            let location = transaction.take(&u32::from).unwrap().location.expect("a partition answers");
+            assert_eq!(location.slot > 0, with_key);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `ACL`: users, what they may do, and what they were refused.
+//! `ACL`: users, their permissions and the log of denials.
 
 use std::collections::BTreeMap;
 
@@ -57,60 +57,62 @@ pub(super) const ACL: Container = Container {
             Value::Bulk(call.session.client.names().user).into()
         }),
     ],
-    absent: &[
+    unsupported: &[
         ("load", "users are kept by the catalogue, not in a file"),
         ("save", "users are kept by the catalogue, and are so from the moment of SETUSER on"),
     ],
 };
 
-/// A change of users, to be made of those that there are at that moment.
+/// An edit to the users, applied to the catalogue that is current at each attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Edit {
-    /// These rules, on top of those that the user has.
+    /// Applies rules on top of the user's existing ones.
     Set(Bytes, Vec<Bytes>),
-    /// These are to be gone.
     Delete(Vec<Bytes>),
 }
 
 impl Edit {
-    /// The change of the catalogue, and what is answered when it is made.
+    /// Returns the catalogue change and the reply to send once it is applied.
     ///
     /// # Errors
-    /// A rule is none.
+    /// Fails if a rule is invalid.
     pub fn change(&self, catalogue: &Catalogue, users: &Users) -> Result<(Change, Value), String> {
         match self {
             Edit::Set(name, rules) => {
                 let mut user = match catalogue.users.get(name) {
-                    Some(text) => User::of_text(text),
-                    // As the configuration of this node has it.
+                    Some(text) => User::from_record(text),
+                    // Start from the default user in this node's configuration.
                     None if name == DEFAULT => (*users.default_user()).clone(),
-                    None => User::begin(),
+                    None => User::with_random_id(),
                 };
-                for rule in acl::rules(rules)? {
+                for rule in acl::parse_rules(rules)? {
                     let rule = Bytes::from(rule);
                     check_pattern(&rule)?;
                     user.set(&rule).map_err(|reason| {
-                        format!("Error in ACL SETUSER modifier '{}': {reason}", lossy(&hidden(&rule)))
+                        format!(
+                            "Error in ACL SETUSER modifier '{}': {reason}",
+                            lossy(&redact_password(&rule))
+                        )
                     })?;
                 }
                 Ok((Change::Users(BTreeMap::from([(name.clone(), Some(user.record()))])), Value::OK))
             }
             Edit::Delete(names) => {
-                let known: BTreeMap<Bytes, Option<Bytes>> = names
+                let deleted: BTreeMap<Bytes, Option<Bytes>> = names
                     .iter()
                     .filter(|name| catalogue.users.contains_key(*name))
                     .map(|name| (name.clone(), None))
                     .collect();
-                let count = known.len();
-                Ok((Change::Users(known), integer(count)))
+                let count = deleted.len();
+                Ok((Change::Users(deleted), integer(count)))
             }
         }
     }
 
-    /// What can be said before anything is tried.
+    /// Validates the parts of the edit that do not depend on the catalogue.
     ///
     /// # Errors
-    /// The user cannot be, or cannot be gone.
+    /// Fails if the name is invalid or the user cannot be deleted.
     pub fn check(&self) -> Result<(), Value> {
         match self {
             Edit::Set(name, _) => {
@@ -145,8 +147,8 @@ fn check_pattern(rule: &[u8]) -> Result<(), String> {
     }
 }
 
-/// A password is nothing for messages.
-fn hidden(rule: &Bytes) -> Bytes {
+/// Redacts the password in a rule for use in a message.
+fn redact_password(rule: &Bytes) -> Bytes {
     let begins_word = |at: usize| at == 0 || matches!(rule[at - 1], b' ' | b'(');
     match (0..rule.len()).find(|at| matches!(rule[*at], b'>' | b'<') && begins_word(*at)) {
         Some(at) => Bytes::from([&rule[..=at], b"(password)"].concat()),
@@ -154,21 +156,21 @@ fn hidden(rule: &Bytes) -> Bytes {
     }
 }
 
-/// Notes a refusal for `ACL LOG`.
-pub(super) fn note(
+/// Records a denial for `ACL LOG`.
+pub(super) fn log_denial(
     context: &Context,
     session: &Session,
     reason: &'static str,
-    within: &'static str,
+    log_context: &'static str,
     object: Bytes,
     user: Bytes,
 ) {
     let now_ms = wall_clock_ms();
-    context.users.note(LogEntry {
+    context.users.log_denial(LogEntry {
         id: 0,
         count: 1,
         reason,
-        context: within,
+        context: log_context,
         object: object.slice(..object.len().min(128)),
         user: user.slice(..user.len().min(128)),
         client: session.client.row(monotonic_ms()),
@@ -177,11 +179,11 @@ pub(super) fn note(
     });
 }
 
-/// May the session run this command? `in_transaction`: it stands in one.
+/// Checks that the session may run this command.
 ///
 /// # Errors
-/// `NOPERM`, which is kept for `ACL LOG`, too.
-pub fn permit(
+/// Returns `NOPERM` and records the denial for `ACL LOG`.
+pub fn check_permission(
     command: &'static Command,
     arguments: &[Bytes],
     session: &Session,
@@ -189,19 +191,19 @@ pub fn permit(
     in_transaction: bool,
 ) -> Result<(), Value> {
     let Err(denied) = session.user.permits(command, arguments) else { return Ok(()) };
-    let within = if in_transaction { "multi" } else { "toplevel" };
+    let log_context = if in_transaction { "multi" } else { "toplevel" };
     let user = session.client.names().user;
     let (reason, object) = match &denied {
         Denied::Command(name) => ("command", Bytes::from_static(name.as_bytes())),
         Denied::Key(key) => ("key", key.clone()),
         Denied::Channel(channel) => ("channel", channel.clone()),
     };
-    note(context, session, reason, within, object, user.clone());
-    Err(error(refusal(&denied, &user)))
+    log_denial(context, session, reason, log_context, object, user.clone());
+    Err(error(denial_message(&denied, &user)))
 }
 
-/// What a client is told.
-pub fn refusal(denied: &Denied, user: &[u8]) -> String {
+/// The `NOPERM` message for a denial.
+pub fn denial_message(denied: &Denied, user: &[u8]) -> String {
     match denied {
         Denied::Command(name) => {
             format!("NOPERM User {} has no permissions to run the '{name}' command", lossy(user))
@@ -241,17 +243,17 @@ fn cat(call: &mut Call<'_>) -> Action {
 }
 
 fn dry_run(call: &mut Call<'_>) -> Action {
-    let (name, full) = (&call.arguments[2], &call.arguments[3..]);
-    let Some(user) = call.context.users.find(name).filter(|_| name != acl::MYSELF) else {
+    let (name, command_line) = (&call.arguments[2], &call.arguments[3..]);
+    let Some(user) = call.context.users.find(name).filter(|_| name != acl::INTERNAL_USER) else {
         return error(format!("ERR User '{}' not found", lossy(name))).into();
     };
-    let Some(command) = Command::lookup(&full[0]) else {
-        return error(format!("ERR Command '{}' not found", lossy(&full[0]))).into();
+    let Some(command) = Command::lookup(&command_line[0]) else {
+        return error(format!("ERR Command '{}' not found", lossy(&command_line[0]))).into();
     };
-    if let Err(error) = command.check_arity(full) {
+    if let Err(error) = command.check_arity(command_line) {
         return error.into();
     }
-    match user.permits(command, full) {
+    match user.permits(command, command_line) {
         Ok(()) => Value::OK.into(),
         Err(Denied::Key(key)) => {
             bulk(format!("User {} has no permissions to access the '{}' key", lossy(name), lossy(&key)))
@@ -261,17 +263,17 @@ fn dry_run(call: &mut Call<'_>) -> Action {
             let (name, channel) = (lossy(name), lossy(&channel));
             bulk(format!("User {name} has no permissions to access the '{channel}' channel")).into()
         }
-        Err(denied) => bulk(refusal(&denied, name).trim_start_matches("NOPERM ").to_owned()).into(),
+        Err(denied) => bulk(denial_message(&denied, name).trim_start_matches("NOPERM ").to_owned()).into(),
     }
 }
 
 fn generate(call: &mut Call<'_>) -> Action {
-    const WRONG: &str = "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096";
+    const INVALID_BITS: &str = "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096";
     let bits = match call.arguments {
         [_, _] => 256,
         [_, _, bits] => match parse_integer(bits).filter(|bits| (1..=4096).contains(bits)) {
             Some(bits) => bits as usize,
-            None => return error(WRONG).into(),
+            None => return error(INVALID_BITS).into(),
         },
         _ => return wrong_arity("acl|genpass").into(),
     };
@@ -285,15 +287,15 @@ fn generate(call: &mut Call<'_>) -> Action {
 
 fn get_user(call: &mut Call<'_>) -> Action {
     let name = &call.arguments[2];
-    let Some(user) = call.context.users.find(name).filter(|_| name != acl::MYSELF) else {
+    let Some(user) = call.context.users.find(name).filter(|_| name != acl::INTERNAL_USER) else {
         return Value::Null.into();
     };
-    let profile: Vec<String> = user.profile().words().collect();
-    let mut permissions = user.permissions().map(|one| {
+    let profile: Vec<String> = user.profile().rules().collect();
+    let mut permissions = user.permissions().map(|set| {
         [
-            ("commands", bulk(one.commands_text())),
-            ("keys", Value::Bulk(one.keys_text())),
-            ("channels", Value::Bulk(one.channels_text())),
+            ("commands", bulk(set.commands_text())),
+            ("keys", Value::Bulk(set.keys_text())),
+            ("channels", Value::Bulk(set.channels_text())),
         ]
     });
     let [commands, keys, channels] = permissions.next().expect("each user has its own");

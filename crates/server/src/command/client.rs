@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use consort_replication::model::consistency::{Consistency, LONGEST_BOUND_MS};
+use consort_replication::model::consistency::{Consistency, MAX_BOUND_MS};
 use consort_replication::model::replica_set::{Level, Quorum};
 use consort_resp::Value;
 
@@ -104,27 +104,27 @@ pub(super) const CLIENT: Container = Container {
             unblock,
         ),
     ],
-    absent: &[
+    unsupported: &[
         ("pause", "it would hold back writes of one node out of many"),
         ("unpause", "CLIENT PAUSE is not there"),
     ],
 };
 
-/// More than this at the most is never asked for: a keyspace has at most as many copies.
+/// `CLIENT ACK`: overrides the acknowledgement level for this connection.
 fn ack(call: &mut Call<'_>) -> Action {
     let words = &call.arguments[2..];
     if let [word] = words
         && word.eq_ignore_ascii_case(b"default")
     {
-        call.session.own.acknowledgement = None;
+        call.session.overrides.acknowledgement = None;
         return Value::OK.into();
     }
-    match super::keyspace::acknowledgement(words) {
-        Ok((_, taken)) if taken != words.len() => {
+    match super::keyspace::parse_ack_level(words) {
+        Ok((_, consumed)) if consumed != words.len() => {
             error("ERR syntax error: CLIENT ACK ASYNC|SEMI-SYNC <replicas>|SYNC|DEFAULT").into()
         }
         Ok((acknowledgement, _)) => {
-            call.session.own.acknowledgement = Some(acknowledgement);
+            call.session.overrides.acknowledgement = Some(acknowledgement);
             Value::OK.into()
         }
         Err(error) => error.into(),
@@ -136,11 +136,11 @@ fn quorum(call: &mut Call<'_>) -> Action {
     if let [word] = words
         && word.eq_ignore_ascii_case(b"default")
     {
-        call.session.own.quorum = Quorum::default();
+        call.session.overrides.quorum = Quorum::default();
         return Value::OK.into();
     }
-    // What is not said stays as it was.
-    let mut quorum = call.session.own.quorum;
+    // An omitted option keeps its value.
+    let mut quorum = call.session.overrides.quorum;
     let (pairs, rest) = words.as_chunks::<2>();
     for [name, word] in pairs {
         let Some(level) = Level::parse(word) else {
@@ -159,7 +159,7 @@ fn quorum(call: &mut Call<'_>) -> Action {
     if !rest.is_empty() {
         return error(QUORUM_SYNTAX).into();
     }
-    call.session.own.quorum = quorum;
+    call.session.overrides.quorum = quorum;
     Value::OK.into()
 }
 
@@ -170,12 +170,14 @@ fn consistency(call: &mut Call<'_>) -> Action {
             let level = call.session.consistency().map_or_else(|| "default".to_owned(), Consistency::name);
             return bulk(level).into();
         }
-        [word] if word.eq_ignore_ascii_case(b"default") => call.session.own.consistency = None,
+        [word] if word.eq_ignore_ascii_case(b"default") => call.session.overrides.consistency = None,
         _ => match Consistency::parse(words) {
-            Some((level, taken)) if taken == words.len() => call.session.own.consistency = Some(level),
+            Some((level, consumed)) if consumed == words.len() => {
+                call.session.overrides.consistency = Some(level)
+            }
             _ => {
                 return error(format!(
-                    "ERR syntax error: CLIENT CONSISTENCY STRONG | BOUNDED <milliseconds from 1 to {LONGEST_BOUND_MS}> | SESSION | EVENTUAL | DEFAULT"
+                    "ERR syntax error: CLIENT CONSISTENCY STRONG | BOUNDED <milliseconds from 1 to {MAX_BOUND_MS}> | SESSION | EVENTUAL | DEFAULT"
                 ))
                 .into();
             }
@@ -198,14 +200,14 @@ fn session(call: &mut Call<'_>) -> Action {
                 return error("ERR that is no token of CLIENT SESSION TOKEN in this cluster").into();
             };
             // Accepted even if this node lags: commands on keys are then refused until it has caught up.
-            call.session.resumed_at = Some(call.session.resumed_at.unwrap_or_default().and(&token));
-            // Both what this connection and what the other one had seen.
-            for (partition, seen) in token.seen {
-                let seen = match call.session.seen.remove(&partition) {
-                    Some(former) => former.and(seen),
-                    None => seen,
+            call.session.resumed_at = Some(call.session.resumed_at.unwrap_or_default().advanced_to(&token));
+            // Merge the token's positions with this connection's.
+            for (partition, position) in token.positions {
+                let position = match call.session.positions.remove(&partition) {
+                    Some(previous) => previous.merge(position),
+                    None => position,
                 };
-                call.session.seen.insert(partition, seen);
+                call.session.positions.insert(partition, position);
             }
             Value::OK.into()
         }
@@ -243,8 +245,8 @@ fn setinfo(call: &mut Call<'_>) -> Action {
     if !is_name && !is_version {
         return error(format!("ERR Unrecognized option '{}'", call.text(2))).into();
     }
-    let what = if is_name { "lib-name" } else { "lib-ver" };
-    match valid_name(&call.arguments[3], what) {
+    let field = if is_name { "lib-name" } else { "lib-ver" };
+    match valid_name(&call.arguments[3], field) {
         Ok(value) if is_name => call.session.client.change_names(|names| names.library = value),
         Ok(value) => call.session.client.change_names(|names| names.library_version = value),
         Err(error) => return error.into(),
@@ -252,11 +254,11 @@ fn setinfo(call: &mut Call<'_>) -> Action {
     Value::OK.into()
 }
 
-/// A name stands in `CLIENT LIST` between spaces, so it holds none: printable ASCII only.
-pub(super) fn valid_name(name: &[u8], what: &str) -> Result<String, Value> {
+/// Names are printable ASCII without spaces, because `CLIENT LIST` separates fields with spaces.
+pub(super) fn valid_name(name: &[u8], field: &str) -> Result<String, Value> {
     match std::str::from_utf8(name) {
         Ok(name) if name.bytes().all(|byte| (b'!'..=b'~').contains(&byte)) => Ok(name.to_string()),
-        _ => Err(error(format!("ERR {what} cannot contain spaces, newlines or special characters."))),
+        _ => Err(error(format!("ERR {field} cannot contain spaces, newlines or special characters."))),
     }
 }
 
@@ -298,8 +300,8 @@ fn list(call: &mut Call<'_>) -> Action {
 fn list_checked(call: &Call<'_>) -> Result<Value, Value> {
     let mut clients = call.context.clients.all();
     if call.is(2, "type") && call.arguments.len() == 4 {
-        let is_of = of_type(&call.arguments[3])?;
-        clients.retain(|client| is_of(client));
+        let has_type = type_filter(&call.arguments[3])?;
+        clients.retain(|client| has_type(client));
     } else if call.is(2, "id") && call.arguments.len() >= 4 {
         let ids = call.arguments[3..]
             .iter()
@@ -313,12 +315,12 @@ fn list_checked(call: &Call<'_>) -> Result<Value, Value> {
     Ok(text(clients.iter().map(|client| client.row(now_ms) + "\n").collect::<String>()))
 }
 
-/// Is a client of that type?
-fn of_type(kind: &[u8]) -> Result<fn(&Client) -> bool, Value> {
+/// Returns the predicate for a client type.
+fn type_filter(kind: &[u8]) -> Result<fn(&Client) -> bool, Value> {
     match kind.to_ascii_lowercase().as_slice() {
-        b"normal" => Ok(|client| !client.is_listening() && client.exported().is_none()),
-        b"pubsub" => Ok(Client::is_listening),
-        b"replica" | b"slave" => Ok(|client| client.exported().is_some()),
+        b"normal" => Ok(|client| !client.is_subscribed() && client.export_progress().is_none()),
+        b"pubsub" => Ok(Client::is_subscribed),
+        b"replica" | b"slave" => Ok(|client| client.export_progress().is_some()),
         b"master" => Ok(|_| false),
         _ => Err(error(format!("ERR Unknown client type '{}'", lossy(kind)))),
     }
@@ -327,7 +329,7 @@ fn of_type(kind: &[u8]) -> Result<fn(&Client) -> bool, Value> {
 fn kill(call: &mut Call<'_>) -> Action {
     let myself = call.session.client.id;
     match kill_checked(call) {
-        // The reply goes out first, then the connection closes.
+        // Send the reply before closing the calling connection.
         Ok((killed, reply)) if killed.iter().any(|client| client.id == myself) => Action::Close(reply),
         Ok((_, reply)) => reply.into(),
         Err(error) => error.into(),
@@ -335,7 +337,7 @@ fn kill(call: &mut Call<'_>) -> Action {
 }
 
 fn unblock(call: &mut Call<'_>) -> Action {
-    let how = match call.arguments.len() {
+    let mode = match call.arguments.len() {
         3 => Unblock::Timeout,
         4 if call.is(3, "timeout") => Unblock::Timeout,
         4 if call.is(3, "error") => Unblock::Error,
@@ -345,7 +347,7 @@ fn unblock(call: &mut Call<'_>) -> Action {
         return error("ERR value is not an integer or out of range").into();
     };
     let clients = call.context.clients.all();
-    let unblocked = clients.iter().any(|client| client.id as i64 == id && client.unblock(how));
+    let unblocked = clients.iter().any(|client| client.id as i64 == id && client.unblock(mode));
     Value::Integer(unblocked.into()).into()
 }
 
@@ -362,16 +364,16 @@ fn kill_checked(call: &Call<'_>) -> Result<(Killed, Value), Value> {
             return Err(error("ERR No such client"));
         }
     } else {
-        narrow(call, &mut clients)?;
+        apply_kill_filters(call, &mut clients)?;
     }
-    // Our own connection closes after its reply; asking it to close would race with that.
+    // The calling connection closes after its reply; killing it here would race with that.
     clients.iter().filter(|client| client.id != myself).for_each(|client| client.kill());
     let reply = if old_form { Value::OK } else { integer(clients.len()) };
     Ok((clients, reply))
 }
 
-/// Keeps the clients that match all options of the new form.
-fn narrow(call: &Call<'_>, clients: &mut Killed) -> Result<(), Value> {
+/// Retains the clients that match all filters of the new `CLIENT KILL` form.
+fn apply_kill_filters(call: &Call<'_>, clients: &mut Killed) -> Result<(), Value> {
     let mut skip_myself = true;
     let options = call.arguments[2..].chunks_exact(2);
     if !options.remainder().is_empty() {
@@ -388,8 +390,8 @@ fn narrow(call: &Call<'_>, clients: &mut Killed) -> Result<(), Value> {
                 clients.retain(|client| client.id == id as u64);
             }
             b"type" => {
-                let is_of = of_type(value)?;
-                clients.retain(|client| is_of(client));
+                let has_type = type_filter(value)?;
+                clients.retain(|client| has_type(client));
             }
             b"addr" => clients.retain(|client| client.peer.to_string() == address),
             b"laddr" => clients.retain(|client| client.local.to_string() == address),

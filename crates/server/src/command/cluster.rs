@@ -1,17 +1,18 @@
-//! `CLUSTER`: what cluster clients ask to route commands by themselves. Slots are placed by Consort, so the orders by
-//! which Redis' operators place them are refused.
+//! `CLUSTER`: the routing information for cluster clients. Consort places slots itself, so Redis' slot
+//! management subcommands are refused.
 
 use consort_core::{NodeId, PartitionId};
 use consort_data::slot::{SLOTS, key_slot};
 use consort_resp::Value;
 
-use super::cluster_replies::{hexadecimal_id, line};
+use super::cluster_replies::{hex_id, line};
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, bulk, error, integer, lossy, map, not_an_integer, parse_integer, text};
 use crate::config::ScanScope;
 use crate::state::cluster_view::ClusterState;
 
-const BY_ITSELF: &str = "slots are placed and leaders elected by the cluster itself; see CONSORT HELP";
+const AUTOMATIC_PLACEMENT: &str =
+    "slots are placed and leaders elected by the cluster itself; see CONSORT HELP";
 
 pub(super) const CLUSTER: Container = Container {
     name: "cluster",
@@ -102,25 +103,25 @@ pub(super) const CLUSTER: Container = Container {
             run: slots,
         },
     ],
-    absent: &[
-        ("addslots", BY_ITSELF),
-        ("addslotsrange", BY_ITSELF),
-        ("bumpepoch", BY_ITSELF),
+    unsupported: &[
+        ("addslots", AUTOMATIC_PLACEMENT),
+        ("addslotsrange", AUTOMATIC_PLACEMENT),
+        ("bumpepoch", AUTOMATIC_PLACEMENT),
         (
             "count-failure-reports",
             "failures are not reported between nodes; each watches its own connections",
         ),
-        ("delslots", BY_ITSELF),
-        ("delslotsrange", BY_ITSELF),
+        ("delslots", AUTOMATIC_PLACEMENT),
+        ("delslotsrange", AUTOMATIC_PLACEMENT),
         ("failover", "use CONSORT TRANSFER"),
-        ("flushslots", BY_ITSELF),
+        ("flushslots", AUTOMATIC_PLACEMENT),
         ("forget", "use NODE REMOVE"),
         ("meet", "a node joins by itself: consort server --join <address>"),
-        ("replicate", BY_ITSELF),
-        ("reset", BY_ITSELF),
+        ("replicate", AUTOMATIC_PLACEMENT),
+        ("reset", AUTOMATIC_PLACEMENT),
         ("saveconfig", "nothing is unsaved"),
-        ("set-config-epoch", BY_ITSELF),
-        ("setslot", BY_ITSELF),
+        ("set-config-epoch", AUTOMATIC_PLACEMENT),
+        ("setslot", AUTOMATIC_PLACEMENT),
     ],
 };
 
@@ -130,27 +131,27 @@ pub(super) fn cluster(call: &mut Call<'_>) -> Action {
 
 fn slots(call: &mut Call<'_>) -> Action {
     call.session.cluster_aware = true;
-    let texts = call.context.texts.of(&call.context.cluster);
+    let replies = call.context.cluster_replies.get(&call.context.cluster);
     // redis-py demotes a primary when one of its slots moves to a listed replica, and then leaves it out of
     // scans. That loses keys unless every node scans the whole cluster.
     match call.session.readonly && call.context.settings.scan_scope() == ScanScope::Cluster {
-        true => texts.slots_with_all_replicas.clone().into(),
-        false => texts.slots.clone().into(),
+        true => replies.slots_with_all_replicas.clone().into(),
+        false => replies.slots.clone().into(),
     }
 }
 
 fn shards(call: &mut Call<'_>) -> Action {
     call.session.cluster_aware = true;
-    call.context.texts.of(&call.context.cluster).shards.clone().into()
+    call.context.cluster_replies.get(&call.context.cluster).shards.clone().into()
 }
 
 fn nodes(call: &mut Call<'_>) -> Action {
-    let nodes = call.context.texts.of(&call.context.cluster).nodes.clone();
+    let nodes = call.context.cluster_replies.get(&call.context.cluster).nodes.clone();
     Value::Verbatim(*b"txt", nodes).into()
 }
 
 fn myid(call: &mut Call<'_>) -> Action {
-    bulk(hexadecimal_id(call.context.cluster.state().myself)).into()
+    bulk(hex_id(call.context.cluster.state().myself)).into()
 }
 
 fn keyslot(call: &mut Call<'_>) -> Action {
@@ -177,9 +178,9 @@ fn get_keys_in_slot(call: &mut Call<'_>) -> Action {
 
 fn replicas(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
-    let asked = call.text(2);
-    let Some(leader) = state.nodes.iter().find(|node| hexadecimal_id(node.id) == asked) else {
-        return error(format!("ERR Unknown node {}", lossy(asked.as_bytes()))).into();
+    let leader_id = call.text(2);
+    let Some(leader) = state.nodes.iter().find(|node| hex_id(node.id) == leader_id) else {
+        return error(format!("ERR Unknown node {}", lossy(leader_id.as_bytes()))).into();
     };
     let mut holders: Vec<NodeId> = state
         .ranges()
@@ -190,17 +191,17 @@ fn replicas(call: &mut Call<'_>) -> Action {
     holders.sort_unstable();
     holders.dedup();
     let lines = holders.into_iter().filter_map(|id| state.node(id));
-    Value::Array(lines.map(|node| bulk(line(&state, node, "slave", &asked))).collect()).into()
+    Value::Array(lines.map(|node| bulk(line(&state, node, "slave", &leader_id))).collect()).into()
 }
 
-/// One connection a peer, in the direction that we made it; Redis' other fields are not measured.
+/// Reports one outgoing link per peer. Redis' other fields are not measured.
 fn links(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
     let peers = state.nodes.iter().filter(|node| node.alive && node.id != state.myself);
     let link = |node: &crate::state::cluster_view::NodeView| {
         map([
             ("direction", bulk("to")),
-            ("node", bulk(hexadecimal_id(node.id))),
+            ("node", bulk(hex_id(node.id))),
             ("create-time", integer(0)),
             ("events", bulk("rw")),
             ("send-buffer-allocated", integer(0)),
@@ -214,10 +215,10 @@ fn info(call: &mut Call<'_>) -> Action {
     text(summary(&call.context.cluster.state())).into()
 }
 
-/// `CLUSTER INFO`. A slot is `ok` while its partition has a leader that this node can reach (partitions without a
-/// replica here count as ok while one of their nodes can be reached).
+/// `CLUSTER INFO`. A slot is `ok` if its partition has a reachable leader or, without a local replica, a
+/// reachable member.
 fn summary(state: &ClusterState) -> String {
-    let mut fail: u64 = 0;
+    let mut failed_slots: u64 = 0;
     for (number, placed) in state.placement.partitions.iter().enumerate() {
         let partition = PartitionId(number as u32);
         let served = match state.status(partition) {
@@ -225,7 +226,7 @@ fn summary(state: &ClusterState) -> String {
             None => state.members(partition).iter().any(|member| state.is_alive(*member)),
         };
         if !served {
-            fail += u64::from(placed.last_slot - placed.first_slot) + 1;
+            failed_slots += u64::from(placed.last_slot - placed.first_slot) + 1;
         }
     }
     let mut owners: Vec<NodeId> = state.ranges().iter().map(|range| range.owner).collect();
@@ -233,11 +234,11 @@ fn summary(state: &ClusterState) -> String {
     owners.dedup();
     let term = state.statuses().map(|status| status.term).max().unwrap_or(0);
     let lines = [
-        ("cluster_state", if fail == 0 { "ok".to_string() } else { "fail".to_string() }),
+        ("cluster_state", if failed_slots == 0 { "ok".to_string() } else { "fail".to_string() }),
         ("cluster_slots_assigned", SLOTS.to_string()),
-        ("cluster_slots_ok", (u64::from(SLOTS) - fail).to_string()),
+        ("cluster_slots_ok", (u64::from(SLOTS) - failed_slots).to_string()),
         ("cluster_slots_pfail", "0".to_string()),
-        ("cluster_slots_fail", fail.to_string()),
+        ("cluster_slots_fail", failed_slots.to_string()),
         ("cluster_known_nodes", state.nodes.len().to_string()),
         ("cluster_size", owners.len().to_string()),
         ("cluster_current_epoch", term.max(state.placement.epoch).to_string()),

@@ -1,10 +1,8 @@
-//! The cluster as cluster clients are told of it: `CLUSTER SLOTS`, `SHARDS` and `NODES`, made anew only when the view
-//! changed, however many clients ask.
+//! The replies to `CLUSTER SLOTS`, `SHARDS` and `NODES`, cached until the cluster view changes.
 //!
-//! Leaders of partitions are spread over the nodes, so most nodes lead some slots and replicate others.
-//! Clients keep one role for each address, usually the first that they read. A node that leads any slot is
-//! therefore listed only as a primary, except to connections that have sent `READONLY`
-//! ([`slots_with_all_replicas`]).
+//! Partition leaders are spread over the nodes, so most nodes lead some slots and replicate others. Clients
+//! keep one role for each address, usually the first that they read. A node that leads any slot is therefore
+//! listed only as a primary, except to connections that have sent `READONLY` ([`slots_with_all_replicas`]).
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -17,29 +15,29 @@ use consort_resp::Value;
 use super::{bulk, integer, map};
 use crate::state::cluster_view::{ClusterState, ClusterView, NodeView, SlotRange};
 
-/// The texts of one version of the view.
+/// The replies for one version of the view.
 #[derive(Debug)]
 pub(crate) struct Rendered {
     version: u64,
-    /// `CLUSTER SLOTS`, encoded: thousands of clients may ask at once after a failover.
+    /// `CLUSTER SLOTS`, pre-encoded because thousands of clients may ask at once after a failover.
     pub slots: Value,
     /// `CLUSTER SLOTS` for clients that read from replicas.
     pub slots_with_all_replicas: Value,
-    /// `CLUSTER SHARDS`, too.
+    /// `CLUSTER SHARDS`, pre-encoded.
     pub shards: Value,
     /// `CLUSTER NODES`
     pub nodes: Bytes,
 }
 
-/// The texts of the latest version that somebody asked for.
+/// Caches the replies for the most recently requested version.
 #[derive(Debug, Default)]
-pub(crate) struct ClusterTexts {
+pub(crate) struct ClusterReplies {
     latest: Mutex<Option<Arc<Rendered>>>,
 }
 
-impl ClusterTexts {
-    /// The texts of the present view.
-    pub fn of(&self, view: &ClusterView) -> Arc<Rendered> {
+impl ClusterReplies {
+    /// Returns the replies for the current view.
+    pub fn get(&self, view: &ClusterView) -> Arc<Rendered> {
         let state = view.state();
         let mut latest = self.latest.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         match &*latest {
@@ -61,12 +59,12 @@ impl ClusterTexts {
     }
 }
 
-/// A node's identity as clients see it: 40 hexadecimal digits, as in Redis, of which the first 16 are ours.
-pub(crate) fn hexadecimal_id(id: NodeId) -> String {
+/// A node id in Redis' format of 40 hexadecimal digits. The last 24 are zero.
+pub(crate) fn hex_id(id: NodeId) -> String {
     format!("{:016x}{:024x}", id.0, 0)
 }
 
-/// The same ranges, with only those replicas that lead no slot.
+/// Removes from the replica lists every node that leads a slot.
 fn with_one_role(ranges: &[SlotRange]) -> Vec<SlotRange> {
     let primaries: BTreeSet<NodeId> = ranges.iter().map(|range| range.owner).collect();
     let mut ranges = ranges.to_vec();
@@ -92,8 +90,8 @@ fn slots_with_all_replicas(state: &ClusterState, ranges: &[SlotRange]) -> Value 
     slots(state, &[opening, rest].concat())
 }
 
-/// `CLUSTER SLOTS`: `[first, last, [host, port, id, metadata], replicas...]`. Replicas that are down are left out, unless it is this node that is cut
-/// off: its clients would forget the others, which go on.
+/// `CLUSTER SLOTS`: `[first, last, [host, port, id, metadata], replicas...]`. Unreachable replicas are
+/// omitted, unless this node is in the minority: its clients would then forget the nodes that still serve.
 fn slots(state: &ClusterState, ranges: &[SlotRange]) -> Value {
     let row = |range: &SlotRange| {
         let mut row = vec![integer(range.first), integer(range.last)];
@@ -101,7 +99,7 @@ fn slots(state: &ClusterState, ranges: &[SlotRange]) -> Value {
         let nodes = std::iter::once(&range.owner).chain(replicas).filter_map(|id| state.node(*id));
         row.extend(nodes.map(|node| {
             let (host, port) = (bulk(node.client.host.as_str()), integer(node.client.port));
-            Value::Array(vec![host, port, bulk(hexadecimal_id(node.id)), Value::Map(Vec::new())])
+            Value::Array(vec![host, port, bulk(hex_id(node.id)), Value::Map(Vec::new())])
         }));
         Value::Array(row)
     };
@@ -133,7 +131,7 @@ fn shards(state: &ClusterState, ranges: &[SlotRange]) -> Value {
 fn shard_node(node: &NodeView, role: &'static str, state: &ClusterState) -> Value {
     let health = if state.is_alive(node.id) { "online" } else { "fail" };
     map([
-        ("id", bulk(hexadecimal_id(node.id))),
+        ("id", bulk(hex_id(node.id))),
         ("port", integer(node.client.port)),
         ("ip", bulk(node.client.host.as_str())),
         ("endpoint", bulk(node.client.host.as_str())),
@@ -143,7 +141,7 @@ fn shard_node(node: &NodeView, role: &'static str, state: &ClusterState) -> Valu
     ])
 }
 
-/// `CLUSTER NODES`: a line for each node, all of them masters.
+/// `CLUSTER NODES`: one line per node, each listed as a master.
 fn nodes(state: &ClusterState, ranges: &[SlotRange]) -> String {
     let mut out = String::new();
     for node in &state.nodes {
@@ -159,8 +157,8 @@ fn nodes(state: &ClusterState, ranges: &[SlotRange]) -> String {
     out
 }
 
-/// The line of a node without its slots: `id host:port@peer-port[,hostname] flags master ping pong epoch link`. Where the
-/// address is a name it stands as host name too, which clients prefer.
+/// A node's line without its slots: `id host:port@peer-port[,hostname] flags master ping pong epoch link`. A
+/// host that is not an IP address is repeated as the hostname, which clients prefer.
 pub(super) fn line(state: &ClusterState, node: &NodeView, role: &str, master: &str) -> String {
     let is_name = node.client.host.parse::<std::net::IpAddr>().is_err();
     let hostname = if is_name { format!(",{}", node.client.host) } else { String::new() };
@@ -169,7 +167,7 @@ pub(super) fn line(state: &ClusterState, node: &NodeView, role: &str, master: &s
     let (failing, link) = if alive { ("", "connected") } else { (",fail?", "disconnected") };
     format!(
         "{} {}:{}@{}{hostname} {myself}{role}{failing} {master} 0 0 {} {link}",
-        hexadecimal_id(node.id),
+        hex_id(node.id),
         node.client.host,
         node.client.port,
         node.peer.port,

@@ -1,7 +1,9 @@
-//! `CONFIG`: the parameters of Redis that mean something here, some of which may be changed while the node runs. Changes
-//! are forgotten when the node stops; what is to stay belongs in the configuration file. But `notify-keyspace-events` is the cluster's, and stays: keys are led by any node.
+//! `CONFIG`: the Redis parameters that apply to Consort, some of which can be changed at run time.
+//!
+//! Changes last until the node stops; permanent settings belong in the configuration file. The exception is
+//! `notify-keyspace-events`, which is stored in the catalogue because any node may lead a key.
 
-use consort_data::events::Wanted;
+use consort_data::events::NotificationFilter;
 use consort_data::glob::Pattern;
 use consort_replication::{Version, catalogue};
 use consort_resp::Value;
@@ -14,81 +16,93 @@ use crate::config::runtime::Settings;
 use crate::config::units::parse_bytes;
 use crate::config::{Redirect, ScanScope};
 
-/// A parameter.
 struct Parameter {
     name: &'static str,
     get: fn(&Context) -> String,
-    change: Change,
+    setter: Setter,
 }
 
 /// How a parameter may be changed.
-enum Change {
-    /// Not at all; the text says why. Setting it to what it is is allowed, since scripts do that.
+enum Setter {
+    /// Immutable, for the given reason. Setting the current value is allowed, because scripts do that.
     Never(&'static str),
-    /// To a number between these, after `scale` (what the setting counts a unit of the parameter as).
-    Number { setting: fn(&Settings) -> &Counter, low: u64, high: u64, scale: u64 },
-    /// To a number of clients, if there are file descriptors for them.
+    /// A number in `low..=high`, multiplied by `scale` to convert it to the setting's unit.
+    Number {
+        setting: fn(&Settings) -> &Counter,
+        low: u64,
+        high: u64,
+        scale: u64,
+    },
+    /// A number of clients, limited by the available file descriptors.
     Clients,
-    /// To a size in bytes between these.
-    Bytes { setting: fn(&Settings) -> &Counter, low: u64, high: u64 },
-    /// `client-output-buffer-limit normal <hard> <soft> <seconds> ...`: the hard limit of normal clients counts.
+    /// A size in bytes, in `low..=high`.
+    Bytes {
+        setting: fn(&Settings) -> &Counter,
+        low: u64,
+        high: u64,
+    },
+    /// `client-output-buffer-limit normal <hard> <soft> <seconds> ...`. Only the hard limit of `normal` is
+    /// used.
     OutputBuffer,
-    /// The password.
     Password,
     /// Which connections are redirected.
     Redirect,
     /// Which keys `DBSIZE`, `KEYS` and `SCAN` cover.
     ScanScope,
-    /// What is told of changed keys: that is the catalogue's matter.
-    Told,
+    /// The keyspace notification filter, which is stored in the catalogue.
+    Notifications,
 }
 
-const FILE: &str = "it is set in the configuration file";
-const DURABLE: &str = "every acknowledged write is on disk; that is not for sale";
+const SET_IN_FILE: &str = "it is set in the configuration file";
+const ALWAYS_DURABLE: &str = "every acknowledged write is on disk; that is not for sale";
 const NO_EVICTION: &str = "nothing is evicted";
-const ONE: &str = "there is one database";
-const NOT_HERE: &str = "there is no such thing here";
+const ONE_DATABASE: &str = "there is one database";
+const NOT_APPLICABLE: &str = "there is no such thing here";
 
-const fn fixed(name: &'static str, get: fn(&Context) -> String, why: &'static str) -> Parameter {
-    Parameter { name, get, change: Change::Never(why) }
+const fn fixed(name: &'static str, get: fn(&Context) -> String, reason: &'static str) -> Parameter {
+    Parameter { name, get, setter: Setter::Never(reason) }
 }
 
-/// In the order of their names, as `CONFIG GET *` gives them.
+/// Sorted by name, which is the order of `CONFIG GET *`.
 const PARAMETERS: &[Parameter] = &[
-    fixed("activedefrag", |_| "no".into(), NOT_HERE),
-    fixed("appendfsync", |_| "always".into(), DURABLE),
-    fixed("appendonly", |_| "yes".into(), DURABLE),
-    fixed("bind", |context| context.config.listen_client.host.clone(), FILE),
+    fixed("activedefrag", |_| "no".into(), NOT_APPLICABLE),
+    fixed("appendfsync", |_| "always".into(), ALWAYS_DURABLE),
+    fixed("appendonly", |_| "yes".into(), ALWAYS_DURABLE),
+    fixed("bind", |context| context.config.listen_client.host.clone(), SET_IN_FILE),
     Parameter {
         name: "client-output-buffer-limit",
         get: |context| {
             let normal = context.settings.output_buffer_bytes.get();
             format!("normal {normal} 0 0 slave 0 0 0 pubsub 0 0 0")
         },
-        change: Change::OutputBuffer,
+        setter: Setter::OutputBuffer,
     },
-    fixed("client-query-buffer-limit", |context| context.config.limits.request_bytes.to_string(), FILE),
-    fixed("cluster-enabled", |_| "yes".into(), FILE),
-    fixed("cluster-node-timeout", |context| ms(context.config.timing.election_timeout), FILE),
+    fixed(
+        "client-query-buffer-limit",
+        |context| context.config.limits.request_bytes.to_string(),
+        SET_IN_FILE,
+    ),
+    fixed("cluster-enabled", |_| "yes".into(), SET_IN_FILE),
+    fixed("cluster-node-timeout", |context| ms(context.config.timing.election_timeout), SET_IN_FILE),
     Parameter {
         name: "cluster-redirect",
         get: |context| context.settings.redirect().name().into(),
-        change: Change::Redirect,
+        setter: Setter::Redirect,
     },
-    fixed("cluster-require-full-coverage", |_| "no".into(), NOT_HERE),
+    fixed("cluster-require-full-coverage", |_| "no".into(), NOT_APPLICABLE),
     Parameter {
         name: "cluster-scan-scope",
         get: |context| context.settings.scan_scope().name().into(),
-        change: Change::ScanScope,
+        setter: Setter::ScanScope,
     },
-    fixed("databases", |_| "1".into(), ONE),
-    fixed("dir", |context| context.config.data.display().to_string(), FILE),
-    fixed("io-threads", |context| context.config.workers.to_string(), FILE),
-    fixed("loglevel", |context| context.config.log.clone(), FILE),
+    fixed("databases", |_| "1".into(), ONE_DATABASE),
+    fixed("dir", |context| context.config.data.display().to_string(), SET_IN_FILE),
+    fixed("io-threads", |context| context.config.workers.to_string(), SET_IN_FILE),
+    fixed("loglevel", |context| context.config.log.clone(), SET_IN_FILE),
     Parameter {
         name: "maxclients",
         get: |context| context.settings.max_clients.get().to_string(),
-        change: Change::Clients,
+        setter: Setter::Clients,
     },
     fixed("maxmemory", |_| "0".into(), NO_EVICTION),
     fixed("maxmemory-policy", |_| "noeviction".into(), NO_EVICTION),
@@ -96,21 +110,24 @@ const PARAMETERS: &[Parameter] = &[
         name: "notify-keyspace-events",
         get: |context| {
             let state = context.cluster.state();
-            state.catalogue.as_ref().map_or_else(String::new, |catalogue| catalogue.told.clone())
+            state
+                .catalogue
+                .as_ref()
+                .map_or_else(String::new, |catalogue| catalogue.notification_filter.clone())
         },
-        change: Change::Told,
+        setter: Setter::Notifications,
     },
-    fixed("port", |context| context.config.listen_client.port.to_string(), FILE),
+    fixed("port", |context| context.config.listen_client.port.to_string(), SET_IN_FILE),
     Parameter {
         name: "proto-max-bulk-len",
         get: |context| context.settings.bulk_bytes.get().to_string(),
-        change: Change::Bytes { setting: |settings| &settings.bulk_bytes, low: 1 << 10, high: 512 << 20 },
+        setter: Setter::Bytes { setting: |settings| &settings.bulk_bytes, low: 1 << 10, high: 512 << 20 },
     },
-    fixed("replica-read-only", |_| "yes".into(), NOT_HERE),
+    fixed("replica-read-only", |_| "yes".into(), NOT_APPLICABLE),
     Parameter {
         name: "request-timeout",
         get: |context| context.settings.request_timeout_ms.get().to_string(),
-        change: Change::Number {
+        setter: Setter::Number {
             setting: |settings| &settings.request_timeout_ms,
             low: 10,
             high: 600_000,
@@ -120,16 +137,16 @@ const PARAMETERS: &[Parameter] = &[
     Parameter {
         name: "requirepass",
         get: |context| context.settings.password().unwrap_or_default(),
-        change: Change::Password,
+        setter: Setter::Password,
     },
-    fixed("save", |_| String::new(), DURABLE),
-    fixed("slowlog-log-slower-than", |_| "-1".into(), NOT_HERE),
-    fixed("slowlog-max-len", |_| "0".into(), NOT_HERE),
-    fixed("tcp-keepalive", |_| crate::node::acceptor::KEEPALIVE.as_secs().to_string(), NOT_HERE),
+    fixed("save", |_| String::new(), ALWAYS_DURABLE),
+    fixed("slowlog-log-slower-than", |_| "-1".into(), NOT_APPLICABLE),
+    fixed("slowlog-max-len", |_| "0".into(), NOT_APPLICABLE),
+    fixed("tcp-keepalive", |_| crate::node::acceptor::KEEPALIVE.as_secs().to_string(), NOT_APPLICABLE),
     Parameter {
         name: "timeout",
         get: |context| (context.settings.idle_timeout_ms.get() / 1000).to_string(),
-        change: Change::Number {
+        setter: Setter::Number {
             setting: |settings| &settings.idle_timeout_ms,
             low: 0,
             high: 1 << 31,
@@ -163,7 +180,7 @@ pub(super) const CONFIG: Container = Container {
             run: set,
         },
     ],
-    absent: &[("rewrite", "change the configuration file, which CONFIG SET leaves alone")],
+    unsupported: &[("rewrite", "change the configuration file, which CONFIG SET leaves alone")],
 };
 
 pub(super) fn config(call: &mut Call<'_>) -> Action {
@@ -175,18 +192,18 @@ fn ms(duration: std::time::Duration) -> String {
 }
 
 fn get(call: &mut Call<'_>) -> Action {
-    let mut asked = vec![false; PARAMETERS.len()];
+    let mut matched = vec![false; PARAMETERS.len()];
     for pattern in &call.arguments[2..] {
         let pattern = match Pattern::parse(&pattern.to_ascii_lowercase()) {
             Ok(pattern) => pattern,
             Err(refusal) => return refusal.into(),
         };
-        for (is_asked, parameter) in asked.iter_mut().zip(PARAMETERS) {
-            *is_asked |= pattern.matches(parameter.name.as_bytes());
+        for (is_matched, parameter) in matched.iter_mut().zip(PARAMETERS) {
+            *is_matched |= pattern.matches(parameter.name.as_bytes());
         }
     }
     let found =
-        PARAMETERS.iter().zip(asked).filter_map(|(parameter, is_asked)| is_asked.then_some(parameter));
+        PARAMETERS.iter().zip(matched).filter_map(|(parameter, is_matched)| is_matched.then_some(parameter));
     Value::Map(found.map(|found| (bulk(found.name), bulk((found.get)(call.context)))).collect()).into()
 }
 
@@ -199,7 +216,7 @@ fn set(call: &mut Call<'_>) -> Action {
     set_checked(call).unwrap_or_else(Action::Reply)
 }
 
-/// All parameters are checked before the first is changed, and what holds for the cluster comes last.
+/// Validates all parameters before changing any. Cluster-wide changes are applied last.
 fn set_checked(call: &Call<'_>) -> Result<Action, Value> {
     let pairs = call.arguments[2..].chunks_exact(2);
     if !pairs.remainder().is_empty() {
@@ -208,31 +225,31 @@ fn set_checked(call: &Call<'_>) -> Result<Action, Value> {
     let mut changes = Vec::new();
     for pair in pairs {
         let parameter = find(&pair[0])?;
-        let failed = |why: &str| failure(parameter.name, why);
+        let failed = |reason: &str| failure(parameter.name, reason);
         if changes.iter().any(|(seen, _): &(&Parameter, _)| seen.name == parameter.name) {
             return Err(failed("duplicate parameter"));
         }
         let value = std::str::from_utf8(&pair[1]).map_err(|_| failed("argument is not text"))?;
-        changes.push((parameter, parameter.check(value, call.context).map_err(|why| failed(&why))?));
+        changes.push((parameter, parameter.check(value, call.context).map_err(|reason| failed(&reason))?));
     }
     let sets_password = changes.iter().any(|(_, value)| matches!(value, Checked::Password(_)));
     let users = &call.context.users;
-    // A client that only outdated users admit must not choose a password for the cluster.
-    let is_doubtful = !users.is_known() || call.session.client.is_unconfirmed();
-    if sets_password && is_doubtful && users.passwords().own.is_none() {
+    // A client authenticated only by stale users must not set the cluster's password.
+    let is_unverified = !users.is_known() || call.session.client.is_unconfirmed();
+    if sets_password && is_unverified && users.passwords().own.is_none() {
         return Err(error("CLUSTERDOWN this node cannot reach the catalogue, nothing was done"));
     }
     let state = call.context.cluster.state();
     let is_published = state.catalogue.as_ref().is_some_and(|catalogue| catalogue.version >= Version::V2);
-    let done = if sets_password && is_published { Action::Password } else { Value::OK.into() };
-    let mut told = None;
+    let action = if sets_password && is_published { Action::Password } else { Value::OK.into() };
+    let mut notifications = None;
     for (parameter, value) in changes {
         match value {
-            Checked::Told(wanted) => told = Some(wanted.letters()),
+            Checked::Notifications(filter) => notifications = Some(filter.letters()),
             value => parameter.apply(value, call.context),
         }
     }
-    Ok(told.map_or(done, |letters| Action::Change(catalogue::Change::Told(letters))))
+    Ok(notifications.map_or(action, |letters| Action::Change(catalogue::Change::NotificationFilter(letters))))
 }
 
 fn find(name: &[u8]) -> Result<&'static Parameter, Value> {
@@ -242,18 +259,18 @@ fn find(name: &[u8]) -> Result<&'static Parameter, Value> {
     })
 }
 
-fn failure(name: &str, why: &str) -> Value {
-    error(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"))
+fn failure(name: &str, reason: &str) -> Value {
+    error(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}"))
 }
 
-/// A value that has been checked.
+/// A validated value.
 enum Checked {
     Same,
     Number(u64),
     Password(Option<String>),
     Redirect(Redirect),
     ScanScope(ScanScope),
-    Told(Wanted),
+    Notifications(NotificationFilter),
 }
 
 impl Parameter {
@@ -264,52 +281,53 @@ impl Parameter {
                 .then_some(number)
                 .ok_or_else(|| format!("argument must be between {low} and {high} inclusive"))
         };
-        match &self.change {
-            Change::Never(_) if value == (self.get)(context) => Ok(Checked::Same),
-            Change::Never(why) => Err(format!("can't set immutable config: {why}")),
-            Change::Number { low, high, scale, .. } => {
+        match &self.setter {
+            Setter::Never(_) if value == (self.get)(context) => Ok(Checked::Same),
+            Setter::Never(reason) => Err(format!("can't set immutable config: {reason}")),
+            Setter::Number { low, high, scale, .. } => {
                 let number = value.parse().map_err(|_| "argument couldn't be parsed into an integer")?;
                 Ok(Checked::Number(between(number, *low, *high)? * scale))
             }
-            Change::Clients => {
+            Setter::Clients => {
                 let number = value.parse().map_err(|_| "argument couldn't be parsed into an integer")?;
                 let number = between(number, 1, 1_000_000)?;
-                match fd_limit::ask_for(number as usize) {
+                match fd_limit::raise_limit(number as usize) {
                     None => Ok(Checked::Number(number)),
-                    Some(fewer) => Err(format!(
-                        "The operating system is not able to handle the specified number of clients, try with {fewer}"
+                    Some(supported) => Err(format!(
+                        "The operating system is not able to handle the specified number of clients, try with {supported}"
                     )),
                 }
             }
-            Change::Bytes { low, high, .. } => {
+            Setter::Bytes { low, high, .. } => {
                 let bytes = parse_bytes(value).ok_or("argument must be a memory value")?;
                 Ok(Checked::Number(between(bytes, *low, *high)?))
             }
-            Change::OutputBuffer => output_buffer(value),
-            Change::Told => Ok(Checked::Told(
-                Wanted::parse(value).ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?,
+            Setter::OutputBuffer => parse_output_buffer_limit(value),
+            Setter::Notifications => Ok(Checked::Notifications(
+                NotificationFilter::parse(value)
+                    .ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?,
             )),
-            Change::ScanScope => Ok(Checked::ScanScope(
+            Setter::ScanScope => Ok(Checked::ScanScope(
                 ScanScope::parse(value).ok_or("argument(s) must be one of the following: cluster, node")?,
             )),
-            Change::Redirect => Ok(Checked::Redirect(
+            Setter::Redirect => Ok(Checked::Redirect(
                 Redirect::parse(value)
                     .ok_or("argument(s) must be one of the following: never, aware, always")?,
             )),
-            Change::Password if context.users.governs_default() => {
+            Setter::Password if context.users.has_default_record() => {
                 Err("the user 'default' is one of ACL SETUSER, and so is its password".into())
             }
-            Change::Password => Ok(Checked::Password((!value.is_empty()).then(|| value.to_string()))),
+            Setter::Password => Ok(Checked::Password((!value.is_empty()).then(|| value.to_string()))),
         }
     }
 
     fn apply(&self, value: Checked, context: &Context) {
         let settings = &context.settings;
-        match (value, &self.change) {
-            (Checked::Number(number), Change::Number { setting, .. } | Change::Bytes { setting, .. }) => {
+        match (value, &self.setter) {
+            (Checked::Number(number), Setter::Number { setting, .. } | Setter::Bytes { setting, .. }) => {
                 setting(settings).set(number);
             }
-            (Checked::Number(number), Change::Clients) => settings.max_clients.set(number),
+            (Checked::Number(number), Setter::Clients) => settings.max_clients.set(number),
             (Checked::Number(number), _) => settings.output_buffer_bytes.set(number),
             (Checked::Password(password), _) => {
                 context.users.set_password(password.as_deref());
@@ -317,13 +335,14 @@ impl Parameter {
             }
             (Checked::Redirect(redirect), _) => settings.set_redirect(redirect),
             (Checked::ScanScope(scope), _) => settings.set_scan_scope(scope),
-            (Checked::Same | Checked::Told(_), _) => {}
+            (Checked::Same | Checked::Notifications(_), _) => {}
         }
     }
 }
 
-/// Groups of `class hard soft seconds`. Classes other than `normal` are accepted and say nothing: that of `normal` holds for all.
-fn output_buffer(value: &str) -> Result<Checked, String> {
+/// Parses groups of `class hard soft seconds`. Other classes are accepted but ignored: the limit for `normal`
+/// applies to all clients.
+fn parse_output_buffer_limit(value: &str) -> Result<Checked, String> {
     let words: Vec<&str> = value.split_whitespace().collect();
     let groups = words.chunks_exact(4);
     if words.is_empty() || !groups.remainder().is_empty() {
@@ -338,7 +357,7 @@ fn output_buffer(value: &str) -> Result<Checked, String> {
             .filter(|_| parse_bytes(group[2]).is_some() && group[3].parse::<u64>().is_ok())
             .ok_or("Error in hard, soft or soft_seconds setting in buffer limit configuration.")?;
         if group[0].eq_ignore_ascii_case("normal") {
-            // Zero means without bound in Redis. Here buffers are bounded; this is as good as none.
+            // Zero means unlimited in Redis. Buffers are always bounded here, so use a huge limit.
             normal = Checked::Number(if hard == 0 { u64::MAX >> 1 } else { hard });
         }
     }

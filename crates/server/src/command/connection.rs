@@ -1,4 +1,4 @@
-//! Commands about the connection itself, and a few about the node that stand alone.
+//! Connection commands, and a few standalone commands about the node.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -63,8 +63,8 @@ pub(super) fn readwrite(call: &mut Call<'_>) -> Action {
     Value::OK.into()
 }
 
-/// A slot is moved by changing who holds its partition while the leader serves it, so it is never half moved: nobody is
-/// told to `ASK`, and who says `ASKING` all the same is served as ever.
+/// A move changes a partition's replicas while its leader keeps serving, so a slot is never half migrated.
+/// `ASK` is never sent, and `ASKING` does not affect routing.
 pub(super) fn asking(call: &mut Call<'_>) -> Action {
     call.session.cluster_aware = true;
     Value::OK.into()
@@ -84,8 +84,8 @@ pub(super) fn auth(call: &mut Call<'_>) -> Action {
         _ => return syntax_error().into(),
     };
     match authenticate(call, user, password) {
-        Ok(known) => {
-            call.session.become_user(user, known, password);
+        Ok(authenticated) => {
+            call.session.become_user(user, authenticated, password);
             Value::OK.into()
         }
         Err(error) => error.into(),
@@ -93,13 +93,13 @@ pub(super) fn auth(call: &mut Call<'_>) -> Action {
 }
 
 fn authenticate(call: &mut Call<'_>, name: &Bytes, password: &[u8]) -> Result<Arc<User>, Value> {
-    let known = call.context.users.authenticate(name, password);
-    if !call.context.users.is_known() && known.as_ref().is_none_or(|user| user.is_open()) {
+    let authenticated = call.context.users.authenticate(name, password);
+    if !call.context.users.is_known() && authenticated.as_ref().is_none_or(|user| user.is_open()) {
         call.session.fail_login();
         return Err(super::NO_CATALOGUE);
     }
-    known.ok_or_else(|| {
-        super::acl::note(call.context, call.session, "auth", "toplevel", name.clone(), name.clone());
+    authenticated.ok_or_else(|| {
+        super::acl::log_denial(call.context, call.session, "auth", "toplevel", name.clone(), name.clone());
         call.session.fail_login();
         let is_locked = name == DEFAULT && call.context.users.passwords().locks_out();
         error(if is_locked { NO_PASSWORD_YET } else { WRONG_PASSWORD })
@@ -110,7 +110,7 @@ pub(super) fn hello(call: &mut Call<'_>) -> Action {
     hello_checked(call).into()
 }
 
-/// Nothing is changed unless everything that was asked for can be.
+/// Applies either all of the options or none.
 fn hello_checked(call: &mut Call<'_>) -> Result<Value, Value> {
     let mut protocol = call.session.protocol;
     if let Some(version) = call.arguments.get(1) {
@@ -124,18 +124,18 @@ fn hello_checked(call: &mut Call<'_>) -> Result<Value, Value> {
     let (mut credentials, mut name) = (None, None);
     let mut next = 2;
     while next < call.arguments.len() {
-        let left = call.arguments.len() - next - 1;
-        if call.is(next, "auth") && left >= 2 {
+        let remaining = call.arguments.len() - next - 1;
+        if call.is(next, "auth") && remaining >= 2 {
             credentials = Some((&call.arguments[next + 1], &call.arguments[next + 2]));
             next += 3;
-        } else if call.is(next, "setname") && left >= 1 {
+        } else if call.is(next, "setname") && remaining >= 1 {
             name = Some(super::client::valid_name(&call.arguments[next + 1], "Client names")?);
             next += 2;
         } else {
             return Err(error(format!("ERR Syntax error in HELLO option '{}'", call.text(next))));
         }
     }
-    let known = match credentials {
+    let authenticated = match credentials {
         Some((user, password)) => Some((user, authenticate(call, user, password)?, password)),
         None => None,
     };
@@ -147,7 +147,7 @@ fn hello_checked(call: &mut Call<'_>) -> Result<Value, Value> {
              same time",
         ));
     }
-    if let Some((name, user, password)) = known {
+    if let Some((name, user, password)) = authenticated {
         call.session.become_user(name, user, password);
     }
     call.session.set_protocol(protocol);
@@ -170,7 +170,7 @@ pub(super) fn time(_: &mut Call<'_>) -> Action {
     Value::Array(vec![bulk(now.as_secs().to_string()), bulk(now.subsec_micros().to_string())]).into()
 }
 
-/// Every node leads some partitions, so each calls itself a master; the other nodes are its replicas.
+/// Every node leads some partitions, so each reports itself as a master with the other nodes as replicas.
 pub(super) fn role(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
     let offset: u64 = state.statuses().map(|status| status.applied).sum();
@@ -194,13 +194,12 @@ pub(super) fn shutdown(call: &mut Call<'_>) -> Action {
     }
     match (abort, call.arguments.len()) {
         (false, _) => Action::Shutdown { now },
-        // A stop that has begun has handed leadership away; it is over in moments and is not taken back.
+        // A shutdown cannot be aborted: it has already handed over leadership and finishes quickly.
         (true, 2) => error("ERR No shutdown in progress.").into(),
         (true, _) => syntax_error().into(),
     }
 }
 
-/// How long the process has been up, in milliseconds.
 pub(super) fn uptime_ms(context: &super::Context) -> u64 {
     context.started.elapsed().as_millis() as u64
 }

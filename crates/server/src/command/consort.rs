@@ -1,20 +1,20 @@
-//! `CONSORT`: our own orders and questions. `consort ctl` and `consort dev` speak to nodes through it.
+//! `CONSORT`: Consort's own admin commands and queries, used by `consort ctl` and `consort dev`.
 
 use consort_core::{NodeId, PartitionId, Role};
 use consort_replication::catalogue::Catalogue;
-use consort_replication::model::placement::{PartitionPlacement, Reader, Split};
+use consort_replication::model::placement::{PartitionPlacement, ReadReplica, Split};
 use consort_replication::model::request::Admin;
 use consort_replication::shard::PartitionStatus;
 use consort_resp::Value;
 
 use super::connection::uptime_ms;
 use super::keyspace::keyspaces;
-use super::node::{members, moving, no_catalogue, partitions_wanted};
+use super::node::{members, moves_reply, no_catalogue, partitions_wanted};
 use super::process::process;
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Context, bulk, error, integer, lossy, map};
 use crate::state::cluster_view::{ClusterState, NodeView};
-use crate::state::replication_lag::Report;
+use crate::state::replication_lag::LagReport;
 
 pub(super) const CONSORT: Container = Container {
     name: "consort",
@@ -48,7 +48,7 @@ pub(super) const CONSORT: Container = Container {
             run: transfer,
         },
     ],
-    absent: &[],
+    unsupported: &[],
 };
 
 pub(super) fn consort(call: &mut Call<'_>) -> Action {
@@ -63,7 +63,7 @@ fn transfer(call: &mut Call<'_>) -> Action {
     }
 }
 
-/// As if the network did it: see [`crate::faults`].
+/// Injects network faults; see [`crate::state::link_faults`].
 fn fault(call: &mut Call<'_>) -> Action {
     if !call.context.config.development.faults {
         return error(
@@ -80,48 +80,49 @@ fn fault(call: &mut Call<'_>) -> Action {
         }
     };
     let end = call.arguments.len();
-    let done = (|| match () {
+    let result = (|| match () {
         () if end == 2 => Ok(Vec::new()),
         () if call.is(2, "cut") && end > 3 => {
             let last = end - 1;
-            let (sends, hears) = (!call.is(last, "in"), !call.is(last, "out"));
-            let nodes = others(3, if sends && hears { end } else { last })?;
-            nodes.iter().for_each(|peer| call.context.faults.of(*peer).cut(sends, hears));
+            let (sends, receives) = (!call.is(last, "in"), !call.is(last, "out"));
+            let nodes = others(3, if sends && receives { end } else { last })?;
+            nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).cut(sends, receives));
             Ok(nodes)
         }
         () if call.is(2, "delay") && end > 4 => {
             let delay = call.text(3).parse().ok().filter(|milliseconds| *milliseconds <= 60_000);
             let delay = delay.ok_or_else(|| error("ERR a delay is a number of milliseconds up to 60000"))?;
             let nodes = others(4, end)?;
-            nodes.iter().for_each(|peer| call.context.faults.of(*peer).delay(delay));
+            nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).delay(delay));
             Ok(nodes)
         }
         () if call.is(2, "heal") => {
             let mut nodes = others(3, end)?;
             if nodes.is_empty() {
-                nodes = call.context.faults.all().into_iter().map(|(peer, _)| peer).collect();
+                nodes = call.context.link_faults.all().into_iter().map(|(peer, _)| peer).collect();
             }
-            nodes.iter().for_each(|peer| call.context.faults.of(*peer).heal());
+            nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).heal());
             Ok(nodes)
         }
         () => Err(super::syntax_error()),
     })();
-    match done {
+    match result {
         Err(error) => error.into(),
         Ok(_) if end > 2 => Value::OK.into(),
         Ok(_) => {
-            let row = |peer: NodeId, fault: &crate::state::link_faults::Fault| {
+            let row = |peer: NodeId, fault: &crate::state::link_faults::LinkFault| {
                 let name =
                     state.node(peer).map_or_else(|| format!("{:016x}", peer.0), |node| node.name.clone());
                 map([
                     ("node", bulk(name)),
-                    ("sends_nothing", Value::Boolean(fault.sends_nothing())),
-                    ("hears_nothing", Value::Boolean(fault.hears_nothing())),
+                    ("sends_nothing", Value::Boolean(fault.drops_outgoing())),
+                    ("hears_nothing", Value::Boolean(fault.drops_incoming())),
                     ("delay_ms", integer(fault.delay_ms())),
                 ])
             };
-            let known = call.context.faults.all().into_iter().filter(|(peer, _)| state.node(*peer).is_some());
-            Value::Array(known.map(|(peer, fault)| row(peer, &fault)).collect()).into()
+            let faults =
+                call.context.link_faults.all().into_iter().filter(|(peer, _)| state.node(*peer).is_some());
+            Value::Array(faults.map(|(peer, fault)| row(peer, &fault)).collect()).into()
         }
     }
 }
@@ -150,20 +151,19 @@ fn catalogue(call: &mut Call<'_>) -> Action {
         ("removed", ids(&catalogue.removed.keys().copied().collect::<Vec<_>>())),
         ("keyspaces", keyspaces(catalogue)),
         ("partitions", Value::Array(catalogue.partitions.iter().zip(0..).map(placed).collect())),
-        ("readers", readers(catalogue)),
+        ("readers", read_replicas(catalogue)),
         ("partitions_wanted", integer(partitions_wanted(catalogue))),
         ("split", catalogue.split.as_ref().map_or(Value::Null, split)),
     ])
     .into()
 }
 
-/// The copies for reads alone.
-fn readers(catalogue: &Catalogue) -> Value {
+fn read_replicas(catalogue: &Catalogue) -> Value {
     let all = catalogue
-        .readers
+        .read_replicas
         .iter()
-        .flat_map(|(partition, readers)| readers.iter().map(move |of| (partition, of)));
-    let row = |(partition, reader): (&PartitionId, &Reader)| {
+        .flat_map(|(partition, read_replicas)| read_replicas.iter().map(move |replica| (partition, replica)));
+    let row = |(partition, reader): (&PartitionId, &ReadReplica)| {
         map([
             ("partition", integer(partition.0)),
             ("node", id(reader.node)),
@@ -173,7 +173,7 @@ fn readers(catalogue: &Catalogue) -> Value {
     Value::Array(all.map(row).collect())
 }
 
-/// The split under way.
+/// Describes the split in progress.
 fn split(split: &Split) -> Value {
     map([
         ("partition", integer(split.parent.0)),
@@ -193,17 +193,17 @@ fn partition(call: &Call<'_>, state: &ClusterState) -> Result<PartitionId, Value
     })
 }
 
-/// A node by name, or by id: a node that has been replaced has an id alone.
+/// Resolves a node by name or id. A replaced node has only an id.
 fn node(call: &Call<'_>, index: usize, state: &ClusterState) -> Result<NodeId, Value> {
-    let asked = call.text(index);
-    if let Some(node) = state.nodes.iter().find(|node| node.name == asked) {
+    let name = call.text(index);
+    if let Some(node) = state.nodes.iter().find(|node| node.name == name) {
         return Ok(node.id);
     }
-    let digits = asked.get(..16).filter(|_| asked.len() == 16 || asked.len() == 40);
+    let digits = name.get(..16).filter(|_| name.len() == 16 || name.len() == 40);
     digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).map(NodeId).ok_or_else(|| {
         let names: Vec<&str> = state.nodes.iter().map(|node| node.name.as_str()).collect();
         error(format!(
-            "ERR no node '{asked}'; accepted: an id of 16 hexadecimal digits, or {}",
+            "ERR no node '{name}'; accepted: an id of 16 hexadecimal digits, or {}",
             names.join(", ")
         ))
     })
@@ -241,7 +241,7 @@ fn status(call: &mut Call<'_>) -> Action {
         ("partitions", Value::Array(partitions.map(|number| partition_entry(number, &state)).collect())),
         ("groups", Value::Array(state.groups.values().map(|status| group_entry(status, &state)).collect())),
         ("catalogue_epoch", integer(state.catalogue.as_ref().map_or(0, |catalogue| catalogue.epoch))),
-        ("moves", moving(&state).unwrap_or(Value::Array(Vec::new()))),
+        ("moves", moves_reply(&state).unwrap_or(Value::Array(Vec::new()))),
         ("moves_known", Value::Boolean(crate::state::copies::catalogue(&state).is_some())),
         (
             "keyspaces",
@@ -252,14 +252,14 @@ fn status(call: &mut Call<'_>) -> Action {
     .into()
 }
 
-/// A keyspace with groups of its own.
-fn keyspace_entry(report: &Report) -> Value {
+/// Describes a keyspace that has its own groups.
+fn keyspace_entry(report: &LagReport) -> Value {
     let (records, bytes, ms) = report.worst_loss();
     map([
         ("prefix", Value::Bulk(report.prefix.clone())),
-        ("ack", bulk(super::keyspace::spelled(report.acknowledgement))),
+        ("ack", bulk(super::keyspace::format_ack_level(report.acknowledgement))),
         ("groups_led", integer(report.groups_led)),
-        ("in_sync_at_least", integer(report.in_sync_at_least)),
+        ("in_sync_at_least", integer(report.min_in_sync)),
         ("lag_records", integer(report.lag_records)),
         ("lag_bytes", integer(report.lag_bytes)),
         ("lag_ms", integer(report.lag_ms)),
@@ -280,7 +280,7 @@ fn node_entry(node: &NodeView, state: &ClusterState) -> Value {
     ])
 }
 
-/// What is known of a partition; `replica` is null where this node holds none.
+/// Describes a partition; `replica` is null if this node has none.
 fn partition_entry(number: PartitionId, state: &ClusterState) -> Value {
     let status = state.status(number);
     let slots = state.placement.get(number).map_or((0, 0), |placed| (placed.first_slot, placed.last_slot));
@@ -294,7 +294,7 @@ fn partition_entry(number: PartitionId, state: &ClusterState) -> Value {
     ])
 }
 
-/// A group of a keyspace of its own, as far as this node holds a replica of it.
+/// Describes the local replica of a keyspace's own group.
 fn group_entry(status: &PartitionStatus, state: &ClusterState) -> Value {
     map([
         ("group", bulk(format!("{:08x}", status.partition.0))),
@@ -319,7 +319,7 @@ fn replica_entry(status: &PartitionStatus) -> Value {
         ("digest", bulk(format!("{:032x}", status.digest))),
         ("digest_mismatches", integer(status.digest_mismatches)),
         ("tokens", integer(status.tokens)),
-        ("quiet", Value::Boolean(status.quiet)),
+        ("quiet", Value::Boolean(status.quiesced)),
         ("caught_up", Value::Boolean(status.caught_up)),
     ])
 }
@@ -327,7 +327,7 @@ fn replica_entry(status: &PartitionStatus) -> Value {
 fn counters(context: &Context, state: &ClusterState) -> Value {
     let (stats, process) = (&context.stats, process());
     map([
-        ("led", integer(state.led().count())),
+        ("led", integer(state.led_partitions().count())),
         ("keys", integer(state.statuses().map(|status| status.keys).sum::<u64>())),
         ("data_bytes", integer(state.statuses().map(|status| status.bytes).sum::<u64>())),
         ("memory_bytes", integer(process.resident_bytes)),

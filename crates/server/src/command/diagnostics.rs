@@ -1,5 +1,5 @@
-//! `MEMORY`, `SLOWLOG` and `LATENCY`, as far as there is something to say. Nothing is recorded for the latter two yet, so
-//! their lists are empty, as those of a Redis that records nothing.
+//! `MEMORY`, `SLOWLOG` and `LATENCY`. The last two record nothing yet and return empty lists, as Redis does
+//! when recording is off.
 
 use consort_resp::Value;
 
@@ -34,7 +34,7 @@ pub(super) const MEMORY: Container = Container {
             run: memory_stats,
         },
     ],
-    absent: &[("malloc-stats", "the allocator is not asked")],
+    unsupported: &[("malloc-stats", "the allocator is not asked")],
 };
 
 pub(super) fn memory(call: &mut Call<'_>) -> Action {
@@ -81,7 +81,7 @@ pub(super) const SLOWLOG: Container = Container {
             run: |_| Value::OK.into(),
         },
     ],
-    absent: &[],
+    unsupported: &[],
 };
 
 pub(super) fn slowlog(call: &mut Call<'_>) -> Action {
@@ -108,7 +108,7 @@ pub(super) const LATENCY: Container = Container {
             run: |_| Value::Integer(0).into(),
         },
     ],
-    absent: &[
+    unsupported: &[
         ("doctor", NOT_RECORDED),
         ("graph", NOT_RECORDED),
         ("histogram", NOT_RECORDED),

@@ -1,4 +1,4 @@
-//! `FUNCTION`: the libraries whose functions `FCALL` calls. All nodes have the same.
+//! `FUNCTION`: the libraries called by `FCALL`, which are the same on all nodes.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use consort_resp::Value;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, integer, lossy, map, simple, wrong_arity};
-use crate::state::functions::{Edit, Policy};
+use crate::state::functions::{Edit, RestorePolicy};
 
 pub(super) const FUNCTION: Container = Container {
     name: "function",
@@ -18,7 +18,7 @@ pub(super) const FUNCTION: Container = Container {
             Action::Functions(Edit::Delete(call.arguments[2].clone()))
         }),
         row("dump", 2, "DUMP", "Return all libraries as RESTORE takes them, here or in Redis.", |call| {
-            Value::Bulk(call.context.functions.known().dump()).into()
+            Value::Bulk(call.context.functions.registry().dump()).into()
         }),
         row("flush", -2, "FLUSH [ASYNC|SYNC]", "Delete all libraries, everywhere.", flush),
         row("kill", 2, "KILL", "Say that no function is busy: each ends by itself.", |_| {
@@ -47,7 +47,7 @@ pub(super) const FUNCTION: Container = Container {
         ),
         row("stats", 2, "STATS", "Say how many libraries and functions there are.", stats),
     ],
-    absent: &[],
+    unsupported: &[],
 };
 
 pub(super) fn function(call: &mut Call<'_>) -> Action {
@@ -73,10 +73,10 @@ fn load(call: &mut Call<'_>) -> Action {
 
 fn restore(call: &mut Call<'_>) -> Action {
     let policy = match call.arguments.len() {
-        3 => Policy::Append,
-        4 if call.is(3, "append") => Policy::Append,
-        4 if call.is(3, "flush") => Policy::Flush,
-        4 if call.is(3, "replace") => Policy::Replace,
+        3 => RestorePolicy::Append,
+        4 if call.is(3, "append") => RestorePolicy::Append,
+        4 if call.is(3, "flush") => RestorePolicy::Flush,
+        4 if call.is(3, "replace") => RestorePolicy::Replace,
         4 => {
             return error("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
                 .into();
@@ -107,16 +107,19 @@ fn list(call: &mut Call<'_>) -> Action {
             return error(format!("ERR Unknown argument {}", lossy(word))).into();
         }
     }
-    let known = call.context.functions.known();
-    let is_asked = |library: &Library| {
+    let registry = call.context.functions.registry();
+    let is_match = |library: &Library| {
         let name = library.name.to_ascii_lowercase();
         pattern.as_ref().is_none_or(|pattern: &glob::Pattern| pattern.matches(name.as_bytes()))
     };
-    let asked = known.libraries().filter(|(library, _)| is_asked(library));
-    Value::Array(asked.map(|(library, text)| described(library, with_code.then_some(text))).collect()).into()
+    let matching = registry.libraries().filter(|(library, _)| is_match(library));
+    Value::Array(
+        matching.map(|(library, text)| describe_library(library, with_code.then_some(text))).collect(),
+    )
+    .into()
 }
 
-fn described(library: &Arc<Library>, text: Option<&Bytes>) -> Value {
+fn describe_library(library: &Arc<Library>, text: Option<&Bytes>) -> Value {
     let function = |function: &Function| {
         let flags = function.flags.iter().cloned().map(simple);
         map([
@@ -135,10 +138,10 @@ fn described(library: &Arc<Library>, text: Option<&Bytes>) -> Value {
 }
 
 fn stats(call: &mut Call<'_>) -> Action {
-    let known = call.context.functions.known();
+    let registry = call.context.functions.registry();
     let lua = map([
-        ("libraries_count", integer(known.libraries().count())),
-        ("functions_count", integer(known.count())),
+        ("libraries_count", integer(registry.libraries().count())),
+        ("functions_count", integer(registry.function_count())),
     ]);
     map([("running_script", Value::Null), ("engines", map([("LUA", lua)]))]).into()
 }

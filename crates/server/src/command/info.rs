@@ -1,5 +1,5 @@
-//! `INFO`: sections of `name:value` lines, with the fields that clients and dashboards read from Redis, and a section
-//! `consort` with what Redis does not have.
+//! `INFO`: sections of `name:value` lines with the Redis fields that clients and dashboards read, plus a
+//! `consort` section.
 
 use std::fmt::{Display, Write as _};
 
@@ -7,16 +7,16 @@ use consort_core::PartitionId;
 use consort_replication::merged::leaderless::hints::HintsStatus;
 use consort_replication::shard::{MergedStatus, PartitionStatus};
 
-use super::cluster_replies::hexadecimal_id;
+use super::cluster_replies::hex_id;
 use super::connection::uptime_ms;
 use super::process::{operating_system, process, total_memory};
 use super::{Action, Call, Context, REDIS_VERSION, text};
 use crate::ops::export::Progress;
 use crate::state::cluster_view::ClusterState;
-use crate::state::pubsub::Space;
-use crate::state::replication_lag::Report;
+use crate::state::pubsub::ChannelKind;
+use crate::state::replication_lag::LagReport;
 
-/// A section: its name in lower case, its title, and what writes its lines.
+/// A section's lowercase name, its title, and the function that writes it.
 type Section = (&'static str, &'static str, fn(&mut Lines, &Context, &ClusterState));
 
 const SECTIONS: &[Section] = &[
@@ -34,7 +34,7 @@ const SECTIONS: &[Section] = &[
     ("consort", "Consort", consort),
 ];
 
-/// Lines being written.
+/// The reply under construction.
 struct Lines(String);
 
 impl Lines {
@@ -42,14 +42,14 @@ impl Lines {
         let _ = write!(self.0, "{name}:{}\r\n", consort_resp::Printable(&value.to_string()));
     }
 
-    /// A number of bytes, and the same for people.
+    /// Adds a byte count and its human-readable form.
     fn add_bytes(&mut self, name: &str, bytes: u64) {
         self.add(name, bytes);
         self.add(&format!("{name}_human"), human_bytes(bytes));
     }
 }
 
-/// `1.50M`, as Redis writes it.
+/// Formats bytes as Redis does, such as `1.50M`.
 fn human_bytes(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["K", "M", "G", "T", "P"];
     if bytes < 1024 {
@@ -66,10 +66,11 @@ fn human_bytes(bytes: u64) -> String {
 
 pub(super) fn info(call: &mut Call<'_>) -> Action {
     let everything = |word: &str| matches!(word, "all" | "everything" | "default");
-    let asked: Vec<String> =
+    let requested: Vec<String> =
         (1..call.arguments.len()).map(|index| call.text(index).to_ascii_lowercase()).collect();
     let wanted = |name: &str| {
-        asked.is_empty() || asked.iter().any(|section| section == name || everything(section.as_str()))
+        requested.is_empty()
+            || requested.iter().any(|section| section == name || everything(section.as_str()))
     };
     let state = call.context.cluster.state();
     let mut lines = Lines(String::new());
@@ -86,7 +87,7 @@ pub(super) fn info(call: &mut Call<'_>) -> Action {
 /// The lines of one section, without its title.
 pub(crate) fn section(name: &str, context: &Context, state: &ClusterState) -> String {
     let mut lines = Lines(String::new());
-    for (_, _, write) in SECTIONS.iter().filter(|(known, ..)| *known == name) {
+    for (_, _, write) in SECTIONS.iter().filter(|(section_name, ..)| *section_name == name) {
         write(&mut lines, context, state);
     }
     lines.0
@@ -118,20 +119,20 @@ fn server(lines: &mut Lines, context: &Context, state: &ClusterState) {
 
 fn clients(lines: &mut Lines, context: &Context, state: &ClusterState) {
     let all = context.clients.all();
-    let most = |bytes: &dyn Fn(&crate::state::clients::Client) -> usize| {
+    let max_over_clients = |bytes: &dyn Fn(&crate::state::clients::Client) -> usize| {
         all.iter().map(|client| bytes(client)).max().unwrap_or(0)
     };
     lines.add("connected_clients", all.len());
     lines.add("cluster_connections", state.nodes.iter().filter(|node| node.alive).count().saturating_sub(1));
     lines.add("maxclients", context.settings.max_clients.get());
-    lines.add("client_recent_max_input_buffer", most(&|client| client.waiting_bytes().0));
-    lines.add("client_recent_max_output_buffer", most(&|client| client.waiting_bytes().1));
+    lines.add("client_recent_max_input_buffer", max_over_clients(&|client| client.buffered_bytes().0));
+    lines.add("client_recent_max_output_buffer", max_over_clients(&|client| client.buffered_bytes().1));
     lines.add("blocked_clients", context.clients.blocked());
-    lines.add("tracking_clients", all.iter().filter(|client| client.keeps_something()).count());
+    lines.add("tracking_clients", all.iter().filter(|client| client.is_tracking()).count());
     lines.add("clients_in_timeout_table", 0);
 }
 
-/// The allocator is not asked: `used_memory` is what the process has in memory.
+/// `used_memory` is the resident set size; the allocator is not queried.
 fn memory(lines: &mut Lines, context: &Context, state: &ClusterState) {
     let process = process();
     let dataset: u64 = state.statuses().map(|status| status.bytes).sum();
@@ -150,7 +151,7 @@ fn memory(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("mem_allocator", "mimalloc");
 }
 
-/// Every acknowledged write is on disk: in Redis' words an append-only file with `appendfsync always`.
+/// Reported as Redis' append-only file with `appendfsync always`, because acknowledged writes are on disk.
 fn persistence(lines: &mut Lines, context: &Context, _: &ClusterState) {
     let full = context.stats.full_logs.get() != 0;
     lines.add("loading", 0);
@@ -180,12 +181,12 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     lines.add("client_output_buffer_limit_disconnections", stats.output_buffer_disconnections.get());
     lines.add("total_error_replies", stats.errors().values().sum::<u64>());
     lines.add("evicted_keys", 0);
-    lines.add("pubsub_channels", context.channels.names(Space::Channels).len());
-    lines.add("pubsub_patterns", context.channels.names(Space::Patterns).len());
+    lines.add("pubsub_channels", context.channels.names(ChannelKind::Channels).len());
+    lines.add("pubsub_patterns", context.channels.names(ChannelKind::Patterns).len());
     lines.add("latest_fork_usec", 0);
 }
 
-/// Each node leads some partitions and so calls itself a master; the other nodes are its replicas.
+/// Each node leads some partitions, so it reports itself as a master with the other nodes as replicas.
 fn replication(lines: &mut Lines, context: &Context, state: &ClusterState) {
     let offset: u64 = state.statuses().map(|status| status.applied).sum();
     let peers: Vec<_> = state.nodes.iter().filter(|node| node.alive && node.id != state.myself).collect();
@@ -200,17 +201,17 @@ fn replication(lines: &mut Lines, context: &Context, state: &ClusterState) {
         lines.add(&format!("slave{number}"), row);
     }
     lines.add("master_failover_state", "no-failover");
-    lines.add("master_replid", hexadecimal_id(state.myself));
+    lines.add("master_replid", hex_id(state.myself));
     lines.add("master_replid2", "0".repeat(40));
     lines.add("master_repl_offset", offset);
     lines.add("second_repl_offset", -1);
     lines.add("repl_backlog_active", 0);
     let clients = context.clients.all();
     let exports: Vec<_> =
-        clients.iter().filter_map(|client| Some((client.peer.ip(), client.exported()?))).collect();
+        clients.iter().filter_map(|client| Some((client.peer.ip(), client.export_progress()?))).collect();
     lines.add("exports_begun", context.stats.full_syncs.get());
     lines.add("exports", exports.len());
-    for (number, (ip, Progress { port, keys, offset, acknowledged, complete })) in
+    for (number, (ip, Progress { port, keys, offset, acknowledged, complete_at: complete })) in
         exports.into_iter().enumerate()
     {
         let (state, acknowledged) = acknowledged.map_or(("copying", 0), |offset| ("online", offset));
@@ -240,7 +241,7 @@ fn cluster(lines: &mut Lines, _: &Context, _: &ClusterState) {
     lines.add("cluster_enabled", 1);
 }
 
-/// What this node holds, as leader or follower.
+/// Counts the keys of all local replicas, both leaders and followers.
 fn keyspace(lines: &mut Lines, _: &Context, state: &ClusterState) {
     let (keys, expires) = state
         .statuses()
@@ -258,7 +259,7 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("node_id", format!("{:016x}", state.myself.0));
     lines.add("partitions", state.placement.partitions.len());
     lines.add("partitions_held", state.statuses().count());
-    lines.add("partitions_led", state.led().count());
+    lines.add("partitions_led", state.led_partitions().count());
     lines.add("partitions_without_leader", state.statuses().filter(|status| status.leader.is_none()).count());
     lines.add("digest_mismatches", state.statuses().map(|status| status.digest_mismatches).sum::<u64>());
     lines.add("tokens_remembered", state.statuses().map(|status| status.tokens).sum::<u64>());
@@ -279,7 +280,7 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("clock_skew_ms", clock.skew_ms);
     lines.add("clock_correction_ms", clock.correction_ms);
     lines.add("clock_timestamps_ahead_ms", clock.timestamps_ahead_ms);
-    lines.add("goes_by_last_known", stats.goes_by_last_known.get());
+    lines.add("goes_by_last_known", stats.serving_from_checkpoint.get());
     lines.add("snapshots_taken", stats.snapshots_taken.get());
     lines.add("partitions_split", stats.splits.get());
     lines.add("writes_lost", stats.lost_writes.get());
@@ -287,13 +288,15 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("snapshots_installed", stats.snapshots_installed.get());
     lines.add("leader_changes", stats.leader_changes.get());
     lines.add("hedged_reads", stats.hedged_reads.get());
-    lines.add("reads_taken_elsewhere", stats.reads_taken_elsewhere.get());
-    lines
-        .add("read_copies", state.placement.readers.values().flatten().filter(|reader| reader.ready).count());
+    lines.add("reads_taken_elsewhere", stats.reads_rerouted.get());
+    lines.add(
+        "read_copies",
+        state.placement.read_replicas.values().flatten().filter(|reader| reader.ready).count(),
+    );
     for (name, is_write) in [("read", false), ("write", true)] {
-        let times = stats.live_times(is_write);
-        for (quantile, share) in [("p50", 0.5), ("p99", 0.99), ("max", 1.0)] {
-            lines.add(&format!("{name}_{quantile}_us"), times.quantile(share).as_micros());
+        let latencies = stats.recent_latencies(is_write);
+        for (quantile, fraction) in [("p50", 0.5), ("p99", 0.99), ("max", 1.0)] {
+            lines.add(&format!("{name}_{quantile}_us"), latencies.quantile(fraction).as_micros());
         }
     }
     lines.add("peer_connects", stats.peer_connects.get());
@@ -301,13 +304,13 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("peer_bytes_in", stats.peer_bytes_in.get());
     lines.add("peer_bytes_out", stats.peer_bytes_out.get());
     let hints = || state.hints.values().flatten();
-    lines.add("hints", hints().map(|held| held.hints).sum::<u64>());
-    lines.add("hints_bytes", hints().map(|held| held.bytes).sum::<u64>());
-    let faring = super::explain::faring(state);
+    lines.add("hints", hints().map(|status| status.hints).sum::<u64>());
+    lines.add("hints_bytes", hints().map(|status| status.bytes).sum::<u64>());
+    let availability = super::explain::availability_counts(state);
     lines.add("unreachable_nodes", state.unreachable().count());
-    lines.add("keyspaces_unaffected", faring.unaffected);
-    lines.add("keyspaces_possibly_stale", faring.stale);
-    lines.add("keyspaces_refusing", faring.refusing);
+    lines.add("keyspaces_unaffected", availability.unaffected);
+    lines.add("keyspaces_possibly_stale", availability.stale);
+    lines.add("keyspaces_refusing", availability.refusing);
     for node in state.nodes.iter().filter(|node| node.id != state.myself) {
         let alive = u8::from(node.alive);
         let lag = state.lag_of(node.id);
@@ -318,47 +321,48 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
         partition(lines, state, PartitionId(number as u32));
     }
     for report in crate::state::replication_lag::reports(state) {
-        own_groups(lines, &report);
+        primary_replica_row(lines, &report);
     }
     for status in state.groups.values() {
         if let Some(merged) = &status.merged {
-            primaries(lines, state, status, merged);
+            merged_row(lines, state, status, merged);
         }
     }
-    for held in state.hints.values().flatten() {
-        hints_held(lines, state, held);
+    for status in state.hints.values().flatten() {
+        hints_row(lines, state, status);
     }
 }
 
-/// What this node holds for replicas of a group that cannot be reached.
-fn hints_held(lines: &mut Lines, state: &ClusterState, held: &HintsStatus) {
-    let number = held.group.keyspace();
+/// Adds the row for the hints stored for a group's unreachable replicas.
+fn hints_row(lines: &mut Lines, state: &ClusterState, status: &HintsStatus) {
+    let number = status.group.keyspace();
     let row = format!(
         "prefix={},hints={},bytes={},limit={},oldest_ms={},handed_over={},refused={}",
         prefix_of(state, number),
-        held.hints,
-        held.bytes,
-        held.limit,
-        held.oldest_ms,
-        held.handed_over,
-        held.refused,
+        status.hints,
+        status.bytes,
+        status.limit,
+        status.oldest_ms,
+        status.handed_over,
+        status.refused,
     );
-    lines.add(&format!("hints_keyspace{number}_group{}", held.group.0 & 0xffff), row);
+    lines.add(&format!("hints_keyspace{number}_group{}", status.group.0 & 0xffff), row);
 }
 
-/// The prefix of the keyspace with that number.
+/// The escaped prefix of the keyspace with this number.
 fn prefix_of(state: &ClusterState, number: u16) -> String {
-    let prefix = state.placement.prefixes.iter().find(|(_, of)| **of == number).map(|(prefix, _)| prefix);
+    let prefix =
+        state.placement.prefixes.iter().find(|(_, keyspace)| **keyspace == number).map(|(prefix, _)| prefix);
     field_value(prefix.map_or(&[][..], |prefix| &prefix[..]))
 }
 
-/// A name as the value in a row of `field=value,...`.
+/// Escapes a name for use in a `field=value,...` row.
 fn field_value(name: &[u8]) -> String {
     consort_resp::Escaped(name).to_string().replace(',', "\\x2c").replace('=', "\\x3d")
 }
 
-/// A keyspace whose replicas all take writes, as the replica here sees it.
-fn primaries(lines: &mut Lines, state: &ClusterState, status: &PartitionStatus, merged: &MergedStatus) {
+/// Adds the row for a local merged replica.
+fn merged_row(lines: &mut Lines, state: &ClusterState, status: &PartitionStatus, merged: &MergedStatus) {
     let number = status.partition.keyspace();
     let row = format!(
         "prefix={},strategy={},serves={},origin={},others={},away={},keys={},bytes={},applied={},not_everywhere={},\
@@ -368,20 +372,20 @@ fn primaries(lines: &mut Lines, state: &ClusterState, status: &PartitionStatus, 
         u8::from(status.leader.is_some()),
         merged.origin,
         merged.others,
-        merged.away,
+        merged.excluded,
         status.keys,
         status.bytes,
         status.applied,
-        merged.not_everywhere,
-        merged.kept,
-        merged.kept_bytes,
-        merged.held,
+        merged.unreplicated,
+        merged.retained,
+        merged.retained_bytes,
+        merged.buffered,
         merged.repairs,
         merged.conflicts,
         status.digest_mismatches,
         merged.rounds,
         merged.read_repairs,
-        merged.stand_ins,
+        merged.fallbacks,
     );
     // A leaderless keyspace has a group for each range of slots.
     match merged.leaderless {
@@ -390,15 +394,15 @@ fn primaries(lines: &mut Lines, state: &ClusterState, status: &PartitionStatus, 
     }
 }
 
-fn own_groups(lines: &mut Lines, report: &Report) {
+fn primary_replica_row(lines: &mut Lines, report: &LagReport) {
     let (records, bytes, ms) = report.worst_loss();
     let row = format!(
         "prefix={},ack={},groups_led={},in_sync_at_least={},lag_records={},lag_bytes={},lag_ms={},\
          worst_loss_records={records},worst_loss_bytes={bytes},worst_loss_ms={ms},zones={}",
         field_value(&report.prefix),
-        super::keyspace::spelled(report.acknowledgement).replace(' ', "-"),
+        super::keyspace::format_ack_level(report.acknowledgement).replace(' ', "-"),
         report.groups_led,
-        report.in_sync_at_least,
+        report.min_in_sync,
         report.lag_records,
         report.lag_bytes,
         report.lag_ms,
@@ -427,7 +431,7 @@ fn partition(lines: &mut Lines, state: &ClusterState, partition: PartitionId) {
         status.bytes,
         status.tokens,
         status.digest_mismatches,
-        u8::from(status.quiet),
+        u8::from(status.quiesced),
     );
     lines.add(&format!("partition{}", partition.0), row);
 }

@@ -1,4 +1,4 @@
-//! `COMMAND`: the command table as clients read it. Cluster clients take from it where the keys of a command stand.
+//! `COMMAND`: introspection of the command table. Cluster clients use it to locate a command's keys.
 
 use bytes::Bytes;
 use consort_data::Command;
@@ -10,7 +10,7 @@ use consort_resp::Value;
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, bulk, integer, map, simple, syntax_error};
 
-/// More than there are commands. Each name, however short, is answered with kilobytes.
+/// Larger than the number of commands. The limit is needed because each name yields kilobytes of reply.
 const MAX_NAMES: usize = 1024;
 
 pub(super) const COMMAND: Container = Container {
@@ -59,7 +59,7 @@ pub(super) const COMMAND: Container = Container {
             run: list_names,
         },
     ],
-    absent: &[],
+    unsupported: &[],
 };
 
 pub(super) fn command(call: &mut Call<'_>) -> Action {
@@ -76,7 +76,7 @@ fn list<T>(elements: impl IntoIterator<Item = T>, value: impl FnMut(T) -> Value)
     Value::Array(elements.into_iter().map(value).collect())
 }
 
-/// A command, or a subcommand written `container|name`.
+/// Looks up a command, or a subcommand written as `container|name`.
 fn find(name: &[u8]) -> Option<&'static Command> {
     match name.iter().position(|byte| *byte == b'|') {
         Some(bar) => Command::lookup(&name[..bar])?.subcommand(&name[bar + 1..]),
@@ -108,14 +108,14 @@ fn describe(command: &Command) -> Value {
     ])
 }
 
-/// What a command does to its keys, but for one that `STORE` names: Redis' words for it.
+/// Redis' access flags for a command's keys, other than a `STORE` destination.
 fn access(command: &Command) -> Value {
     let is_changed = command.kind == Kind::Write && command.stores == 0;
     let words: &[&'static str] = if is_changed { &["RW", "access", "update"] } else { &["RO", "access"] };
     Value::Set(words.iter().map(|word| simple(*word)).collect())
 }
 
-/// How clients find the keys: each way begins somewhere and goes on somehow.
+/// Redis' key specifications, each with a `begin_search` and a `find_keys` step.
 fn key_specifications(command: &Command) -> Vec<Value> {
     let specification = |flags: Value, begin: (&'static str, Value), find: (&'static str, Value)| {
         let part = |(kind, spec)| map([("type", bulk(kind)), ("spec", spec)]);
@@ -128,12 +128,12 @@ fn key_specifications(command: &Command) -> Vec<Value> {
     let Keys { first, last, step } = command.keys;
     let mut specifications = Vec::new();
     if first > 0 {
-        // Counted from the first key here, unless it is counted from the end.
+        // `lastkey` is relative to the first key, or to the end if negative.
         let last = if last < 0 { last } else { last - first as i32 };
         specifications.push(specification(access(command), from(first), range(last, step, 0)));
     }
     if command.streams {
-        // After a word, the first half of all that follows.
+        // The keys are the first half of the arguments after `STREAMS`.
         let keyword = ("keyword", map([("keyword", bulk("STREAMS")), ("startfrom", integer(1))]));
         specifications.push(specification(access(command), keyword, range(-1, 1, 2)));
     }
@@ -145,7 +145,7 @@ fn key_specifications(command: &Command) -> Vec<Value> {
     let stores = || Value::Set(["OW", "update"].map(simple).to_vec());
     match command.stores {
         0 => {}
-        // The word may be a pattern behind `GET`.
+        // In `SORT`, the word `STORE` may also be a pattern after `GET`.
         _ if command.name == "sort" => {
             let unknown = || ("unknown", Value::Map(Vec::new()));
             specifications.push(specification(stores(), unknown(), unknown()));
@@ -207,22 +207,22 @@ fn document_argument(argument: &Argument) -> Value {
 }
 
 fn get_keys_and_flags(call: &mut Call<'_>) -> Action {
-    let full = &call.arguments[2..];
-    let flags = find(&full[0]).map_or(Value::Null, |command| access(command.resolve(full)));
+    let command_line = &call.arguments[2..];
+    let flags = find(&command_line[0]).map_or(Value::Null, |command| access(command.resolve(command_line)));
     let pair = |key: Bytes| Value::Array(vec![Value::Bulk(key), flags.clone()]);
-    get_keys(full).map(|keys| list(keys, pair)).into()
+    get_keys(command_line).map(|keys| list(keys, pair)).into()
 }
 
 fn list_names(call: &mut Call<'_>) -> Action {
-    let wanted = call.arguments.get(4).map(|word| word.to_ascii_lowercase()).unwrap_or_default();
+    let filter = call.arguments.get(4).map(|word| word.to_ascii_lowercase()).unwrap_or_default();
     let keep: Box<dyn Fn(&Command) -> bool> = match call.arguments.len() {
         2 => Box::new(|_| true),
         5 if !call.is(2, "filterby") => return syntax_error().into(),
         5 if call.is(3, "module") => Box::new(|_| false),
         5 if call.is(3, "aclcat") => {
-            Box::new(move |command| command.category_names().iter().any(|name| name.as_bytes() == wanted))
+            Box::new(move |command| command.category_names().iter().any(|name| name.as_bytes() == filter))
         }
-        5 if call.is(3, "pattern") => match Pattern::parse(&wanted) {
+        5 if call.is(3, "pattern") => match Pattern::parse(&filter) {
             Ok(pattern) => Box::new(move |command| pattern.matches(command.name.as_bytes())),
             Err(refusal) => return refusal.into(),
         },

@@ -1,11 +1,11 @@
-//! `KEYSPACE`: how the keys of a prefix are replicated.
+//! `KEYSPACE`: manages how the keys with a given prefix are replicated.
 
 use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_core::histogram::Histogram;
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
 use consort_replication::catalogue::{Catalogue, Change, Target};
-use consort_replication::model::consistency::{Consistency, LONGEST_BOUND_MS};
+use consort_replication::model::consistency::{Consistency, MAX_BOUND_MS};
 use consort_replication::model::policy::{Keyspace, Policy, StrategyKind};
 use consort_replication::model::replica_set::{
     Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas,
@@ -13,11 +13,11 @@ use consort_replication::model::replica_set::{
 use consort_resp::Value;
 
 use super::node::{from_catalogue, no_catalogue};
-use super::prefix::{check_new, pattern_error};
+use super::prefix::{check_new_prefix, pattern_error};
 use super::subcommand::{Container, Subcommand};
-use super::{Action, Call, Made, bulk, error, integer, lossy};
+use super::{Action, Call, ChangeBuilder, bulk, error, integer, lossy};
 use crate::ops::import::Source;
-use crate::ops::lost_writes::Verb;
+use crate::ops::lost_writes::LostAction;
 
 pub(super) const KEYSPACE: Container = Container {
     name: "keyspace",
@@ -95,7 +95,7 @@ pub(super) const KEYSPACE: Container = Container {
             run: of,
         },
     ],
-    absent: &[],
+    unsupported: &[],
 };
 
 pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
@@ -114,7 +114,7 @@ fn mistaken_pattern(call: &Call<'_>) -> Option<Value> {
     pattern_error(prefix, "; there is no keyspace of the prefix as written").filter(|_| !exists)
 }
 
-/// The options of each strategy, by the word that they begin with.
+/// Each option's keyword and the strategies that accept it.
 const OPTIONS: &[(&str, &[StrategyKind])] = &[
     ("ack", &[StrategyKind::PrimaryReplica]),
     ("durability", &[StrategyKind::PrimaryReplica]),
@@ -130,10 +130,10 @@ const OPTIONS: &[(&str, &[StrategyKind])] = &[
     ("sloppy", &[StrategyKind::Leaderless]),
 ];
 
-/// The policy that the arguments spell; what they do not say stays as it is in `known`.
-fn policy(arguments: &[Bytes], known: Option<&Policy>) -> Result<Policy, Value> {
+/// Parses a policy. Omitted options keep their values from `known`.
+fn policy(arguments: &[Bytes], current: Option<&Policy>) -> Result<Policy, Value> {
     let mut rest = arguments;
-    let mut strategy = known.map(Policy::strategy);
+    let mut strategy = current.map(Policy::strategy);
     if let [word, name, after @ ..] = arguments
         && word.eq_ignore_ascii_case(b"strategy")
     {
@@ -150,7 +150,7 @@ fn policy(arguments: &[Bytes], known: Option<&Policy>) -> Result<Policy, Value> 
     match strategy {
         StrategyKind::Raft => Ok(Policy::Raft),
         StrategyKind::PrimaryReplica => {
-            let options = match known {
+            let options = match current {
                 Some(Policy::PrimaryReplica { options, .. }) => Some(*options),
                 _ => None,
             };
@@ -158,14 +158,14 @@ fn policy(arguments: &[Bytes], known: Option<&Policy>) -> Result<Policy, Value> 
             Ok(Policy::PrimaryReplica { number: 0, options })
         }
         StrategyKind::MultiPrimary => {
-            let options = match known {
+            let options = match current {
                 Some(Policy::MultiPrimary { options, .. }) => Some(*options),
                 _ => None,
             };
             Ok(Policy::MultiPrimary { number: 0, options: multi_primary(rest, options)? })
         }
         StrategyKind::Leaderless => {
-            let options = match known {
+            let options = match current {
                 Some(Policy::Leaderless { options, .. }) => Some(*options),
                 _ => None,
             };
@@ -174,27 +174,28 @@ fn policy(arguments: &[Bytes], known: Option<&Policy>) -> Result<Policy, Value> 
     }
 }
 
-/// Takes `READ <level>`, an option of all strategies, out of the others; the level is `Some(None)` if it is to be that of the strategy.
+/// Splits `READ <level>`, which all strategies accept, from the other options. `Some(None)` selects the
+/// strategy's default level.
 fn read_level(arguments: &[Bytes]) -> Result<(Vec<Bytes>, Option<Option<Consistency>>), Value> {
     let Some(at) = arguments.iter().position(|word| word.eq_ignore_ascii_case(b"read")) else {
         return Ok((arguments.to_vec(), None));
     };
     let (before, after) = (&arguments[..at], &arguments[at + 1..]);
-    let (level, taken) = match after.first() {
+    let (level, consumed) = match after.first() {
         Some(word) if word.eq_ignore_ascii_case(b"default") => (None, 1),
         _ => match Consistency::parse(after) {
-            Some((level, taken)) => (Some(level), taken),
+            Some((level, consumed)) => (Some(level), consumed),
             None => {
                 return Err(error(format!(
-                    "ERR READ is one of strong, bounded <ms> (from 1 to {LONGEST_BOUND_MS}), session, eventual, default"
+                    "ERR READ is one of strong, bounded <ms> (from 1 to {MAX_BOUND_MS}), session, eventual, default"
                 )));
             }
         },
     };
-    Ok(([before, &after[taken..]].concat(), Some(level)))
+    Ok(([before, &after[consumed..]].concat(), Some(level)))
 }
 
-/// Is the word, if there is one, that of an option which makes sense?
+/// Checks that the word, if any, is an option of this strategy.
 fn check_option(word: Option<&Bytes>, strategy: StrategyKind) -> Result<(), Value> {
     let Some(option) = word else { return Ok(()) };
     let word = lossy(option).to_ascii_lowercase();
@@ -216,9 +217,9 @@ fn check_option(word: Option<&Bytes>, strategy: StrategyKind) -> Result<(), Valu
     }
 }
 
-fn primary_replica(mut rest: &[Bytes], known: Option<PrimaryReplica>) -> Result<PrimaryReplica, Value> {
-    let is_new = known.is_none();
-    let mut options = known.unwrap_or(PrimaryReplica::new(Acknowledgement::Sync));
+fn primary_replica(mut rest: &[Bytes], current: Option<PrimaryReplica>) -> Result<PrimaryReplica, Value> {
+    let is_new = current.is_none();
+    let mut options = current.unwrap_or(PrimaryReplica::new(Acknowledgement::Sync));
     let mut has_ack = false;
     while let Some(word) = rest.first() {
         check_option(Some(word), StrategyKind::PrimaryReplica)?;
@@ -230,36 +231,36 @@ fn primary_replica(mut rest: &[Bytes], known: Option<PrimaryReplica>) -> Result<
                 error(format!("ERR the value of {} is not a number: '{}'", name.to_uppercase(), lossy(bytes)))
             })
         };
-        let small = |bytes: &Bytes| {
+        let number_u32 = |bytes: &Bytes| {
             u32::try_from(number(bytes)?)
                 .map_err(|_| error(format!("ERR the value of {} is out of range", name.to_uppercase())))
         };
         let value = rest.get(1).ok_or_else(missing)?;
-        let mut taken = 2;
+        let mut consumed = 2;
         match name.as_str() {
             "ack" => {
                 has_ack = true;
-                (options.acknowledgement, taken) = acknowledgement(&rest[1..])?;
-                taken += 1;
+                (options.acknowledgement, consumed) = parse_ack_level(&rest[1..])?;
+                consumed += 1;
             }
             "durability" if value.eq_ignore_ascii_case(b"durable") => options.relaxed = false,
             "durability" if value.eq_ignore_ascii_case(b"relaxed") => options.relaxed = true,
             "durability" => return Err(error("ERR DURABILITY is one of durable, relaxed")),
-            "min-in-sync" => options.min_in_sync = small(value)?,
+            "min-in-sync" => options.min_in_sync = number_u32(value)?,
             "groups" if !is_new => {
                 return Err(error(
                     "ERR GROUPS cannot be changed: make another keyspace, copy, and drop this one",
                 ));
             }
-            "groups" => match small(value)? {
+            "groups" => match number_u32(value)? {
                 0 => return Err(error("ERR GROUPS is at least 1")),
                 groups => options.groups = groups,
             },
-            "replicas" => options.replicas = small(value)?,
+            "replicas" => options.replicas = number_u32(value)?,
             "max-lag-bytes" => options.max_lag_bytes = number(value)?,
             _ => options.max_lag_ms = number(value)?,
         }
-        rest = &rest[taken..];
+        rest = &rest[consumed..];
     }
     if is_new && !has_ack {
         return Err(error(
@@ -269,12 +270,12 @@ fn primary_replica(mut rest: &[Bytes], known: Option<PrimaryReplica>) -> Result<
     Ok(options)
 }
 
-/// What `KEYSPACE INFO` promises of every `multi-primary` keyspace.
+/// The guarantee that `KEYSPACE INFO` reports for every `multi-primary` keyspace.
 const MULTI_PRIMARY_PROMISE: &str = "causal: every replica takes reads and writes, in any partition of the network; effects are never seen before their causes; replicas that have the same writes are the same; nothing acknowledged is lost while the replica that acknowledged it, or another one that has it, survives";
 
-fn multi_primary(mut rest: &[Bytes], known: Option<MultiPrimary>) -> Result<MultiPrimary, Value> {
+fn multi_primary(mut rest: &[Bytes], current: Option<MultiPrimary>) -> Result<MultiPrimary, Value> {
     let new = MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(0), counters: Counters::Sum };
-    let mut options = known.unwrap_or(new);
+    let mut options = current.unwrap_or(new);
     while let Some(word) = rest.first() {
         check_option(Some(word), StrategyKind::MultiPrimary)?;
         let name = lossy(word).to_ascii_lowercase();
@@ -298,8 +299,8 @@ fn multi_primary(mut rest: &[Bytes], known: Option<MultiPrimary>) -> Result<Mult
     Ok(options)
 }
 
-fn leaderless(mut rest: &[Bytes], known: Option<Leaderless>) -> Result<Leaderless, Value> {
-    let mut options = known.unwrap_or(Leaderless {
+fn leaderless(mut rest: &[Bytes], current: Option<Leaderless>) -> Result<Leaderless, Value> {
+    let mut options = current.unwrap_or(Leaderless {
         replicas: 0,
         read: Level::Quorum,
         write: Level::Quorum,
@@ -338,9 +339,10 @@ fn leaderless(mut rest: &[Bytes], known: Option<Leaderless>) -> Result<Leaderles
     Ok(options)
 }
 
-/// What `KEYSPACE INFO` promises of a `leaderless` keyspace: does R + W > N hold, and what follows.
-fn promise_of_quorums(options: &Leaderless, copies: usize) -> String {
-    let (read, write) = (options.read.of(copies), options.write.of(copies));
+/// The guarantee that `KEYSPACE INFO` reports for a `leaderless` keyspace, which depends on whether R + W >
+/// N.
+fn quorum_promise(options: &Leaderless, copies: usize) -> String {
+    let (read, write) = (options.read.required(copies), options.write.required(copies));
     let or_hints = if options.sloppy { ", or nodes that stand in for them," } else { "" };
     let survives = format!(
         "nothing acknowledged is lost while fewer than {write} of the {copies} replicas of its key{or_hints} lose their disks"
@@ -365,10 +367,10 @@ fn promise_of_quorums(options: &Leaderless, copies: usize) -> String {
     }
 }
 
-/// `async`, `semi-sync <n>` or `sync`, and how many words that were.
-pub(crate) fn acknowledgement(words: &[Bytes]) -> Result<(Acknowledgement, usize), Value> {
-    let wrong = || error("ERR ACK is one of async, semi-sync <replicas>, sync");
-    let word = words.first().ok_or_else(wrong)?;
+/// Parses `async`, `semi-sync <n>` or `sync`, and returns the number of words consumed.
+pub(crate) fn parse_ack_level(words: &[Bytes]) -> Result<(Acknowledgement, usize), Value> {
+    let invalid = || error("ERR ACK is one of async, semi-sync <replicas>, sync");
+    let word = words.first().ok_or_else(invalid)?;
     if word.eq_ignore_ascii_case(b"async") {
         return Ok((Acknowledgement::Async, 1));
     }
@@ -376,7 +378,7 @@ pub(crate) fn acknowledgement(words: &[Bytes]) -> Result<(Acknowledgement, usize
         return Ok((Acknowledgement::Sync, 1));
     }
     if !word.eq_ignore_ascii_case(b"semi-sync") {
-        return Err(wrong());
+        return Err(invalid());
     }
     let copies = words.get(1).and_then(|bytes| std::str::from_utf8(bytes).ok()?.parse::<u32>().ok());
     let copies = copies.filter(|copies| *copies > 0).ok_or_else(|| {
@@ -386,7 +388,7 @@ pub(crate) fn acknowledgement(words: &[Bytes]) -> Result<(Acknowledgement, usize
 }
 
 fn create(call: &mut Call<'_>) -> Action {
-    let options = check_new(&call.arguments[2], &call.arguments[3..])
+    let options = check_new_prefix(&call.arguments[2], &call.arguments[3..])
         .and_then(|options| read_level(&options))
         .and_then(|(rest, read)| Ok((policy(&rest, None)?, read.unwrap_or_default())));
     match options {
@@ -396,13 +398,13 @@ fn create(call: &mut Call<'_>) -> Action {
 }
 
 fn alter(call: &mut Call<'_>) -> Action {
-    Made::begin(call, altered)
+    ChangeBuilder::action(call, build_alter)
 }
 
-/// What the words make of the keyspace as it is.
-fn altered(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
+/// Builds the `KEYSPACE ALTER` change from the keyspace's current policy.
+fn build_alter(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
     let prefix = arguments[2].clone();
-    let keyspace = catalogue.keyspaces.get(&prefix).ok_or_else(|| unknown(&prefix))?;
+    let keyspace = catalogue.keyspaces.get(&prefix).ok_or_else(|| no_such_keyspace(&prefix))?;
     let (rest, read) = read_level(&arguments[3..])?;
     let read = read.unwrap_or_else(|| catalogue.reads.get(&prefix).copied());
     Ok(Change::AlterKeyspace { policy: policy(&rest, Some(&keyspace.policy))?, prefix, read })
@@ -442,25 +444,25 @@ fn lost(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
     let prefix = prefix(call);
-    let Some(keyspace) = catalogue.keyspaces.get(&prefix) else { return unknown(&prefix).into() };
+    let Some(keyspace) = catalogue.keyspaces.get(&prefix) else { return no_such_keyspace(&prefix).into() };
     let number = keyspace.policy.number();
     let rest = &call.arguments[3..];
     let (key, verb) = match rest {
-        [] => (None, Verb::List),
-        [word] => match Verb::parse(word) {
+        [] => (None, LostAction::List),
+        [word] => match LostAction::parse(word) {
             Some(verb) => (None, verb),
-            None => (Some(word.clone()), Verb::List),
+            None => (Some(word.clone()), LostAction::List),
         },
-        [key, word] => match Verb::parse(word) {
+        [key, word] => match LostAction::parse(word) {
             Some(verb) => (Some(key.clone()), verb),
             None => return error(format!("ERR '{}' is neither REPLAY nor DISCARD", lossy(word))).into(),
         },
         _ => return error("ERR syntax error: KEYSPACE LOST <prefix> [<key>] [REPLAY|DISCARD]").into(),
     };
     if number == 0 {
-        // A raft keyspace loses nothing that was acknowledged.
+        // A `raft` keyspace never loses acknowledged writes.
         return match verb {
-            Verb::List => Value::Array(Vec::new()).into(),
+            LostAction::List => Value::Array(Vec::new()).into(),
             _ => integer(0).into(),
         };
     }
@@ -473,9 +475,10 @@ fn import(call: &mut Call<'_>) -> Action {
     let lower: Vec<String> = words.iter().map(|word| word.to_ascii_lowercase()).collect();
     let imports = &call.context.imports;
     let running = imports.get(&prefix);
-    let none = || error("ERR this node imports nothing into that keyspace; ask the node that was told to");
+    let no_import =
+        || error("ERR this node imports nothing into that keyspace; ask the node that was told to");
     match lower.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        [] => running.map_or_else(none, |import| import.status()).into(),
+        [] => running.map_or_else(no_import, |import| import.status()).into(),
         ["stop"] | ["stop", "now"] => match running {
             Some(import) => {
                 match words.len() {
@@ -484,26 +487,28 @@ fn import(call: &mut Call<'_>) -> Action {
                 }
                 Value::OK.into()
             }
-            None => none().into(),
+            None => no_import().into(),
         },
         ["from", _] | ["from", _, "skip-other-types"] => {
             let state = call.context.cluster.state();
             let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
-            let Some(keyspace) = catalogue.keyspaces.get(&prefix) else { return unknown(&prefix).into() };
-            // They know no tokens, without which what changes a value could be done twice.
-            let merges = |kind| matches!(kind, StrategyKind::MultiPrimary | StrategyKind::Leaderless);
-            let under = catalogue.keyspaces.iter().filter(|(other, _)| other.starts_with(&prefix));
-            let mut under = under.map(|(other, keyspace)| (other, keyspace.policy.strategy()));
-            if let Some((other, kind)) = under.find(|(_, kind)| merges(*kind)) {
+            let Some(keyspace) = catalogue.keyspaces.get(&prefix) else {
+                return no_such_keyspace(&prefix).into();
+            };
+            // Merged keyspaces have no idempotency tokens, so a retried update could be applied twice.
+            let is_merged = |kind| matches!(kind, StrategyKind::MultiPrimary | StrategyKind::Leaderless);
+            let nested = catalogue.keyspaces.iter().filter(|(other, _)| other.starts_with(&prefix));
+            let mut nested = nested.map(|(other, keyspace)| (other, keyspace.policy.strategy()));
+            if let Some((other, kind)) = nested.find(|(_, kind)| is_merged(*kind)) {
                 let (other, kind) = (lossy(other), kind.name());
                 return error(format!(
                     "ERR keys of this prefix may belong to the keyspace '{other}', and into one of the strategy {kind} nothing can be imported"
                 ))
                 .into();
             }
-            let begun = Source::parse(&String::from_utf8_lossy(&call.arguments[4]))
-                .and_then(|source| imports.begin(prefix, keyspace.since, source, words.len() == 3));
-            match begun {
+            let started = Source::parse(&String::from_utf8_lossy(&call.arguments[4]))
+                .and_then(|source| imports.begin(prefix, keyspace.created_epoch, source, words.len() == 3));
+            match started {
                 Ok(import) => Action::Import(import),
                 Err(reason) => error(format!("ERR {reason}")).into(),
             }
@@ -519,27 +524,27 @@ fn prefix(call: &Call<'_>) -> Bytes {
     call.arguments[2].clone()
 }
 
-fn unknown(prefix: &[u8]) -> Value {
+fn no_such_keyspace(prefix: &[u8]) -> Value {
     error(format!("ERR there is no keyspace of the prefix '{}'", lossy(prefix)))
 }
 
 fn info(call: &mut Call<'_>) -> Action {
-    let asked = call.arguments[2].clone();
-    from_catalogue(call, |state, catalogue| match catalogue.keyspaces.get(&asked) {
+    let requested = call.arguments[2].clone();
+    from_catalogue(call, |state, catalogue| match catalogue.keyspaces.get(&requested) {
         Some(keyspace) => {
-            let mut known = entry(&asked, keyspace, catalogue);
-            if let Value::Map(fields) = &mut known {
+            let mut reply = entry(&requested, keyspace, catalogue);
+            if let Value::Map(fields) = &mut reply {
                 fields.extend(staleness(&state.staleness(keyspace.policy.number())));
             }
-            known
+            reply
         }
-        None => unknown(&asked),
+        None => no_such_keyspace(&requested),
     })
 }
 
-/// How stale what this node's replicas answer was lately, as measured; nothing where they answer nothing that may be.
+/// The fields for the recently measured staleness of the local replicas' reads.
 fn staleness(measured: &Histogram) -> Vec<(Value, Value)> {
-    let ms = |share: f64| bulk(format!("{:.3}", measured.quantile(share).as_secs_f64() * 1000.0));
+    let ms = |fraction: f64| bulk(format!("{:.3}", measured.quantile(fraction).as_secs_f64() * 1000.0));
     let rows = [
         ("staleness_samples", integer(measured.count())),
         ("staleness_p50_ms", ms(0.5)),
@@ -553,7 +558,7 @@ fn of(call: &mut Call<'_>) -> Action {
     let key = call.arguments[2].clone();
     from_catalogue(call, |_, catalogue| match catalogue.keyspace_of(&key) {
         Some((prefix, keyspace)) => entry(prefix, keyspace, catalogue),
-        None => unknown(b""),
+        None => no_such_keyspace(b""),
     })
 }
 
@@ -582,18 +587,19 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue) -> Value {
         ]),
         Policy::MultiPrimary { .. } => {}
         Policy::Leaderless { number, options } => {
-            let groups = || catalogue.primaries_of(*number).map(|(_, group)| group);
+            let groups = || catalogue.replica_sets_of(*number).map(|(_, group)| group);
             let copies = options.copies(copies);
-            let away = groups().flat_map(|group| group.seats.values()).filter(|seat| seat.away).count();
+            let excluded =
+                groups().flat_map(|group| group.members.values()).filter(|member| member.excluded).count();
             let strict =
                 options.is_strict(copies).map_or("by-zone", |strict| if strict { "yes" } else { "no" });
-            let is_settled = groups().all(|group| group.former.is_empty());
+            let is_settled = groups().all(|group| group.former_quorums.is_empty());
             let promise = match groups().any(|group| group.awaits_hints()) {
                 true => format!(
                     "eventual until quorums_settled is yes, since nodes that stood in hold what was acknowledged meanwhile; then {}",
-                    promise_of_quorums(options, copies)
+                    quorum_promise(options, copies)
                 ),
-                false => promise_of_quorums(options, copies),
+                false => quorum_promise(options, copies),
             };
             fields.extend([
                 ("replicas", integer(copies as u64)),
@@ -607,8 +613,9 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue) -> Value {
                     "take_part_at_least",
                     integer(groups().map(|group| group.counted().count()).min().unwrap_or(0) as u64),
                 ),
-                ("away", integer(away as u64)),
-                // As long as not all replicas are known to go by R and W, and to have what was acknowledged before, more are asked.
+                ("away", integer(excluded as u64)),
+                // Larger quorums are used until all replicas are known to apply R and W and to hold earlier
+                // acknowledged writes.
                 ("quorums_settled", bulk(if is_settled { "yes" } else { "no" })),
                 ("promise", bulk(promise)),
             ]);
@@ -618,7 +625,7 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue) -> Value {
             let in_sync = catalogue.groups_of(*number).map(|(_, group)| group.in_sync.len()).min();
             fields.extend([
                 ("replicas", integer(copies)),
-                ("ack", bulk(spelled(options.acknowledgement))),
+                ("ack", bulk(format_ack_level(options.acknowledgement))),
                 ("durability", bulk(if options.relaxed { "relaxed" } else { "durable" })),
                 ("min_in_sync", integer(options.min_in_sync)),
                 ("max_lag_bytes", integer(options.max_lag_bytes)),
@@ -630,9 +637,10 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue) -> Value {
         }
     }
     if let Policy::MultiPrimary { number, options } = &keyspace.policy {
-        let primaries = catalogue.primaries.get(&PartitionId::of_keyspace(*number, 0));
-        let take_part = primaries.map_or(0, |primaries| primaries.members().count());
-        let away = primaries.map_or(0, |primaries| primaries.seats.values().filter(|seat| seat.away).count());
+        let replica_set = catalogue.replica_sets.get(&PartitionId::of_keyspace(*number, 0));
+        let member_count = replica_set.map_or(0, |replica_set| replica_set.origins().count());
+        let excluded = replica_set
+            .map_or(0, |replica_set| replica_set.members.values().filter(|member| member.excluded).count());
         let bound = match options.counters {
             Counters::Sum => "",
             Counters::Bounded => "; no counter is ever below 0, on any replica",
@@ -646,20 +654,20 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue) -> Value {
             ("replicas", bulk(replicas)),
             ("conflict", bulk(options.conflict.name())),
             ("counters", bulk(options.counters.name())),
-            ("take_part", integer(take_part as u64)),
-            ("away", integer(away as u64)),
+            ("take_part", integer(member_count as u64)),
+            ("away", integer(excluded as u64)),
             ("promise", bulk(MULTI_PRIMARY_PROMISE.to_owned() + bound)),
         ]);
     }
-    let level = catalogue.reads.get(prefix).copied().or_else(|| own_level(&keyspace.policy));
+    let level = catalogue.reads.get(prefix).copied().or_else(|| default_read_level(&keyspace.policy));
     let level = level.map_or_else(|| "quorum".to_owned(), Consistency::name);
     fields.push(("read", bulk(level)));
-    fields.push(("since_epoch", integer(keyspace.since)));
+    fields.push(("since_epoch", integer(keyspace.created_epoch)));
     Value::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).collect())
 }
 
-/// How fresh reads are where neither client nor keyspace says so; `None`: R replicas are asked.
-pub(super) fn own_level(policy: &Policy) -> Option<Consistency> {
+/// The strategy's default read level. `None` means a quorum read of R replicas.
+pub(super) fn default_read_level(policy: &Policy) -> Option<Consistency> {
     match policy {
         Policy::Raft | Policy::PrimaryReplica { .. } => Some(Consistency::Strong),
         Policy::MultiPrimary { .. } => Some(Consistency::Session),
@@ -667,9 +675,9 @@ pub(super) fn own_level(policy: &Policy) -> Option<Consistency> {
     }
 }
 
-/// As it is written in `ACK`.
-pub(crate) fn spelled(acknowledgement: Acknowledgement) -> String {
-    match acknowledgement {
+/// Formats a level as it is written after `ACK`.
+pub(crate) fn format_ack_level(level: Acknowledgement) -> String {
+    match level {
         Acknowledgement::Async => "async".into(),
         Acknowledgement::SemiSync(copies) => format!("semi-sync {copies}"),
         Acknowledgement::Sync => "sync".into(),
@@ -677,7 +685,7 @@ pub(crate) fn spelled(acknowledgement: Acknowledgement) -> String {
 }
 
 fn promise(options: &PrimaryReplica) -> String {
-    let promise = promise_of(options.acknowledgement);
+    let promise = ack_promise(options.acknowledgement);
     match options.relaxed {
         false => promise,
         true => format!(
@@ -686,8 +694,8 @@ fn promise(options: &PrimaryReplica) -> String {
     }
 }
 
-fn promise_of(acknowledgement: Acknowledgement) -> String {
-    match acknowledgement {
+fn ack_promise(level: Acknowledgement) -> String {
+    match level {
         Acknowledgement::Sync => {
             "linearizable; nothing acknowledged is lost while one replica that is in sync survives".into()
         }

@@ -1,11 +1,10 @@
-//! The commands of kind `Server`: those that concern the connection, the server or the cluster and touch no key.
+//! Commands of kind `Server`, which concern the connection, the server or the cluster and touch no key.
 //!
-//! [`run`] is synchronous and does no I/O but reading `/proc`; what it cannot do itself it asks for with an [`Action`].
-//! Texts of replies and errors are those of Redis 7.2, since clients and scripts compare them.
+//! [`run`] is synchronous and does no I/O except reading `/proc`. It returns an [`Action`] for anything else.
+//! Replies and errors use Redis 7.2's wording, because clients and scripts compare it.
 //!
-//! A command is a function and a row in [`COMMANDS`]; a command with subcommands is a table of [`subcommand`]s, from which
-//! `HELP`, the checks of arity and `COMMAND INFO` follow. Where to read next: `connection` (HELLO, AUTH, ...), `client`,
-//! `cluster` (what cluster clients ask), `info`, `parameters` (CONFIG), `consort` (our own).
+//! Each command is a function and a row in [`COMMANDS`]. A command with subcommands is a [`subcommand`]
+//! table, which also provides `HELP`, the arity checks and `COMMAND INFO`.
 
 use std::sync::Arc;
 
@@ -13,7 +12,7 @@ use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
 use consort_data::Command;
 use consort_replication::catalogue::{Catalogue, Change};
-use consort_replication::contract::event::Telling;
+use consort_replication::contract::event::SharedNotificationFilter;
 use consort_replication::model::request::Admin;
 use consort_resp::Value;
 
@@ -21,13 +20,13 @@ use crate::base::stats::Stats;
 use crate::config::Config;
 use crate::config::runtime::Settings;
 use crate::state::acl::{Denied, Users};
-use crate::state::availability::Happened;
+use crate::state::availability::AvailabilityLog;
 use crate::state::clients::Clients;
 use crate::state::cluster_view::ClusterView;
 use crate::state::functions;
 use crate::state::functions::Functions;
-use crate::state::link_faults::Faults;
-use crate::state::pubsub::{Channels, Space};
+use crate::state::link_faults::LinkFaults;
+use crate::state::pubsub::{ChannelKind, Channels};
 use crate::state::scripts::Scripts;
 use crate::state::session::Session;
 use crate::state::tracking::Tracking;
@@ -54,67 +53,62 @@ mod subcommand;
 mod tracking;
 
 pub use acl::Edit;
-use cluster_replies::ClusterTexts;
+use cluster_replies::ClusterReplies;
 
-/// The version of Redis whose commands and texts these are, about: clients test it to know what they may use. redis-py and Jedis keep what they have
-/// read from 7.4 on.
+/// The Redis version reported to clients, which use it to detect features. redis-py and Jedis require 7.4 for
+/// client-side caching.
 pub const REDIS_VERSION: &str = "7.4.0";
 
-/// What commands may look at. Shared by all connections of a node.
+/// The node state available to commands, shared by all connections.
 #[derive(Clone, Debug)]
 pub struct Context {
-    /// What the node was started with.
+    /// The startup configuration.
     pub config: Arc<Config>,
-    /// What `CONFIG SET` may change.
+    /// The settings that `CONFIG SET` can change.
     pub settings: Arc<Settings>,
-    /// The connections.
     pub clients: Arc<Clients>,
-    /// The counters.
     pub stats: Arc<Stats>,
-    /// The cluster.
     pub cluster: Arc<ClusterView>,
-    /// Who may do what.
     pub users: Arc<Users>,
-    /// What is wrong with the ways to peers, where somebody wants to see that.
-    pub faults: Arc<Faults>,
-    /// What became of keyspaces on this side.
-    pub happened: Arc<Happened>,
-    /// What this node takes over from elsewhere.
+    /// Faults injected into peer links.
+    pub link_faults: Arc<LinkFaults>,
+    /// The history of keyspace availability, as seen from this node.
+    pub availability: Arc<AvailabilityLog>,
+    /// Imports from external sources.
     pub imports: Arc<crate::ops::import::Imports>,
-    /// Who listens to what.
+    /// Pub/sub subscriptions.
     pub channels: Arc<Channels>,
-    /// What shards tell of keys.
-    pub telling: Arc<Telling>,
-    /// Who keeps what it has read.
+    /// The keyspace events that shards emit.
+    pub notification_filter: Arc<SharedNotificationFilter>,
+    /// Client-side caching state.
     pub tracking: Arc<Tracking>,
-    /// The scripts that are known by name.
+    /// The script cache.
     pub scripts: Arc<Scripts>,
-    /// The functions that all nodes know.
+    /// The cluster's function libraries.
     pub functions: Arc<Functions>,
-    /// Wall clock milliseconds at the start of the process.
+    /// The wall clock time at process start.
     pub started_ms: u64,
-    /// The same moment on the monotonic clock.
+    /// The monotonic time at process start.
     pub started: std::time::Instant,
-    /// Drawn anew at each start of the process; `INFO` shows it as `run_id`.
+    /// Random for each process; shown as `run_id` in `INFO`.
     pub incarnation: u64,
-    texts: Arc<ClusterTexts>,
+    cluster_replies: Arc<ClusterReplies>,
 }
 
 impl Context {
-    /// The context of a node that starts now.
     pub fn new(config: Arc<Config>, cluster: Arc<ClusterView>, incarnation: u64) -> Context {
-        let (telling, clients) = <(Arc<Telling>, Arc<Clients>)>::default();
+        let (notification_filter, clients) = <(Arc<SharedNotificationFilter>, Arc<Clients>)>::default();
         Context {
-            tracking: Arc::new(Tracking::new(telling.clone(), clients.clone())),
+            tracking: Arc::new(Tracking::new(notification_filter.clone(), clients.clone())),
             settings: Arc::new(Settings::new(&config)),
             users: Arc::new(Users::new(config.password.as_deref())),
             config,
             clients,
-            faults: Arc::default(),
-            happened: Arc::default(),
+            link_faults: Arc::default(),
+            availability: Arc::default(),
             imports: Arc::default(),
             channels: Arc::default(),
-            telling,
+            notification_filter,
             scripts: Arc::default(),
             functions: Arc::default(),
             stats: Arc::default(),
@@ -122,16 +116,16 @@ impl Context {
             started_ms: crate::base::clock::wall_clock_ms(),
             started: std::time::Instant::now(),
             incarnation,
-            texts: Arc::default(),
+            cluster_replies: Arc::default(),
         }
     }
 }
 
 impl Context {
-    /// Takes over the catalogue's users and passwords.
+    /// Loads the users and passwords from the catalogue.
     pub fn follow_users(&self, catalogue: &Catalogue) {
         let before = self.users.version();
-        self.users.follow(&catalogue.users);
+        self.users.load_records(&catalogue.users);
         let published = catalogue.passwords.values().copied().collect();
         crate::state::acl::passwords::update(self, |passwords| passwords.published = published);
         if self.users.version() != before {
@@ -139,128 +133,124 @@ impl Context {
         }
     }
 
-    /// Ends the connections that the users no longer allow.
+    /// Closes the connections that the current ACL no longer allows.
     pub fn recheck_clients(&self) {
         for client in self.clients.all() {
             let user = self.users.find(&client.names().user);
-            let may_hear = |(space, name): crate::state::pubsub::Name| {
-                let arguments = [Bytes::from_static(space.words()[0].as_bytes()), name];
+            let is_allowed = |(kind, name): crate::state::pubsub::Topic| {
+                let arguments = [Bytes::from_static(kind.confirmations()[0].as_bytes()), name];
                 let command = Command::lookup(&arguments[0]).expect("it is a command");
                 match user.as_ref().map(|user| user.permits(command, &arguments)) {
                     Some(Err(Denied::Channel(_))) => false,
-                    // Who has begun to listen to channels goes on; who sees what all others do does not.
-                    Some(Err(_)) => space != Space::Commands,
+                    // Losing permission for the command ends `MONITOR`, but not existing subscriptions.
+                    Some(Err(_)) => kind != ChannelKind::Monitor,
                     _ => true,
                 }
             };
-            let hears_what_it_may_not = || {
-                (client.is_listening() || client.is_monitor())
-                    && !self.channels.heard_by(client.id).into_iter().all(may_hear)
+            let has_denied_subscription = || {
+                (client.is_subscribed() || client.is_monitor())
+                    && !self.channels.topics_of(client.id).into_iter().all(is_allowed)
             };
-            if user.is_none() || !client.recheck_login(&self.users) || hears_what_it_may_not() {
+            if user.is_none() || !client.recheck_login(&self.users) || has_denied_subscription() {
                 client.kill();
             }
         }
     }
 }
 
-/// What the connection is to do after a command of kind `Server`.
+/// The connection's next step after a command of kind `Server`.
 #[derive(Debug, PartialEq)]
 pub enum Action {
-    /// Answer this (if [`Session::sends_reply`] says so).
+    /// Send this reply, if [`Session::sends_reply`] allows it.
     Reply(Value),
-    /// Answer this, then close (`QUIT`).
+    /// Reply, then close (`QUIT`).
     Close(Value),
-    /// `RESET`: forget `MULTI` and `WATCH`, then answer this. The session has been reset.
+    /// `RESET`: discard `MULTI` and `WATCH` state, then reply. The session is already reset.
     Reset(Value),
-    /// Stop the node: hand leadership over and flush, unless `now`. No answer; the connection closes with the process.
+    /// Hand over leadership and flush (unless `now`), then stop the node. There is no reply; the connection
+    /// closes when the process exits.
     Shutdown {
-        /// Do not wait for leadership to be handed over.
+        /// Do not wait for the leadership handover.
         now: bool,
     },
-    /// An order for the leader of a partition; its reply is the answer.
-    Admin {
-        /// The partition.
-        partition: PartitionId,
-        /// The order.
-        admin: Admin,
-    },
-    /// A change of the catalogue; `OK` once this node has read it.
+    /// Send an admin command to a partition's leader and relay its reply.
+    Admin { partition: PartitionId, admin: Admin },
+    /// Change the catalogue, and reply `OK` once this node has applied the change.
     Change(Change),
-    /// The same, of what is there at that moment.
-    Made(Made),
-    /// Other users.
+    /// Like `Change`, but built from the catalogue that is current at each attempt.
+    BuildChange(ChangeBuilder),
+    /// Change the ACL users.
     Users(Edit),
-    /// `CONFIG SET requirepass` has changed this node's password; `OK` once the others know.
+    /// `CONFIG SET requirepass` changed this node's password. Reply `OK` once it is published to the cluster.
     Password,
-    /// Other libraries of functions.
+    /// Change the function libraries.
     Functions(functions::Edit),
     /// `NODE UPGRADE`: asks every member for its version.
     Upgrade(crate::ops::upgrade::Upgrade),
-    /// Passes a change of the script cache on to the other nodes, then answers this.
+    /// Broadcast a script cache change to the other nodes, then send this reply.
     Scripts(crate::state::scripts::exchange::Request, Value),
     /// `CLIENT SESSION TOKEN`.
     SessionToken,
-    /// `KEYSPACE LOST`: asks every node.
+    /// `KEYSPACE LOST`: query every node.
     Lost {
-        /// Of the keyspace of this number.
+        /// The keyspace number.
         keyspace: u16,
-        /// Only what wrote this key.
+        /// Restricts the result to writes to this key.
         key: Option<bytes::Bytes>,
-        /// What to do with it.
-        verb: crate::ops::lost_writes::Verb,
+        /// The operation on the lost writes.
+        verb: crate::ops::lost_writes::LostAction,
     },
-    /// `KEYSPACE FAILOVER ... FORCE`: asks the node what its copies are worth.
+    /// `KEYSPACE FAILOVER ... FORCE`: query the target node for the state of its replicas.
     Force {
-        /// The keyspace.
+        /// The keyspace's prefix.
         prefix: Bytes,
-        /// Who is to go on.
+        /// The node to promote.
         node: NodeId,
     },
-    /// `KEYSPACE IMPORT ... FROM`: the import is to be run.
+    /// `KEYSPACE IMPORT ... FROM`: run the import.
     Import(Arc<crate::ops::import::Import>),
-    /// `PSYNC`: the connection takes no more commands, and is given keys and their changes.
-    Export(crate::ops::export::Follower),
-    /// `CLUSTER COUNTKEYSINSLOT` (`limit` is `None`: answer the number) and `GETKEYSINSLOT` (answer up to so many keys),
-    /// from this node's own replica; 0 or none if it has no replica of the slot.
+    /// `PSYNC`: stop taking commands and stream keys and their changes to the client.
+    Export(crate::ops::export::RedisReplica),
+    /// `CLUSTER COUNTKEYSINSLOT` and `GETKEYSINSLOT`, served from the local replica. Without one, the reply
+    /// is 0 or empty.
     KeysInSlot {
-        /// The slot.
         slot: u16,
-        /// The most keys to give; `None` asks for their number.
+        /// The maximum number of keys to return; `None` returns their count.
         limit: Option<usize>,
     },
 }
 
-/// A change that depends on what it changes a part of: it is made up anew if that is another by now.
+/// Builds a catalogue change that depends on the current catalogue, so that it can be rebuilt after a
+/// conflict.
 #[derive(Clone, Debug)]
-pub struct Made {
-    words: Vec<Bytes>,
-    make: fn(&[Bytes], &Catalogue) -> Result<Change, Value>,
+pub struct ChangeBuilder {
+    arguments: Vec<Bytes>,
+    build_fn: fn(&[Bytes], &Catalogue) -> Result<Change, Value>,
 }
 
-impl Made {
-    /// What is to be done, if it can be done to the catalogue that is known here.
-    fn begin(call: &Call<'_>, make: fn(&[Bytes], &Catalogue) -> Result<Change, Value>) -> Action {
-        let made = Made { words: call.arguments.to_vec(), make };
-        match call.context.cluster.state().catalogue.as_deref().map(|catalogue| made.of(catalogue)) {
-            Some(Ok(_)) => Action::Made(made),
+impl ChangeBuilder {
+    /// Validates the change against the local catalogue and returns the action that applies it.
+    fn action(call: &Call<'_>, build_fn: fn(&[Bytes], &Catalogue) -> Result<Change, Value>) -> Action {
+        let builder = ChangeBuilder { arguments: call.arguments.to_vec(), build_fn };
+        match call.context.cluster.state().catalogue.as_deref().map(|catalogue| builder.build(catalogue)) {
+            Some(Ok(_)) => Action::BuildChange(builder),
             Some(Err(error)) => error.into(),
             None => node::no_catalogue().into(),
         }
     }
 
-    /// The change of this catalogue.
+    /// Builds the change for this catalogue.
     ///
     /// # Errors
-    /// What the client is told.
-    pub fn of(&self, catalogue: &Catalogue) -> Result<Change, Value> {
-        (self.make)(&self.words, catalogue)
+    /// Returns the error reply for the client.
+    pub fn build(&self, catalogue: &Catalogue) -> Result<Change, Value> {
+        (self.build_fn)(&self.arguments, catalogue)
     }
 }
 
-impl PartialEq for Made {
-    fn eq(&self, other: &Made) -> bool {
-        self.words == other.words
+impl PartialEq for ChangeBuilder {
+    fn eq(&self, other: &ChangeBuilder) -> bool {
+        self.arguments == other.arguments
     }
 }
 
@@ -276,29 +266,27 @@ impl From<Result<Value, Value>> for Action {
     }
 }
 
-/// A command as its function sees it.
+/// The input of a command handler.
 pub(crate) struct Call<'a> {
-    /// The arguments, name included.
+    /// The arguments, including the command name.
     pub arguments: &'a [Bytes],
-    /// The connection that asks.
     pub session: &'a mut Session,
-    /// The node.
     pub context: &'a Context,
 }
 
 impl Call<'_> {
-    /// An argument as text, for names of options and for messages.
+    /// An argument as text, for option names and messages.
     fn text(&self, index: usize) -> String {
         self.arguments.get(index).map(|argument| lossy(argument)).unwrap_or_default()
     }
 
-    /// Is the argument this word, in any case?
+    /// Whether the argument equals `word`, ignoring case.
     fn is(&self, index: usize, word: &str) -> bool {
         self.arguments.get(index).is_some_and(|argument| argument.eq_ignore_ascii_case(word.as_bytes()))
     }
 }
 
-/// Every command here, by its name in lower case.
+/// The command handlers, by lowercase name.
 const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("acl", acl::acl),
     ("asking", connection::asking),
@@ -333,7 +321,7 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("time", connection::time),
 ];
 
-/// Every command with subcommands here.
+/// All commands with subcommands.
 #[cfg(test)]
 const CONTAINERS: &[&subcommand::Container] = &[
     &acl::ACL,
@@ -352,8 +340,8 @@ const CONTAINERS: &[&subcommand::Container] = &[
     &script::SCRIPT,
 ];
 
-/// Runs a command of kind `Server`. The arity has been checked. Authentication is checked by the caller with
-/// [`needs_authentication`].
+/// Runs a command of kind `Server`. The caller has checked the arity and, with [`needs_authentication`],
+/// authentication.
 pub fn run(
     command: &'static Command,
     arguments: &[Bytes],
@@ -366,16 +354,16 @@ pub fn run(
     }
 }
 
-/// Must a connection that has not said its password be refused this command (with [`NO_AUTHENTICATION`])?
+/// Whether the command is refused with [`NO_AUTHENTICATION`] on an unauthenticated connection.
 pub fn needs_authentication(command: &Command) -> bool {
     !matches!(command.name, "auth" | "hello" | "quit" | "reset")
 }
 
-/// What a connection without authentication is told.
+/// The reply to an unauthenticated connection.
 pub const NO_AUTHENTICATION: Value =
     Value::Error(std::borrow::Cow::Borrowed("NOAUTH Authentication required."));
 
-/// What a node answers that does not know the cluster's keyspaces or users yet.
+/// The reply of a node that has not loaded the cluster's keyspaces and users yet.
 pub const NO_CATALOGUE: Value = Value::Error(std::borrow::Cow::Borrowed(
     "CLUSTERDOWN this node has not read the catalogue since it started, nothing was done",
 ));
@@ -386,7 +374,7 @@ pub fn is_temporary(reply: &Value) -> bool {
     matches!(reply, Value::Error(text) if !PERMANENT.iter().any(|prefix| text.starts_with(prefix)))
 }
 
-pub(crate) use acl::{permit, refusal};
+pub(crate) use acl::{check_permission, denial_message};
 
 fn error(text: impl Into<std::borrow::Cow<'static, str>>) -> Value {
     Value::error(text)
@@ -404,7 +392,7 @@ fn not_an_integer() -> Value {
     error("ERR value is not an integer or out of range")
 }
 
-/// Bytes from a client as text for a message: no line breaks, no control characters, not too long.
+/// Escapes and truncates client bytes for use in a message.
 fn lossy(bytes: &[u8]) -> String {
     consort_resp::Escaped(&bytes[..bytes.len().min(128)]).to_string()
 }
@@ -421,7 +409,7 @@ fn bulk(text: impl Into<String>) -> Value {
     Value::Bulk(Bytes::from(text.into()))
 }
 
-/// A text of several lines: verbatim in RESP3, as Redis marks it.
+/// Multi-line text, which is a verbatim string in RESP3, as in Redis.
 fn text(text: impl Into<String>) -> Value {
     Value::Verbatim(*b"txt", Bytes::from(text.into()))
 }

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
-use consort_replication::catalogue::{Catalogue, Change, HEARD_LATELY, Member, MemberState, Move, Settings};
+use consort_replication::catalogue::{
+    Catalogue, Change, LIVENESS_WINDOW, Member, MemberState, Move, Settings,
+};
 use consort_resp::Value;
 
 use super::subcommand::{Container, Subcommand};
-use super::{Action, Call, Made, bulk, error, integer, lossy, map, parse_integer};
-use crate::config::MOST_WEIGHT;
+use super::{Action, Call, ChangeBuilder, bulk, error, integer, lossy, map, parse_integer};
+use crate::config::MAX_WEIGHT;
 use crate::config::units::{parse_bytes, parse_duration};
 use crate::ops::upgrade::Upgrade;
 use crate::state::cluster_view::ClusterState;
@@ -23,14 +25,14 @@ pub(super) const NODE: Container = Container {
             arity: 3,
             usage: "ACTIVATE <node>",
             about: "Let a node that was drained, or was to be removed, take part again. Nodes by name or id.",
-            run: |call| state_of(call, MemberState::Active),
+            run: |call| set_state(call, MemberState::Active),
         },
         Subcommand {
             name: "drain",
             arity: 3,
             usage: "DRAIN <node>",
             about: "Move all partitions of a node to others. It stays a member.",
-            run: |call| state_of(call, MemberState::Draining),
+            run: |call| set_state(call, MemberState::Draining),
         },
         Subcommand {
             name: "list",
@@ -82,7 +84,7 @@ pub(super) const NODE: Container = Container {
             run: weight,
         },
     ],
-    absent: &[(
+    unsupported: &[(
         "join",
         "a node joins by being started with --join and the peer address of any member (consort server --join)",
     )],
@@ -92,12 +94,12 @@ pub(super) fn node(call: &mut Call<'_>) -> Action {
     NODE.run(call)
 }
 
-/// What commands answer before the catalogue has been read.
+/// The reply before the catalogue is loaded.
 pub(super) fn no_catalogue() -> Value {
     error("CLUSTERDOWN this node has not read the catalogue yet")
 }
 
-fn state_of(call: &mut Call<'_>, state: MemberState) -> Action {
+fn set_state(call: &mut Call<'_>, state: MemberState) -> Action {
     match member(call) {
         Ok(node) => Action::Change(Change::State { node, state }),
         Err(error) => error.into(),
@@ -115,7 +117,7 @@ fn remove(call: &mut Call<'_>) -> Action {
     };
     let state = call.context.cluster.state();
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
-    // The controller checks again before it drops a copy; this tells the operator at once.
+    // The controller checks again before it drops a copy; this check gives the operator an immediate error.
     let needed = catalogue.blocks_removal_of(node, &|other| state.is_alive(other));
     match (state.is_alive(node), force, needed) {
         (true, true, _) => {
@@ -133,13 +135,13 @@ fn remove(call: &mut Call<'_>) -> Action {
     }
 }
 
-/// A setting of the cluster.
+/// A cluster-wide setting.
 struct Setting {
     name: &'static str,
     get: fn(&Settings) -> u64,
     accepts: &'static str,
-    read: fn(&str) -> Option<u64>,
-    /// Nothing if it does not accept that.
+    parse: fn(&str) -> Option<u64>,
+    /// Returns `None` if the value is out of range.
     set: fn(&mut Settings, u64) -> Option<()>,
 }
 
@@ -152,7 +154,7 @@ const SETTINGS: &[Setting] = &[
         name: "move-bytes-per-second",
         get: |settings| settings.move_bytes_per_second,
         accepts: "bytes (1048576, 4mb), 0 for no limit",
-        read: parse_bytes,
+        parse: parse_bytes,
         set: |settings, value| {
             settings.move_bytes_per_second = value;
             Some(())
@@ -162,7 +164,7 @@ const SETTINGS: &[Setting] = &[
         name: "moves-at-once",
         get: |settings| u64::from(settings.moves_at_once),
         accepts: "a number from 1 to 1000",
-        read: whole_number,
+        parse: whole_number,
         set: |settings, value| {
             settings.moves_at_once = u32::try_from(value).ok().filter(|value| (1..=1000).contains(value))?;
             Some(())
@@ -172,9 +174,9 @@ const SETTINGS: &[Setting] = &[
         name: "replace-after",
         get: |settings| settings.replace_after_ms,
         accepts: "milliseconds, or a time such as 5min, from 3s on; 0 for never",
-        read: |text| whole_number(text).or_else(|| Some(parse_duration(text)?.as_millis() as u64)),
+        parse: |text| whole_number(text).or_else(|| Some(parse_duration(text)?.as_millis() as u64)),
         set: |settings, value| {
-            let is_long_enough = value == 0 || Duration::from_millis(value) >= HEARD_LATELY;
+            let is_long_enough = value == 0 || Duration::from_millis(value) >= LIVENESS_WINDOW;
             settings.replace_after_ms = is_long_enough.then_some(value)?;
             Some(())
         },
@@ -183,7 +185,7 @@ const SETTINGS: &[Setting] = &[
         name: "replication-factor",
         get: |settings| u64::from(settings.replication_factor),
         accepts: "a number from 1 to 9",
-        read: whole_number,
+        parse: whole_number,
         set: |settings, value| {
             settings.replication_factor =
                 u32::try_from(value).ok().filter(|value| (1..=9).contains(value))?;
@@ -192,12 +194,12 @@ const SETTINGS: &[Setting] = &[
     },
 ];
 
-/// The one setting that stands apart: partitions are split until there are so many.
+/// The target partition count, which is stored outside `Settings`. Partitions are split until it is reached.
 const PARTITIONS: &str = "partitions";
 
 fn setting(call: &mut Call<'_>) -> Action {
     if call.arguments.len() > 2 {
-        return Made::begin(call, set);
+        return ChangeBuilder::action(call, set);
     }
     let state = call.context.cluster.state();
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
@@ -208,7 +210,7 @@ fn setting(call: &mut Call<'_>) -> Action {
     Value::Map(entries).into()
 }
 
-/// What the words make of the settings as they are.
+/// Builds the `NODE SETTING` change from the current settings.
 fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
     let name = lossy(&arguments[2]).to_ascii_lowercase();
     let value = arguments.get(3).filter(|_| arguments.len() == 4);
@@ -226,17 +228,17 @@ fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
         return Err(error(text));
     };
     let mut settings = catalogue.settings.clone();
-    let value = value.and_then(|value| (setting.read)(std::str::from_utf8(value).ok()?));
+    let value = value.and_then(|value| (setting.parse)(std::str::from_utf8(value).ok()?));
     match value.and_then(|value| (setting.set)(&mut settings, value)) {
         Some(()) => Ok(Change::Settings(settings)),
         None => Err(error(format!("ERR {name} takes one value: {}", setting.accepts))),
     }
 }
 
-/// How many partitions there are to be.
+/// The target partition count.
 pub(super) fn partitions_wanted(catalogue: &Catalogue) -> u32 {
-    let coming = catalogue.partitions.len() as u32 + u32::from(catalogue.split.is_some());
-    catalogue.partitions_wanted.max(coming)
+    let pending_count = catalogue.partitions.len() as u32 + u32::from(catalogue.split.is_some());
+    catalogue.partitions_wanted.max(pending_count)
 }
 
 fn split(call: &mut Call<'_>) -> Action {
@@ -246,8 +248,8 @@ fn split(call: &mut Call<'_>) -> Action {
     let partition = number(2).and_then(|number| usize::try_from(number).ok());
     let Some(record) = partition.and_then(|number| catalogue.partitions.get(number)) else {
         let last = catalogue.partitions.len().saturating_sub(1);
-        let asked = lossy(&call.arguments[2]);
-        return error(format!("ERR no partition '{asked}'; accepted: a number from 0 to {last}")).into();
+        let requested = lossy(&call.arguments[2]);
+        return error(format!("ERR no partition '{requested}'; accepted: a number from 0 to {last}")).into();
     };
     let middle = record.first_slot + (record.last_slot - record.first_slot) / 2 + 1;
     let first_slot = match call.arguments.len() {
@@ -274,11 +276,11 @@ fn upgrade(call: &mut Call<'_>) -> Action {
 }
 
 fn weight(call: &mut Call<'_>) -> Action {
-    let weight = parse_integer(&call.arguments[3]).filter(|weight| (0..=MOST_WEIGHT).contains(weight));
+    let weight = parse_integer(&call.arguments[3]).filter(|weight| (0..=MAX_WEIGHT).contains(weight));
     match (member(call), weight) {
         (Err(error), _) => error.into(),
         (_, None) => error(format!(
-            "ERR weight is '{}'; accepted: a number from 0 to {MOST_WEIGHT}",
+            "ERR weight is '{}'; accepted: a number from 0 to {MAX_WEIGHT}",
             lossy(&call.arguments[3])
         ))
         .into(),
@@ -286,31 +288,31 @@ fn weight(call: &mut Call<'_>) -> Action {
     }
 }
 
-/// The member that the third argument names, by name or by id.
+/// The member given by name or id in the third argument.
 fn member(call: &Call<'_>) -> Result<NodeId, Value> {
     member_at(call, 2)
 }
 
-/// The member that an argument names.
-pub(super) fn member_at(call: &Call<'_>, place: usize) -> Result<NodeId, Value> {
+/// The member given by name or id in an argument.
+pub(super) fn member_at(call: &Call<'_>, index: usize) -> Result<NodeId, Value> {
     let state = call.context.cluster.state();
     let Some(catalogue) = &state.catalogue else { return Err(no_catalogue()) };
-    let asked = call.text(place);
-    if let Some((id, _)) = catalogue.member_named(&asked) {
+    let requested = call.text(index);
+    if let Some((id, _)) = catalogue.member_named(&requested) {
         return Ok(id);
     }
-    let digits = asked.get(..16).filter(|_| asked.len() == 16 || asked.len() == 40);
+    let digits = requested.get(..16).filter(|_| requested.len() == 16 || requested.len() == 40);
     let id = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).map(NodeId);
     id.filter(|id| catalogue.members.contains_key(id)).ok_or_else(|| {
         let names: Vec<&str> = catalogue.members.values().map(|member| member.name.as_str()).collect();
         error(format!(
-            "ERR no member '{asked}'; accepted: an id of 16 hexadecimal digits, or {}",
+            "ERR no member '{requested}'; accepted: an id of 16 hexadecimal digits, or {}",
             names.join(", ")
         ))
     })
 }
 
-/// Answers from the catalogue, if it has been read.
+/// Replies from the catalogue, or with an error if it is not loaded.
 pub(super) fn from_catalogue(
     call: &Call<'_>,
     answer: impl FnOnce(&ClusterState, &Catalogue) -> Value,
@@ -332,18 +334,20 @@ pub(super) fn members(state: &ClusterState, catalogue: &Catalogue) -> Value {
 }
 
 fn entry(id: NodeId, member: &Member, state: &ClusterState, catalogue: &Catalogue) -> Value {
-    let of = |place: &dyn Fn(&&consort_replication::model::placement::PartitionPlacement) -> bool| {
-        catalogue.partitions.iter().filter(|record| place(record)).count()
-    };
-    let holds = of(&|record| record.replicas.contains(&id));
-    let prefers = of(&|record| record.wanted().first() == Some(&id));
-    let comes = of(&|record| record.moving_to.contains(&id) && !record.replicas.contains(&id));
-    let goes = of(&|record| {
+    let count_partitions =
+        |predicate: &dyn Fn(&&consort_replication::model::placement::PartitionPlacement) -> bool| {
+            catalogue.partitions.iter().filter(|record| predicate(record)).count()
+        };
+    let hosted = count_partitions(&|record| record.replicas.contains(&id));
+    let preferred = count_partitions(&|record| record.wanted().first() == Some(&id));
+    let arriving =
+        count_partitions(&|record| record.moving_to.contains(&id) && !record.replicas.contains(&id));
+    let leaving = count_partitions(&|record| {
         !record.moving_to.is_empty() && record.replicas.contains(&id) && !record.moving_to.contains(&id)
     });
-    // Of keyspaces that are replicated apart from the partitions.
-    let groups = catalogue.groups.values().filter(|group| group.places(id)).count()
-        + catalogue.primaries.values().filter(|primaries| primaries.seats.contains_key(&id)).count();
+    // Replicas in keyspaces that have their own groups.
+    let groups = catalogue.groups.values().filter(|group| group.involves(id)).count()
+        + catalogue.replica_sets.values().filter(|replica_set| replica_set.members.contains_key(&id)).count();
     map([
         ("name", bulk(member.name.as_str())),
         ("id", bulk(format!("{:016x}", id.0))),
@@ -351,11 +355,11 @@ fn entry(id: NodeId, member: &Member, state: &ClusterState, catalogue: &Catalogu
         ("alive", Value::Boolean(state.is_alive(id))),
         ("zone", bulk(member.zone.as_str())),
         ("weight", integer(member.weight)),
-        ("partitions", integer(holds as u64)),
+        ("partitions", integer(hosted as u64)),
         ("groups", integer(groups as u64)),
-        ("leads", integer(prefers as u64)),
-        ("arriving", integer(comes as u64)),
-        ("leaving", integer(goes as u64)),
+        ("leads", integer(preferred as u64)),
+        ("arriving", integer(arriving as u64)),
+        ("leaving", integer(leaving as u64)),
         ("catalogue", bulk(if catalogue.voters.contains(&id) { "votes" } else { "follows" })),
         ("client", bulk(member.client.as_str())),
         ("peer", bulk(member.peer.as_str())),
@@ -372,11 +376,11 @@ fn state_name(state: MemberState) -> &'static str {
 }
 
 fn moves(call: &mut Call<'_>) -> Action {
-    moving(&call.context.cluster.state()).unwrap_or_else(no_catalogue).into()
+    moves_reply(&call.context.cluster.state()).unwrap_or_else(no_catalogue).into()
 }
 
 /// The partitions and groups with an incomplete or moving copy, as a list of maps; `None` if not known yet.
-pub(super) fn moving(state: &ClusterState) -> Option<Value> {
+pub(super) fn moves_reply(state: &ClusterState) -> Option<Value> {
     let catalogue = copies::catalogue(state)?;
     let name = |id: &NodeId| {
         bulk(catalogue.members.get(id).map_or_else(|| format!("{:016x}", id.0), |member| member.name.clone()))

@@ -5,7 +5,8 @@ use consort_resp::Value;
 
 use super::{error, lossy};
 
-/// The error for a prefix that contains `*` or a range such as `[a-z]`. It names the prefix that was probably meant, then `advice`.
+/// The error for a prefix that contains `*` or a range such as `[a-z]`. It suggests the likely intended
+/// prefix, followed by `advice`.
 pub(crate) fn pattern_error(prefix: &[u8], advice: &str) -> Option<Value> {
     // `?` and other brackets are common in real keys, such as URLs.
     let has_range = prefix.windows(5).any(|part| matches!(part, [b'[', _, b'-', _, b']']));
@@ -20,11 +21,11 @@ pub(crate) fn pattern_error(prefix: &[u8], advice: &str) -> Option<Value> {
     Some(error(format!("ERR a prefix is not a pattern: instead of '{}', use {meant}{advice}", lossy(prefix))))
 }
 
-/// Checks the prefix of `KEYSPACE CREATE`, and returns the options without `LITERAL`.
+/// Checks the prefix of `KEYSPACE CREATE` and returns the options without `LITERAL`.
 ///
 /// # Errors
-/// The prefix looks like a pattern and the options do not say `LITERAL`.
-pub(super) fn check_new(prefix: &[u8], options: &[Bytes]) -> Result<Vec<Bytes>, Value> {
+/// Fails if the prefix looks like a pattern and `LITERAL` is absent.
+pub(super) fn check_new_prefix(prefix: &[u8], options: &[Bytes]) -> Result<Vec<Bytes>, Value> {
     let rest: Vec<Bytes> =
         options.iter().filter(|word| !word.eq_ignore_ascii_case(b"literal")).cloned().collect();
     match pattern_error(prefix, "; add LITERAL if the keys really begin like that") {

@@ -1,47 +1,47 @@
-//! `PUBSUB`: who listens at this node.
+//! `PUBSUB`: introspection of this node's subscriptions.
 
 use consort_data::glob::Pattern;
 use consort_resp::Value;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, integer, wrong_arity};
-use crate::state::pubsub::Space;
+use crate::state::pubsub::ChannelKind;
 
 pub(super) const PUBSUB: Container = Container {
     name: "pubsub",
     subcommands: &[
         row("channels", -2, "CHANNELS [<pattern>]", "List the channels that somebody listens to.", |call| {
-            names(call, Space::Channels)
+            names(call, ChannelKind::Channels)
         }),
         row("numpat", 2, "NUMPAT", "Return the number of patterns.", |call| {
-            integer(call.context.channels.names(Space::Patterns).len()).into()
+            integer(call.context.channels.names(ChannelKind::Patterns).len()).into()
         }),
         row("numsub", -2, "NUMSUB [<channel> ...]", "Return how many listen to each channel.", |call| {
-            listeners(call, Space::Channels)
+            subscriber_counts(call, ChannelKind::Channels)
         }),
         row(
             "shardchannels",
             -2,
             "SHARDCHANNELS [<pattern>]",
             "List the shard channels that somebody listens to.",
-            |call| names(call, Space::Shards),
+            |call| names(call, ChannelKind::Shards),
         ),
         row(
             "shardnumsub",
             -2,
             "SHARDNUMSUB [<shardchannel> ...]",
             "Return how many listen to each shard channel.",
-            |call| listeners(call, Space::Shards),
+            |call| subscriber_counts(call, ChannelKind::Shards),
         ),
     ],
-    absent: &[],
+    unsupported: &[],
 };
 
 pub(super) fn pubsub(call: &mut Call<'_>) -> Action {
     PUBSUB.run(call)
 }
 
-fn names(call: &mut Call<'_>, space: Space) -> Action {
+fn names(call: &mut Call<'_>, kind: ChannelKind) -> Action {
     if call.arguments.len() > 3 {
         return wrong_arity("pubsub|channels").into();
     }
@@ -49,13 +49,13 @@ fn names(call: &mut Call<'_>, space: Space) -> Action {
         Ok(pattern) => pattern,
         Err(refusal) => return refusal.into(),
     };
-    let is_asked = |name: &[u8]| pattern.as_ref().is_none_or(|pattern| pattern.matches(name));
-    let names = call.context.channels.names(space).into_iter().map(|(name, _)| name);
-    Value::Array(names.filter(|name| is_asked(name)).map(Value::Bulk).collect()).into()
+    let is_match = |name: &[u8]| pattern.as_ref().is_none_or(|pattern| pattern.matches(name));
+    let names = call.context.channels.names(kind).into_iter().map(|(name, _)| name);
+    Value::Array(names.filter(|name| is_match(name)).map(Value::Bulk).collect()).into()
 }
 
-fn listeners(call: &mut Call<'_>, space: Space) -> Action {
-    let count = |name| integer(call.context.channels.listeners(space, name));
+fn subscriber_counts(call: &mut Call<'_>, kind: ChannelKind) -> Action {
+    let count = |name| integer(call.context.channels.subscriber_count(kind, name));
     let counted = call.arguments[2..].iter().flat_map(|name| [Value::Bulk(name.clone()), count(name)]);
     Value::Array(counted.collect()).into()
 }

@@ -17,7 +17,7 @@ pub(super) const SCRIPT: Container = Container {
         }),
         row("load", 3, "LOAD <script>", "Load a script on all nodes without running it.", load),
     ],
-    absent: &[("debug", "a script runs where its keys are led")],
+    unsupported: &[("debug", "a script runs where its keys are led")],
 };
 
 pub(super) fn script(call: &mut Call<'_>) -> Action {
@@ -25,7 +25,7 @@ pub(super) fn script(call: &mut Call<'_>) -> Action {
 }
 
 fn exists(call: &mut Call<'_>) -> Action {
-    let is_known = |name| Value::Integer(call.context.scripts.knows(name).into());
+    let is_known = |name| Value::Integer(call.context.scripts.contains(name).into());
     Value::Array(call.arguments[2..].iter().map(|name| is_known(name)).collect()).into()
 }
 
@@ -35,7 +35,7 @@ fn flush(call: &mut Call<'_>) -> Action {
         return syntax_error().into();
     }
     call.context.scripts.flush();
-    shared(call, Request::Flush, Value::OK)
+    broadcast(call, Request::Flush, Value::OK)
 }
 
 fn load(call: &mut Call<'_>) -> Action {
@@ -43,10 +43,10 @@ fn load(call: &mut Call<'_>) -> Action {
     if let Err(error) = consort_data::script::check(text) {
         return error.into();
     }
-    let digest = call.context.scripts.learn(text, Origin::Load);
-    shared(call, Request::Load(text.to_vec()), bulk(digest))
+    let digest = call.context.scripts.insert(text, Origin::Load);
+    broadcast(call, Request::Load(text.to_vec()), bulk(digest))
 }
 
-fn shared(call: &Call<'_>, update: Request, reply: Value) -> Action {
+fn broadcast(call: &Call<'_>, update: Request, reply: Value) -> Action {
     if exchange::is_enabled(call.context) { Action::Scripts(update, reply) } else { reply.into() }
 }

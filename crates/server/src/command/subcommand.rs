@@ -1,25 +1,23 @@
-//! Commands with subcommands: a table of rows, from which the choice, the check of arity, `HELP` and the list in
-//! `COMMAND INFO` follow.
+//! Commands with subcommands. One table drives dispatch, the arity check, `HELP` and the list in `COMMAND
+//! INFO`.
 
 use consort_resp::Value;
 
 use super::{Action, Call, error, lossy, simple, wrong_arity};
 
-/// A subcommand.
 pub(crate) struct Subcommand {
-    /// The name, lower case.
+    /// In lowercase.
     pub name: &'static str,
-    /// The number of arguments, both names included; negative: at least that many.
+    /// The number of arguments, including both names. A negative value is a minimum.
     pub arity: i32,
-    /// What stands after the container's name in `HELP`.
+    /// The syntax line in `HELP`.
     pub usage: &'static str,
-    /// What it does.
+    /// The description in `HELP`.
     pub about: &'static str,
-    /// Does it.
     pub run: fn(&mut Call<'_>) -> Action,
 }
 
-/// A row of a container.
+/// Shorthand for a [`Subcommand`].
 pub(crate) const fn row(
     name: &'static str,
     arity: i32,
@@ -32,35 +30,35 @@ pub(crate) const fn row(
 
 /// A command with subcommands.
 pub(crate) struct Container {
-    /// The name, lower case.
+    /// In lowercase.
     pub name: &'static str,
-    /// What it has (`help` is added).
+    /// The subcommands other than `help`, which is built in.
     pub subcommands: &'static [Subcommand],
-    /// What Redis has there and Consort does not, and why.
-    pub absent: &'static [(&'static str, &'static str)],
+    /// The Redis subcommands that Consort does not support, with the reasons.
+    pub unsupported: &'static [(&'static str, &'static str)],
 }
 
 impl Container {
-    /// Runs the subcommand that the second argument names.
+    /// Runs the subcommand named by the second argument.
     pub fn run(&self, call: &mut Call<'_>) -> Action {
-        let Some(asked) = call.arguments.get(1) else { return wrong_arity(self.name).into() };
-        if asked.eq_ignore_ascii_case(b"help") {
+        let Some(requested) = call.arguments.get(1) else { return wrong_arity(self.name).into() };
+        if requested.eq_ignore_ascii_case(b"help") {
             return self.help().into();
         }
-        let is_asked = |name: &str| asked.eq_ignore_ascii_case(name.as_bytes());
-        if let Some(row) = self.subcommands.iter().find(|row| is_asked(row.name)) {
+        let is_requested = |name: &str| requested.eq_ignore_ascii_case(name.as_bytes());
+        if let Some(row) = self.subcommands.iter().find(|row| is_requested(row.name)) {
             let count = call.arguments.len() as i32;
             if (row.arity >= 0 && count != row.arity) || count < -row.arity {
                 return wrong_arity(&format!("{}|{}", self.name, row.name)).into();
             }
             return (row.run)(call);
         }
-        if let Some((name, why)) = self.absent.iter().find(|(name, _)| is_asked(name)) {
+        if let Some((name, reason)) = self.unsupported.iter().find(|(name, _)| is_requested(name)) {
             let (container, name) = (self.name.to_uppercase(), name.to_uppercase());
-            return error(format!("ERR {container} {name} is not supported: {why}")).into();
+            return error(format!("ERR {container} {name} is not supported: {reason}")).into();
         }
         let container = self.name.to_uppercase();
-        error(format!("ERR unknown subcommand '{}'. Try {container} HELP.", lossy(asked))).into()
+        error(format!("ERR unknown subcommand '{}'. Try {container} HELP.", lossy(requested))).into()
     }
 
     fn help(&self) -> Value {

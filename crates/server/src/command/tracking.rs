@@ -1,25 +1,25 @@
-//! `CLIENT TRACKING` and what belongs to it: what a connection keeps of what it has read. Who is told of changes is [`crate::tracking`]'s matter.
+//! `CLIENT TRACKING` and related subcommands, which configure client-side caching. [`crate::state::tracking`]
+//! sends the invalidations.
 
 use bytes::Bytes;
 use consort_resp::Value;
 
 use super::{Action, Call, bulk, error, lossy, map, not_an_integer, parse_integer, syntax_error};
-use crate::state::tracking::{Keeps, Mode};
+use crate::state::tracking::{TrackingMode, TrackingState};
 
-/// Each write is compared with all prefixes of all clients.
-const MOST_PREFIXES: usize = 100;
-/// A prefix has so many bytes at the most.
-const LONGEST_PREFIX: usize = 1024;
+/// Limited because every write is compared with all prefixes of all clients.
+const MAX_PREFIXES: usize = 100;
+const MAX_PREFIX_BYTES: usize = 1024;
 
 pub(super) fn tracking(call: &mut Call<'_>) -> Action {
     match (call.is(2, "on"), call.is(2, "off")) {
-        (true, _) => begin(call).into(),
+        (true, _) => enable(call).into(),
         (_, true) => {
-            // What is said beside it has to make sense all the same.
+            // The other options must still be valid.
             if let Err(error) = Options::parse(call) {
                 return error.into();
             }
-            call.session.keeps = None;
+            call.session.tracking = None;
             call.context.tracking.end(call.session.client.id);
             Value::OK.into()
         }
@@ -27,14 +27,14 @@ pub(super) fn tracking(call: &mut Call<'_>) -> Action {
     }
 }
 
-/// What is said behind `ON`.
+/// The options after `ON` or `OFF`.
 #[derive(Default)]
 struct Options {
     redirect: Option<u64>,
     prefixes: Vec<Bytes>,
     broadcasts: bool,
-    chosen: bool,
-    not_excepted: bool,
+    opt_in: bool,
+    opt_out: bool,
     no_loop: bool,
 }
 
@@ -45,8 +45,8 @@ impl Options {
         while let Some(word) = words.next() {
             match &word.to_ascii_lowercase()[..] {
                 b"bcast" => options.broadcasts = true,
-                b"optin" => options.chosen = true,
-                b"optout" => options.not_excepted = true,
+                b"optin" => options.opt_in = true,
+                b"optout" => options.opt_out = true,
                 b"noloop" => options.no_loop = true,
                 b"prefix" => {
                     options.prefixes.push(Bytes::copy_from_slice(words.next().ok_or_else(syntax_error)?))
@@ -70,55 +70,61 @@ impl Options {
         Ok(options)
     }
 
-    /// Of which keys the connection is to be told that was told as `before` until now.
-    fn mode(self, before: Option<&Mode>) -> Result<Mode, Value> {
-        let Options { prefixes, broadcasts, chosen, not_excepted, .. } = self;
+    /// The tracking mode that results from these options, given the previous mode.
+    fn mode(self, before: Option<&TrackingMode>) -> Result<TrackingMode, Value> {
+        let Options { prefixes, broadcasts, opt_in, opt_out, .. } = self;
         if !prefixes.is_empty() && !broadcasts {
             return Err(error("ERR PREFIX option requires BCAST mode to be enabled"));
         }
-        if broadcasts && (chosen || not_excepted) {
+        if broadcasts && (opt_in || opt_out) {
             return Err(error("ERR OPTIN and OPTOUT are not compatible with BCAST"));
         }
-        let mode = match (chosen, not_excepted) {
+        let mode = match (opt_in, opt_out) {
             (true, true) => return Err(error("ERR You can't specify both OPTIN mode and OPTOUT mode")),
-            (true, _) => Mode::Chosen,
-            (_, true) => Mode::NotExcepted,
-            _ if broadcasts => Mode::Beginning(prefixes),
-            _ => Mode::Read,
+            (true, _) => TrackingMode::OptIn,
+            (_, true) => TrackingMode::OptOut,
+            _ if broadcasts => TrackingMode::Broadcast(prefixes),
+            _ => TrackingMode::Read,
         };
         match (before, mode) {
-            (Some(Mode::Beginning(known)), Mode::Beginning(more)) => beginning(known.clone(), more),
-            (None, Mode::Beginning(more)) => beginning(Vec::new(), more),
-            (Some(Mode::Beginning(_)), _) | (Some(_), Mode::Beginning(_)) => {
-                Err(another("BCAST mode on/off"))
+            (Some(TrackingMode::Broadcast(existing)), TrackingMode::Broadcast(added)) => {
+                add_prefixes(existing.clone(), added)
             }
-            (Some(Mode::Chosen), Mode::NotExcepted) | (Some(Mode::NotExcepted), Mode::Chosen) => {
-                Err(another("OPTIN/OPTOUT mode"))
+            (None, TrackingMode::Broadcast(added)) => add_prefixes(Vec::new(), added),
+            (Some(TrackingMode::Broadcast(_)), _) | (Some(_), TrackingMode::Broadcast(_)) => {
+                Err(mode_switch_error("BCAST mode on/off"))
+            }
+            (Some(TrackingMode::OptIn), TrackingMode::OptOut)
+            | (Some(TrackingMode::OptOut), TrackingMode::OptIn) => {
+                Err(mode_switch_error("OPTIN/OPTOUT mode"))
             }
             (_, mode) => Ok(mode),
         }
     }
 }
 
-fn another(what: &str) -> Value {
+fn mode_switch_error(modes: &str) -> Value {
     error(format!(
-        "ERR You can't switch {what} before disabling tracking for this client, and then re-enabling it with a different mode."
+        "ERR You can't switch {modes} before disabling tracking for this client, and then re-enabling it with a different mode."
     ))
 }
 
-/// Those of before and these. A client may say several that do not overlap, or none, which is all keys.
-fn beginning(known: Vec<Bytes>, more: Vec<Bytes>) -> Result<Mode, Value> {
-    if known.len() + more.len() > MOST_PREFIXES || more.iter().any(|prefix| prefix.len() > LONGEST_PREFIX) {
+/// Adds `added` to the `existing` broadcast prefixes. Prefixes must not overlap; giving none selects all
+/// keys.
+fn add_prefixes(existing: Vec<Bytes>, added: Vec<Bytes>) -> Result<TrackingMode, Value> {
+    if existing.len() + added.len() > MAX_PREFIXES
+        || added.iter().any(|prefix| prefix.len() > MAX_PREFIX_BYTES)
+    {
         return Err(error(format!(
-            "ERR a client may name {MOST_PREFIXES} prefixes of up to {LONGEST_PREFIX} bytes: name shorter ones that cover more keys"
+            "ERR a client may name {MAX_PREFIXES} prefixes of up to {MAX_PREFIX_BYTES} bytes: name shorter ones that cover more keys"
         )));
     }
-    let mut prefixes = known;
-    let former = prefixes.len();
-    for prefix in &more {
+    let mut prefixes = existing;
+    let existing_count = prefixes.len();
+    for prefix in &added {
         let overlaps = |other: &Bytes| other.starts_with(prefix) || prefix.starts_with(other);
         if let Some(at) = prefixes.iter().position(overlaps) {
-            let (which, one, other) = match at < former {
+            let (which, one, other) = match at < existing_count {
                 true => ("an existing", prefix, &prefixes[at]),
                 false => ("another provided", &prefixes[at], prefix),
             };
@@ -130,37 +136,37 @@ fn beginning(known: Vec<Bytes>, more: Vec<Bytes>) -> Result<Mode, Value> {
         }
         prefixes.push(prefix.clone());
     }
-    if more.is_empty() && !prefixes.iter().any(Bytes::is_empty) {
+    if added.is_empty() && !prefixes.iter().any(Bytes::is_empty) {
         prefixes.push(Bytes::new());
     }
-    Ok(Mode::Beginning(prefixes))
+    Ok(TrackingMode::Broadcast(prefixes))
 }
 
-fn begin(call: &mut Call<'_>) -> Result<Value, Value> {
+fn enable(call: &mut Call<'_>) -> Result<Value, Value> {
     let options = Options::parse(call)?;
     let (redirect, no_loop) = (options.redirect, options.no_loop);
-    let mode = options.mode(call.session.keeps.as_ref().map(|keeps| &keeps.mode))?;
-    let keeps = Keeps::new(mode, redirect, no_loop);
-    call.context.tracking.begin(&call.session.client, &keeps);
-    call.session.keeps = Some(keeps);
+    let mode = options.mode(call.session.tracking.as_ref().map(|state| &state.mode))?;
+    let state = TrackingState::new(mode, redirect, no_loop);
+    call.context.tracking.begin(&call.session.client, &state);
+    call.session.tracking = Some(state);
     Ok(Value::OK)
 }
 
 pub(super) fn caching(call: &mut Call<'_>) -> Action {
     let (is_yes, is_no) = (call.is(2, "yes"), call.is(2, "no"));
-    match &mut call.session.keeps {
-        Some(keeps) if matches!(keeps.mode, Mode::Chosen | Mode::NotExcepted) => {
+    match &mut call.session.tracking {
+        Some(state) if matches!(state.mode, TrackingMode::OptIn | TrackingMode::OptOut) => {
             if !is_yes && !is_no {
                 return syntax_error().into();
             }
-            if (keeps.mode == Mode::Chosen) != is_yes {
+            if (state.mode == TrackingMode::OptIn) != is_yes {
                 let (word, mode) = if is_yes { ("YES", "OPTIN") } else { ("NO", "OPTOUT") };
                 return error(format!(
                     "ERR CLIENT CACHING {word} is only valid when tracking is enabled in {mode} mode."
                 ))
                 .into();
             }
-            keeps.said = true;
+            state.caching_next = true;
             Value::OK.into()
         }
         _ => error("ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled").into(),
@@ -171,32 +177,32 @@ pub(super) fn getredir(call: &mut Call<'_>) -> Action {
     Value::Integer(redirect(call)).into()
 }
 
-/// 0: nobody else is told; -1: nobody at all.
+/// The id of the redirect target; 0 without redirection, -1 without tracking.
 fn redirect(call: &Call<'_>) -> i64 {
-    call.session.keeps.as_ref().map_or(-1, |keeps| keeps.redirect.unwrap_or(0) as i64)
+    call.session.tracking.as_ref().map_or(-1, |state| state.redirect.unwrap_or(0) as i64)
 }
 
 pub(super) fn trackinginfo(call: &mut Call<'_>) -> Action {
-    let mut flags = vec![if call.session.keeps.is_some() { "on" } else { "off" }];
+    let mut flags = vec![if call.session.tracking.is_some() { "on" } else { "off" }];
     let mut prefixes = &Vec::new();
-    if let Some(keeps) = &call.session.keeps {
-        flags.extend(match &keeps.mode {
-            Mode::Read => None,
-            Mode::Chosen => Some("optin"),
-            Mode::NotExcepted => Some("optout"),
-            Mode::Beginning(_) => Some("bcast"),
+    if let Some(state) = &call.session.tracking {
+        flags.extend(match &state.mode {
+            TrackingMode::Read => None,
+            TrackingMode::OptIn => Some("optin"),
+            TrackingMode::OptOut => Some("optout"),
+            TrackingMode::Broadcast(_) => Some("bcast"),
         });
-        if let Mode::Beginning(all) = &keeps.mode {
+        if let TrackingMode::Broadcast(all) = &state.mode {
             prefixes = all;
         }
-        flags.extend(keeps.said.then_some(if keeps.mode == Mode::Chosen {
+        flags.extend(state.caching_next.then_some(if state.mode == TrackingMode::OptIn {
             "caching-yes"
         } else {
             "caching-no"
         }));
-        flags.extend(keeps.no_loop.then_some("noloop"));
+        flags.extend(state.no_loop.then_some("noloop"));
         let is_gone = |id: u64| call.context.clients.find(id).is_none();
-        flags.extend(keeps.redirect.is_some_and(is_gone).then_some("broken_redirect"));
+        flags.extend(state.redirect.is_some_and(is_gone).then_some("broken_redirect"));
     }
     map([
         ("flags", Value::Set(flags.into_iter().map(bulk).collect())),

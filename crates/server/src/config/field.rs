@@ -1,33 +1,34 @@
-//! The table of fields: one row per field of the configuration.
+//! The table of configuration fields.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use consort_replication::catalogue::HEARD_LATELY;
+use consort_replication::catalogue::LIVENESS_WINDOW;
 
 use super::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 use super::{Address, Config, Redirect, ScanScope};
 use crate::config::profile::Profile;
 
-/// One field.
+/// A configuration field.
 #[derive(Debug)]
 pub struct Field {
-    /// The name in the file, sections included (`timing.heartbeat`). In the environment it is `CONSORT_TIMING_HEARTBEAT`.
+    /// The name in the file, including its section: `timing.heartbeat` is `CONSORT_TIMING_HEARTBEAT` in the
+    /// environment.
     pub path: &'static str,
-    /// What the value means and what follows from it.
+    /// The documentation for operators.
     pub about: &'static str,
-    /// What is accepted, for messages.
+    /// Describes the accepted values in error messages.
     pub accepts: &'static str,
-    /// Reads a value; `None` if it is not accepted.
+    /// Parses and stores a value; `None` if it is invalid.
     pub(super) set: fn(&mut Draft, &str) -> Option<()>,
-    /// The value as TOML.
+    /// Formats the value as TOML.
     pub(super) get: fn(&Config) -> String,
-    /// May it be shown to an operator?
+    /// Whether the value must be hidden from output.
     pub secret: bool,
 }
 
-/// A configuration being put together. What has a default that depends on other fields is optional here.
+/// A configuration under construction. Fields whose defaults depend on other fields are optional here.
 #[derive(Debug)]
 pub struct Draft {
     pub config: Config,
@@ -39,7 +40,7 @@ pub struct Draft {
 
 impl Field {
     /// The name of the environment variable.
-    pub fn environment(&self) -> String {
+    pub fn env_name(&self) -> String {
         format!("CONSORT_{}", self.path.replace('.', "_").to_ascii_uppercase())
     }
 }
@@ -52,7 +53,8 @@ fn secret(text: &str) -> Option<Option<String>> {
     Some((!text.is_empty()).then(|| text.to_string()))
 }
 
-/// Letters, digits, `.`, `_` and `-`: what may stand in a file name, a log line and a `CLUSTER NODES` row.
+/// Accepts letters, digits, `.`, `_` and `-`, which are safe in file names, log lines and `CLUSTER NODES`
+/// rows.
 fn name(text: &str) -> Option<String> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     ((1..=64).contains(&text.len()) && text.bytes().all(allowed)).then(|| text.to_string())
@@ -65,7 +67,7 @@ fn between<T: PartialOrd>(value: T, low: T, high: T) -> Option<T> {
 const NAME: &str = "1 to 64 letters, digits, '.', '_' or '-'";
 const ADDRESS: &str = "an address such as 127.0.0.1:7000, [::1]:7000 or host.example:7000";
 
-/// All fields that have one value (`[[nodes]]` is beside them), in the order of printing. Those without a section first.
+/// All fields except `[[nodes]]`, in printing order. Fields without a section must come first.
 pub const FIELDS: &[Field] = &[
     Field {
         path: "cluster",
@@ -154,7 +156,7 @@ pub const FIELDS: &[Field] = &[
         path: "log",
         about: "What is logged to standard error: off, error, warn, info, debug or trace, or directives such as \"info,server=debug\".",
         accepts: "off, error, warn, info, debug, trace, or directives such as info,server=debug",
-        set: |draft, text| put(&mut draft.config.log, log(text)?),
+        set: |draft, text| put(&mut draft.config.log, parse_log_filter(text)?),
         get: |config| quoted(&config.log),
         secret: false,
     },
@@ -218,7 +220,7 @@ pub const FIELDS: &[Field] = &[
         set: |draft, text| put(&mut draft.config.select_profiles, select_profiles(text)?),
         get: |config| {
             let pairs = config.select_profiles.iter().map(|(number, profile)| {
-                let words: Vec<String> = profile.words().collect();
+                let words: Vec<String> = profile.rules().collect();
                 format!("{number} {}", words.join(" "))
             });
             let pairs: Vec<String> = pairs.collect();
@@ -398,7 +400,7 @@ pub const FIELDS: &[Field] = &[
         about: "A node that no one has heard of for this long is given up: its copies are made anew on other nodes, if there are enough others. If it comes back it takes part again. It is not given up sooner than after 3s, since whoever was heard of in that time counts as there. 0 never gives a node up. Only the founders' first start looks at it; `NODE SETTING` changes it later.",
         accepts: "a duration of 3s or more, 0 for never",
         set: |draft, text| {
-            let after = parse_duration(text).filter(|after| after.is_zero() || *after >= HEARD_LATELY)?;
+            let after = parse_duration(text).filter(|after| after.is_zero() || *after >= LIVENESS_WINDOW)?;
             put(&mut draft.config.membership.replace_after, after)
         },
         get: |config| quoted(&format_duration(config.membership.replace_after)),
@@ -424,8 +426,8 @@ pub const FIELDS: &[Field] = &[
     },
 ];
 
-fn put<T>(place: &mut T, value: T) -> Option<()> {
-    *place = value;
+fn put<T>(target: &mut T, value: T) -> Option<()> {
+    *target = value;
     Some(())
 }
 
@@ -439,8 +441,8 @@ fn duration(text: &str, low_ms: u64, high_ms: u64) -> Option<std::time::Duration
     Some(duration)
 }
 
-/// A level, or directives separated by commas, the level of each after `=`.
-fn log(text: &str) -> Option<String> {
+/// Validates a log filter: comma-separated levels or `target=level` directives.
+fn parse_log_filter(text: &str) -> Option<String> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let level = |text: &str| LEVELS.contains(&text.to_ascii_lowercase().as_str());
     let directive = |part: &str| match part.trim().rsplit_once('=') {
@@ -462,7 +464,7 @@ fn select_profiles(text: &str) -> Option<BTreeMap<u32, Profile>> {
         for word in words {
             profile.set(word.as_bytes()).ok()?;
         }
-        // A number that stands for nothing is a word forgotten.
+        // An empty profile is probably a mistake.
         if profile == Profile::default() || profiles.insert(number, profile).is_some() {
             return None;
         }
@@ -481,7 +483,7 @@ pub(super) fn print(config: &Config, explained: bool, secrets: bool) -> String {
             let _ = writeln!(out, "\n[{section}]");
         }
         if explained {
-            let _ = writeln!(out, "{}", wrapped(field.about));
+            let _ = writeln!(out, "{}", wrap_comment(field.about));
         }
         if field.secret && !secrets {
             let _ = writeln!(out, "# {key} is not shown");
@@ -507,29 +509,29 @@ pub(super) fn print(config: &Config, explained: bool, secrets: bool) -> String {
     out
 }
 
-/// `docs/configuration.md`, whole. A test compares the file with this.
+/// Generates `docs/configuration.md`. A test checks that the file matches.
 #[cfg(test)]
 pub(super) fn reference(defaults: &Config) -> String {
     let mut out = String::from(INTRODUCTION);
     for field in FIELDS {
         let default = match (field.get)(defaults).as_str() {
             "\"\"" => "empty".to_string(),
-            _ if DEPENDING.contains(&field.path) => "see above".to_string(),
+            _ if DERIVED_DEFAULTS.contains(&field.path) => "see above".to_string(),
             value => format!("`{value}`"),
         };
         let (path, about, accepts) = (field.path, field.about, field.accepts);
         let _ = write!(
             out,
             "\n### `{path}`\n\n{about}\n\nAccepted: {accepts}. Default: {default}. Environment: `{}`.\n",
-            field.environment()
+            field.env_name()
         );
     }
     out
 }
 
-/// Fields whose default follows from other fields.
+/// Fields whose defaults depend on other fields.
 #[cfg(test)]
-const DEPENDING: [&str; 4] = ["name", "replication_factor", "listen.client", "listen.peer"];
+const DERIVED_DEFAULTS: [&str; 4] = ["name", "replication_factor", "listen.client", "listen.peer"];
 
 #[cfg(test)]
 const INTRODUCTION: &str = "\
@@ -572,8 +574,8 @@ data folder is made, and `partitions` when the cluster is. `NODE SETTING` change
 ## Fields
 ";
 
-/// The text as comment lines of at most 100 characters.
-fn wrapped(text: &str) -> String {
+/// Wraps the text into TOML comment lines of at most 100 characters.
+fn wrap_comment(text: &str) -> String {
     let mut out = String::from("#");
     let mut width = 1;
     for word in text.split(' ') {

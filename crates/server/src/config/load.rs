@@ -1,4 +1,4 @@
-//! Putting the sources together.
+//! Merges the file, the environment and the flags into a configuration.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,12 +10,12 @@ use super::{
     Address, Config, Hints, Limits, Membership, NodeConfig, Storage, Timing, Tokens, nodes, redact, validate,
 };
 
-/// Where values come from; each goes over the one before.
+/// The sources of values; each overrides the previous one.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sources<'a> {
-    /// The name of the file, for messages, and its text.
+    /// The file's name, for messages, and its contents.
     pub file: Option<(&'a str, &'a str)>,
-    /// All environment variables; those that begin with `CONSORT_` are looked at.
+    /// All environment variables. Only those that begin with `CONSORT_` are used.
     pub environment: &'a [(String, String)],
     /// `field=value` pairs from the command line.
     pub flags: &'a [(String, String)],
@@ -24,13 +24,12 @@ pub struct Sources<'a> {
 /// A valid configuration.
 #[derive(Clone, Debug)]
 pub struct Loaded {
-    /// The configuration.
     pub config: Config,
-    /// What is allowed and probably not meant.
+    /// Settings that are allowed but probably unintended.
     pub warnings: Vec<String>,
 }
 
-/// Everything that is wrong with a configuration, each problem with field, value and what is accepted.
+/// All problems in a configuration. Each names the field, the value and what is accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError(pub Vec<String>);
 
@@ -42,13 +41,13 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// Variables that the binary itself reads, which are no fields.
+/// Variables that the binary reads itself and that are not fields.
 const OTHER_VARIABLES: [&str; 1] = ["CONSORT_CONFIG"];
 
 /// Reads and validates a configuration.
 ///
 /// # Errors
-/// All problems found, not only the first.
+/// Returns all problems found, not only the first.
 pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigError> {
     let mut draft = Draft {
         config: defaults(),
@@ -70,7 +69,7 @@ pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigError> {
     if !problems.is_empty() {
         return Err(ConfigError(problems));
     }
-    let config = complete(draft);
+    let config = apply_derived_defaults(draft);
     validate::validate(&config, &mut problems, &mut warnings);
     if problems.is_empty() { Ok(Loaded { config, warnings }) } else { Err(ConfigError(problems)) }
 }
@@ -122,11 +121,11 @@ fn defaults() -> Config {
     }
 }
 
-/// Fills in what depends on other fields.
-fn complete(draft: Draft) -> Config {
+/// Fills in the defaults that depend on other fields.
+fn apply_derived_defaults(draft: Draft) -> Config {
     let mut config = draft.config;
     if config.nodes.is_empty() {
-        // A cluster of one, for trying out.
+        // Default to a single-node cluster.
         let name = draft.node.clone().unwrap_or_else(|| "n1".into());
         let client = draft.listen_client.clone().unwrap_or_else(|| Address::loopback(7000));
         let peer = draft.listen_peer.clone().unwrap_or_else(|| Address::loopback(17000));
@@ -171,7 +170,7 @@ fn read_table(prefix: &str, table: &toml::Table, draft: &mut Draft, problems: &m
             }
             _ => match find(&path) {
                 Some(field) => problems.push(format!("{path} is {found}; accepted: {}", field.accepts)),
-                None => problems.push(unknown(&path, shown)),
+                None => problems.push(unknown_field(&path, shown)),
             },
         }
     }
@@ -186,11 +185,12 @@ fn read_environment(
     for (name, value) in environment.iter().filter(|(name, _)| name.starts_with("CONSORT_")) {
         if name == "CONSORT_NODES" {
             set_named("nodes", value, name, draft, problems);
-        } else if let Some(field) = FIELDS.iter().find(|field| field.environment() == *name) {
+        } else if let Some(field) = FIELDS.iter().find(|field| field.env_name() == *name) {
             set(field, value, name, draft, problems);
         } else if !OTHER_VARIABLES.contains(&name.as_str()) {
-            // Not an error: container platforms put variables of their own beside ours (CONSORT_SERVICE_HOST).
-            let names: Vec<String> = FIELDS.iter().map(Field::environment).collect();
+            // Not an error, because container platforms set their own variables with this prefix
+            // (CONSORT_SERVICE_HOST).
+            let names: Vec<String> = FIELDS.iter().map(Field::env_name).collect();
             let near = nearest(name, names.iter().map(String::as_str)).unwrap_or("CONSORT_NAME");
             warnings.push(format!(
                 "environment variable {name} is no field and was ignored; the nearest is {near}"
@@ -213,7 +213,7 @@ fn set_named(path: &str, value: &str, shown: &str, draft: &mut Draft, problems: 
     }
     match find(path) {
         Some(field) => set(field, value, shown, draft, problems),
-        None => problems.push(unknown(path, shown)),
+        None => problems.push(unknown_field(path, shown)),
     }
 }
 
@@ -228,7 +228,7 @@ fn find(path: &str) -> Option<&'static Field> {
     FIELDS.iter().find(|field| field.path == path)
 }
 
-fn unknown(path: &str, shown: &str) -> String {
+fn unknown_field(path: &str, shown: &str) -> String {
     let paths = FIELDS.iter().map(|field| field.path).chain(["nodes"]);
     match nearest(path, paths) {
         Some(near) => format!("unknown field {shown}; did you mean {near}?"),
@@ -236,7 +236,7 @@ fn unknown(path: &str, shown: &str) -> String {
     }
 }
 
-/// The candidate that needs the fewest edits to become `text`; without its section, if that is nearer.
+/// The candidate with the smallest edit distance to `text`, ignoring sections if that gives a closer match.
 pub(super) fn nearest<'a>(text: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let last = |path: &str| path.rsplit('.').next().unwrap_or_default().to_ascii_lowercase();
     candidates.min_by_key(|candidate| {

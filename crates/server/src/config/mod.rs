@@ -1,11 +1,10 @@
-//! What a node is told at its start.
+//! The node's startup configuration.
 //!
-//! Three sources, each going over the one before: a TOML file, the environment (`CONSORT_...`), flags
-//! (`--set field=value`). Every field is a row of the table in [`field`], which holds its name, what follows from its
-//! value, what it accepts and how it is read and printed; so the file, the environment, the flags, `CONFIG` printing and
-//! the messages cannot disagree. A [`Config`] that [`load()`] gave out has been validated: fields agree with one another.
-//!
-//! Where to read next: [`field`] (the table), [`load()`] (precedence and unknown names), [`validate`] (the arithmetic).
+//! There are three sources, each overriding the previous one: a TOML file, the environment (`CONSORT_...`)
+//! and flags (`--set field=value`). Every field is a row of the table in [`field`], with its name,
+//! documentation, accepted values, parser and printer, so the sources, the printed configuration and the
+//! error messages cannot disagree. A [`Config`] returned by [`load()`] has passed the cross-field checks in
+//! [`validate`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,14 +23,13 @@ pub mod units;
 mod validate;
 
 pub use load::{ConfigError, Loaded, Sources, load};
-pub use nodes::MOST_WEIGHT;
+pub use nodes::MAX_WEIGHT;
 
-/// Where somebody listens: a host name or IP address, and a port.
+/// A host name or IP address, and a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
     /// A host name or an IP address (an IPv6 address without brackets).
     pub host: String,
-    /// The TCP port.
     pub port: u16,
 }
 
@@ -41,7 +39,7 @@ impl Address {
         Address { host: "127.0.0.1".into(), port }
     }
 
-    /// Reads `host:port`, `1.2.3.4:port` or `[::1]:port`.
+    /// Parses `host:port`, `1.2.3.4:port` or `[::1]:port`.
     pub fn parse(text: &str) -> Option<Address> {
         let (host, port) = text.trim().rsplit_once(':')?;
         let host = match host.strip_prefix('[') {
@@ -67,112 +65,99 @@ impl fmt::Display for Address {
     }
 }
 
-/// A node of the cluster as the configuration names it.
+/// A node's entry in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeConfig {
-    /// The name, unique in the cluster.
+    /// Unique in the cluster.
     pub name: String,
-    /// Where it takes clients. Told to cluster clients as it stands here, so it must be reachable for them.
+    /// The address for clients. It is advertised verbatim to cluster clients, so they must be able to reach
+    /// it.
     pub client: Address,
-    /// Where it takes its peers.
+    /// The address for peers.
     pub peer: Address,
-    /// What fails together is one zone. May be empty.
+    /// The failure domain. May be empty.
     pub zone: String,
-    /// Its share of partitions and leaderships, relative to the others.
+    /// The node's relative share of partitions and leaderships.
     pub weight: u32,
 }
 
-/// What belongs in clusters to try out alone.
+/// Settings for test clusters only.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Development {
-    /// Whoever may run commands may cut this node off from others.
+    /// Allows clients to inject faults into this node's peer links.
     pub faults: bool,
-    /// Where the process answers HTTP that started this node; the page offers what that can do.
+    /// The HTTP address of the process that started this node. The status page offers its controls.
     pub control: Option<Address>,
 }
 
-/// Everything that a node is told. What each field means and what follows from its value is said once, in
-/// [`field::FIELDS`].
+/// A node's configuration. Each field is documented for operators in [`field::FIELDS`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The name of the cluster; peers of another name are turned away at the handshake.
+    /// The cluster name. The handshake rejects peers with a different one.
     pub cluster: String,
-    /// The name of this node, one of those in `nodes`.
+    /// The name of this node, which is one of `nodes`.
     pub node: String,
-    /// The founders of the cluster (or this node alone, if it joined later), this one among them, sorted by name: the first placement follows from their order, which
-    /// must not depend on how a file happens to list them.
+    /// The founders, including this node, or only this node if it joined later. Sorted by name, because the
+    /// initial placement depends on the order and must not vary between files.
     pub nodes: Vec<NodeConfig>,
-    /// The folder that holds everything this node must remember.
+    /// The data folder.
     pub data: PathBuf,
-    /// Where clients are listened for.
     pub listen_client: Address,
-    /// Where peers are listened for.
     pub listen_peer: Address,
-    /// Where HTTP is answered: the page, metrics, health; `None`: nowhere.
+    /// The HTTP address for the status page, metrics and health checks; `None` disables them.
     pub listen_admin: Option<Address>,
-    /// How many partitions the slots are cut into. Fixed when the cluster is made.
+    /// The initial number of partitions.
     pub partitions: u32,
-    /// On how many nodes each partition lives, at first.
+    /// The initial number of replicas of each partition.
     pub replication_factor: usize,
-    /// Worker threads.
+    /// The number of worker threads.
     pub workers: usize,
-    /// What clients must say in `AUTH`; `None`: nothing.
+    /// The password for `AUTH`, if any.
     pub password: Option<String>,
-    /// Which connections are told who leads a slot instead of being served through this node.
+    /// Which connections are redirected to a slot's leader instead of having their requests forwarded.
     pub redirect: Redirect,
     /// Which keys `DBSIZE`, `KEYS` and `SCAN` cover.
     pub scan_scope: ScanScope,
-    /// What holds for connections that have selected a database number: all numbers are the one database.
+    /// The profile for each database number. All numbers refer to the same database.
     pub select_profiles: BTreeMap<u32, Profile>,
-    /// From so many reads a second for each copy on others are made for reads alone; 0: never.
+    /// The reads per second and replica at which a read replica is added; 0 means never.
     pub hot_reads: u32,
     /// Whether reads may rely on this node's monotonic clock.
     pub lease_reads: bool,
-    /// What peers must prove to know; `None`: nothing.
+    /// The shared secret that authenticates peers, if any.
     pub peer_secret: Option<String>,
-    /// What clients may cost.
     pub limits: Limits,
-    /// How long things may take.
     pub timing: Timing,
-    /// How the log is kept.
     pub storage: Storage,
-    /// What is remembered of `IDEMPOTENT` tokens.
     pub tokens: Tokens,
-    /// What is held for replicas elsewhere that cannot be reached.
     pub hints: Hints,
-    /// How the cluster changes its shape.
     pub membership: Membership,
-    /// For clusters to try out.
     pub development: Development,
-    /// What is logged to standard error: a level, or directives like `info,server=debug`.
+    /// The filter for the log on standard error: a level, or directives such as `info,server=debug`.
     pub log: String,
 }
 
 /// Which connections get `MOVED` for a slot that another node leads. All others are served by forwarding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Redirect {
-    /// None.
     Never,
-    /// Those that have shown that they know about slots: `CLUSTER SLOTS`, `CLUSTER SHARDS`, `READONLY`, `READWRITE` or
-    /// `ASKING` came on them.
+    /// Connections that have sent `CLUSTER SLOTS`, `CLUSTER SHARDS`, `READONLY`, `READWRITE` or `ASKING`.
     Aware,
-    /// All, as in Redis Cluster.
+    /// All connections, as in Redis Cluster.
     Always,
 }
 
 impl Redirect {
-    /// Each with its name in the configuration.
+    /// The variants and their names in the configuration.
     pub const NAMES: [(&'static str, Redirect); 3] =
         [("never", Redirect::Never), ("aware", Redirect::Aware), ("always", Redirect::Always)];
 
-    /// By name.
     pub fn parse(name: &str) -> Option<Redirect> {
-        Redirect::NAMES.iter().find(|(known, _)| *known == name).map(|(_, redirect)| *redirect)
+        Redirect::NAMES.iter().find(|(candidate, _)| *candidate == name).map(|(_, redirect)| *redirect)
     }
 
-    /// The name.
     pub fn name(self) -> &'static str {
-        Redirect::NAMES.iter().find(|(_, known)| *known == self).map_or("", |(name, _)| name)
+        Redirect::NAMES.iter().find(|(_, candidate)| *candidate == self).map_or("", |(name, _)| name)
     }
 }
 
@@ -186,7 +171,6 @@ pub enum ScanScope {
 }
 
 impl ScanScope {
-    /// By name.
     pub fn parse(name: &str) -> Option<ScanScope> {
         [ScanScope::Cluster, ScanScope::Node].into_iter().find(|scope| scope.name() == name)
     }
@@ -200,82 +184,81 @@ impl ScanScope {
     }
 }
 
-/// What clients may cost.
+/// Limits on the resources that clients use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Connections at once; one more gets `ERR max number of clients reached`.
+    /// The maximum number of connections. Further ones get `ERR max number of clients reached`.
     pub max_clients: usize,
-    /// The longest bulk string, in bytes.
+    /// The maximum length of a bulk string.
     pub bulk_bytes: usize,
-    /// The longest request, in bytes.
+    /// The maximum length of a request.
     pub request_bytes: usize,
-    /// Bytes of replies that wait for one slow client before it is cut off.
+    /// The unsent reply bytes at which a slow client is disconnected.
     pub output_buffer_bytes: usize,
-    /// Commands of one connection under way at once; more wait unread.
+    /// The maximum number of commands in flight per connection. Further ones are not read.
     pub in_flight: usize,
-    /// A connection without a command for this long is closed; zero: never.
+    /// Connections idle for this long are closed; zero means never.
     pub idle_timeout: Duration,
 }
 
-/// How long things may take.
+/// Timeouts and intervals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// The shortest time without a leader before an election.
+    /// The minimum time without a leader before an election.
     pub election_timeout: Duration,
-    /// How often a leader says that it is there.
+    /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
-    /// How long a client's command may take before it is refused or unknown.
+    /// The time after which a command fails as refused or unknown.
     pub request_timeout: Duration,
-    /// How long a write waits at the most for those of other clients.
+    /// The maximum time that a write waits to share a batch with other clients' writes.
     pub commit_delay: Duration,
-    /// How often at the most asynchronous replicas are sent new writes.
+    /// The minimum interval between shipments to asynchronous replicas.
     pub ship_interval: Duration,
 }
 
-/// How the log is kept.
+/// Log storage settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Storage {
-    /// A partition whose log holds more bytes than this takes a snapshot.
+    /// A partition takes a snapshot when its log exceeds this size.
     pub snapshot_log_bytes: u64,
     /// The size of a log segment.
     pub segment_bytes: u64,
 }
 
-/// How the cluster changes its shape.
+/// Settings for node replacement and moves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Membership {
-    /// A node that is silent for this long is replaced by others; zero: never.
+    /// A node that is silent for this long is replaced; zero means never.
     pub replace_after: Duration,
-    /// How many partitions are moved at a time.
+    /// The maximum number of concurrent moves.
     pub moves_at_once: u32,
-    /// How fast each of them is copied at the most; 0: as fast as it goes.
+    /// The rate limit of each move; 0 means unlimited.
     pub move_bytes_per_second: u64,
 }
 
-/// What is remembered of `IDEMPOTENT` tokens.
+/// Retention of `IDEMPOTENT` tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tokens {
-    /// How long.
     pub retention: Duration,
-    /// How many a partition remembers.
+    /// The maximum number of tokens per partition.
     pub limit: usize,
 }
 
-/// What a node holds for replicas that cannot be reached, in keyspaces with `SLOPPY yes`.
+/// Limits on the hints stored for unreachable replicas in keyspaces with `SLOPPY yes`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hints {
-    /// The most bytes, for each group of a keyspace.
+    /// The maximum size for each group.
     pub bytes: u64,
-    /// For how long a replica may be silent.
+    /// How long hints are stored for a silent replica.
     pub window: Duration,
 }
 
 impl Config {
-    /// Can a cluster be founded with this? Who joins one, or was in one before, does not go by it.
+    /// Checks that this configuration can found a cluster. It does not apply to nodes that join or restart.
     ///
     /// # Errors
-    /// There are to be more copies than nodes.
-    pub fn can_found(&self) -> Result<(), String> {
+    /// Fails if the replication factor exceeds the number of nodes.
+    pub fn check_founding(&self) -> Result<(), String> {
         let (factor, nodes) = (self.replication_factor, self.nodes.len());
         match factor > nodes {
             true => Err(format!(
@@ -296,8 +279,8 @@ impl Config {
             .expect("a validated configuration names its node")
     }
 
-    /// The configuration as a TOML file that [`load()`] reads back to the same, each field with its meaning before it
-    /// when `explained`. Secrets are printed as they are when `secrets`, else left out.
+    /// Prints the configuration as TOML that [`load()`] reads back unchanged. `explained` adds a comment
+    /// before each field. Secrets are omitted unless `secrets` is set.
     pub fn to_toml(&self, explained: bool, secrets: bool) -> String {
         field::print(self, explained, secrets)
     }

@@ -1,15 +1,15 @@
-//! The list of nodes, in its two spellings: `[[nodes]]` in the file, and one line for the environment and flags
+//! Parses the list of nodes: `[[nodes]]` in the file, or one line in the environment and flags
 //! (`n1=10.0.0.1:7000/10.0.0.1:17000, n2=...`: name, client address, peer address).
 
 use super::{Address, NodeConfig, redact};
 
-/// What is accepted, for messages.
+/// Describes the one-line form in error messages.
 pub const ACCEPTS: &str = "name=client-address/peer-address for each node, separated by commas, such as \
      n1=10.0.0.1:7000/10.0.0.1:17000,n2=10.0.0.2:7000/10.0.0.2:17000";
 
 const KEYS: [&str; 5] = ["name", "client", "peer", "zone", "weight"];
 
-/// Reads the one-line spelling.
+/// Parses the one-line form.
 pub fn parse_line(text: &str) -> Option<Vec<NodeConfig>> {
     text.split(',').filter(|part| !part.trim().is_empty()).map(parse_one).collect()
 }
@@ -26,7 +26,7 @@ fn parse_one(text: &str) -> Option<NodeConfig> {
     })
 }
 
-/// Reads `[[nodes]]`; each message names the entry, the field, the value and what is accepted.
+/// Parses `[[nodes]]`. Each problem names the entry, the field, the value and what is accepted.
 pub fn parse_table(value: &toml::Value, problems: &mut Vec<String>) -> Vec<NodeConfig> {
     let Some(entries) = value.as_array() else {
         match value.as_str().and_then(parse_line) {
@@ -81,7 +81,7 @@ fn parse_entry(number: usize, entry: &toml::Value, problems: &mut Vec<String>) -
     let (client, peer) = (parse("client", client), parse("peer", peer));
     let zone = match table.get("zone") {
         None => String::new(),
-        Some(toml::Value::String(text)) if is_zone(text) => text.clone(),
+        Some(toml::Value::String(text)) if is_valid_zone(text) => text.clone(),
         Some(other) => {
             let other = redact::toml_value(other);
             problems.push(format!("zone of entry {number} of nodes is {other}; accepted: up to 64 letters, digits, '.', '_' or '-'"));
@@ -90,11 +90,11 @@ fn parse_entry(number: usize, entry: &toml::Value, problems: &mut Vec<String>) -
     };
     let weight = match table.get("weight") {
         None => 1,
-        Some(toml::Value::Integer(weight)) if (0..=MOST_WEIGHT).contains(weight) => *weight as u32,
+        Some(toml::Value::Integer(weight)) if (0..=MAX_WEIGHT).contains(weight) => *weight as u32,
         Some(other) => {
             let other = redact::toml_value(other);
             problems.push(format!(
-                "weight of entry {number} of nodes is {other}; accepted: a number from 0 to {MOST_WEIGHT}"
+                "weight of entry {number} of nodes is {other}; accepted: a number from 0 to {MAX_WEIGHT}"
             ));
             return None;
         }
@@ -102,10 +102,9 @@ fn parse_entry(number: usize, entry: &toml::Value, problems: &mut Vec<String>) -
     Some(NodeConfig { name: name?, client: client?, peer: peer?, zone, weight })
 }
 
-/// The largest weight of a node.
-pub const MOST_WEIGHT: i64 = 1000;
+pub const MAX_WEIGHT: i64 = 1000;
 
-/// What a zone may be called.
-pub fn is_zone(text: &str) -> bool {
+/// Whether the text is a valid zone name.
+pub fn is_valid_zone(text: &str) -> bool {
     text.len() <= 64 && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }

@@ -1,53 +1,52 @@
-//! What holds for the requests of a connection whatever their keyspaces say: how fresh reads are, by how much writes are acknowledged, how many
-//! replicas of leaderless keyspaces are asked.
+//! Per-connection overrides of keyspace options: consistency level, acknowledgement level and leaderless
+//! quorums.
 //!
-//! A client says it with `CLIENT CONSISTENCY`, `CLIENT ACK` and `CLIENT QUORUM`. For one that can send no command that Redis has not, the number of a
-//! database (`select.profiles`) or its user (`ACL SETUSER`) stands for it, as rules: `consistency=`, `ack=`, `r=` and `w=`. The client's own word
-//! comes before the number's, and that before the user's.
+//! A client sets them with `CLIENT CONSISTENCY`, `CLIENT ACK` and `CLIENT QUORUM`. For clients limited to
+//! Redis commands, a database number (`select.profiles`) or a user (`ACL SETUSER`) can carry them as the
+//! rules `consistency=`, `ack=`, `r=` and `w=`. The client's own setting takes precedence over the
+//! database's, and that over the user's.
 
 use bytes::Bytes;
 use consort_raft::group::Acknowledgement;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::replica_set::{Level, Quorum};
 
-/// What is to hold. What is `None` is as the keyspace says.
+/// A set of overrides. `None` leaves the keyspace's option in force.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Profile {
-    /// How fresh reads are.
     pub consistency: Option<Consistency>,
-    /// By how much writes are acknowledged.
     pub acknowledgement: Option<Acknowledgement>,
-    /// How many replicas of leaderless keyspaces are asked.
+    /// Read and write quorums for leaderless keyspaces.
     pub quorum: Quorum,
 }
 
 impl Profile {
-    /// The rules that make it.
-    pub fn words(&self) -> impl Iterator<Item = String> {
-        let spelled = |name: String| name.to_ascii_lowercase().replace(' ', ":");
-        let consistency = self.consistency.map(|level| format!("consistency={}", spelled(level.name())));
+    /// The rules that describe this profile.
+    pub fn rules(&self) -> impl Iterator<Item = String> {
+        let to_rule_value = |name: String| name.to_ascii_lowercase().replace(' ', ":");
+        let consistency =
+            self.consistency.map(|level| format!("consistency={}", to_rule_value(level.name())));
         let acknowledgement = self.acknowledgement.map(|acknowledgement| {
-            format!("ack={}", spelled(crate::command::keyspace::spelled(acknowledgement)))
+            format!("ack={}", to_rule_value(crate::command::keyspace::format_ack_level(acknowledgement)))
         });
-        let read = self.quorum.read.map(|level| format!("r={}", spelled(level.name())));
-        let write = self.quorum.write.map(|level| format!("w={}", spelled(level.name())));
+        let read = self.quorum.read.map(|level| format!("r={}", to_rule_value(level.name())));
+        let write = self.quorum.write.map(|level| format!("w={}", to_rule_value(level.name())));
         [consistency, acknowledgement, read, write].into_iter().flatten()
     }
 
-    /// The quorum, if it says anything.
+    /// The quorum override, if any.
     pub fn quorum(&self) -> Option<Quorum> {
         (self.quorum != Quorum::default()).then_some(self.quorum)
     }
 
-    /// Takes one more rule.
+    /// Applies one rule.
     ///
     /// # Errors
-    ///
-    /// Why it is none.
+    /// Explains why the rule is invalid.
     pub fn set(&mut self, rule: &[u8]) -> Result<(), String> {
         let text = std::str::from_utf8(rule).map_err(|_| "Syntax error")?;
         let (name, value) = text.split_once('=').ok_or("Syntax error")?;
-        let words: Vec<Bytes> =
+        let rules: Vec<Bytes> =
             value.split(':').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
         let is_default = value.eq_ignore_ascii_case("default");
         let count = || match Level::parse(value.as_bytes()) {
@@ -57,8 +56,8 @@ impl Profile {
         };
         match &name.to_ascii_lowercase()[..] {
             "consistency" if is_default => self.consistency = None,
-            "consistency" => match Consistency::parse(&words) {
-                Some((level, taken)) if taken == words.len() => self.consistency = Some(level),
+            "consistency" => match Consistency::parse(&rules) {
+                Some((level, consumed)) if consumed == rules.len() => self.consistency = Some(level),
                 _ => {
                     return Err(
                         "consistency= takes strong, bounded:<ms>, session, eventual or default".into()
@@ -66,8 +65,8 @@ impl Profile {
                 }
             },
             "ack" if is_default => self.acknowledgement = None,
-            "ack" => match crate::command::keyspace::acknowledgement(&words) {
-                Ok((acknowledgement, taken)) if taken == words.len() => {
+            "ack" => match crate::command::keyspace::parse_ack_level(&rules) {
+                Ok((acknowledgement, consumed)) if consumed == rules.len() => {
                     self.acknowledgement = Some(acknowledgement)
                 }
                 _ => return Err("ack= takes async, semi-sync:<replicas>, sync or default".into()),
@@ -79,7 +78,7 @@ impl Profile {
         Ok(())
     }
 
-    /// What this one does not say, that one says.
+    /// Fills unset fields from `other`.
     pub fn or(self, other: &Profile) -> Profile {
         Profile {
             consistency: self.consistency.or(other.consistency),

@@ -1,12 +1,12 @@
 //! Keeps secrets out of messages about the configuration.
 //!
-//! A secret may stand anywhere in a wrong configuration: unquoted, in a table or an array, in a URL given as
-//! an address, or in a string that lacks its closing quote.
+//! An invalid configuration may contain a secret anywhere: unquoted, in a table or an array, in a URL given
+//! as an address, or in a string that lacks its closing quote.
 
 use consort_resp::Printable;
 pub(crate) use consort_resp::redact::{HIDDEN, name, value};
 
-/// A rejected TOML value. What could hold a secret is only named.
+/// A rejected TOML value. Values that could contain a secret are described only by their type.
 pub(super) fn toml_value(found: &toml::Value) -> String {
     match found {
         toml::Value::Table(_) => "a table".into(),
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn no_mistake_in_a_file_shows_a_secret() {
+    fn file_errors_do_not_leak_secrets() {
         let in_file = |text| problems(Sources { file: Some(("f", text)), ..Sources::default() });
         assert!(in_file("workers = 1\npassword = hunter2").starts_with("f: not TOML: line 2, column 12: "));
         for text in [
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn no_mistake_in_a_flag_or_a_variable_shows_a_secret() {
+    fn flag_and_environment_errors_do_not_leak_secrets() {
         for (name, value) in
             [("password:hunter2", ""), ("listen.peer", ":hunter2@a:1"), ("nodes", "hunter2@")]
         {

@@ -1,4 +1,4 @@
-//! What `CONFIG SET` may change while the node runs.
+//! Settings that `CONFIG SET` can change at run time.
 
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
@@ -6,19 +6,18 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use crate::base::stats::Counter;
 use crate::config::{Config, Redirect, ScanScope};
 
-/// The numbers and the password that may change at run time. They begin as the configuration says and are forgotten
-/// when the node stops.
+/// Runtime settings. They start from the configuration and are not persisted.
 #[derive(Debug, Default)]
 pub struct Settings {
-    /// Connections at once.
+    /// The maximum number of connections.
     pub max_clients: Counter,
-    /// The longest bulk string, in bytes; holds for connections made after a change.
+    /// The maximum length of a bulk string. A change applies only to new connections.
     pub bulk_bytes: Counter,
-    /// Bytes of replies that wait for one slow client before it is cut off.
+    /// The reply bytes that may queue for a slow client before it is disconnected.
     pub output_buffer_bytes: Counter,
-    /// A connection without a command for this long is closed; zero: never. In milliseconds.
+    /// A connection that is idle for this long is closed; zero disables the timeout.
     pub idle_timeout_ms: Counter,
-    /// How long a client's command may take before it is refused or unknown, in milliseconds.
+    /// How long a command may take before it is refused or unknown.
     pub request_timeout_ms: Counter,
     redirect: AtomicU8,
     scans_by_node: AtomicBool,
@@ -26,7 +25,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// What the configuration says.
+    /// Takes the initial values from the configuration.
     pub fn new(config: &Config) -> Settings {
         let settings = Settings::default();
         settings.max_clients.set(config.limits.max_clients as u64);
@@ -40,7 +39,7 @@ impl Settings {
         settings
     }
 
-    /// Which connections are told who leads a slot.
+    /// Which connections are redirected to a slot's leader.
     pub fn redirect(&self) -> Redirect {
         Redirect::NAMES[usize::from(self.redirect.load(Ordering::Relaxed))].1
     }
@@ -55,18 +54,19 @@ impl Settings {
         self.scans_by_node.store(scope == ScanScope::Node, Ordering::Relaxed);
     }
 
-    /// Sets which connections are told who leads a slot.
+    /// Sets which connections are redirected to a slot's leader.
     pub fn set_redirect(&self, redirect: Redirect) {
-        let place = Redirect::NAMES.iter().position(|(_, known)| *known == redirect);
-        self.redirect.store(place.unwrap_or_default() as u8, Ordering::Relaxed);
+        let index = Redirect::NAMES.iter().position(|(_, known)| *known == redirect);
+        self.redirect.store(index.unwrap_or_default() as u8, Ordering::Relaxed);
     }
 
-    /// Sets what [`Settings::password`] gives; the password itself is that of a [user](crate::acl::Users::set_password).
+    /// Sets the value reported by [`Settings::password`]. Authentication uses the
+    /// [user's](crate::state::acl::Users::set_password) password.
     pub fn set_password(&self, password: Option<String>) {
         *self.password.write().unwrap_or_else(|poisoned| poisoned.into_inner()) = password;
     }
 
-    /// The password of the configuration, for `CONFIG GET requirepass`.
+    /// The configured password, for `CONFIG GET requirepass`.
     pub fn password(&self) -> Option<String> {
         self.password.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
     }

@@ -1,9 +1,9 @@
-//! Messages of configuration errors, and that a printed configuration is read back to the same.
+//! Tests of configuration error messages and of the print-and-load round trip.
 
 use crate::config::field::FIELDS;
 use crate::config::{Address, Config, ConfigError, Loaded, Sources, load};
 
-const THREE: &str = r#"
+const THREE_NODES: &str = r#"
 name = "n2"
 #extra
 [[nodes]]
@@ -20,12 +20,15 @@ client = "127.0.0.1:7003"
 peer = "127.0.0.1:8003"
 "#;
 
-fn with(extra: &str) -> Result<Loaded, ConfigError> {
-    load(Sources { file: Some(("consort.toml", &THREE.replace("#extra", extra))), ..Sources::default() })
+fn load_with(extra: &str) -> Result<Loaded, ConfigError> {
+    load(Sources {
+        file: Some(("consort.toml", &THREE_NODES.replace("#extra", extra))),
+        ..Sources::default()
+    })
 }
 
 fn problem(extra: &str) -> String {
-    with(extra).expect_err("is wrong").to_string()
+    load_with(extra).expect_err("is wrong").to_string()
 }
 
 fn pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
@@ -33,8 +36,8 @@ fn pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[test]
-fn defaults_are_valid_and_listen_where_the_node_is_announced() {
-    let Loaded { config, warnings } = with("").expect("valid");
+fn defaults_are_valid_and_listen_on_advertised_addresses() {
+    let Loaded { config, warnings } = load_with("").expect("valid");
     assert_eq!(warnings, Vec::<String>::new());
     assert_eq!((config.partitions, config.replication_factor, config.workers), (12, 3, 1));
     assert_eq!(config.listen_client, Address::loopback(7002));
@@ -42,7 +45,7 @@ fn defaults_are_valid_and_listen_where_the_node_is_announced() {
 }
 
 #[test]
-fn without_any_source_a_cluster_of_one() {
+fn default_is_a_single_node_cluster() {
     let config = load(Sources::default()).expect("valid").config;
     assert_eq!(config.nodes.len(), 1);
     assert_eq!(config.replication_factor, 1);
@@ -50,10 +53,10 @@ fn without_any_source_a_cluster_of_one() {
 }
 
 #[test]
-fn flags_go_over_environment_goes_over_file() {
+fn flags_override_environment_which_overrides_file() {
     let environment = pairs(&[("CONSORT_PARTITIONS", "5"), ("CONSORT_WORKERS", "4"), ("HOME", "/root")]);
     let flags = pairs(&[("workers", "3")]);
-    let text = format!("partitions = 7\nworkers = 2\ncluster = \"file\"\n{THREE}");
+    let text = format!("partitions = 7\nworkers = 2\ncluster = \"file\"\n{THREE_NODES}");
     let config = load(Sources { file: Some(("f", &text)), environment: &environment, flags: &flags })
         .expect("valid")
         .config;
@@ -61,19 +64,19 @@ fn flags_go_over_environment_goes_over_file() {
 }
 
 #[test]
-fn a_wrong_value_names_field_value_and_what_is_accepted() {
+fn error_names_field_value_and_accepted_values() {
     assert_eq!(
         problem("partitions = 0"),
         "consort.toml: partitions is \"0\"; accepted: a number from 1 to 16384"
     );
     let environment = pairs(&[("CONSORT_TIMING_HEARTBEAT", "60")]);
-    let error = load(Sources { file: Some(("f", THREE)), environment: &environment, flags: &[] });
+    let error = load(Sources { file: Some(("f", THREE_NODES)), environment: &environment, flags: &[] });
     assert_eq!(
         error.expect_err("has no unit").to_string(),
         "CONSORT_TIMING_HEARTBEAT is \"60\"; accepted: a duration from 5ms to 20s"
     );
     let flags = pairs(&[("limits.bulk_bytes", "1TB")]);
-    let error = load(Sources { file: Some(("f", THREE)), environment: &[], flags: &flags });
+    let error = load(Sources { file: Some(("f", THREE_NODES)), environment: &[], flags: &flags });
     assert_eq!(
         error.expect_err("is too much").to_string(),
         "--set limits.bulk_bytes is \"1TB\"; accepted: a size from 1KiB to 512MiB"
@@ -106,11 +109,11 @@ fn an_unknown_field_suggests_the_nearest() {
     assert_eq!(error.to_string(), "unknown field --set worker; did you mean workers?");
 }
 
-/// They would not hear `UNKNOWN`, and some of them write again then.
+/// A client that times out first never sees `UNKNOWN`, and may retry the write.
 #[test]
-fn by_default_a_node_answers_before_client_libraries_give_up() {
+fn default_request_timeout_is_below_client_timeouts() {
     let redis_py = std::time::Duration::from_secs(5);
-    assert!(with("").expect("valid").config.timing.request_timeout < redis_py * 9 / 10);
+    assert!(load_with("").expect("valid").config.timing.request_timeout < redis_py * 9 / 10);
 }
 
 #[test]
@@ -122,13 +125,13 @@ fn an_unknown_environment_variable_is_only_a_warning() {
 }
 
 #[test]
-fn all_problems_are_told_at_once() {
+fn all_problems_are_reported_at_once() {
     let text = problem("partitions = -1\nworkers = \"many\"\nlog = \"loud\"");
     assert_eq!(text.lines().count(), 3, "{text}");
 }
 
 #[test]
-fn fields_that_disagree_come_with_the_arithmetic() {
+fn cross_field_errors_show_the_arithmetic() {
     assert_eq!(
         problem("[timing]\nelection_timeout = \"100ms\""),
         "timing.election_timeout is 100ms and timing.heartbeat is 60ms; accepted: an election timeout of at least 3 \
@@ -136,7 +139,7 @@ fn fields_that_disagree_come_with_the_arithmetic() {
     );
     assert!(problem("workers = 13").contains("accepted: workers from 1 to 12"));
     assert!(problem("[limits]\nbulk_bytes = \"200MiB\"").contains("accepted: request_bytes of at least"));
-    let warnings = with("replication_factor = 2").expect("allowed").warnings;
+    let warnings = load_with("replication_factor = 2").expect("allowed").warnings;
     assert_eq!(
         warnings,
         ["replication_factor is 2: a majority is 2, so 0 nodes may fail, no more than with 1"]
@@ -144,13 +147,13 @@ fn fields_that_disagree_come_with_the_arithmetic() {
 }
 
 #[test]
-fn how_many_copies_there_are_is_for_founders() {
-    let founder = with("replication_factor = 3").expect("valid").config;
-    assert_eq!(founder.can_found(), Ok(()));
+fn replication_factor_is_checked_only_when_founding() {
+    let founder = load_with("replication_factor = 3").expect("valid").config;
+    assert_eq!(founder.check_founding(), Ok(()));
     let alone = "replication_factor = 3\n[[nodes]]\nname = \"n4\"\nclient = \"a:1\"\npeer = \"a:2\"";
-    let newcomer = load(Sources { file: Some(("f", alone)), ..Sources::default() }).expect("valid").config;
+    let joiner = load(Sources { file: Some(("f", alone)), ..Sources::default() }).expect("valid").config;
     assert_eq!(
-        newcomer.can_found().expect_err("it has no others"),
+        joiner.check_founding().expect_err("it has no others"),
         "replication_factor is 3, but [[nodes]] has 1 entries; accepted: 1 to 1, or more nodes"
     );
 }
@@ -161,24 +164,24 @@ fn nodes_are_checked() {
         load(Sources { file: Some(("f", text)), ..Sources::default() }).expect_err("is wrong").to_string()
     };
     assert_eq!(
-        file(&THREE.replacen("name = \"n2\"", "name = \"n4\"", 1)),
+        file(&THREE_NODES.replacen("name = \"n2\"", "name = \"n4\"", 1)),
         "name is \"n4\"; accepted: one of the names under [[nodes]]: n1, n2, n3 (the nearest is n1)"
     );
     assert_eq!(
-        file(&THREE.replacen("name = \"n2\"", "", 1)),
+        file(&THREE_NODES.replacen("name = \"n2\"", "", 1)),
         "name is not set; accepted: one of the names under [[nodes]]: n1, n2, n3"
     );
     assert!(
-        file(&THREE.replace("8003", "7001"))
+        file(&THREE_NODES.replace("8003", "7001"))
             .contains("peer of node n3 is 127.0.0.1:7001, which is also client")
     );
-    assert!(file(&THREE.replace("\"n3\"", "\"n1\"")).contains("two entries of nodes have the name n1"));
+    assert!(file(&THREE_NODES.replace("\"n3\"", "\"n1\"")).contains("two entries of nodes have the name n1"));
     assert_eq!(
-        file(&THREE.replace("127.0.0.1:8003", "8003")),
+        file(&THREE_NODES.replace("127.0.0.1:8003", "8003")),
         "f: peer of entry 3 of nodes is \"8003\"; accepted: an address such as \"10.0.0.1:7000\""
     );
     assert_eq!(
-        file(&THREE.replace("peer = \"127.0.0.1:8003\"", "pear = 1")),
+        file(&THREE_NODES.replace("peer = \"127.0.0.1:8003\"", "pear = 1")),
         "f: entry 3 of nodes has an unknown field pear; did you mean peer?\n\
          f: entry 3 of nodes has no peer; accepted: an address such as \"10.0.0.1:7000\""
     );
@@ -193,9 +196,9 @@ fn nodes_in_one_line() {
 }
 
 #[test]
-fn what_is_printed_is_read_back() {
+fn printed_configuration_round_trips() {
     let text = "password = 'a\"b'\npeer_secret = \"s\"\nlog = \"info,server=debug\"\n[tokens]\nlimit = 7";
-    let config = with(text).expect("valid").config;
+    let config = load_with(text).expect("valid").config;
     for explained in [false, true] {
         let printed = config.to_toml(explained, true);
         let again = load(Sources { file: Some(("printed", &printed)), ..Sources::default() });
@@ -205,8 +208,8 @@ fn what_is_printed_is_read_back() {
 }
 
 #[test]
-fn every_field_says_what_follows_from_it_and_reads_its_own_print() {
-    let config: Config = with("").expect("valid").config;
+fn every_field_is_documented_and_printable() {
+    let config: Config = load_with("").expect("valid").config;
     for field in FIELDS {
         assert!(field.about.ends_with('.') && field.about.len() > 40, "{}", field.path);
         assert!(!(field.get)(&config).is_empty(), "{}", field.path);

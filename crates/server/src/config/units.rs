@@ -1,11 +1,11 @@
-//! Durations and sizes as people write them: `300ms`, `64MiB`.
+//! Human-readable durations and sizes, such as `300ms` and `64MiB`.
 
 use std::time::Duration;
 
 const DURATIONS: [(&str, u64); 5] =
     [("ms", 1), ("s", 1_000), ("min", 60_000), ("m", 60_000), ("h", 3_600_000)];
 
-/// Binary units under both of their usual names (as Redis reads `mb`), and none for bytes.
+/// All units are binary, including `kb`, `mb` and `gb`, as in Redis.
 const SIZES: [(&str, u64); 8] = [
     ("", 1),
     ("b", 1),
@@ -17,7 +17,7 @@ const SIZES: [(&str, u64); 8] = [
     ("gb", 1 << 30),
 ];
 
-/// Reads `300ms`, `5s`, `10m` (or `10min`), `1h`, and `0`.
+/// Parses `300ms`, `5s`, `10m` (or `10min`), `1h` or `0`.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     if text.trim() == "0" {
         return Some(Duration::ZERO);
@@ -25,12 +25,12 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     parse(text, &DURATIONS).map(Duration::from_millis)
 }
 
-/// Reads `1048576`, `64MiB`, `512mb`, `1gb`; units are binary, in any case.
+/// Parses `1048576`, `64MiB`, `512mb` or `1gb`. Units are binary and case-insensitive.
 pub fn parse_bytes(text: &str) -> Option<u64> {
     parse(text, &SIZES)
 }
 
-/// Writes a duration so that [`parse_duration`] reads it back (whole milliseconds).
+/// The inverse of [`parse_duration`], truncating to whole milliseconds.
 pub fn format_duration(duration: Duration) -> String {
     let ms = duration.as_millis() as u64;
     match ms {
@@ -42,7 +42,7 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// Writes a size so that [`parse_bytes`] reads it back.
+/// The inverse of [`parse_bytes`].
 pub fn format_bytes(bytes: u64) -> String {
     match bytes {
         _ if bytes > 0 && bytes.is_multiple_of(1 << 30) => format!("{}GiB", bytes >> 30),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_is_read_back() {
+    fn formatted_values_round_trip() {
         for ms in [0, 1, 60, 999, 1000, 1001, 60_000, 90_000, 3_600_000] {
             let duration = Duration::from_millis(ms);
             assert_eq!(parse_duration(&format_duration(duration)), Some(duration));

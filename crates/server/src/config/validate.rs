@@ -1,28 +1,28 @@
-//! Fields that must agree: each message names the fields that do not, with the arithmetic and with what would.
+//! Cross-field validation. Each message names the conflicting fields and shows the values that would work.
 
 use super::units::{format_bytes, format_duration};
 use super::{Config, load, redact};
 
-/// Collects what is wrong and what is probably not meant.
+/// Appends errors to `problems` and likely mistakes to `warnings`.
 pub fn validate(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<String>) {
-    nodes(config, problems);
-    copies(config, problems, warnings);
-    timing(config, problems, warnings);
-    limits(config, problems);
+    check_nodes(config, problems);
+    check_replication(config, problems, warnings);
+    check_timing(config, problems, warnings);
+    check_limits(config, problems);
 }
 
-fn nodes(config: &Config, problems: &mut Vec<String>) {
+fn check_nodes(config: &Config, problems: &mut Vec<String>) {
     let names: Vec<&str> = config.nodes.iter().map(|node| node.name.as_str()).collect();
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    let is_wrong = |name: &&&str| !(1..=64).contains(&name.len()) || !name.bytes().all(allowed);
-    for name in names.iter().filter(is_wrong) {
+    let is_invalid = |name: &&&str| !(1..=64).contains(&name.len()) || !name.bytes().all(allowed);
+    for name in names.iter().filter(is_invalid) {
         let name = redact::value(name);
         problems.push(format!(
             "name of a node is \"{name}\"; accepted: 1 to 64 letters, digits, '.', '_' or '-'"
         ));
     }
-    if names.iter().any(|name| is_wrong(&name)) {
-        // The messages below would repeat it.
+    if names.iter().any(|name| is_invalid(&name)) {
+        // The messages below would print the invalid name unredacted.
         return;
     }
     if config.node.is_empty() {
@@ -45,14 +45,14 @@ fn nodes(config: &Config, problems: &mut Vec<String>) {
     }
     let mut addresses = Vec::new();
     for node in &config.nodes {
-        for (what, address) in [("client", &node.client), ("peer", &node.peer)] {
+        for (kind, address) in [("client", &node.client), ("peer", &node.peer)] {
             if let Some((other, _)) = addresses.iter().find(|(_, seen)| *seen == address) {
                 problems.push(format!(
-                    "{what} of node {} is {address}, which is also {other}; each needs its own",
+                    "{kind} of node {} is {address}, which is also {other}; each needs its own",
                     node.name
                 ));
             }
-            addresses.push((format!("{what} of node {}", node.name), address));
+            addresses.push((format!("{kind} of node {}", node.name), address));
         }
     }
     if config.listen_client == config.listen_peer {
@@ -63,7 +63,7 @@ fn nodes(config: &Config, problems: &mut Vec<String>) {
     }
 }
 
-fn copies(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<String>) {
+fn check_replication(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<String>) {
     let factor = config.replication_factor;
     if factor.is_multiple_of(2) {
         warnings.push(format!(
@@ -81,7 +81,7 @@ fn copies(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<String
     }
 }
 
-fn timing(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<String>) {
+fn check_timing(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<String>) {
     let (election, heartbeat) = (config.timing.election_timeout, config.timing.heartbeat);
     if election < heartbeat * 3 {
         problems.push(format!(
@@ -103,16 +103,16 @@ fn timing(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<String
     }
 }
 
-fn limits(config: &Config, problems: &mut Vec<String>) {
+fn check_limits(config: &Config, problems: &mut Vec<String>) {
     let limits = &config.limits;
-    let least = limits.bulk_bytes + (64 << 10);
-    if limits.request_bytes < least {
+    let minimum = limits.bulk_bytes + (64 << 10);
+    if limits.request_bytes < minimum {
         problems.push(format!(
             "limits.request_bytes is {} and limits.bulk_bytes is {}; accepted: request_bytes of at least bulk_bytes + \
              64KiB, that is {}",
             format_bytes(limits.request_bytes as u64),
             format_bytes(limits.bulk_bytes as u64),
-            format_bytes(least as u64),
+            format_bytes(minimum as u64),
         ));
     }
     if limits.output_buffer_bytes < limits.bulk_bytes {

@@ -1,12 +1,14 @@
-//! Which keyspaces this node has gone by: so that it can go by them again when it starts where nobody can tell it the present ones.
+//! The catalogue checkpoint, which lets a node serve after a restart when no catalogue majority is reachable.
 //!
-//! A node knows keyspaces from its own copy of the catalogue. After a start that copy ends wherever its log does, as far as is known to be
-//! committed; that may be less than what the node went by before, and a key of a keyspace that is not in it would be read, and written, where nobody
-//! else looks for it. The file `catalogue.toml` in the data folder says up to where the node has read, and is durable before anything goes by a change
-//! of keyspaces, users or passwords.
-//! So its copy can be brought up to there without anybody else's help ([`Recovered::note_committed`]), and a node whose copy has
-//! come that far knows no less of them than before it stopped: it is where any node is that was cut off meanwhile and did not stop. Other changes,
-//! of which there may be many, are noted now and then: a replica whose part has changed since does not serve until the catalogue is there.
+//! A node learns the keyspaces from its own catalogue replica. After a restart that replica only reaches the
+//! commit index recorded in its log, which may be behind what the node had applied. Keys of a missing
+//! keyspace would then be read and written in the wrong place. So `catalogue.toml` in the data folder records
+//! the applied position, and is durable before any change of keyspaces, users or passwords takes effect.
+//!
+//! The replica can be advanced to that position without help from peers ([`Recovered::advance_commit`]). The
+//! node is then no staler than one that kept running through a network partition. Other changes, which may be
+//! frequent, are checkpointed periodically: a replica whose role has changed since does not serve until the
+//! catalogue is available.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,16 +22,16 @@ use serde::{Deserialize, Serialize};
 use crate::base::small_file::SmallFile;
 use crate::datadir::identity::hexadecimal;
 
-/// The length of the file, whatever it says.
-const BYTES: usize = 256;
+/// The fixed size of the file.
+const FILE_BYTES: usize = 256;
 
-/// What the file says.
+/// The file's contents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Read {
+struct Position {
     /// The catalogue's epoch.
     #[serde(with = "hexadecimal")]
     epoch: u64,
-    /// The entry of its log after which it was that.
+    /// The index of the log entry that produced this epoch.
     #[serde(with = "hexadecimal")]
     index: u64,
     /// That entry's term.
@@ -37,102 +39,101 @@ struct Read {
     term: u64,
 }
 
-/// See the module.
+/// The last applied catalogue position, as stored in the data folder.
 #[derive(Debug)]
-pub struct Known {
-    at_start: Read,
-    noted: Mutex<Noted>,
+pub struct CatalogueCheckpoint {
+    at_start: Position,
+    state: Mutex<State>,
 }
 
-/// What was read since the start.
+/// Progress since startup.
 #[derive(Debug)]
-struct Noted {
+struct State {
     file: SmallFile,
-    /// The catalogue whose keyspaces the file stands for.
+    /// The catalogue whose keyspaces the file covers.
     catalogue: Option<Arc<Catalogue>>,
-    /// What the file says.
-    written: Read,
-    /// What it might say.
-    latest: Read,
+    /// The position on disk.
+    written: Position,
+    /// The newest position, possibly not yet written.
+    latest: Position,
 }
 
-/// The file.
 pub fn path(data: &Path) -> PathBuf {
     data.join("catalogue.toml")
 }
 
-impl Known {
-    /// What a node went by that starts now.
+impl CatalogueCheckpoint {
+    /// Loads the checkpoint at startup.
     ///
     /// # Errors
-    /// The file cannot be read, or is damaged; the text names it.
-    pub fn open(data: &Path) -> Result<Known, String> {
+    /// Fails, naming the file, if it is unreadable or damaged.
+    pub fn open(data: &Path) -> Result<CatalogueCheckpoint, String> {
         let file = path(data);
         let at_start = match fs::read_to_string(&file) {
             Ok(text) => {
                 toml::from_str(&text).map_err(|error| format!("{} is damaged: {error}", file.display()))?
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Read::default(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Position::default(),
             Err(error) => return Err(format!("cannot read {}: {error}", file.display())),
         };
         let text = toml::to_string(&at_start).map_err(|error| error.to_string())?;
-        let file = SmallFile::open(&file, BYTES, &text)?;
-        let noted = Noted { file, catalogue: None, written: at_start, latest: at_start };
-        Ok(Known { at_start, noted: Mutex::new(noted) })
+        let file = SmallFile::open(&file, FILE_BYTES, &text)?;
+        let state = State { file, catalogue: None, written: at_start, latest: at_start };
+        Ok(CatalogueCheckpoint { at_start, state: Mutex::new(state) })
     }
 
-    /// The epoch that a copy of the catalogue has to be of, or of a later one, to say all that this node went by before it stopped. `None`: it had
-    /// never read one.
+    /// The minimum epoch that the local catalogue must reach to cover what the node used before it stopped,
+    /// or `None` if it had never loaded a catalogue.
     pub fn epoch(&self) -> Option<u64> {
         (self.at_start.epoch > 0).then_some(self.at_start.epoch)
     }
 
-    /// What this node had read is committed, whether its log says so or not.
-    pub fn bring_up(&self, recovered: &mut [Recovered]) {
-        let Read { index, term, .. } = self.at_start;
+    /// Marks the checkpointed catalogue entry as committed, even if the log's commit index is behind.
+    pub fn restore_commit(&self, recovered: &mut [Recovered]) {
+        let Position { index, term, .. } = self.at_start;
         let catalogue = recovered.iter_mut().find(|found| found.partition == CATALOGUE);
         catalogue
             .into_iter()
-            .for_each(|found| consort_replication::contract::recovered::note_committed(found, index, term));
+            .for_each(|found| consort_replication::contract::recovered::advance_commit(found, index, term));
     }
 
-    /// This node is about to go by another catalogue, which was that after an entry of its log (index and term).
+    /// Records that the node is about to use `catalogue`, produced by the log entry at `index` and `term`.
     ///
     /// # Errors
-    /// The file cannot be written; the text names it.
-    pub fn note(&self, catalogue: &Arc<Catalogue>, (index, term): (u64, u64)) -> Result<(), String> {
-        let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
-        if catalogue.epoch < noted.latest.epoch {
-            // On the way to what the file says.
+    /// Fails, naming the file, if it cannot be written.
+    pub fn record(&self, catalogue: &Arc<Catalogue>, (index, term): (u64, u64)) -> Result<(), String> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if catalogue.epoch < state.latest.epoch {
+            // Still replaying towards the checkpoint.
             return Ok(());
         }
-        noted.latest = Read { epoch: catalogue.epoch, index, term };
-        let same = noted.catalogue.as_ref().is_some_and(|noted| {
-            noted.keyspaces == catalogue.keyspaces
-                && noted.keyspaces_numbered == catalogue.keyspaces_numbered
-                && (&noted.users, &noted.passwords) == (&catalogue.users, &catalogue.passwords)
+        state.latest = Position { epoch: catalogue.epoch, index, term };
+        let same = state.catalogue.as_ref().is_some_and(|state| {
+            state.keyspaces == catalogue.keyspaces
+                && state.keyspaces_numbered == catalogue.keyspaces_numbered
+                && (&state.users, &state.passwords) == (&catalogue.users, &catalogue.passwords)
         });
         if same {
             return Ok(());
         }
-        self.write(&mut noted)?;
-        noted.catalogue = Some(catalogue.clone());
+        self.write(&mut state)?;
+        state.catalogue = Some(catalogue.clone());
         Ok(())
     }
 
-    /// Makes all that was noted durable.
+    /// Makes the latest recorded position durable.
     ///
     /// # Errors
-    /// The file cannot be written; the text names it.
-    pub fn catch_up(&self) -> Result<(), String> {
-        self.write(&mut self.noted.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Fails, naming the file, if it cannot be written.
+    pub fn flush(&self) -> Result<(), String> {
+        self.write(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn write(&self, noted: &mut Noted) -> Result<(), String> {
-        if noted.latest.epoch > noted.written.epoch {
-            let text = toml::to_string(&noted.latest).map_err(|error| error.to_string())?;
-            noted.file.write(&text)?;
-            noted.written = noted.latest;
+    fn write(&self, state: &mut State) -> Result<(), String> {
+        if state.latest.epoch > state.written.epoch {
+            let text = toml::to_string(&state.latest).map_err(|error| error.to_string())?;
+            state.file.write(&text)?;
+            state.written = state.latest;
         }
         Ok(())
     }
@@ -146,35 +147,44 @@ mod tests {
     use crate::testing::Folder;
 
     #[test]
-    fn what_was_gone_by_is_gone_by_again() {
+    fn checkpoint_survives_a_restart() {
         let folder = Folder::new();
-        let known = Known::open(folder.path()).unwrap();
-        assert_eq!(known.epoch(), None);
+        let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
+        assert_eq!(checkpoint.epoch(), None);
         let mut catalogue = Catalogue { epoch: 5, ..Catalogue::default() };
-        known.note(&Arc::new(catalogue.clone()), (7, 2)).unwrap();
-        // Nothing that says where keys belong has changed.
+        checkpoint.record(&Arc::new(catalogue.clone()), (7, 2)).unwrap();
+        // This change does not affect where keys belong.
         catalogue.epoch = 6;
-        known.note(&Arc::new(catalogue.clone()), (8, 2)).unwrap();
-        assert_eq!(Known::open(folder.path()).unwrap().at_start, Read { epoch: 5, index: 7, term: 2 });
-        known.catch_up().unwrap();
-        assert_eq!(Known::open(folder.path()).unwrap().at_start, Read { epoch: 6, index: 8, term: 2 });
+        checkpoint.record(&Arc::new(catalogue.clone()), (8, 2)).unwrap();
+        assert_eq!(
+            CatalogueCheckpoint::open(folder.path()).unwrap().at_start,
+            Position { epoch: 5, index: 7, term: 2 }
+        );
+        checkpoint.flush().unwrap();
+        assert_eq!(
+            CatalogueCheckpoint::open(folder.path()).unwrap().at_start,
+            Position { epoch: 6, index: 8, term: 2 }
+        );
         (catalogue.epoch, catalogue.keyspaces_numbered) = (7, 1);
-        known.note(&Arc::new(catalogue.clone()), (9, 2)).unwrap();
-        let known = Known::open(folder.path()).unwrap();
-        assert_eq!((known.at_start, known.epoch()), (Read { epoch: 7, index: 9, term: 2 }, Some(7)));
-        // An earlier one, as it is read on the way to that one, does not take its place.
+        checkpoint.record(&Arc::new(catalogue.clone()), (9, 2)).unwrap();
+        let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
+        assert_eq!(
+            (checkpoint.at_start, checkpoint.epoch()),
+            (Position { epoch: 7, index: 9, term: 2 }, Some(7))
+        );
+        // An older catalogue seen during replay does not overwrite the checkpoint.
         catalogue.epoch = 3;
-        known.note(&Arc::new(catalogue), (5, 1)).unwrap();
-        assert_eq!(Known::open(folder.path()).unwrap().epoch(), Some(7));
+        checkpoint.record(&Arc::new(catalogue), (5, 1)).unwrap();
+        assert_eq!(CatalogueCheckpoint::open(folder.path()).unwrap().epoch(), Some(7));
     }
 
     #[test]
-    fn a_log_that_ends_otherwise_is_not_taken_for_committed() {
+    fn mismatched_log_is_not_marked_committed() {
         let folder = Folder::new();
-        let known = Known::open(folder.path()).unwrap();
+        let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
         let catalogue = Catalogue { epoch: 5, ..Catalogue::default() };
-        known.note(&Arc::new(catalogue), (2, 3)).unwrap();
-        let known = Known::open(folder.path()).unwrap();
+        checkpoint.record(&Arc::new(catalogue), (2, 3)).unwrap();
+        let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
         let committed = |terms: &[u64]| {
             let entries = terms.iter().zip(1..).map(|(term, index)| consort_core::Entry {
                 index,
@@ -183,10 +193,10 @@ mod tests {
                 payload: bytes::Bytes::new(),
             });
             let state = HardState { term: 4, commit: 1, ..HardState::default() };
-            let mut found = Recovered::nothing(CATALOGUE);
+            let mut found = Recovered::empty(CATALOGUE);
             (found.entries, found.state) = (entries.collect(), Some(state.encode()));
             let mut found = [found];
-            known.bring_up(&mut found);
+            checkpoint.restore_commit(&mut found);
             HardState::decode(found[0].state.as_ref().unwrap()).unwrap().commit
         };
         assert_eq!(committed(&[3, 3, 4]), 2);

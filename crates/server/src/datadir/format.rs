@@ -1,10 +1,14 @@
-//! Opens a node's data folder: as it is, or freshly formatted - as one of the founders of a new cluster, as a new member of
-//! one that is there, or emptied, for a node that lost its disk.
+//! Opens a node's data folder, formatting it first for a founder, a joining node or a rebuild.
 //!
-//! Formatting writes, in this order: an identity that says it is not finished (for a node that joins, once the cluster has let it in: until then what there was is
-//! good); the answer of the cluster; the shards' folders with their markers and with the states of the replicas that the node begins with; the finished
-//! identity. So a start that finds a finished identity finds, in the log, every replica that this node ever had a part in:
-//! what is not there was never there, and may begin empty.
+//! Formatting writes, in this order:
+//! - an identity marked as unfinished (for a joining node only after admission, so the old contents stay
+//!   valid until then);
+//! - the founding placement or the cluster's reply;
+//! - the shard folders, with their markers and the initial replica states;
+//! - the finished identity.
+//!
+//! With a finished identity, the log therefore contains every replica that this node ever took part in. A
+//! replica that is absent never existed here and may start empty.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,79 +24,79 @@ use consort_storage::{FolderLock, RealDisk};
 use crate::base::clock::wall_clock_ms;
 use crate::base::random;
 use crate::config::{Address, Config};
-use crate::datadir::catalogue_checkpoint::Known;
-use crate::datadir::identity::{Identity, Start, derived_id, replace_file};
-use crate::datadir::roster::{Content, Roster};
+use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
+use crate::datadir::identity::{Identity, StartMode, derived_id, replace_file};
+use crate::datadir::roster::{MemberList, Roster};
 use crate::datadir::{catalogue_checkpoint, rebuild, shard_marker, unclean_shutdown};
 use crate::node::shard_folder;
 use crate::peer::handshake::{JoinRequest, Joined, Rebuilds};
 use crate::peer::link;
 
-/// How long a node that wants to become a member waits between two attempts.
-const ASK_PAUSE: Duration = Duration::from_millis(500);
+/// The delay between attempts to join.
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An open data folder.
 #[derive(Debug)]
-pub struct Opened {
-    /// Who the node is.
+pub struct DataFolder {
     pub identity: Identity,
-    /// Who the others are.
+    /// The known peers.
     pub roster: Roster,
-    /// The placement that the cluster began with, if the node is one of its founders.
+    /// The cluster's initial placement, if this node is a founder.
     pub founding: Option<Placement>,
-    /// How often the node has lost what was not on its disk ([`crate::boot`]).
+    /// The number of times the node may have lost unsynced writes ([`crate::datadir::unclean_shutdown`]).
     pub losses: u64,
-    /// Which keyspaces it has gone by.
-    pub known: Known,
-    /// No other process uses the folder meanwhile.
+    /// The last catalogue that the node applied.
+    pub checkpoint: CatalogueCheckpoint,
+    /// Keeps other processes out of the folder.
     pub lock: FolderLock,
 }
 
-/// The data folder of the node that `config` describes, formatted if `start` allows it.
+/// Opens the configured data folder, formatting it if `start` allows.
 ///
 /// # Errors
-/// The folder is not what `start` expects; the text says what to do.
-pub async fn open(config: &Config, start: Start) -> Result<Opened, String> {
+/// Fails, with advice for the operator, if the folder's state does not match `start`.
+pub async fn open(config: &Config, start: StartMode) -> Result<DataFolder, String> {
     let folder = &config.data;
-    let lock = FolderLock::take(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    let lock = FolderLock::acquire(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     rebuild::mark_untracked(folder)?;
-    // Who is rebuilt because of that can do without.
-    let overlook = |reason: String| match start {
-        Start::Rebuild(_) => {
+    // A rebuild does not need these files, and their damage may be the reason for it.
+    let ignore_if_rebuilding = |reason: String| match start {
+        StartMode::Rebuild(_) => {
             tracing::warn!(reason, "going on without this file, since the node is rebuilt");
             Ok(())
         }
         _ => Err(reason),
     };
-    let found = Identity::load(folder).or_else(|reason| overlook(reason).map(|()| None))?;
-    let roster = Roster::load(folder).or_else(|reason| overlook(reason).map(|()| Roster::empty(folder)))?;
+    let found = Identity::load(folder).or_else(|reason| ignore_if_rebuilding(reason).map(|()| None))?;
+    let roster = Roster::load(folder)
+        .or_else(|reason| ignore_if_rebuilding(reason).map(|()| Roster::empty(folder)))?;
     let finished = found.as_ref().is_some_and(|found| !found.rebuilding);
     let identity = match (found, start) {
-        (found, Start::Rebuild(seed)) => become_member(config, &roster, found, seed, true).await?,
+        (found, StartMode::Rebuild(seed)) => join_cluster(config, &roster, found, seed, true).await?,
         (Some(found), _) if finished => {
             found.check(config)?;
             shard_marker::check(config, &found)?;
-            Identity::forget_asked(folder);
+            Identity::remove_pending(folder);
             found
         }
-        (found, Start::Join(seed)) => become_member(config, &roster, found, Some(seed), false).await?,
-        (found, Start::Bootstrap) => bootstrap(config, &roster, found)?,
-        (Some(_), Start::Normal) => {
+        (found, StartMode::Join(seed)) => join_cluster(config, &roster, found, Some(seed), false).await?,
+        (found, StartMode::Bootstrap) => bootstrap(config, &roster, found)?,
+        (Some(_), StartMode::Normal) => {
             return Err(format!(
                 "formatting {} was begun and not finished: start this node again with the flag that it was started with \
                  (--bootstrap, --join or --rebuild)",
                 folder.display()
             ));
         }
-        (None, Start::Normal) => return Err(unformatted(folder)),
+        (None, StartMode::Normal) => return Err(unformatted_error(folder)),
     };
     let founding = if identity.joined { None } else { Some(read_founding(config)?) };
-    let losses = unclean_shutdown::begin(folder)?;
-    let known = Known::open(folder)?;
-    Ok(Opened { identity, roster, founding, losses, known, lock })
+    let losses = unclean_shutdown::record_start(folder)?;
+    let checkpoint = CatalogueCheckpoint::open(folder)?;
+    Ok(DataFolder { identity, roster, founding, losses, checkpoint, lock })
 }
 
-fn unformatted(folder: &Path) -> String {
+fn unformatted_error(folder: &Path) -> String {
     format!(
         "{} holds no node. If this is the first start of a new cluster, start every node of it with --bootstrap. If this \
          node is to join a cluster, start it with --join and the peer address of any member. If it was in a cluster and \
@@ -102,7 +106,7 @@ fn unformatted(folder: &Path) -> String {
     )
 }
 
-/// The catalogue that the founders begin with, as `config` lists them.
+/// The initial catalogue of the founders listed in `config`.
 pub fn founding_catalogue(config: &Config) -> Catalogue {
     let member = |node: &crate::config::NodeConfig| {
         let member = Member {
@@ -138,7 +142,7 @@ fn read_founding(config: &Config) -> Result<Placement, String> {
 }
 
 fn bootstrap(config: &Config, roster: &Roster, found: Option<Identity>) -> Result<Identity, String> {
-    config.can_found()?;
+    config.check_founding()?;
     for index in 0.. {
         let shard = shard_folder(&config.data, index);
         if found.is_none() && !shard_marker::is_unused(&shard)? {
@@ -159,15 +163,15 @@ fn bootstrap(config: &Config, roster: &Roster, found: Option<Identity>) -> Resul
     identity.rebuilding = true;
     identity.save(&config.data)?;
     replace_file(&founding_path(config), text.as_bytes())?;
-    roster.replace(Content::founders(config))?;
+    roster.replace(MemberList::founders(config))?;
     let held = (0..).map(PartitionId).zip(&founding.partitions);
-    let held = held.filter(|(_, placed)| placed.places(id)).map(|(partition, _)| partition);
+    let held = held.filter(|(_, placed)| placed.includes(id)).map(|(partition, _)| partition);
     let held = held.chain([CATALOGUE]).map(|partition| (partition, HardState::default())).collect();
-    finish(config, identity, held)
+    finish_format(config, identity, held)
 }
 
-/// Makes a new identity and has it let in, for a node that is new or (`rebuilds`) lost its disk.
-async fn become_member(
+/// Creates an identity and has the cluster admit it, for a new node or (`rebuilds`) one that lost its disk.
+async fn join_cluster(
     config: &Config,
     roster: &Roster,
     found: Option<Identity>,
@@ -175,9 +179,9 @@ async fn become_member(
     rebuilds: bool,
 ) -> Result<Identity, String> {
     let others = || config.nodes.iter().filter(|node| node.name != config.node).map(|node| node.peer.clone());
-    let known = roster.content().nodes.into_iter().filter(|(name, _)| *name != config.node);
-    let known: Vec<Address> = known.filter_map(|(_, known)| Address::parse(&known.peer)).collect();
-    let seeds: Vec<Address> = seed.into_iter().chain(known).chain(others()).collect();
+    let peer = roster.content().nodes.into_iter().filter(|(name, _)| *name != config.node);
+    let peer: Vec<Address> = peer.filter_map(|(_, peer)| Address::parse(&peer.peer)).collect();
+    let seeds: Vec<Address> = seed.into_iter().chain(peer).chain(others()).collect();
     if seeds.is_empty() {
         let text =
             "--rebuild fetches everything from the other nodes, and none is known: name one with --join";
@@ -190,20 +194,20 @@ async fn become_member(
     if has_old_files {
         rebuild::check_replicated(&config.data)?;
     }
-    // One that was begun is gone on with: it may have been let in already.
-    let begun = match found.clone().filter(|found| found.rebuilding && found.joined) {
-        Some(begun) => Some(begun),
-        None => match Identity::load_asked(&config.data) {
+    // Resume an interrupted attempt, because its identity may already have been admitted.
+    let pending = match found.clone().filter(|found| found.rebuilding && found.joined) {
+        Some(pending) => Some(pending),
+        None => match Identity::load_pending(&config.data) {
             Err(reason) if !rebuilds => return Err(reason),
-            asked => asked.ok().flatten().filter(|asked| asked.check(config).is_ok()),
+            attempt => attempt.ok().flatten().filter(|attempt| attempt.check(config).is_ok()),
         },
     };
-    let mut identity = begun.unwrap_or_else(|| {
+    let mut identity = pending.unwrap_or_else(|| {
         let created_ms = wall_clock_ms().max(found.map_or(0, |found| found.created_ms + 1));
         let id = NodeId(random::number().max(1));
         Identity { joined: true, rebuilding: true, ..Identity::new(config, id, created_ms) }
     });
-    identity.save_asked(&config.data)?;
+    identity.save_pending(&config.data)?;
     let myself = config.myself();
     let request = JoinRequest {
         cluster: config.cluster.clone(),
@@ -221,7 +225,7 @@ async fn become_member(
             true => Rebuilds::Lost,
         },
     };
-    let Joined { layout, members } = ask(config, &seeds, &request).await?;
+    let Joined { layout, members } = request_admission(config, &seeds, &request).await?;
     if has_old_files {
         rebuild::set_aside(&config.data, identity.node);
     }
@@ -229,27 +233,32 @@ async fn become_member(
     identity.replication_factor = layout.replication_factor;
     identity.nodes = layout.nodes;
     identity.save(&config.data)?;
-    Identity::forget_asked(&config.data);
+    Identity::remove_pending(&config.data);
     roster.replace(members)?;
     let id = format!("{:016x}", identity.node);
     tracing::info!(node = config.node, id, rebuilds, "this node is a member of the cluster now");
-    finish(config, identity, vec![(CATALOGUE, HardState::default().forgotten())])
+    finish_format(config, identity, vec![(CATALOGUE, HardState::default().after_drop())])
 }
 
-/// Is there something in the shards' folders, which the others may need? What cannot be read now may be read once it is repaired.
+/// Whether the shard folders hold data that other nodes may need. Unreadable data counts, because it may be
+/// repairable.
 fn has_data(config: &Config) -> bool {
     (0..config.workers).any(|index| shard_marker::is_unused(&shard_folder(&config.data, index)) != Ok(true))
 }
 
-/// Asks the seeds in turn until one lets this node in, or refuses with a reason that will not go away by waiting.
-async fn ask(config: &Config, seeds: &[Address], request: &JoinRequest) -> Result<Joined, String> {
+/// Tries the seeds in turn until one admits this node or refuses it permanently.
+async fn request_admission(
+    config: &Config,
+    seeds: &[Address],
+    request: &JoinRequest,
+) -> Result<Joined, String> {
     loop {
         let mut reasons = Vec::new();
         for seed in seeds {
-            match link::ask_to_join(seed, request.clone(), config.peer_secret.as_deref()).await {
+            match link::request_join(seed, request.clone(), config.peer_secret.as_deref()).await {
                 Ok(joined) => return Ok(joined),
                 Err(handshake) => match handshake {
-                    crate::peer::handshake::Rejection::TheyRefused(reason) if !is_passing(&reason) => {
+                    crate::peer::handshake::Rejection::TheyRefused(reason) if !is_temporary(&reason) => {
                         return Err(format!("the member at {seed} does not let this node in: {reason}"));
                     }
                     other => reasons.push(format!("{seed}: {other}")),
@@ -257,34 +266,34 @@ async fn ask(config: &Config, seeds: &[Address], request: &JoinRequest) -> Resul
             }
         }
         tracing::warn!(reasons = reasons.join("; "), "no member lets this node in yet");
-        tokio::time::sleep(ASK_PAUSE).await;
+        tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
     }
 }
 
-/// Does the cluster only need time?
-fn is_passing(reason: &str) -> bool {
+/// Whether a refusal is temporary.
+fn is_temporary(reason: &str) -> bool {
     ["TRYAGAIN", "CLUSTERDOWN", "TIMEOUT", "UNKNOWN", "DISKFULL"]
         .iter()
         .any(|prefix| reason.starts_with(prefix))
 }
 
-/// Removes what there was, makes the shards' folders anew with the states that the node begins with, and says that it is done.
-fn finish(
+/// Replaces the shard folders with new ones that hold the initial states, and marks the identity as finished.
+fn finish_format(
     config: &Config,
     mut identity: Identity,
     states: Vec<(PartitionId, HardState)>,
 ) -> Result<Identity, String> {
-    destroy(config)?;
+    remove_data(config)?;
     shard_marker::write(config, &identity)?;
     for index in 0..config.workers {
-        let mine = |(partition, _): &&(PartitionId, HardState)| {
-            usize::from(Placement::default().lane_of(*partition, config.workers as u8)) == index
+        let is_owned = |(partition, _): &&(PartitionId, HardState)| {
+            usize::from(Placement::default().shard_of(*partition, config.workers as u8)) == index
         };
         let write = |(partition, state): &(PartitionId, HardState)| Write::State {
             partition: *partition,
             state: state.encode(),
         };
-        let writes: Vec<Write> = states.iter().filter(mine).map(write).collect();
+        let writes: Vec<Write> = states.iter().filter(is_owned).map(write).collect();
         write_states(config, index, writes)?;
     }
     identity.rebuilding = false;
@@ -299,7 +308,7 @@ fn write_states(config: &Config, index: usize, writes: Vec<Write>) -> Result<(),
     let disk = RealDisk::open(&folder).map_err(|error| failed(&error))?;
     let options = Options { segment_bytes: config.storage.segment_bytes, ..Options::default() };
     let (mut journal, _) = Journal::open(disk, options, |_| {
-        consort_replication::contract::recovered::Content::Table(consort_data::Table::new())
+        consort_replication::contract::recovered::SnapshotContent::Table(consort_data::Table::new())
     })
     .map_err(|error| failed(&error))?;
     journal.append(&Batch { number: 1, writes, ..Batch::default() }).map_err(|error| failed(&error))?;
@@ -307,8 +316,8 @@ fn write_states(config: &Config, index: usize, writes: Vec<Write>) -> Result<(),
     Ok(())
 }
 
-/// Removes the shards' folders, and what was noted about them and the identity that they belonged to.
-fn destroy(config: &Config) -> Result<(), String> {
+/// Removes the shard folders, the boot record and the catalogue checkpoint.
+fn remove_data(config: &Config) -> Result<(), String> {
     for file in [unclean_shutdown::path(&config.data), catalogue_checkpoint::path(&config.data)] {
         if let Err(error) = fs::remove_file(&file)
             && error.kind() != io::ErrorKind::NotFound
@@ -339,7 +348,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_interrupted_formatting_is_repeated_and_a_used_folder_is_not_formatted() {
+    async fn interrupted_format_is_repeated_and_used_folder_is_not_formatted() {
         let folder = crate::testing::Folder::new();
         let config = config(folder.path());
         let mut interrupted = Identity::new(&config, NodeId(7), 1);
@@ -347,57 +356,57 @@ mod tests {
         interrupted.save(folder.path()).unwrap();
         shard_marker::write(&config, &interrupted).unwrap();
         fs::write(shard_folder(folder.path(), 0).join("wal-00000001"), "half").unwrap();
-        let refusal = open(&config, Start::Normal).await.unwrap_err();
+        let refusal = open(&config, StartMode::Normal).await.unwrap_err();
         assert!(refusal.contains("was begun and not finished"), "{refusal}");
-        let Opened { identity, founding, .. } = open(&config, Start::Bootstrap).await.unwrap();
+        let DataFolder { identity, founding, .. } = open(&config, StartMode::Bootstrap).await.unwrap();
         assert_ne!(identity.format, interrupted.format);
-        // Zones and states of members are known when the catalogue itself is read.
+        // Zones and member states become known only when the catalogue is read.
         let mut expected = founding_catalogue(&config).placement();
         expected.version = Version::default();
         expected.zones.clear();
         expected.active.clear();
         assert_eq!(founding, Some(expected));
-        for start in [Start::Normal, Start::Bootstrap, Start::Join(Address::loopback(1))] {
+        for start in [StartMode::Normal, StartMode::Bootstrap, StartMode::Join(Address::loopback(1))] {
             let again = open(&config, start).await.unwrap();
             assert_eq!((again.identity, again.founding), (identity.clone(), founding.clone()));
         }
 
         fs::remove_file(folder.path().join("node.toml")).unwrap();
-        let refusal = open(&config, Start::Bootstrap).await.unwrap_err();
+        let refusal = open(&config, StartMode::Bootstrap).await.unwrap_err();
         assert!(refusal.contains("shard-0 is in use"), "{refusal}");
     }
 
     #[tokio::test]
-    async fn a_cluster_is_not_founded_with_more_copies_than_nodes() {
+    async fn founding_needs_at_least_as_many_nodes_as_replicas() {
         let folder = crate::testing::Folder::new();
         let config = Config { replication_factor: 5, ..config(folder.path()) };
-        let refusal = open(&config, Start::Bootstrap).await.unwrap_err();
+        let refusal = open(&config, StartMode::Bootstrap).await.unwrap_err();
         assert!(refusal.contains("replication_factor is 5, but [[nodes]] has 3 entries"), "{refusal}");
     }
 
     #[tokio::test]
-    async fn who_is_not_let_in_keeps_what_it_has_and_nobody_formats_what_is_in_use() {
+    async fn unadmitted_node_keeps_its_data_and_open_folder_is_locked() {
         let folder = crate::testing::Folder::new();
         let config = config(folder.path());
-        let opened = open(&config, Start::Bootstrap).await.unwrap();
-        let refusal = open(&config, Start::Rebuild(None)).await.unwrap_err();
+        let opened = open(&config, StartMode::Bootstrap).await.unwrap();
+        let refusal = open(&config, StartMode::Rebuild(None)).await.unwrap_err();
         assert!(refusal.contains("another process has the folder open"), "{refusal}");
         let identity = opened.identity.clone();
         drop(opened);
-        // Nobody answers there.
-        let asked = open(&config, Start::Rebuild(Some(Address::loopback(1))));
-        assert!(tokio::time::timeout(Duration::from_millis(300), asked).await.is_err());
-        let begun = Identity::load_asked(folder.path()).unwrap().expect("it goes on with that");
-        assert_ne!(begun.node, identity.node);
-        assert_eq!(open(&config, Start::Normal).await.unwrap().identity, identity);
-        assert_eq!(Identity::load_asked(folder.path()), Ok(None));
+        // Nothing listens on this port.
+        let attempt = open(&config, StartMode::Rebuild(Some(Address::loopback(1))));
+        assert!(tokio::time::timeout(Duration::from_millis(300), attempt).await.is_err());
+        let pending = Identity::load_pending(folder.path()).unwrap().expect("it goes on with that");
+        assert_ne!(pending.node, identity.node);
+        assert_eq!(open(&config, StartMode::Normal).await.unwrap().identity, identity);
+        assert_eq!(Identity::load_pending(folder.path()), Ok(None));
     }
 
     #[tokio::test]
-    async fn a_shard_without_its_folder_or_its_log_stops_every_start_but_a_rebuild() {
+    async fn missing_shard_folder_or_log_requires_a_rebuild() {
         let folder = crate::testing::Folder::new();
         let config = config(folder.path());
-        open(&config, Start::Bootstrap).await.unwrap();
+        open(&config, StartMode::Bootstrap).await.unwrap();
         let shard = shard_folder(folder.path(), 0);
         let remove_log = || {
             let files = fs::read_dir(&shard).unwrap().map(|file| file.unwrap().path());
@@ -406,7 +415,7 @@ mod tests {
         };
         for remove in [&remove_log as &dyn Fn(), &|| fs::remove_dir_all(&shard).unwrap()] {
             remove();
-            for start in [Start::Normal, Start::Bootstrap] {
+            for start in [StartMode::Normal, StartMode::Bootstrap] {
                 let refusal = open(&config, start).await.unwrap_err();
                 assert!(refusal.contains("shard-0") && refusal.contains("--rebuild"), "{refusal}");
             }
@@ -414,23 +423,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_rebuild_needs_nothing_of_what_there_was_and_keeps_it_until_it_is_let_in() {
+    async fn rebuild_ignores_damaged_files_and_keeps_data_until_admitted() {
         let folder = crate::testing::Folder::new();
         let config = config(folder.path());
-        let identity = open(&config, Start::Bootstrap).await.unwrap().identity;
+        let identity = open(&config, StartMode::Bootstrap).await.unwrap().identity;
         let damaged = ["node.toml", "peers.toml", "asked.toml", "boot.toml", "catalogue.toml"];
         damaged.iter().for_each(|file| fs::write(folder.path().join(file), "no = sense").unwrap());
-        // Nobody answers there.
-        let asked = open(&config, Start::Rebuild(Some(Address::loopback(1))));
-        let asked = tokio::time::timeout(Duration::from_millis(300), asked).await;
-        assert!(asked.is_err(), "it goes on asking: {asked:?}");
+        // Nothing listens on this port.
+        let attempt = open(&config, StartMode::Rebuild(Some(Address::loopback(1))));
+        let attempt = tokio::time::timeout(Duration::from_millis(300), attempt).await;
+        assert!(attempt.is_err(), "it goes on asking: {attempt:?}");
         assert!(shard_marker::check(&config, &identity).is_ok());
-        assert!(open(&config, Start::Normal).await.unwrap_err().contains("node.toml is damaged"));
+        assert!(open(&config, StartMode::Normal).await.unwrap_err().contains("node.toml is damaged"));
 
         let joined = Identity { joined: true, ..Identity::new(&config, NodeId(7), 1) };
-        Roster::empty(folder.path()).replace(Content::founders(&config)).unwrap();
-        finish(&config, joined, vec![(CATALOGUE, HardState::default().forgotten())]).unwrap();
-        let opened = open(&config, Start::Normal).await.unwrap();
-        assert_eq!((opened.identity.node, opened.losses, opened.known.epoch()), (7, 0, None));
+        Roster::empty(folder.path()).replace(MemberList::founders(&config)).unwrap();
+        finish_format(&config, joined, vec![(CATALOGUE, HardState::default().after_drop())]).unwrap();
+        let opened = open(&config, StartMode::Normal).await.unwrap();
+        assert_eq!((opened.identity.node, opened.losses, opened.checkpoint.epoch()), (7, 0, None));
     }
 }

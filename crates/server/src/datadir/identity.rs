@@ -1,16 +1,18 @@
-//! Who this node is: the file `node.toml` in its data folder.
+//! The node's identity, stored as `node.toml` in its data folder.
 //!
-//! The identity is made when the data folder is formatted and only its version changes. Formatting needs consent, since a node
-//! that comes back empty under its old identity could break promises that the old one made (votes, acknowledged
-//! writes): a new cluster is made with `--bootstrap`, a node that lost its disk comes back with `--rebuild` under a *new*
-//! identity and is let in as a new member. Every formatting draws a *format id*; peers remember it beside the node id
-//! (see [`crate::roster`]) and turn away a node whose disk was wiped behind their back.
+//! The identity is created when the folder is formatted, and only its version changes afterwards. Formatting
+//! needs an explicit flag, because a node that returned empty under its old identity could break that
+//! identity's promises (votes, acknowledged writes). `--bootstrap` founds a cluster. A node that lost its
+//! disk returns with `--rebuild` under a *new* identity and is admitted as a new member. Each formatting
+//! draws a random *format id*. Peers store it with the node id (see [`crate::datadir::roster`]) and reject a
+//! node whose disk was wiped without a rebuild.
 //!
-//! A new cluster has founders: the nodes that its configuration lists. Who holds which partition at first follows from that
-//! list, so all founders must have the same one ([`Layout`]); what follows from it is kept in `founding.toml`. Nodes that
-//! come later join through a member and take over the founders' layout, which so names the cluster.
+//! The founders are the nodes listed in a new cluster's configuration. That list determines the initial
+//! placement, stored in `founding.toml`, so it must be the same on all of them ([`FoundingParams`]). Later
+//! nodes join through a member and adopt the founders' parameters, which therefore identify the cluster.
 //!
-//! Ids of founders follow from the names of cluster and node, so that all agree on the first members without having met.
+//! Founders' ids are derived from the cluster and node names, so that all agree on the initial members
+//! without communicating.
 
 use std::fs;
 use std::io::{self, Write};
@@ -23,57 +25,54 @@ use serde::{Deserialize, Serialize};
 use crate::base::random;
 use crate::config::{Address, Config, NodeConfig};
 
-/// The consent that a start comes with.
+/// The start mode, which determines whether the data folder may be formatted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Start {
-    /// The data folder must have been formatted.
+pub enum StartMode {
+    /// The data folder must already be formatted.
     #[default]
     Normal,
-    /// An empty data folder may be formatted as part of a new cluster. A formatted one is used as it is, so that the flag
-    /// may stay in a start script.
+    /// Formats an empty data folder for a new cluster. A formatted one is used as it is, so the flag may stay
+    /// in a start script.
     Bootstrap,
-    /// Whatever the data folder holds is thrown away; the node comes back under a new identity and fetches everything
-    /// from its peers, the one that takes its peers at this address, if one is given, or one that it knows.
+    /// Discards the data folder's contents. The node returns under a new identity, through the given peer
+    /// address or any known peer, and fetches its data again.
     Rebuild(Option<Address>),
-    /// An empty data folder may be formatted for a node that joins the cluster of the one which takes its peers at this
-    /// address. A formatted one is used as it is.
+    /// Formats an empty data folder and joins the cluster through this peer address. A formatted one is used
+    /// as it is.
     Join(Address),
 }
 
-/// What `node.toml` says.
+/// The contents of `node.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The version of the data folder's layout, one above the cluster version; see
     /// [`Identity::cluster_version`].
     pub version: u32,
-    /// The cluster's name.
     pub cluster: String,
-    /// The node's name.
     pub name: String,
     /// The node's id.
     #[serde(with = "hexadecimal")]
     pub node: u64,
-    /// Drawn when the folder was formatted.
+    /// Random for each formatting of the folder.
     #[serde(with = "hexadecimal")]
     pub format: u64,
-    /// The number of partitions.
+    /// The initial number of partitions.
     pub partitions: u32,
-    /// The number of worker threads, each of which has a log of its own.
+    /// The number of worker threads, each of which has its own log.
     pub workers: u32,
-    /// Copies of a partition.
+    /// The initial number of replicas of each partition.
     pub replication_factor: u32,
-    /// The founders of the cluster, sorted: name, zone and weight of each ([`founder`]).
+    /// The name, zone and weight of each founder, sorted ([`founder`]).
     pub nodes: Vec<String>,
-    /// Wall clock at formatting, milliseconds since the epoch.
+    /// The wall clock time of formatting.
     pub created_ms: u64,
-    /// The folder is being formatted; a start that finds this must finish it.
+    /// Whether formatting is unfinished. A start that finds this set must finish it.
     pub rebuilding: bool,
-    /// It joined a cluster that was there; else it is one of the founders.
+    /// Whether the node joined an existing cluster rather than founding it.
     pub joined: bool,
 }
 
 impl Identity {
-    /// The node's id.
     pub fn node(&self) -> NodeId {
         NodeId(self.node)
     }
@@ -99,7 +98,7 @@ impl Identity {
             partitions: config.partitions,
             workers: config.workers as u32,
             replication_factor: config.replication_factor as u32,
-            nodes: names(config),
+            nodes: founders(config),
             created_ms: now_ms,
             rebuilding: false,
             joined: false,
@@ -109,17 +108,17 @@ impl Identity {
     /// Reads `node.toml` in `folder`; `None` if there is none.
     ///
     /// # Errors
-    /// The file cannot be read or understood; the text names it.
+    /// Fails, naming the file, if it cannot be read or parsed.
     pub fn load(folder: &Path) -> Result<Option<Identity>, String> {
         Identity::read(path(folder))
     }
 
-    /// Reads the identity under which the node has asked to be let in and not been so yet, if there is one.
+    /// Reads the identity of a pending join request, if there is one.
     ///
     /// # Errors
     /// As for [`Identity::load`].
-    pub fn load_asked(folder: &Path) -> Result<Option<Identity>, String> {
-        Identity::read(asked_path(folder))
+    pub fn load_pending(folder: &Path) -> Result<Option<Identity>, String> {
+        Identity::read(pending_path(folder))
     }
 
     fn read(path: PathBuf) -> Result<Option<Identity>, String> {
@@ -141,25 +140,26 @@ impl Identity {
         Ok(Some(identity))
     }
 
-    /// Makes `node.toml` say this, durably.
+    /// Durably writes `node.toml`.
     ///
     /// # Errors
-    /// The disk's; the text names the file.
+    /// Fails, naming the file, on a disk error.
     pub fn save(&self, folder: &Path) -> Result<(), String> {
         self.write(&path(folder))
     }
 
-    /// Keeps it beside `node.toml`, durably, while the cluster is asked to let the node in under it: what is there is good until then.
+    /// Durably stores the identity of a pending join request. The existing `node.toml` stays valid until the
+    /// node is admitted.
     ///
     /// # Errors
     /// As for [`Identity::save`].
-    pub fn save_asked(&self, folder: &Path) -> Result<(), String> {
-        self.write(&asked_path(folder))
+    pub fn save_pending(&self, folder: &Path) -> Result<(), String> {
+        self.write(&pending_path(folder))
     }
 
-    /// Nobody is asked any more.
-    pub fn forget_asked(folder: &Path) {
-        let _ = fs::remove_file(asked_path(folder));
+    /// Removes the identity of a pending join request.
+    pub fn remove_pending(folder: &Path) {
+        let _ = fs::remove_file(pending_path(folder));
     }
 
     fn write(&self, path: &Path) -> Result<(), String> {
@@ -167,10 +167,10 @@ impl Identity {
         replace_file(path, text.as_bytes())
     }
 
-    /// Compares with the configuration.
+    /// Checks the identity against the configuration.
     ///
     /// # Errors
-    /// They disagree in something that is fixed at formatting; the text names the field and both values.
+    /// Fails, naming the field and both values, if a setting that is fixed at formatting differs.
     pub fn check(&self, config: &Config) -> Result<(), String> {
         let differs = |field: &str, stored: &dyn std::fmt::Display, configured: &dyn std::fmt::Display| {
             Err(format!(
@@ -191,9 +191,8 @@ impl Identity {
         Ok(())
     }
 
-    /// What all nodes of the cluster must have alike.
-    pub fn layout(&self) -> Layout {
-        Layout {
+    pub fn founding_params(&self) -> FoundingParams {
+        FoundingParams {
             cluster: self.cluster.clone(),
             partitions: self.partitions,
             replication_factor: self.replication_factor,
@@ -202,41 +201,37 @@ impl Identity {
     }
 }
 
-/// What all nodes of a cluster must have alike, since it decides which node holds which partition at first.
+/// The parameters that determine the initial placement, and so must be the same on all nodes of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Layout {
-    /// The cluster's name.
+pub struct FoundingParams {
     pub cluster: String,
-    /// The number of partitions.
     pub partitions: u32,
-    /// Copies of a partition.
     pub replication_factor: u32,
-    /// The names of the nodes, sorted.
+    /// The founders, sorted.
     pub nodes: Vec<String>,
 }
 
-impl Layout {
-    /// The layout that `config` describes.
-    pub fn of(config: &Config) -> Layout {
-        Layout {
+impl FoundingParams {
+    pub fn from_config(config: &Config) -> FoundingParams {
+        FoundingParams {
             cluster: config.cluster.clone(),
             partitions: config.partitions,
             replication_factor: config.replication_factor as u32,
-            nodes: names(config),
+            nodes: founders(config),
         }
     }
 
-    /// Compares two nodes' layouts.
+    /// Checks that two nodes have the same parameters.
     ///
     /// # Errors
-    /// They differ; the text names the first field that does, and both values.
-    pub fn same(&self, other: &Layout) -> Result<(), String> {
-        let fields = |layout: &Layout| {
+    /// Names the first field that differs, and both values.
+    pub fn check_same(&self, other: &FoundingParams) -> Result<(), String> {
+        let fields = |params: &FoundingParams| {
             [
-                ("cluster", layout.cluster.clone()),
-                ("partitions", layout.partitions.to_string()),
-                ("replication_factor", layout.replication_factor.to_string()),
-                ("nodes", layout.nodes.join(", ")),
+                ("cluster", params.cluster.clone()),
+                ("partitions", params.partitions.to_string()),
+                ("replication_factor", params.replication_factor.to_string()),
+                ("nodes", params.nodes.join(", ")),
             ]
         };
         match fields(self).iter().zip(&fields(other)).find(|(ours, theirs)| ours != theirs) {
@@ -248,14 +243,14 @@ impl Layout {
     }
 }
 
-/// The nodes that `config` lists, sorted.
-fn names(config: &Config) -> Vec<String> {
-    let mut names: Vec<String> = config.nodes.iter().map(founder).collect();
-    names.sort();
-    names
+/// The founders listed in `config`, sorted.
+fn founders(config: &Config) -> Vec<String> {
+    let mut founders: Vec<String> = config.nodes.iter().map(founder).collect();
+    founders.sort();
+    founders
 }
 
-/// A founder as [`Identity::nodes`] has it: what the first placement follows from.
+/// A founder's entry in [`Identity::nodes`]: the properties that affect the initial placement.
 fn founder(node: &NodeConfig) -> String {
     let mut text = node.name.clone();
     if !node.zone.is_empty() {
@@ -276,11 +271,11 @@ fn path(folder: &Path) -> PathBuf {
     folder.join("node.toml")
 }
 
-fn asked_path(folder: &Path) -> PathBuf {
+fn pending_path(folder: &Path) -> PathBuf {
     folder.join("asked.toml")
 }
 
-/// The id that a node of this name has in a new cluster of this name: FNV-1a over both, then a finalizer. Never 0.
+/// A founder's id: FNV-1a over the cluster and node names, followed by a finalizer. Never 0.
 pub fn derived_id(cluster: &str, name: &str) -> NodeId {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
     for byte in cluster.bytes().chain([0xff]).chain(name.bytes()) {
@@ -291,11 +286,11 @@ pub fn derived_id(cluster: &str, name: &str) -> NodeId {
     NodeId((hash ^ (hash >> 31)).max(1))
 }
 
-/// Puts `bytes` in the place of the file at `path` so that a crash leaves the old content or the new: writes a
-/// neighbour, syncs it, renames it, syncs the folder.
+/// Atomically replaces a file, so that a crash leaves either the old or the new contents: writes a temporary
+/// file, syncs it, renames it and syncs the folder.
 ///
 /// # Errors
-/// The disk's; the text names the file.
+/// Fails, naming the file, on a disk error.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
     let write = || -> io::Result<()> {
         let temporary = path.with_extension("new");
@@ -309,11 +304,11 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
     write().map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
-/// The same of a text shorter than `length`, which the file is filled up to: on a full disk there is no room for another file, and then the one that
-/// is there is overwritten, which is less than a sector.
+/// Like [`replace_file`], for a text that is padded to a fixed `length` of less than a sector. If no
+/// temporary file can be written, as on a full disk, the existing file is overwritten in place.
 ///
 /// # Errors
-/// The disk's; the text names the file.
+/// Fails, naming the file, on a disk error.
 pub fn replace_in_place(path: &Path, text: &str, length: usize) -> Result<(), String> {
     let text = format!("{text}{}", "#".repeat(length.saturating_sub(text.len())));
     replace_file(path, text.as_bytes()).or_else(|reason| {
@@ -326,23 +321,23 @@ pub fn replace_in_place(path: &Path, text: &str, length: usize) -> Result<(), St
     })
 }
 
-/// 64-bit numbers as 16 hexadecimal digits: TOML's own integers end at 63 bits.
+/// Serialises `u64` as 16 hexadecimal digits, because TOML integers are signed 64-bit.
 pub mod hexadecimal {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    /// Writes a number.
+    /// Serialises a number.
     ///
     /// # Errors
-    /// The serializer's.
+    /// Returns the serializer's error.
     pub fn serialize<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&format!("{number:016x}"))
     }
 
-    /// Reads a number.
+    /// Deserialises a number.
     ///
     /// # Errors
-    /// Not a hexadecimal number of 64 bits.
+    /// Fails if it is not a 64-bit hexadecimal number.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
         let text = String::deserialize(deserializer)?;
         u64::from_str_radix(&text, 16).map_err(D::Error::custom)
@@ -354,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_survives_the_disk_and_is_checked() {
+    fn identity_round_trips_and_is_checked_against_config() {
         let folder = crate::testing::Folder::new();
         let config = crate::testing::three_nodes();
         assert_eq!(Identity::load(folder.path()), Ok(None));
@@ -377,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_and_other_versions_are_named() {
+    fn errors_name_damage_and_unsupported_versions() {
         let folder = crate::testing::Folder::new();
         fs::write(path(folder.path()), "version = 1\ncluster = 7").unwrap();
         assert!(Identity::load(folder.path()).unwrap_err().contains("node.toml is damaged"));
@@ -389,20 +384,20 @@ mod tests {
     }
 
     #[test]
-    fn layouts_are_compared_field_by_field() {
+    fn founding_parameters_are_compared_field_by_field() {
         let config = crate::testing::three_nodes();
-        let ours = Layout::of(&config);
-        assert_eq!(Identity::new(&config, NodeId(1), 5).layout(), ours);
-        assert_eq!(ours.same(&ours), Ok(()));
+        let ours = FoundingParams::from_config(&config);
+        assert_eq!(Identity::new(&config, NodeId(1), 5).founding_params(), ours);
+        assert_eq!(ours.check_same(&ours), Ok(()));
         let mut theirs = ours.clone();
         theirs.nodes.pop();
-        let refusal = ours.same(&theirs).unwrap_err();
+        let refusal = ours.check_same(&theirs).unwrap_err();
         assert_eq!(refusal, "`nodes` differs: n1, n2, n3 on one node and n1, n2 on the other");
         theirs.replication_factor = 2;
-        assert!(ours.same(&theirs).unwrap_err().contains("`replication_factor` differs: 3"));
+        assert!(ours.check_same(&theirs).unwrap_err().contains("`replication_factor` differs: 3"));
     }
 
-    /// Nodes of running clusters depend on these values: they may never change.
+    /// Running clusters depend on these values, so they must never change.
     #[test]
     fn derived_ids_are_fixed() {
         assert_eq!(derived_id("consort", "a"), derived_id("consort", "a"));

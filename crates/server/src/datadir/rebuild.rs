@@ -20,13 +20,14 @@ use crate::state::copies;
 
 const UNREPLICATED: &str = "unreplicated";
 const OLD_FILES: &str = "before-rebuild-";
-/// A write that no other replica holds after this long is noted on disk.
+/// A write that no other replica holds after this long is recorded on disk.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Assumes that a folder which the first release ran on has unreplicated writes, until [`watch`] knows better.
+/// Assumes that a folder last used by the first release has unreplicated writes, until [`watch`] finds
+/// otherwise.
 ///
 /// # Errors
-/// The folder cannot be written.
+/// Fails if the folder cannot be written.
 pub fn mark_untracked(data: &Path) -> Result<(), String> {
     let failed = |error| format!("cannot write {}: {error}", data.join(UNREPLICATED).display());
     crate::datadir::unclean_shutdown::after_first_release(data, || create_marker(data).map_err(failed))
@@ -38,10 +39,10 @@ fn create_marker(data: &Path) -> io::Result<()> {
     fs::File::open(data)?.sync_all()
 }
 
-/// Refuses to rebuild a node that holds the only copy of some writes.
+/// Refuses to rebuild a node that may hold the only copy of some writes.
 ///
 /// # Errors
-/// It does; the text says what to do.
+/// The message explains how to proceed.
 pub fn check_replicated(data: &Path) -> Result<(), String> {
     if !data.join(UNREPLICATED).exists() {
         return Ok(());
@@ -124,7 +125,7 @@ pub async fn watch(node: &Arc<Node>) {
         let (data, obsolete) =
             (data.clone(), if is_done { std::mem::take(&mut old_files) } else { Vec::new() });
         let write = move || {
-            note_unreplicated(&data, unreplicated);
+            record_unreplicated(&data, unreplicated);
             for folder in obsolete {
                 match fs::remove_dir_all(&folder) {
                     Ok(()) if is_full => {
@@ -142,20 +143,20 @@ pub async fn watch(node: &Arc<Node>) {
 }
 
 /// Records whether the stopped node holds the only copy of some writes.
-pub fn note_stop(node: &Node) {
+pub fn record_stop(node: &Node) {
     let state = node.context.cluster.state();
-    note_unreplicated(&node.context.config.data, has_unreplicated(&state, &own_writes(&state)));
+    record_unreplicated(&node.context.config.data, has_unreplicated(&state, &own_writes(&state)));
 }
 
 fn own_writes(state: &ClusterState) -> BTreeMap<PartitionId, u64> {
     state.groups.iter().filter_map(|(group, status)| Some((*group, status.merged?.written))).collect()
 }
 
-/// Are some of the `written` writes on no other replica? `None` while not all replicas here are open.
+/// Whether any of the `written` writes are on no other replica. `None` until all local replicas are open.
 fn has_unreplicated(state: &ClusterState, written: &BTreeMap<PartitionId, u64>) -> Option<bool> {
     let mut is_known = true;
-    let groups = copies::catalogue(state)?.primaries.iter();
-    for (group, _) in groups.filter(|(_, group)| group.seats.contains_key(&state.myself)) {
+    let groups = copies::catalogue(state)?.replica_sets.iter();
+    for (group, _) in groups.filter(|(_, group)| group.members.contains_key(&state.myself)) {
         match (state.groups.get(group).and_then(|status| status.merged), written.get(group)) {
             (Some(merged), Some(written)) if merged.replicated < *written => return Some(true),
             (Some(_), Some(_)) => {}
@@ -165,21 +166,21 @@ fn has_unreplicated(state: &ClusterState, written: &BTreeMap<PartitionId, u64>) 
     is_known.then_some(false)
 }
 
-fn note_unreplicated(data: &Path, unreplicated: Option<bool>) {
+fn record_unreplicated(data: &Path, unreplicated: Option<bool>) {
     let path = data.join(UNREPLICATED);
-    let noted = match unreplicated.filter(|unreplicated| *unreplicated != path.exists()) {
+    let recorded = match unreplicated.filter(|unreplicated| *unreplicated != path.exists()) {
         Some(true) => create_marker(data),
         Some(false) => fs::remove_file(&path),
         None => Ok(()),
     };
-    if let Err(error) = noted {
+    if let Err(error) = recorded {
         tracing::warn!(%error, file = %path.display(), "cannot note whether all writes are replicated");
     }
 }
 
-/// Are this node's copies complete, and does no group still count on a node that was replaced?
+/// Whether this node's copies are complete and no group still depends on a replaced node.
 fn is_rebuilt(node: &Node, state: &ClusterState) -> bool {
-    let current = node.catalogue_since_start.load(Ordering::Acquire);
+    let current = node.startup_epoch.load(Ordering::Acquire);
     let Some(catalogue) = copies::catalogue(state).filter(|known| known.epoch >= current) else {
         return false;
     };
@@ -194,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_files_are_kept_only_if_the_disk_has_room_for_new_ones_of_the_same_size() {
+    fn old_files_are_kept_only_if_the_disk_has_room() {
         let folder = crate::testing::Folder::new();
         let (data, aside) = (folder.path(), folder.path().join("aside"));
         for shard in ["shard-0", "shard-1"] {

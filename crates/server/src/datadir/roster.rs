@@ -1,9 +1,9 @@
-//! Who the members are, as this node last knew: the file `peers.toml` in the data folder.
+//! The last known member list, stored in `peers.toml` in the data folder.
 //!
-//! It is what a node needs before it has the catalogue: at a first start, to find the others at all, and at every start to
-//! know whom it may talk to. It follows the catalogue ([`Roster::follow`]), and is written (durably) before a peer is first
-//! trusted, so that one which comes back with another disk under its old id is noticed, and one that was removed or replaced
-//! stays so.
+//! A node needs it before the catalogue is loaded: to find its peers on the first start, and to decide which
+//! peers to accept on every start. It follows the catalogue ([`Roster::follow`]) and is durable before a peer
+//! is first trusted. A peer that returns with a new disk under its old id is therefore detected, and a
+//! removed or replaced one stays out.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,67 +18,67 @@ use serde::{Deserialize, Serialize};
 use crate::config::Config;
 use crate::datadir::identity::{Identity, derived_id, hexadecimal, replace_file};
 
-/// A member as it was last known.
+/// The last known state of a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Known {
-    /// Its id.
+pub struct PeerRecord {
+    /// The node id.
     #[serde(with = "hexadecimal")]
     pub node: u64,
-    /// Its format id; 0: not met yet.
+    /// The format id, or 0 before the first handshake.
     #[serde(with = "hexadecimal")]
     pub format: u64,
-    /// Where it takes clients.
+    /// The address for clients.
     pub client: String,
-    /// Where it takes its peers.
+    /// The address for peers.
     pub peer: String,
 }
 
-/// The file's content.
+/// The contents of `peers.toml`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Content {
-    /// The epoch of the catalogue that this is of; 0: of none yet.
+pub struct MemberList {
+    /// The catalogue epoch that this list reflects, or 0 for none.
     pub epoch: u64,
-    /// Ids (16 hexadecimal digits) of nodes that were removed or replaced: they are never let in again.
+    /// Ids (16 hexadecimal digits) of removed or replaced nodes, which are never admitted again.
     #[serde(default)]
     pub removed: Vec<String>,
-    /// By name.
+    /// The members, by name.
     #[serde(default)]
-    pub nodes: BTreeMap<String, Known>,
+    pub nodes: BTreeMap<String, PeerRecord>,
 }
 
-impl Content {
-    /// What a catalogue says.
-    pub fn of(catalogue: &Catalogue) -> Content {
-        let known = |(id, member): (&NodeId, &consort_replication::catalogue::Member)| {
+impl MemberList {
+    /// The member list of a catalogue.
+    pub fn of(catalogue: &Catalogue) -> MemberList {
+        let record = |(id, member): (&NodeId, &consort_replication::catalogue::Member)| {
             let (client, peer) = (member.client.clone(), member.peer.clone());
-            (member.name.clone(), Known { node: id.0, format: member.format, client, peer })
+            (member.name.clone(), PeerRecord { node: id.0, format: member.format, client, peer })
         };
-        Content {
+        MemberList {
             epoch: catalogue.epoch,
             removed: catalogue.removed.keys().map(|id| hexadecimal_text(id.0)).collect(),
-            nodes: catalogue.members.iter().map(known).collect(),
+            nodes: catalogue.members.iter().map(record).collect(),
         }
     }
 
-    /// With the formats of those who were met, as far as the catalogue does not tell them.
-    fn with_formats_of(mut self, former: &Content) -> Content {
-        for (name, known) in &mut self.nodes {
-            let met = former.nodes.get(name).filter(|met| met.node == known.node);
-            if let Some(met) = met.filter(|_| known.format == 0) {
-                known.format = met.format;
+    /// Fills in format ids that the catalogue lacks from those learned in handshakes.
+    fn with_formats_of(mut self, former: &MemberList) -> MemberList {
+        for (name, record) in &mut self.nodes {
+            let previous = former.nodes.get(name).filter(|previous| previous.node == record.node);
+            if let Some(previous) = previous.filter(|_| record.format == 0) {
+                record.format = previous.format;
             }
         }
         self
     }
 
-    /// The founders that a configuration lists.
-    pub fn founders(config: &Config) -> Content {
-        let known = |node: &crate::config::NodeConfig| {
+    /// The founders listed in a configuration.
+    pub fn founders(config: &Config) -> MemberList {
+        let record = |node: &crate::config::NodeConfig| {
             let id = derived_id(&config.cluster, &node.name).0;
             let (client, peer) = (node.client.to_string(), node.peer.to_string());
-            (node.name.clone(), Known { node: id, format: 0, client, peer })
+            (node.name.clone(), PeerRecord { node: id, format: 0, client, peer })
         };
-        Content { nodes: config.nodes.iter().map(known).collect(), ..Content::default() }
+        MemberList { nodes: config.nodes.iter().map(record).collect(), ..MemberList::default() }
     }
 }
 
@@ -86,42 +86,43 @@ fn hexadecimal_text(id: u64) -> String {
     format!("{id:016x}")
 }
 
-/// The roster of a running node. Shared; locked for moments only.
+/// The roster of a running node. It is shared between threads and locked only briefly.
 #[derive(Debug)]
 pub struct Roster {
     path: PathBuf,
-    content: Mutex<Content>,
-    /// What the catalogue said last could not be written: the disk is full. The node goes on, and the next start hears of it from others.
+    content: Mutex<MemberList>,
+    /// The latest list could not be written, for example on a full disk. The node carries on, and would
+    /// relearn it from peers after a restart.
     is_unsaved: AtomicBool,
 }
 
-/// What became of an introduction.
+/// The result of a successful identity check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Met {
-    /// As known.
-    Known,
-    /// First met.
+pub enum Admission {
+    /// The peer matches its record.
+    Recognized,
+    /// This is the first handshake with the peer.
     New,
 }
 
-/// Why a peer is not who it says.
+/// Why a peer's identity was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Stranger {
-    /// It is no member, as far as is known here.
+pub enum IdentityMismatch {
+    /// The peer is not a known member.
     Unknown(String),
-    /// Its disk was wiped: it must not go on under this identity.
+    /// The peer's disk was wiped, so it must not continue under this identity.
     Wiped(String),
-    /// It was removed, or another node has its place.
+    /// The peer was removed or replaced.
     Removed(String),
-    /// Our own disk is at fault.
+    /// The local roster could not be written.
     Disk(String),
 }
 
 impl Roster {
-    /// Reads the roster in the data folder, or begins an empty one.
+    /// Loads the roster from the data folder, or starts an empty one.
     ///
     /// # Errors
-    /// The file cannot be read or understood; the text names it.
+    /// Fails, naming the file, if it cannot be read or parsed.
     pub fn load(folder: &Path) -> Result<Roster, String> {
         let roster = Roster::empty(folder);
         let path = &roster.path;
@@ -129,91 +130,91 @@ impl Roster {
             Ok(text) => {
                 toml::from_str(&text).map_err(|error| format!("{} is damaged: {error}", path.display()))?
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Content::default(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => MemberList::default(),
             Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
         };
         Ok(Roster { content: Mutex::new(content), ..roster })
     }
 
-    /// One that knows nobody, whatever is in the data folder.
+    /// Creates an empty roster, ignoring any file in the data folder.
     pub fn empty(folder: &Path) -> Roster {
         let path = folder.join("peers.toml");
         Roster { path, content: Mutex::default(), is_unsaved: AtomicBool::new(false) }
     }
 
-    /// Everything that is known.
-    pub fn content(&self) -> Content {
+    pub fn content(&self) -> MemberList {
         self.lock().clone()
     }
 
-    /// Begins anew with this.
+    /// Durably replaces the member list.
     ///
     /// # Errors
-    /// The disk's.
-    pub fn replace(&self, next: Content) -> Result<(), String> {
+    /// Returns I/O errors.
+    pub fn replace(&self, next: MemberList) -> Result<(), String> {
         let mut content = self.lock();
         self.save(&next)?;
         *content = next;
         Ok(())
     }
 
-    /// A peer says who it is. What is new is durable when this returns.
+    /// Checks a peer's identity. A newly learned format id is durable when this returns.
     ///
     /// # Errors
-    /// It cannot be who it says.
-    pub fn meet(&self, peer: &Identity) -> Result<Met, Stranger> {
+    /// Fails if the identity contradicts the roster.
+    pub fn admit(&self, peer: &Identity) -> Result<Admission, IdentityMismatch> {
         let mut content = self.lock();
         let (name, id) = (&peer.name, hexadecimal_text(peer.node));
         if content.removed.contains(&id) {
-            return Err(Stranger::Removed(format!(
+            return Err(IdentityMismatch::Removed(format!(
                 "node '{name}' with id {id} was removed from the cluster or replaced by a rebuilt node; to come back it \
                  has to join again with an empty data folder"
             )));
         }
-        let Some(known) = content.nodes.get(name).filter(|known| known.node == peer.node) else {
-            return Err(Stranger::Unknown(format!(
+        let Some(record) = content.nodes.get(name).filter(|record| record.node == peer.node) else {
+            return Err(IdentityMismatch::Unknown(format!(
                 "node '{name}' with id {id} is no member of the cluster, as far as is known here"
             )));
         };
-        if known.format == peer.format {
-            return Ok(Met::Known);
+        if record.format == peer.format {
+            return Ok(Admission::Recognized);
         }
-        if known.format != 0 {
-            return Err(Stranger::Wiped(format!(
+        if record.format != 0 {
+            return Err(IdentityMismatch::Wiped(format!(
                 "node '{name}' (id {id}) was known with format {:016x} and comes with format {:016x}: its data folder was \
                  replaced or emptied. Start it with --rebuild",
-                known.format, peer.format
+                record.format, peer.format
             )));
         }
         let mut next = content.clone();
-        if let Some(known) = next.nodes.get_mut(name) {
-            known.format = peer.format;
+        if let Some(record) = next.nodes.get_mut(name) {
+            record.format = peer.format;
         }
-        self.save(&next).map_err(Stranger::Disk)?;
+        self.save(&next).map_err(IdentityMismatch::Disk)?;
         *content = next;
-        Ok(Met::New)
+        Ok(Admission::New)
     }
 
-    /// The catalogue has changed: takes over what it says, unless what is known is newer.
+    /// Adopts the catalogue's member list, unless the roster is newer.
     pub fn follow(&self, catalogue: &Catalogue) {
         let mut content = self.lock();
         if catalogue.epoch <= content.epoch {
             return;
         }
-        let next = Content::of(catalogue).with_formats_of(&content);
-        let same = Content { epoch: content.epoch, ..next.clone() } == *content;
-        // Most changes are not about members: they are not worth a write.
+        let next = MemberList::of(catalogue).with_formats_of(&content);
+        let same = MemberList { epoch: content.epoch, ..next.clone() } == *content;
+        // Most catalogue changes do not affect members and need no write.
         if !same {
             self.save_if_possible(&next);
         }
         *content = next;
     }
 
-    /// Another member knows the members of a later catalogue: takes that over. Says whether it did.
-    pub fn learn(&self, members: Content, own: NodeId) -> bool {
+    /// Adopts a peer's member list if it is from a later epoch. Returns whether it was adopted.
+    pub fn learn(&self, members: MemberList, own: NodeId) -> bool {
         let mut content = self.lock();
-        // That this node was removed it hears from the catalogue, or from whoever turns it away.
-        if members.epoch <= content.epoch || members.nodes.values().all(|known| known.node != own.0) {
+        // A node learns of its own removal from the catalogue or from a rejected handshake, not from this
+        // list.
+        if members.epoch <= content.epoch || members.nodes.values().all(|record| record.node != own.0) {
             return false;
         }
         let next = members.with_formats_of(&content);
@@ -222,15 +223,15 @@ impl Roster {
         true
     }
 
-    /// Writes what could not be written before.
-    pub fn catch_up(&self) {
+    /// Retries a failed write.
+    pub fn retry_save(&self) {
         let content = self.lock();
         if self.is_unsaved.load(Ordering::Relaxed) && self.save(&content).is_ok() {
             self.is_unsaved.store(false, Ordering::Relaxed);
         }
     }
 
-    fn save_if_possible(&self, content: &Content) {
+    fn save_if_possible(&self, content: &MemberList) {
         let saved = self.save(content);
         self.is_unsaved.store(saved.is_err(), Ordering::Relaxed);
         if let Err(reason) = saved {
@@ -238,12 +239,12 @@ impl Roster {
         }
     }
 
-    fn save(&self, content: &Content) -> Result<(), String> {
+    fn save(&self, content: &MemberList) -> Result<(), String> {
         let text = toml::to_string(content).map_err(|error| format!("cannot encode the roster: {error}"))?;
         replace_file(&self.path, text.as_bytes())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Content> {
+    fn lock(&self) -> MutexGuard<'_, MemberList> {
         self.content.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 }
@@ -262,35 +263,39 @@ mod tests {
 
     fn roster(folder: &Path) -> Roster {
         let roster = Roster::load(folder).unwrap();
-        roster.replace(Content::founders(&crate::testing::three_nodes())).unwrap();
+        roster.replace(MemberList::founders(&crate::testing::three_nodes())).unwrap();
         roster
     }
 
     #[test]
-    fn a_wiped_peer_is_noticed_even_after_a_restart() {
+    fn wiped_peer_is_detected_after_a_restart() {
         let folder = crate::testing::Folder::new();
-        let met = roster(folder.path());
+        let original = roster(folder.path());
         let id = derived_id("consort", "n2").0;
-        assert_eq!(met.meet(&identity("n2", id, 5)), Ok(Met::New));
-        assert_eq!(met.meet(&identity("n2", id, 5)), Ok(Met::Known));
+        assert_eq!(original.admit(&identity("n2", id, 5)), Ok(Admission::New));
+        assert_eq!(original.admit(&identity("n2", id, 5)), Ok(Admission::Recognized));
         let roster = Roster::load(folder.path()).unwrap();
-        assert_eq!(roster.meet(&identity("n2", id, 5)), Ok(Met::Known));
-        assert!(matches!(roster.meet(&identity("n2", id, 6)), Err(Stranger::Wiped(_))));
-        assert_eq!(roster.meet(&identity("n2", id, 5)), Ok(Met::Known), "nothing was remembered of it");
+        assert_eq!(roster.admit(&identity("n2", id, 5)), Ok(Admission::Recognized));
+        assert!(matches!(roster.admit(&identity("n2", id, 6)), Err(IdentityMismatch::Wiped(_))));
+        assert_eq!(
+            roster.admit(&identity("n2", id, 5)),
+            Ok(Admission::Recognized),
+            "nothing was remembered of it"
+        );
         for (name, node) in [("nobody", 1), ("n2", 1), ("n3", id)] {
             assert!(
-                matches!(roster.meet(&identity(name, node, 5)), Err(Stranger::Unknown(_))),
+                matches!(roster.admit(&identity(name, node, 5)), Err(IdentityMismatch::Unknown(_))),
                 "{name} {node}"
             );
         }
     }
 
     #[test]
-    fn it_follows_the_catalogue_and_never_goes_back() {
+    fn roster_follows_the_catalogue_monotonically() {
         let folder = crate::testing::Folder::new();
         let roster = roster(folder.path());
         let id = derived_id("consort", "n2").0;
-        assert_eq!(roster.meet(&identity("n2", id, 5)), Ok(Met::New));
+        assert_eq!(roster.admit(&identity("n2", id, 5)), Ok(Admission::New));
         let mut catalogue = Catalogue { epoch: 4, ..Catalogue::default() };
         let member = |name: &str| consort_replication::catalogue::Member {
             name: name.into(),
@@ -305,14 +310,18 @@ mod tests {
         catalogue.removed = [(NodeId(7), "n3".to_string())].into();
         roster.follow(&catalogue);
         let roster = Roster::load(folder.path()).unwrap();
-        assert_eq!(roster.meet(&identity("n2", id, 5)), Ok(Met::Known), "who was met stays known");
-        assert_eq!(roster.meet(&identity("n9", 9, 3)), Ok(Met::New));
-        assert!(matches!(roster.meet(&identity("n3", 7, 1)), Err(Stranger::Removed(_))));
-        let known = roster.content();
+        assert_eq!(
+            roster.admit(&identity("n2", id, 5)),
+            Ok(Admission::Recognized),
+            "who was met stays known"
+        );
+        assert_eq!(roster.admit(&identity("n9", 9, 3)), Ok(Admission::New));
+        assert!(matches!(roster.admit(&identity("n3", 7, 1)), Err(IdentityMismatch::Removed(_))));
+        let before = roster.content();
         roster.follow(&Catalogue { epoch: 3, ..Catalogue::default() });
-        assert_eq!(roster.content(), known);
-        // What other members know is taken over if it is of later, and this node still is one.
-        let mut later = known.clone();
+        assert_eq!(roster.content(), before);
+        // A peer's list is adopted only if it is newer and includes this node.
+        let mut later = before.clone();
         later.nodes.remove("n9");
         assert!(!roster.learn(later.clone(), NodeId(id)), "as old as what is known");
         later.epoch = 5;
@@ -322,20 +331,20 @@ mod tests {
     }
 
     #[test]
-    fn without_room_on_the_disk_it_goes_on_and_catches_up() {
+    fn failed_save_is_retried() {
         let folder = crate::testing::Folder::new();
         let roster = roster(folder.path());
         let before = fs::read(folder.path().join("peers.toml")).unwrap();
-        // Nothing can be written beside the file.
+        // Make creating the temporary file fail.
         fs::create_dir(folder.path().join("peers.new")).unwrap();
-        let later = Content { epoch: 7, ..roster.content() };
+        let later = MemberList { epoch: 7, ..roster.content() };
         let own = NodeId(later.nodes.values().next().unwrap().node);
         assert!(roster.learn(later, own));
         assert_eq!(roster.content().epoch, 7);
-        roster.catch_up();
+        roster.retry_save();
         assert_eq!(fs::read(folder.path().join("peers.toml")).unwrap(), before);
         fs::remove_dir(folder.path().join("peers.new")).unwrap();
-        roster.catch_up();
+        roster.retry_save();
         assert_eq!(Roster::load(folder.path()).unwrap().content().epoch, 7);
     }
 }

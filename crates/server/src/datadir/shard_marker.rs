@@ -1,9 +1,9 @@
-//! What says that a shard's folder is the one that was made when the data folder was formatted: the file `shard.toml` in
-//! it, with the format id of `node.toml` and the shard's number.
+//! The shard marker, `shard.toml`, which ties a shard's folder to its data folder. It holds the format id
+//! from `node.toml` and the shard index.
 //!
-//! A shard's folder that is gone (a disk that is not mounted, a folder removed by hand) would else be made anew without
-//! a word, and with it the votes and the acknowledged entries in it would be forgotten. So the markers are durable before
-//! `node.toml` is, and a start that does not find them all, each beside a log, is refused.
+//! Without it, a missing shard folder (an unmounted disk, a manual deletion) would be silently recreated,
+//! losing its votes and acknowledged entries. Markers are therefore durable before `node.toml` is, and the
+//! node refuses to start unless it finds every marker with a log beside it.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -20,17 +20,17 @@ struct Marker {
     /// The format id of the data folder.
     #[serde(with = "hexadecimal")]
     format: u64,
-    /// The shard's number.
+    /// The shard index.
     shard: u32,
 }
 
-/// The marker and the neighbour that it is written to first.
+/// The marker and the temporary file through which it is written.
 const NAMES: [&str; 2] = ["shard.toml", "shard.new"];
 
-/// Makes the folder of every shard, with its marker, durably.
+/// Durably creates every shard's folder and marker.
 ///
 /// # Errors
-/// The disk's; the text names the file.
+/// Returns I/O errors with the name of the file.
 pub fn write(config: &Config, identity: &Identity) -> Result<(), String> {
     for shard in 0..identity.workers {
         let folder = shard_folder(&config.data, shard as usize);
@@ -39,16 +39,17 @@ pub fn write(config: &Config, identity: &Identity) -> Result<(), String> {
         let text = toml::to_string(&marker).map_err(|error| format!("cannot encode a marker: {error}"))?;
         replace_file(&path(&folder), text.as_bytes())?;
     }
-    // The folders' own names; whoever writes `node.toml` next would do it too, but not in the order that is promised.
+    // Sync the folders' directory entries. Writing `node.toml` would do so too, but not in the required
+    // order.
     fs::File::open(&config.data)
         .and_then(|data| data.sync_all())
         .map_err(|error| format!("cannot sync {}: {error}", config.data.display()))
 }
 
-/// Is every shard's folder the one that belongs to `identity`?
+/// Checks that every shard's folder belongs to `identity`.
 ///
 /// # Errors
-/// One is not; the text names it and says what to do.
+/// The message names the offending folder and the remedy.
 pub fn check(config: &Config, identity: &Identity) -> Result<(), String> {
     for shard in 0..identity.workers {
         let folder = shard_folder(&config.data, shard as usize);
@@ -68,8 +69,8 @@ fn check_one(folder: &Path, expected: &Marker) -> Result<(), String> {
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let what = if folder.exists() { NAMES[0] } else { "the folder" };
-            return Err(format!("{what} is missing"));
+            let missing = if folder.exists() { NAMES[0] } else { "the folder" };
+            return Err(format!("{missing} is missing"));
         }
         Err(error) => return Err(format!("cannot read {}: {error}", NAMES[0])),
     };
@@ -81,17 +82,17 @@ fn check_one(folder: &Path, expected: &Marker) -> Result<(), String> {
         ));
     }
     let files = fs::read_dir(folder).map_err(|error| format!("it cannot be read: {error}"))?;
-    // Formatting makes a log for every shard.
+    // Formatting creates a log for every shard.
     match files.flatten().any(|file| file.file_name().to_str().is_some_and(is_segment)) {
         true => Ok(()),
         false => Err("its log is missing, the files wal-*".into()),
     }
 }
 
-/// Does the folder hold nothing but a marker, or is there none? A formatting that was interrupted leaves it so.
+/// Whether the folder is missing or holds only a marker, as after interrupted formatting.
 ///
 /// # Errors
-/// It cannot be read; the text names it.
+/// Fails, naming the folder, if it cannot be read.
 pub fn is_unused(folder: &Path) -> Result<bool, String> {
     let read = || -> io::Result<bool> {
         for entry in fs::read_dir(folder)? {
@@ -119,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_folder_that_is_gone_emptied_or_anothers_is_noticed() {
+    fn missing_emptied_or_foreign_shard_folder_is_detected() {
         let folder = crate::testing::Folder::new();
         let mut config = crate::testing::three_nodes();
         config.data = folder.path().to_path_buf();
@@ -134,9 +135,12 @@ mod tests {
         assert_eq!(is_unused(&second), Ok(false));
         assert_eq!(check(&config, &identity), Ok(()));
 
-        let refusal = |what: &str| {
+        let refusal = |expected: &str| {
             let text = check(&config, &identity).unwrap_err();
-            assert!(text.contains(what) && text.contains("shard-1") && text.contains("--rebuild"), "{text}");
+            assert!(
+                text.contains(expected) && text.contains("shard-1") && text.contains("--rebuild"),
+                "{text}"
+            );
         };
         fs::rename(&logs[1], second.join("free-0")).unwrap();
         refusal("its log is missing");

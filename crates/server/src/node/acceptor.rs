@@ -1,4 +1,4 @@
-//! Takes connections in and hands them out evenly.
+//! Accepts connections and distributes them evenly over the workers.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,34 +8,34 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::base::clock::monotonic_ms;
-use crate::base::preauth::Strangers;
+use crate::base::preauth::PreAuthLimiter;
 use crate::config::Address;
 use crate::node::{Node, Workers};
 
-/// Connections that may wait to be accepted.
+/// The listen backlog.
 const BACKLOG: u32 = 1024;
-/// How long accepting pauses when the system has no more file descriptors.
-const PAUSE: Duration = Duration::from_millis(50);
+/// How long to pause after a failed accept, such as when file descriptors run out.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How often the counters are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// Samples between two looks for idle connections.
+/// The number of samples between sweeps for idle connections.
 const SAMPLES_PER_SWEEP: u32 = 10;
 
-/// Listens at an address.
+/// Binds a listener.
 ///
 /// # Errors
-/// The address cannot be had; the text names it and the setting that it comes from.
+/// Fails if the address cannot be bound. The message names the address and its setting.
 pub async fn listen(address: &Address, setting: &str) -> Result<TcpListener, String> {
-    let problem = |error: io::Error| format!("cannot listen at {address} ({setting}): {error}");
-    let resolved = tokio::net::lookup_host((address.host.as_str(), address.port)).await.map_err(problem)?;
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let describe = |error: io::Error| format!("cannot listen at {address} ({setting}): {error}");
+    let resolved = tokio::net::lookup_host((address.host.as_str(), address.port)).await.map_err(describe)?;
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for address in resolved {
         match listen_at(address) {
             Ok(listener) => return Ok(listener),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(problem(last))
+    Err(describe(last_error))
 }
 
 fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
@@ -45,17 +45,17 @@ fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Accepts clients and peers for as long as it is awaited.
+/// Accepts clients and peers until cancelled.
 pub async fn accept(node: &Arc<Node>, workers: &mut Workers, clients: &TcpListener, peers: &TcpListener) {
-    let mut strangers = Strangers::default();
+    let mut preauth = PreAuthLimiter::default();
     let mut was_failing = false;
     loop {
         let accepted = tokio::select! {
-            accepted = clients.accept() => accepted.map(|(stream, peer)| take_client(node, workers, stream, peer)),
+            accepted = clients.accept() => accepted.map(|(stream, peer)| accept_client(node, workers, stream, peer)),
             accepted = peers.accept() => accepted.map(|(stream, _)| {
-                let Some(visit) = strangers.let_in() else { return };
+                let Some(permit) = preauth.admit() else { return };
                 match stream.into_std() {
-                    Ok(stream) => workers.give_peer(stream, visit),
+                    Ok(stream) => workers.assign_peer(stream, permit),
                     Err(error) => tracing::warn!(%error, "a peer's connection was lost"),
                 }
             }),
@@ -65,16 +65,16 @@ pub async fn accept(node: &Arc<Node>, workers: &mut Workers, clients: &TcpListen
             if is_new {
                 tracing::warn!(%error, "cannot accept connections; they wait until that is possible again");
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
         }
     }
 }
 
-/// A client that says nothing for so long is asked whether it is there, as Redis does it (`tcp-keepalive`): one whose machine went away would wait for
-/// elements for ever, and be given them.
+/// The idle time after which a client is probed, as with Redis's `tcp-keepalive`. Otherwise a blocked client
+/// whose machine has vanished would wait forever, and be handed elements.
 pub const KEEPALIVE: Duration = Duration::from_secs(300);
 
-fn take_client(node: &Node, workers: &mut Workers, stream: TcpStream, peer: SocketAddr) {
+fn accept_client(node: &Node, workers: &mut Workers, stream: TcpStream, peer: SocketAddr) {
     let context = &node.context;
     context.stats.connections_received.add(1);
     if context.clients.len() as u64 >= context.settings.max_clients.get() {
@@ -91,25 +91,25 @@ fn take_client(node: &Node, workers: &mut Workers, stream: TcpStream, peer: Sock
     match prepared.and_then(|local| stream.into_std().map(|stream| (local, stream))) {
         Ok((local, stream)) => {
             let session = context.clients.register(peer, local, &context.users);
-            workers.give_client(stream, session);
+            workers.assign_client(stream, session);
         }
         Err(error) => tracing::debug!(%error, "a client was gone before it was served"),
     }
 }
 
-/// How many samples are taken before it is looked again how keyspaces fare.
-const SAMPLES_PER_LOOK: u32 = 5;
+/// The number of samples between checks of keyspace availability.
+const SAMPLES_PER_AVAILABILITY_CHECK: u32 = 5;
 
-/// Samples the counters and closes idle connections, for as long as it is awaited.
-pub async fn keep_house(node: &Arc<Node>) {
+/// Samples the counters and closes idle connections until cancelled.
+pub async fn run_housekeeping(node: &Arc<Node>) {
     let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for count in 0u32.. {
         ticks.tick().await;
         let now_ms = monotonic_ms();
         node.context.stats.sample(now_ms);
-        if count % SAMPLES_PER_LOOK == 0 {
-            node.context.happened.look(&node.context.cluster.state(), monotonic_ms());
+        if count % SAMPLES_PER_AVAILABILITY_CHECK == 0 {
+            node.context.availability.sample(&node.context.cluster.state(), monotonic_ms());
         }
         let timeout_ms = node.context.settings.idle_timeout_ms.get();
         if timeout_ms > 0 && count % SAMPLES_PER_SWEEP == 0 {

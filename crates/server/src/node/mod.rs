@@ -1,7 +1,7 @@
-//! A node: what its threads share, how it starts and how it stops.
+//! A node's shared state, startup and shutdown.
 //!
-//! Threads: the caller's runtime accepts connections and keeps house; each worker has a thread with a shard and its
-//! clients (worker 0 also has the peers' sockets), a log thread and a snapshot thread.
+//! The caller's runtime accepts connections and does housekeeping. Each worker has a thread for its shard and
+//! clients, a log thread and a snapshot thread. Worker 0 also owns the peer sockets.
 
 pub(crate) mod acceptor;
 pub(crate) mod http;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId, PartitionId};
-use consort_data::events::{Happened, Wanted};
+use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_raft as raft;
 use consort_replication::catalogue::{Catalogue, Change, Member, Record, read_epoch};
 use consort_replication::contract::Input;
@@ -29,83 +29,80 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::LocalSet;
 
 use crate::base::clock::Clock;
-use crate::base::preauth::Visit;
-use crate::base::random;
+use crate::base::preauth::PreAuthPermit;
+use crate::base::{planted, random};
 use crate::command::Context;
 use crate::config::{Address, Config};
-use crate::datadir::catalogue_checkpoint::Known;
-use crate::datadir::format::Opened;
+use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
+use crate::datadir::format::DataFolder;
 use crate::datadir::identity::Identity;
-use crate::datadir::roster::{Content, Roster};
+use crate::datadir::roster::{MemberList, Roster};
 use crate::datadir::{format, unclean_shutdown};
 use crate::ops::upgrade::ActiveVersion;
 use crate::peer::link;
 use crate::peer::link::{Link, Peers};
 use crate::state::acl::{freshness, passwords};
 use crate::state::cluster_view::{ClusterView, NodeView};
-use crate::state::publish::Speaks;
-use crate::state::pubsub::{Said, Told};
+use crate::state::publish::Publisher;
+use crate::state::pubsub::{Publication, Push};
 use crate::worker;
 use crate::worker::inbox::{Delivery, Inbox};
 use crate::worker::log_writer::LogHandle;
 use crate::worker::{Worker, log_writer};
 
-/// How long a stopping node tries to hand its leaderships over.
+/// How long a stopping node tries to transfer its leaderships.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long it then waits for its clients' last answers.
+/// How long it then waits for the last replies to reach its clients.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a node looks whether the catalogue knows it as it is.
+/// How often a node checks that its record in the catalogue is current.
 const INTRODUCE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long after the catalogue could not be asked it is asked again.
-const LEARN_PAUSE: Duration = Duration::from_millis(20);
-/// How often it is noted up to where the catalogue was read.
-const NOTE_INTERVAL: Duration = Duration::from_secs(1);
-/// So long clients keep what they have read and this node does not see change.
-const FORGET_INTERVAL: Duration = Duration::from_secs(1);
-/// How long it is asked before there is no answer.
-const LEARN_DEADLINE: Duration = Duration::from_secs(2);
-/// A node that has started goes on by what it knew before only after so long: others may be starting, too.
-const LEARN_PATIENCE: Duration = Duration::from_secs(10);
-/// Messages about changed keys are lost where more than this waits for a peer: there may be some for each write.
-const MOST_WAITING_EVENT_BYTES: usize = 32 << 20;
-/// A connection is cut off that is to hear more messages at once.
-const MOST_COMING: usize = 250_000;
-/// How often a stopping node looks how far it is.
+/// The delay before a failed catalogue query is retried.
+const CATALOGUE_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How often the catalogue checkpoint is flushed.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long clients may cache keys whose changes this node cannot observe.
+const TRACKING_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout of one catalogue query.
+const CATALOGUE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a starting node waits before it falls back to its checkpoint. Other nodes may be starting too.
+const CATALOGUE_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Keyspace notifications are dropped once this much is queued for a peer, since every write may cause some.
+const MAX_QUEUED_EVENT_BYTES: usize = 32 << 20;
+/// A connection with more undelivered messages than this is closed.
+const MAX_PENDING_MESSAGES: usize = 250_000;
+/// How often a stopping node polls its progress.
 const STOP_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What the threads of a node share.
+/// State shared by a node's threads.
 #[derive(Debug)]
 pub struct Node {
-    /// What commands may look at.
+    /// The state available to commands.
     pub context: Context,
-    /// Who this node is.
     pub identity: Identity,
     /// The active cluster version.
     pub version: ActiveVersion,
-    /// Who the peers are.
+    /// The known members and their addresses.
     pub roster: Roster,
-    /// The placement that the cluster began with, if this node is one of its founders.
+    /// The cluster's initial placement, if this node is a founder.
     founding: Option<Placement>,
-    /// How often it has lost what was not on its disk ([`crate::boot`]).
+    /// How many times the node has lost unsynced data ([`crate::datadir::unclean_shutdown`]).
     pub losses: u64,
-    /// What is known of the placement before the catalogue has been read.
+    /// The placement used until the catalogue is loaded.
     pub first_placement: Arc<Placement>,
-    /// The latest one, which says what worker owns a partition that came about by a split.
-    lanes: RwLock<Arc<Placement>>,
-    /// The epoch of the catalogue that the cluster had after this node started: what it knew before may be out of date.
-    /// [`u64::MAX`] until that is known; where nobody can tell, the one that the node goes by again.
-    pub catalogue_since_start: AtomicU64,
-    /// Which keyspaces this node has gone by.
-    known: Known,
-    /// No other process uses the data folder meanwhile.
+    /// The latest placement, needed to find the worker of a partition created by a split.
+    latest_placement: RwLock<Arc<Placement>>,
+    /// A catalogue epoch obtained after this node started; earlier state may be stale. [`u64::MAX`] until
+    /// known. Without a catalogue majority, this is the checkpoint's epoch.
+    pub startup_epoch: AtomicU64,
+    checkpoint: CatalogueCheckpoint,
+    /// Keeps other processes out of the data folder.
     _folder: FolderLock,
-    /// The clocks.
     pub clock: Clock,
-    /// One for each worker.
+    /// One per worker.
     pub inboxes: Vec<Arc<Inbox>>,
-    /// The ways to the peers.
+    /// Links to the peers.
     pub peers: Peers,
-    /// By worker: while handing over, does its shard lead nothing?
+    /// Per worker: whether its shard has transferred all its leaderships during shutdown.
     pub handed_over: Vec<AtomicBool>,
     stop_now: AtomicBool,
     stop: Notify,
@@ -114,29 +111,27 @@ pub struct Node {
 }
 
 impl Node {
-    /// A node that is about to start.
-    pub fn new(config: Config, opened: Opened) -> Node {
-        #[cfg(feature = "planted-bugs")]
-        assert!(crate::base::planted::is_known(), "CONSORT_PLANTED names no fault");
-        let Opened { identity, roster, founding, losses, known, lock } = opened;
+    /// Creates a node without starting it.
+    pub fn new(config: Config, opened: DataFolder) -> Node {
+        assert!(planted::is_known(), "CONSORT_PLANTED names no fault");
+        let DataFolder { identity, roster, founding, losses, checkpoint: record, lock } = opened;
         let content = roster.content();
-        let views = content.nodes.iter().map(|(name, known)| NodeView {
-            id: NodeId(known.node),
+        let views = content.nodes.iter().map(|(name, record)| NodeView {
+            id: NodeId(record.node),
             name: name.clone(),
-            client: address(&known.client),
-            peer: address(&known.peer),
-            alive: known.node == identity.node,
+            client: address(&record.client),
+            peer: address(&record.peer),
+            alive: record.node == identity.node,
         });
-        let placement = founding.clone().unwrap_or_else(|| Placement::of_slots(identity.partitions));
+        let placement = founding.clone().unwrap_or_else(|| Placement::with_equal_ranges(identity.partitions));
         let cluster = ClusterView::new(identity.node(), views.collect(), Arc::new(placement.clone()));
         let workers = config.workers.max(1);
         let context = Context::new(Arc::new(config), Arc::new(cluster), random::number());
         context.users.set_stage(freshness::Stage::Unknown);
-        #[cfg(feature = "planted-bugs")]
-        if crate::base::planted::has(crate::base::planted::Mutant::KeysBeforeCatalogue) {
+        if planted::has(planted::Mutant::KeysBeforeCatalogue) {
             context.users.set_stage(freshness::Stage::Serving);
         }
-        let peers = Peers::new(context.faults.clone());
+        let peers = Peers::new(context.link_faults.clone());
         let node = Node {
             losses,
             context,
@@ -144,10 +139,10 @@ impl Node {
             identity,
             roster,
             founding,
-            lanes: RwLock::new(Arc::new(placement.clone())),
+            latest_placement: RwLock::new(Arc::new(placement.clone())),
             first_placement: Arc::new(placement),
-            catalogue_since_start: AtomicU64::new(u64::MAX),
-            known,
+            startup_epoch: AtomicU64::new(u64::MAX),
+            checkpoint: record,
             _folder: lock,
             clock: Clock::start(),
             inboxes: (0..workers).map(|_| Arc::default()).collect(),
@@ -158,20 +153,21 @@ impl Node {
             failure: Mutex::default(),
             failed: Notify::new(),
         };
-        node.follow_roster();
+        node.sync_links();
         node
     }
 
-    /// The catalogue that a founder begins with.
+    /// A founder's initial catalogue.
     fn founding_catalogue(&self) -> Option<Arc<Catalogue>> {
         let placement = self.founding.as_ref()?;
-        // Names, zones and weights are those that the placement was made from; addresses may be other ones by now.
+        // Names, zones and weights are those from which the placement was computed; addresses may have
+        // changed.
         let mut catalogue = format::founding_catalogue(&self.context.config);
         let same = catalogue.members.keys().copied().eq(placement.members.iter().copied());
         if !same || catalogue.partitions.len() != placement.partitions.len() {
             return None;
         }
-        // Founders that the previous release formatted may still run it.
+        // Founders formatted by the previous release may still be running it.
         catalogue.version = self.version.get();
         catalogue.voters.clone_from(&placement.catalogue);
         for (record, placed) in catalogue.partitions.iter_mut().zip(&placement.partitions) {
@@ -180,37 +176,38 @@ impl Node {
         Some(Arc::new(catalogue))
     }
 
-    /// Keeps a way to every other member. Returns those that are new.
-    fn follow_roster(&self) -> Vec<Arc<Link>> {
+    /// Ensures that there is a link to every other member. Returns the new links.
+    fn sync_links(&self) -> Vec<Arc<Link>> {
         let configured = |name: &str| {
             let node = self.context.config.nodes.iter().find(|node| node.name == name);
             node.map(|node| node.peer.clone())
         };
         let members =
-            self.roster.content().nodes.into_iter().filter(|(_, known)| known.node != self.identity.node);
-        let members = members.map(|(name, known)| {
-            let mut addresses: Vec<Address> = Address::parse(&known.peer).into_iter().collect();
+            self.roster.content().nodes.into_iter().filter(|(_, record)| record.node != self.identity.node);
+        let members = members.map(|(name, record)| {
+            let mut addresses: Vec<Address> = Address::parse(&record.peer).into_iter().collect();
             addresses.extend(configured(&name).filter(|address| !addresses.contains(address)));
-            (NodeId(known.node), name, addresses)
+            (NodeId(record.node), name, addresses)
         });
-        self.peers.follow(members.collect())
+        self.peers.set_members(members.collect())
     }
 
-    /// Another member has told who the members are.
-    pub fn learn_members(&self, members: Content) {
+    /// Adopts a member list received from a peer.
+    pub fn learn_members(&self, members: MemberList) {
         let epoch = members.epoch;
         if self.roster.learn(members, self.identity.node()) {
             tracing::info!(epoch, "heard of other members from one of them");
-            self.keep_links();
+            self.open_new_links();
         }
     }
 
-    /// Has those ways kept that are new.
-    fn keep_links(&self) {
-        self.follow_roster().into_iter().for_each(|link| self.inboxes[0].push(Delivery::Link(link)));
+    /// Opens links to new peers.
+    fn open_new_links(&self) {
+        self.sync_links().into_iter().for_each(|link| self.inboxes[0].push(Delivery::Link(link)));
     }
 
-    /// A shard of this node has read another catalogue. Returns what follows from it, unless that is the end of this node.
+    /// Applies a new catalogue read by one of this node's shards. Returns the resulting placement, or `None`
+    /// if the node must stop.
     pub fn catalogue_changed(
         &self,
         worker: usize,
@@ -224,7 +221,7 @@ impl Node {
         }
         self.version.follow(catalogue.version, &self.context.config.data);
         self.roster.follow(catalogue);
-        if let Err(reason) = self.known.note(catalogue, read_at) {
+        if let Err(reason) = self.checkpoint.record(catalogue, read_at) {
             self.fail(reason);
             return None;
         }
@@ -237,12 +234,14 @@ impl Node {
         };
         self.context.follow_users(catalogue);
         self.context.functions.follow(&catalogue.libraries);
-        self.context.telling.set_wanted(Wanted::parse(&catalogue.told).unwrap_or_default());
+        self.context
+            .notification_filter
+            .set_filter(NotificationFilter::parse(&catalogue.notification_filter).unwrap_or_default());
         let placement = Arc::new(catalogue.placement());
-        *self.lanes.write().unwrap_or_else(PoisonError::into_inner) = placement.clone();
+        *self.latest_placement.write().unwrap_or_else(PoisonError::into_inner) = placement.clone();
         let views = catalogue.members.iter().map(view).collect();
         self.context.cluster.set_catalogue(catalogue.clone(), placement.clone(), views);
-        self.keep_links();
+        self.open_new_links();
         for (index, inbox) in self.inboxes.iter().enumerate().filter(|(index, _)| *index != worker) {
             tracing::debug!(index, epoch = catalogue.epoch, "a worker is told the placement");
             inbox.push(Delivery::Input(Input::Placement(placement.clone())));
@@ -250,65 +249,69 @@ impl Node {
         Some(placement)
     }
 
-    /// The epoch that this node went by before it started, if its copy of the catalogue has come that far, to `read`, and so many of those who vote on
-    /// the catalogue are away that the others cannot say whether it is out of date.
-    fn goes_by_what_it_knew(&self, read: u64) -> Option<u64> {
+    /// Returns the checkpoint's epoch if the local catalogue, at epoch `read`, has reached it and too few
+    /// catalogue voters are up to confirm that it is current.
+    fn checkpoint_fallback_epoch(&self, applied_epoch: u64) -> Option<u64> {
         let state = self.context.cluster.state();
         let voters = &state.catalogue.as_ref()?.voters;
         let present = voters.iter().filter(|voter| state.is_alive(**voter)).count();
-        self.known.epoch().filter(|epoch| read >= *epoch && 2 * present <= voters.len())
+        self.checkpoint.epoch().filter(|epoch| applied_epoch >= *epoch && 2 * present <= voters.len())
     }
 
     /// This node's copy of the catalogue, once it is no older than when the node joined or last stopped.
     pub fn own_catalogue(&self) -> Option<Arc<Catalogue>> {
         self.context.cluster.state().catalogue.clone().filter(|catalogue| {
             catalogue.members.contains_key(&self.identity.node())
-                && Some(catalogue.epoch) >= self.known.epoch()
+                && Some(catalogue.epoch) >= self.checkpoint.epoch()
         })
     }
 
     /// Whether this is a founder that had never read a catalogue when it started.
     pub fn is_founding(&self) -> bool {
-        !self.identity.joined && self.known.epoch().is_none()
+        !self.identity.joined && self.checkpoint.epoch().is_none()
     }
 
-    /// Says what has happened to keys, in the channels that are for that.
-    pub fn tell_happened(&self, happened: &[Happened]) {
-        let wanted = self.context.telling.wanted();
-        for Happened { name, key } in happened {
-            let says = |kind: &str, of: &[u8], text: Bytes| {
-                let said = Said { in_shard: false, channel: [kind.as_bytes(), of].concat().into(), text };
-                self.peers.say(&said, MOST_WAITING_EVENT_BYTES);
-                self.hear(&said);
+    /// Publishes keyspace notifications.
+    pub fn publish_keyspace_events(&self, events: &[KeyspaceEvent]) {
+        let filter = self.context.notification_filter.filter();
+        for KeyspaceEvent { name, key } in events {
+            let publish = |kind: &str, suffix: &[u8], text: Bytes| {
+                let message = Publication {
+                    sharded: false,
+                    channel: [kind.as_bytes(), suffix].concat().into(),
+                    payload: text,
+                };
+                self.peers.publish(&message, MAX_QUEUED_EVENT_BYTES);
+                self.deliver(&message);
             };
-            if wanted.has(Wanted::BY_KEY) {
-                says("__keyspace@0__:", key, Bytes::from_static(name.as_bytes()));
+            if filter.has(NotificationFilter::BY_KEY) {
+                publish("__keyspace@0__:", key, Bytes::from_static(name.as_bytes()));
             }
-            if wanted.has(Wanted::BY_EVENT) {
-                says("__keyevent@0__:", name.as_bytes(), key.clone());
+            if filter.has(NotificationFilter::BY_EVENT) {
+                publish("__keyevent@0__:", name.as_bytes(), key.clone());
             }
         }
     }
 
-    /// Somebody has said something. Returns how many listen for it here.
-    pub fn hear(&self, said: &Said) -> usize {
-        let told = self.context.channels.hear(said);
-        let count = told.len();
-        self.tell(told);
+    /// Delivers a published message to local subscribers and returns their number.
+    pub fn deliver(&self, message: &Publication) -> usize {
+        let outgoing = self.context.channels.deliveries_for(message);
+        let count = outgoing.len();
+        self.send_to_subscribers(outgoing);
         count
     }
 
-    /// Brings it to the connections that are to hear it.
-    pub fn tell(&self, told: Vec<Told>) {
-        for told in told {
-            // One write may delete a million keys.
-            let client = &told.listener.client;
-            if client.coming.fetch_add(1, Ordering::Relaxed) >= MOST_COMING {
-                client.coming.fetch_sub(1, Ordering::Relaxed);
+    /// Passes messages to their subscribers' workers.
+    pub fn send_to_subscribers(&self, outgoing: Vec<Push>) {
+        for outgoing in outgoing {
+            // Bound the queue: one write may delete a million keys.
+            let client = &outgoing.subscriber.client;
+            if client.pending_deliveries.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_MESSAGES {
+                client.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
                 client.kill();
                 continue;
             }
-            self.inboxes[told.listener.worker].push(Delivery::Said(told));
+            self.inboxes[outgoing.subscriber.worker].push(Delivery::Published(outgoing));
         }
     }
 
@@ -318,29 +321,29 @@ impl Node {
         if workers == 1 {
             return 0;
         }
-        let lanes = self.lanes.read().unwrap_or_else(PoisonError::into_inner);
-        usize::from(lanes.lane_of(partition, workers as u8))
+        let placement = self.latest_placement.read().unwrap_or_else(PoisonError::into_inner);
+        usize::from(placement.shard_of(partition, workers as u8))
     }
 
-    /// Stop the node; with `now` without handing leadership over.
+    /// Requests shutdown. With `now`, leadership is not transferred first.
     pub fn request_stop(&self, now: bool) {
         self.stop_now.fetch_or(now, Ordering::AcqRel);
         self.stop.notify_one();
     }
 
-    /// Returns once somebody asked for a stop.
+    /// Waits until shutdown is requested.
     pub async fn stop_requested(&self) {
         self.stop.notified().await;
     }
 
-    /// The node cannot go on.
+    /// Records a fatal error, which stops the node.
     pub fn fail(&self, reason: String) {
         tracing::error!(reason, "this node cannot go on");
         self.lock_failure().get_or_insert(reason);
         self.failed.notify_one();
     }
 
-    /// Returns once the node cannot go on, with the reason.
+    /// Waits for a fatal error and returns it.
     pub async fn failure(&self) -> String {
         loop {
             if let Some(reason) = self.lock_failure().clone() {
@@ -355,16 +358,16 @@ impl Node {
     }
 }
 
-/// An address that a member has told. One that makes no sense is not connected to.
+/// Parses an address announced by a member. An invalid one gets port 0 and is never connected to.
 fn address(text: &str) -> Address {
     Address::parse(text).unwrap_or_else(|| Address { host: text.to_string(), port: 0 })
 }
 
-impl Speaks for Node {
-    /// As in Redis Cluster it is told only how many hear it here.
-    fn say(&self, said: &Said) -> usize {
-        self.peers.say(said, usize::MAX);
-        self.hear(said)
+impl Publisher for Node {
+    /// As in Redis Cluster, the count includes only local subscribers.
+    fn publish(&self, message: &Publication) -> usize {
+        self.peers.publish(message, usize::MAX);
+        self.deliver(message)
     }
 }
 
@@ -378,13 +381,13 @@ pub struct Workers {
 }
 
 impl Workers {
-    /// Starts every worker: opens its log, recovers its partitions, runs its shard.
+    /// Starts every worker, which opens its log, recovers its partitions and runs its shard.
     ///
     /// # Errors
-    /// A log cannot be opened; the text names the file.
+    /// Fails, naming the file, if a log cannot be opened.
     pub async fn start(node: &Arc<Node>) -> Result<Workers, String> {
-        // A worker that runs a script says to nobody that it is alive.
-        consort_data::script::lend(
+        // A worker sends no heartbeats while it runs a script.
+        consort_data::script::set_clock(
             crate::base::clock::monotonic,
             node.context.config.timing.election_timeout / 2,
         );
@@ -394,8 +397,9 @@ impl Workers {
             let (sender, receiver) = oneshot::channel();
             let node = node.clone();
             let run = move || {
-                let ran =
-                    std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(index, &node, sender)));
+                let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+                    run_worker(index, &node, sender)
+                }));
                 if ran.is_err() {
                     node.fail(format!("worker {index} panicked: a broken invariant, see the message above"));
                 }
@@ -411,36 +415,36 @@ impl Workers {
         Ok(workers)
     }
 
-    /// Gives a client to the next worker.
-    pub fn give_client(&mut self, stream: StdStream, session: crate::state::session::Session) {
+    /// Assigns a client to the next worker, round-robin.
+    pub fn assign_client(&mut self, stream: StdStream, session: crate::state::session::Session) {
         self.next = (self.next + 1) % self.node.inboxes.len();
         self.node.inboxes[self.next].push(Delivery::Connection { stream, session });
     }
 
-    /// Gives a peer to the worker that has the peers.
-    pub fn give_peer(&self, stream: StdStream, visit: Visit) {
-        self.node.inboxes[0].push(Delivery::Peer(stream, visit));
+    /// Passes a peer connection to worker 0.
+    pub fn assign_peer(&self, stream: StdStream, permit: PreAuthPermit) {
+        self.node.inboxes[0].push(Delivery::Peer(stream, permit));
     }
 
-    /// Hands leadership over, lets clients have their answers, stops the threads.
+    /// Transfers leadership, drains clients and stops the threads.
     ///
     /// # Errors
-    /// A thread did not end as it should.
+    /// Fails if a thread did not exit cleanly.
     pub async fn stop(self) -> Result<(), String> {
         let node = self.node.clone();
         let alone = self.node.context.cluster.state().nodes.len() == 1;
         if !self.node.stop_now.load(Ordering::Acquire) && !alone {
-            self.tell(|| Delivery::HandOver);
+            self.broadcast(|| Delivery::HandOver);
             let handed_over = || self.node.handed_over.iter().all(|worker| worker.load(Ordering::Acquire));
             if !wait_for(HAND_OVER_TIMEOUT, handed_over).await {
                 tracing::warn!("leadership could not be handed over in time");
             }
         }
-        self.tell(|| Delivery::Drain);
+        self.broadcast(|| Delivery::Drain);
         if !wait_for(DRAIN_TIMEOUT, || self.node.context.clients.is_empty()).await {
             tracing::warn!(clients = self.node.context.clients.len(), "clients were cut off");
         }
-        self.tell(|| Delivery::Finish);
+        self.broadcast(|| Delivery::Finish);
         let join = move || -> Result<(), String> {
             let joined =
                 self.threads.into_iter().map(|thread| thread.join().map_err(|_| "a worker panicked".into()));
@@ -451,14 +455,14 @@ impl Workers {
         let stopped = tokio::task::spawn_blocking(join).await.unwrap_or_else(|error| Err(error.to_string()));
         let failure = node.lock_failure().clone();
         failure.map_or(stopped, Err)?;
-        crate::datadir::rebuild::note_stop(&node);
-        if let Err(reason) = unclean_shutdown::end(&node.context.config.data, node.losses) {
+        crate::datadir::rebuild::record_stop(&node);
+        if let Err(reason) = unclean_shutdown::record_clean_shutdown(&node.context.config.data, node.losses) {
             tracing::warn!(reason, "if the machine is booted now, the next start takes it for one that died");
         }
         Ok(())
     }
 
-    fn tell(&self, delivery: impl Fn() -> Delivery) {
+    fn broadcast(&self, delivery: impl Fn() -> Delivery) {
         for inbox in &self.node.inboxes {
             inbox.push(delivery());
         }
@@ -476,8 +480,8 @@ async fn wait_for(limit: Duration, condition: impl Fn() -> bool) -> bool {
     true
 }
 
-/// The life of a worker's thread.
-fn work(index: usize, node: &Arc<Node>, started: oneshot::Sender<Result<LogHandle, String>>) {
+/// The body of a worker thread.
+fn run_worker(index: usize, node: &Arc<Node>, started: oneshot::Sender<Result<LogHandle, String>>) {
     let folder = shard_folder(&node.context.config.data, index);
     let opened = log_writer::open(node.clone(), index, &folder);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
@@ -486,7 +490,7 @@ fn work(index: usize, node: &Arc<Node>, started: oneshot::Sender<Result<LogHandl
         (Err(error), _) => return drop(started.send(Err(error))),
         (_, Err(error)) => return drop(started.send(Err(format!("cannot make a runtime: {error}")))),
     };
-    node.known.bring_up(&mut recovered);
+    node.checkpoint.restore_commit(&mut recovered);
     let shard = make_shard(index, node, recovered);
     if started.send(Ok(log.clone())).is_err() {
         return;
@@ -496,15 +500,15 @@ fn work(index: usize, node: &Arc<Node>, started: oneshot::Sender<Result<LogHandl
     local.spawn_local(worker::or_fail(node.clone(), worker.clone().watch_log(log)));
     if index == 0 {
         for link in node.peers.links() {
-            local.spawn_local(worker::or_fail(node.clone(), link::keep_sending(worker.clone(), link)));
+            local.spawn_local(worker::or_fail(node.clone(), link::run_link(worker.clone(), link)));
         }
         local.spawn_local(worker::or_fail(node.clone(), introduce(worker.clone())));
-        local.spawn_local(worker::or_fail(node.clone(), learn_epoch(worker.clone())));
+        local.spawn_local(worker::or_fail(node.clone(), fetch_startup_epoch(worker.clone())));
         local.spawn_local(worker::or_fail(node.clone(), freshness::track(worker.clone())));
         local.spawn_local(worker::or_fail(node.clone(), passwords::keep_published(worker.clone())));
-        local.spawn_local(worker::or_fail(node.clone(), keep_known(node.clone())));
+        local.spawn_local(worker::or_fail(node.clone(), flush_checkpoint_periodically(node.clone())));
         local.spawn_local(crate::state::scripts::exchange::copy_from_peers(worker.clone()));
-        local.spawn_local(worker::or_fail(node.clone(), forget_unseen(node.clone())));
+        local.spawn_local(worker::or_fail(node.clone(), sweep_tracking(node.clone())));
     }
     runtime.block_on(local.run_until(Rc::clone(&worker).drive()));
     worker.publish_now();
@@ -515,78 +519,80 @@ pub fn shard_folder(data: &Path, index: usize) -> std::path::PathBuf {
     data.join(format!("shard-{index}"))
 }
 
-/// Asks the catalogue's leader for the present epoch. A node knows keyspaces from its own copy of the catalogue, which at its
-/// start ends wherever its log does, and begins with nothing: a key that it takes for one without a keyspace of its own
-/// would be read, and written, where nobody else looks for it. So it waits with keys until it has read up to here.
+/// Fetches the current epoch from the catalogue's leader. The node serves no keys until its own catalogue
+/// replica reaches that epoch: a stale or empty replica may lack a keyspace, whose keys would then be read
+/// and written in the wrong place.
 ///
-/// Where there is no majority of the catalogue to ask, it goes on after a while by what it went by before ([`crate::known`]), as a node does
-/// that has not stopped.
-async fn learn_epoch(worker: Rc<Worker>) {
+/// If the catalogue has no majority, the node falls back to its checkpoint
+/// ([`crate::datadir::catalogue_checkpoint`]) after a grace period, and so behaves like a node that never
+/// stopped.
+async fn fetch_startup_epoch(worker: Rc<Worker>) {
     let get = || {
         let command = consort_data::Command::lookup(b"get")?;
         Some(Call::Command { command, arguments: vec!["GET".into(), Record::Epoch.key()], token: None })
     };
-    let (node, patience) = (worker.node.clone(), Instant::now() + LEARN_PATIENCE);
+    let (node, grace_end) = (worker.node.clone(), Instant::now() + CATALOGUE_GRACE_PERIOD);
     while let Some(call) = get() {
-        // So that what is known meanwhile does not wait for as long as a request may take.
-        let deadline = worker.node.clock.time_of(Instant::now() + LEARN_DEADLINE).min(worker.deadline());
-        if let Reply::Done(Value::Bulk(bytes)) = worker.ask_and_wait(CATALOGUE, call, deadline).await {
+        // Use a short deadline, so that progress is not delayed by a full request timeout.
+        let deadline =
+            worker.node.clock.time_of(Instant::now() + CATALOGUE_QUERY_TIMEOUT).min(worker.deadline());
+        if let Reply::Done(Value::Bulk(bytes)) = worker.request(CATALOGUE, call, deadline).await {
             match read_epoch(&bytes) {
                 Ok(epoch) => {
-                    node.context.stats.goes_by_last_known.set(0);
-                    return node.catalogue_since_start.store(epoch, Ordering::Release);
+                    node.context.stats.serving_from_checkpoint.set(0);
+                    return node.startup_epoch.store(epoch, Ordering::Release);
                 }
                 Err(error) => tracing::error!(reason = error.0, "the catalogue's epoch"),
             }
         }
-        if patience <= Instant::now()
-            && let Some(epoch) = node.goes_by_what_it_knew(worker.placement().epoch)
-            && node.catalogue_since_start.swap(epoch, Ordering::AcqRel) == u64::MAX
+        if grace_end <= Instant::now()
+            && let Some(epoch) = node.checkpoint_fallback_epoch(worker.placement().epoch)
+            && node.startup_epoch.swap(epoch, Ordering::AcqRel) == u64::MAX
         {
-            node.context.stats.goes_by_last_known.set(1);
+            node.context.stats.serving_from_checkpoint.set(1);
             tracing::warn!(
                 epoch,
                 "the catalogue has no majority here: going by what was known before the start"
             );
         }
-        tokio::time::sleep(LEARN_PAUSE).await;
+        tokio::time::sleep(CATALOGUE_RETRY_DELAY).await;
     }
 }
 
-/// Notes now and then up to where the catalogue was read.
-async fn keep_known(node: Arc<Node>) {
+/// Periodically flushes the catalogue checkpoint.
+async fn flush_checkpoint_periodically(node: Arc<Node>) {
     loop {
-        tokio::time::sleep(NOTE_INTERVAL).await;
-        let of = node.clone();
-        let noted = tokio::task::spawn_blocking(move || {
-            of.roster.catch_up();
+        tokio::time::sleep(CHECKPOINT_INTERVAL).await;
+        let shared = node.clone();
+        let flushed = tokio::task::spawn_blocking(move || {
+            shared.roster.retry_save();
             // The first failure was logged.
-            let _ = of.version.save(&of.context.config.data);
-            of.known.catch_up()
+            let _ = shared.version.save(&shared.context.config.data);
+            shared.checkpoint.flush()
         })
         .await;
-        if let Ok(Err(reason)) = noted {
-            // Then the next start may have to wait for the catalogue.
+        if let Ok(Err(reason)) = flushed {
+            // The next start may have to wait for the catalogue.
             tracing::warn!(reason, "it could not be noted up to where the catalogue was read");
         }
     }
 }
 
-/// Has clients forget what this node does not see change.
-async fn forget_unseen(node: Arc<Node>) {
+/// Periodically invalidates client caches for keys whose changes this node cannot observe.
+async fn sweep_tracking(node: Arc<Node>) {
     loop {
-        tokio::time::sleep(FORGET_INTERVAL).await;
-        node.tell(node.context.tracking.sweep(&node.context.cluster.state()));
+        tokio::time::sleep(TRACKING_SWEEP_INTERVAL).await;
+        node.send_to_subscribers(node.context.tracking.sweep(&node.context.cluster.state()));
     }
 }
 
-/// Tells the catalogue who this node is, whenever that is not what it says.
+/// Updates this node's record in the catalogue whenever it is out of date.
 async fn introduce(worker: Rc<Worker>) {
     let node = worker.node.clone();
     let myself = node.context.config.myself().clone();
     let (client, peer) = (myself.client.to_string(), myself.peer.to_string());
     let (id, format) = (node.identity.node(), node.identity.format);
-    let mut pause = LEARN_PAUSE;
+    let mut pause = CATALOGUE_RETRY_DELAY;
     loop {
         tokio::time::sleep(std::mem::replace(&mut pause, INTRODUCE_INTERVAL)).await;
         let state = node.context.cluster.state();
@@ -594,7 +600,7 @@ async fn introduce(worker: Rc<Worker>) {
         let catalogue =
             state.catalogue.as_ref().filter(|catalogue| !passwords::is_unpublished(&node, catalogue));
         let Some(member) = catalogue.and_then(|catalogue| catalogue.members.get(&id)) else {
-            pause = LEARN_PAUSE;
+            pause = CATALOGUE_RETRY_DELAY;
             continue;
         };
         let same = member.client == client && member.peer == peer && member.zone == myself.zone;
@@ -603,7 +609,7 @@ async fn introduce(worker: Rc<Worker>) {
         }
         let (client, peer, zone) = (client.clone(), peer.clone(), myself.zone.clone());
         let change = Change::Introduce { node: id, client, peer, zone, format };
-        if let Err(reason) = worker.change(&|_| Ok(change.clone())).await {
+        if let Err(reason) = worker.change_catalogue(&|_| Ok(change.clone())).await {
             tracing::warn!(reason, "the catalogue does not know this node's addresses yet");
         }
     }
@@ -612,19 +618,18 @@ async fn introduce(worker: Rc<Worker>) {
 fn make_shard(index: usize, node: &Node, recovered: Vec<Recovered>) -> Shard {
     let config = &node.context.config;
     let options = Options {
-        lane: index as u8,
-        lanes: node.inboxes.len() as u8,
+        shard_index: index as u8,
+        shard_count: node.inboxes.len() as u8,
         raft: raft::Options {
             election_timeout: config.timing.election_timeout,
             heartbeat_interval: config.timing.heartbeat,
             lease_reads: config.lease_reads,
             losses: node.losses,
-            #[cfg(feature = "planted-bugs")]
-            planted: crate::base::planted::bug(),
+            planted: planted::bug(),
             ..raft::Options::default()
         },
         snapshot_log_bytes: config.storage.snapshot_log_bytes,
-        // What a client may send has to fit, with a little for the rest of the entry.
+        // The largest client request must fit, with room for the rest of the entry.
         max_payload_bytes: (config.limits.request_bytes + (1 << 20)).max(64 << 20),
         token_retention_ms: config.tokens.retention.as_millis() as u64,
         token_limit: config.tokens.limit,
@@ -633,16 +638,15 @@ fn make_shard(index: usize, node: &Node, recovered: Vec<Recovered>) -> Shard {
         hot_reads: config.hot_reads,
         commit_delay: config.timing.commit_delay,
         ship_interval: config.timing.ship_interval,
-        telling: node.context.telling.clone(),
+        notification_filter: node.context.notification_filter.clone(),
         founding: node.founding_catalogue(),
-        #[cfg(feature = "planted-bugs")]
-        planted: crate::base::planted::merged_bug(),
+        planted: planted::merged_bug(),
         ..Options::new(node.identity.node(), node.context.incarnation, random::number())
     };
-    // Everything that this node ever had a part in was recovered (`format`); what is left of a replica that was given up
-    // are its promises. The catalogue is followed even by a node that has nothing of it yet.
+    // Every partition that this node ever took part in was recovered; a dropped replica leaves only its term
+    // and vote. The catalogue is followed even by a node that has none of it yet.
     let held = recovered.iter().filter(|found| {
-        !consort_replication::contract::recovered::is_given_up(found) || found.partition == CATALOGUE
+        !consort_replication::contract::recovered::is_dropped(found) || found.partition == CATALOGUE
     });
     let held: Vec<PartitionId> = held.map(|found| found.partition).collect();
     Shard::new(options, node.first_placement.clone(), held, recovered, node.clock.now())

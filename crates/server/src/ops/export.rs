@@ -1,11 +1,15 @@
-//! `PSYNC`: a Redis or Valkey follows the keys that its user may read, so that whoever has come can leave again.
+//! `PSYNC`: lets a Redis or Valkey replicate the keys that its user may read, as a way to migrate out of
+//! Consort.
 //!
-//! What it is given, and in which order, [`replication::export`] decides; here that becomes bytes. First a snapshot, of which nobody knows the length
-//! before it ends, so it stands between two marks. Once the replica has loaded that: `RESTORE` for each key that has changed, `DEL` for each that is gone.
+//! [`consort_replication::client::export`] decides what is sent and in which order; this module encodes it.
+//! First comes a snapshot, delimited by two markers because its length is not known in advance. Once the
+//! replica has loaded it, each changed key is sent as `RESTORE` and each deleted key as `DEL`.
 //!
-//! Nothing is kept for a replica that comes back, and one that cannot be given all changes is cut off: either way it asks again, and gets a whole copy.
+//! There is no backlog. A replica that reconnects, or is disconnected because it cannot be sent all changes,
+//! gets a full copy again.
 //!
-//! Bounds: no values are asked for while [`UNSENT_BYTES`] wait to be sent; the keys that change meanwhile may take `limits.output_buffer_bytes`.
+//! Backpressure: no values are requested while [`UNSENT_BYTES`] are unsent. The keys that change meanwhile
+//! may use up to `limits.output_buffer_bytes`.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -29,61 +33,61 @@ use crate::state::acl::User;
 use crate::state::clients::Client;
 use crate::worker::Worker;
 
-/// See the module.
+/// No values are requested while this many bytes are unsent.
 const UNSENT_BYTES: usize = 1 << 20;
-/// So many replicas follow one node at the most.
-const MOST_REPLICAS: usize = 8;
-/// How often it is made sure that there are no groups which this node has not heard of.
+/// The maximum number of Redis replicas per node.
+const MAX_REPLICAS: usize = 8;
+/// How often the catalogue is confirmed, to discover new groups.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
-/// A replica that is told nothing else is told so often that this node is there.
+/// The interval between pings to an idle replica.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// One that is silent for so long is given up, as with `repl-timeout` of Redis.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// So many offsets are remembered that a replica has yet to acknowledge.
-const MOST_UNACKNOWLEDGED: usize = 1000;
+/// A replica that is silent for this long is disconnected, like Redis' `repl-timeout`.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum number of offsets awaiting acknowledgement.
+const MAX_UNACKNOWLEDGED: usize = 1000;
 
-/// What a replica has said of itself (`REPLCONF`).
+/// The options that a replica has sent with `REPLCONF`.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Greeting {
+pub struct ReplconfOptions {
     port: u16,
-    takes_marks: bool,
+    supports_eof: bool,
     wants_only_snapshot: bool,
 }
 
-/// One that is to be served once all that it has said before is answered.
+/// A replica to be served once its earlier commands are answered.
 #[derive(Debug, PartialEq)]
-pub struct Follower {
-    greeting: Greeting,
-    /// It has said `PSYNC`, not `SYNC`.
+pub struct RedisReplica {
+    options: ReplconfOptions,
+    /// Whether it sent `PSYNC` rather than `SYNC`.
     wants_offset: bool,
     user: Arc<User>,
-    /// Of the keys that this may read.
+    /// The key patterns that the user may read.
     patterns: Vec<Bytes>,
 }
 
-/// How far a replica is, for `INFO`.
+/// A replica's progress, for `INFO`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Progress {
-    /// Where it listens.
+    /// The replica's listening port.
     pub port: u16,
-    /// The values and deletions that it was given.
+    /// The number of values and deletions sent.
     pub keys: u64,
-    /// The bytes of commands that it was given, and how many of them it has acknowledged; `None`: it has not loaded the snapshot yet.
+    /// The command bytes sent, and how many are acknowledged (`None` until the snapshot is loaded).
     pub offset: u64,
     pub acknowledged: Option<u64>,
-    /// It has all that clients were told to be done before this.
-    pub complete: Option<Instant>,
+    /// The replica has every write that was acknowledged before this time.
+    pub complete_at: Option<Instant>,
 }
 
 /// `REPLCONF option value ...`
 pub(crate) fn replconf(call: &mut Call<'_>) -> Action {
     for pair in call.arguments[1..].chunks(2) {
         let [option, value] = pair else { return Value::error("ERR syntax error").into() };
-        let greeting = &mut call.session.greeting;
+        let options = &mut call.session.greeting;
         match (&option.to_ascii_lowercase()[..], number(value)) {
-            (b"listening-port", Some(port @ ..=0xffff)) => greeting.port = port as u16,
-            (b"capa", _) => greeting.takes_marks |= value.eq_ignore_ascii_case(b"eof"),
-            (b"rdb-only", Some(only @ (0 | 1))) => greeting.wants_only_snapshot = only == 1,
+            (b"listening-port", Some(port @ ..=0xffff)) => options.port = port as u16,
+            (b"capa", _) => options.supports_eof |= value.eq_ignore_ascii_case(b"eof"),
+            (b"rdb-only", Some(only @ (0 | 1))) => options.wants_only_snapshot = only == 1,
             (b"ip-address" | b"version", _) => {}
             _ => {
                 let option = String::from_utf8_lossy(&option[..option.len().min(64)]);
@@ -94,22 +98,28 @@ pub(crate) fn replconf(call: &mut Call<'_>) -> Action {
     Value::OK.into()
 }
 
-/// `PSYNC history offset`, of which neither is looked at, and `SYNC`.
+/// `SYNC` and `PSYNC replicationid offset`. The arguments are ignored.
 pub(crate) fn psync(call: &mut Call<'_>) -> Action {
-    let (greeting, user) = (call.session.greeting, call.session.user.clone());
+    let (options, user) = (call.session.greeting, call.session.user.clone());
     let command = Command::lookup(&call.arguments[0]).expect("it was looked up to get here");
-    let patterns = user.readable(command, call.arguments);
-    let followers = call.context.clients.all().iter().filter(|client| client.exported().is_some()).count();
-    let refusal = if !greeting.takes_marks {
+    let patterns = user.readable_patterns(command, call.arguments);
+    let replica_count =
+        call.context.clients.all().iter().filter(|client| client.export_progress().is_some()).count();
+    let refusal = if !options.supports_eof {
         "the length of a snapshot is not known before it ends: say REPLCONF capa eof first".into()
     } else if patterns.is_empty() {
-        // It would throw away all that it has, for nothing.
+        // The replica would discard all its data and get nothing.
         "a replica is given the keys that its user may read, and this one may read none".into()
-    } else if followers >= MOST_REPLICAS {
-        format!("{MOST_REPLICAS} replicas follow this node already")
+    } else if replica_count >= MAX_REPLICAS {
+        format!("{MAX_REPLICAS} replicas follow this node already")
     } else {
-        call.session.client.set_exported(Progress { port: greeting.port, ..Progress::default() });
-        return Action::Export(Follower { greeting, wants_offset: call.arguments.len() > 1, user, patterns });
+        call.session.client.set_export_progress(Progress { port: options.port, ..Progress::default() });
+        return Action::Export(RedisReplica {
+            options,
+            wants_offset: call.arguments.len() > 1,
+            user,
+            patterns,
+        });
     };
     Value::error(format!("ERR {refusal}")).into()
 }
@@ -118,113 +128,122 @@ fn number(digits: &[u8]) -> Option<u64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// Serves a replica until either side cannot go on.
+/// Serves a replica until either side ends the export.
 pub async fn serve(
     worker: &Rc<Worker>,
     client: &Client,
-    follower: Follower,
-    (mut says, mut hears): (OwnedReadHalf, OwnedWriteHalf),
+    replica: RedisReplica,
+    (mut reader, mut writer): (OwnedReadHalf, OwnedWriteHalf),
 ) {
     client.set_waiting(true);
-    let most_bytes = worker.node.context.settings.output_buffer_bytes.get() as usize;
-    let begin = |placed| {
-        Export::new(follower.patterns.clone(), most_bytes, placed).map_err(|end| format!("ERR {end}"))
-    };
-    let reason = match confirmed(worker.clone(), Duration::ZERO).await.and_then(begin) {
+    let max_bytes = worker.node.context.settings.output_buffer_bytes.get() as usize;
+    let begin =
+        |placed| Export::new(replica.patterns.clone(), max_bytes, placed).map_err(|end| format!("ERR {end}"));
+    let reason = match confirmed_placement(worker.clone(), Duration::ZERO).await.and_then(begin) {
         Ok(export) => {
             tracing::info!(peer = %client.peer, "a replica is given a whole copy");
             worker.node.context.stats.full_syncs.add(1);
-            match follow(worker, client, &follower, export, (&mut says, &mut hears)).await {
+            match run_export(worker, client, &replica, export, (&mut reader, &mut writer)).await {
                 Ok(()) => return,
                 Err(reason) => reason,
             }
         }
         Err(refusal) => {
-            // If it is gone it need not know.
+            // Best effort: the replica may have disconnected.
             let _ =
-                tokio::time::timeout(PATIENCE, hears.write_all(format!("-{refusal}\r\n").as_bytes())).await;
+                tokio::time::timeout(REPLICA_TIMEOUT, writer.write_all(format!("-{refusal}\r\n").as_bytes()))
+                    .await;
             refusal
         }
     };
     tracing::warn!(peer = %client.peer, reason, "a replica does not follow any more");
 }
 
-/// After a pause: a placement, and a time at which the catalogue said no more.
-async fn confirmed(worker: Rc<Worker>, pause: Duration) -> Result<(Arc<Placement>, Time), String> {
+/// Waits for `pause`, then returns the placement and a time at which it was current.
+async fn confirmed_placement(worker: Rc<Worker>, pause: Duration) -> Result<(Arc<Placement>, Time), String> {
     tokio::time::sleep(pause).await;
     let at = worker.node.clock.now().time;
-    worker.confirmed().await?;
+    worker.confirmed_catalogue().await?;
     Ok((worker.node.context.cluster.state().placement.clone(), at))
 }
 
-/// What an export waits for.
-enum Heard {
+/// A response that an export waits for.
+enum Response {
     Group(PartitionId, Reply),
     Catalogue(Option<(Arc<Placement>, Time)>),
 }
 
-/// `Ok`: the replica has all that it wanted.
-async fn follow(
+/// Runs the export. Returns `Ok` if the replica asked only for the snapshot and has it.
+async fn run_export(
     worker: &Rc<Worker>,
     client: &Client,
-    follower: &Follower,
+    replica: &RedisReplica,
     mut export: Export,
-    (says, hears): (&mut OwnedReadHalf, &mut OwnedWriteHalf),
+    (reader, writer): (&mut OwnedReadHalf, &mut OwnedWriteHalf),
 ) -> Result<(), String> {
     let clock = &worker.node.clock;
-    let confirm = |worker| async { Heard::Catalogue(confirmed(worker, CONFIRM_INTERVAL).await.ok()) };
-    let mut asked = JoinSet::new();
-    asked.spawn_local(confirm(worker.clone()));
-    let (mut stream, mut steps) = (Stream::begin(follower), Vec::new());
+    let confirm =
+        |worker| async { Response::Catalogue(confirmed_placement(worker, CONFIRM_INTERVAL).await.ok()) };
+    let mut requests = JoinSet::new();
+    requests.spawn_local(confirm(worker.clone()));
+    let (mut stream, mut steps) = (Stream::begin(replica), Vec::new());
     let limits = Limits { bulk_bytes: 1 << 10, request_bytes: 4 << 10, ..Limits::default() };
     let (mut decoder, mut input) = (RequestDecoder::new(limits), BytesMut::new());
-    let (mut heard_at, mut sent_at) = (Instant::now(), Instant::now());
+    let (mut received_at, mut sent_at) = (Instant::now(), Instant::now());
     loop {
-        for (group, call) in export.ask(clock.now().time, stream.has_room(), &mut steps) {
+        for (group, call) in export.poll(clock.now().time, stream.has_room(), &mut steps) {
             let (worker, deadline) = (worker.clone(), worker.deadline());
-            asked.spawn_local(async move {
-                Heard::Group(group, worker.ask_and_wait(group, call, deadline).await)
+            requests.spawn_local(async move {
+                Response::Group(group, worker.request(group, call, deadline).await)
             });
         }
-        // One that has loaded the snapshot says something each second; that it is sent something says only that buffers have room.
+        // An online replica acknowledges every second. A successful send only shows that the buffers have
+        // room.
         let is_online = stream.progress.acknowledged.is_some();
-        check(worker, client, follower, if is_online { heard_at } else { heard_at.max(sent_at) })?;
+        check_continue(
+            worker,
+            client,
+            replica,
+            if is_online { received_at } else { received_at.max(sent_at) },
+        )?;
         for step in steps.drain(..) {
             match step {
                 Step::Key(key, dumped) => stream.key(&key, dumped),
                 Step::Copied => stream.end_snapshot(),
-                Step::Complete(time) => clock.instant_of(time).into_iter().for_each(|at| stream.complete(at)),
+                Step::Complete(time) => {
+                    clock.instant_of(time).into_iter().for_each(|at| stream.checkpoint(at))
+                }
             }
         }
-        if follower.greeting.wants_only_snapshot && stream.has_sent_snapshot() {
+        if replica.options.wants_only_snapshot && stream.has_sent_snapshot() {
             return Ok(());
         }
         if sent_at.elapsed() >= PING_INTERVAL {
             stream.ping();
         }
-        client.set_exported(stream.progress);
+        client.set_export_progress(stream.progress);
         let pause_ends = Instant::now() + PING_INTERVAL;
         let wake_at = clock.instant_of(export.wake_at()).map_or(pause_ends, |at| at.min(pause_ends));
         tokio::select! {
-            Some(heard) = asked.join_next() => match heard.map_err(|error| error.to_string())? {
-                Heard::Group(group, reply) => export.hear(group, &reply, clock.now().time, &mut steps),
-                Heard::Catalogue(placed) => {
-                    asked.spawn_local(confirm(worker.clone()));
-                    placed.map_or(Ok(()), |placed| export.place(placed))
+            Some(response) = requests.join_next() => match response.map_err(|error| error.to_string())? {
+                Response::Group(group, reply) => export.handle_reply(group, &reply, clock.now().time, &mut steps),
+                Response::Catalogue(placed) => {
+                    requests.spawn_local(confirm(worker.clone()));
+                    placed.map_or(Ok(()), |placed| export.update_placement(placed))
                 }
             }
             .map_err(|end| end.to_string())?,
-            sent = hears.write(&stream.unsent), if !stream.unsent.is_empty() => {
+            sent = writer.write(&stream.unsent), if !stream.unsent.is_empty() => {
                 stream.unsent.advance(sent.map_err(|error| error.to_string())?);
                 sent_at = Instant::now();
             }
-            read = says.read_buf(&mut input) => {
+            read = reader.read_buf(&mut input) => {
                 if read.map_err(|error| error.to_string())? == 0 {
                     return Err("it has closed the connection".into());
                 }
-                heard_at = Instant::now();
-                while let Some(said) = decoder.decode(&mut input).map_err(|error| error.to_string())? {
-                    stream.hear(&said);
+                received_at = Instant::now();
+                while let Some(command) = decoder.decode(&mut input).map_err(|error| error.to_string())? {
+                    stream.on_command(&command);
                 }
             }
             () = tokio::time::sleep_until(wake_at.into()) => {}
@@ -232,50 +251,51 @@ async fn follow(
     }
 }
 
-/// Is there a reason to end that has nothing to do with keys?
-fn check(
+/// Fails if the export must end because of shutdown, an ACL change or a timeout.
+fn check_continue(
     worker: &Worker,
     client: &Client,
-    follower: &Follower,
+    replica: &RedisReplica,
     active_at: Instant,
 ) -> Result<(), &'static str> {
     let user = worker.node.context.users.find(&client.names().user);
     match () {
         () if worker.is_draining() => Err("this node stops"),
-        () if user.is_none_or(|user| user != follower.user) => Err("its user was changed"),
-        () if active_at.elapsed() > PATIENCE => Err("it has been silent for a minute"),
+        () if user.is_none_or(|user| user != replica.user) => Err("its user was changed"),
+        () if active_at.elapsed() > REPLICA_TIMEOUT => Err("it has been silent for a minute"),
         () => Ok(()),
     }
 }
 
-/// The bytes for a replica, and what it has acknowledged of them.
+/// The bytes for a replica, and its acknowledgements.
 struct Stream {
     unsent: BytesMut,
-    /// Until it ends; and what stands before and behind it.
+    /// The snapshot in progress, and the marker that delimits it.
     snapshot: Option<Snapshot>,
-    mark: String,
-    /// Commands wait here until the snapshot is loaded: the replica knows its end by the last bytes of a read.
+    eof_marker: String,
+    /// Commands wait here until the snapshot is loaded, because the replica looks for the end marker only in
+    /// the last bytes of a read.
     held_back: BytesMut,
-    /// The offset behind the last key.
+    /// The offset after the last key.
     keys_end: u64,
-    /// Whoever has come to that offset has all that was acknowledged before that time.
-    completes: VecDeque<(u64, Instant)>,
+    /// A replica that has reached an offset has every write acknowledged before the paired time.
+    checkpoints: VecDeque<(u64, Instant)>,
     progress: Progress,
 }
 
 impl Stream {
-    fn begin(follower: &Follower) -> Stream {
+    fn begin(replica: &RedisReplica) -> Stream {
         let name =
             || format!("{:016x}{:016x}{:08x}", random::number(), random::number(), random::number() as u32);
-        let (mut unsent, mark) = (BytesMut::new(), name());
-        if follower.wants_offset {
+        let (mut unsent, eof_marker) = (BytesMut::new(), name());
+        if replica.wants_offset {
             unsent.extend_from_slice(format!("+FULLRESYNC {} 0\r\n", name()).as_bytes());
         }
-        unsent.extend_from_slice(format!("$EOF:{mark}\r\n").as_bytes());
+        unsent.extend_from_slice(format!("$EOF:{eof_marker}\r\n").as_bytes());
         let snapshot = Some(Snapshot::begin(&mut unsent));
-        let progress = Progress { port: follower.greeting.port, ..Progress::default() };
-        let (held_back, completes) = Default::default();
-        Stream { unsent, snapshot, mark, held_back, keys_end: 0, completes, progress }
+        let progress = Progress { port: replica.options.port, ..Progress::default() };
+        let (held_back, checkpoints) = Default::default();
+        Stream { unsent, snapshot, eof_marker, held_back, keys_end: 0, checkpoints, progress }
     }
 
     fn has_room(&self) -> bool {
@@ -303,7 +323,7 @@ impl Stream {
     fn end_snapshot(&mut self) {
         let Some(snapshot) = self.snapshot.take() else { return };
         snapshot.end(&mut self.unsent);
-        self.unsent.extend_from_slice(self.mark.as_bytes());
+        self.unsent.extend_from_slice(self.eof_marker.as_bytes());
         self.command(&[b"SELECT", b"0"]);
     }
 
@@ -320,32 +340,32 @@ impl Stream {
         }
     }
 
-    /// All has been given that was acknowledged before that time.
-    fn complete(&mut self, at: Instant) {
-        let is_full = self.completes.len() >= MOST_UNACKNOWLEDGED;
-        let replaced = self.completes.pop_back_if(|(offset, _)| *offset == self.keys_end || is_full);
-        self.completes.push_back((self.keys_end, at));
-        self.settle();
-        // By itself it says once a second how far it is.
-        if replaced.is_none() && !self.completes.is_empty() {
+    /// Records that every write acknowledged before `at` is in the stream.
+    fn checkpoint(&mut self, at: Instant) {
+        let is_full = self.checkpoints.len() >= MAX_UNACKNOWLEDGED;
+        let replaced = self.checkpoints.pop_back_if(|(offset, _)| *offset == self.keys_end || is_full);
+        self.checkpoints.push_back((self.keys_end, at));
+        self.apply_acknowledged();
+        // Otherwise the replica acknowledges only once a second.
+        if replaced.is_none() && !self.checkpoints.is_empty() {
             self.command(&[b"REPLCONF", b"GETACK", b"*"]);
         }
     }
 
-    /// All that a replica says but `REPLCONF ACK offset` says only that it is there.
-    fn hear(&mut self, said: &[Bytes]) {
-        let [_, word, offset, ..] = said else { return };
+    /// Handles `REPLCONF ACK offset`. Anything else from the replica is only a heartbeat.
+    fn on_command(&mut self, command: &[Bytes]) {
+        let [_, word, offset, ..] = command else { return };
         if word.eq_ignore_ascii_case(b"ack") && self.snapshot.is_none() && number(offset).is_some() {
             self.progress.acknowledged = number(offset);
             self.unsent.extend_from_slice(&std::mem::take(&mut self.held_back));
-            self.settle();
+            self.apply_acknowledged();
         }
     }
 
-    fn settle(&mut self) {
+    fn apply_acknowledged(&mut self) {
         let acknowledged = self.progress.acknowledged;
-        while let Some((_, at)) = self.completes.pop_front_if(|(offset, _)| Some(*offset) <= acknowledged) {
-            self.progress.complete = Some(at);
+        while let Some((_, at)) = self.checkpoints.pop_front_if(|(offset, _)| Some(*offset) <= acknowledged) {
+            self.progress.complete_at = Some(at);
         }
     }
 }
@@ -355,34 +375,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_is_complete_only_with_what_it_has_acknowledged() {
-        let follower = Follower {
-            greeting: Greeting::default(),
+    fn replica_is_complete_only_up_to_its_acknowledged_offset() {
+        let replica = RedisReplica {
+            options: ReplconfOptions::default(),
             wants_offset: true,
             user: Arc::new(User::new()),
             patterns: Vec::new(),
         };
-        let mut stream = Stream::begin(&follower);
+        let mut stream = Stream::begin(&replica);
         let acknowledge = |stream: &mut Stream, offset: u64| {
-            stream.hear(&["REPLCONF".into(), "ACK".into(), offset.to_string().into()]);
-            stream.progress.complete
+            stream.on_command(&["REPLCONF".into(), "ACK".into(), offset.to_string().into()]);
+            stream.progress.complete_at
         };
         let [first, second, third] = [1, 2, 3].map(|seconds| Instant::now() + Duration::from_secs(seconds));
         assert_eq!((acknowledge(&mut stream, 0), stream.progress.acknowledged), (None, None), "too early");
         stream.end_snapshot();
-        stream.complete(first);
+        stream.checkpoint(first);
         stream.key(b"gone", None);
-        let behind_key = stream.progress.offset;
-        stream.complete(second);
-        assert!(stream.unsent.ends_with(stream.mark.as_bytes()), "nothing follows before it is loaded");
-        assert_eq!(stream.progress.complete, None);
+        let after_key = stream.progress.offset;
+        stream.checkpoint(second);
+        assert!(stream.unsent.ends_with(stream.eof_marker.as_bytes()), "nothing follows before it is loaded");
+        assert_eq!(stream.progress.complete_at, None);
         assert_eq!(acknowledge(&mut stream, 0), Some(first));
-        assert_eq!(acknowledge(&mut stream, behind_key - 1), Some(first));
-        assert_eq!(acknowledge(&mut stream, behind_key), Some(second));
+        assert_eq!(acknowledge(&mut stream, after_key - 1), Some(first));
+        assert_eq!(acknowledge(&mut stream, after_key), Some(second));
         let offset = stream.progress.offset;
-        stream.complete(third);
+        stream.checkpoint(third);
         assert_eq!(
-            (stream.progress.complete, stream.progress.offset),
+            (stream.progress.complete_at, stream.progress.offset),
             (Some(third), offset),
             "nothing has changed"
         );

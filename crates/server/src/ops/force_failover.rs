@@ -1,10 +1,13 @@
-//! `KEYSPACE FAILOVER <prefix> TO <node> FORCE`: goes on with what that node has, where nobody else does.
+//! `KEYSPACE FAILOVER <prefix> TO <node> FORCE`: promotes a node with whatever data it has, in groups that no
+//! live in-sync member can take over.
 //!
-//! That nobody does is not for one node to say, which may be cut off itself: dead is who was not heard of lately by anybody that lives. And it is said of the
-//! catalogue as it is now; if that changes before the order comes into force somebody may be back, and the order is refused.
+//! One node cannot decide that alone, because it may itself be cut off. A node counts as dead only if no live
+//! node has heard from it recently. The decision is tied to the current catalogue: if that changes first, a
+//! node may have returned, and the command is refused.
 //!
-//! Before the catalogue appoints it the node is asked what its copies are worth. One that was being brought up when the primary died may
-//! hold half a state, with which nobody can go on, or nothing: such a group is left as it is, and the answer says what to do about it.
+//! The target is first asked about the state of its replicas. One that was still catching up when the primary
+//! died may be empty or hold an unusable partial state. Such a group is left unchanged, and the reply
+//! explains what to do.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -18,40 +21,40 @@ use consort_resp::Value;
 
 use crate::worker::Worker;
 
-/// Whoever lives says within this time whom it hears.
-const HEARD_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a live node may take to report the peers that it has heard from.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the command.
 ///
 /// # Errors
-/// Why not, or of which groups not, as a client is to be told (with its prefix).
+/// Returns the prefixed error text for the client, which names any groups that were not failed over.
 pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<(), String> {
-    let catalogue = worker.confirmed().await?;
+    let catalogue = worker.confirmed_catalogue().await?;
     let name = |id: &NodeId| match catalogue.members.get(id) {
         Some(member) => member.name.clone(),
         None => format!("{:016x}", id.0),
     };
-    let dead = missed_by_all(worker, &catalogue).await.map_err(|mute| {
+    let dead = dead_members(worker, &catalogue).await.map_err(|unresponsive| {
         format!(
             "ERR {} was heard of a moment ago and does not answer, nothing was done: ask again in some seconds, or ask another node",
-            name(&mute)
+            name(&unresponsive)
         )
     })?;
     let to = name(&node);
     if dead.contains(&node) {
         return Err(format!("ERR {to} does not answer, nothing was done: name a node that runs"));
     }
-    let order = |except: Vec<PartitionId>| {
+    let failover = |except: Vec<PartitionId>| {
         let target = Target::Forced { node, dead: dead.iter().copied().collect(), except };
         Change::Failover { prefix: prefix.clone(), target }
     };
     let (after, _) =
-        order(Vec::new()).apply(&catalogue).map_err(|Refusal(reason)| format!("ERR {reason}"))?;
+        failover(Vec::new()).apply(&catalogue).map_err(|Refusal(reason)| format!("ERR {reason}"))?;
     let state = worker.node.context.cluster.state();
-    let (mut halves, mut half_slots, mut led_slots) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut incomplete, mut incomplete_slots, mut led_slots) = (Vec::new(), Vec::new(), Vec::new());
     let number = catalogue.keyspaces.get(prefix).map_or(0, |keyspace| keyspace.policy.number());
     for (partition, group) in catalogue.groups_of(number) {
-        let slots = state.slots_of(partition);
+        let slots = state.describe_slots(partition);
         if after.groups[&partition].term == group.term {
             if group.replicas.contains(&node) && !group.in_sync.contains(&node) {
                 let alive = group.in_sync.iter().filter(|other| !dead.contains(other));
@@ -59,12 +62,12 @@ pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<()
             }
             continue;
         }
-        let call = Call::Admin(Admin::Whole { node });
-        match worker.ask_and_wait(partition, call, worker.deadline()).await {
+        let call = Call::Admin(Admin::IsComplete { node });
+        match worker.request(partition, call, worker.deadline()).await {
             Reply::Done(Value::Integer(1)) => {}
             Reply::Done(_) => {
-                halves.push(partition);
-                half_slots.push(format!("{slots} ({})", name(&group.primary)));
+                incomplete.push(partition);
+                incomplete_slots.push(format!("{slots} ({})", name(&group.primary)));
             }
             Reply::Refused(reason) | Reply::Unknown(reason) => {
                 return Err(format!(
@@ -73,58 +76,58 @@ pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<()
             }
         }
     }
-    let order = order(halves);
-    let changes_something = order.apply(&catalogue).is_ok_and(|(_, touched)| !touched.is_empty());
-    let made_for = |present: &Catalogue| match present.epoch == catalogue.epoch {
-        true => Ok(order.clone()),
+    let failover = failover(incomplete);
+    let changes_something = failover.apply(&catalogue).is_ok_and(|(_, touched)| !touched.is_empty());
+    let if_unchanged = |current: &Catalogue| match current.epoch == catalogue.epoch {
+        true => Ok(failover.clone()),
         false => Err("TRYAGAIN the catalogue has changed meanwhile, nothing was done".into()),
     };
-    worker.change(&made_for).await?;
-    let mut left = Vec::new();
-    if !half_slots.is_empty() {
-        left.push(format!(
+    worker.change_catalogue(&if_unchanged).await?;
+    let mut skipped = Vec::new();
+    if !incomplete_slots.is_empty() {
+        skipped.push(format!(
             "{to} was being brought up when the primary died, and holds nothing or only part of {}: start the former primary again (in brackets), or name another node for these",
-            half_slots.join(", ")
+            incomplete_slots.join(", ")
         ));
     }
     if !led_slots.is_empty() {
-        left.push(format!(
+        skipped.push(format!(
             "{to} is not in sync in {}, with which others go on that live (in brackets): if they have just died ask again in some seconds",
             led_slots.join(", ")
         ));
     }
-    match left.is_empty() {
+    match skipped.is_empty() {
         true => Ok(()),
-        false if changes_something => Err(format!("UNKNOWN {}. All else is done", left.join("; "))),
-        false => Err(format!("ERR {}. Nothing was changed", left.join("; "))),
+        false if changes_something => Err(format!("UNKNOWN {}. All else is done", skipped.join("; "))),
+        false => Err(format!("ERR {}. Nothing was changed", skipped.join("; "))),
     }
 }
 
-/// The members of which nobody who lives has heard lately.
+/// The members that no live node has heard from recently.
 ///
 /// # Errors
-/// One that was heard of does not say of whom it has heard.
-async fn missed_by_all(worker: &Rc<Worker>, catalogue: &Catalogue) -> Result<BTreeSet<NodeId>, NodeId> {
+/// Returns a node that was heard from recently but does not answer.
+async fn dead_members(worker: &Rc<Worker>, catalogue: &Catalogue) -> Result<BTreeSet<NodeId>, NodeId> {
     let myself = worker.node.identity.node();
-    let heard = heard_by(worker, myself).await?;
-    let mut missed: BTreeSet<NodeId> = catalogue.members.keys().copied().collect();
-    missed.retain(|node| !heard.contains(node));
-    for node in heard.into_iter().filter(|node| *node != myself) {
-        if missed.is_empty() {
+    let live = live_peers_of(worker, myself).await?;
+    let mut dead: BTreeSet<NodeId> = catalogue.members.keys().copied().collect();
+    dead.retain(|node| !live.contains(node));
+    for node in live.into_iter().filter(|node| *node != myself) {
+        if dead.is_empty() {
             break;
         }
-        let theirs = heard_by(worker, node).await?;
-        missed.retain(|node| !theirs.contains(node));
+        let theirs = live_peers_of(worker, node).await?;
+        dead.retain(|node| !theirs.contains(node));
     }
-    Ok(missed)
+    Ok(dead)
 }
 
-async fn heard_by(worker: &Rc<Worker>, node: NodeId) -> Result<BTreeSet<NodeId>, NodeId> {
-    let patience = worker.node.clock.time_of(Instant::now() + HEARD_PATIENCE);
-    // Of all its shards the one that holds the catalogue has just heard of whoever has confirmed that.
-    match worker.ask_and_wait(CATALOGUE, Call::Admin(Admin::Heard { node }), patience).await {
-        Reply::Done(Value::Array(heard)) => {
-            let ids = heard.into_iter().filter_map(|id| match id {
+async fn live_peers_of(worker: &Rc<Worker>, node: NodeId) -> Result<BTreeSet<NodeId>, NodeId> {
+    let deadline = worker.node.clock.time_of(Instant::now() + QUERY_TIMEOUT);
+    // Ask the shard that holds the catalogue, because it has just heard from the nodes that confirmed it.
+    match worker.request(CATALOGUE, Call::Admin(Admin::LiveNodes { node }), deadline).await {
+        Reply::Done(Value::Array(live)) => {
+            let ids = live.into_iter().filter_map(|id| match id {
                 Value::Integer(id) => Some(NodeId(id as u64)),
                 _ => None,
             });

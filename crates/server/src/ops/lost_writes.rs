@@ -1,47 +1,45 @@
-//! `KEYSPACE LOST`: the writes that failovers of a keyspace lost, wherever they are kept.
+//! `KEYSPACE LOST`: lists, replays or discards the writes that a keyspace lost in failovers.
 //!
-//! Every node is asked, since it is the deposed primary that keeps what its successor has not. A node that cannot be reached
-//! shows in the list as such. Writes of one group that have keys in common are done again together, in their order, and only
-//! if each of those keys still is what it was before the first of them: nobody has changed it since.
+//! Every node is queried, because lost writes are kept by the deposed primary. Unreachable nodes are listed
+//! as such. Writes of one group that share keys are replayed together and in order, and only if each key
+//! still has the value it had before the first of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId, Watch};
-use consort_data::{Command, Homes};
+use consort_data::{Command, KeyLocator};
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
 
 use crate::ops::partial;
 use crate::worker::Worker;
 
-/// So many that were done again are taken off the list at once: whoever keeps it writes all that are left anew each time.
-const FORGOTTEN_AT_ONCE: usize = 1000;
+/// Replayed writes are removed from the list in batches of this size, because each removal rewrites the rest
+/// of the list.
+const DISCARD_BATCH: usize = 1000;
 
-/// What is to become of them.
+/// What to do with the lost writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
-    /// They are shown.
+pub enum LostAction {
     List,
-    /// They are done again where that is right.
+    /// Replay those whose keys are unchanged.
     Replay,
-    /// They are kept no longer.
     Discard,
 }
 
-impl Verb {
-    /// The one that is spelled so.
-    pub fn parse(word: &[u8]) -> Option<Verb> {
-        [(&b"replay"[..], Verb::Replay), (&b"discard"[..], Verb::Discard)]
+impl LostAction {
+    pub fn parse(word: &[u8]) -> Option<LostAction> {
+        [(&b"replay"[..], LostAction::Replay), (&b"discard"[..], LostAction::Discard)]
             .into_iter()
-            .find_map(|(name, verb)| word.eq_ignore_ascii_case(name).then_some(verb))
+            .find_map(|(name, action)| word.eq_ignore_ascii_case(name).then_some(action))
     }
 }
 
-/// A write that was lost, as its keeper tells.
+/// A lost write, as reported by the node that keeps it.
 #[derive(Clone, Debug, PartialEq)]
-struct Write {
+struct ReportedWrite {
     partition: PartitionId,
     node: NodeId,
     index: u64,
@@ -53,56 +51,59 @@ struct Write {
     before: Option<Vec<Watch>>,
 }
 
-/// Runs the command.
-pub async fn run(worker: &Rc<Worker>, keyspace: u16, key: Option<Bytes>, verb: Verb) -> Reply {
-    let (mut writes, silent) = match collect(worker, keyspace).await {
+/// Runs `KEYSPACE LOST`.
+pub async fn run(worker: &Rc<Worker>, keyspace: u16, key: Option<Bytes>, action: LostAction) -> Reply {
+    let (mut writes, unreachable) = match collect(worker, keyspace).await {
         Ok(found) => found,
         Err(reply) => return reply,
     };
     writes.retain(|write| key.as_ref().is_none_or(|key| write.keys.contains(key)));
-    match verb {
-        Verb::List => Reply::Done(list(worker, &writes, &silent)),
-        Verb::Discard => match forget(worker, &writes).await {
+    match action {
+        LostAction::List => Reply::Done(list(worker, &writes, &unreachable)),
+        LostAction::Discard => match discard(worker, &writes).await {
             Ok(number) => Reply::Done(Value::Integer(number)),
             Err(reply) => reply,
         },
-        Verb::Replay => replay(worker, writes, &silent).await,
+        LostAction::Replay => replay(worker, writes, &unreachable).await,
     }
 }
 
-/// What all nodes keep, and which of them do not answer.
-async fn collect(worker: &Rc<Worker>, keyspace: u16) -> Result<(Vec<Write>, Vec<NodeId>), Reply> {
+/// Returns the lost writes from all nodes, and the nodes that did not reply.
+async fn collect(worker: &Rc<Worker>, keyspace: u16) -> Result<(Vec<ReportedWrite>, Vec<NodeId>), Reply> {
     let state = worker.node.context.cluster.state();
     let groups: Vec<PartitionId> =
         state.placement.groups_of(keyspace).map(|(partition, _)| partition).collect();
-    let (mut writes, mut silent) = (Vec::new(), Vec::new());
+    let (mut writes, mut unreachable) = (Vec::new(), Vec::new());
     for node in &state.nodes {
         if !state.is_alive(node.id) {
-            silent.push(node.id);
+            unreachable.push(node.id);
             continue;
         }
         for &partition in &groups {
             let call = Call::Admin(Admin::Lost { node: node.id });
-            match worker.ask_and_wait(partition, call, worker.deadline()).await {
-                Reply::Done(Value::Array(told)) => {
-                    writes.extend(told.into_iter().filter_map(|value| understood(partition, node.id, value)));
+            match worker.request(partition, call, worker.deadline()).await {
+                Reply::Done(Value::Array(reported)) => {
+                    writes.extend(
+                        reported.into_iter().filter_map(|value| parse_write(partition, node.id, value)),
+                    );
                 }
                 Reply::Done(_) | Reply::Unknown(_) | Reply::Refused(_) => {
-                    silent.push(node.id);
+                    unreachable.push(node.id);
                     break;
                 }
             }
         }
     }
-    // The same entry may be kept by several: one that was ahead of the new primary, too, has dropped it.
+    // Several nodes may keep the same entry: any replica that was ahead of the new primary has dropped it
+    // too.
     writes.sort_by_key(|write| {
         let known = matches!(write.acknowledged, Value::Integer(_)) as u8;
         (write.partition, write.term, write.index, std::cmp::Reverse((known, write.before.is_some())))
     });
-    Ok((writes, silent))
+    Ok((writes, unreachable))
 }
 
-fn understood(partition: PartitionId, node: NodeId, value: Value) -> Option<Write> {
+fn parse_write(partition: PartitionId, node: NodeId, value: Value) -> Option<ReportedWrite> {
     let Value::Array(fields) = value else { return None };
     let [index, term, acknowledged, found, keys, commands, before] = <[Value; 7]>::try_from(fields).ok()?;
     let strings = |value: Value| match value {
@@ -123,7 +124,7 @@ fn understood(partition: PartitionId, node: NodeId, value: Value) -> Option<Writ
         };
         parts.chunks_exact(2).map(watch).collect()
     });
-    Some(Write {
+    Some(ReportedWrite {
         partition,
         node,
         index: number(&index)? as u64,
@@ -143,7 +144,7 @@ fn number(value: &Value) -> Option<i64> {
     }
 }
 
-fn list(worker: &Rc<Worker>, writes: &[Write], silent: &[NodeId]) -> Value {
+fn list(worker: &Rc<Worker>, writes: &[ReportedWrite], unreachable: &[NodeId]) -> Value {
     let state = worker.node.context.cluster.state();
     let name = |id: NodeId| match state.node(id) {
         Some(node) => Value::bulk(node.name.clone()),
@@ -155,8 +156,8 @@ fn list(worker: &Rc<Worker>, writes: &[Write], silent: &[NodeId]) -> Value {
     let mut shown: Vec<Value> = Vec::new();
     let mut last = None;
     for write in writes {
-        let place = (write.partition, write.term, write.index);
-        if last.replace(place) == Some(place) {
+        let position = (write.partition, write.term, write.index);
+        if last.replace(position) == Some(position) {
             continue;
         }
         let acknowledged = match write.acknowledged {
@@ -176,19 +177,19 @@ fn list(worker: &Rc<Worker>, writes: &[Write], silent: &[NodeId]) -> Value {
             ("commands", Value::Array(write.commands.iter().map(|command| strings(command)).collect())),
         ]));
     }
-    shown.extend(silent.iter().map(|&node| map(vec![("unreachable", name(node))])));
+    shown.extend(unreachable.iter().map(|&node| map(vec![("unreachable", name(node))])));
     Value::Array(shown)
 }
 
-/// They are kept no longer. Returns how many writes that were.
-async fn forget(worker: &Rc<Worker>, writes: &[Write]) -> Result<i64, Reply> {
+/// Removes `writes` from the nodes that keep them. Returns the number of distinct writes.
+async fn discard(worker: &Rc<Worker>, writes: &[ReportedWrite]) -> Result<i64, Reply> {
     let mut kept: BTreeMap<(PartitionId, NodeId), Vec<(u64, u64)>> = BTreeMap::new();
     for write in writes {
         kept.entry((write.partition, write.node)).or_default().push((write.index, write.term));
     }
     for (lists_changed, ((partition, node), entries)) in kept.into_iter().enumerate() {
         let call = Call::Admin(Admin::ForgetLost { node, entries });
-        match worker.ask_and_wait(partition, call, worker.deadline()).await {
+        match worker.request(partition, call, worker.deadline()).await {
             Reply::Done(_) => {}
             Reply::Refused(text) if lists_changed > 0 => {
                 return Err(Reply::Unknown(partial::failed_after("only some writes were discarded", &text)));
@@ -196,13 +197,13 @@ async fn forget(worker: &Rc<Worker>, writes: &[Write]) -> Result<i64, Reply> {
             other => return Err(other),
         }
     }
-    let places = writes.iter().map(|write| (write.partition, write.term, write.index));
-    Ok(places.collect::<BTreeSet<_>>().len() as i64)
+    let positions = writes.iter().map(|write| (write.partition, write.term, write.index));
+    Ok(positions.collect::<BTreeSet<_>>().len() as i64)
 }
 
-/// What was done again is not listed any more. Returns what went wrong with that.
-async fn strike_off(worker: &Rc<Worker>, done: &mut Vec<Write>) -> Option<String> {
-    match forget(worker, &std::mem::take(done)).await {
+/// Removes replayed writes from the list. Returns an error message on failure.
+async fn discard_replayed(worker: &Rc<Worker>, done: &mut Vec<ReportedWrite>) -> Option<String> {
+    match discard(worker, &std::mem::take(done)).await {
         Err(Reply::Refused(text) | Reply::Unknown(text)) => {
             Some(format!("done again, but still listed: {}", partial::cause(&text)))
         }
@@ -210,25 +211,26 @@ async fn strike_off(worker: &Rc<Worker>, done: &mut Vec<Write>) -> Option<String
     }
 }
 
-/// Writes that have keys in common, and the keys.
-type Together = (BTreeSet<Bytes>, Vec<Write>);
+/// A set of keys and the writes connected through them.
+type WriteGroup = (BTreeSet<Bytes>, Vec<ReportedWrite>);
 
-/// All that have keys in common with one another, or with others that have, by partition and in their order.
-fn together(writes: Vec<Write>) -> Vec<(PartitionId, Together)> {
-    let mut groups: Vec<(PartitionId, Together)> = Vec::new();
+/// Groups the writes of each partition that share keys, directly or transitively, in log order.
+fn group_by_keys(writes: Vec<ReportedWrite>) -> Vec<(PartitionId, WriteGroup)> {
+    let mut groups: Vec<(PartitionId, WriteGroup)> = Vec::new();
     let mut group_of: BTreeMap<(PartitionId, Bytes), usize> = BTreeMap::new();
     for write in writes {
         let partition = write.partition;
         let known = write.keys.iter().filter_map(|key| group_of.get(&(partition, key.clone())));
-        let mut met: BTreeSet<usize> = known.copied().collect();
-        // The others go to the largest one: so each write moves seldom.
-        let into = met.iter().copied().max_by_key(|&group| groups[group].1.1.len()).unwrap_or(groups.len());
+        let mut overlapping: BTreeSet<usize> = known.copied().collect();
+        // Merge into the largest group, so that each write moves rarely.
+        let into =
+            overlapping.iter().copied().max_by_key(|&group| groups[group].1.1.len()).unwrap_or(groups.len());
         if into == groups.len() {
-            groups.push((partition, Together::default()));
+            groups.push((partition, WriteGroup::default()));
         }
-        met.remove(&into);
-        let mut more: Together = (write.keys.iter().cloned().collect(), vec![write]);
-        for group in met {
+        overlapping.remove(&into);
+        let mut more: WriteGroup = (write.keys.iter().cloned().collect(), vec![write]);
+        for group in overlapping {
             let (keys, earlier) = std::mem::take(&mut groups[group].1);
             more.0.extend(keys);
             more.1.extend(earlier);
@@ -242,33 +244,34 @@ fn together(writes: Vec<Write>) -> Vec<(PartitionId, Together)> {
     groups
 }
 
-async fn replay(worker: &Rc<Worker>, mut writes: Vec<Write>, silent: &[NodeId]) -> Reply {
-    // Their clients were told that they did not happen and never will. They are the last of their term, so nothing else builds upon them.
+async fn replay(worker: &Rc<Worker>, mut writes: Vec<ReportedWrite>, unreachable: &[NodeId]) -> Reply {
+    // Their clients were told that these writes will never happen. They are the last of their term, so no
+    // other write depends on them.
     let refused = writes.extract_if(.., |write| write.acknowledged == Value::Integer(0));
     let refused: BTreeSet<_> = refused.map(|write| (write.partition, write.term, write.index)).collect();
-    // Another node may keep the same one, and not know what its client was told.
+    // Another node may keep the same write without knowing what its client was told.
     writes.retain(|write| !refused.contains(&(write.partition, write.term, write.index)));
     let (mut replayed, mut changed, mut unclear, mut failed) = (0i64, 0i64, 0i64, Vec::new());
     let mut done = Vec::new();
-    for (partition, (keys, writes)) in together(writes) {
-        let mut once = writes.clone();
-        once.dedup_by_key(|write| (write.term, write.index));
-        let number = once.len() as i64;
-        // What each key was before the first of them.
-        let known = |key: &Bytes| {
-            let first = once.iter().find(|write| write.keys.contains(key));
+    for (partition, (keys, writes)) in group_by_keys(writes) {
+        let mut distinct = writes.clone();
+        distinct.dedup_by_key(|write| (write.term, write.index));
+        let number = distinct.len() as i64;
+        // Each key's fingerprint before the first write to it.
+        let original_state = |key: &Bytes| {
+            let first = distinct.iter().find(|write| write.keys.contains(key));
             let all = writes.iter().filter(|write| {
                 first.is_some_and(|first| (first.term, first.index) == (write.term, write.index))
             });
-            let mut prints = all.filter_map(|write| write.before.as_ref());
-            prints.find_map(|before| before.iter().find(|watch| watch.key == *key).cloned())
+            let mut fingerprints = all.filter_map(|write| write.before.as_ref());
+            fingerprints.find_map(|before| before.iter().find(|watch| watch.key == *key).cloned())
         };
-        let watches: Option<Vec<Watch>> = keys.iter().map(known).collect();
+        let watches: Option<Vec<Watch>> = keys.iter().map(original_state).collect();
         let Some(watches) = watches.filter(|watches| !watches.is_empty()) else {
             unclear += number;
             continue;
         };
-        let parsed = once.iter().flat_map(|write| &write.commands).map(|arguments| {
+        let parsed = distinct.iter().flat_map(|write| &write.commands).map(|arguments| {
             let command = Command::lookup(arguments.first()?)?;
             Some((command, arguments.clone()))
         });
@@ -277,30 +280,31 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<Write>, silent: &[NodeId]) 
             continue;
         };
         let placement = worker.placement();
-        if keys.iter().any(|key| placement.at(placement.home_of(key)) != partition) {
+        if keys.iter().any(|key| placement.group_at(placement.location_of(key)) != partition) {
             failed.push("a keyspace was made that some of its keys belong to: it stays listed".to_owned());
             continue;
         }
         let call = Call::Transaction { commands, watches };
-        match worker.ask_and_wait(partition, call, worker.deadline()).await {
+        match worker.request(partition, call, worker.deadline()).await {
             Reply::Done(Value::NullArray) => changed += number,
             Reply::Done(answer) => {
                 if let Some(error) = error_in(&answer) {
-                    // If others of them are done, the next time the keys have changed: none is done twice.
+                    // If other commands of the transaction succeeded, the next replay finds the keys changed,
+                    // so none runs twice.
                     failed.push(error.to_owned());
                     continue;
                 }
                 replayed += number;
                 done.extend(writes);
-                if done.len() >= FORGOTTEN_AT_ONCE {
-                    failed.extend(strike_off(worker, &mut done).await);
+                if done.len() >= DISCARD_BATCH {
+                    failed.extend(discard_replayed(worker, &mut done).await);
                 }
             }
             Reply::Refused(text) => failed.push(text),
             Reply::Unknown(text) => failed.push(format!("UNKNOWN {text}")),
         }
     }
-    failed.extend(strike_off(worker, &mut done).await);
+    failed.extend(discard_replayed(worker, &mut done).await);
     let failed = failed.into_iter().map(Value::bulk).collect();
     let fields = [
         ("replayed", Value::Integer(replayed)),
@@ -308,12 +312,12 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<Write>, silent: &[NodeId]) 
         ("cannot_tell", Value::Integer(unclear)),
         ("refused", Value::Integer(refused.len() as i64)),
         ("failed", Value::Array(failed)),
-        ("unreachable_nodes", Value::Integer(silent.len() as i64)),
+        ("unreachable_nodes", Value::Integer(unreachable.len() as i64)),
     ];
     Reply::Done(Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect()))
 }
 
-/// What went wrong with commands of a transaction, by the answer to `EXEC`: that is done, whatever became of them.
+/// Returns the first error in an `EXEC` reply. The transaction is *done* even if its commands fail.
 fn error_in(answer: &Value) -> Option<&str> {
     match answer {
         Value::Error(text) => Some(text),
@@ -326,9 +330,9 @@ fn error_in(answer: &Value) -> Option<&str> {
 mod tests {
     use super::*;
 
-    /// It stays on the list.
+    /// Such a write stays on the list.
     #[test]
-    fn a_write_whose_command_fails_is_not_done_again() {
+    fn failed_command_does_not_count_as_replayed() {
         let failed = Value::error("ERR the changes of the transaction are too large");
         for answer in [failed.clone(), Value::Array(vec![Value::OK, failed])] {
             assert!(error_in(&answer).is_some_and(|text| text.contains("too large")), "{answer:?}");
@@ -336,8 +340,8 @@ mod tests {
         assert_eq!(error_in(&Value::Array(vec![Value::OK, Value::Null, Value::bulk("ERR")])), None);
     }
 
-    fn write(partition: u32, index: u64, keys: &[&'static str]) -> Write {
-        Write {
+    fn write(partition: u32, index: u64, keys: &[&'static str]) -> ReportedWrite {
+        ReportedWrite {
             partition: PartitionId(partition),
             node: NodeId(1),
             index,
@@ -351,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_that_have_keys_in_common_by_way_of_others_are_done_again_together_and_in_order() {
+    fn transitively_connected_writes_are_grouped_in_order() {
         let writes = vec![
             write(1, 1, &["a"]),
             write(1, 2, &["b"]),
@@ -360,7 +364,7 @@ mod tests {
             write(1, 5, &["a"]),
             write(2, 6, &["a"]),
         ];
-        let groups = together(writes).into_iter().map(|(partition, (keys, writes))| {
+        let groups = group_by_keys(writes).into_iter().map(|(partition, (keys, writes))| {
             let indices: Vec<u64> = writes.iter().map(|write| write.index).collect();
             (partition.0, keys.len(), indices)
         });
@@ -368,12 +372,13 @@ mod tests {
         assert_eq!(groups.collect::<BTreeSet<_>>(), BTreeSet::from(expected));
     }
 
-    /// There may be as many as a primary took while it was alone.
+    /// The list may hold every write that a primary accepted while it was isolated.
     #[test]
-    fn a_long_list_is_parted_soon() {
+    fn long_list_is_grouped_quickly() {
         const KEYS: [&str; 4] = ["a", "b", "c", "d"];
         let name = |index: u64| Bytes::from(format!("{}{index}", KEYS[(index % 4) as usize]));
-        let writes = (0..100_000).map(|index| Write { keys: vec![name(index)], ..write(1, index, &[]) });
-        assert_eq!(together(writes.collect()).len(), 100_000);
+        let writes =
+            (0..100_000).map(|index| ReportedWrite { keys: vec![name(index)], ..write(1, index, &[]) });
+        assert_eq!(group_by_keys(writes.collect()).len(), 100_000);
     }
 }

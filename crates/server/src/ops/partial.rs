@@ -1,14 +1,14 @@
-//! Error replies of commands that have several parts, of which some took effect.
+//! Error replies for multi-part commands that took effect only in part.
 //!
-//! Every error but `UNKNOWN` promises that nothing changed. A command that was applied in part must therefore
-//! answer `UNKNOWN`, and must not repeat that promise when it quotes the error of the part that failed.
+//! Every error but `UNKNOWN` promises that nothing changed. A partly applied command must therefore reply
+//! `UNKNOWN`, and must not repeat that promise when it quotes the error of the failed part.
 
 use consort_data::route::Gather;
 use consort_resp::Value;
 
 use crate::worker::replies::Outcome;
 
-/// The error of one part without its claim that nothing happened, for quoting in an error of the whole.
+/// Strips the claim that nothing happened from a part's error, so that it can be quoted.
 pub fn cause(error: &str) -> String {
     let error = error.trim_start_matches("UNKNOWN ");
     let claims = ["nothing was done in it", "nothing was done", "nothing was written"];
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_that_is_applied_in_part_is_unknown_and_claims_nothing_else() {
+    fn partly_applied_write_is_unknown() {
         let applied = || (Value::OK, Outcome::Done);
         let refused = || (Value::error("CLUSTERDOWN no leader, nothing was done"), Outcome::Refused);
         let invalid = || (Value::error("ERR too large, nothing was written: do less"), Outcome::Done);

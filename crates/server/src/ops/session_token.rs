@@ -1,8 +1,9 @@
-//! `CLIENT SESSION`: what a session has seen, so that it can go on at another node.
+//! `CLIENT SESSION`: session tokens, which let a session continue on another node.
 //!
-//! A token is for each group that the session has used its number and what was seen of it ([`Seen`]), under a code that only nodes of this cluster can
-//! make (HMAC-SHA-256, RFC 2104, of which eight bytes are kept), if they share a secret: what is damaged, forged or of another cluster is none. It
-//! says no less than what the session has seen; it may say more.
+//! A token holds the id and session position ([`SessionPosition`]) of each group that the session has used.
+//! It is authenticated by HMAC-SHA-256 (RFC 2104) truncated to eight bytes, so a damaged token or one from
+//! another cluster is rejected, as is a forged one if the nodes share a secret. Its positions may be ahead of
+//! what the session has seen, but never behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::PartitionId;
 use consort_data::crdt::VersionVector;
 use consort_replication::Placement;
-use consort_replication::model::consistency::Seen;
+use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
 use hmac::{Hmac, Mac};
@@ -20,36 +21,37 @@ use sha2::Sha256;
 use crate::config::Config;
 use crate::worker::Worker;
 
-/// The longest token that is read.
-const LONGEST: usize = 1 << 20;
-/// What tokens look like.
+/// The maximum length of a token.
+const MAX_TOKEN_BYTES: usize = 1 << 20;
+/// The version of the token format.
 const VERSION: u8 = 2;
-/// How long a group whose leader changes is left alone.
-const ASK_AGAIN: Duration = Duration::from_millis(20);
-/// How much of a code is kept: who does not know the secret has to guess that, by asking a node each time.
-const CODE_BYTES: usize = 8;
+/// The retry delay while a group changes its leader.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The length of the truncated MAC. An attacker has to guess it online, with one request per attempt.
+const MAC_BYTES: usize = 8;
 
-/// What codes of a cluster are made with: its name, and the secret of its nodes if they have one. Without one whoever knows the name can make them.
+/// The MAC key: the cluster's name and its peer secret, if any. Without a secret, anyone who knows the name
+/// can forge tokens.
 pub fn key(config: &Config) -> Vec<u8> {
     [config.cluster.as_bytes(), b"\0", config.peer_secret.as_deref().unwrap_or_default().as_bytes()].concat()
 }
 
-fn code(key: &[u8], bytes: &[u8]) -> Hmac<Sha256> {
-    let mut code = Hmac::<Sha256>::new_from_slice(key).expect("a key of any length will do");
-    code.update(b"consort session");
-    code.update(bytes);
-    code
+fn mac(key: &[u8], bytes: &[u8]) -> Hmac<Sha256> {
+    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("a key of any length will do");
+    mac.update(b"consort session");
+    mac.update(bytes);
+    mac
 }
 
-/// What a session has seen.
+/// A decoded session token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Token {
-    /// There were so many partitions, where it was.
-    pub layout: u32,
-    /// And so many keyspaces had been given groups of their own.
+    /// The partition count at the node that issued the token.
+    pub partition_count: u32,
+    /// The number of keyspaces that had been given their own groups by then.
     pub keyspaces: u16,
-    /// By group.
-    pub seen: BTreeMap<PartitionId, Seen>,
+    /// The session position in each group.
+    pub positions: BTreeMap<PartitionId, SessionPosition>,
 }
 
 /// The placement that a resumed session has seen. A node with an older one would look for its keys in the
@@ -62,54 +64,55 @@ pub struct ResumedAt {
 
 impl ResumedAt {
     /// The later of this and the token's placement.
-    pub fn and(self, token: &Token) -> ResumedAt {
+    pub fn advanced_to(self, token: &Token) -> ResumedAt {
         ResumedAt {
-            partitions: self.partitions.max(token.layout),
+            partitions: self.partitions.max(token.partition_count),
             keyspaces: self.keyspaces.max(token.keyspaces),
         }
     }
 
     /// Whether `placement` is at least as recent.
     pub fn is_covered_by(self, placement: &Placement) -> bool {
-        self.partitions <= placement.layout() && self.keyspaces <= placement.keyspaces_numbered
+        self.partitions <= placement.partition_count() && self.keyspaces <= placement.keyspaces_numbered
     }
 }
 
-/// What a token says; `None`: it is none of the cluster with that key.
+/// Decodes a token. Returns `None` if it is malformed or was not made with `key`.
 pub fn parse(token: &[u8], key: &[u8]) -> Option<Token> {
-    let mut seen = BTreeMap::new();
+    let mut positions = BTreeMap::new();
     if token.is_empty() {
         return Some(Token::default());
     }
-    let digits = std::str::from_utf8(token).ok().filter(|text| text.len() <= LONGEST && text.is_ascii())?;
-    let byte = |place: usize| u8::from_str_radix(digits.get(place..place + 2)?, 16).ok();
+    let digits =
+        std::str::from_utf8(token).ok().filter(|text| text.len() <= MAX_TOKEN_BYTES && text.is_ascii())?;
+    let byte = |index: usize| u8::from_str_radix(digits.get(index..index + 2)?, 16).ok();
     let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
     let mut bytes = Bytes::from(bytes?);
-    let kept = (bytes.len() >= CODE_BYTES).then(|| bytes.split_to(CODE_BYTES))?;
-    if code(key, &bytes).verify_truncated_left(&kept).is_err() || bytes.try_get_u8().ok()? != VERSION {
+    let tag = (bytes.len() >= MAC_BYTES).then(|| bytes.split_to(MAC_BYTES))?;
+    if mac(key, &bytes).verify_truncated_left(&tag).is_err() || bytes.try_get_u8().ok()? != VERSION {
         return None;
     }
-    let (layout, keyspaces) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u16_le().ok()?);
+    let (partition_count, keyspaces) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u16_le().ok()?);
     while !bytes.is_empty() {
         let partition = PartitionId(bytes.try_get_u32_le().ok()?);
         let length = bytes.try_get_u32_le().ok()? as usize;
         if length > bytes.len() {
             return None;
         }
-        seen.insert(partition, Seen::decode(&bytes.split_to(length))?);
+        positions.insert(partition, SessionPosition::decode(&bytes.split_to(length))?);
     }
-    Some(Token { layout, keyspaces, seen })
+    Some(Token { partition_count, keyspaces, positions })
 }
 
-/// As it is given to a client.
-fn spell(token: &Token, key: &[u8]) -> String {
-    let Token { layout, keyspaces, seen } = token;
+/// Encodes a token for the client.
+fn encode(token: &Token, key: &[u8]) -> String {
+    let Token { partition_count, keyspaces, positions: seen } = token;
     if seen.is_empty() {
         return String::new();
     }
     let mut bytes = BytesMut::new();
     bytes.put_u8(VERSION);
-    bytes.put_u32_le(*layout);
+    bytes.put_u32_le(*partition_count);
     bytes.put_u16_le(*keyspaces);
     for (partition, seen) in seen {
         let seen = seen.encode();
@@ -117,51 +120,54 @@ fn spell(token: &Token, key: &[u8]) -> String {
         bytes.put_u32_le(seen.len() as u32);
         bytes.put_slice(&seen);
     }
-    let code = code(key, &bytes).finalize().into_bytes();
-    code[..CODE_BYTES].iter().chain(&bytes).map(|byte| format!("{byte:02x}")).collect()
+    let code = mac(key, &bytes).finalize().into_bytes();
+    code[..MAC_BYTES].iter().chain(&bytes).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The token of a session that has seen so much, and used these groups without being told what it saw.
+/// Builds a session's token from the positions in `seen`, and queries the groups in `used`, whose replies
+/// reported none.
 ///
 /// # Errors
-/// What a client is told.
+/// Returns the error reply for the client.
 pub async fn token(
     worker: &Worker,
     used: BTreeSet<PartitionId>,
-    mut seen: BTreeMap<PartitionId, Seen>,
+    mut positions: BTreeMap<PartitionId, SessionPosition>,
 ) -> Reply {
     let deadline = worker.deadline();
     for partition in used.into_iter().filter(|partition| worker.placement().has(*partition)) {
-        let merges = worker.placement().primaries.contains_key(&partition);
+        let is_merged = worker.placement().replica_sets.contains_key(&partition);
         let reply = loop {
-            match worker.ask_and_wait(partition, Call::Admin(Admin::Seen), deadline).await {
-                // Leadership moves. It changes nothing to ask again.
+            match worker.request(partition, Call::Admin(Admin::SessionPosition), deadline).await {
+                // Leadership is moving. The query is safe to repeat.
                 Reply::Refused(text)
                     if text.starts_with("TRYAGAIN") && worker.node.clock.now().time < deadline =>
                 {
-                    tokio::time::sleep(ASK_AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 reply => break reply,
             }
         };
-        let told = match reply {
-            Reply::Done(Value::Bulk(told)) if merges => {
-                VersionVector::decode(&mut told.clone()).ok().map(|vector| Seen::Vector(Box::new(vector)))
-            }
-            Reply::Done(Value::Bulk(told)) => Seen::decode(&told),
+        let position = match reply {
+            Reply::Done(Value::Bulk(position)) if is_merged => VersionVector::decode(&mut position.clone())
+                .ok()
+                .map(|vector| SessionPosition::Vector(Box::new(vector))),
+            Reply::Done(Value::Bulk(position)) => SessionPosition::decode(&position),
             Reply::Done(_) => None,
             other => return other,
         };
-        let Some(told) = told else { return Reply::Refused("ERR a replica's answer cannot be read".into()) };
-        let told = match seen.remove(&partition) {
-            Some(former) => former.and(told),
-            None => told,
+        let Some(position) = position else {
+            return Reply::Refused("ERR a replica's answer cannot be read".into());
         };
-        seen.insert(partition, told);
+        let position = match positions.remove(&partition) {
+            Some(former) => former.merge(position),
+            None => position,
+        };
+        positions.insert(partition, position);
     }
-    let (layout, keyspaces) = (worker.layout(), worker.placement().keyspaces_numbered);
-    let token = Token { layout, keyspaces, seen };
-    Reply::Done(Value::bulk(spell(&token, &key(&worker.node.context.config))))
+    let (partition_count, keyspaces) = (worker.partition_count(), worker.placement().keyspaces_numbered);
+    let token = Token { partition_count, keyspaces, positions };
+    Reply::Done(Value::bulk(encode(&token, &key(&worker.node.context.config))))
 }
 
 #[cfg(test)]
@@ -170,43 +176,46 @@ mod tests {
 
     use super::*;
 
-    fn seen() -> impl Strategy<Value = Seen> {
+    fn seen() -> impl Strategy<Value = SessionPosition> {
         let vector = proptest::collection::btree_map(any::<u64>(), 1..u64::MAX, 0..6).prop_map(|counters| {
             let mut vector = VersionVector::new();
             counters.into_iter().for_each(|(origin, counter)| vector.raise(origin, counter));
-            Seen::Vector(Box::new(vector))
+            SessionPosition::Vector(Box::new(vector))
         });
-        prop_oneof![any::<(u64, u64)>().prop_map(|(term, index)| Seen::Log { term, index }), vector]
+        prop_oneof![
+            any::<(u64, u64)>().prop_map(|(term, index)| SessionPosition::Log { term, index }),
+            vector
+        ]
     }
 
     proptest! {
         #[test]
-        fn what_is_spelled_is_read_and_nothing_else(
-            (layout, keyspaces) in any::<(u32, u16)>(),
+        fn token_round_trips_and_rejects_changes(
+            (partition_count, keyspaces) in any::<(u32, u16)>(),
             seen in proptest::collection::btree_map(any::<u32>().prop_map(PartitionId), seen(), 1..5),
-            (place, digit) in (any::<prop::sample::Index>(), 0_u8..16),
+            (index, digit) in (any::<prop::sample::Index>(), 0_u8..16),
         ) {
-            let groups = Token { layout, keyspaces, seen };
-            let token = spell(&groups, b"a");
+            let groups = Token { partition_count, keyspaces, positions: seen };
+            let token = encode(&groups, b"a");
             prop_assert_eq!(parse(token.as_bytes(), b"a"), Some(groups.clone()));
             prop_assert_eq!(parse(token.as_bytes(), b"b"), None, "of another cluster");
             prop_assert_eq!(parse(&token.as_bytes()[..token.len() - 1], b"a"), None);
             let mut forged = token.clone().into_bytes();
-            let at = place.index(forged.len());
+            let at = index.index(forged.len());
             forged[at] = b"0123456789abcdef"[digit as usize];
             let expected = (forged == token.as_bytes()).then_some(groups);
             prop_assert_eq!(parse(&forged, b"a"), expected);
         }
 
         #[test]
-        fn anything_at_all_is_looked_at_without_harm(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             parse(&bytes, b"a");
         }
     }
 
-    /// Many tokens, and of each one something that is not quite it. `CONSORT_TOKENS` says how many.
+    /// Checks many tokens and one corrupted variant of each. `CONSORT_TOKENS` sets the number.
     #[test]
-    fn many_tokens_come_back_and_what_is_made_of_them_does_not() {
+    fn random_tokens_round_trip_and_forgeries_fail() {
         let count =
             std::env::var("CONSORT_TOKENS").ok().and_then(|count| count.parse().ok()).unwrap_or(20_000_u64);
         let mut state = 7_u64;
@@ -221,46 +230,48 @@ mod tests {
         for number in 0..count {
             let mut seen = BTreeMap::new();
             for _ in 0..=next() % 4 {
-                let of_group = match next() % 2 {
-                    0 => Seen::Log { term: next() >> (next() % 64), index: next() >> (next() % 64) },
+                let position = match next() % 2 {
+                    0 => {
+                        SessionPosition::Log { term: next() >> (next() % 64), index: next() >> (next() % 64) }
+                    }
                     _ => {
                         let mut vector = VersionVector::new();
                         (0..next() % 4).for_each(|_| vector.raise(next(), 1 + (next() >> 2)));
-                        Seen::Vector(Box::new(vector))
+                        SessionPosition::Vector(Box::new(vector))
                     }
                 };
-                seen.insert(PartitionId(next() as u32), of_group);
+                seen.insert(PartitionId(next() as u32), position);
             }
-            let token = Token { layout: next() as u32, keyspaces: next() as u16, seen };
-            let spelled = spell(&token, b"key").into_bytes();
-            assert_eq!(parse(&spelled, b"key").as_ref(), Some(&token), "token {number}");
-            assert_eq!(parse(&spelled, b"other"), None, "token {number}");
-            let (mut forged, at) = (spelled.clone(), next() as usize % spelled.len());
+            let token = Token { partition_count: next() as u32, keyspaces: next() as u16, positions: seen };
+            let encoded = encode(&token, b"key").into_bytes();
+            assert_eq!(parse(&encoded, b"key").as_ref(), Some(&token), "token {number}");
+            assert_eq!(parse(&encoded, b"other"), None, "token {number}");
+            let (mut forged, at) = (encoded.clone(), next() as usize % encoded.len());
             match next() % 5 {
                 0 => forged[at] ^= 1 << (next() % 8),
                 1 => forged.truncate(at),
                 2 => drop(forged.splice(at..at, *b"00")),
                 3 => forged.extend_from_slice(&former),
-                // The code of one before what another one says.
+                // One token's MAC in front of another's contents.
                 _ => forged
                     .iter_mut()
                     .zip(&former)
-                    .take(2 * CODE_BYTES)
+                    .take(2 * MAC_BYTES)
                     .for_each(|(digit, other)| *digit = *other),
             }
-            // Digits may be written large, too.
-            let is_same = forged.eq_ignore_ascii_case(&spelled) || forged.is_empty();
+            // Upper-case digits are accepted too.
+            let is_same = forged.eq_ignore_ascii_case(&encoded) || forged.is_empty();
             assert!(is_same || parse(&forged, b"key").is_none(), "token {number}: {}", forged.escape_ascii());
-            former = spelled;
+            former = encoded;
         }
     }
 
     #[test]
-    fn what_is_no_token_is_refused() {
+    fn malformed_tokens_are_rejected() {
         assert_eq!(parse(b"", b"a"), Some(Token::default()));
         assert_eq!(parse("\u{e9}\u{e9}".as_bytes(), b"a"), None);
         assert_eq!(parse(b"000000000000000001ff", b"a"), None);
-        let longer = vec![b'0'; LONGEST + 2];
+        let longer = vec![b'0'; MAX_TOKEN_BYTES + 2];
         assert_eq!(parse(&longer, b"a"), None);
     }
 }

@@ -1,4 +1,5 @@
-//! Rolling upgrades: this node's record of the [cluster version](replication::version), and `NODE UPGRADE`.
+//! Rolling upgrades: this node's record of the [cluster version](consort_replication::model::version), and
+//! `NODE UPGRADE`.
 //!
 //! Members are asked for their version with a fresh handshake each time. A stored answer could be out of
 //! date, because any member may go back to the previous binary until the upgrade is finalized.
@@ -106,8 +107,8 @@ impl Upgrade {
             answers.iter().filter_map(|(id, answer)| Some((*id, *answer.as_ref().ok()?))).collect();
         let finalize = Change::Finalize { to: Version::NEWEST, supported };
         if self == Upgrade::Finalize {
-            let catalogue = worker.change(&|_| Ok(finalize.clone())).await?;
-            worker.wait_until_known(catalogue.epoch).await;
+            let catalogue = worker.change_catalogue(&|_| Ok(finalize.clone())).await?;
+            worker.wait_until_applied(catalogue.epoch).await;
             return Ok(Value::OK);
         }
         let catalogue = worker.node.context.cluster.state().catalogue.clone();

@@ -1,5 +1,5 @@
-//! What became of keyspaces on this side, since when, and who could be reached: looked at twice a second, kept for `CLUSTER PARTITIONS` and the page,
-//! and logged when it changes.
+//! The availability log: changes in keyspace availability and node reachability, as seen from this node. It
+//! is sampled twice a second, logged, and retained for `CLUSTER PARTITIONS` and the status page.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,85 +8,84 @@ use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
 use consort_replication::catalogue::{Answer, Catalogue};
 
-use crate::command::explain::here;
+use crate::command::explain::local_availability;
 use crate::state::cluster_view::ClusterState;
 
-/// The most that is kept.
-const EVENTS: usize = 100;
+/// The number of events retained.
+const MAX_EVENTS: usize = 100;
 
-/// How a keyspace fares on this side.
+/// A keyspace's availability on this node's side of any network partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fares {
-    /// What is said to writes, at the worst.
+pub struct Availability {
+    /// The worst outcome of writes.
     pub writes: Answer,
-    /// What is said to reads, at the worst.
+    /// The worst outcome of reads.
     pub reads: Answer,
-    /// Since when, in milliseconds of the monotonic clock.
+    /// When this state began, on the monotonic clock.
     pub since_ms: u64,
 }
 
-/// Something that happened.
+/// An entry in the availability log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// When, in milliseconds of the monotonic clock.
+    /// The time on the monotonic clock.
     pub at_ms: u64,
-    /// What.
     pub text: String,
 }
 
-/// All of it.
+/// The current availability of each keyspace, and the recent events.
 #[derive(Debug, Default)]
-pub struct Happened {
+pub struct AvailabilityLog {
     inner: Mutex<Inner>,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// What was looked at last: who was gone, in which epoch.
-    looked_at: Option<(BTreeSet<NodeId>, u64)>,
-    fares: BTreeMap<Bytes, Fares>,
-    /// Who held copies for reads alone that had caught up.
-    readers: BTreeMap<PartitionId, BTreeSet<NodeId>>,
+    /// The unreachable nodes and the catalogue epoch at the last sample.
+    last_sample: Option<(BTreeSet<NodeId>, u64)>,
+    availability: BTreeMap<Bytes, Availability>,
+    /// The nodes with a caught-up read replica at the last sample.
+    read_replicas: BTreeMap<PartitionId, BTreeSet<NodeId>>,
     events: VecDeque<Event>,
 }
 
-impl Happened {
-    /// Looks at the state of things.
-    pub fn look(&self, state: &ClusterState, now_ms: u64) {
+impl AvailabilityLog {
+    /// Samples the cluster state and records any changes.
+    pub fn sample(&self, state: &ClusterState, now_ms: u64) {
         let Some(catalogue) = &state.catalogue else { return };
-        let gone: BTreeSet<NodeId> = state.unreachable().map(|(node, _)| node).collect();
+        let unreachable: BTreeSet<NodeId> = state.unreachable().map(|(node, _)| node).collect();
         let mut inner = self.lock();
         if inner
-            .looked_at
+            .last_sample
             .as_ref()
-            .is_some_and(|(before, epoch)| *before == gone && *epoch == catalogue.epoch)
+            .is_some_and(|(before, epoch)| *before == unreachable && *epoch == catalogue.epoch)
         {
             return;
         }
-        let before = inner.looked_at.replace((gone.clone(), catalogue.epoch));
-        let before = before.map_or(BTreeSet::new(), |(gone, _)| gone);
+        let before = inner.last_sample.replace((unreachable.clone(), catalogue.epoch));
+        let before = before.map_or(BTreeSet::new(), |(unreachable, _)| unreachable);
         let name = |node: &NodeId| {
             catalogue
                 .members
                 .get(node)
                 .map_or_else(|| format!("{:016x}", node.0), |member| member.name.clone())
         };
-        for node in gone.difference(&before) {
-            inner.note(now_ms, format!("{} cannot be reached from here", name(node)));
+        for node in unreachable.difference(&before) {
+            inner.record(now_ms, format!("{} cannot be reached from here", name(node)));
         }
-        for node in before.difference(&gone) {
-            inner.note(now_ms, format!("{} can be reached again", name(node)));
+        for node in before.difference(&unreachable) {
+            inner.record(now_ms, format!("{} can be reached again", name(node)));
         }
-        inner.compare_readers(state, now_ms, &name);
-        inner.compare(catalogue, state, now_ms);
+        inner.record_read_replicas(state, now_ms, &name);
+        inner.record_availability(catalogue, state, now_ms);
     }
 
-    /// How a keyspace fares, as of the last look.
-    pub fn fares(&self, prefix: &[u8]) -> Option<Fares> {
-        self.lock().fares.get(prefix).cloned()
+    /// A keyspace's availability at the last sample.
+    pub fn availability(&self, prefix: &[u8]) -> Option<Availability> {
+        self.lock().availability.get(prefix).cloned()
     }
 
-    /// What happened, the latest first.
+    /// The retained events, newest first.
     pub fn events(&self) -> Vec<Event> {
         self.lock().events.iter().rev().cloned().collect()
     }
@@ -97,57 +96,63 @@ impl Happened {
 }
 
 impl Inner {
-    fn compare_readers(&mut self, state: &ClusterState, now_ms: u64, name: &dyn Fn(&NodeId) -> String) {
-        let placed =
-            state.placement.readers.keys().map(|partition| (*partition, state.readers(*partition).collect()));
+    fn record_read_replicas(&mut self, state: &ClusterState, now_ms: u64, name: &dyn Fn(&NodeId) -> String) {
+        let placed = state
+            .placement
+            .read_replicas
+            .keys()
+            .map(|partition| (*partition, state.read_replicas(*partition).collect()));
         let now: BTreeMap<PartitionId, BTreeSet<NodeId>> = placed.collect();
-        let before = std::mem::replace(&mut self.readers, now.clone());
+        let before = std::mem::replace(&mut self.read_replicas, now.clone());
         let none = BTreeSet::new();
         let partitions: BTreeSet<PartitionId> = before.keys().chain(now.keys()).copied().collect();
         for partition in partitions {
-            let [had, has] = [&before, &now].map(|of| of.get(&partition).unwrap_or(&none));
-            let slots = state.slots_of(partition);
+            let [had, has] = [&before, &now].map(|replicas| replicas.get(&partition).unwrap_or(&none));
+            let slots = state.describe_slots(partition);
             for node in has.difference(had) {
-                self.note(
+                self.record(
                     now_ms,
                     format!("{slots} are read at {} as well, since many reads come", name(node)),
                 );
             }
             for node in had.difference(has) {
-                self.note(now_ms, format!("{slots} are no more read at {}", name(node)));
+                self.record(now_ms, format!("{slots} are no more read at {}", name(node)));
             }
         }
     }
 
-    fn compare(&mut self, catalogue: &Catalogue, state: &ClusterState, now_ms: u64) {
-        // A failover that is to be is over in a moment.
-        let at_last = |answer: Option<Answer>| match answer {
+    fn record_availability(&mut self, catalogue: &Catalogue, state: &ClusterState, now_ms: u64) {
+        // A pending failover completes quickly, so count it as accepted.
+        let settled = |answer: Option<Answer>| match answer {
             Some(Answer::AcceptedAfterFailover) | None => Answer::Accepted,
             Some(answer) => answer,
         };
-        self.fares.retain(|prefix, _| catalogue.keyspaces.contains_key(prefix));
-        for (prefix, side) in here(catalogue, state) {
-            let (writes, reads) = (at_last(side.writes.worst()), at_last(side.reads.worst()));
-            let known = self.fares.get(prefix);
-            if known.is_some_and(|known| (known.writes, known.reads) == (writes, reads)) {
+        self.availability.retain(|prefix, _| catalogue.keyspaces.contains_key(prefix));
+        for (prefix, side) in local_availability(catalogue, state) {
+            let (writes, reads) = (settled(side.writes.worst()), settled(side.reads.worst()));
+            let previous = self.availability.get(prefix);
+            if previous.is_some_and(|previous| (previous.writes, previous.reads) == (writes, reads)) {
                 continue;
             }
-            let is_news = known.is_some() || (writes, reads) != (Answer::Accepted, Answer::Accepted);
-            self.fares.insert(prefix.clone(), Fares { writes, reads, since_ms: now_ms });
-            if is_news {
+            let is_notable = previous.is_some() || (writes, reads) != (Answer::Accepted, Answer::Accepted);
+            self.availability.insert(prefix.clone(), Availability { writes, reads, since_ms: now_ms });
+            if is_notable {
                 let named = match prefix.is_empty() {
                     true => "all other keys".to_owned(),
                     false => format!("keyspace {}", consort_resp::Escaped(prefix)),
                 };
-                let why = side.why.first().map_or(String::new(), |why| format!(" ({why})"));
-                self.note(now_ms, format!("{named}: writes {}, reads {}{why}", writes.name(), reads.name()));
+                let why = side.reasons.first().map_or(String::new(), |why| format!(" ({why})"));
+                self.record(
+                    now_ms,
+                    format!("{named}: writes {}, reads {}{why}", writes.name(), reads.name()),
+                );
             }
         }
     }
 
-    fn note(&mut self, at_ms: u64, text: String) {
+    fn record(&mut self, at_ms: u64, text: String) {
         tracing::warn!("{text}");
-        if self.events.len() == EVENTS {
+        if self.events.len() == MAX_EVENTS {
             self.events.pop_front();
         }
         self.events.push_back(Event { at_ms, text });

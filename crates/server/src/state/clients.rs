@@ -1,4 +1,4 @@
-//! The connections of a node, as `CLIENT LIST` shows them and `CLIENT KILL` ends them. Shared by all worker threads.
+//! The registry of client connections behind `CLIENT LIST` and `CLIENT KILL`, shared by all workers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,10 +16,10 @@ use crate::ops::export::Progress;
 use crate::state::acl::{Credential, DEFAULT, Users};
 use crate::state::session::Session;
 
-/// The names that a client gave itself.
+/// The names that identify a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Names {
-    /// The user that it is.
+    /// The authenticated user.
     pub user: Bytes,
     /// `CLIENT SETNAME`.
     pub name: String,
@@ -40,32 +40,30 @@ impl Default for Names {
     }
 }
 
-/// What other connections may know of one: everything is atomic or locked, written by its own connection.
+/// The state of a connection that other connections can see. Mutable fields are atomic or locked.
 #[derive(Debug)]
 pub struct Client {
-    /// The number that `CLIENT ID` says; never used twice.
+    /// The value of `CLIENT ID`; never reused.
     pub id: u64,
-    /// Where it comes from.
     pub peer: SocketAddr,
-    /// Where it arrived.
     pub local: SocketAddr,
-    /// Commands queued after `MULTI`; -1 outside a transaction. Kept by the transaction module.
+    /// The number of commands queued after `MULTI`; -1 outside a transaction.
     pub queued: AtomicI64,
-    /// Keys watched. Kept by the transaction module.
+    /// The number of watched keys.
     pub watched: AtomicUsize,
-    /// Bytes of replies that wait to be sent. Kept by the connection.
+    /// Reply bytes waiting to be sent.
     pub output_bytes: AtomicUsize,
-    /// Bytes read and not yet understood. Kept by the connection.
+    /// Bytes read but not yet parsed.
     pub input_bytes: AtomicUsize,
-    /// To how many channels, patterns and shard channels it listens, and whether to commands.
-    pub(crate) listens: [AtomicUsize; 4],
-    /// So many messages are on their way to the worker that has it.
-    pub(crate) coming: AtomicUsize,
-    /// The worker that has it.
+    /// Subscription counts: channels, patterns, shard channels and `MONITOR`.
+    pub(crate) subscription_counts: [AtomicUsize; 4],
+    /// The number of messages in flight to the connection's worker.
+    pub(crate) pending_deliveries: AtomicUsize,
+    /// The worker that owns the connection.
     pub(crate) worker: AtomicUsize,
-    /// Who is told in its place when what it keeps has changed: 0 itself, -1 nobody, since it keeps nothing.
-    pub(crate) redirects: AtomicI64,
-    /// 2 or 3.
+    /// The client that receives this one's invalidations: 0 for itself, -1 if tracking is off.
+    pub(crate) tracking_redirect: AtomicI64,
+    /// The RESP version, 2 or 3.
     pub(crate) protocol: AtomicUsize,
     pub(crate) readonly: AtomicBool,
     pub(crate) no_evict: AtomicBool,
@@ -74,32 +72,32 @@ pub struct Client {
     last_ms: AtomicU64,
     last_command: AtomicUsize,
     names: Mutex<Names>,
-    /// What it was admitted with, while the users of this node may be out of date.
+    /// The credential used to log in, retained while this node's users may be stale.
     unconfirmed: Mutex<Option<Credential>>,
     killed: AtomicBool,
     kill: Notify,
-    /// Does it wait until there is something to pop?
+    /// Whether the client is in a blocking command.
     blocked: AtomicBool,
-    /// How somebody wants that to end, as [`Unblock`].
+    /// A pending `CLIENT UNBLOCK`: 0 for none, otherwise 1 plus the [`Unblock`] value.
     unblock: AtomicUsize,
     unblocked: Notify,
-    /// Is a command of it under way that takes its time?
-    waits: AtomicBool,
-    /// How far it is, if it is a replica.
-    exported: Mutex<Option<Progress>>,
+    /// Whether a long-running command is in progress.
+    waiting: AtomicBool,
+    /// The export progress, if the client is a Redis replica.
+    export_progress: Mutex<Option<Progress>>,
 }
 
 /// How `CLIENT UNBLOCK` ends a wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unblock {
-    /// As if its time were over.
+    /// As if the timeout had expired.
     Timeout,
     /// With an error.
     Error,
 }
 
 impl Unblock {
-    /// What the client is told, if that is no answer of its command.
+    /// The error reply, or `None` if the command's own timeout reply applies.
     pub fn refusal(self) -> Option<Reply> {
         let text = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
         (self == Unblock::Error).then(|| Reply::Refused(text.into()))
@@ -116,10 +114,10 @@ impl Client {
             watched: AtomicUsize::new(0),
             output_bytes: AtomicUsize::new(0),
             input_bytes: AtomicUsize::new(0),
-            listens: Default::default(),
-            coming: AtomicUsize::new(0),
+            subscription_counts: Default::default(),
+            pending_deliveries: AtomicUsize::new(0),
             worker: AtomicUsize::new(0),
-            redirects: AtomicI64::new(-1),
+            tracking_redirect: AtomicI64::new(-1),
             protocol: AtomicUsize::new(2),
             readonly: AtomicBool::new(false),
             no_evict: AtomicBool::new(false),
@@ -134,76 +132,76 @@ impl Client {
             blocked: AtomicBool::new(false),
             unblock: AtomicUsize::new(0),
             unblocked: Notify::new(),
-            waits: AtomicBool::new(false),
-            exported: Mutex::default(),
+            waiting: AtomicBool::new(false),
+            export_progress: Mutex::default(),
         }
     }
 
-    /// How far it is, if it is a replica (`PSYNC`).
-    pub(crate) fn exported(&self) -> Option<Progress> {
-        *lock(&self.exported)
+    /// The export progress, if the client is a Redis replica (`PSYNC`).
+    pub(crate) fn export_progress(&self) -> Option<Progress> {
+        *lock(&self.export_progress)
     }
 
-    /// It is one, and so far.
-    pub(crate) fn set_exported(&self, progress: Progress) {
-        *lock(&self.exported) = Some(progress);
+    /// Marks the client as a Redis replica and records its progress.
+    pub(crate) fn set_export_progress(&self, progress: Progress) {
+        *lock(&self.export_progress) = Some(progress);
     }
 
-    /// It waits until there is something to pop, or does so no longer.
+    /// Sets the blocked flag and clears any pending `CLIENT UNBLOCK`.
     pub(crate) fn set_blocked(&self, blocked: bool) {
         self.unblock.store(0, Ordering::Release);
         self.blocked.store(blocked, Ordering::Release);
     }
 
-    /// Does it wait until there is something to pop?
+    /// Whether the client is in a blocking command.
     pub fn is_blocked(&self) -> bool {
         self.blocked.load(Ordering::Acquire)
     }
 
-    /// What it speaks now.
     pub fn protocol(&self) -> Protocol {
         if self.protocol.load(Ordering::Relaxed) == 3 { Protocol::Resp3 } else { Protocol::Resp2 }
     }
 
-    /// Does it listen to a channel?
-    pub fn is_listening(&self) -> bool {
-        self.listens[..3].iter().any(|count| count.load(Ordering::Relaxed) > 0)
+    /// Whether the client has any pub/sub subscription.
+    pub fn is_subscribed(&self) -> bool {
+        self.subscription_counts[..3].iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
-    /// Does it see what others ask for?
+    /// Whether the client is in `MONITOR` mode.
     pub fn is_monitor(&self) -> bool {
-        self.listens[3].load(Ordering::Relaxed) > 0
+        self.subscription_counts[3].load(Ordering::Relaxed) > 0
     }
 
-    /// Is it told when what it keeps has changed?
-    pub fn keeps_something(&self) -> bool {
-        self.redirects.load(Ordering::Relaxed) >= 0
+    /// Whether `CLIENT TRACKING` is on.
+    pub fn is_tracking(&self) -> bool {
+        self.tracking_redirect.load(Ordering::Relaxed) >= 0
     }
 
-    /// A command of it is under way that takes its time, or is answered now.
-    pub(crate) fn set_waiting(&self, waits: bool) {
-        self.was_busy();
-        self.waits.store(waits, Ordering::Release);
+    /// Marks the start or end of a long-running command.
+    pub(crate) fn set_waiting(&self, waiting: bool) {
+        self.mark_active();
+        self.waiting.store(waiting, Ordering::Release);
     }
 
-    /// Has it said and heard nothing for longer than this, though nothing keeps it from that?
+    /// Whether the client has been inactive for longer than `timeout_ms`. Subscribed, blocked and waiting
+    /// clients are never idle.
     pub fn is_idle(&self, now_ms: u64, timeout_ms: u64) -> bool {
-        let listens = self.is_listening() || self.is_monitor();
-        let waits = self.is_blocked() || listens || self.waits.load(Ordering::Acquire);
-        !waits && now_ms.saturating_sub(self.last_ms()) > timeout_ms
+        let is_subscribed = self.is_subscribed() || self.is_monitor();
+        let waiting = self.is_blocked() || is_subscribed || self.waiting.load(Ordering::Acquire);
+        !waiting && now_ms.saturating_sub(self.last_ms()) > timeout_ms
     }
 
-    /// Ends its wait. Says whether it waited.
-    pub fn unblock(&self, how: Unblock) -> bool {
+    /// Unblocks the client and returns whether it was blocked.
+    pub fn unblock(&self, mode: Unblock) -> bool {
         if !self.is_blocked() {
             return false;
         }
-        self.unblock.store(1 + how as usize, Ordering::Release);
+        self.unblock.store(1 + mode as usize, Ordering::Release);
         self.unblocked.notify_one();
         true
     }
 
-    /// Returns once somebody ends its wait.
+    /// Completes when another client unblocks this one.
     pub(crate) async fn unblocked(&self) -> Unblock {
         loop {
             match self.unblock.load(Ordering::Acquire) {
@@ -220,19 +218,18 @@ impl Client {
         self.kill.notify_one();
     }
 
-    /// Was it asked to close?
     pub fn is_killed(&self) -> bool {
         self.killed.load(Ordering::Acquire)
     }
 
-    /// Returns once the connection is asked to close. For the one task that owns the connection.
+    /// Completes when the connection is asked to close. Only the task that owns the connection may wait on
+    /// this.
     pub async fn killed(&self) {
         while !self.is_killed() {
             self.kill.notified().await;
         }
     }
 
-    /// The names that the client gave itself.
     pub fn names(&self) -> Names {
         lock(&self.names).clone()
     }
@@ -241,7 +238,7 @@ impl Client {
         *lock(&self.unconfirmed) = credential;
     }
 
-    /// Whether it was admitted by users that may be out of date.
+    /// Whether the login was checked against users that may be stale.
     pub(crate) fn is_unconfirmed(&self) -> bool {
         lock(&self.unconfirmed).is_some()
     }
@@ -266,36 +263,35 @@ impl Client {
         self.last_command.store(command.number(), Ordering::Relaxed);
     }
 
-    /// It has waited until now, or said or heard a part of something, which is not being idle.
-    pub(crate) fn was_busy(&self) {
+    /// Resets the idle timer, after a wait or a partial read or write.
+    pub(crate) fn mark_active(&self) {
         self.last_ms.store(monotonic_ms(), Ordering::Relaxed);
     }
 
-    /// When it was last heard of, in milliseconds of the [monotonic clock](monotonic_ms).
+    /// The time of the last activity on the [monotonic clock](monotonic_ms).
     pub fn last_ms(&self) -> u64 {
         self.last_ms.load(Ordering::Relaxed)
     }
 
-    /// Bytes read and not yet understood, and bytes of replies that wait to be sent.
-    pub fn waiting_bytes(&self) -> (usize, usize) {
+    /// The unparsed input bytes and the unsent reply bytes.
+    pub fn buffered_bytes(&self) -> (usize, usize) {
         (self.input_bytes.load(Ordering::Relaxed), self.output_bytes.load(Ordering::Relaxed))
     }
 
-    /// How long it has been connected, in milliseconds.
     pub fn age_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.created_ms)
     }
 
-    /// The row of `CLIENT LIST`, in the fields and the order of Redis. There is one file descriptor a connection, which
-    /// is nobody's business: `fd` is -1.
+    /// The client's `CLIENT LIST` row, with Redis' fields in Redis' order. The file descriptor is not
+    /// exposed: `fd` is -1.
     pub fn row(&self, now_ms: u64) -> String {
         let names = self.names();
         let queued = self.queued.load(Ordering::Relaxed);
-        let (input, output) = self.waiting_bytes();
+        let (input, output) = self.buffered_bytes();
         let age = self.age_ms(now_ms) / 1000;
         let idle = now_ms.saturating_sub(self.last_ms()) / 1000;
         let [channels, patterns, shards, _] =
-            self.listens.each_ref().map(|count| count.load(Ordering::Relaxed));
+            self.subscription_counts.each_ref().map(|count| count.load(Ordering::Relaxed));
         let command = Command::all().get(self.last_command.load(Ordering::Relaxed));
         format!(
             "id={} addr={} laddr={} fd=-1 name={} age={age} idle={idle} flags={} db=0 sub={channels} psub={patterns} ssub={shards} \
@@ -309,7 +305,7 @@ impl Client {
             input + output + size_of::<Client>(),
             command.map_or("NULL", |command| command.name),
             consort_resp::Escaped(&names.user),
-            self.redirects.load(Ordering::Relaxed),
+            self.tracking_redirect.load(Ordering::Relaxed),
             self.protocol.load(Ordering::Relaxed),
             names.library,
             names.library_version,
@@ -319,9 +315,9 @@ impl Client {
     fn flags(&self, queued: i64) -> String {
         let flags: String = [
             (self.is_monitor(), 'O'),
-            (self.exported().is_some(), 'S'),
-            (self.is_listening(), 'P'),
-            (self.keeps_something(), 't'),
+            (self.export_progress().is_some(), 'S'),
+            (self.is_subscribed(), 'P'),
+            (self.is_tracking(), 't'),
             (queued >= 0, 'x'),
             (self.is_blocked(), 'b'),
             (self.is_killed(), 'A'),
@@ -336,7 +332,7 @@ impl Client {
     }
 }
 
-/// The registry.
+/// The registry of connections.
 #[derive(Debug, Default)]
 pub struct Clients {
     next: AtomicU64,
@@ -344,7 +340,8 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Enters a new connection; it is taken out again when the session is dropped. It begins as the user `default`, if that needs no password.
+    /// Registers a connection until the returned session is dropped. It starts as the user `default` if that
+    /// needs no password.
     pub fn register(self: &Arc<Self>, peer: SocketAddr, local: SocketAddr, users: &Users) -> Session {
         let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
         let client = Arc::new(Client::new(id, peer, local, monotonic_ms()));
@@ -352,32 +349,28 @@ impl Clients {
         Session::new(client, self.clone(), users)
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         lock(&self.all).len()
     }
 
-    /// Is there none?
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// How many wait until there is something to pop.
+    /// The number of blocked clients.
     pub fn blocked(&self) -> usize {
         lock(&self.all).values().filter(|client| client.is_blocked()).count()
     }
 
-    /// All of them, in the order of their ids. The registry is not held while the caller looks at them.
+    /// A snapshot of all clients in id order, so that the caller does not hold the lock.
     pub fn all(&self) -> Vec<Arc<Client>> {
         lock(&self.all).values().cloned().collect()
     }
 
-    /// The one of that number, if it is there.
     pub fn find(&self, id: u64) -> Option<Arc<Client>> {
         lock(&self.all).get(&id).cloned()
     }
 
-    /// Takes a connection out.
     pub(crate) fn remove(&self, id: u64) {
         lock(&self.all).remove(&id);
     }
@@ -392,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_for_an_answer_that_takes_its_time_is_not_idle() {
+    fn client_with_a_long_running_command_is_not_idle() {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
         let client = Client::new(1, address, address, 0);
         let later = monotonic_ms() + 60_000;

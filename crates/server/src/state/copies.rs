@@ -1,7 +1,8 @@
-//! Incomplete copies as this node sees them: the one source of `NODE MOVES`, `CONSORT STATUS` and readiness.
+//! Incomplete copies as seen from this node: the single source for `NODE MOVES`, `CONSORT STATUS` and
+//! readiness.
 //!
-//! The catalogue knows which copies are being made. Only a node itself knows that one of its replicas is
-//! still catching up, and who really votes on the catalogue.
+//! The catalogue records which copies are being created. Local state adds which of this node's replicas are
+//! still catching up, and the actual voters of the catalogue's group.
 
 use consort_core::{CATALOGUE, NodeId};
 use consort_replication::catalogue::{Catalogue, Move};
@@ -9,12 +10,12 @@ use consort_replication::shard::PartitionStatus;
 
 use crate::state::cluster_view::ClusterState;
 
-/// The catalogue, unless it predates this node's admission and so says nothing about its copies.
+/// The catalogue, unless it predates this node's admission and so does not list its copies.
 pub fn catalogue(state: &ClusterState) -> Option<&Catalogue> {
     state.catalogue.as_deref().filter(|catalogue| catalogue.members.contains_key(&state.myself))
 }
 
-/// Every partition and group with a copy that is incomplete or not yet in its place.
+/// Every partition and group with an incomplete or moving copy.
 pub fn moves(state: &ClusterState, catalogue: &Catalogue) -> Vec<Move> {
     let mut moves = catalogue.pending_moves(&|node| node == state.myself);
     for status in state.statuses().filter(|status| is_catching_up(status)) {
@@ -29,7 +30,7 @@ pub fn moves(state: &ClusterState, catalogue: &Catalogue) -> Vec<Move> {
         }
     }
     if let Some(membership) = &state.catalogue_members {
-        // The new voters of a joint membership do not decide alone yet.
+        // The new voters of a joint membership cannot decide alone yet.
         let from = if membership.is_joint() { &membership.outgoing } else { &membership.voters };
         if catalogue.voters.iter().any(|voter| !from.contains(voter)) {
             moves.push(Move { partition: CATALOGUE, from: from.clone(), to: catalogue.voters.clone() });
@@ -42,7 +43,7 @@ fn is_catching_up(status: &PartitionStatus) -> bool {
     status.merged.map_or(!status.caught_up, |merged| merged.catching_up)
 }
 
-/// The partitions and keyspaces of which `node` has an incomplete copy, in words.
+/// Describes the partitions and keyspaces of which `node` has an incomplete copy.
 pub fn incomplete_at(node: NodeId, moves: &[Move], catalogue: &Catalogue) -> Vec<String> {
     let own = moves.iter().filter(|pending| pending.incomplete().any(|other| other == node));
     let mut names: Vec<String> = own.map(|pending| catalogue.describe(pending.partition)).collect();

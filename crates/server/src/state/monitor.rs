@@ -1,17 +1,17 @@
-//! `MONITOR`: what clients of this node ask for, a line for each command.
+//! `MONITOR`: one line for each command from this node's clients.
 //!
-//! What orders of an operator say is not shown, since passwords are among it; nor is what a client logs in with.
+//! Admin commands are omitted because they may contain passwords. Login credentials are redacted.
 
 use bytes::Bytes;
 use consort_data::Command;
 use consort_data::registry::Kind;
 
-/// A line has so many bytes at the most, about: what is left of a command is not shown.
-const LONGEST: usize = 16 << 10;
+/// The approximate limit on a line's length. The rest of the command is omitted.
+const MAX_LINE_BYTES: usize = 16 << 10;
 
-/// The line of a command; `None`: it is not to be shown.
+/// Formats a command, or returns `None` if it must not be shown.
 pub fn line(now_ms: u64, from: &str, command: &Command, arguments: &[Bytes]) -> Option<String> {
-    // What stands behind a token is refused if it is such an order, but may have a password in it all the same.
+    // `IDEMPOTENT` refuses to wrap a server command, but the arguments may still contain a password.
     let inner = arguments.get(2).filter(|_| command.name == "idempotent");
     if inner.is_some_and(|name| Command::lookup(name).is_none_or(|inner| inner.kind == Kind::Server)) {
         return None;
@@ -21,22 +21,22 @@ pub fn line(now_ms: u64, from: &str, command: &Command, arguments: &[Bytes]) -> 
     }
     let mut line = format!("{}.{:03}000 [0 {from}]", now_ms / 1000, now_ms % 1000);
     let hidden = hidden(command, arguments);
-    for (place, argument) in arguments.iter().enumerate() {
-        if line.len() > LONGEST {
+    for (index, argument) in arguments.iter().enumerate() {
+        if line.len() > MAX_LINE_BYTES {
             line.push_str(" ...");
             break;
         }
         line.push_str(" \"");
-        match hidden.contains(&place) {
+        match hidden.contains(&index) {
             true => line.push_str("(redacted)"),
-            false => quote(&argument[..argument.len().min(LONGEST)], &mut line),
+            false => quote(&argument[..argument.len().min(MAX_LINE_BYTES)], &mut line),
         }
         line.push('"');
     }
     Some(line)
 }
 
-/// The places of a user's name and password.
+/// The argument indexes of the user name and password.
 fn hidden(command: &Command, arguments: &[Bytes]) -> std::ops::Range<usize> {
     match command.name {
         "auth" => 1..arguments.len(),
@@ -48,7 +48,7 @@ fn hidden(command: &Command, arguments: &[Bytes]) -> std::ops::Range<usize> {
     }
 }
 
-/// Bytes between quotes, all of them on one line.
+/// Appends `bytes`, escaped to fit between quotes on one line.
 fn quote(bytes: &[u8], line: &mut String) {
     for byte in bytes {
         match byte {
@@ -74,17 +74,17 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_one_line_whatever_is_in_it() {
+    fn any_command_fits_on_one_line() {
         assert_eq!(
             shown(&[b"SET", b"a \"b\"\r\n", b"\x00\xff\\"]).as_deref(),
             Some(r#"1700000000.123000 [0 127.0.0.1:5000] "SET" "a \"b\"\r\n" "\x00\xff\\""#)
         );
         let long = shown(&[b"mset", &vec![0; 1 << 20], b"x", b"y"]).expect("it is shown");
-        assert!(long.len() < 5 * LONGEST && long.ends_with("\" ..."), "{}", long.len());
+        assert!(long.len() < 5 * MAX_LINE_BYTES && long.ends_with("\" ..."), "{}", long.len());
     }
 
     #[test]
-    fn no_password_is_shown() {
+    fn passwords_are_never_shown() {
         for words in [
             &[&b"AUTH"[..], b"secret"][..],
             &[b"auth", b"me", b"secret"],

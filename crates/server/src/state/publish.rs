@@ -1,66 +1,70 @@
-//! What commands say in channels: `PUBLISH`, and scripts and transactions with it.
+//! Deferred `PUBLISH`, including from scripts and transactions.
 //!
-//! Whoever hears it may look for what the commands before it did. So it is said when all of those are answered, in the order of its connection, and only if
-//! the command was done.
+//! A subscriber may look for the effects of the commands that preceded a message. Messages are therefore
+//! published in connection order, once all earlier commands are answered, and only if their own command
+//! was *done*.
 
 use std::fmt::Debug;
 use std::sync::Arc;
 
 use consort_resp::Value;
 
-use crate::state::pubsub::Said;
+use crate::state::pubsub::Publication;
 
-/// Says something to all who listen, at any node.
-pub trait Speaks: Debug {
-    /// Returns how many hear it at this node.
-    fn say(&self, said: &Said) -> usize;
+/// Publishes messages to subscribers on all nodes.
+pub trait Publisher: Debug {
+    /// Returns the number of subscribers on this node.
+    fn publish(&self, message: &Publication) -> usize;
 }
 
-/// Where a reply says how many have heard it.
+/// Where the subscriber count goes in the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Count {
-    /// Nowhere: a script was told before that nobody has.
-    Untold,
-    /// It is the reply.
+enum CountTarget {
+    /// Nowhere: the script has already been given 0.
+    Discard,
+    /// The count is the whole reply.
     Whole,
-    /// There among the replies of a transaction.
+    /// At this index in a transaction's replies.
     At(usize),
 }
 
-/// What is to be said when its turn comes.
+/// Messages to publish when their command's reply reaches the front of the queue.
 #[derive(Debug)]
-pub struct Saying {
-    speaker: Arc<dyn Speaks>,
-    said: Vec<(Count, Said)>,
+pub struct DeferredPublish {
+    publisher: Arc<dyn Publisher>,
+    messages: Vec<(CountTarget, Publication)>,
 }
 
-impl Saying {
-    /// Of `PUBLISH`.
-    pub fn one(speaker: Arc<dyn Speaks>, said: Said) -> Saying {
-        Saying { speaker, said: vec![(Count::Whole, said)] }
+impl DeferredPublish {
+    /// The message of a `PUBLISH` command.
+    pub fn one(publisher: Arc<dyn Publisher>, message: Publication) -> DeferredPublish {
+        DeferredPublish { publisher, messages: vec![(CountTarget::Whole, message)] }
     }
 
-    /// Of a script, with its reply.
-    pub fn of_script(speaker: Arc<dyn Speaks>, reply: Value) -> (Value, Option<Saying>) {
-        let mut said = Vec::new();
-        let reply = of_script(reply, &mut said);
-        (reply, (!said.is_empty()).then_some(Saying { speaker, said }))
+    /// Splits a script's result into its reply and its messages.
+    pub fn from_script(publisher: Arc<dyn Publisher>, reply: Value) -> (Value, Option<DeferredPublish>) {
+        let mut messages = Vec::new();
+        let reply = of_script(reply, &mut messages);
+        (reply, (!messages.is_empty()).then_some(DeferredPublish { publisher, messages }))
     }
 
-    /// What it holds in memory, about.
+    /// The approximate size in memory.
     pub fn bytes(&self) -> usize {
-        self.said.iter().map(|(_, said)| said.channel.len() + said.text.len() + size_of::<Said>()).sum()
+        self.messages
+            .iter()
+            .map(|(_, message)| message.channel.len() + message.payload.len() + size_of::<Publication>())
+            .sum()
     }
 
-    /// Says it, and puts into the reply who has heard it.
-    pub fn say(self, reply: &mut Value) {
-        for (count, said) in self.said {
-            let heard = Value::Integer(self.speaker.say(&said) as i64);
+    /// Publishes the messages and writes the subscriber counts into `reply`.
+    pub fn publish(self, reply: &mut Value) {
+        for (count, message) in self.messages {
+            let received = Value::Integer(self.publisher.publish(&message) as i64);
             match (count, &mut *reply) {
-                (Count::Whole, reply) => *reply = heard,
-                (Count::At(place), Value::Array(replies)) => {
-                    if let Some(reply) = replies.get_mut(place) {
-                        *reply = heard;
+                (CountTarget::Whole, reply) => *reply = received,
+                (CountTarget::At(index), Value::Array(replies)) => {
+                    if let Some(reply) = replies.get_mut(index) {
+                        *reply = received;
                     }
                 }
                 _ => {}
@@ -69,40 +73,40 @@ impl Saying {
     }
 }
 
-fn of_script(reply: Value, said: &mut Vec<(Count, Said)>) -> Value {
-    let (reply, wanted) = consort_data::script::said(reply);
-    said.extend(
-        wanted.into_iter().map(|(in_shard, channel, text)| (Count::Untold, Said { in_shard, channel, text })),
-    );
+fn of_script(reply: Value, messages: &mut Vec<(CountTarget, Publication)>) -> Value {
+    let (reply, published) = consort_data::script::split_messages(reply);
+    messages.extend(published.into_iter().map(|(in_shard, channel, text)| {
+        (CountTarget::Discard, Publication { sharded: in_shard, channel, payload: text })
+    }));
     reply
 }
 
-/// What a transaction may say.
+/// The messages that a transaction may publish.
 #[derive(Debug)]
-pub struct Says {
-    /// To whom.
-    pub speaker: Arc<dyn Speaks>,
-    /// The places of scripts that may say something, rising.
+pub struct TransactionPublishes {
+    pub publisher: Arc<dyn Publisher>,
+    /// The ascending indexes of scripts that may publish.
     pub scripts: Vec<usize>,
-    /// What `PUBLISH` says, with its places, rising.
-    pub said: Vec<(usize, Said)>,
+    /// The messages of `PUBLISH` commands, by ascending index.
+    pub messages: Vec<(usize, Publication)>,
 }
 
-impl Says {
-    /// The transaction was done, with these replies: what is to be said, in the order of its commands.
-    pub fn by(self, replies: &mut [Value]) -> Saying {
-        let mut said = Vec::with_capacity(self.said.len());
-        let mut published = self.said.into_iter().peekable();
-        for place in self.scripts {
-            while let Some((before, what)) = published.next_if(|(other, _)| *other < place) {
-                said.push((Count::At(before), what));
+impl TransactionPublishes {
+    /// Collects the messages of a completed transaction in command order, extracting those of scripts from
+    /// `replies`.
+    pub fn resolve(self, replies: &mut [Value]) -> DeferredPublish {
+        let mut messages = Vec::with_capacity(self.messages.len());
+        let mut published = self.messages.into_iter().peekable();
+        for index in self.scripts {
+            while let Some((before, message)) = published.next_if(|(other, _)| *other < index) {
+                messages.push((CountTarget::At(before), message));
             }
-            if let Some(reply) = replies.get_mut(place) {
-                *reply = of_script(std::mem::replace(reply, Value::Null), &mut said);
+            if let Some(reply) = replies.get_mut(index) {
+                *reply = of_script(std::mem::replace(reply, Value::Null), &mut messages);
             }
         }
-        said.extend(published.map(|(place, what)| (Count::At(place), what)));
-        Saying { speaker: self.speaker, said }
+        messages.extend(published.map(|(index, message)| (CountTarget::At(index), message)));
+        DeferredPublish { publisher: self.publisher, messages }
     }
 }
 
@@ -115,98 +119,101 @@ mod tests {
     use consort_resp::Protocol;
 
     use super::*;
-    use crate::worker::replies::{Finish, Manner, Pipeline};
+    use crate::worker::replies::{Finisher, Pipeline, ReplyStyle};
 
-    const LOUD: Manner = Manner { protocol: Protocol::Resp3, silent: false };
+    const NORMAL: ReplyStyle = ReplyStyle { protocol: Protocol::Resp3, silent: false };
 
-    /// Remembers the texts; one more hears each.
+    /// Records payloads, and reports one more subscriber each time.
     #[derive(Debug, Default)]
-    struct Heard(Mutex<Vec<Bytes>>);
+    struct Recorder(Mutex<Vec<Bytes>>);
 
-    impl Speaks for Heard {
-        fn say(&self, said: &Said) -> usize {
-            let mut heard = self.0.lock().unwrap();
-            heard.push(said.text.clone());
-            heard.len()
+    impl Publisher for Recorder {
+        fn publish(&self, message: &Publication) -> usize {
+            let mut received = self.0.lock().unwrap();
+            received.push(message.payload.clone());
+            received.len()
         }
     }
 
-    impl Heard {
+    impl Recorder {
         fn texts(&self) -> Vec<Bytes> {
             std::mem::take(&mut *self.0.lock().unwrap())
         }
     }
 
-    fn said(text: &'static str) -> Said {
-        Said { in_shard: false, channel: Bytes::from("c"), text: Bytes::from(text) }
+    fn said(text: &'static str) -> Publication {
+        Publication { sharded: false, channel: Bytes::from("c"), payload: Bytes::from(text) }
     }
 
-    /// The reply of a script that has said this.
+    /// The result of a script that published `text`.
     fn of_script(text: &'static str) -> Value {
-        let said = Value::Array(vec![Value::Integer(0), Value::bulk("c"), Value::bulk(text)]);
-        Value::Map(vec![(Value::Null, Value::Integer(7)), (Value::Null, Value::Array(vec![said]))])
+        let messages = Value::Array(vec![Value::Integer(0), Value::bulk("c"), Value::bulk(text)]);
+        Value::Map(vec![(Value::Null, Value::Integer(7)), (Value::Null, Value::Array(vec![messages]))])
     }
 
     #[test]
-    fn nothing_is_said_before_what_stands_before_it_is_answered() {
-        let heard = Arc::<Heard>::default();
+    fn publish_waits_for_earlier_replies() {
+        let received = Arc::<Recorder>::default();
         let mut pipeline = Pipeline::default();
-        let publish = |text| Saying::one(heard.clone(), said(text));
-        pipeline.say(LOUD, Value::Null, publish("a"));
-        assert_eq!(heard.texts(), ["a"]);
-        let write = pipeline.wait(LOUD, Finish::Plain, 1, true, 0);
-        let script = pipeline.wait(LOUD, Finish::Script(heard.clone()), 1, true, 0);
-        pipeline.say(Manner { silent: true, ..LOUD }, Value::Null, publish("c"));
+        let publish = |text| DeferredPublish::one(received.clone(), said(text));
+        pipeline.publish(NORMAL, Value::Null, publish("a"));
+        assert_eq!(received.texts(), ["a"]);
+        let write = pipeline.wait(NORMAL, Finisher::Plain, 1, true, 0);
+        let script = pipeline.wait(NORMAL, Finisher::Script(received.clone()), 1, true, 0);
+        pipeline.publish(ReplyStyle { silent: true, ..NORMAL }, Value::Null, publish("c"));
         pipeline.complete(script, 0, Reply::Done(of_script("b")));
-        assert!(heard.texts().is_empty());
+        assert!(received.texts().is_empty());
         pipeline.complete(write, 0, Reply::Done(Value::OK));
-        assert_eq!(heard.texts(), ["b", "c"]);
+        assert_eq!(received.texts(), ["b", "c"]);
         assert!(pipeline.is_empty());
     }
 
     #[test]
-    fn what_was_done_is_said_though_nobody_waits_for_the_answer() {
-        let heard = Arc::<Heard>::default();
+    fn abandoned_connection_still_publishes() {
+        let received = Arc::<Recorder>::default();
         let mut pipeline = Pipeline::default();
-        let script = pipeline.wait(LOUD, Finish::Script(heard.clone()), 1, true, 0);
-        pipeline.say(LOUD, Value::Null, Saying::one(heard.clone(), said("b")));
+        let script = pipeline.wait(NORMAL, Finisher::Script(received.clone()), 1, true, 0);
+        pipeline.publish(NORMAL, Value::Null, DeferredPublish::one(received.clone(), said("b")));
         pipeline.abandon();
-        assert!(heard.texts().is_empty());
+        assert!(received.texts().is_empty());
         pipeline.complete(script, 0, Reply::Done(of_script("a")));
-        assert_eq!(heard.texts(), ["a", "b"]);
+        assert_eq!(received.texts(), ["a", "b"]);
         assert_eq!((pipeline.len(), pipeline.reply_bytes()), (0, 0));
     }
 
     #[test]
-    fn a_transaction_speaks_in_the_order_of_its_commands_and_leaves_maps_as_they_are() {
-        let heard = Arc::<Heard>::default();
+    fn transaction_publishes_in_order_and_preserves_maps() {
+        let received = Arc::<Recorder>::default();
         let map = Value::Map(vec![(Value::bulk("f"), Value::bulk("v"))]);
-        let says =
-            || Says { speaker: heard.clone(), scripts: vec![2], said: vec![(1, said("a")), (3, said("c"))] };
+        let publishes = || TransactionPublishes {
+            publisher: received.clone(),
+            scripts: vec![2],
+            messages: vec![(1, said("a")), (3, said("c"))],
+        };
         let mut replies = vec![map.clone(), Value::Null, of_script("b"), Value::Null];
-        let saying = says().by(&mut replies);
+        let deferred = publishes().resolve(&mut replies);
         let mut reply = Value::Array(replies);
-        saying.say(&mut reply);
+        deferred.publish(&mut reply);
         assert_eq!(reply, Value::Array(vec![map, Value::Integer(1), Value::Integer(7), Value::Integer(3)]));
-        assert_eq!(heard.texts(), ["a", "b", "c"]);
+        assert_eq!(received.texts(), ["a", "b", "c"]);
         let mut pipeline = Pipeline::default();
-        let finish = Finish::Transaction { local: Vec::new(), says: Some(Box::new(says())) };
-        let place = pipeline.wait(LOUD, finish, 1, true, 0);
-        pipeline.complete(place, 0, Reply::Done(Value::NullArray));
-        assert!(heard.texts().is_empty(), "it was not done");
+        let finish = Finisher::Transaction { local: Vec::new(), publishes: Some(Box::new(publishes())) };
+        let slot = pipeline.wait(NORMAL, finish, 1, true, 0);
+        pipeline.complete(slot, 0, Reply::Done(Value::NullArray));
+        assert!(received.texts().is_empty(), "it was not done");
     }
 
     #[test]
-    fn who_waits_for_an_element_hears_what_it_listens_for() {
+    fn blocked_client_receives_pushes() {
         let mut pipeline = Pipeline::default();
-        let place = pipeline.wait(LOUD, Finish::Plain, 1, true, 0);
+        let slot = pipeline.wait(NORMAL, Finisher::Plain, 1, true, 0);
         let message = || Value::Push(vec![Value::bulk("message")]);
-        pipeline.tell(Protocol::Resp3, message(), false, true);
+        pipeline.push_message(Protocol::Resp3, message(), false, true);
         assert_eq!(pipeline.len(), 1, "it is on its way");
-        pipeline.ready(LOUD, Value::Push(vec![Value::bulk("subscribe")]));
-        pipeline.tell(Protocol::Resp3, message(), false, true);
+        pipeline.ready(NORMAL, Value::Push(vec![Value::bulk("subscribe")]));
+        pipeline.push_message(Protocol::Resp3, message(), false, true);
         assert_eq!(pipeline.len(), 3, "nothing is told before the client knows that it listens");
-        pipeline.complete(place, 0, Reply::Done(Value::Null));
+        pipeline.complete(slot, 0, Reply::Done(Value::Null));
         assert!(pipeline.is_empty());
     }
 }

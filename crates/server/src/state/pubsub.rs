@@ -1,6 +1,7 @@
-//! Publish and subscribe: what is said in a channel goes to every node once, and there to whoever listens.
+//! Publish/subscribe. A message is sent once to every node, which delivers it to its local subscribers.
 //!
-//! Nothing is kept. Who is not connected in that moment, or is cut off, has not heard it, as in Redis Cluster. What one connection says comes in its order.
+//! Messages are not stored: as in Redis Cluster, a subscriber that is disconnected or cut off misses them.
+//! Messages from one connection arrive in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,272 +13,271 @@ use consort_resp::Value;
 
 use crate::state::clients::Client;
 
-/// A space of names.
+/// The kind of a subscription. Each kind has its own namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Space {
+pub enum ChannelKind {
     /// `SUBSCRIBE`
     Channels = 0,
-    /// `PSUBSCRIBE`: patterns of channels.
+    /// `PSUBSCRIBE`
     Patterns = 1,
     /// `SSUBSCRIBE`
     Shards = 2,
-    /// `MONITOR`: there is one name, which is empty.
-    Commands = 3,
+    /// `MONITOR`, whose only name is the empty one.
+    Monitor = 3,
 }
 
-impl Space {
-    /// What a client is told that has begun to listen, or does so no more.
-    pub fn words(self) -> [&'static str; 2] {
+impl ChannelKind {
+    /// The words that confirm subscribing and unsubscribing.
+    pub fn confirmations(self) -> [&'static str; 2] {
         match self {
-            Space::Channels => ["subscribe", "unsubscribe"],
-            Space::Patterns => ["psubscribe", "punsubscribe"],
-            Space::Shards => ["ssubscribe", "sunsubscribe"],
-            Space::Commands => ["monitor", "reset"],
+            ChannelKind::Channels => ["subscribe", "unsubscribe"],
+            ChannelKind::Patterns => ["psubscribe", "punsubscribe"],
+            ChannelKind::Shards => ["ssubscribe", "sunsubscribe"],
+            ChannelKind::Monitor => ["monitor", "reset"],
         }
     }
 }
 
-/// What was said.
+/// A published message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Said {
-    /// In a shard channel?
-    pub in_shard: bool,
-    /// The channel.
+pub struct Publication {
+    /// Whether the channel is a shard channel.
+    pub sharded: bool,
     pub channel: Bytes,
-    /// The text.
-    pub text: Bytes,
+    pub payload: Bytes,
 }
 
-impl Said {
-    /// The bytes for another node.
+impl Publication {
+    /// Encodes the message for a peer.
     pub fn encode(&self, out: &mut BytesMut) {
-        out.put_u8(self.in_shard.into());
+        out.put_u8(self.sharded.into());
         out.put_u32_le(self.channel.len() as u32);
         out.extend_from_slice(&self.channel);
-        out.extend_from_slice(&self.text);
+        out.extend_from_slice(&self.payload);
     }
 
-    /// What these bytes say; `None`: nothing.
-    pub fn decode(mut bytes: Bytes) -> Option<Said> {
+    /// Decodes a message from a peer; `None` if it is malformed.
+    pub fn decode(mut bytes: Bytes) -> Option<Publication> {
         if bytes.len() < 5 {
             return None;
         }
-        let in_shard = bytes.get_u8() == 1;
+        let sharded = bytes.get_u8() == 1;
         let length = bytes.get_u32_le() as usize;
         if length > bytes.len() {
             return None;
         }
         let channel = bytes.split_to(length);
-        Some(Said { in_shard, channel, text: bytes })
+        Some(Publication { sharded, channel, payload: bytes })
     }
 }
 
-/// A connection that listens.
+/// A subscribed connection.
 #[derive(Clone, Debug)]
-pub struct Listener {
-    /// The worker that has it.
+pub struct Subscriber {
+    /// The worker that owns the connection.
     pub worker: usize,
-    /// The connection.
     pub client: Arc<Client>,
 }
 
-/// Who listens to what at this node.
+/// The subscriptions on this node.
 #[derive(Debug, Default)]
 pub struct Channels {
-    known: RwLock<Known>,
-    /// Does anybody want to see commands?
-    shows_commands: AtomicBool,
+    topics: RwLock<TopicMap>,
+    /// Whether any connection is in `MONITOR` mode.
+    has_monitors: AtomicBool,
 }
 
-/// What somebody listens to.
-pub type Name = (Space, Bytes);
+/// A channel or pattern that can be subscribed to.
+pub type Topic = (ChannelKind, Bytes);
 
-/// What `MONITOR` listens to.
-pub const COMMANDS: Name = (Space::Commands, Bytes::new());
+/// The topic of `MONITOR`.
+pub const MONITOR_TOPIC: Topic = (ChannelKind::Monitor, Bytes::new());
 
-/// By connection, since each is told once for each name.
-type Known = BTreeMap<Name, BTreeMap<u64, Listener>>;
+/// Subscribers are keyed by connection id, because each gets one delivery per topic.
+type TopicMap = BTreeMap<Topic, BTreeMap<u64, Subscriber>>;
 
-/// Somebody is to hear something.
+/// A message addressed to one subscriber.
 #[derive(Clone, Debug)]
-pub struct Told {
-    /// Who.
-    pub listener: Listener,
-    /// Since it listens to this; `None`: whatever it listens to.
-    pub name: Option<Name>,
-    /// What.
+pub struct Push {
+    pub subscriber: Subscriber,
+    /// The subscription that matched; `None` delivers regardless of subscriptions.
+    pub topic: Option<Topic>,
     pub message: Value,
 }
 
 impl Channels {
-    /// Whom to tell, for what name, and how.
-    pub fn hear(&self, said: &Said) -> Vec<Told> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        let mut told = Vec::new();
-        let [channel, text] = [&said.channel, &said.text].map(|bytes| Value::Bulk(bytes.clone()));
-        let (space, word) =
-            if said.in_shard { (Space::Shards, "smessage") } else { (Space::Channels, "message") };
-        let heard = (space, said.channel.clone());
-        let listeners = known.get(&heard).into_iter().flat_map(BTreeMap::values);
-        told.extend(listeners.map(|listener| Told {
-            listener: listener.clone(),
-            name: Some(heard.clone()),
+    /// Returns one delivery for each subscription that matches the message.
+    pub fn deliveries_for(&self, publication: &Publication) -> Vec<Push> {
+        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
+        let mut deliveries = Vec::new();
+        let [channel, text] =
+            [&publication.channel, &publication.payload].map(|bytes| Value::Bulk(bytes.clone()));
+        let (kind, word) = if publication.sharded {
+            (ChannelKind::Shards, "smessage")
+        } else {
+            (ChannelKind::Channels, "message")
+        };
+        let topic = (kind, publication.channel.clone());
+        let subscribers = topics.get(&topic).into_iter().flat_map(BTreeMap::values);
+        deliveries.extend(subscribers.map(|subscriber| Push {
+            subscriber: subscriber.clone(),
+            topic: Some(topic.clone()),
             message: Value::Push(vec![Value::bulk(word), channel.clone(), text.clone()]),
         }));
-        let patterns = known.range((Space::Patterns, Bytes::new())..(Space::Shards, Bytes::new()));
-        for (name, listeners) in patterns.filter(|_| !said.in_shard) {
-            if matches(&name.1, &said.channel) {
+        let patterns =
+            topics.range((ChannelKind::Patterns, Bytes::new())..(ChannelKind::Shards, Bytes::new()));
+        for (name, subscribers) in patterns.filter(|_| !publication.sharded) {
+            if matches(&name.1, &publication.channel) {
                 let message = || {
                     let pattern = Value::Bulk(name.1.clone());
                     Value::Push(vec![Value::bulk("pmessage"), pattern, channel.clone(), text.clone()])
                 };
-                told.extend(listeners.values().map(|listener| Told {
-                    listener: listener.clone(),
-                    name: Some(name.clone()),
+                deliveries.extend(subscribers.values().map(|subscriber| Push {
+                    subscriber: subscriber.clone(),
+                    topic: Some(name.clone()),
                     message: message(),
                 }));
             }
         }
-        told
+        deliveries
     }
 
-    /// Does anybody want to see commands? This is asked with each.
-    pub fn shows_commands(&self) -> bool {
-        self.shows_commands.load(Ordering::Relaxed)
+    /// Whether any connection is in `MONITOR` mode. Checked for every command.
+    pub fn has_monitors(&self) -> bool {
+        self.has_monitors.load(Ordering::Relaxed)
     }
 
-    /// Whom to show a command, as this line.
-    pub fn show(&self, line: String) -> Vec<Told> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        let (name, line) = (COMMANDS, Value::Simple(line.into()));
-        let listeners = known.get(&name).into_iter().flat_map(BTreeMap::values).cloned();
-        listeners.map(|listener| Told { listener, name: Some(name.clone()), message: line.clone() }).collect()
+    /// Returns a delivery of `line` for each `MONITOR` connection.
+    pub fn monitor_deliveries(&self, line: String) -> Vec<Push> {
+        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
+        let (name, line) = (MONITOR_TOPIC, Value::Simple(line.into()));
+        let subscribers = topics.get(&name).into_iter().flat_map(BTreeMap::values).cloned();
+        subscribers
+            .map(|subscriber| Push { subscriber, topic: Some(name.clone()), message: line.clone() })
+            .collect()
     }
 
-    /// Does this connection still listen to that name?
-    pub fn has(&self, name: &Name, client: u64) -> bool {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        known.get(name).is_some_and(|listeners| listeners.contains_key(&client))
+    /// Whether the connection is still subscribed to the topic.
+    pub fn is_subscribed(&self, name: &Topic, client: u64) -> bool {
+        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
+        topics.get(name).is_some_and(|subscriber_count| subscriber_count.contains_key(&client))
     }
 
-    /// What a connection listens to.
-    pub fn heard_by(&self, client: u64) -> Vec<Name> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        known
+    /// The topics that a connection is subscribed to.
+    pub fn topics_of(&self, client: u64) -> Vec<Topic> {
+        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
+        topics
             .iter()
-            .filter(|(_, listeners)| listeners.contains_key(&client))
+            .filter(|(_, subscriber_count)| subscriber_count.contains_key(&client))
             .map(|(name, _)| name.clone())
             .collect()
     }
 
-    /// The names that somebody listens to, and how many do.
-    pub fn names(&self, space: Space) -> Vec<(Bytes, usize)> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        let of_space = known.iter().filter(|((other, _), _)| *other == space);
-        of_space.map(|((_, name), listeners)| (name.clone(), listeners.len())).collect()
+    /// The subscribed names of one kind, with their subscriber counts.
+    pub fn names(&self, kind: ChannelKind) -> Vec<(Bytes, usize)> {
+        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
+        let of_kind = topics.iter().filter(|((other, _), _)| *other == kind);
+        of_kind.map(|((_, name), subscriber_count)| (name.clone(), subscriber_count.len())).collect()
     }
 
-    /// How many listen to a name.
-    pub fn listeners(&self, space: Space, name: &Bytes) -> usize {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        known.get(&(space, name.clone())).map_or(0, BTreeMap::len)
+    pub fn subscriber_count(&self, kind: ChannelKind, name: &Bytes) -> usize {
+        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
+        topics.get(&(kind, name.clone())).map_or(0, BTreeMap::len)
     }
 
-    fn change(&self, change: impl FnOnce(&mut Known)) {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        change(&mut known);
-        self.shows_commands.store(known.contains_key(&COMMANDS), Ordering::Relaxed);
+    fn change(&self, change: impl FnOnce(&mut TopicMap)) {
+        let mut topics = self.topics.write().unwrap_or_else(PoisonError::into_inner);
+        change(&mut topics);
+        self.has_monitors.store(topics.contains_key(&MONITOR_TOPIC), Ordering::Relaxed);
     }
 }
 
-/// What one connection listens to, until it ends.
+/// One connection's subscriptions, which are removed on drop.
 #[derive(Debug)]
-pub struct Listening {
+pub struct Subscriptions {
     channels: Arc<Channels>,
-    listener: Listener,
-    names: BTreeSet<Name>,
-    /// How many there are of each space.
+    subscriber: Subscriber,
+    names: BTreeSet<Topic>,
+    /// The number of subscriptions of each kind.
     counts: [usize; 4],
 }
 
-impl Listening {
-    /// Of a connection that listens to nothing yet.
-    pub fn new(channels: Arc<Channels>, listener: Listener) -> Listening {
-        Listening { channels, listener, names: BTreeSet::new(), counts: [0; 4] }
+impl Subscriptions {
+    pub fn new(channels: Arc<Channels>, subscriber: Subscriber) -> Subscriptions {
+        Subscriptions { channels, subscriber, names: BTreeSet::new(), counts: [0; 4] }
     }
 
-    /// Does it listen to a channel?
-    pub fn is_any(&self) -> bool {
+    /// Whether there is any subscription other than `MONITOR`.
+    pub fn has_any(&self) -> bool {
         self.counts[..3] != [0; 3]
     }
 
-    /// Listens to one name more. Returns to how many of such it does then.
-    pub fn begin(&mut self, space: Space, name: &Bytes) -> usize {
-        // The name stands in a buffer with all else that came with it.
+    /// Subscribes and returns the subscription count for the reply.
+    pub fn subscribe(&mut self, kind: ChannelKind, name: &Bytes) -> usize {
+        // Copy the name so that it does not pin the whole read buffer.
         let name = Bytes::copy_from_slice(name);
-        if self.names.insert((space, name.clone())) {
-            self.counts[space as usize] += 1;
-            let listener = self.listener.clone();
-            self.channels.change(|known| {
-                known.entry((space, name)).or_default().insert(listener.client.id, listener);
+        if self.names.insert((kind, name.clone())) {
+            self.counts[kind as usize] += 1;
+            let subscriber = self.subscriber.clone();
+            self.channels.change(|topics| {
+                topics.entry((kind, name)).or_default().insert(subscriber.client.id, subscriber);
             });
         }
-        self.count(space)
+        self.count(kind)
     }
 
-    /// Listens to it no more. Returns to how many of such it still does.
-    pub fn end(&mut self, space: Space, name: &Bytes) -> usize {
-        let place = (space, name.clone());
-        if self.names.remove(&place) {
-            self.counts[space as usize] -= 1;
-            self.channels.change(|known| leave(known, &place, self.listener.client.id));
+    /// Unsubscribes and returns the subscription count for the reply.
+    pub fn unsubscribe(&mut self, kind: ChannelKind, name: &Bytes) -> usize {
+        let topic = (kind, name.clone());
+        if self.names.remove(&topic) {
+            self.counts[kind as usize] -= 1;
+            self.channels.change(|topics| remove_subscriber(topics, &topic, self.subscriber.client.id));
         }
-        self.count(space)
+        self.count(kind)
     }
 
-    /// The names of a space.
-    pub fn names(&self, space: Space) -> Vec<Bytes> {
-        self.names.iter().filter(|(other, _)| *other == space).map(|(_, name)| name.clone()).collect()
+    /// The subscribed names of one kind.
+    pub fn names(&self, kind: ChannelKind) -> Vec<Bytes> {
+        self.names.iter().filter(|(other, _)| *other == kind).map(|(_, name)| name.clone()).collect()
     }
 
-    /// Listens to nothing.
-    pub fn end_all(&mut self) {
+    pub fn unsubscribe_all(&mut self) {
         let names = std::mem::take(&mut self.names);
         if !names.is_empty() {
-            self.channels.change(|known| {
-                names.iter().for_each(|place| leave(known, place, self.listener.client.id));
+            self.channels.change(|topics| {
+                names.iter().for_each(|topic| remove_subscriber(topics, topic, self.subscriber.client.id));
             });
         }
         self.counts = [0; 4];
-        self.note();
+        self.update_client_counts();
     }
 
     /// Channels and patterns are counted together, as in Redis.
-    fn count(&self, space: Space) -> usize {
-        self.note();
+    fn count(&self, kind: ChannelKind) -> usize {
+        self.update_client_counts();
         let [channels, patterns, shards, _] = self.counts;
-        if space == Space::Shards { shards } else { channels + patterns }
+        if kind == ChannelKind::Shards { shards } else { channels + patterns }
     }
 
-    /// What `CLIENT LIST` shows.
-    fn note(&self) {
-        for (shown, count) in self.listener.client.listens.iter().zip(self.counts) {
+    /// Updates the counts shown by `CLIENT LIST`.
+    fn update_client_counts(&self) {
+        for (shown, count) in self.subscriber.client.subscription_counts.iter().zip(self.counts) {
             shown.store(count, Ordering::Relaxed);
         }
     }
 }
 
-impl Drop for Listening {
+impl Drop for Subscriptions {
     fn drop(&mut self) {
-        self.end_all();
+        self.unsubscribe_all();
     }
 }
 
-fn leave(known: &mut Known, place: &Name, client: u64) {
-    if let Some(listeners) = known.get_mut(place) {
-        listeners.remove(&client);
-        if listeners.is_empty() {
-            known.remove(place);
+fn remove_subscriber(topics: &mut TopicMap, topic: &Topic, client: u64) {
+    if let Some(subscribers) = topics.get_mut(topic) {
+        subscribers.remove(&client);
+        if subscribers.is_empty() {
+            topics.remove(topic);
         }
     }
 }
@@ -288,44 +288,44 @@ mod tests {
 
     use super::*;
 
-    fn said(channel: &str, in_shard: bool) -> Said {
-        Said { in_shard, channel: Bytes::from(channel.to_owned()), text: Bytes::from("text") }
+    fn publication(channel: &str, sharded: bool) -> Publication {
+        Publication { sharded, channel: Bytes::from(channel.to_owned()), payload: Bytes::from("text") }
     }
 
     #[test]
-    fn who_listens_is_told_once_for_each_name_that_fits() {
+    fn subscriber_gets_one_delivery_per_matching_subscription() {
         let channels = Arc::<Channels>::default();
-        let somewhere = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
+        let address = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
         let [mut one, mut other] = [1, 2].map(|id| {
-            let client = Arc::new(Client::new(id, somewhere, somewhere, 0));
-            Listening::new(channels.clone(), Listener { worker: 0, client })
+            let client = Arc::new(Client::new(id, address, address, 0));
+            Subscriptions::new(channels.clone(), Subscriber { worker: 0, client })
         });
-        assert_eq!(one.begin(Space::Channels, &Bytes::from("news")), 1);
-        assert_eq!(one.begin(Space::Channels, &Bytes::from("news")), 1);
-        assert_eq!(one.begin(Space::Patterns, &Bytes::from("n*")), 2);
-        assert_eq!(one.begin(Space::Shards, &Bytes::from("news")), 1);
-        other.begin(Space::Patterns, &Bytes::from("*s"));
-        assert_eq!(channels.hear(&said("news", false)).len(), 3);
-        assert_eq!(channels.hear(&said("news", true)).len(), 1);
-        assert_eq!(channels.hear(&said("old", false)).len(), 0);
-        assert_eq!(one.end(Space::Channels, &Bytes::from("news")), 1);
-        assert_eq!(channels.hear(&said("news", false)).len(), 2);
+        assert_eq!(one.subscribe(ChannelKind::Channels, &Bytes::from("news")), 1);
+        assert_eq!(one.subscribe(ChannelKind::Channels, &Bytes::from("news")), 1);
+        assert_eq!(one.subscribe(ChannelKind::Patterns, &Bytes::from("n*")), 2);
+        assert_eq!(one.subscribe(ChannelKind::Shards, &Bytes::from("news")), 1);
+        other.subscribe(ChannelKind::Patterns, &Bytes::from("*s"));
+        assert_eq!(channels.deliveries_for(&publication("news", false)).len(), 3);
+        assert_eq!(channels.deliveries_for(&publication("news", true)).len(), 1);
+        assert_eq!(channels.deliveries_for(&publication("old", false)).len(), 0);
+        assert_eq!(one.unsubscribe(ChannelKind::Channels, &Bytes::from("news")), 1);
+        assert_eq!(channels.deliveries_for(&publication("news", false)).len(), 2);
         drop((one, other));
-        assert!(channels.known.read().unwrap().is_empty());
+        assert!(channels.topics.read().unwrap().is_empty());
     }
 
     proptest! {
         #[test]
-        fn what_was_said_goes_to_others_whole(in_shard: bool, channel: Vec<u8>, text: Vec<u8>) {
-            let said = Said { in_shard, channel: channel.into(), text: text.into() };
+        fn message_round_trips(sharded: bool, channel: Vec<u8>, text: Vec<u8>) {
+            let publication = Publication { sharded, channel: channel.into(), payload: text.into() };
             let mut bytes = BytesMut::new();
-            said.encode(&mut bytes);
-            prop_assert_eq!(Said::decode(bytes.freeze()), Some(said));
+            publication.encode(&mut bytes);
+            prop_assert_eq!(Publication::decode(bytes.freeze()), Some(publication));
         }
 
         #[test]
-        fn no_bytes_are_too_odd(bytes: Vec<u8>) {
-            let _ = Said::decode(bytes.into());
+        fn decoding_arbitrary_bytes_does_not_panic(bytes: Vec<u8>) {
+            let _ = Publication::decode(bytes.into());
         }
     }
 }

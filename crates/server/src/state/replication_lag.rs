@@ -1,5 +1,5 @@
-//! Keyspaces with groups of their own as this node sees them: how far those that it leads are replicated, and what a failover now
-//! would lose at the worst. `INFO` and `CONSORT STATUS` show the same.
+//! Replication lag and worst-case failover loss of the `primary-replica` groups that this node leads. Shared
+//! by `INFO` and `CONSORT STATUS`.
 
 use std::collections::BTreeSet;
 
@@ -9,31 +9,29 @@ use consort_raft::group::Acknowledgement;
 
 use crate::state::cluster_view::ClusterState;
 
-/// One of them.
+/// The replication state of one keyspace.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Report {
-    /// What its keys begin with.
+pub struct LagReport {
     pub prefix: Bytes,
-    /// Its number.
+    /// The keyspace's number.
     pub number: u16,
-    /// When writes are acknowledged.
     pub acknowledgement: Acknowledgement,
-    /// Groups that this node is primary of: all that follows is about these.
+    /// The number of groups with this node as primary. The fields below cover only these groups.
     pub groups_led: u64,
-    /// The fewest members that are in sync, the primary among them.
-    pub in_sync_at_least: u64,
-    /// Writes that not all members in sync hold.
+    /// The size of the smallest in-sync set, including the primary.
+    pub min_in_sync: u64,
+    /// Writes not yet held by every in-sync member.
     pub lag_records: u64,
-    /// Their bytes.
+    /// The size of those writes.
     pub lag_bytes: u64,
-    /// For how long the oldest of them has been there.
+    /// The age of the oldest of those writes.
     pub lag_ms: u64,
-    /// The zones in which each group has a copy of its last acknowledged write for certain.
+    /// The zones in which every group is certain to have a copy of its last acknowledged write.
     pub zones: Vec<String>,
 }
 
-impl Report {
-    /// What an unplanned failover now may lose of what was acknowledged: records, bytes, milliseconds.
+impl LagReport {
+    /// The acknowledged writes that an unplanned failover could lose now, as (records, bytes, milliseconds).
     pub fn worst_loss(&self) -> (u64, u64, u64) {
         match self.acknowledgement {
             Acknowledgement::Async => (self.lag_records, self.lag_bytes, self.lag_ms),
@@ -42,15 +40,15 @@ impl Report {
     }
 }
 
-/// All of them.
-pub fn reports(state: &ClusterState) -> Vec<Report> {
+/// Returns a report for each keyspace that has primaries.
+pub fn reports(state: &ClusterState) -> Vec<LagReport> {
     let own = state.placement.prefixes.iter().filter(|(_, number)| **number != 0);
     own.filter_map(|(prefix, number)| report(state, prefix, *number)).collect()
 }
 
-fn report(state: &ClusterState, prefix: &Bytes, number: u16) -> Option<Report> {
+fn report(state: &ClusterState, prefix: &Bytes, number: u16) -> Option<LagReport> {
     let (_, first) = state.placement.groups_of(number).next()?;
-    let led = || state.led().filter(|status| status.partition.keyspace() == number);
+    let led = || state.led_partitions().filter(|status| status.partition.keyspace() == number);
     let groups = || led().filter_map(|status| Some((status, status.group.as_ref()?)));
     let since = led().filter_map(|status| status.lag.since).min();
     let zone_of = |node: &NodeId| {
@@ -67,15 +65,15 @@ fn report(state: &ClusterState, prefix: &Bytes, number: u16) -> Option<Report> {
         zones = Some(zones.map_or(held.clone(), |zones| zones.intersection(&held).cloned().collect()));
     }
     let in_sync = groups().map(|(_, group)| group.configuration.in_sync.len()).min();
-    Some(Report {
+    Some(LagReport {
         prefix: prefix.clone(),
         number,
         acknowledgement: first.policy.acknowledgement,
         groups_led: groups().count() as u64,
-        in_sync_at_least: in_sync.unwrap_or(0) as u64,
+        min_in_sync: in_sync.unwrap_or(0) as u64,
         lag_records: led().map(|status| status.lag.entries).sum(),
         lag_bytes: led().map(|status| status.lag.bytes).sum(),
-        lag_ms: since.map_or(0, |since| state.told_at.since(since).as_millis() as u64),
+        lag_ms: since.map_or(0, |since| state.updated_at.since(since).as_millis() as u64),
         zones: zones.unwrap_or_default().into_iter().collect(),
     })
 }

@@ -1,5 +1,5 @@
-//! The state of one client connection that commands read and change. `MULTI` and `WATCH` are kept by the transaction
-//! module, not here.
+//! Per-connection state that commands read and change. `MULTI` and `WATCH` state is in the transaction
+//! module.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,39 +9,39 @@ use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::Command;
 use consort_raft::group::Acknowledgement;
-use consort_replication::model::consistency::{Consistency, Seen};
+use consort_replication::model::consistency::{Consistency, SessionPosition};
 use consort_replication::model::replica_set::Quorum;
 use consort_resp::Protocol;
 
 use crate::config::profile::Profile;
-use crate::ops::export::Greeting;
+use crate::ops::export::ReplconfOptions;
 use crate::ops::session_token::ResumedAt;
 use crate::state::acl::{Credential, DEFAULT, User, Users};
 use crate::state::clients::{Client, Clients};
-use crate::state::tracking::Keeps;
+use crate::state::tracking::TrackingState;
 
-/// What becomes of replies (`CLIENT REPLY`).
+/// The `CLIENT REPLY` setting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReplyMode {
-    /// They are sent.
+    /// Replies are sent.
     #[default]
     On,
-    /// They are not.
+    /// Replies are suppressed.
     Off,
-    /// The reply to this command (`CLIENT REPLY SKIP` itself) and the next one are not sent.
+    /// The replies to this command (`CLIENT REPLY SKIP` itself) and the next are suppressed.
     SkipNext,
-    /// The reply to the command under way is not sent.
+    /// The reply to the current command is suppressed.
     Skip,
 }
 
-/// How a connection stands with a node whose users may be out of date.
+/// A connection's login state on a node whose users may be out of date.
 #[derive(Clone, Copy, Debug, Default)]
 struct Login {
-    /// The users were [current](Users::is_current) when the connection last looked.
+    /// The users were [current](Users::is_current) when the connection last checked.
     is_current: bool,
     /// The connection has neither logged in nor been served, so `authenticated` follows the default user.
     is_undecided: bool,
-    /// A change of state was refused with `NOAUTH`: only `AUTH` or `RESET` lets the connection in.
+    /// A change of state was refused with `NOAUTH`: only `AUTH` or `RESET` admits the connection.
     is_required: bool,
     /// `AUTH` failed against users that were not current.
     was_deferred: bool,
@@ -59,37 +59,36 @@ impl Login {
 /// One client connection.
 #[derive(Debug)]
 pub struct Session {
-    /// The shared part: id, addresses, names, counters, and whether it was killed.
+    /// The state shared with other threads: id, addresses, names, counters and the kill flag.
     pub client: Arc<Client>,
-    /// The protocol that replies are written in. To change it use [`Session::set_protocol`].
+    /// The protocol for replies. Change it with [`Session::set_protocol`].
     pub protocol: Protocol,
-    /// May it run commands?
+    /// Whether the connection may run commands.
     pub authenticated: bool,
-    /// What it may run. To change it use [`Session::become_user`].
+    /// The user whose permissions apply. Change it with [`Session::become_user`].
     pub user: Arc<User>,
-    /// The [version](Users::version) that `user` is of.
+    /// The [version](Users::version) from which `user` was taken.
     users_version: u64,
     login: Login,
-    /// `READONLY` was said. To change it use [`Session::set_readonly`].
+    /// Set by `READONLY`. Change it with [`Session::set_readonly`].
     pub readonly: bool,
-    /// Something was said that only a client says that knows about slots.
+    /// The client has sent a command that only cluster-aware clients send.
     pub cluster_aware: bool,
-    /// What becomes of replies.
     pub reply_mode: ReplyMode,
-    /// `CLIENT CONSISTENCY`, `CLIENT ACK` and `CLIENT QUORUM`.
-    pub own: Profile,
-    /// `SELECT`, where numbers mean something.
+    /// Overrides from `CLIENT CONSISTENCY`, `CLIENT ACK` and `CLIENT QUORUM`.
+    pub overrides: Profile,
+    /// Overrides from `SELECT`, if database numbers map to profiles.
     pub selected: Profile,
-    /// What was seen of each group by replies that told it, and with `CLIENT SESSION RESUME`.
-    pub seen: BTreeMap<PartitionId, Seen>,
+    /// The session position in each group, from replies and `CLIENT SESSION RESUME`.
+    pub positions: BTreeMap<PartitionId, SessionPosition>,
     /// The placement of the tokens given to `CLIENT SESSION RESUME`.
     pub(crate) resumed_at: Option<ResumedAt>,
-    /// `CLIENT TRACKING`: what the client keeps of what it reads.
-    pub keeps: Option<Keeps>,
-    /// The groups that were used without being told what was seen of them.
-    pub used: BTreeSet<PartitionId>,
-    /// What it has said of itself as a replica.
-    pub greeting: Greeting,
+    /// The `CLIENT TRACKING` state.
+    pub tracking: Option<TrackingState>,
+    /// Groups that were used but reported no session position.
+    pub used_groups: BTreeSet<PartitionId>,
+    /// What the client has announced about itself as a replica.
+    pub greeting: ReplconfOptions,
     clients: Arc<Clients>,
 }
 
@@ -106,18 +105,18 @@ impl Session {
             readonly: false,
             cluster_aware: false,
             reply_mode: ReplyMode::On,
-            own: Profile::default(),
+            overrides: Profile::default(),
             selected: Profile::default(),
-            seen: BTreeMap::new(),
-            used: BTreeSet::new(),
+            positions: BTreeMap::new(),
+            used_groups: BTreeSet::new(),
             resumed_at: None,
-            keeps: None,
-            greeting: Greeting::default(),
+            tracking: None,
+            greeting: ReplconfOptions::default(),
             clients,
         }
     }
 
-    /// The password was right.
+    /// Records a successful login.
     pub fn become_user(&mut self, name: &Bytes, user: Arc<User>, password: &[u8]) {
         self.authenticated = true;
         self.login = Login { is_undecided: false, is_required: false, was_deferred: false, ..self.login };
@@ -126,8 +125,8 @@ impl Session {
         self.client.set_unconfirmed((!self.login.is_current).then(|| Credential::new(name, Some(password))));
     }
 
-    /// The password was wrong. If the users may be out of date it may be right after all, and the commands
-    /// behind it must not run as the previous user.
+    /// Records a failed login. If the users may be out of date, the password may be right after all, and the
+    /// commands pipelined behind it must not run as the previous user.
     pub fn fail_login(&mut self) {
         if !self.login.is_current {
             self.authenticated = false;
@@ -146,13 +145,13 @@ impl Session {
     }
 
     /// Records that the user's rules refused a change of the connection's state.
-    pub fn note_denied_change(&mut self) {
+    pub fn record_denied_change(&mut self) {
         self.login.was_denied_change |= !self.login.is_current;
     }
 
     /// Records that a command is served. A connection that is admitted without a password by users that may
     /// be out of date is checked again once they are current.
-    pub fn note_served(&mut self) {
+    pub fn record_served(&mut self) {
         if std::mem::take(&mut self.login.is_undecided) && !self.login.is_current {
             self.client.set_unconfirmed(Some(Credential::new(DEFAULT, None)));
         }
@@ -185,30 +184,30 @@ impl Session {
         }
     }
 
-    /// How fresh reads are to be, if the connection, its number or its user says so.
+    /// The consistency override from the connection, its database or its user.
     pub fn consistency(&self) -> Option<Consistency> {
-        self.own.consistency.or(self.selected.consistency).or(self.user.profile().consistency)
+        self.overrides.consistency.or(self.selected.consistency).or(self.user.profile().consistency)
     }
 
-    /// By how much writes are to be acknowledged, if the connection, its number or its user says so.
+    /// The acknowledgement override from the connection, its database or its user.
     pub fn acknowledgement(&self) -> Option<Acknowledgement> {
         let user = self.user.profile();
-        self.own.acknowledgement.or(self.selected.acknowledgement).or(user.acknowledgement)
+        self.overrides.acknowledgement.or(self.selected.acknowledgement).or(user.acknowledgement)
     }
 
-    /// How many replicas of leaderless keyspaces are asked, if the connection, its number or its user says so.
+    /// The leaderless quorum override from the connection, its database or its user.
     pub fn quorum(&self) -> Option<Quorum> {
-        self.own.or(&self.selected).or(self.user.profile()).quorum()
+        self.overrides.or(&self.selected).or(self.user.profile()).quorum()
     }
 
-    /// Notes that a command arrived. To be called before each command; `now_ms` is the monotonic clock (one reading serves all
-    /// commands of a pipeline).
+    /// Records a command's arrival; call it before each command. `now_ms` is monotonic time, and one reading
+    /// serves a whole pipeline.
     pub fn touch(&mut self, command: &'static Command, now_ms: u64) {
         self.client.touch(command, now_ms);
     }
 
-    /// Decides whether the reply to the command that was just run is to be sent, and moves on to the next command. To be
-    /// called once for each command, after it ran.
+    /// Returns whether to send the reply to the command that just ran, and advances the reply mode. Call it
+    /// exactly once after each command.
     pub fn sends_reply(&mut self) -> bool {
         let (sends, next) = match self.reply_mode {
             ReplyMode::On => (true, ReplyMode::On),
@@ -220,7 +219,7 @@ impl Session {
         sends
     }
 
-    /// Replies are written in this protocol from the next one on.
+    /// Sets the protocol, starting with the next reply.
     pub fn set_protocol(&mut self, protocol: Protocol) {
         self.protocol = protocol;
         let number = if protocol == Protocol::Resp3 { 3 } else { 2 };
@@ -233,7 +232,7 @@ impl Session {
         self.client.readonly.store(readonly, Ordering::Relaxed);
     }
 
-    /// `RESET`: the state of a new connection. The library's name and version stay, as in Redis.
+    /// `RESET`: restores the state of a new connection. As in Redis, the library name and version are kept.
     pub fn reset(&mut self, users: &Users) {
         self.users_version = users.version();
         self.login = Login::new(users);
@@ -244,12 +243,12 @@ impl Session {
         self.cluster_aware = false;
         self.authenticated = self.user.is_open();
         self.reply_mode = ReplyMode::On;
-        self.own = Profile::default();
+        self.overrides = Profile::default();
         self.selected = Profile::default();
-        self.seen.clear();
-        self.used.clear();
+        self.positions.clear();
+        self.used_groups.clear();
         self.resumed_at = None;
-        self.keeps = None;
+        self.tracking = None;
         self.client.no_evict.store(false, Ordering::Relaxed);
         self.client.no_touch.store(false, Ordering::Relaxed);
         self.client.change_names(|names| {

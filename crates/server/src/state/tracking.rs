@@ -1,13 +1,17 @@
-//! Who keeps what it has read, and is told when that changes (`CLIENT TRACKING`).
+//! Client-side caching (`CLIENT TRACKING`): records which connections cache which keys, and sends
+//! invalidations.
 //!
-//! Promise: no client keeps a value for ever that has changed. A node sees changes where it applies them itself, in partitions of which it has a copy.
-//! A key is noted before it is asked for, the answer holds all that was applied here by then, and what a client is told stands behind all answers
-//! that it waits for: so whatever a read has seen, the next change is told after it.
+//! Invariant: no client caches a changed value forever. A node observes changes as it applies them to its own
+//! replicas. A key is recorded before it is read, the reply reflects everything applied locally by then, and
+//! invalidations queue behind pending replies. The first change after a read is therefore always reported
+//! after that read.
 //!
-//! What a node does not see is forgotten soon instead: keys of partitions without a copy here, or that hears no leader, and of keyspaces with groups
-//! of their own, within a second ([`Tracking::sweep`]); and all keys at once where this node may have missed something ([`may_have_missed`]).
+//! Keys whose changes the node cannot observe are invalidated within a second ([`Tracking::sweep`]): those in
+//! partitions without a local replica or a known leader, and in keyspaces with their own groups. All keys are
+//! invalidated when the node may have missed a change ([`may_have_missed`]).
 //!
-//! Bounds: what was noted takes [`MOST_BYTES`]; beyond that all is forgotten, and noted anew.
+//! Tracked keys take at most [`MAX_TRACKED_BYTES`]; beyond that everything is invalidated and tracking starts
+//! afresh.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -17,95 +21,94 @@ use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::Mutation;
 use consort_replication::Placement;
-use consort_replication::contract::event::{Event, Telling};
+use consort_replication::contract::event::{Event, SharedNotificationFilter};
 use consort_replication::shard::PartitionStatus;
 use consort_resp::{Protocol, Value};
 
 use crate::state::clients::{Client, Clients};
 use crate::state::cluster_view::ClusterState;
-use crate::state::pubsub::{Listener, Space, Told};
+use crate::state::pubsub::{ChannelKind, Push, Subscriber};
 
-/// What all keys that were noted may take, with who has read them.
-const MOST_BYTES: usize = 64 << 20;
-/// What one takes beside its bytes, about, and so does each of its readers.
+/// The memory limit for tracked keys and their readers.
+const MAX_TRACKED_BYTES: usize = 64 << 20;
+/// The approximate overhead of a tracked key, and of each of its readers.
 const ENTRY_BYTES: usize = 64;
-/// A longer key is not noted: its reader forgets it at once.
-const LONGEST_KEY: usize = 64 << 10;
-/// Who has to forget more keys at once forgets all.
-const MOST_NAMED: usize = 1000;
-/// Where clients of RESP2 hear of changes.
+/// A longer key is not tracked, but invalidated at once.
+const MAX_KEY_BYTES: usize = 64 << 10;
+/// An invalidation of more keys than this becomes an invalidation of all keys.
+const MAX_LISTED_KEYS: usize = 1000;
+/// The channel on which RESP2 clients receive invalidations.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
 
-/// Of which keys a connection is told.
+/// The keys for which a connection receives invalidations.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// Those that it has read.
+pub enum TrackingMode {
+    /// Keys that it has read.
     Read,
-    /// `OPTIN`: those that it reads right after `CLIENT CACHING YES`.
-    Chosen,
-    /// `OPTOUT`: those that it reads, but right after `CLIENT CACHING NO`.
-    NotExcepted,
-    /// `BCAST`: all that begin with one of these, read or not.
-    Beginning(Vec<Bytes>),
+    /// `OPTIN`: keys read right after `CLIENT CACHING YES`.
+    OptIn,
+    /// `OPTOUT`: keys read, except right after `CLIENT CACHING NO`.
+    OptOut,
+    /// `BCAST`: all keys with one of these prefixes, read or not.
+    Broadcast(Vec<Bytes>),
 }
 
-/// What a connection has said about what it keeps.
+/// A connection's tracking state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Keeps {
-    /// Of which keys it is told.
-    pub mode: Mode,
-    /// Another connection is told in its place.
+pub struct TrackingState {
+    pub mode: TrackingMode,
+    /// The id of the connection that receives the invalidations instead.
     pub redirect: Option<u64>,
-    /// It does not want to hear of its own changes. It does, which costs it a read.
+    /// `NOLOOP`. It is accepted but not honoured: the client's own changes are still reported, which costs it
+    /// a read.
     pub no_loop: bool,
-    /// `CLIENT CACHING` was said, for the next command.
-    pub said: bool,
-    /// It was, for this one.
-    holds: bool,
+    /// `CLIENT CACHING` was sent and applies to the next command.
+    pub caching_next: bool,
+    /// `CLIENT CACHING` applies to the current command.
+    caching_now: bool,
 }
 
-impl Keeps {
-    /// Without `CLIENT CACHING`.
-    pub fn new(mode: Mode, redirect: Option<u64>, no_loop: bool) -> Keeps {
-        Keeps { mode, redirect, no_loop, said: false, holds: false }
+impl TrackingState {
+    pub fn new(mode: TrackingMode, redirect: Option<u64>, no_loop: bool) -> TrackingState {
+        TrackingState { mode, redirect, no_loop, caching_next: false, caching_now: false }
     }
 
-    /// Another command begins. What was said holds for a whole transaction.
+    /// Starts a command. `CLIENT CACHING` applies to a whole transaction.
     pub fn begin_command(&mut self, in_transaction: bool) {
         if !in_transaction {
-            self.holds = std::mem::take(&mut self.said);
+            self.caching_now = std::mem::take(&mut self.caching_next);
         }
     }
 
-    /// Is what this command reads to be noted?
-    pub fn notes(&self) -> bool {
+    /// Whether the current command's reads are tracked.
+    pub fn tracks_reads(&self) -> bool {
         match self.mode {
-            Mode::Read => true,
-            Mode::Chosen => self.holds,
-            Mode::NotExcepted => !self.holds,
-            Mode::Beginning(_) => false,
+            TrackingMode::Read => true,
+            TrackingMode::OptIn => self.caching_now,
+            TrackingMode::OptOut => !self.caching_now,
+            TrackingMode::Broadcast(_) => false,
         }
     }
 }
 
-/// All connections of this node that keep something.
+/// The tracking table for all of this node's connections.
 #[derive(Debug, Default)]
 pub struct Tracking {
-    telling: Arc<Telling>,
+    notifications: Arc<SharedNotificationFilter>,
     clients: Arc<Clients>,
-    known: Mutex<Known>,
+    table: Mutex<TrackingTable>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
-    /// By connection: itself, and who is told in its place.
-    keepers: BTreeMap<u64, (Arc<Client>, Option<u64>)>,
-    /// Those that are told of all keys that begin so.
-    beginnings: BTreeMap<u64, Vec<Bytes>>,
-    /// Who has read a key since it was told of it. Some may be gone.
+struct TrackingTable {
+    /// Each tracking connection and its redirect target, by id.
+    trackers: BTreeMap<u64, (Arc<Client>, Option<u64>)>,
+    /// The prefixes of `BCAST` connections.
+    prefixes: BTreeMap<u64, Vec<Bytes>>,
+    /// The connections that have read each key since it was last invalidated. Some may have closed.
     read: Readers,
-    /// The same of keys whose changes this node does not see.
-    unseen: Readers,
+    /// The same, for keys whose changes this node cannot observe.
+    unobserved: Readers,
 }
 
 #[derive(Debug, Default)]
@@ -115,12 +118,12 @@ struct Readers {
 }
 
 impl Readers {
-    fn note(&mut self, key: &Bytes, client: u64) {
+    fn track(&mut self, key: &Bytes, client: u64) {
         if let Some(readers) = self.by_key.get_mut(key) {
             self.bytes += if readers.insert(client) { ENTRY_BYTES } else { 0 };
             return;
         }
-        // It stands in a buffer with all else that came with it.
+        // Copy the key: it is a slice of a larger read buffer.
         self.by_key.insert(Bytes::copy_from_slice(key), BTreeSet::from([client]));
         self.bytes += key.len() + 2 * ENTRY_BYTES;
     }
@@ -133,174 +136,178 @@ impl Readers {
 }
 
 impl Tracking {
-    /// Of a node whose shards and connections are these.
-    pub fn new(telling: Arc<Telling>, clients: Arc<Clients>) -> Tracking {
-        Tracking { telling, clients, known: Mutex::default() }
+    pub fn new(notifications: Arc<SharedNotificationFilter>, clients: Arc<Clients>) -> Tracking {
+        Tracking { notifications, clients, table: Mutex::default() }
     }
 
-    /// A connection keeps something from now on.
-    pub fn begin(&self, client: &Arc<Client>, keeps: &Keeps) {
-        let mut known = self.lock();
-        known.keepers.insert(client.id, (client.clone(), keeps.redirect));
-        match &keeps.mode {
-            Mode::Beginning(prefixes) => known.beginnings.insert(client.id, prefixes.clone()),
-            _ => known.beginnings.remove(&client.id),
+    /// Enables tracking for a connection.
+    pub fn begin(&self, client: &Arc<Client>, options: &TrackingState) {
+        let mut table = self.lock();
+        table.trackers.insert(client.id, (client.clone(), options.redirect));
+        match &options.mode {
+            TrackingMode::Broadcast(prefixes) => table.prefixes.insert(client.id, prefixes.clone()),
+            _ => table.prefixes.remove(&client.id),
         };
-        client.redirects.store(keeps.redirect.unwrap_or(0) as i64, Ordering::Relaxed);
-        self.telling.set_changes(true);
+        client.tracking_redirect.store(options.redirect.unwrap_or(0) as i64, Ordering::Relaxed);
+        self.notifications.set_reports_changes(true);
     }
 
-    /// It keeps nothing any more, or is gone.
+    /// Disables tracking for a connection, or forgets a closed one.
     pub fn end(&self, client: u64) {
-        if !self.telling.has_changes() {
+        if !self.notifications.reports_changes() {
             return;
         }
-        let mut known = self.lock();
-        known.beginnings.remove(&client);
-        if let Some((client, _)) = known.keepers.remove(&client) {
-            client.redirects.store(-1, Ordering::Relaxed);
+        let mut table = self.lock();
+        table.prefixes.remove(&client);
+        if let Some((client, _)) = table.trackers.remove(&client) {
+            client.tracking_redirect.store(-1, Ordering::Relaxed);
         }
-        if known.keepers.is_empty() {
-            *known = Known::default();
-            self.telling.set_changes(false);
+        if table.trackers.is_empty() {
+            *table = TrackingTable::default();
+            self.notifications.set_reports_changes(false);
         }
     }
 
-    /// A connection is about to read a key. `is_seen`: this node sees its changes. Returns who is to be told that, if it is too much.
-    pub fn note(&self, client: u64, key: &Bytes, is_seen: bool) -> Vec<Told> {
-        let mut known = self.lock();
-        if key.len() > LONGEST_KEY {
-            return self.told(&known, client, None).into_iter().collect();
+    /// Records that a connection is about to read `key`; `is_observed` is whether this node observes its
+    /// changes. Returns invalidations if a limit was exceeded.
+    pub fn track(&self, client: u64, key: &Bytes, is_observed: bool) -> Vec<Push> {
+        let mut table = self.lock();
+        if key.len() > MAX_KEY_BYTES {
+            return self.invalidation(&table, client, None).into_iter().collect();
         }
-        let is_too_much = known.read.bytes + known.unseen.bytes + key.len() > MOST_BYTES;
-        let told = if is_too_much { self.forget(&mut known) } else { Vec::new() };
-        let Known { read, unseen, .. } = &mut *known;
-        if is_seen { read } else { unseen }.note(key, client);
-        told
+        let over_limit = table.read.bytes + table.unobserved.bytes + key.len() > MAX_TRACKED_BYTES;
+        let invalidation = if over_limit { self.invalidate_table(&mut table) } else { Vec::new() };
+        let TrackingTable { read, unobserved, .. } = &mut *table;
+        if is_observed { read } else { unobserved }.track(key, client);
+        invalidation
     }
 
-    /// This was applied here. Returns who is to be told.
-    pub fn changed(&self, mutation: &Mutation) -> Vec<Told> {
-        let mut known = self.lock();
+    /// Returns the invalidations for a locally applied mutation.
+    pub fn changed(&self, mutation: &Mutation) -> Vec<Push> {
+        let mut table = self.lock();
         let mut changed: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
         for operation in mutation.operations().filter_map(Result::ok) {
-            let Some(key) = operation.key() else { return self.forget(&mut known) };
-            let mut readers = known.read.take(key);
-            readers.extend(known.unseen.take(key));
-            let begins =
+            let Some(key) = operation.key() else { return self.invalidate_table(&mut table) };
+            let mut readers = table.read.take(key);
+            readers.extend(table.unobserved.take(key));
+            let matches_key =
                 |(_, prefixes): &(&u64, &Vec<Bytes>)| prefixes.iter().any(|prefix| key.starts_with(prefix));
-            readers.extend(known.beginnings.iter().filter(begins).map(|(client, _)| *client));
+            readers.extend(table.prefixes.iter().filter(matches_key).map(|(client, _)| *client));
             for reader in readers {
                 let keys = changed.entry(reader).or_default();
-                if keys.len() <= MOST_NAMED && keys.last().is_none_or(|last| last != key) {
+                if keys.len() <= MAX_LISTED_KEYS && keys.last().is_none_or(|last| last != key) {
                     keys.push(Bytes::copy_from_slice(key));
                 }
             }
         }
-        changed.into_iter().filter_map(|(client, keys)| self.told(&known, client, Some(keys))).collect()
+        changed
+            .into_iter()
+            .filter_map(|(client, keys)| self.invalidation(&table, client, Some(keys)))
+            .collect()
     }
 
-    /// All connections forget everything.
-    pub fn forget_all(&self) -> Vec<Told> {
-        self.forget(&mut self.lock())
+    /// Invalidates all keys for all connections.
+    pub fn invalidate_all(&self) -> Vec<Push> {
+        self.invalidate_table(&mut self.lock())
     }
 
-    fn forget(&self, known: &mut Known) -> Vec<Told> {
-        (known.read, known.unseen) = Default::default();
-        let known = &*known;
-        known.keepers.keys().filter_map(|client| self.told(known, *client, None)).collect()
+    fn invalidate_table(&self, table: &mut TrackingTable) -> Vec<Push> {
+        (table.read, table.unobserved) = Default::default();
+        let table = &*table;
+        table.trackers.keys().filter_map(|client| self.invalidation(table, *client, None)).collect()
     }
 
-    /// To be called each second: what this node does not see has changed, for all that it knows.
-    pub fn sweep(&self, state: &ClusterState) -> Vec<Told> {
-        if !self.telling.has_changes() {
+    /// Invalidates the keys whose changes this node cannot observe. Call it once a second.
+    pub fn sweep(&self, state: &ClusterState) -> Vec<Push> {
+        if !self.notifications.reports_changes() {
             return Vec::new();
         }
-        let mut known = self.lock();
-        // Some may have been read before it was known that a leader is gone, and answered by way of others.
+        let mut table = self.lock();
+        // Keys may have been read through other nodes before the leader's loss was noticed.
         let is_cut_off =
             |status: &PartitionStatus| status.leader.is_none() && status.membership.contains(state.myself);
         if state.partitions.iter().flatten().any(is_cut_off) {
-            return self.forget(&mut known);
+            return self.invalidate_table(&mut table);
         }
-        let mut unseen: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
-        for (key, readers) in std::mem::take(&mut known.unseen).by_key {
-            readers.into_iter().for_each(|reader| unseen.entry(reader).or_default().push(key.clone()));
+        let mut unobserved: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
+        for (key, readers) in std::mem::take(&mut table.unobserved).by_key {
+            readers.into_iter().for_each(|reader| unobserved.entry(reader).or_default().push(key.clone()));
         }
-        let misses =
-            |(_, prefixes): &(&u64, &Vec<Bytes>)| !prefixes.iter().all(|prefix| sees_all(state, prefix));
-        let all = known.beginnings.iter().filter(misses).map(|(client, _)| (*client, None));
-        let some = unseen.into_iter().map(|(client, keys)| (client, Some(keys)));
-        all.chain(some).filter_map(|(client, keys)| self.told(&known, client, keys)).collect()
+        let misses = |(_, prefixes): &(&u64, &Vec<Bytes>)| {
+            !prefixes.iter().all(|prefix| observes_prefix(state, prefix))
+        };
+        let all = table.prefixes.iter().filter(misses).map(|(client, _)| (*client, None));
+        let some = unobserved.into_iter().map(|(client, keys)| (client, Some(keys)));
+        all.chain(some).filter_map(|(client, keys)| self.invalidation(&table, client, keys)).collect()
     }
 
-    /// A connection has read keys for which it had waited. Nobody knows whether they have changed since, so it is told that they have.
-    pub fn waited(&self, client: u64, keys: &[Bytes]) -> Vec<Told> {
-        self.told(&self.lock(), client, Some(keys.to_vec())).into_iter().collect()
+    /// Invalidates the keys that a blocking command has read, since they may have changed meanwhile.
+    pub fn after_blocking_read(&self, client: u64, keys: &[Bytes]) -> Vec<Push> {
+        self.invalidation(&self.lock(), client, Some(keys.to_vec())).into_iter().collect()
     }
 
-    /// How a connection, or who is told in its place, is told that these keys have changed; `None`: all may have.
-    fn told(&self, known: &Known, client: u64, keys: Option<Vec<Bytes>>) -> Option<Told> {
-        let (keeper, redirect) = known.keepers.get(&client)?;
+    /// Builds the invalidation of `keys` (`None` for all keys) for a connection or its redirect target.
+    fn invalidation(&self, table: &TrackingTable, client: u64, keys: Option<Vec<Bytes>>) -> Option<Push> {
+        let (tracker, redirect) = table.trackers.get(&client)?;
         let target = match redirect {
-            None => keeper.clone(),
+            None => tracker.clone(),
             Some(other) => match self.clients.find(*other) {
                 Some(other) => other,
-                // Whoever waits for what that one hears keeps nothing any more.
-                None if keeper.protocol() == Protocol::Resp2 => return None,
+                // RESP2 has no push message with which to report the broken redirect.
+                None if tracker.protocol() == Protocol::Resp2 => return None,
                 None => {
                     let broken = vec![Value::bulk("tracking-redir-broken"), Value::Integer(*other as i64)];
-                    return Some(Told::anyway(keeper.clone(), Value::Push(broken)));
+                    return Some(Push::unconditional(tracker.clone(), Value::Push(broken)));
                 }
             },
         };
-        let keys = keys.filter(|keys| keys.len() <= MOST_NAMED);
+        let keys = keys.filter(|keys| keys.len() <= MAX_LISTED_KEYS);
         let keys = keys.map_or(Value::Null, |keys| Value::Array(keys.into_iter().map(Value::Bulk).collect()));
         if target.protocol() == Protocol::Resp3 {
-            return Some(Told::anyway(target, Value::Push(vec![Value::bulk("invalidate"), keys])));
+            return Some(Push::unconditional(target, Value::Push(vec![Value::bulk("invalidate"), keys])));
         }
         let message = Value::Push(vec![Value::bulk("message"), Value::bulk(CHANNEL), keys]);
-        Some(Told {
-            name: Some((Space::Channels, Bytes::from_static(CHANNEL))),
-            ..Told::anyway(target, message)
+        Some(Push {
+            topic: Some((ChannelKind::Channels, Bytes::from_static(CHANNEL))),
+            ..Push::unconditional(target, message)
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, TrackingTable> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Told {
-    /// It is told, whatever it listens to.
-    fn anyway(client: Arc<Client>, message: Value) -> Told {
+impl Push {
+    /// A message that is delivered regardless of subscriptions.
+    fn unconditional(client: Arc<Client>, message: Value) -> Push {
         let worker = client.worker.load(Ordering::Relaxed);
-        Told { listener: Listener { worker, client }, name: None, message }
+        Push { subscriber: Subscriber { worker, client }, topic: None, message }
     }
 }
 
-/// Does this node see all changes of a partition soon, in the order of reads?
-pub fn sees(state: &ClusterState, partition: PartitionId) -> bool {
-    let takes_part =
+/// Whether this node observes all changes of a partition promptly and in order with reads.
+pub fn observes(state: &ClusterState, partition: PartitionId) -> bool {
+    let is_member =
         |status: &PartitionStatus| status.leader.is_some() && status.membership.contains(state.myself);
-    partition.keyspace() == 0 && state.status(partition).is_some_and(takes_part)
+    partition.keyspace() == 0 && state.status(partition).is_some_and(is_member)
 }
 
-/// Does it see those of all keys that begin so?
-fn sees_all(state: &ClusterState, prefix: &[u8]) -> bool {
+/// Whether this node observes the changes of all keys with `prefix`.
+fn observes_prefix(state: &ClusterState, prefix: &[u8]) -> bool {
     let Placement { partitions, prefixes, .. } = &*state.placement;
     let overlaps =
         |(own, number): (&Bytes, &u16)| *number != 0 && (own.starts_with(prefix) || prefix.starts_with(own));
-    (0..partitions.len() as u32).all(|number| sees(state, PartitionId(number)))
+    (0..partitions.len() as u32).all(|number| observes(state, PartitionId(number)))
         && !prefixes.iter().any(overlaps)
 }
 
-/// May changes have passed this node by, or do so from now on?
+/// Whether this node may have missed changes, or may miss them from now on.
 pub fn may_have_missed(event: &Event) -> bool {
     matches!(
         event,
         Event::SnapshotInstalled { .. }
-            | Event::GivenUp { .. }
+            | Event::Dropped { .. }
             | Event::Catalogue(..)
             | Event::Role { leader: None, .. }
     )
@@ -313,39 +320,42 @@ mod tests {
     use super::*;
     use crate::state::acl::Users;
     use crate::state::session::Session;
-    use crate::worker::replies::{Finish, Manner, Pipeline};
+    use crate::worker::replies::{Finisher, Pipeline, ReplyStyle};
 
-    struct Bench {
+    struct Harness {
         clients: Arc<Clients>,
         tracking: Tracking,
     }
 
-    impl Bench {
-        fn new() -> Bench {
+    impl Harness {
+        fn new() -> Harness {
             let clients = Arc::<Clients>::default();
-            Bench { tracking: Tracking::new(Arc::default(), clients.clone()), clients }
+            Harness { tracking: Tracking::new(Arc::default(), clients.clone()), clients }
         }
 
-        fn keeper(&self, mode: Mode, redirect: Option<u64>) -> Session {
+        fn tracker(&self, mode: TrackingMode, redirect: Option<u64>) -> Session {
             let somewhere = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
             let mut session = self.clients.register(somewhere, somewhere, &Users::new(None));
             session.set_protocol(Protocol::Resp3);
-            self.tracking.begin(&session.client, &Keeps::new(mode, redirect, false));
+            self.tracking.begin(&session.client, &TrackingState::new(mode, redirect, false));
             session
         }
 
-        fn note(&self, session: &Session, key: &'static str) -> Vec<Told> {
-            self.tracking.note(session.client.id, &Bytes::from(key), true)
+        fn track(&self, session: &Session, key: &'static str) -> Vec<Push> {
+            self.tracking.track(session.client.id, &Bytes::from(key), true)
         }
 
-        /// Who is told what, once these keys are set.
+        /// Sets these keys and returns the invalidations, by connection.
         fn changed(&self, keys: &[&str]) -> Vec<(u64, Value)> {
             let set = |key: &&str| {
                 let mut one = MutationBuilder::new();
                 one.push(&Operation::Set { key: key.as_bytes(), value: b"v", expire_at_ms: None });
                 self.tracking.changed(&one.finish().expect("it has an operation"))
             };
-            keys.iter().flat_map(set).map(|told| (told.listener.client.id, told.message)).collect()
+            keys.iter()
+                .flat_map(set)
+                .map(|invalidation| (invalidation.subscriber.client.id, invalidation.message))
+                .collect()
         }
     }
 
@@ -354,75 +364,86 @@ mod tests {
     }
 
     #[test]
-    fn who_has_read_a_key_is_told_once_and_who_asks_for_a_prefix_each_time() {
-        let bench = Bench::new();
-        let (reader, broad) =
-            (bench.keeper(Mode::Read, None), bench.keeper(Mode::Beginning(vec!["a".into()]), None));
-        assert!(bench.note(&reader, "a1").is_empty() && bench.note(&reader, "b").is_empty());
-        let [reads, hears] = [&reader, &broad].map(|session| session.client.id);
-        assert_eq!(bench.changed(&["a1"]), [(reads, invalidate("a1")), (hears, invalidate("a1"))]);
-        assert_eq!(bench.changed(&["a1", "b", "c"]), [(hears, invalidate("a1")), (reads, invalidate("b"))]);
-        bench.tracking.end(hears);
-        bench.tracking.end(reads);
-        assert!(bench.changed(&["a1"]).is_empty() && !bench.tracking.telling.has_changes());
+    fn reader_is_notified_once_and_broadcast_every_time() {
+        let harness = Harness::new();
+        let (reader, broad) = (
+            harness.tracker(TrackingMode::Read, None),
+            harness.tracker(TrackingMode::Broadcast(vec!["a".into()]), None),
+        );
+        assert!(harness.track(&reader, "a1").is_empty() && harness.track(&reader, "b").is_empty());
+        let [reader_id, broad_id] = [&reader, &broad].map(|session| session.client.id);
+        assert_eq!(harness.changed(&["a1"]), [(reader_id, invalidate("a1")), (broad_id, invalidate("a1"))]);
+        assert_eq!(
+            harness.changed(&["a1", "b", "c"]),
+            [(broad_id, invalidate("a1")), (reader_id, invalidate("b"))]
+        );
+        harness.tracking.end(broad_id);
+        harness.tracking.end(reader_id);
+        assert!(harness.changed(&["a1"]).is_empty() && !harness.tracking.notifications.reports_changes());
     }
 
     #[test]
-    fn beyond_its_bound_all_is_forgotten() {
-        let bench = Bench::new();
-        let reader = bench.keeper(Mode::Read, None);
-        let note = |number: usize, length: usize| {
+    fn exceeding_the_limit_invalidates_everything() {
+        let harness = Harness::new();
+        let reader = harness.tracker(TrackingMode::Read, None);
+        let track = |number: usize, length: usize| {
             let mut key = number.to_string().into_bytes();
             key.resize(length, b'.');
             let key = Bytes::from(key);
-            let told = bench.tracking.note(reader.client.id, &key, true);
-            told.into_iter().map(|told| told.message).collect::<Vec<_>>()
+            let invalidation = harness.tracking.track(reader.client.id, &key, true);
+            invalidation.into_iter().map(|invalidation| invalidation.message).collect::<Vec<_>>()
         };
         let all = [Value::Push(vec![Value::bulk("invalidate"), Value::Null])];
-        assert_eq!(note(0, LONGEST_KEY + 1), all);
-        let first = (0..).find(|number| !note(*number, LONGEST_KEY).is_empty());
-        assert!(first.is_some_and(|first| first > 1000 && first <= MOST_BYTES / LONGEST_KEY), "{first:?}");
-        assert!(bench.tracking.lock().read.bytes < MOST_BYTES / 2);
+        assert_eq!(track(0, MAX_KEY_BYTES + 1), all);
+        let first = (0..).find(|number| !track(*number, MAX_KEY_BYTES).is_empty());
+        assert!(
+            first.is_some_and(|first| first > 1000 && first <= MAX_TRACKED_BYTES / MAX_KEY_BYTES),
+            "{first:?}"
+        );
+        assert!(harness.tracking.lock().read.bytes < MAX_TRACKED_BYTES / 2);
     }
 
     #[test]
-    fn who_has_to_forget_very_much_is_not_told_each_key() {
-        let bench = Bench::new();
-        let _broad = bench.keeper(Mode::Beginning(vec![Bytes::new()]), None);
+    fn large_invalidation_names_no_keys() {
+        let harness = Harness::new();
+        let _broad = harness.tracker(TrackingMode::Broadcast(vec![Bytes::new()]), None);
         let mut many = MutationBuilder::new();
-        for number in 0..=MOST_NAMED {
+        for number in 0..=MAX_LISTED_KEYS {
             many.push(&Operation::Delete { key: number.to_string().as_bytes() });
         }
-        let told = bench.tracking.changed(&many.finish().expect("it has operations"));
+        let invalidation = harness.tracking.changed(&many.finish().expect("it has operations"));
         let all = Value::Push(vec![Value::bulk("invalidate"), Value::Null]);
-        assert_eq!(told.into_iter().map(|told| told.message).collect::<Vec<_>>(), [all]);
+        assert_eq!(
+            invalidation.into_iter().map(|invalidation| invalidation.message).collect::<Vec<_>>(),
+            [all]
+        );
     }
 
     #[test]
-    fn what_is_to_be_forgotten_comes_behind_the_reply_that_may_hold_it() {
-        let manner = Manner { protocol: Protocol::Resp3, silent: false };
-        for (waits_on_purpose, left) in [(false, 2), (true, 1)] {
+    fn invalidation_follows_pending_replies() {
+        let style = ReplyStyle { protocol: Protocol::Resp3, silent: false };
+        for (is_blocking, left) in [(false, 2), (true, 1)] {
             let mut pipeline = Pipeline::default();
-            pipeline.wait(manner, Finish::Plain, 1, false, 0);
-            if waits_on_purpose {
-                pipeline.untimed();
+            pipeline.wait(style, Finisher::Plain, 1, false, 0);
+            if is_blocking {
+                pipeline.mark_blocking();
             }
-            pipeline.tell(Protocol::Resp3, invalidate("k"), true, true);
+            pipeline.push_message(Protocol::Resp3, invalidate("k"), true, true);
             assert_eq!(pipeline.len(), left);
         }
     }
 
     #[test]
-    fn who_is_told_through_another_connection_hears_that_it_is_gone() {
-        let bench = Bench::new();
-        let other = bench.keeper(Mode::Read, None);
-        let reader = bench.keeper(Mode::Read, Some(other.client.id));
-        bench.note(&reader, "k");
-        assert_eq!(bench.changed(&["k"]), [(other.client.id, invalidate("k"))]);
+    fn broken_redirect_is_reported() {
+        let harness = Harness::new();
+        let other = harness.tracker(TrackingMode::Read, None);
+        let reader = harness.tracker(TrackingMode::Read, Some(other.client.id));
+        harness.track(&reader, "k");
+        assert_eq!(harness.changed(&["k"]), [(other.client.id, invalidate("k"))]);
         let gone = other.client.id as i64;
         drop(other);
-        bench.note(&reader, "k");
+        harness.track(&reader, "k");
         let broken = Value::Push(vec![Value::bulk("tracking-redir-broken"), Value::Integer(gone)]);
-        assert_eq!(bench.changed(&["k"]), [(reader.client.id, broken)]);
+        assert_eq!(harness.changed(&["k"]), [(reader.client.id, broken)]);
     }
 }

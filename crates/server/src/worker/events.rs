@@ -1,22 +1,22 @@
-//! What the core tells, as log lines and counters.
+//! Turns shard events into log lines and counters.
 
 use consort_core::{PartitionId, Role};
 use consort_replication::{Event, causal};
 
 use crate::base::stats::Stats;
 
-/// What is longer of a change is not logged: one may be about all groups of a keyspace.
-const LONGEST_CHANGE: usize = 500;
+/// Logged changes are truncated to this length, because one may list all groups of a keyspace.
+const MAX_CHANGE_BYTES: usize = 500;
 
-/// Logs and counts. Returns whether the view of the cluster (roles, members) is another one now.
+/// Logs and counts an event. Returns whether the cluster view (roles, members) changed.
 pub fn record(event: &Event, stats: &Stats) -> bool {
     match event {
         Event::Applied { .. }
         | Event::Lease { .. }
         | Event::Acknowledged { .. }
-        | Event::Asked { .. }
+        | Event::QuorumRoundStarted { .. }
         | Event::Covered { .. }
-        | Event::Happened(_)
+        | Event::KeyspaceEvents(_)
         | Event::Changed(_) => false,
         Event::Lost { partition, entries } => {
             stats.lost_writes.add(*entries);
@@ -37,7 +37,7 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
             true
         }
         Event::Causal { partition, event } => {
-            causal(*partition, event);
+            log_causal(*partition, event);
             false
         }
         Event::Role { partition, term, role, leader } => {
@@ -92,9 +92,9 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
             tracing::debug!(epoch = catalogue.epoch, moves = catalogue.moves(), "catalogue");
             true
         }
-        Event::Steered(change) => {
+        Event::ControllerProposed(change) => {
             let change = format!("{change:?}");
-            let change = change.get(..LONGEST_CHANGE).unwrap_or(&change);
+            let change = change.get(..MAX_CHANGE_BYTES).unwrap_or(&change);
             tracing::info!(change, "the catalogue is to be changed");
             false
         }
@@ -106,11 +106,11 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
             stats.hedged_reads.add(1);
             false
         }
-        Event::TakenElsewhere { .. } => {
-            stats.reads_taken_elsewhere.add(1);
+        Event::Rerouted { .. } => {
+            stats.reads_rerouted.add(1);
             false
         }
-        Event::GivenUp { partition } => {
+        Event::Dropped { partition } => {
             tracing::info!(partition = partition.0, "a partition has left this node");
             true
         }
@@ -119,7 +119,7 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
             tracing::info!(partition = partition.0, child = child.0, index, "a partition is split");
             true
         }
-        Event::Born { partition } => {
+        Event::ChildCreated { partition } => {
             tracing::info!(partition = partition.0, "a partition has come about by a split");
             true
         }
@@ -131,8 +131,8 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
     }
 }
 
-/// What a replica among those that all take writes tells.
-fn causal(PartitionId(group): PartitionId, event: &causal::Event) {
+/// Logs an event of a merged replica.
+fn log_causal(PartitionId(group): PartitionId, event: &causal::Event) {
     match event {
         causal::Event::Skewed { origin, ahead_ms } => tracing::warn!(
             group,
@@ -143,7 +143,7 @@ fn causal(PartitionId(group): PartitionId, event: &causal::Event) {
         causal::Event::Malformed { from } => {
             tracing::error!(group, from = format!("{:016x}", from.0), "a replica sent what cannot be read");
         }
-        causal::Event::Differs { from, ours, theirs } => tracing::error!(
+        causal::Event::DigestMismatch { from, ours, theirs } => tracing::error!(
             group,
             from = format!("{:016x}", from.0),
             ours = format!("{ours:032x}"),

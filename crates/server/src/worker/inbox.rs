@@ -1,75 +1,73 @@
-//! What other threads (and the tasks of the same thread) leave for a worker.
+//! A worker's inbox, filled by other threads and by tasks on its own thread.
 //!
-//! One lock and one wake-up serve a whole batch: whoever delivers takes the lock once for everything at hand, and the
-//! driver takes everything out at once.
+//! One lock and one wake-up serve a whole batch: a sender appends everything it has under one lock, and the
+//! worker takes everything at once.
 
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use consort_core::PartitionId;
 use consort_replication::contract::Input;
-use consort_replication::model::consistency::Seen;
+use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Reply, Request};
 use tokio::sync::Notify;
 
-use crate::base::preauth::Visit;
+use crate::base::preauth::PreAuthPermit;
 use crate::peer::link::Link;
-use crate::state::pubsub::Told;
+use crate::state::pubsub::Push;
 use crate::state::session::Session;
 
 /// A request from another worker's connection.
 #[derive(Debug)]
 pub struct RemoteRequest {
-    /// The worker that wants the reply.
+    /// The worker to reply to.
     pub worker: usize,
-    /// The request; its id is the asking worker's.
+    /// The request, with an id assigned by that worker.
     pub request: Request,
 }
 
-/// A reply, by the id of its request, and what its session has seen of which group by it.
-pub type Answered = (u64, Reply, Option<(PartitionId, Seen)>);
+/// A request id, its reply, and the session position reached in the group that served it.
+pub type RemoteReply = (u64, Reply, Option<(PartitionId, SessionPosition)>);
 
-/// A question about this node's own replica.
+/// A query for the keys that this node's replica holds in a slot.
 #[derive(Clone, Copy, Debug)]
 pub struct KeysInSlot {
-    /// The slot.
     pub slot: u16,
-    /// The most keys to give; `None` asks for their number.
+    /// The maximum number of keys to return; `None` requests only the count.
     pub limit: Option<usize>,
 }
 
-/// Something for a worker.
+/// A message to a worker.
 #[derive(Debug)]
 pub enum Delivery {
-    /// For the shard.
+    /// An input for the shard.
     Input(Input),
     /// All batches up to this number are durable.
     Persisted(u64),
     /// All batches up to this number are written.
     Written(u64),
-    /// Requests of other workers' connections.
+    /// Requests from other workers' connections.
     Requests(Vec<RemoteRequest>),
-    /// Replies to requests of this worker's connections, by the ids that it gave.
-    Replies(Vec<Answered>),
-    /// A question of another worker's connection, with the id that the other gave.
-    KeysInSlot { worker: usize, id: u64, question: KeysInSlot },
-    /// Somebody said what a connection of this worker listens for.
-    Said(Told),
+    /// Replies to requests from this worker's connections.
+    Replies(Vec<RemoteReply>),
+    /// A query from another worker's connection; that worker assigned `id`.
+    KeysInSlot { worker: usize, id: u64, query: KeysInSlot },
+    /// A published message for a subscriber on this worker.
+    Published(Push),
     /// A new client.
     Connection { stream: TcpStream, session: Session },
-    /// A peer that wants to send (worker 0 has the peers).
-    Peer(TcpStream, Visit),
-    /// A member that was not one before: a connection to it is to be kept (worker 0 has the peers).
+    /// An inbound peer connection. Worker 0 owns all peer sockets.
+    Peer(TcpStream, PreAuthPermit),
+    /// A link to a new member, which worker 0 keeps connected.
     Link(Arc<Link>),
-    /// Hand leadership over.
+    /// Transfer leadership to other nodes.
     HandOver,
-    /// Close connections once they are answered.
+    /// Close each connection once its replies are sent.
     Drain,
-    /// Stop.
+    /// Stop the worker.
     Finish,
 }
 
-/// A worker's inbox.
 #[derive(Debug, Default)]
 pub struct Inbox {
     queue: Mutex<Vec<Delivery>>,
@@ -77,13 +75,12 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// Leaves something.
     pub fn push(&self, delivery: Delivery) {
         self.lock().push(delivery);
         self.notify.notify_one();
     }
 
-    /// Leaves everything in `deliveries`.
+    /// Moves all of `deliveries` into the inbox under one lock.
     pub fn append(&self, deliveries: &mut Vec<Delivery>) {
         if !deliveries.is_empty() {
             self.lock().append(deliveries);
@@ -91,17 +88,17 @@ impl Inbox {
         }
     }
 
-    /// Takes everything out, into an empty `into`.
+    /// Moves all deliveries to `into`, which must be empty.
     pub fn take(&self, into: &mut Vec<Delivery>) {
         std::mem::swap(&mut *self.lock(), into);
     }
 
-    /// Has the driver look at what is there.
+    /// Wakes the worker without delivering anything.
     pub fn wake(&self) {
         self.notify.notify_one();
     }
 
-    /// Returns once there may be something.
+    /// Waits for a wake-up. The inbox may still be empty.
     pub async fn notified(&self) {
         self.notify.notified().await;
     }

@@ -1,20 +1,20 @@
-//! The log thread: carries out what one worker's shard wants done to the disk, so that no worker ever waits for it.
+//! The log writer: performs one shard's disk I/O so that its worker never waits for the disk.
 //!
-//! It takes everything that is queued, appends all batches, makes them durable with one sync and tells the worker the
-//! number of the last: the longer a sync takes, the more of them the next one serves. Between two syncs it does one other
-//! thing at most (a piece of a snapshot, a fetch), so that those do not hold commits up for long.
+//! The log thread takes everything queued, appends all batches, syncs once and reports the number of the last
+//! batch (group commit). Between two syncs it does at most one other job (a snapshot chunk or a fetch), so
+//! that those do not delay commits for long.
 //!
-//! Batches that nobody wants to be durable at once ([`Urgency`]) are only written, and synced a little later with
-//! whatever has come until then. The worker writes relaxed ones itself if nothing else is going on ([`LogHandle::write_now`]): that costs
-//! it less than to have the thread woken, and to be woken.
+//! Batches with a lower [`Urgency`] are written at once and synced a little later. The worker writes relaxed
+//! batches itself when the log is free ([`LogHandle::write_now`]), which is cheaper than two thread wakeups.
 //!
-//! Where the system can write while its caller goes on ([`DirectWriter`]), most batches need no thread at all: whoever leaves one has the kernel write what waits, if the
-//! log is nobody's [`Turn`], and the worker hears from the kernel when that is durable. The thread then only keeps house, and does what the kernel cannot. If the kernel
-//! finds no room, nothing was appended, and the thread gets the batches.
+//! Where asynchronous writes are available ([`DirectWriter`]), most batches bypass the thread: if no writer
+//! has the [`Turn`], the queued batches are submitted to the kernel, which notifies the worker when they are
+//! durable. The thread then does only housekeeping and the jobs that the kernel cannot do. If the kernel
+//! finds no space, nothing was appended and the thread takes over the batches.
 //!
-//! A write or sync that fails stops the process: what is on the disk is not known any more, and the next start finds out. A
-//! full disk does not: the shard is told, batches wait, and the thread looks for room every second; once the batches that
-//! waited are written, the shard is told that too. A panic ends the process as a failed write does.
+//! A failed write or sync, or a panic, stops the process, because the state of the disk is unknown until
+//! recovery. A full disk does not: the shard is notified, batches wait, and the thread retries every second.
+//! The shard is notified again once the waiting batches are written.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use consort_core::{Batch, PartitionId, RELAXED_SYNC, SnapshotWrite, Urgency, Write};
 use consort_data::Table;
 use consort_replication::contract::Input;
-use consort_replication::contract::recovered::Content;
+use consort_replication::contract::recovered::SnapshotContent;
 use consort_replication::shard::Recovered;
 use consort_storage::journal::{Journal, Options};
 use consort_storage::{AppendError, DirectWriter, Disk, File as _, OpenError, RealDisk, SnapshotError};
@@ -38,51 +38,49 @@ use crate::datadir::unclean_shutdown;
 use crate::node::Node;
 use crate::worker::inbox::Delivery;
 
-/// How often a full disk is looked at again.
+/// How often a full disk is retried.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
-/// A batch that is to be durable soon is synced at once if nothing was within this time, and otherwise when it is over: who writes all the time
-/// spares most syncs.
+/// An `Urgency::Soon` batch is synced at once unless the last sync was within this interval, and otherwise
+/// when it ends. This saves most syncs under continuous load.
 const SOON_INTERVAL: Duration = Duration::from_millis(25);
-/// A batch that is relaxed is synced after this time, or when so many bytes wait: long enough to spare nearly all syncs, and short
-/// against [`RELAXED_SYNC`] since until then replicas cannot apply it.
+/// A relaxed batch is synced after this time, or once `RELAXED_BYTES` are unsynced. It is long enough to save
+/// nearly all syncs, and well below [`RELAXED_SYNC`] because replicas cannot apply the batch until then.
 const RELAXED_INTERVAL: Duration = Duration::from_millis(50);
 const RELAXED_BYTES: u64 = 8 << 20;
-/// A worker leaves a batch to the thread if less room than this is left: it may have to begin a new file.
-const LEAST_ROOM: u64 = 1 << 20;
+/// With less room than this, the worker leaves a batch to the thread, because it may need a new segment.
+const MIN_ROOM_BYTES: u64 = 1 << 20;
 const _: () = assert!(RELAXED_INTERVAL.as_millis() * 2 < RELAXED_SYNC.as_millis());
-/// More than so much is written by the thread.
-const DIRECT_BYTES: u64 = 256 << 10;
-/// The thread keeps house after the kernel has written so much, or after this time.
-const HOUSE_BYTES: u64 = 256 << 10;
-const HOUSE_INTERVAL: Duration = Duration::from_millis(50);
+/// Larger writes go through the thread.
+const MAX_DIRECT_BYTES: u64 = 256 << 10;
+/// The thread does housekeeping after the kernel has written this many bytes, or after the interval.
+const HOUSEKEEPING_BYTES: u64 = 256 << 10;
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(50);
 /// The exit code of a process that can no longer trust its disk (`EX_IOERR`).
 const EXIT_CODE: i32 = 74;
 
-/// Something to be done.
+/// A job for the log writer.
 #[derive(Debug)]
 pub enum Job {
-    /// Make durable, in order.
+    /// Make a batch durable, in order.
     Persist(Batch),
-    /// Read back.
+    /// Read entries from the log.
     Fetch {
-        /// Whose entries.
         partition: PartitionId,
-        /// The first.
         from: u64,
-        /// The last, included.
+        /// Inclusive.
         to: u64,
-        /// About how many bytes at the most.
+        /// An approximate limit.
         max_bytes: usize,
     },
-    /// Write a piece of a snapshot.
+    /// Write a snapshot chunk.
     Snapshot(SnapshotWrite),
 }
 
-/// Who writes to the log.
+/// The current writer of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Turn {
     #[default]
-    Nobody,
+    Free,
     Thread,
     Kernel,
 }
@@ -90,20 +88,20 @@ enum Turn {
 #[derive(Debug, Default)]
 struct Queue {
     jobs: Vec<Job>,
-    /// What the kernel writes.
-    under_way: Vec<Job>,
+    /// The jobs submitted to the kernel.
+    in_flight: Vec<Job>,
     stopping: bool,
     turn: Turn,
-    /// There is something that only the thread can do.
-    calls_thread: bool,
-    /// The thread waits for its turn.
+    /// There is work that only the thread can do.
+    needs_thread: bool,
+    /// The thread is waiting for the kernel's write to complete.
     awaits_turn: bool,
-    /// Bytes that the kernel has written since the thread kept house, and when it is to do so.
-    unkept: u64,
-    house_at: Option<Instant>,
-    /// Batches that were left here and are not written yet: no later one may be before.
+    /// Bytes written by the kernel since the last housekeeping, and when the next one is due.
+    bytes_since_housekeeping: u64,
+    housekeeping_at: Option<Instant>,
+    /// Batches queued but not yet written. No later batch may overtake them.
     unwritten: usize,
-    /// Bytes that are written and not synced, and when they are to be at the latest.
+    /// Bytes written but not synced, and the deadline for their sync.
     unsynced: u64,
     sync_at: Option<Instant>,
     synced_at: Option<Instant>,
@@ -112,7 +110,7 @@ struct Queue {
 #[derive(Debug, Default)]
 struct Shared {
     queue: Mutex<Queue>,
-    filled: Condvar,
+    wakeup: Condvar,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -122,7 +120,7 @@ impl Shared {
     }
 }
 
-/// The way to a log thread.
+/// The worker's handle to its log writer.
 #[derive(Clone, Debug)]
 pub struct LogHandle {
     shared: Arc<Shared>,
@@ -130,35 +128,38 @@ pub struct LogHandle {
 }
 
 impl LogHandle {
-    /// Leaves jobs, or none; `jobs` is empty afterwards. To be called after [`LogHandle::take_written`], too, for what waited meanwhile.
+    /// Queues and drains `jobs`. Must also be called, even with no jobs, after [`LogHandle::take_written`] to
+    /// start those queued meanwhile.
     pub fn push(&self, jobs: &mut Vec<Job>) {
         let mut queue = self.shared.lock();
         queue.unwritten += jobs.iter().filter(|job| matches!(job, Job::Persist(_))).count();
         queue.jobs.append(jobs);
-        self.writer.go_on(&self.shared, &mut queue);
+        self.writer.schedule(&self.shared, &mut queue);
     }
 
-    /// What becomes readable when [`LogHandle::take_written`] has something; nothing if the kernel writes nothing for this log.
+    /// A descriptor that becomes readable when [`LogHandle::take_written`] has a result; `None` without
+    /// asynchronous writes.
     ///
     /// # Errors
-    /// The process has too many files open.
-    pub fn event(&self) -> io::Result<Option<OwnedFd>> {
+    /// Fails if the process has too many open files.
+    pub fn completion_fd(&self) -> io::Result<Option<OwnedFd>> {
         self.writer.direct().as_ref().map(DirectWriter::event).transpose()
     }
 
-    /// If the kernel is done: the number of the last batch that is durable by what it did.
+    /// If the kernel's write has completed, returns the number of the last batch that it made durable.
     pub fn take_written(&self) -> Option<u64> {
         self.writer.take_written(&self.shared, &mut self.shared.lock(), false)
     }
 
-    /// Writes a relaxed batch, if nothing has to be written before it and the log is free. Says whether it did.
+    /// Writes a relaxed batch on the calling thread, if the log is free and no earlier batch is pending.
+    /// Returns whether it did.
     pub fn write_now(&self, batch: &Batch) -> bool {
         let mut queue = self.shared.lock();
         if queue.unwritten > 0 || queue.stopping || queue.turn == Turn::Kernel {
             return false;
         }
         let Ok(mut journal) = self.writer.journal.try_lock() else { return false };
-        if journal.is_full() || journal.room() < LEAST_ROOM + bytes_of(batch) {
+        if journal.is_full() || journal.remaining_bytes() < MIN_ROOM_BYTES + batch_bytes(batch) {
             return false;
         }
         match journal.append_now(batch) {
@@ -170,22 +171,22 @@ impl LogHandle {
         let before = queue.sync_at;
         queue.note_written(bytes, batch.urgency);
         if queue.sync_at != before || queue.unsynced >= RELAXED_BYTES {
-            self.shared.filled.notify_one();
+            self.shared.wakeup.notify_one();
         }
         true
     }
 
-    /// Has the thread finish what is queued and end, and waits for that.
+    /// Finishes the queued jobs and joins the thread.
     ///
     /// # Errors
-    /// The thread panicked: what is on the disk is not known.
+    /// Fails if the thread panicked, which leaves the state of the disk unknown.
     pub fn stop(&self) -> Result<(), String> {
         let mut queue = self.shared.lock();
         queue.stopping = true;
-        // The worker is gone, and would have called the thread.
+        // The worker has exited, so complete the kernel's write here.
         self.writer.take_written(&self.shared, &mut queue, true);
         drop(queue);
-        self.shared.filled.notify_one();
+        self.shared.wakeup.notify_one();
         let thread = self.shared.thread.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take();
         match thread.map(JoinHandle::join) {
             Some(Err(_)) => Err("a log thread panicked: see the message above".into()),
@@ -194,10 +195,10 @@ impl LogHandle {
     }
 }
 
-/// Opens a worker's log and starts its thread. Returns what was found.
+/// Opens a worker's log, starts its thread, and returns the recovered replicas.
 ///
 /// # Errors
-/// The folder cannot be opened or is damaged; the text names the file.
+/// Fails, naming the file, if the folder cannot be opened or is damaged.
 pub fn open(node: Arc<Node>, index: usize, folder: &Path) -> Result<(LogHandle, Vec<Recovered>), String> {
     let disk =
         RealDisk::open(folder).map_err(|error| format!("cannot open {}: {error}", folder.display()))?;
@@ -207,23 +208,23 @@ pub fn open(node: Arc<Node>, index: usize, folder: &Path) -> Result<(LogHandle, 
         Some(placed) => Table::with_slots(placed.first_slot, placed.last_slot),
         None => Table::new(),
     };
-    let opened = Journal::open(disk, options, |partition| Content::Table(make_table(partition)));
-    let (journal, recovered) = opened.map_err(|error| refusal(folder, &error))?;
+    let opened = Journal::open(disk, options, |partition| SnapshotContent::Table(make_table(partition)));
+    let (journal, recovered) = opened.map_err(|error| open_error(folder, &error))?;
     let shared = Arc::new(Shared::default());
     let folder = folder.display().to_string();
     let direct = DirectWriter::new(&journal.newest_file());
     let direct = direct.inspect_err(|error| tracing::info!(folder, %error, "a thread writes all of the log"));
     let writer =
         Arc::new(Writer { node, folder, journal: Mutex::new(journal), direct: Mutex::new(direct.ok()) });
-    let log = Log::new(index, shared.clone(), writer.clone());
-    let thread = std::thread::Builder::new().name(format!("log-{index}")).spawn(move || watch(log));
+    let log = LogThread::new(index, shared.clone(), writer.clone());
+    let thread = std::thread::Builder::new().name(format!("log-{index}")).spawn(move || run_or_exit(log));
     let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
     *shared.thread.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = Some(thread);
     Ok((LogHandle { shared, writer }, recovered))
 }
 
-fn refusal(folder: &Path, error: &OpenError) -> String {
-    // Some file systems take new room even for what is written in the place of something else.
+fn open_error(folder: &Path, error: &OpenError) -> String {
+    // Copy-on-write file systems need free space even to overwrite.
     let advice = match error.is_full() {
         true => "The disk is full: make room and start again",
         false => "If it cannot be mended, start with --rebuild",
@@ -231,15 +232,15 @@ fn refusal(folder: &Path, error: &OpenError) -> String {
     format!("{}: {error}. {advice}", folder.display())
 }
 
-/// Runs a log. If that panics the process ends: a node that no longer writes must not look alive.
-fn watch<D: Disk>(log: Log<D>) {
+/// Runs a log thread and exits the process if it panics: a node that no longer writes must not appear alive.
+fn run_or_exit<D: Disk>(log: LogThread<D>) {
     let folder = log.writer.folder.clone();
     if catch_unwind(AssertUnwindSafe(|| log.run())).is_err() {
-        end(&folder, &"the log thread panicked, see the message above");
+        exit_process(&folder, &"the log thread panicked, see the message above");
     }
 }
 
-/// The log itself, which the worker may write to as well.
+/// The log state shared by the thread and the worker.
 #[derive(Debug)]
 struct Writer<D: Disk> {
     node: Arc<Node>,
@@ -257,33 +258,35 @@ impl<D: Disk> Writer<D> {
         self.direct.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// If it is nobody's turn, has the kernel write what waits, or calls the thread.
-    fn go_on(&self, shared: &Shared, queue: &mut Queue) {
-        let is_kernels = match queue.turn {
-            Turn::Nobody => queue.jobs.is_empty() || self.write_directly(shared, queue),
-            // Once that is done there is another call.
+    /// Starts the queued jobs, by submitting them to the kernel if the log is free or else by waking the
+    /// thread.
+    fn schedule(&self, shared: &Shared, queue: &mut Queue) {
+        let is_handled = match queue.turn {
+            Turn::Free => queue.jobs.is_empty() || self.write_directly(shared, queue),
+            // This is called again when the kernel's write completes.
             Turn::Kernel => true,
             Turn::Thread => false,
         };
-        if !is_kernels && !std::mem::replace(&mut queue.calls_thread, true) {
-            shared.filled.notify_one();
+        if !is_handled && !std::mem::replace(&mut queue.needs_thread, true) {
+            shared.wakeup.notify_one();
         }
     }
 
-    /// Has the kernel write all that waits, or leaves it for later if it may wait. False: that is for the thread.
+    /// Submits all queued batches to the kernel, or defers them if none is urgent. Returns false if the
+    /// thread must handle them.
     fn write_directly(&self, shared: &Shared, queue: &mut Queue) -> bool {
         let mut direct = self.direct();
         let Some(direct) =
-            direct.as_mut().filter(|_| queue.sync_at.is_none() && !queue.calls_thread && !queue.stopping)
+            direct.as_mut().filter(|_| queue.sync_at.is_none() && !queue.needs_thread && !queue.stopping)
         else {
             return false;
         };
         let batches = queue.jobs.iter().map_while(|job| match job {
-            Job::Persist(batch) if batch.urgency != Urgency::Relaxed && !batch.tells_written => Some(batch),
+            Job::Persist(batch) if batch.urgency != Urgency::Relaxed && !batch.notify_written => Some(batch),
             _ => None,
         });
-        let bytes = batches.clone().map(bytes_of).sum::<u64>();
-        if batches.clone().count() < queue.jobs.len() || bytes > DIRECT_BYTES {
+        let bytes = batches.clone().map(batch_bytes).sum::<u64>();
+        if batches.clone().count() < queue.jobs.len() || bytes > MAX_DIRECT_BYTES {
             return false;
         }
         let now = Instant::now();
@@ -291,53 +294,58 @@ impl<D: Disk> Writer<D> {
         if let Some(soon) = soon
             && batches.clone().all(|batch| batch.urgency == Urgency::Soon)
         {
-            queue.keep_house_at(soon, shared);
+            queue.schedule_housekeeping(soon, shared);
             return true;
         }
         let mut journal = self.lock();
-        let unwritten = journal.append_unwritten(batches);
+        let unwritten = journal.prepare_write(batches);
         let Some(unwritten) = unwritten.unwrap_or_else(|error| self.die(&error)) else { return false };
-        match direct.begin(&unwritten) {
+        match direct.submit(&unwritten) {
             Ok(()) => {}
-            // The log has begun another file, which the thread has open.
+            // The log has moved to a new segment, which only the thread has open.
             Err(error) if error.kind() == io::ErrorKind::StorageFull => return false,
             Err(error) => self.die(&error),
         }
-        std::mem::swap(&mut queue.jobs, &mut queue.under_way);
+        std::mem::swap(&mut queue.jobs, &mut queue.in_flight);
         queue.synced_at = Some(now);
-        queue.unkept += bytes;
+        queue.bytes_since_housekeeping += bytes;
         queue.turn = Turn::Kernel;
         true
     }
 
-    /// If the kernel is done, or when it is (`waits`), it is nobody's turn. Returns the number of the last batch that is durable by what it did.
-    fn take_written(&self, shared: &Shared, queue: &mut Queue, waits: bool) -> Option<u64> {
+    /// Completes the kernel's write if it has finished, blocking for it if `block`, and releases the turn.
+    /// Returns the number of the last batch that it made durable.
+    fn take_written(&self, shared: &Shared, queue: &mut Queue, block: bool) -> Option<u64> {
         if queue.turn != Turn::Kernel {
             return None;
         }
-        let is_done = self.direct().as_mut().map(|direct| direct.is_done(waits));
+        let is_done = self.direct().as_mut().map(|direct| direct.is_done(block));
         match is_done.expect("it has something of ours") {
             Ok(true) => {}
             Ok(false) => return None,
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                queue.take_back(shared);
+                queue.requeue_in_flight(shared);
                 return None;
             }
             Err(error) => self.die(&error),
         }
-        let number = self.lock().note_written();
-        queue.unwritten -= queue.under_way.len();
-        for job in queue.under_way.drain(..) {
+        let number = self.lock().complete_write();
+        queue.unwritten -= queue.in_flight.len();
+        for job in queue.in_flight.drain(..) {
             if let Job::Persist(batch) = job {
                 self.count(&batch);
             }
         }
         self.count_sync(queue.synced_at);
-        queue.turn = Turn::Nobody;
-        let pause = if queue.unkept < HOUSE_BYTES { HOUSE_INTERVAL } else { Duration::ZERO };
-        queue.keep_house_at(Instant::now() + pause, shared);
+        queue.turn = Turn::Free;
+        let pause = if queue.bytes_since_housekeeping < HOUSEKEEPING_BYTES {
+            HOUSEKEEPING_INTERVAL
+        } else {
+            Duration::ZERO
+        };
+        queue.schedule_housekeeping(Instant::now() + pause, shared);
         if std::mem::take(&mut queue.awaits_turn) {
-            shared.filled.notify_one();
+            shared.wakeup.notify_one();
         }
         Some(number)
     }
@@ -351,35 +359,35 @@ impl<D: Disk> Writer<D> {
         }
     }
 
-    /// Counts a batch that was written; returns its bytes.
+    /// Records a written batch in the statistics and returns its size.
     fn count(&self, batch: &Batch) -> u64 {
-        let bytes = bytes_of(batch);
+        let bytes = batch_bytes(batch);
         self.node.context.stats.log_bytes.add(bytes);
         self.node.context.stats.batches.add(1);
         bytes
     }
 
-    /// What is durable is not known any more: nothing may be claimed from here on, so the process ends at once.
+    /// Exits at once, because durability is now unknown and nothing more may be acknowledged.
     fn die(&self, error: &dyn std::fmt::Display) -> ! {
-        unclean_shutdown::distrust(&self.node.context.config.data, self.node.losses);
-        end(&self.folder, error)
+        unclean_shutdown::record_failed_sync(&self.node.context.config.data, self.node.losses);
+        exit_process(&self.folder, error)
     }
 }
 
 impl Queue {
-    /// The kernel found no room for what it was to write: that is the thread's now, before all that came later.
-    fn take_back(&mut self, shared: &Shared) {
-        self.under_way.append(&mut self.jobs);
-        std::mem::swap(&mut self.jobs, &mut self.under_way);
-        (self.turn, self.awaits_turn, self.calls_thread) = (Turn::Nobody, false, true);
-        shared.filled.notify_one();
+    /// Hands the batches for which the kernel found no space to the thread, ahead of later jobs.
+    fn requeue_in_flight(&mut self, shared: &Shared) {
+        self.in_flight.append(&mut self.jobs);
+        std::mem::swap(&mut self.jobs, &mut self.in_flight);
+        (self.turn, self.awaits_turn, self.needs_thread) = (Turn::Free, false, true);
+        shared.wakeup.notify_one();
     }
 
-    /// The thread has something to do then, if not before.
-    fn keep_house_at(&mut self, at: Instant, shared: &Shared) {
-        if self.house_at.is_none_or(|before| at < before) {
-            self.house_at = Some(at);
-            shared.filled.notify_one();
+    /// Schedules housekeeping for `at`, unless it is due earlier.
+    fn schedule_housekeeping(&mut self, at: Instant, shared: &Shared) {
+        if self.housekeeping_at.is_none_or(|before| at < before) {
+            self.housekeeping_at = Some(at);
+            shared.wakeup.notify_one();
         }
     }
 
@@ -387,114 +395,114 @@ impl Queue {
         self.unsynced += bytes;
         let now = Instant::now();
         let at = match urgency {
-            Urgency::AtOnce => now,
+            Urgency::Immediate => now,
             Urgency::Soon => self.synced_at.map_or(now, |before| now.max(before + SOON_INTERVAL)),
             Urgency::Relaxed => now + RELAXED_INTERVAL,
         };
         self.sync_at = Some(self.sync_at.map_or(at, |before| before.min(at)));
     }
 
-    fn is_time_to_sync(&self) -> bool {
+    fn is_sync_due(&self) -> bool {
         self.sync_at.is_some_and(|at| Instant::now() >= at) || self.unsynced >= RELAXED_BYTES
     }
 }
 
-struct Log<D: Disk> {
+struct LogThread<D: Disk> {
     index: usize,
     shared: Arc<Shared>,
     writer: Arc<Writer<D>>,
     /// Not appended yet.
     batches: VecDeque<Batch>,
-    /// Fetches and snapshots, not done yet.
-    others: VecDeque<Job>,
-    /// The shard was told that the disk is full.
+    /// Pending fetches and snapshot writes.
+    other_jobs: VecDeque<Job>,
+    /// Whether the shard was notified that the disk is full.
     full: bool,
-    /// When room was last looked for.
-    looked: Instant,
+    /// When the full disk was last retried.
+    reclaimed_at: Instant,
 }
 
-impl<D: Disk> Log<D> {
-    fn new(index: usize, shared: Arc<Shared>, writer: Arc<Writer<D>>) -> Log<D> {
-        let (batches, others) = (VecDeque::new(), VecDeque::new());
-        Log { index, shared, writer, batches, others, full: false, looked: Instant::now() }
+impl<D: Disk> LogThread<D> {
+    fn new(index: usize, shared: Arc<Shared>, writer: Arc<Writer<D>>) -> LogThread<D> {
+        let (batches, other_jobs) = (VecDeque::new(), VecDeque::new());
+        LogThread { index, shared, writer, batches, other_jobs, full: false, reclaimed_at: Instant::now() }
     }
 
     fn run(mut self) {
-        while self.take() {
+        while self.take_jobs() {
             self.commit();
-            self.do_one_other();
-            self.look_for_room();
+            self.run_other_job();
+            self.retry_if_full();
         }
         self.commit();
         self.sync(false);
-        self.writer.lock().keep_house(true).unwrap_or_else(|error| self.writer.die(&error));
+        self.writer.lock().housekeeping(true).unwrap_or_else(|error| self.writer.die(&error));
     }
 
-    /// Takes what is queued; waits for it if there is nothing else to do. False: the node stops.
-    fn take(&mut self) -> bool {
+    /// Takes the queued jobs, waiting if there is nothing to do. Returns false if the node is stopping.
+    fn take_jobs(&mut self) -> bool {
         let mut queue = self.shared.lock();
-        if queue.turn == Turn::Thread && self.batches.is_empty() && self.others.is_empty() {
-            (queue.turn, queue.calls_thread) = (Turn::Nobody, false);
-            self.writer.go_on(&self.shared, &mut queue);
+        if queue.turn == Turn::Thread && self.batches.is_empty() && self.other_jobs.is_empty() {
+            (queue.turn, queue.needs_thread) = (Turn::Free, false);
+            self.writer.schedule(&self.shared, &mut queue);
         }
-        let (is_for_thread, keeps_house) = loop {
+        let (is_for_thread, housekeeping_due) = loop {
             let now = Instant::now();
-            let looks_again = self.full.then_some(self.looked + RECLAIM_INTERVAL);
-            let syncs_or_looks = queue.sync_at.into_iter().chain(looks_again).min();
+            let reclaim_at = self.full.then_some(self.reclaimed_at + RECLAIM_INTERVAL);
+            let due_at = queue.sync_at.into_iter().chain(reclaim_at).min();
             let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
-            let has_more = queue.calls_thread || queue.stopping || !self.others.is_empty();
-            let is_for_thread = has_more || queue.unsynced >= RELAXED_BYTES || is_due(syncs_or_looks);
-            let keeps_house = is_due(queue.house_at);
-            queue.awaits_turn = (is_for_thread || keeps_house) && queue.turn == Turn::Kernel;
-            if (is_for_thread || keeps_house) && !queue.awaits_turn {
-                break (is_for_thread, keeps_house);
+            let has_more = queue.needs_thread || queue.stopping || !self.other_jobs.is_empty();
+            let is_for_thread = has_more || queue.unsynced >= RELAXED_BYTES || is_due(due_at);
+            let housekeeping_due = is_due(queue.housekeeping_at);
+            queue.awaits_turn = (is_for_thread || housekeeping_due) && queue.turn == Turn::Kernel;
+            if (is_for_thread || housekeeping_due) && !queue.awaits_turn {
+                break (is_for_thread, housekeeping_due);
             }
-            let next = syncs_or_looks.into_iter().chain(queue.house_at).min().filter(|_| !queue.awaits_turn);
+            let next = due_at.into_iter().chain(queue.housekeeping_at).min().filter(|_| !queue.awaits_turn);
             queue = match next {
                 Some(next) => {
-                    let waited = self.shared.filled.wait_timeout(queue, next - now);
+                    let waited = self.shared.wakeup.wait_timeout(queue, next - now);
                     waited.unwrap_or_else(|poisoned| poisoned.into_inner()).0
                 }
-                None => self.shared.filled.wait(queue).unwrap_or_else(|poisoned| poisoned.into_inner()),
+                None => self.shared.wakeup.wait(queue).unwrap_or_else(|poisoned| poisoned.into_inner()),
             };
         };
-        (queue.turn, queue.calls_thread) = (Turn::Thread, false);
-        // What waits may be for the kernel, once the house is kept.
+        (queue.turn, queue.needs_thread) = (Turn::Thread, false);
+        // If only housekeeping is due, leave the queued jobs for the kernel.
         let jobs = if is_for_thread { std::mem::take(&mut queue.jobs) } else { Vec::new() };
-        let goes_on = !queue.stopping;
-        if keeps_house {
-            let is_idle = std::mem::take(&mut queue.unkept) == 0 && queue.jobs.is_empty();
-            queue.house_at = (!is_idle).then(|| Instant::now() + HOUSE_INTERVAL);
+        let is_running = !queue.stopping;
+        if housekeeping_due {
+            let is_idle = std::mem::take(&mut queue.bytes_since_housekeeping) == 0 && queue.jobs.is_empty();
+            queue.housekeeping_at = (!is_idle).then(|| Instant::now() + HOUSEKEEPING_INTERVAL);
             drop(queue);
-            self.writer.lock().keep_house(is_idle).unwrap_or_else(|error| self.writer.die(&error));
+            self.writer.lock().housekeeping(is_idle).unwrap_or_else(|error| self.writer.die(&error));
         }
         for job in jobs {
             match job {
                 Job::Persist(batch) => self.batches.push_back(batch),
-                other => self.others.push_back(other),
+                other => self.other_jobs.push_back(other),
             }
         }
-        goes_on
+        is_running
     }
 
-    /// Appends all batches, syncs once if one of them wants it or it is time, and says how far it got.
+    /// Appends all batches, syncs once if that is due, and reports the progress.
     fn commit(&mut self) {
         let (mut appended, mut bytes) = (0, 0);
-        let (mut urgency, mut tell_written) = (Urgency::Relaxed, None);
+        let (mut urgency, mut report_written) = (Urgency::Relaxed, None);
         while let Some(batch) = self.batches.front() {
             let result = self.writer.lock().append(batch);
             match result {
                 Ok(()) => {
                     urgency = urgency.min(batch.urgency);
-                    if batch.tells_written {
-                        tell_written = Some(batch.number);
+                    if batch.notify_written {
+                        report_written = Some(batch.number);
                     }
                     bytes += self.writer.count(batch);
                     self.batches.pop_front();
                     appended += 1;
                 }
                 Err(AppendError::Full) => {
-                    self.tell_full(true);
+                    self.set_full(true);
                     break;
                 }
                 Err(error) => self.writer.die(&error),
@@ -505,22 +513,23 @@ impl<D: Disk> Log<D> {
         if appended > 0 {
             queue.note_written(bytes, urgency);
         }
-        let is_time = queue.is_time_to_sync();
+        let sync_due = queue.is_sync_due();
         drop(queue);
-        if let Some(number) = tell_written {
+        if let Some(number) = report_written {
             self.deliver(Delivery::Written(number));
         }
-        if is_time {
+        if sync_due {
             self.sync(urgency == Urgency::Relaxed);
         }
         let is_full = appended > 0 && self.writer.lock().is_full();
         if is_full && !self.full {
-            self.tell_full(true);
+            self.set_full(true);
         }
     }
 
-    /// Makes durable what is written, and says so; `patient`: nobody waits for it, and the worker may write on meanwhile.
-    fn sync(&mut self, patient: bool) {
+    /// Syncs the written batches and reports them as durable. With `in_background`, no request waits for the
+    /// sync and the worker may keep writing.
+    fn sync(&mut self, in_background: bool) {
         let mut queue = self.shared.lock();
         if queue.sync_at.take().is_none() {
             return;
@@ -529,22 +538,23 @@ impl<D: Disk> Log<D> {
         let start = Instant::now();
         queue.synced_at = Some(start);
         drop(queue);
-        if patient {
-            // Most of it is done while the worker may write on.
+        if in_background {
+            // Do most of the sync without the lock, so that the worker can keep writing.
             let file = self.writer.lock().newest_file();
             file.sync().unwrap_or_else(|error| self.writer.die(&error));
         }
         let number = self.writer.lock().sync().unwrap_or_else(|error| self.writer.die(&error));
         self.writer.count_sync(Some(start));
         self.deliver(Delivery::Persisted(number));
-        if patient {
-            // For what the worker has written; batches that came here have seen to it themselves.
+        if in_background {
+            // Needed for the worker's own writes; batches appended by the thread trigger maintenance
+            // themselves.
             self.writer.lock().maintain().unwrap_or_else(|error| self.writer.die(&error));
         }
     }
 
-    fn do_one_other(&mut self) {
-        let input = match self.others.pop_front() {
+    fn run_other_job(&mut self) {
+        let input = match self.other_jobs.pop_front() {
             Some(Job::Fetch { partition, from, to, max_bytes }) => {
                 let entries = self.writer.lock().fetch(partition, from, to, max_bytes);
                 let entries = entries.unwrap_or_else(|error| self.writer.die(&error));
@@ -559,9 +569,9 @@ impl<D: Disk> Log<D> {
                 match written {
                     Ok(progress) => progress.map(Input::from),
                     Err(SnapshotError::Full) => {
-                        // A snapshot needs much more room than a write does.
+                        // A snapshot needs much more space than a write, so the log may not be full.
                         if is_full {
-                            self.tell_full(true);
+                            self.set_full(true);
                         }
                         Some(Input::SnapshotFailed { partition, snapshot })
                     }
@@ -575,28 +585,29 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// Tries the batches that waited again if there is room; the shard hears of it only when all of them fitted.
-    fn look_for_room(&mut self) {
-        if !self.full || self.looked.elapsed() < RECLAIM_INTERVAL {
+    /// Retries the waiting batches if there is space. The shard is notified only once all of them are
+    /// written.
+    fn retry_if_full(&mut self) {
+        if !self.full || self.reclaimed_at.elapsed() < RECLAIM_INTERVAL {
             return;
         }
-        self.looked = Instant::now();
+        self.reclaimed_at = Instant::now();
         let room = self.writer.lock().try_reclaim().unwrap_or_else(|error| self.writer.die(&error));
         if room {
             self.commit();
             let is_full = self.writer.lock().is_full();
             if self.batches.is_empty() && !is_full {
-                self.tell_full(false);
+                self.set_full(false);
             }
         }
     }
 
-    fn tell_full(&mut self, full: bool) {
+    fn set_full(&mut self, full: bool) {
         if self.full == full {
             return;
         }
         self.full = full;
-        self.looked = Instant::now();
+        self.reclaimed_at = Instant::now();
         let full_logs = &self.writer.node.context.stats.full_logs;
         let folder = &self.writer.folder;
         if full {
@@ -617,19 +628,19 @@ impl<D: Disk> Log<D> {
     }
 }
 
-fn end(folder: &str, error: &dyn std::fmt::Display) -> ! {
+fn exit_process(folder: &str, error: &dyn std::fmt::Display) -> ! {
     tracing::error!(folder, %error, "the log failed; this process stops");
     Stderr::line(&format!("consort: {folder}: {error}: the log failed, so this process stops at once"));
     std::process::exit(EXIT_CODE);
 }
 
-/// About what a batch takes in the log.
-fn bytes_of(batch: &Batch) -> u64 {
-    batch.writes.iter().map(size).sum()
+/// The approximate size of a batch in the log.
+fn batch_bytes(batch: &Batch) -> u64 {
+    batch.writes.iter().map(record_bytes).sum()
 }
 
-/// About what a record takes in the log.
-fn size(write: &Write) -> u64 {
+/// The approximate size of a record in the log.
+fn record_bytes(write: &Write) -> u64 {
     match write {
         Write::Append { entry, .. } => entry.payload.len() as u64 + 32,
         Write::State { state, .. } => state.len() as u64 + 32,
@@ -644,7 +655,7 @@ mod tests {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
     use super::*;
-    use crate::datadir::format::Opened;
+    use crate::datadir::format::DataFolder;
     use crate::datadir::identity::{Identity, derived_id};
     use crate::datadir::roster::Roster;
     use crate::testing::{Folder, three_nodes};
@@ -657,28 +668,32 @@ mod tests {
         config.storage.segment_bytes = 4 << 20;
         let identity = Identity::new(&config, derived_id("test", "n1"), 1);
         let roster = Roster::load(&config.data).unwrap();
-        let known = crate::datadir::catalogue_checkpoint::Known::open(&config.data).unwrap();
-        let lock = consort_storage::FolderLock::take(&config.data).unwrap();
-        Arc::new(Node::new(config, Opened { identity, roster, founding: None, losses: 0, known, lock }))
+        let checkpoint =
+            crate::datadir::catalogue_checkpoint::CatalogueCheckpoint::open(&config.data).unwrap();
+        let lock = consort_storage::FolderLock::acquire(&config.data).unwrap();
+        Arc::new(Node::new(
+            config,
+            DataFolder { identity, roster, founding: None, losses: 0, checkpoint, lock },
+        ))
     }
 
-    fn log(disk: MemoryDisk, folder: &Folder) -> Log<MemoryDisk> {
+    fn log(disk: MemoryDisk, folder: &Folder) -> LogThread<MemoryDisk> {
         let node = node(folder);
         let options = Options { segment_bytes: SEGMENT_BYTES, ..Options::default() };
-        let (journal, _) = Journal::open(disk, options, |_| Content::Table(Table::new())).unwrap();
+        let (journal, _) = Journal::open(disk, options, |_| SnapshotContent::Table(Table::new())).unwrap();
         let writer =
             Writer { node, folder: "memory".into(), journal: Mutex::new(journal), direct: Mutex::default() };
-        Log::new(0, Arc::default(), Arc::new(writer))
+        LogThread::new(0, Arc::default(), Arc::new(writer))
     }
 
-    /// So many bytes, and before them the number.
+    /// A batch whose state is its number followed by `bytes` bytes.
     fn batch(number: u64, bytes: usize) -> Batch {
         let state = [&number.to_le_bytes()[..], &vec![7; bytes]].concat();
         let writes = vec![Write::State { partition: PartitionId(0), state: state.into() }];
         Batch { number, writes, ..Batch::default() }
     }
 
-    /// The number of the last batch that a log has whose files are what they are now.
+    /// The number of the last batch recovered from a copy of the log's current files.
     fn last_in_files(folder: &Folder) -> u64 {
         let copy = Folder::new();
         for file in std::fs::read_dir(folder.path().join("log")).unwrap() {
@@ -687,36 +702,36 @@ mod tests {
         }
         let disk = RealDisk::open(copy.path()).unwrap();
         let (_, recovered) =
-            Journal::open(disk, Options::default(), |_| Content::Table(Table::new())).unwrap();
+            Journal::open(disk, Options::default(), |_| SnapshotContent::Table(Table::new())).unwrap();
         let state = recovered.first().and_then(|recovered| recovered.state.clone());
         state.map_or(0, |state| u64::from_le_bytes(*state.first_chunk().unwrap()))
     }
 
-    fn told(log: &Log<MemoryDisk>) -> Vec<String> {
+    fn reported(log: &LogThread<MemoryDisk>) -> Vec<String> {
         let mut deliveries = Vec::new();
         log.writer.node.inboxes[0].take(&mut deliveries);
         deliveries.iter().map(|delivery| format!("{delivery:?}")).collect()
     }
 
-    /// Opens a log in a folder; returns the way to it, and what it found.
+    /// Opens a log in a folder and returns its handle, the node and the recovered replicas.
     fn opened(folder: &Folder) -> (LogHandle, Arc<Node>, Vec<Recovered>) {
         let node = node(folder);
         let (handle, recovered) = open(node.clone(), 0, &folder.path().join("log")).unwrap();
         (handle, node, recovered)
     }
 
-    /// As a worker does: the number of the last batch that is durable.
+    /// Polls like a worker until batch `number` is durable.
     fn wait_for(handle: &LogHandle, node: &Node, number: u64) {
         let mut deliveries = Vec::new();
         loop {
             let written = handle.take_written();
             handle.push(&mut Vec::new());
             node.inboxes[0].take(&mut deliveries);
-            let told = deliveries.drain(..).filter_map(|delivery| match delivery {
+            let reported = deliveries.drain(..).filter_map(|delivery| match delivery {
                 Delivery::Persisted(number) => Some(number),
                 _ => None,
             });
-            if written.into_iter().chain(told).any(|durable| durable >= number) {
+            if written.into_iter().chain(reported).any(|durable| durable >= number) {
                 return;
             }
             std::thread::yield_now();
@@ -727,18 +742,18 @@ mod tests {
     fn kernel_thread_and_worker_write_one_log() {
         let folder = Folder::new();
         let (handle, node, _) = opened(&folder);
-        // In no order that repeats.
+        // An irregular sequence of batch kinds.
         let mixed = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
-        let of = |number: u64| match mixed(number) % 10 {
-            // For the worker itself if it may, else for the thread.
-            0..=2 => Batch { urgency: Urgency::Relaxed, tells_written: true, ..batch(number, 10) },
-            // As much as wants a segment of its own at last.
-            3 => batch(number, DIRECT_BYTES as usize + 1),
+        let batch_for = |number: u64| match mixed(number) % 10 {
+            // Written by the worker if possible, otherwise by the thread.
+            0..=2 => Batch { urgency: Urgency::Relaxed, notify_written: true, ..batch(number, 10) },
+            // Too large for a direct write; these eventually fill a segment.
+            3 => batch(number, MAX_DIRECT_BYTES as usize + 1),
             4 => Batch { urgency: Urgency::Soon, ..batch(number, 100) },
             _ => batch(number, 5000),
         };
         for number in 1..=400 {
-            let batch = of(number);
+            let batch = batch_for(number);
             if batch.urgency != Urgency::Relaxed || !handle.write_now(&batch) {
                 handle.push(&mut vec![Job::Persist(batch)]);
             }
@@ -753,7 +768,7 @@ mod tests {
         assert_eq!(last_in_files(&folder), 401, "stopping finishes what is queued");
     }
 
-    /// In a process of its own, since no other test could open a file meanwhile.
+    /// Runs in its own process, because other tests could not open files meanwhile.
     #[test]
     fn a_log_goes_on_in_another_segment_though_no_more_files_can_be_opened() {
         const ALONE: &str = "CONSORT_TEST_ALONE";
@@ -773,7 +788,7 @@ mod tests {
             wait_for(&handle, &node, number);
         };
         write(batch(1, 10));
-        // The thread begins another segment.
+        // The thread starts a new segment.
         write(batch(2, 3 << 20));
         write(batch(3, 3 << 20));
         let limit = getrlimit(Resource::Nofile);
@@ -788,82 +803,83 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_be_durable_soon_is_so_at_once_unless_something_just_was() {
+    fn soon_batch_syncs_at_once_unless_recently_synced() {
         let folder = Folder::new();
         let mut log = log(MemoryDisk::new(), &folder);
         let mut write = |number, urgency| {
             log.batches.push_back(Batch { urgency, ..batch(number, 10) });
             log.shared.lock().unwritten = 1;
             log.commit();
-            let told = told(&log);
-            // As if no time ever passed.
+            let told = reported(&log);
+            // Make the last sync always look recent.
             log.shared.lock().synced_at = Some(Instant::now() + Duration::from_secs(3600));
             told
         };
         assert_eq!(write(1, Urgency::Soon), ["Persisted(1)"]);
         assert_eq!(write(2, Urgency::Soon), [""; 0], "it waits for others");
-        assert_eq!(write(3, Urgency::AtOnce), ["Persisted(3)"], "somebody waits for this one");
+        assert_eq!(write(3, Urgency::Immediate), ["Persisted(3)"], "somebody waits for this one");
         assert_eq!(write(4, Urgency::Relaxed), [""; 0]);
     }
 
     #[test]
-    fn what_the_kernel_finds_no_room_for_the_thread_writes_once_there_is() {
+    fn thread_retries_batches_after_kernel_write_finds_no_space() {
         let (disk, folder) = (MemoryDisk::new(), Folder::new());
         let mut log = log(disk.clone(), &folder);
-        disk.limit_room(Some(0));
+        disk.limit_space(Some(0));
         disk.copy_on_write(true);
         let shared = log.shared.clone();
         let mut queue = shared.lock();
-        // The kernel has one batch, and another one has come since.
+        // One batch is submitted to the kernel and another is queued behind it.
         let first = batch(1, 10);
-        assert!(log.writer.lock().append_unwritten(std::iter::once(&first)).unwrap().is_some());
-        queue.under_way.push(Job::Persist(first));
+        assert!(log.writer.lock().prepare_write(std::iter::once(&first)).unwrap().is_some());
+        queue.in_flight.push(Job::Persist(first));
         queue.jobs.push(Job::Persist(batch(2, 10)));
         (queue.turn, queue.unwritten) = (Turn::Kernel, 2);
-        queue.take_back(&shared);
+        queue.requeue_in_flight(&shared);
         drop(queue);
-        assert!(log.take());
+        assert!(log.take_jobs());
         log.commit();
-        assert_eq!(told(&log), ["Input(Disk { full: true })"]);
-        disk.limit_room(None);
-        log.looked -= RECLAIM_INTERVAL;
-        log.look_for_room();
-        assert_eq!(told(&log), ["Persisted(2)", "Input(Disk { full: false })"]);
+        assert_eq!(reported(&log), ["Input(Disk { full: true })"]);
+        disk.limit_space(None);
+        log.reclaimed_at -= RECLAIM_INTERVAL;
+        log.retry_if_full();
+        assert_eq!(reported(&log), ["Persisted(2)", "Input(Disk { full: false })"]);
         assert_eq!(log.shared.lock().unwritten, 0);
     }
 
     #[test]
-    fn who_cannot_start_for_want_of_room_is_not_told_to_rebuild() {
+    fn full_disk_at_start_does_not_suggest_rebuild() {
         let disk = MemoryDisk::new();
-        let open = || Journal::open(disk.clone(), Options::default(), |_| Content::Table(Table::new()));
+        let open =
+            || Journal::open(disk.clone(), Options::default(), |_| SnapshotContent::Table(Table::new()));
         drop(open().unwrap());
-        let refused = || refusal(Path::new("shard-0"), &open().unwrap_err());
-        disk.limit_room(Some(0));
+        let refused = || open_error(Path::new("shard-0"), &open().unwrap_err());
+        disk.limit_space(Some(0));
         disk.copy_on_write(true);
         let full = refused();
         assert!(full.contains("make room and start again") && !full.contains("--rebuild"), "{full}");
-        disk.limit_room(None);
+        disk.limit_space(None);
         disk.damage("wal-00000001", |bytes| bytes[0] = 0).unwrap();
         assert!(refused().contains("--rebuild"));
     }
 
     #[test]
-    fn a_batch_that_did_not_fit_is_written_once_there_is_room() {
+    fn batch_is_written_once_the_disk_has_space() {
         let (disk, folder) = (MemoryDisk::new(), Folder::new());
         let mut log = log(disk.clone(), &folder);
-        disk.limit_room(Some(0));
+        disk.limit_space(Some(0));
         log.batches.push_back(batch(1, 4 * SEGMENT_BYTES as usize));
         log.shared.lock().unwritten = 1;
         log.commit();
-        assert_eq!(told(&log), ["Input(Disk { full: true })"]);
+        assert_eq!(reported(&log), ["Input(Disk { full: true })"]);
         assert_eq!((log.batches.len(), log.writer.node.context.stats.full_logs.get()), (1, 1));
-        log.looked -= RECLAIM_INTERVAL;
-        log.look_for_room();
-        assert!(told(&log).is_empty(), "still full");
-        disk.limit_room(None);
-        log.looked -= RECLAIM_INTERVAL;
-        log.look_for_room();
-        assert_eq!(told(&log), ["Persisted(1)", "Input(Disk { full: false })"]);
+        log.reclaimed_at -= RECLAIM_INTERVAL;
+        log.retry_if_full();
+        assert!(reported(&log).is_empty(), "still full");
+        disk.limit_space(None);
+        log.reclaimed_at -= RECLAIM_INTERVAL;
+        log.retry_if_full();
+        assert_eq!(reported(&log), ["Persisted(1)", "Input(Disk { full: false })"]);
         assert_eq!((log.batches.len(), log.writer.node.context.stats.full_logs.get()), (0, 0));
     }
 }

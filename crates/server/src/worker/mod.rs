@@ -1,12 +1,13 @@
-//! The driver: one worker thread's shard, fed in batches.
+//! The worker: drives one thread's shard in batches.
 //!
-//! Connections, peers, whoever writes the log and other workers put inputs into the queue and wake the driver; it runs after all
-//! tasks that were ready before it, so one batch holds what many connections have read. A batch ([`Worker::batch`]) is
-//! synchronous: take what is there, read the clock, step every input, finish once, hand out the outputs - one hand-over to
-//! the log, one piece of bytes per peer, the replies of each connection in one, one wake-up per other worker.
+//! Connections, peers, the log writer and other workers queue inputs and wake the worker's loop. It runs
+//! after all tasks that were already ready, so one batch holds the input of many connections. A batch
+//! ([`Worker::batch`]) is synchronous: take the inputs, read the clock, step each input, finish once and
+//! dispatch the outputs. That makes one handover to the log, one write per peer, one write per connection and
+//! one wakeup per other worker.
 //!
-//! The clock is read *after* the inputs were taken: a read that a lease answers was asked before that moment, so the
-//! moment can stand for it.
+//! The clock is read *after* the inputs are taken. A read served under a lease therefore arrived before that
+//! time, so checking the lease against it is safe.
 
 pub(crate) mod events;
 pub(crate) mod inbox;
@@ -24,13 +25,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use consort_core::{CATALOGUE, NodeId, PartitionId, Time, Urgency};
-use consort_data::Homes;
+use consort_data::KeyLocator;
 use consort_replication::catalogue::{Catalogue, Change, Refusal};
 use consort_replication::contract::event::Event;
 use consort_replication::contract::wire::Message;
 use consort_replication::contract::{Input, Output};
-use consort_replication::model::consistency::Seen;
-use consort_replication::model::replica_set::Primaries;
+use consort_replication::model::consistency::SessionPosition;
+use consort_replication::model::replica_set::ReplicaSet;
 use consort_replication::model::request::{Admin, Call, Reply, Request, RequestId};
 use consort_replication::{Placement, Shard, catalogue};
 use consort_resp::{Protocol, Value};
@@ -38,79 +39,78 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
 
+use crate::base::planted;
 use crate::base::slab::Slab;
 use crate::client::connection;
 use crate::node::Node;
 use crate::peer::link;
 use crate::peer::link::Outbox;
-use crate::state::pubsub::{Listener, Told};
+use crate::state::pubsub::{Push, Subscriber};
 use crate::state::tracking;
-use crate::worker::inbox::{Answered, Delivery, Inbox, KeysInSlot, RemoteRequest};
+use crate::worker::inbox::{Delivery, Inbox, KeysInSlot, RemoteReply, RemoteRequest};
 use crate::worker::log_writer::{Job, LogHandle};
-use crate::worker::replies::{Outcome, Place, Shared};
+use crate::worker::replies::{Outcome, ReplySlot, SharedPipeline};
 
-/// By what a partition was chosen: [`Worker::routed`].
+/// The version of the placement that a request was routed with; see [`Worker::routed`].
 #[derive(Clone, Copy, Debug)]
 pub struct Routed {
-    layout: u32,
+    partition_count: u32,
     keyspaces: u16,
 }
 
-/// Who gets a reply: a part of a command of one of this worker's connections.
+/// The destination of a reply: one part of a command on one of this worker's connections.
 #[derive(Debug)]
-pub struct Asker {
-    /// The connection.
+pub struct ReplyTarget {
+    /// The connection id.
     pub client: u64,
-    /// The connection's line.
-    pub pipeline: Shared,
-    /// The command.
-    pub place: Place,
-    /// Its part.
+    pub pipeline: SharedPipeline,
+    /// The command's slot in the pipeline.
+    pub slot: ReplySlot,
     pub part: u32,
-    /// What the command takes of memory until it is answered; told with the first part.
+    /// The memory that the command uses until it is answered, charged to its first part.
     pub bytes: usize,
 }
 
 #[derive(Debug)]
 enum ReplyTo {
-    Connection(Asker),
-    /// A task of this thread.
+    Connection(ReplyTarget),
+    /// A task on this thread.
     Task(oneshot::Sender<Reply>),
-    /// Another worker, with the id that it gave.
+    /// Another worker, with its own id for the request.
     Worker {
         worker: usize,
         id: u64,
     },
 }
 
-/// What goes to another worker with the next batch.
+/// Deliveries buffered for another worker until the end of the batch.
 #[derive(Debug, Default)]
 struct ForWorker {
     requests: Vec<RemoteRequest>,
-    replies: Vec<Answered>,
+    replies: Vec<RemoteReply>,
     other: Vec<Delivery>,
 }
 
-/// What this worker's connections have asked and is not answered yet.
+/// The unanswered requests of this worker's connections.
 ///
-/// There is a bound for all of them together, since all of it goes through the nodes in the same few batches: while one lasts its node says nothing
-/// and hears nothing, and others must not take it for dead, however many clients ask for however much.
+/// Their total is bounded because they pass through the nodes in the same few batches. A node exchanges no
+/// messages during a batch, and must not appear dead however heavy the client load is.
 #[derive(Clone, Copy, Debug, Default)]
-struct UnderWay {
+struct InFlight {
     requests: usize,
     bytes: usize,
 }
 
-/// Beyond so many a connection takes no more than its share of them; the rest waits unread.
-const MOST_UNDER_WAY: UnderWay = UnderWay { requests: 4096, bytes: 64 << 20 };
+/// Above this total, each connection is limited to an equal share and the rest of its input stays unread.
+const MAX_IN_FLIGHT: InFlight = InFlight { requests: 4096, bytes: 64 << 20 };
 
-impl UnderWay {
-    /// May a connection with so much under way, one of so many, ask for more? One that waits for nothing always may.
-    fn has_room_for(self, own: UnderWay, connections: usize) -> bool {
+impl InFlight {
+    /// Whether a connection with `own` in flight may submit more. One with nothing in flight always may.
+    fn has_room_for(self, own: InFlight, connections: usize) -> bool {
         let within =
-            |all: usize, own: usize, most: usize| all < most || own < (most / connections.max(1)).max(1);
-        within(self.requests, own.requests, MOST_UNDER_WAY.requests)
-            && within(self.bytes, own.bytes, MOST_UNDER_WAY.bytes)
+            |all: usize, own: usize, limit: usize| all < limit || own < (limit / connections.max(1)).max(1);
+        within(self.requests, own.requests, MAX_IN_FLIGHT.requests)
+            && within(self.bytes, own.bytes, MAX_IN_FLIGHT.bytes)
     }
 }
 
@@ -120,15 +120,16 @@ struct State {
     log: LogHandle,
     inputs: VecDeque<Input>,
     outputs: Vec<Output>,
-    /// Connections that were answered in this batch and listen to their clients.
-    answered: Vec<Shared>,
+    /// Connections that were answered in this batch and are waiting for input, so the worker sends their
+    /// replies.
+    answered: Vec<SharedPipeline>,
     deliveries: Vec<Delivery>,
-    askers: Slab<ReplyTo>,
-    under_way: UnderWay,
+    reply_targets: Slab<ReplyTo>,
+    in_flight: InFlight,
     for_workers: Vec<ForWorker>,
     outbox: Outbox,
     jobs: Vec<Job>,
-    /// The last batch that this worker has written itself, and of which the shard does not know.
+    /// The last batch that the worker wrote itself and has not yet reported to the shard.
     written: Option<u64>,
     published: Time,
     dirty: bool,
@@ -138,58 +139,59 @@ struct State {
 }
 
 impl State {
-    /// Somebody waits for an answer, which is to come with this number.
-    fn expect(&mut self, reply_to: ReplyTo) -> u64 {
-        if let ReplyTo::Connection(asker) = &reply_to {
-            self.under_way.requests += 1;
-            self.under_way.bytes += asker.bytes;
+    /// Registers a reply destination and returns the request id.
+    fn register(&mut self, reply_to: ReplyTo) -> u64 {
+        if let ReplyTo::Connection(target) = &reply_to {
+            self.in_flight.requests += 1;
+            self.in_flight.bytes += target.bytes;
         }
-        self.askers.insert(reply_to)
+        self.reply_targets.insert(reply_to)
     }
 }
 
-/// A worker: its shard and its connections. Lives on one thread.
+/// A worker's shard and connections, confined to one thread.
 #[derive(Debug)]
 pub struct Worker {
-    /// Which of the node's workers.
+    /// The index among the node's workers.
     pub index: usize,
-    /// What the node's threads share.
     pub node: Arc<Node>,
-    /// Which partition a slot is in. Where that lives is known by the shard.
+    /// Maps slots to partitions. The shard tracks which nodes hold them.
     placement: RefCell<Arc<Placement>>,
-    /// Room for one read of any of its connections.
+    /// The read buffer shared by the worker's connections.
     pub scratch: RefCell<Box<[u8]>>,
     inbox: Arc<Inbox>,
     state: RefCell<State>,
-    /// Is the driver going to run anyway?
+    /// Whether a batch is already scheduled.
     scheduled: Cell<bool>,
     draining: Cell<bool>,
-    connections: RefCell<BTreeMap<u64, Shared>>,
+    connections: RefCell<BTreeMap<u64, SharedPipeline>>,
 }
 
-/// The node's view of its partitions is refreshed at most this often, unless roles change.
-const PUBLISH_EVERY: Duration = Duration::from_millis(100);
+/// The minimum interval between updates of the cluster view, unless roles change.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long it takes until it is worth looking again whether the catalogue has changed.
-const CHANGE_PAUSE: Duration = Duration::from_millis(5);
-/// How long a client's connection waits for a node that has just started to know the catalogue, before it is told that it does
-/// not.
-const INFORMED_SOON: Duration = Duration::from_millis(1000);
+/// The interval for polling the catalogue for a change.
+const CATALOGUE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long a new connection waits for a starting node to load the catalogue before its commands get an
+/// error.
+const CATALOGUE_LOAD_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// Connections that the driver sends replies to by itself when a batch ends. Others do that in their turn, between which peers get theirs.
+/// The maximum number of connections that the worker sends replies for at the end of a batch. The rest send
+/// in their own turns, interleaved with peers.
 const SENDS_PER_BATCH: usize = 256;
 
-/// What may wait for a connection that listens to channels, as in Redis: others say how much comes, and to how many.
-const MOST_UNHEARD_BYTES: usize = 32 << 20;
+/// The output buffer limit for subscribers, as in Redis. It is lower because other clients control the volume
+/// and the fan-out.
+const MAX_SUBSCRIBER_BYTES: usize = 32 << 20;
 
-/// What is left after so long waits for the next batch: what this one has to say is to go out, or others take the node for dead. One script may take three times that.
-const MOST_PER_BATCH: Duration = Duration::from_millis(50);
+/// Inputs left after this time wait for the next batch, so that outputs go out before peers consider the node
+/// dead. One script may take three times as long.
+const MAX_BATCH_TIME: Duration = Duration::from_millis(50);
 
-/// The most that one read of a client's connection takes.
+/// The maximum size of one read from a client.
 const READ_BYTES: usize = 64 << 10;
 
 impl Worker {
-    /// A worker with the shard that it drives.
     pub fn new(index: usize, node: Arc<Node>, shard: Shard, log: LogHandle) -> Rc<Worker> {
         let workers = node.inboxes.len();
         let state = State {
@@ -199,8 +201,8 @@ impl Worker {
             outputs: Vec::new(),
             answered: Vec::new(),
             deliveries: Vec::new(),
-            askers: Slab::new(),
-            under_way: UnderWay::default(),
+            reply_targets: Slab::new(),
+            in_flight: InFlight::default(),
             for_workers: (0..workers).map(|_| ForWorker::default()).collect(),
             outbox: Outbox::default(),
             jobs: Vec::new(),
@@ -224,9 +226,10 @@ impl Worker {
         })
     }
 
-    /// Runs until the node stops. To be awaited on the worker's own `LocalSet`.
+    /// Runs until the node stops. Must be awaited on the worker's own `LocalSet`.
     pub async fn drive(self: Rc<Self>) {
-        // It is only ever set to an earlier time: to set it costs a system call, and most deadlines are gone by the next batch.
+        // The timer is only moved earlier: resetting it costs a system call, and most deadlines are obsolete
+        // by the next batch.
         let mut alarm = pin!(tokio::time::sleep(Duration::ZERO));
         let mut alarm_at = Time::default();
         loop {
@@ -236,7 +239,7 @@ impl Worker {
                 return;
             }
             match self.node.clock.instant_of(wake_at) {
-                // What this batch had to say goes out before the next one, which may take long.
+                // Let this batch's output be sent before the next batch, which may be long.
                 Some(instant) if instant <= Instant::now() => tokio::task::yield_now().await,
                 Some(instant) => {
                     if alarm.is_elapsed() || wake_at < alarm_at {
@@ -254,19 +257,18 @@ impl Worker {
         }
     }
 
-    /// Does this worker know the catalogue as it was after the node had started, or later? Until then it may not know where
-    /// keys belong.
-    pub fn is_informed(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
-        if crate::base::planted::has(crate::base::planted::Mutant::KeysBeforeCatalogue) {
+    /// Whether this worker has a catalogue at least as new as the node's start. Until then it may misroute
+    /// keys.
+    pub fn is_catalogue_loaded(&self) -> bool {
+        if planted::has(planted::Mutant::KeysBeforeCatalogue) {
             return true;
         }
-        self.placement.borrow().epoch >= self.node.catalogue_since_start.load(Ordering::Acquire)
+        self.placement.borrow().epoch >= self.node.startup_epoch.load(Ordering::Acquire)
     }
 
-    /// Hears from the kernel what it has written for the log.
+    /// Forwards completions of the kernel's log writes to the inbox.
     pub async fn watch_log(self: Rc<Self>, log: LogHandle) {
-        let event = log.event().and_then(|event| event.map(readable).transpose());
+        let event = log.completion_fd().and_then(|event| event.map(readable).transpose());
         let event = event.unwrap_or_else(|error| panic!("the log's event cannot be waited for: {error}"));
         let Some(event) = event else { return };
         while let Ok(mut ready) = event.readable().await {
@@ -277,71 +279,74 @@ impl Worker {
         }
     }
 
-    /// Waits until it is informed, but not for long.
-    pub async fn informed_soon(&self) {
-        let patience = Instant::now() + INFORMED_SOON;
-        while !(self.is_informed() && self.node.context.users.is_serving()) && Instant::now() < patience {
-            tokio::time::sleep(CHANGE_PAUSE).await;
+    /// Waits briefly for the catalogue and the users to be loaded.
+    pub async fn wait_for_catalogue(&self) {
+        let deadline = Instant::now() + CATALOGUE_LOAD_TIMEOUT;
+        while !(self.is_catalogue_loaded() && self.node.context.users.is_serving())
+            && Instant::now() < deadline
+        {
+            tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await;
         }
     }
 
-    /// Which partition a slot is in, as far as is known here.
+    /// This worker's current placement.
     pub fn placement(&self) -> Arc<Placement> {
         self.placement.borrow().clone()
     }
 
-    /// How many partitions there are, as far as is known here: that only ever rises.
-    pub fn layout(&self) -> u32 {
-        self.placement.borrow().layout()
+    /// The partition count in this worker's placement, which never decreases.
+    pub fn partition_count(&self) -> u32 {
+        self.placement.borrow().partition_count()
     }
 
     fn set_placement(&self, placement: &Arc<Placement>) {
-        let mut known = self.placement.borrow_mut();
-        // The first one says nothing of nodes, and has no epoch.
-        if placement.epoch >= known.epoch {
-            *known = placement.clone();
+        let mut current = self.placement.borrow_mut();
+        // The initial placement has no nodes and no epoch.
+        if placement.epoch >= current.epoch {
+            *current = placement.clone();
         }
     }
 
-    /// Asks a partition; the reply goes to `asker` with a later batch.
-    pub fn ask(
+    /// Submits a request to a partition. The reply goes to `target` in a later batch.
+    pub fn submit(
         &self,
         (partition, routed): (PartitionId, Routed),
         call: Call,
         deadline: Time,
         ordered: bool,
-        asker: Asker,
+        target: ReplyTarget,
     ) {
-        self.put(
-            Some(asker.client),
+        self.enqueue(
+            Some(target.client),
             (partition, routed),
             call,
             deadline,
             ordered,
-            ReplyTo::Connection(asker),
+            ReplyTo::Connection(target),
         );
     }
 
-    /// By what partitions are chosen now.
+    /// The version of the placement currently used for routing.
     pub fn routed(&self) -> Routed {
         let placement = self.placement.borrow();
-        Routed { layout: placement.layout(), keyspaces: placement.keyspaces_numbered }
+        Routed { partition_count: placement.partition_count(), keyspaces: placement.keyspaces_numbered }
     }
 
-    /// A request without an `origin` keeps no order with any other.
-    fn put(
+    /// A request without an `connection` is not ordered with any other.
+    fn enqueue(
         &self,
-        origin: Option<u64>,
-        (partition, Routed { layout, keyspaces }): (PartitionId, Routed),
+        connection: Option<u64>,
+        (partition, Routed { partition_count, keyspaces }): (PartitionId, Routed),
         call: Call,
         deadline: Time,
         ordered: bool,
         reply_to: ReplyTo,
     ) {
         let mut state = self.state.borrow_mut();
-        let id = RequestId(state.expect(reply_to));
-        let origin = origin.unwrap_or((1 << 63) | (id.0 << 8) | self.index as u64);
-        let request = Request { id, origin, partition, layout, keyspaces, call, deadline, ordered };
+        let id = RequestId(state.register(reply_to));
+        let connection = connection.unwrap_or((1 << 63) | (id.0 << 8) | self.index as u64);
+        let request =
+            Request { id, connection, partition, partition_count, keyspaces, call, deadline, ordered };
         let owner = self.node.owner(partition);
         if owner == self.index {
             state.inputs.push_back(Input::Request(request));
@@ -352,97 +357,99 @@ impl Worker {
         self.schedule();
     }
 
-    /// Asks a partition on behalf of a task of this thread.
-    pub async fn ask_and_wait(&self, partition: PartitionId, call: Call, deadline: Time) -> Reply {
-        self.ask_chosen((partition, self.routed()), call, deadline).await
+    /// Submits a request from a task on this thread and awaits the reply.
+    pub async fn request(&self, partition: PartitionId, call: Call, deadline: Time) -> Reply {
+        self.request_routed((partition, self.routed()), call, deadline).await
     }
 
-    /// The same, with by what it was chosen, if that may be no more: who has it looks then whether what is meant is still there.
-    pub async fn ask_chosen(&self, chosen: (PartitionId, Routed), call: Call, deadline: Time) -> Reply {
+    /// Like [`Worker::request`], for a partition chosen with a possibly older placement. The receiving shard
+    /// checks that the routing is still valid.
+    pub async fn request_routed(&self, route: (PartitionId, Routed), call: Call, deadline: Time) -> Reply {
         let (sender, receiver) = oneshot::channel();
-        self.put(None, chosen, call, deadline, false, ReplyTo::Task(sender));
+        self.enqueue(None, route, call, deadline, false, ReplyTo::Task(sender));
         receiver
             .await
             .unwrap_or_else(|_| Reply::Unknown("the node stopped before there was an answer".into()))
     }
 
-    /// Changes the catalogue: `change` makes the change up for the catalogue as it is, again if that has changed meanwhile.
-    /// Returns the catalogue with the change, as this node has read it.
+    /// Changes the catalogue. `change_catalogue` builds the change from the current catalogue, and is called
+    /// again after a conflict. Returns the local catalogue, normally including the change.
     ///
     /// # Errors
-    /// Why not, as a client is to be told (with its prefix), also by `change`.
-    pub async fn change(
+    /// Returns the prefixed error text for the client, which may come from `change_catalogue`.
+    pub async fn change_catalogue(
         &self,
-        change: &dyn Fn(&Catalogue) -> Result<Change, String>,
+        change_catalogue: &dyn Fn(&Catalogue) -> Result<Change, String>,
     ) -> Result<Arc<Catalogue>, String> {
         let deadline = self.deadline();
-        let known = || self.node.context.cluster.state().catalogue.clone();
-        let late = || self.node.clock.time_of(Instant::now()) >= deadline;
-        let mut tried = 0;
+        let current = || self.node.context.cluster.state().catalogue.clone();
+        let is_late = || self.node.clock.time_of(Instant::now()) >= deadline;
+        let mut attempts = 0;
         loop {
-            let Some(before) = known() else {
-                if late() {
+            let Some(before) = current() else {
+                if is_late() {
                     return Err(
                         "CLUSTERDOWN this node has not read the catalogue yet, nothing was done".into()
                     );
                 }
-                tokio::time::sleep(CHANGE_PAUSE).await;
+                tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await;
                 continue;
             };
-            let change = change(&before)?;
-            let call = change.call(&before).map_err(|Refusal(reason)| format!("ERR {reason}"))?;
+            let change_catalogue = change_catalogue(&before)?;
+            let call = change_catalogue.call(&before).map_err(|Refusal(reason)| format!("ERR {reason}"))?;
             let changes = call.is_some();
-            // It is so already, if nothing has changed that this node has not heard of.
+            // Even if no change is needed, confirm that the local catalogue is current.
             let call = call.unwrap_or_else(|| catalogue::unchanged(&before));
-            let is_done = match self.ask_and_wait(CATALOGUE, call, deadline).await {
+            let is_done = match self.request(CATALOGUE, call, deadline).await {
                 Reply::Done(Value::Array(_)) => true,
                 Reply::Done(Value::NullArray) => false,
                 Reply::Done(other) => return Err(format!("UNKNOWN the catalogue answered {other:?}")),
                 Reply::Refused(reason) => return Err(reason),
                 Reply::Unknown(reason) => return Err(format!("UNKNOWN {reason}")),
             };
-            // There is another one by now. Whoever asked is to find here what it asked for, and the next attempt begins with that.
-            let is_old = || known().is_none_or(|catalogue| catalogue.epoch == before.epoch);
-            while (changes || !is_done) && is_old() && !late() {
-                tokio::time::sleep(CHANGE_PAUSE).await;
+            // A newer catalogue exists. Wait for it, so that the caller sees its change or the next attempt
+            // builds on it.
+            let is_old = || current().is_none_or(|catalogue| catalogue.epoch == before.epoch);
+            while (changes || !is_done) && is_old() && !is_late() {
+                tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await;
             }
             if is_done {
-                return Ok(known().unwrap_or(before));
+                return Ok(current().unwrap_or(before));
             }
-            tried += 1;
-            if late() {
+            attempts += 1;
+            if is_late() {
                 return Err(format!(
-                    "TRYAGAIN the catalogue changed {tried} times meanwhile, nothing was done"
+                    "TRYAGAIN the catalogue changed {attempts} times meanwhile, nothing was done"
                 ));
             }
         }
     }
 
-    /// The catalogue as it is. What this node knows may be old.
+    /// The current catalogue, confirmed by its leader. The local copy may be stale.
     ///
     /// # Errors
-    /// As for [`Worker::change`].
-    pub async fn confirmed(&self) -> Result<Arc<Catalogue>, String> {
-        self.change(&|_| Ok(Change::Users(BTreeMap::new()))).await
+    /// As for [`Worker::change_catalogue`].
+    pub async fn confirmed_catalogue(&self) -> Result<Arc<Catalogue>, String> {
+        self.change_catalogue(&|_| Ok(Change::Users(BTreeMap::new()))).await
     }
 
-    /// Waits until all nodes that can be reached go by the catalogue of that epoch, or a later one: a key that is sent to any of them then goes where it
-    /// belongs. For as long as a request may take.
-    pub async fn wait_until_known(&self, epoch: u64) {
+    /// Waits, for at most the request timeout, until all reachable nodes have applied this catalogue epoch
+    /// and so route keys by it.
+    pub async fn wait_until_applied(&self, epoch: u64) {
         let deadline = self.deadline();
-        let late = || self.node.clock.time_of(Instant::now()) >= deadline;
+        let is_late = || self.node.clock.time_of(Instant::now()) >= deadline;
         let state = || self.node.context.cluster.state();
         let members: Vec<NodeId> = state().nodes.iter().map(|node| node.id).collect();
-        // This node among them, whose other workers may not have heard of it.
+        // This includes the local node, whose other workers may lag.
         for node in members {
             let call = || Call::Admin(Admin::Epoch { node });
-            while state().is_alive(node) && !late() {
-                match self.ask_and_wait(CATALOGUE, call(), deadline).await {
-                    Reply::Done(Value::Integer(known)) if known >= epoch as i64 => break,
-                    _ => tokio::time::sleep(CHANGE_PAUSE).await,
+            while state().is_alive(node) && !is_late() {
+                match self.request(CATALOGUE, call(), deadline).await {
+                    Reply::Done(Value::Integer(applied)) if applied >= epoch as i64 => break,
+                    _ => tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await,
                 }
             }
-            if late() {
+            if is_late() {
                 tracing::warn!(
                     epoch,
                     node = node.0,
@@ -453,71 +460,72 @@ impl Worker {
         }
     }
 
-    /// Waits until those replicas of a `leaderless` keyspace count that can be reached, and all know that: a moment after it was made. Before that requests
-    /// find too few. For as long as a request may take.
+    /// Waits, for at most the request timeout, until the reachable replicas of a new `leaderless` keyspace
+    /// count towards quorums on all nodes. Until then, requests find too few replicas.
     pub async fn wait_until_counted(&self, prefix: &[u8]) {
         let state = || self.node.context.cluster.state();
-        let is_missing = |group: &Primaries, node: &NodeId| {
+        let is_missing = |group: &ReplicaSet, node: &NodeId| {
             state().is_alive(*node) && !group.counted().any(|counted| counted == *node)
         };
         let placement = self.placement();
         let number = placement.keyspace_of(prefix);
         let are_missing = |placement: &Placement| {
-            let mut groups = placement.primaries_of(number).filter(|(_, group)| group.leaderless.is_some());
-            groups.any(|(_, group)| group.seats.keys().any(|node| is_missing(group, node)))
+            let mut groups =
+                placement.replica_sets_of(number).filter(|(_, group)| group.leaderless.is_some());
+            groups.any(|(_, group)| group.members.keys().any(|node| is_missing(group, node)))
         };
         if !are_missing(&placement) {
             return;
         }
         let deadline = self.deadline();
         while are_missing(&self.placement()) && self.node.clock.time_of(Instant::now()) < deadline {
-            tokio::time::sleep(CHANGE_PAUSE).await;
+            tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await;
         }
         let epoch = state().catalogue.as_ref().map_or(0, |catalogue| catalogue.epoch);
-        self.wait_until_known(epoch).await;
+        self.wait_until_applied(epoch).await;
     }
 
-    /// Is there room for that many more requests?
+    /// Whether that many more requests can be registered.
     pub fn has_room(&self, requests: usize) -> bool {
-        self.state.borrow().askers.has_room(requests)
+        self.state.borrow().reply_targets.has_room(requests)
     }
 
-    /// May a connection that has so many requests under way, of so many bytes, take another command? There is a bound for all together, beyond
-    /// which each has its share.
+    /// Whether a connection with these requests and bytes in flight may accept another command. Above the
+    /// worker's total limit, each gets an equal share.
     pub fn has_room_for(&self, requests: usize, bytes: usize) -> bool {
-        let own = UnderWay { requests, bytes };
-        self.state.borrow().under_way.has_room_for(own, self.connections.borrow().len())
+        let own = InFlight { requests, bytes };
+        self.state.borrow().in_flight.has_room_for(own, self.connections.borrow().len())
     }
 
-    /// Looks into this node's own replica of a slot.
-    pub fn keys_in_slot(&self, question: KeysInSlot, asker: Asker) {
-        let partition = self.placement().partition_of(question.slot);
+    /// Counts or lists the keys of a slot in the local replica.
+    pub fn keys_in_slot(&self, query: KeysInSlot, target: ReplyTarget) {
+        let partition = self.placement().partition_of(query.slot);
         let owner = self.node.owner(partition);
         let mut state = self.state.borrow_mut();
         if owner == self.index {
-            let answer = keys_in_slot(&state.shard, partition, question);
-            asker.pipeline.borrow_mut().complete(asker.place, asker.part, Reply::Done(answer));
+            let answer = keys_in_slot(&state.shard, partition, query);
+            target.pipeline.borrow_mut().complete(target.slot, target.part, Reply::Done(answer));
             return;
         }
-        let id = state.expect(ReplyTo::Connection(asker));
-        state.for_workers[owner].other.push(Delivery::KeysInSlot { worker: self.index, id, question });
+        let id = state.register(ReplyTo::Connection(target));
+        state.for_workers[owner].other.push(Delivery::KeysInSlot { worker: self.index, id, query });
         drop(state);
         self.schedule();
     }
 
-    /// An input for this worker's own shard, from a task of this thread.
+    /// Queues an input for this worker's shard, from a task on this thread.
     pub fn input(&self, input: Input) {
         self.state.borrow_mut().inputs.push_back(input);
         self.schedule();
     }
 
-    /// Are connections to close once they are answered?
+    /// Whether connections should close once their commands are answered.
     pub fn is_draining(&self) -> bool {
         self.draining.get()
     }
 
-    /// A connection is gone.
-    pub fn forget(&self, client: u64) {
+    /// Unregisters a closed connection.
+    pub fn remove_connection(&self, client: u64) {
         self.connections.borrow_mut().remove(&client);
         self.node.context.tracking.end(client);
     }
@@ -528,7 +536,7 @@ impl Worker {
         }
     }
 
-    /// One batch. Returns when the next is due without a wake-up.
+    /// Runs one batch and returns when the next is due if nothing wakes the worker.
     fn batch(self: &Rc<Self>) -> Time {
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
@@ -545,7 +553,7 @@ impl Worker {
             state.inputs.push_back(Input::Wake);
         }
         let began = Instant::now();
-        let is_late = || began.elapsed() > MOST_PER_BATCH;
+        let is_late = || began.elapsed() > MAX_BATCH_TIME;
         while !state.inputs.is_empty() && !is_late() {
             while let Some(input) = state.inputs.pop_front() {
                 state.shard.step(now, input, &mut state.outputs);
@@ -555,10 +563,10 @@ impl Worker {
             }
             state.shard.finish(now, &mut state.outputs);
             state.dirty = true;
-            self.hand_out(state);
+            self.dispatch_outputs(state);
             state.inputs.extend(state.written.take().map(|number| Input::Written { number }));
         }
-        self.send_off(state);
+        self.flush_to_workers(state);
         for pipeline in state.answered.drain(..) {
             pipeline.borrow_mut().send(&self.node.context.stats);
         }
@@ -569,7 +577,7 @@ impl Worker {
         if !state.inputs.is_empty() {
             return now.time;
         }
-        let next_publish = if state.dirty { state.published + PUBLISH_EVERY } else { Time::NEVER };
+        let next_publish = if state.dirty { state.published + PUBLISH_INTERVAL } else { Time::NEVER };
         state.shard.wake_at().min(next_publish)
     }
 
@@ -578,10 +586,11 @@ impl Worker {
             Delivery::Input(input) => {
                 if let Input::Placement(placement) = &input {
                     self.set_placement(placement);
-                    // It is told when this batch is over, and what was asked before goes where it belonged.
-                    let known = Input::LaneGoesBy { lane: self.index as u8, epoch: placement.epoch };
-                    let holds_catalogue = self.node.owner(CATALOGUE);
-                    state.for_workers[holds_catalogue].other.push(Delivery::Input(known));
+                    // Reported at the end of this batch, after the earlier requests have been routed by the
+                    // old placement.
+                    let applied = Input::AppliedEpoch { shard: self.index as u8, epoch: placement.epoch };
+                    let catalogue_worker = self.node.owner(CATALOGUE);
+                    state.for_workers[catalogue_worker].other.push(Delivery::Input(applied));
                 }
                 state.inputs.push_back(input);
             }
@@ -590,21 +599,21 @@ impl Worker {
             Delivery::Requests(requests) => {
                 for RemoteRequest { worker, mut request } in requests {
                     let reply_to = ReplyTo::Worker { worker, id: request.id.0 };
-                    request.id = RequestId(state.askers.insert(reply_to));
+                    request.id = RequestId(state.reply_targets.insert(reply_to));
                     state.inputs.push_back(Input::Request(request));
                 }
             }
             Delivery::Replies(replies) => {
-                for (id, reply, seen) in replies {
-                    self.reply(state, id, reply, seen);
+                for (id, reply, position) in replies {
+                    self.reply(state, id, reply, position);
                 }
             }
-            Delivery::KeysInSlot { worker, id, question } => {
-                let partition = self.placement().partition_of(question.slot);
-                let answer = keys_in_slot(&state.shard, partition, question);
+            Delivery::KeysInSlot { worker, id, query } => {
+                let partition = self.placement().partition_of(query.slot);
+                let answer = keys_in_slot(&state.shard, partition, query);
                 state.for_workers[worker].replies.push((id, Reply::Done(answer), None));
             }
-            Delivery::Said(told) => self.tell(state, told),
+            Delivery::Published(delivery) => self.deliver(state, delivery),
             Delivery::Connection { stream, session } => {
                 let client = session.client.id;
                 let pipeline = crate::worker::replies::Pipeline::shared();
@@ -612,11 +621,11 @@ impl Worker {
                 tokio::task::spawn_local(connection::serve(self.clone(), stream, session, pipeline));
             }
             Delivery::Link(link) => {
-                let kept = link::keep_sending(self.clone(), link);
-                tokio::task::spawn_local(or_fail(self.node.clone(), kept));
+                let sending = link::run_link(self.clone(), link);
+                tokio::task::spawn_local(or_fail(self.node.clone(), sending));
             }
-            Delivery::Peer(stream, visit) => {
-                let received = link::receive(self.clone(), stream, visit);
+            Delivery::Peer(stream, permit) => {
+                let received = link::receive(self.clone(), stream, permit);
                 tokio::task::spawn_local(or_fail(self.node.clone(), received));
             }
             Delivery::HandOver => {
@@ -634,42 +643,49 @@ impl Worker {
         }
     }
 
-    /// A connection hears what it listens for. One that lets too much pile up is cut off.
-    fn tell(&self, state: &mut State, told: Told) {
-        let Told { listener: Listener { client, .. }, name, message } = told;
-        client.coming.fetch_sub(1, Ordering::Relaxed);
-        // It may have been told meanwhile that it listens no more: then it takes what comes for the reply to its next command.
-        let forgets = name.is_none();
-        let still_hears = match name {
-            Some(name) => self.node.context.channels.has(&name, client.id),
+    /// Delivers a message to a subscriber, and disconnects it if its output buffer is over the limit.
+    fn deliver(&self, state: &mut State, delivery: Push) {
+        let Push { subscriber: Subscriber { client, .. }, topic: name, message } = delivery;
+        client.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
+        // The client may have unsubscribed meanwhile, and would mistake the message for the reply to its next
+        // command.
+        let is_invalidation = name.is_none();
+        let is_subscribed = match name {
+            Some(name) => self.node.context.channels.is_subscribed(&name, client.id),
             None => client.protocol() == Protocol::Resp3,
         };
-        if !still_hears {
+        if !is_subscribed {
             return;
         }
         let Some(pipeline) = self.connections.borrow().get(&client.id).cloned() else { return };
-        let mut line = pipeline.borrow_mut();
-        if line.tell(client.protocol(), message, forgets, state.answered.len() < SENDS_PER_BATCH) {
+        let mut pipeline_ref = pipeline.borrow_mut();
+        if pipeline_ref.push_message(
+            client.protocol(),
+            message,
+            is_invalidation,
+            state.answered.len() < SENDS_PER_BATCH,
+        ) {
             state.answered.push(pipeline.clone());
         }
-        let most = self.node.context.settings.output_buffer_bytes.get() as usize;
-        // Who keeps what it reads may be reading something long.
-        let most = if forgets { most } else { most.min(MOST_UNHEARD_BYTES) };
-        if line.reply_bytes() > most {
+        let limit = self.node.context.settings.output_buffer_bytes.get() as usize;
+        // A tracking client may also be reading a large reply, so it gets the normal limit.
+        let limit = if is_invalidation { limit } else { limit.min(MAX_SUBSCRIBER_BYTES) };
+        if pipeline_ref.reply_bytes() > limit {
             self.node.context.stats.output_buffer_disconnections.add(1);
             client.kill();
         }
     }
 
-    /// Gives out what the shard wants done: peers, whose answers take longest, are sent theirs before a sync begins here, and clients their replies after that.
-    fn hand_out(&self, state: &mut State) {
+    /// Dispatches the shard's outputs. Peer messages take longest, so they are sent before the local sync
+    /// starts; client replies follow it.
+    fn dispatch_outputs(&self, state: &mut State) {
         let mut outputs = std::mem::take(&mut state.outputs);
         state.outbox.refresh(&self.node.peers, &self.node.context.stats);
         for output in outputs.drain(..) {
             match output {
                 Output::Send { to, message } if to == self.node.identity.node() => {
-                    // What a partition's leader has to tell the catalogue, which another worker of this node may hold, or what is held here for a
-                    // replica that has come to this node meanwhile.
+                    // A message for another worker of this node: a leader's report to the catalogue, or hints
+                    // for a replica that has since moved here.
                     let owner = self.node.owner(match &message {
                         Message::Causal { partition, .. } => *partition,
                         _ => CATALOGUE,
@@ -684,14 +700,14 @@ impl Worker {
                 Output::Persist(batch)
                     if batch.urgency == Urgency::Relaxed && state.log.write_now(&batch) =>
                 {
-                    state.written = batch.tells_written.then_some(batch.number);
+                    state.written = batch.notify_written.then_some(batch.number);
                 }
                 Output::Persist(batch) => state.jobs.push(Job::Persist(batch)),
                 Output::Fetch { partition, from, to, max_bytes } => {
                     state.jobs.push(Job::Fetch { partition, from, to, max_bytes });
                 }
                 Output::Snapshot(write) => state.jobs.push(Job::Snapshot(write)),
-                Output::Reply { id, reply, seen } => self.reply(state, id.0, reply, seen),
+                Output::Reply { id, reply, position } => self.reply(state, id.0, reply, position),
                 Output::Event(event) => {
                     state.roles_changed |= events::record(&event, &self.node.context.stats);
                     let may_have_missed = tracking::may_have_missed(&event);
@@ -700,15 +716,15 @@ impl Worker {
                             let placement = self.node.catalogue_changed(self.index, &catalogue, read_at);
                             placement.into_iter().for_each(|placement| self.set_placement(&placement));
                         }
-                        Event::GivenUp { partition } => self.node.context.cluster.clear_status(partition),
-                        Event::Happened(happened) => self.node.tell_happened(&happened),
+                        Event::Dropped { partition } => self.node.context.cluster.clear_status(partition),
+                        Event::KeyspaceEvents(events) => self.node.publish_keyspace_events(&events),
                         Event::Changed(mutation) => {
-                            self.node.tell(self.node.context.tracking.changed(&mutation));
+                            self.node.send_to_subscribers(self.node.context.tracking.changed(&mutation));
                         }
                         _ => {}
                     }
-                    if may_have_missed && self.node.context.telling.has_changes() {
-                        self.node.tell(self.node.context.tracking.forget_all());
+                    if may_have_missed && self.node.context.notification_filter.reports_changes() {
+                        self.node.send_to_subscribers(self.node.context.tracking.invalidate_all());
                     }
                 }
             }
@@ -718,8 +734,8 @@ impl Worker {
         state.log.push(&mut state.jobs);
     }
 
-    /// What was handed out for other workers goes to them.
-    fn send_off(&self, state: &mut State) {
+    /// Sends the buffered deliveries to the other workers.
+    fn flush_to_workers(&self, state: &mut State) {
         for (worker, batch) in state.for_workers.iter_mut().enumerate() {
             if !batch.requests.is_empty() {
                 batch.other.push(Delivery::Requests(std::mem::take(&mut batch.requests)));
@@ -731,15 +747,21 @@ impl Worker {
         }
     }
 
-    fn reply(&self, state: &mut State, id: u64, reply: Reply, seen: Option<(PartitionId, Seen)>) {
-        match state.askers.remove(id) {
-            Some(ReplyTo::Connection(asker)) => {
-                state.under_way.requests -= 1;
-                state.under_way.bytes -= asker.bytes;
+    fn reply(
+        &self,
+        state: &mut State,
+        id: u64,
+        reply: Reply,
+        position: Option<(PartitionId, SessionPosition)>,
+    ) {
+        match state.reply_targets.remove(id) {
+            Some(ReplyTo::Connection(target)) => {
+                state.in_flight.requests -= 1;
+                state.in_flight.bytes -= target.bytes;
                 let has_room = state.answered.len() < SENDS_PER_BATCH;
-                let mut pipeline = asker.pipeline.borrow_mut();
-                pipeline.seen.extend(seen);
-                let (outcome, sends) = pipeline.complete_in_batch(asker.place, asker.part, reply, has_room);
+                let mut pipeline = target.pipeline.borrow_mut();
+                pipeline.session_positions.extend(position);
+                let (outcome, sends) = pipeline.complete_in_batch(target.slot, target.part, reply, has_room);
                 match outcome {
                     Outcome::Done => {}
                     Outcome::Refused => self.node.context.stats.replies_refused.add(1),
@@ -747,18 +769,20 @@ impl Worker {
                 }
                 drop(pipeline);
                 if sends {
-                    state.answered.push(asker.pipeline);
+                    state.answered.push(target.pipeline);
                 }
             }
             Some(ReplyTo::Task(sender)) => drop(sender.send(reply)),
-            Some(ReplyTo::Worker { worker, id }) => state.for_workers[worker].replies.push((id, reply, seen)),
+            Some(ReplyTo::Worker { worker, id }) => {
+                state.for_workers[worker].replies.push((id, reply, position))
+            }
             None => tracing::error!(id, "a reply to a request that nobody made"),
         }
     }
 
-    /// Refreshes what other threads see of this worker's partitions.
+    /// Publishes the status of this worker's replicas to the cluster view, if that is due.
     fn publish(&self, state: &mut State, now: Time) {
-        let due = state.roles_changed || now.since(state.published) >= PUBLISH_EVERY;
+        let due = state.roles_changed || now.since(state.published) >= PUBLISH_INTERVAL;
         if state.dirty && due {
             self.node.context.cluster.set_status(state.shard.status(), now);
             self.node.context.cluster.set_hints(self.index, state.shard.hints());
@@ -770,7 +794,7 @@ impl Worker {
         }
     }
 
-    /// Lets `INFO` see this worker's partitions as they are now, not as they were a moment ago.
+    /// Publishes the status immediately, so that `INFO` is current.
     pub fn publish_now(&self) {
         let mut state = self.state.borrow_mut();
         if state.dirty {
@@ -784,13 +808,13 @@ impl Worker {
         }
     }
 
-    /// When a command that arrives now must have an answer.
+    /// The deadline for a command that arrives now.
     pub fn deadline(&self) -> Time {
         let timeout = Duration::from_millis(self.node.context.settings.request_timeout_ms.get());
         self.node.clock.time_of(Instant::now()) + timeout
     }
 
-    /// A peer's connection broke: a hint for every shard.
+    /// Notifies every shard that a peer's link broke.
     pub fn peer_lost(&self, node: NodeId) {
         for inbox in &self.node.inboxes {
             inbox.push(Delivery::Input(Input::PeerLost { node }));
@@ -798,7 +822,7 @@ impl Worker {
     }
 }
 
-/// Runs a task that the node cannot do without: a panic, of which the runtime would only end the task, fails the node.
+/// Runs an essential task. A panic fails the node, whereas the runtime would only end the task.
 pub async fn or_fail(node: Arc<Node>, task: impl Future<Output = ()>) {
     struct Guard(Arc<Node>);
     impl Drop for Guard {
@@ -813,17 +837,17 @@ pub async fn or_fail(node: Arc<Node>, task: impl Future<Output = ()>) {
 }
 
 fn readable(event: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: it is open for as long as it is owned, and what owns it is not changed.
+    // SAFETY: the descriptor stays open while the `OwnedFd` is owned, and the `OwnedFd` is never replaced.
     #[allow(unsafe_code)]
     unsafe { AsyncFd::register_with_interest(event, Interest::READABLE) }.map_err(io::Error::from)
 }
 
-fn keys_in_slot(shard: &Shard, partition: PartitionId, question: KeysInSlot) -> Value {
+fn keys_in_slot(shard: &Shard, partition: PartitionId, query: KeysInSlot) -> Value {
     let table = shard.table(partition);
-    match question.limit {
-        None => Value::Integer(table.map_or(0, |table| table.count_in_slot(question.slot) as i64)),
+    match query.limit {
+        None => Value::Integer(table.map_or(0, |table| table.count_in_slot(query.slot) as i64)),
         Some(limit) => {
-            let keys = table.map(|table| table.keys_in_slot(question.slot, limit)).unwrap_or_default();
+            let keys = table.map(|table| table.keys_in_slot(query.slot, limit)).unwrap_or_default();
             Value::Array(keys.into_iter().map(Value::Bulk).collect())
         }
     }
@@ -834,14 +858,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_held_up_for_ever_by_those_who_ask_for_more() {
-        let own = |requests, bytes| UnderWay { requests, bytes };
-        let calm = own(MOST_UNDER_WAY.requests - 1, MOST_UNDER_WAY.bytes - 1);
+    fn every_connection_gets_a_share_under_load() {
+        let own = |requests, bytes| InFlight { requests, bytes };
+        let calm = own(MAX_IN_FLIGHT.requests - 1, MAX_IN_FLIGHT.bytes - 1);
         assert!(calm.has_room_for(own(4000, 1 << 20), 10_000), "there is room");
-        let crowded = own(MOST_UNDER_WAY.requests, 0);
+        let crowded = own(MAX_IN_FLIGHT.requests, 0);
         assert!(crowded.has_room_for(own(3, 0), 1000) && !crowded.has_room_for(own(4, 0), 1000), "its share");
         assert!(crowded.has_room_for(own(0, 0), 1_000_000) && !crowded.has_room_for(own(1, 0), 1_000_000));
-        let full = own(1, MOST_UNDER_WAY.bytes);
+        let full = own(1, MAX_IN_FLIGHT.bytes);
         assert!(full.has_room_for(own(0, 0), 1_000_000_000) && !full.has_room_for(own(1, 1 << 20), 1000));
     }
 }

@@ -1,4 +1,4 @@
-//! Commands of every route, on every node.
+//! Commands of every routing kind, sent to every node.
 
 use consort_resp::Value;
 
@@ -6,7 +6,7 @@ use crate::support::client::bulk;
 use crate::support::{Cluster, eventually};
 
 #[test]
-fn every_node_takes_every_command() {
+fn every_node_serves_every_command() {
     let cluster = Cluster::start(3, "");
     let mut clients: Vec<_> = (0..3).map(|node| cluster.client(node)).collect();
     for round in 0..60 {
@@ -31,17 +31,17 @@ fn every_node_takes_every_command() {
     assert_eq!(clients[1].call("DBSIZE"), Value::Integer(0));
 }
 
-/// Two nodes have two workers and one has one: a partition's shard is another one's neighbour on each node.
+/// Two nodes have two workers and one has one, so partitions share shards differently from node to node.
 #[test]
-fn several_workers_serve_as_one() {
+fn multiple_workers_act_as_one_node() {
     let mut cluster = Cluster::prepare(3, "workers = 2\npartitions = 7");
     cluster.nodes[1].reconfigure("workers = 2", "workers = 1");
     for node in &mut cluster.nodes {
-        node.start(consort_server::Start::Bootstrap);
+        node.start(consort_server::StartMode::Bootstrap);
     }
     (0..3).for_each(|node| cluster.wait_until_serving(node));
     for node in 0..3 {
-        // Two connections: one on each worker.
+        // Two connections, one on each worker.
         let (mut one, mut other) = (cluster.client(node), cluster.client(node));
         let commands: Vec<String> = (0..200).map(|key| format!("SET {node}:{key} {key}")).collect();
         assert!(one.pipeline(&commands).iter().all(|reply| *reply == Value::OK));
@@ -53,14 +53,14 @@ fn several_workers_serve_as_one() {
 }
 
 #[test]
-fn pipelines_are_answered_in_order_and_reads_see_the_writes_before_them() {
+fn pipelines_keep_order_and_read_their_writes() {
     let cluster = Cluster::start(3, "");
     for node in 0..3 {
         let mut client = cluster.client(node);
         let mut commands = Vec::new();
         let mut expected = Vec::new();
         for number in 0..500 {
-            // Over many partitions, with commands that the server answers itself in between.
+            // Span many partitions, interleaved with commands that the server answers itself.
             let key = format!("p{node}:{}", number % 50);
             commands.push(format!("SET {key} {number}"));
             expected.push(Value::OK);
@@ -79,7 +79,7 @@ fn pipelines_are_answered_in_order_and_reads_see_the_writes_before_them() {
 }
 
 #[test]
-fn a_scan_over_all_partitions_finds_every_key_once() {
+fn scan_finds_every_key_once() {
     let cluster = Cluster::start(3, "");
     let mut client = cluster.client(1);
     let commands: Vec<String> = (0..300).map(|key| format!("SET scan:{key} x")).collect();
@@ -118,7 +118,7 @@ fn replies_can_be_switched_off() {
 }
 
 #[test]
-fn a_client_can_be_killed_and_others_go_on() {
+fn killing_a_client_does_not_affect_others() {
     let cluster = Cluster::start(1, "");
     let (mut victim, mut other) = (cluster.client(0), cluster.client(0));
     let Value::Integer(id) = victim.call("CLIENT ID") else { panic!("a number") };
@@ -132,7 +132,7 @@ fn a_client_can_be_killed_and_others_go_on() {
 }
 
 #[test]
-fn a_client_that_closes_its_half_gets_its_answers() {
+fn half_closed_client_gets_its_replies() {
     use std::io::Read;
     let cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
@@ -144,7 +144,7 @@ fn a_client_that_closes_its_half_gets_its_answers() {
 }
 
 #[test]
-fn a_command_with_a_token_runs_once() {
+fn command_with_a_token_runs_once() {
     let cluster = Cluster::start(3, "");
     for node in 0..3 {
         let reply = cluster.client(node).call("IDEMPOTENT token-1 INCR counter");
@@ -164,9 +164,9 @@ fn a_command_with_a_token_runs_once() {
     assert_eq!(client.call("WAIT 0 0"), Value::Integer(1), "a majority of three: one beside the leader");
 }
 
-/// A connection that has asked for slots is told who leads; one that has not is served wherever it asks.
+/// A connection that has asked for the slot map is redirected to the leader; any other is served by any node.
 #[test]
-fn who_knows_about_slots_is_redirected_and_nobody_else() {
+fn only_cluster_aware_clients_are_redirected() {
     let cluster = Cluster::start(3, "");
     let mut plain = cluster.client(0);
     assert_eq!(plain.call("SET key value"), Value::OK);
@@ -178,11 +178,11 @@ fn who_knows_about_slots_is_redirected_and_nobody_else() {
         };
         (0..3).map(ask).collect()
     };
-    // Leadership may still go to the node that is meant to lead.
-    let eventually_all = |prepare: &[&str], command: &str, so: &dyn Fn(&[Value]) -> bool| {
-        eventually(command, || so(&ask_all(prepare, command)).then_some(()));
+    // Leadership may still be moving to the preferred node.
+    let eventually_all = |prepare: &[&str], command: &str, holds: &dyn Fn(&[Value]) -> bool| {
+        eventually(command, || holds(&ask_all(prepare, command)).then_some(()));
     };
-    // Who leads is the only one that serves, and the others say so.
+    // Only the leader serves; the others redirect to it.
     eventually("one node that leads", || {
         let replies = ask_all(&["CLUSTER SLOTS"], "SET key value");
         let leader = replies.iter().position(|reply| *reply == Value::OK)?;
@@ -202,10 +202,10 @@ fn who_knows_about_slots_is_redirected_and_nobody_else() {
     for aware in ["CLUSTER SHARDS", "READWRITE", "ASKING"] {
         eventually_all(&[aware], "GET key", &two_moved);
     }
-    // Replicas serve reads for who asks for that, but no writes.
+    // After `READONLY`, replicas serve reads but not writes.
     eventually_all(&["READONLY"], "GET key", &three_values);
     eventually_all(&["READONLY"], "SET key value", &two_moved);
-    // What is about more than one key's slot is served everywhere.
+    // Commands that are not bound to one slot are served everywhere.
     for command in ["MGET key other", "RANDOMKEY", "DBSIZE", "SCAN 0"] {
         eventually_all(&["CLUSTER SLOTS"], command, &|replies| replies.iter().all(|reply| !reply.is_error()));
     }
@@ -217,7 +217,8 @@ fn who_knows_about_slots_is_redirected_and_nobody_else() {
 
     eventually_all(&[], "GET key", &three_values);
     eventually_all(&["CONFIG SET cluster-redirect always"], "SET key value", &two_moved);
-    // Clients that read from replicas do not say READONLY to a node that leads something, and here all do.
+    // Clients that read from replicas do not send `READONLY` to a node that leads anything, and here every
+    // node does.
     eventually_all(&[], "GET key", &three_values);
     eventually_all(&["CLUSTER SLOTS", "CONFIG SET cluster-redirect never"], "GET key", &three_values);
     let error = plain.call("CONFIG SET cluster-redirect sometimes");

@@ -1,7 +1,7 @@
 //! Commands that cluster clients send to one node or to all primaries: scripts, functions and scans.
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements};
 use crate::support::{Client, Cluster, eventually};
@@ -53,7 +53,7 @@ fn a_script_sent_to_one_node_runs_on_all_until_it_is_flushed() {
 }
 
 #[test]
-fn a_loaded_script_survives_a_failover_and_the_loss_of_all_nodes_that_were_told() {
+fn loaded_script_survives_the_loss_of_every_node_that_received_it() {
     let mut cluster = Cluster::start(3, SLOW_ELECTIONS);
     let [(used, used_digest), (unused, unused_digest)] = [script(1), script(2)];
     assert_eq!(cluster.client(0).call(&format!("SCRIPT LOAD {used}")), bulk(&used_digest));
@@ -68,7 +68,7 @@ fn a_loaded_script_survives_a_failover_and_the_loss_of_all_nodes_that_were_told(
     };
     runs(&mut cluster.client(1));
 
-    cluster.nodes[0].start(Start::Normal);
+    cluster.nodes[0].start(StartMode::Normal);
     let joined = cluster.add(SLOW_ELECTIONS);
     cluster.join(joined, 1);
     for node in [0, joined] {
@@ -84,7 +84,7 @@ fn a_loaded_script_survives_a_failover_and_the_loss_of_all_nodes_that_were_told(
     assert_eq!(exists, Value::Array(vec![Value::Integer(1)]));
 }
 
-/// The previous release closes a peer link on which it gets a frame that it does not know.
+/// The previous release closes a peer link when it receives an unknown frame.
 #[test]
 fn scripts_are_shared_only_after_the_upgrade_is_finalized() {
     let cluster = Cluster::start_unfinalized(3, SLOW_ELECTIONS);
@@ -102,11 +102,11 @@ fn a_function_command_succeeds_once_on_every_node() {
     let library = |result: u8| {
         format!("#!lua name=lib\nredis.register_function('f', function() return {result} end)").into_bytes()
     };
-    let in_turn = |words: &[&[u8]]| [0, 1, 2].map(|node| cluster.client(node).call_of(words));
+    let in_turn = |words: &[&[u8]]| [0, 1, 2].map(|node| cluster.client(node).call_args(words));
     let at_once = |words: &[&[u8]]| {
         let clients = [0, 1, 2].map(|node| cluster.client(node));
         std::thread::scope(|scope| {
-            let calls = clients.map(|mut client| scope.spawn(move || client.call_of(words)));
+            let calls = clients.map(|mut client| scope.spawn(move || client.call_args(words)));
             calls.map(|call| call.join().expect("a reply"))
         })
     };
@@ -125,15 +125,15 @@ fn a_function_command_succeeds_once_on_every_node() {
         assert_eq!(broadcast(&restore), exists());
         assert_eq!(broadcast(&[b"FUNCTION", b"FLUSH"]), all(Value::OK));
     }
-    // Another text under the same name is no repetition.
-    assert_eq!(cluster.client(0).call_of(&[b"FUNCTION", b"LOAD", &library(1)]), bulk("lib"));
+    // A different text under the same name is not a repeat.
+    assert_eq!(cluster.client(0).call_args(&[b"FUNCTION", b"LOAD", &library(1)]), bulk("lib"));
     assert_eq!(in_turn(&[b"FUNCTION", b"LOAD", &library(2)]), exists());
 }
 
 fn scan(client: &mut Client) -> Vec<Value> {
     let (mut cursor, mut keys) = (bytes::Bytes::from("0"), Vec::new());
     loop {
-        let page = client.call_of(&[b"SCAN", &cursor, b"COUNT", b"7"]);
+        let page = client.call_args(&[b"SCAN", &cursor, b"COUNT", b"7"]);
         let [Value::Bulk(next), found] = elements(&page) else { panic!("{page:?}") };
         keys.extend_from_slice(elements(found));
         if next == "0" {
@@ -144,7 +144,7 @@ fn scan(client: &mut Client) -> Vec<Value> {
 }
 
 #[test]
-fn with_node_scope_the_primaries_report_every_key_once() {
+fn node_scope_reports_every_key_once() {
     let cluster = Cluster::start(3, &format!("scan_scope = \"node\"\n{SLOW_ELECTIONS}"));
     let mut clients = [0, 1, 2].map(|node| cluster.client(node));
     for keyspace in

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field};
 use crate::support::{Client, Cluster, eventually, request};
@@ -43,7 +43,7 @@ impl Rig {
             fs::write(&path, [0; 56]).expect("the control file can be written");
             controls.push(File::options().write(true).open(&path).expect("the control file opens"));
             node.environment = vec![("LD_PRELOAD", library.clone()), ("VERIFY_FAULTS", path)];
-            node.start(Start::Bootstrap);
+            node.start(StartMode::Bootstrap);
         }
         (0..3).for_each(|node| cluster.wait_until_serving(node));
         Rig { cluster, controls }
@@ -65,8 +65,8 @@ impl Rig {
 
     fn wait_for_alarm(&self, expected: bool) {
         for node in 0..3 {
-            let is_so = || self.info(node, "clock_skew_alarm") == i64::from(expected);
-            eventually("the skew alarm to change", || is_so().then_some(()));
+            let has_changed = || self.info(node, "clock_skew_alarm") == i64::from(expected);
+            eventually("the skew alarm to change", || has_changed().then_some(()));
         }
     }
 
@@ -86,20 +86,20 @@ impl Rig {
 }
 
 /// Repeats a command until it succeeds.
-fn done(client: &mut Client, command: &str) -> Value {
+fn call_until_ok(client: &mut Client, command: &str) -> Value {
     eventually(command, || Some(client.call(command)).filter(|reply| !reply.is_error()))
 }
 
 #[test]
-fn replication_goes_on_after_two_of_three_clocks_were_ahead() {
+fn replication_continues_after_two_of_three_clocks_were_ahead() {
     let mut rig = Rig::start("");
     let mut client = rig.cluster.client(0);
-    done(&mut client, "KEYSPACE CREATE m: STRATEGY multi-primary");
-    done(&mut client, "KEYSPACE CREATE l: STRATEGY leaderless");
+    call_until_ok(&mut client, "KEYSPACE CREATE m: STRATEGY multi-primary");
+    call_until_ok(&mut client, "KEYSPACE CREATE l: STRATEGY leaderless");
     let write_everywhere = |rig: &Rig, round: &str| {
         for (writer, key) in (0..3).flat_map(|writer| [(writer, "m:k"), (writer, "l:k")]) {
             let value = format!("{round}{writer}");
-            done(&mut rig.cluster.client(writer), &format!("SET {key} {value}"));
+            call_until_ok(&mut rig.cluster.client(writer), &format!("SET {key} {value}"));
             for reader in 0..3 {
                 let mut client = rig.cluster.client(reader);
                 let has_it = || (client.call(&format!("GET {key}")) == bulk(&value)).then_some(());
@@ -112,29 +112,29 @@ fn replication_goes_on_after_two_of_three_clocks_were_ahead() {
     rig.wait_for_alarm(true);
     // The third node misses these writes until the clocks are right again.
     rig.cluster.nodes[2].kill();
-    done(&mut client, "SET m:k future");
-    done(&mut client, "SET l:k future");
+    call_until_ok(&mut client, "SET m:k future");
+    call_until_ok(&mut client, "SET l:k future");
     (0..2).for_each(|node| rig.set(node, Control::WallClock, 0));
     rig.wait_until_timestamps_are_ahead(0);
-    rig.cluster.nodes[2].start(Start::Normal);
+    rig.cluster.nodes[2].start(StartMode::Normal);
     rig.wait_until_timestamps_are_ahead(2);
     rig.wait_for_alarm(false);
     write_everywhere(&rig, "after");
 }
 
 #[test]
-fn a_leader_with_a_wrong_clock_raises_the_alarm_and_expires_nothing() {
+fn leader_with_a_wrong_clock_raises_the_alarm_and_expires_nothing() {
     let rig = Rig::start("");
     let leader = rig.leader();
     let mut client = rig.cluster.client(leader);
-    done(&mut client, "SET key value EX 3600");
+    call_until_ok(&mut client, "SET key value EX 3600");
     rig.set(leader, Control::WallClock, HOURS_8_MS);
     rig.wait_for_alarm(true);
     assert!((rig.info(leader, "clock_correction_ms") + HOURS_8_MS).abs() < 60_000);
-    assert_eq!(done(&mut client, "GET key"), bulk("value"));
+    assert_eq!(call_until_ok(&mut client, "GET key"), bulk("value"));
     rig.set(leader, Control::WallClock, 0);
     rig.wait_for_alarm(false);
-    assert_eq!(done(&mut client, "GET key"), bulk("value"));
+    assert_eq!(call_until_ok(&mut client, "GET key"), bulk("value"));
 }
 
 /// Stops the leader, lets the others overwrite a key, and resumes the leader with its clock held back by
@@ -146,28 +146,28 @@ fn resumed_leader_answers_no_stale_read(extra: &str, control: Control) {
     let leader = rig.leader();
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     let mut client = rig.cluster.client(leader);
-    done(&mut client, "SET key old");
-    assert_eq!(done(&mut client, "GET key"), bulk("old"));
-    done(&mut client, &format!("CONSORT FAULT CUT n{} n{}", others[0], others[1]));
+    call_until_ok(&mut client, "SET key old");
+    assert_eq!(call_until_ok(&mut client, "GET key"), bulk("old"));
+    call_until_ok(&mut client, &format!("CONSORT FAULT CUT n{} n{}", others[0], others[1]));
     rig.cluster.nodes[leader].pause();
-    // The signal takes a moment, and the clock must not be held back for longer than the process stood.
+    // The signal takes a moment, and the clock must not be held back for longer than the process was stopped.
     std::thread::sleep(Duration::from_millis(100));
     let stopped_at = Instant::now();
-    done(&mut rig.cluster.client(others[0]), "SET key new");
+    call_until_ok(&mut rig.cluster.client(others[0]), "SET key new");
     client.send(&request("GET key")).expect("the socket takes it");
     rig.set(leader, control, stopped_at.elapsed().as_millis() as i64);
-    rig.cluster.nodes[leader].go_on();
+    rig.cluster.nodes[leader].resume();
     std::thread::sleep(Duration::from_millis(300));
-    done(&mut rig.cluster.client(leader), "CONSORT FAULT HEAL");
+    call_until_ok(&mut rig.cluster.client(leader), "CONSORT FAULT HEAL");
     assert_ne!(client.read().expect("an answer"), bulk("old"));
 }
 
 #[test]
-fn a_lease_expires_while_the_machine_is_suspended() {
+fn lease_expires_while_the_machine_is_suspended() {
     resumed_leader_answers_no_stale_read("", Control::Suspended);
 }
 
 #[test]
-fn without_leases_a_paused_virtual_machine_answers_no_stale_read() {
+fn paused_vm_serves_no_stale_read_without_leases() {
     resumed_leader_answers_no_stale_read("[reads]\nleases = \"no\"", Control::Paused);
 }

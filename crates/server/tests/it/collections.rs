@@ -1,15 +1,15 @@
-//! Hashes, lists, sets and sorted sets over nodes, and commands that wait for them.
+//! Hashes, lists, sets and sorted sets across nodes, and blocking commands.
 
 use std::time::{Duration, Instant};
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::{Client, bulk, elements};
 use crate::support::{Cluster, eventually};
 
-/// What is asked of each prefix, and what it says, wherever and whenever it is asked.
-fn questions(prefix: &str) -> Vec<(String, Value)> {
+/// Queries for a prefix and their expected replies, on any node and at any time.
+fn queries(prefix: &str) -> Vec<(String, Value)> {
     let pair = |one: &str, other: &str| [bulk(one), bulk(other)];
     let members: Vec<Value> = (0..500).map(|number| bulk(&format!("m{number}"))).collect();
     vec![
@@ -38,21 +38,21 @@ fn fill(client: &mut Client, prefix: &str) {
     client.call(&format!("ZADD {prefix}z{}", many(500, &|number| format!("{number} m{number}"))));
 }
 
-fn ask_all(cluster: &Cluster, prefixes: &[&str], when: &str) {
+fn check_all(cluster: &Cluster, prefixes: &[&str], when: &str) {
     for node in 0..cluster.nodes.len() {
         let mut client = cluster.client(node);
         for prefix in prefixes {
-            for (question, answer) in questions(prefix) {
-                let said =
-                    eventually(&question, || Some(client.call(&question)).filter(|said| !said.is_error()));
-                assert_eq!(said, answer, "{question} at node {node} {when}");
+            for (query, expected) in queries(prefix) {
+                let reply =
+                    eventually(&query, || Some(client.call(&query)).filter(|reply| !reply.is_error()));
+                assert_eq!(reply, expected, "{query} at node {node} {when}");
             }
         }
     }
 }
 
 #[test]
-fn collections_are_what_they_were_on_every_node_and_after_all_died() {
+fn collections_match_on_every_node_and_survive_a_full_crash() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(1);
     for keyspace in ["p: STRATEGY primary-replica ACK async", "q: STRATEGY primary-replica ACK sync"] {
@@ -68,16 +68,16 @@ fn collections_are_what_they_were_on_every_node_and_after_all_died() {
         });
         fill(&mut client, prefix);
     }
-    ask_all(&cluster, &prefixes, "at first");
+    check_all(&cluster, &prefixes, "at first");
     for node in &mut cluster.nodes {
         node.kill();
     }
     for node in &mut cluster.nodes {
-        node.start(Start::Normal);
+        node.start(StartMode::Normal);
     }
     (0..3).for_each(|node| cluster.wait_until_serving(node));
-    ask_all(&cluster, &prefixes, "after all died");
-    // RESP3 has types of its own for them, from any node.
+    check_all(&cluster, &prefixes, "after all died");
+    // RESP3 uses its own types for collections, on any node.
     for node in 0..3 {
         let mut client = cluster.client(node);
         client.call("HELLO 3");
@@ -96,8 +96,8 @@ fn collections_are_what_they_were_on_every_node_and_after_all_died() {
     assert_eq!(elements(&client.call("EXEC"))[0], flat, "flat in RESP2, in a transaction, too");
 }
 
-/// Waits until so many clients of a node wait.
-pub fn until_blocked(cluster: &Cluster, node: usize, count: usize) {
+/// Waits until `count` clients of a node are blocked.
+pub fn wait_until_blocked(cluster: &Cluster, node: usize, count: usize) {
     let mut client = cluster.client(node);
     eventually("clients wait", || {
         let Value::Bulk(list) = client.call("CLIENT LIST") else { panic!("a list") };
@@ -107,19 +107,19 @@ pub fn until_blocked(cluster: &Cluster, node: usize, count: usize) {
 }
 
 #[test]
-fn who_waits_gets_what_comes() {
+fn blocked_clients_receive_pushed_elements() {
     let cluster = Cluster::start(3, "");
     let mut pusher = cluster.client(0);
     let popped = |value: &str| Value::Array(vec![bulk("q"), bulk(value)]);
     let crossing = consort_data::errors::CROSS_SLOT;
     assert_eq!(pusher.call("BLPOP other q 0"), crossing);
-    // One after another, on different nodes: who came first is served first.
+    // Clients that block one after another on different nodes are served in that order.
     let mut waiting: Vec<Client> = Vec::new();
     for number in 0..3 {
         let mut client = cluster.client(number);
         client.send(&crate::support::request("BLPOP q 0")).unwrap();
-        until_blocked(&cluster, number, 1);
-        // Nothing says when the leader has heard of it: a moment is far more than it takes.
+        wait_until_blocked(&cluster, number, 1);
+        // Registration at the leader is not observable, so allow far more time than it takes.
         std::thread::sleep(Duration::from_millis(300));
         waiting.push(client);
     }
@@ -129,60 +129,61 @@ fn who_waits_gets_what_comes() {
     }
     assert_eq!(pusher.call("EXISTS q"), Value::Integer(0));
 
-    // What is there is taken at once; time passes; and what stands behind a waiting command waits, too.
+    // An available element is returned at once, timeouts expire, and pipelined commands wait behind a blocked
+    // one.
     pusher.call("RPUSH q one");
     let mut client = cluster.client(2);
     assert_eq!(client.call("BRPOP q 0"), popped("one"));
-    let begun = Instant::now();
+    let started = Instant::now();
     assert_eq!(client.call("BLPOP q 0.2"), Value::NullArray);
-    assert!(begun.elapsed() >= Duration::from_millis(200), "not before its time");
+    assert!(started.elapsed() >= Duration::from_millis(200), "not before its time");
     client.send(&crate::support::request("BLMOVE q {q}target LEFT RIGHT 0")).unwrap();
     client.send(&crate::support::request("LLEN {q}target")).unwrap();
-    until_blocked(&cluster, 2, 1);
+    wait_until_blocked(&cluster, 2, 1);
     pusher.call("LPUSH q two");
     assert_eq!(client.read().unwrap(), bulk("two"));
     assert_eq!(client.read().unwrap(), Value::Integer(1));
 }
 
-/// They come in one piece, so that the command that waits is held until the write before it is answered.
+/// The commands arrive together, so the blocking one is held until the write before it is answered.
 #[test]
-fn what_stands_behind_a_command_that_waits_is_not_done_before_it() {
+fn pipelined_command_waits_behind_a_blocking_one() {
     let cluster = Cluster::start(3, "");
     let mut other = cluster.client(1);
     let created = "KEYSPACE CREATE p: STRATEGY primary-replica ACK async";
     eventually("the keyspace", || (other.call(created) == Value::OK).then_some(()));
     eventually("its primaries", || (other.call("SET p:before 1") == Value::OK).then_some(()));
-    for (waits, answer) in [("BLPOP nothing 1", Value::NullArray), ("WAIT 9 1000", Value::Integer(2))] {
+    for (blocking, expected) in [("BLPOP nothing 1", Value::NullArray), ("WAIT 9 1000", Value::Integer(2))] {
         assert!(matches!(other.call("DEL after"), Value::Integer(_)));
         let mut client = cluster.client(0);
-        let commands = ["SET p:before 2", waits, "SET after 1"].map(crate::support::request).concat();
+        let commands = ["SET p:before 2", blocking, "SET after 1"].map(crate::support::request).concat();
         client.send(&commands).unwrap();
         assert_eq!(client.read().unwrap(), Value::OK);
         std::thread::sleep(Duration::from_millis(200));
-        assert_eq!(other.call("GET after"), Value::Null, "{waits}");
-        assert_eq!((client.read().unwrap(), client.read().unwrap()), (answer, Value::OK));
+        assert_eq!(other.call("GET after"), Value::Null, "{blocking}");
+        assert_eq!((client.read().unwrap(), client.read().unwrap()), (expected, Value::OK));
         assert_eq!(other.call("GET after"), bulk("1"));
     }
 }
 
 #[test]
-fn nothing_is_lost_by_who_waited_and_went() {
+fn disconnected_blocked_client_loses_no_element() {
     let mut cluster = Cluster::start(3, "");
     let mut pusher = cluster.client(0);
     let ask = crate::support::request("BZPOPMIN z 0");
     for node in 0..3 {
         let mut client = cluster.client(node);
         client.send(&ask).unwrap();
-        until_blocked(&cluster, node, 1);
+        wait_until_blocked(&cluster, node, 1);
         drop(client);
-        until_blocked(&cluster, node, 0);
+        wait_until_blocked(&cluster, node, 0);
     }
     pusher.call("ZADD z 1 a");
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!(pusher.call("ZCARD z"), Value::Integer(1), "those who waited are gone");
     assert_eq!(cluster.client(1).call("BZPOPMIN z 0"), Value::Array(["z", "a", "1"].map(bulk).into()));
 
-    // CLIENT UNBLOCK, as if the time were over or with an error.
+    // `CLIENT UNBLOCK`, as a timeout or with an error.
     for (how, expected) in [
         ("", Value::NullArray),
         (" ERROR", Value::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into())),
@@ -190,16 +191,16 @@ fn nothing_is_lost_by_who_waited_and_went() {
         let mut client = cluster.client(0);
         let Value::Integer(id) = client.call("CLIENT ID") else { panic!("a number") };
         client.send(&ask).unwrap();
-        until_blocked(&cluster, 0, 1);
+        wait_until_blocked(&cluster, 0, 1);
         assert_eq!(pusher.call(&format!("CLIENT UNBLOCK {id}{how}")), Value::Integer(1));
         assert_eq!(client.read().unwrap(), expected);
         assert_eq!(pusher.call(&format!("CLIENT UNBLOCK {id}")), Value::Integer(0));
     }
 
-    // Whoever leads dies: who waits elsewhere is served by the next one.
+    // If the leader dies, a client blocked on another node is served by the next leader.
     let mut client = cluster.client(0);
     client.send(&ask).unwrap();
-    until_blocked(&cluster, 0, 1);
+    wait_until_blocked(&cluster, 0, 1);
     cluster.nodes[2].kill();
     eventually("somebody takes the write", || {
         matches!(pusher.call("ZADD z 1 b"), Value::Integer(_)).then_some(())

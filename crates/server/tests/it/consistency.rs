@@ -1,4 +1,4 @@
-//! `CLIENT CONSISTENCY` and `READ`: how fresh reads are, and what becomes of them when others are gone.
+//! `CLIENT CONSISTENCY` and `READ`: how fresh reads are, and how they behave when other nodes are down.
 
 use std::time::{Duration, Instant};
 
@@ -7,8 +7,8 @@ use consort_resp::Value;
 use crate::support::client::{bulk, elements, field};
 use crate::support::{Client, Cluster, eventually};
 
-/// A connection whose reads are at that level.
-fn at(cluster: &Cluster, node: usize, level: &str) -> Client {
+/// Opens a connection with the given consistency level.
+fn client_at_level(cluster: &Cluster, node: usize, level: &str) -> Client {
     let mut client = cluster.client(node);
     assert_eq!(client.call(&format!("CLIENT CONSISTENCY {level}")), Value::OK);
     assert_eq!(client.call("CLIENT CONSISTENCY"), bulk(level));
@@ -22,7 +22,7 @@ fn error_of(reply: &Value) -> String {
     }
 }
 
-fn done(client: &mut Client, command: &str) -> Value {
+fn call_until_ok(client: &mut Client, command: &str) -> Value {
     eventually(command, || Some(client.call(command)).filter(|reply| !reply.is_error()))
 }
 
@@ -33,7 +33,7 @@ fn token(client: &mut Client) -> String {
     }
 }
 
-/// The keyspaces that the tests use, by prefix.
+/// The prefixes and options of the ordered keyspaces under test.
 const ORDERED: [(&str, &str); 3] =
     [("", ""), ("p:", "STRATEGY primary-replica ACK sync"), ("w:", "STRATEGY primary-replica ACK async")];
 
@@ -46,27 +46,28 @@ fn create(cluster: &Cluster) {
             });
         }
         for node in 0..cluster.nodes.len() {
-            done(&mut cluster.client(node), &format!("SET {prefix}ready{node} 1"));
+            call_until_ok(&mut cluster.client(node), &format!("SET {prefix}ready{node} 1"));
         }
     }
 }
 
 #[test]
-fn with_the_others_gone_each_level_does_what_it_says() {
+fn each_level_keeps_its_promise_without_a_majority() {
     let mut cluster = Cluster::start(3, "");
     create(&cluster);
     let mut writer = cluster.client(0);
     let levels = ["strong", "bounded 300", "session", "eventual"];
     for (prefix, _) in ORDERED {
-        done(&mut writer, &format!("SET {prefix}key first"));
-        // Until its replica has caught up this node passes reads on, and their answers say nothing of what it holds.
+        call_until_ok(&mut writer, &format!("SET {prefix}key first"));
+        // Until its replica has caught up, the node forwards reads, so their replies prove nothing about its
+        // own data.
         cluster.wait_until_caught_up(2);
-        let mut readers = levels.map(|level| at(&cluster, 2, level));
+        let mut readers = levels.map(|level| client_at_level(&cluster, 2, level));
         for (reader, level) in readers.iter_mut().zip(levels) {
             eventually(level, || (reader.call(&format!("GET {prefix}key")) == bulk("first")).then_some(()));
         }
     }
-    let mut readers = levels.map(|level| at(&cluster, 2, level));
+    let mut readers = levels.map(|level| client_at_level(&cluster, 2, level));
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     std::thread::sleep(Duration::from_millis(400));
@@ -79,24 +80,24 @@ fn with_the_others_gone_each_level_does_what_it_says() {
             session.pipeline(&[format!("GET {key}"), format!("STRLEN {key}"), format!("EXISTS {key}")]),
             [bulk("first"), Value::Integer(5), Value::Integer(1)]
         );
-        let asked = Instant::now();
+        let started = Instant::now();
         let refused = error_of(&bounded.call(&format!("GET {key}")));
         assert!(refused.starts_with("STALE no replica"), "{key}: {refused}");
-        assert!(asked.elapsed() >= Duration::from_millis(250), "it waits for as long as it may");
+        assert!(started.elapsed() >= Duration::from_millis(250), "it waits for as long as it may");
         let refused = error_of(&strong.call(&format!("GET {key}")));
         assert!(refused.starts_with("CLUSTERDOWN") || refused.starts_with("TIMEOUT"), "{key}: {refused}");
     }
 }
 
 #[test]
-fn a_session_sees_its_own_writes_wherever_it_goes() {
+fn session_reads_its_writes_on_any_node() {
     let cluster = Cluster::start(3, "");
     create(&cluster);
     for (prefix, _) in ORDERED {
         let mut carried = String::new();
         let mut highest = 0;
         for round in 0..120_i64 {
-            // The level is said before or after the write, or the write is of a connection without one.
+            // The level is set either before or after the write.
             let mut client = cluster.client(round as usize % 3);
             if !carried.is_empty() {
                 assert_eq!(client.call(&format!("CLIENT SESSION RESUME {carried}")), Value::OK);
@@ -105,7 +106,7 @@ fn a_session_sees_its_own_writes_wherever_it_goes() {
             if round % 2 == 0 {
                 client.call(&format!("CLIENT CONSISTENCY {level}"));
             }
-            let Value::Integer(written) = done(&mut client, &format!("INCR {prefix}sum")) else {
+            let Value::Integer(written) = call_until_ok(&mut client, &format!("INCR {prefix}sum")) else {
                 panic!("a number")
             };
             assert!(written > highest);
@@ -113,7 +114,7 @@ fn a_session_sees_its_own_writes_wherever_it_goes() {
             client.call(&format!("CLIENT CONSISTENCY {level}"));
             assert_eq!(client.call(&format!("GET {prefix}sum")), bulk(&highest.to_string()));
             carried = token(&mut client);
-            let mut other = at(&cluster, (round as usize + 1) % 3, level);
+            let mut other = client_at_level(&cluster, (round as usize + 1) % 3, level);
             assert_eq!(other.call(&format!("CLIENT SESSION RESUME {carried}")), Value::OK);
             let seen = other.pipeline(&[format!("GET {prefix}sum"), format!("GET {prefix}sum")]);
             assert_eq!(seen, [bulk(&highest.to_string()), bulk(&highest.to_string())], "round {round}");
@@ -121,16 +122,16 @@ fn a_session_sees_its_own_writes_wherever_it_goes() {
     }
 }
 
-/// What it popped by waiting, or wrote at another level, nobody has told it the index of.
+/// Blocking pops and writes at another level do not report a session position.
 #[test]
-fn a_session_sees_what_it_did_without_being_told() {
+fn session_reads_writes_that_reported_no_position() {
     let cluster = Cluster::start(3, "");
     create(&cluster);
     for (prefix, _) in ORDERED {
-        let mut clients = [0, 1, 2].map(|node| at(&cluster, node, "session"));
+        let mut clients = [0, 1, 2].map(|node| client_at_level(&cluster, node, "session"));
         for round in 0..200 {
             let (client, queue) = (&mut clients[round % 3], format!("{prefix}queue{round}"));
-            done(client, &format!("RPUSH {queue} a"));
+            call_until_ok(client, &format!("RPUSH {queue} a"));
             assert_eq!(client.call(&format!("BLPOP {queue} 1")), Value::Array(vec![bulk(&queue), bulk("a")]));
             assert_eq!(client.call(&format!("LLEN {queue}")), Value::Integer(0), "round {round}");
             let key = format!("{prefix}level{round}");
@@ -147,18 +148,18 @@ fn a_session_sees_what_it_did_without_being_told() {
     }
 }
 
-/// Commands of one pipeline take effect in their order, whichever replica answers the reads.
+/// A pipeline's commands take effect in order, whichever replica serves the reads.
 #[test]
-fn reads_and_writes_of_a_pipeline_keep_their_order() {
+fn pipelined_reads_and_writes_keep_their_order() {
     let cluster = Cluster::start(3, "");
     create(&cluster);
     for (prefix, _) in ORDERED {
         for (node, level) in
             (0..3).flat_map(|node| ["session", "eventual", "bounded 50"].map(|level| (node, level)))
         {
-            let mut client = at(&cluster, node, level);
+            let mut client = client_at_level(&cluster, node, level);
             let key = format!("{prefix}pipe{node}");
-            done(&mut client, &format!("SET {key} 0"));
+            call_until_ok(&mut client, &format!("SET {key} 0"));
             for round in 1..=40 {
                 let commands = [
                     format!("SET {key} {round}"),
@@ -169,7 +170,7 @@ fn reads_and_writes_of_a_pipeline_keep_their_order() {
                     "PING".to_owned(),
                     format!("SET {key} {round}"),
                 ];
-                let said = client.pipeline(&commands);
+                let response = client.pipeline(&commands);
                 let longer = format!("{round}!");
                 let expected = [
                     Value::OK,
@@ -180,34 +181,34 @@ fn reads_and_writes_of_a_pipeline_keep_their_order() {
                     Value::Simple("PONG".into()),
                     Value::OK,
                 ];
-                assert_eq!(said, expected, "{level} at node {node}");
+                assert_eq!(response, expected, "{level} at node {node}");
             }
         }
     }
 }
 
 #[test]
-fn a_keyspace_says_how_its_reads_are_and_what_cannot_be_is_refused() {
+fn keyspace_sets_the_read_level_and_refuses_unsupported_ones() {
     let cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
     let level_of = |client: &mut Client, prefix: &str| {
         field(&client.call(&format!("KEYSPACE INFO {prefix}")), "read").clone()
     };
-    done(&mut client, "KEYSPACE CREATE s: STRATEGY raft READ eventual");
+    call_until_ok(&mut client, "KEYSPACE CREATE s: STRATEGY raft READ eventual");
     assert_eq!(level_of(&mut client, "s:"), bulk("eventual"));
-    done(&mut client, "KEYSPACE ALTER s: READ bounded 250");
+    call_until_ok(&mut client, "KEYSPACE ALTER s: READ bounded 250");
     assert_eq!(level_of(&mut client, "s:"), bulk("bounded 250"));
-    done(&mut client, "KEYSPACE ALTER s: READ default");
+    call_until_ok(&mut client, "KEYSPACE ALTER s: READ default");
     assert_eq!(level_of(&mut client, "s:"), bulk("strong"));
-    done(&mut client, "KEYSPACE ALTER s: READ session");
-    done(&mut client, "SET s:key 1");
+    call_until_ok(&mut client, "KEYSPACE ALTER s: READ session");
+    call_until_ok(&mut client, "SET s:key 1");
     assert_eq!(client.call("GET s:key"), bulk("1"), "its own write");
 
-    done(&mut client, "KEYSPACE CREATE m: STRATEGY multi-primary");
-    done(&mut client, "KEYSPACE CREATE l: STRATEGY leaderless");
-    done(&mut client, "KEYSPACE CREATE h: STRATEGY leaderless SLOPPY yes");
+    call_until_ok(&mut client, "KEYSPACE CREATE m: STRATEGY multi-primary");
+    call_until_ok(&mut client, "KEYSPACE CREATE l: STRATEGY leaderless");
+    call_until_ok(&mut client, "KEYSPACE CREATE h: STRATEGY leaderless SLOPPY yes");
     for prefix in ["m:", "l:", "h:"] {
-        done(&mut client, &format!("SET {prefix}key 1"));
+        call_until_ok(&mut client, &format!("SET {prefix}key 1"));
     }
     for (level, prefix, refusal) in [
         ("strong", "m:", "ERR a multi-primary keyspace has no strong reads"),
@@ -215,25 +216,25 @@ fn a_keyspace_says_how_its_reads_are_and_what_cannot_be_is_refused() {
         ("strong", "l:", "ERR a leaderless keyspace has no strong reads"),
         ("bounded 50", "h:", "ERR a leaderless keyspace with SLOPPY yes has no bound"),
     ] {
-        let mut reader = at(&cluster, 1, level);
-        let said = error_of(&reader.call(&format!("GET {prefix}key")));
-        assert!(said.starts_with(refusal) && said.contains("session, eventual"), "{said}");
-        done(&mut reader, "MULTI");
-        done(&mut reader, &format!("GET {prefix}key"));
-        assert_eq!(error_of(&reader.call("EXEC")), said, "in a transaction, too");
-        let said = error_of(&client.call(&format!("KEYSPACE ALTER {prefix} READ {level}")));
-        assert!(said.starts_with(refusal), "{said}");
+        let mut reader = client_at_level(&cluster, 1, level);
+        let response = error_of(&reader.call(&format!("GET {prefix}key")));
+        assert!(response.starts_with(refusal) && response.contains("session, eventual"), "{response}");
+        call_until_ok(&mut reader, "MULTI");
+        call_until_ok(&mut reader, &format!("GET {prefix}key"));
+        assert_eq!(error_of(&reader.call("EXEC")), response, "in a transaction, too");
+        let response = error_of(&client.call(&format!("KEYSPACE ALTER {prefix} READ {level}")));
+        assert!(response.starts_with(refusal), "{response}");
     }
-    // Who names no key is not to be refused for a keyspace that somebody else has made.
+    // A command without keys must not be refused because of an unrelated keyspace.
     for level in ["strong", "bounded 200"] {
-        let mut reader = at(&cluster, 1, level);
+        let mut reader = client_at_level(&cluster, 1, level);
         eventually(level, || (reader.call("DBSIZE") == Value::Integer(4)).then_some(()));
-        assert_eq!(elements(&done(&mut reader, "KEYS *")).len(), 4, "{level}");
-        done(&mut reader, "RANDOMKEY");
+        assert_eq!(elements(&call_until_ok(&mut reader, "KEYS *")).len(), 4, "{level}");
+        call_until_ok(&mut reader, "RANDOMKEY");
         let (mut cursor, mut found) = (bulk("0"), 0);
         loop {
             let Value::Bulk(from) = &cursor else { panic!("{cursor:?}") };
-            let reply = done(&mut reader, &format!("SCAN {}", String::from_utf8_lossy(from)));
+            let reply = call_until_ok(&mut reader, &format!("SCAN {}", String::from_utf8_lossy(from)));
             found += elements(&elements(&reply)[1]).len();
             cursor = elements(&reply)[0].clone();
             if cursor == bulk("0") {
@@ -243,7 +244,7 @@ fn a_keyspace_says_how_its_reads_are_and_what_cannot_be_is_refused() {
         assert_eq!(found, 4, "{level}");
     }
     for (level, prefix) in [("bounded 200", "l:"), ("session", "l:"), ("eventual", "h:"), ("session", "m:")] {
-        let mut reader = at(&cluster, 2, level);
+        let mut reader = client_at_level(&cluster, 2, level);
         eventually(level, || (reader.call(&format!("GET {prefix}key")) == bulk("1")).then_some(()));
     }
     assert!(client.call("CLIENT CONSISTENCY sometimes").is_error());
@@ -253,30 +254,30 @@ fn a_keyspace_says_how_its_reads_are_and_what_cannot_be_is_refused() {
     assert_eq!(client.call("CLIENT CONSISTENCY"), bulk("default"));
 }
 
-/// With one replica gone a bound is kept by the others; with too few it is refused.
+/// With one replica down the others can still honour a bound; with too few, the read is refused.
 #[test]
-fn a_leaderless_keyspace_keeps_a_bound_with_as_many_as_hold_what_was_acknowledged() {
+fn leaderless_bounded_read_needs_a_read_quorum() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
-    done(&mut client, "KEYSPACE CREATE l: STRATEGY leaderless READ bounded 400");
+    call_until_ok(&mut client, "KEYSPACE CREATE l: STRATEGY leaderless READ bounded 400");
     for round in 0..50 {
-        done(&mut cluster.client(round % 3), &format!("SET l:key {round}"));
-        let mut reader = at(&cluster, (round + 1) % 3, "bounded 1");
+        call_until_ok(&mut cluster.client(round % 3), &format!("SET l:key {round}"));
+        let mut reader = client_at_level(&cluster, (round + 1) % 3, "bounded 1");
         std::thread::sleep(Duration::from_millis(3));
-        assert_eq!(done(&mut reader, "GET l:key"), bulk(&round.to_string()));
+        assert_eq!(call_until_ok(&mut reader, "GET l:key"), bulk(&round.to_string()));
     }
     cluster.nodes[2].kill();
-    done(&mut client, "SET l:key last");
-    let mut reader = at(&cluster, 1, "bounded 200");
-    assert_eq!(done(&mut reader, "GET l:key"), bulk("last"));
+    call_until_ok(&mut client, "SET l:key last");
+    let mut reader = client_at_level(&cluster, 1, "bounded 200");
+    assert_eq!(call_until_ok(&mut reader, "GET l:key"), bulk("last"));
     cluster.nodes[0].kill();
     std::thread::sleep(Duration::from_millis(600));
     let refused = error_of(&reader.call("GET l:key"));
     assert!(refused.starts_with("NOQUORUM") || refused.starts_with("STALE"), "{refused}");
-    assert_eq!(at(&cluster, 1, "session").call("GET l:key"), bulk("last"));
+    assert_eq!(client_at_level(&cluster, 1, "session").call("GET l:key"), bulk("last"));
 }
 
-/// The keyspaces of [`explained_is_what_happens`]: of each strategy, with what it can do in a fault.
+/// The keyspaces of [`explained_is_what_happens`]: every strategy, with the options that affect availability.
 const EXPLAINED: [(&str, &str); 9] = [
     ("r:", "STRATEGY raft"),
     ("s:", "STRATEGY raft READ session"),
@@ -289,10 +290,10 @@ const EXPLAINED: [(&str, &str); 9] = [
     ("a:", "STRATEGY leaderless R 1 W 1"),
 ];
 
-/// What is said of the one side that is left, for writes and reads.
-fn explained(client: &mut Client, prefix: &str, fault: &str) -> (String, String) {
-    let said = client.call(format!("KEYSPACE EXPLAIN {prefix} {fault}").trim_end());
-    let Value::Array(sides) = field(&said, "sides") else { panic!("{said:?}") };
+/// The predicted availability of writes and reads on the surviving side.
+fn explain(client: &mut Client, prefix: &str, fault: &str) -> (String, String) {
+    let response = client.call(format!("KEYSPACE EXPLAIN {prefix} {fault}").trim_end());
+    let Value::Array(sides) = field(&response, "sides") else { panic!("{response:?}") };
     let text = |name: &str| match field(&sides[0], name) {
         Value::Bulk(text) => String::from_utf8_lossy(text).into_owned(),
         other => panic!("a text: {other:?}"),
@@ -300,17 +301,17 @@ fn explained(client: &mut Client, prefix: &str, fault: &str) -> (String, String)
     (text("writes"), text("reads"))
 }
 
-/// `KEYSPACE EXPLAIN` says what will be, and it is: with one node killed, and with two.
+/// Checks `KEYSPACE EXPLAIN` against reality with one node killed, and with two.
 #[test]
-fn explained_is_what_happens() {
+fn explain_predicts_node_failures() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
     for (prefix, options) in EXPLAINED {
-        done(&mut client, &format!("KEYSPACE CREATE {prefix} {options}"));
+        call_until_ok(&mut client, &format!("KEYSPACE CREATE {prefix} {options}"));
         for node in 0..3 {
             let mut client = cluster.client(node);
-            done(&mut client, &format!("SET {prefix}key{node} 1"));
-            done(&mut client, &format!("GET {prefix}key{node}"));
+            call_until_ok(&mut client, &format!("SET {prefix}key{node} 1"));
+            call_until_ok(&mut client, &format!("GET {prefix}key{node}"));
         }
     }
     eventually("all to take part", || {
@@ -321,45 +322,48 @@ fn explained_is_what_happens() {
         (all("l:") && all("a:")).then_some(())
     });
     for (killed, fault) in [(2, "IF NODE n2 FAILS"), (1, "IF NODE n1 n2 FAILS")] {
-        let foretold = EXPLAINED.map(|(prefix, _)| explained(&mut client, prefix, fault));
+        let predicted = EXPLAINED.map(|(prefix, _)| explain(&mut client, prefix, fault));
         cluster.nodes[killed].kill();
         eventually("it to be noticed", || {
-            let said = client.call("CLUSTER PARTITIONS");
-            let Value::Array(gone) = field(&said, "unreachable") else { panic!("{said:?}") };
+            let response = client.call("CLUSTER PARTITIONS");
+            let Value::Array(gone) = field(&response, "unreachable") else { panic!("{response:?}") };
             (gone.len() == 3 - killed).then_some(())
         });
-        for ((prefix, _), (writes, reads)) in EXPLAINED.into_iter().zip(foretold) {
-            // The failover that was foretold may be over by now.
+        for ((prefix, _), (writes, reads)) in EXPLAINED.into_iter().zip(predicted) {
+            // The predicted failover may have finished by now.
             let kind = |text: &str| (text.contains("refused"), text.contains("possibly stale"));
-            let now = explained(&mut client, prefix, "");
-            let is_as_foretold = kind(&now.0) == kind(&writes) && kind(&now.1) == kind(&reads);
-            assert!(is_as_foretold, "{prefix}: {writes}, {reads}; now {now:?}");
-            for (command, said) in [("SET", writes), ("GET", reads)] {
+            let now = explain(&mut client, prefix, "");
+            let is_as_predicted = kind(&now.0) == kind(&writes) && kind(&now.1) == kind(&reads);
+            assert!(is_as_predicted, "{prefix}: {writes}, {reads}; now {now:?}");
+            for (command, response) in [("SET", writes), ("GET", reads)] {
                 let command = match command {
                     "SET" => format!("SET {prefix}key0 2"),
                     _ => format!("GET {prefix}key0"),
                 };
-                let is_refused = said.contains("refused");
+                let is_refused = response.contains("refused");
                 if is_refused {
                     let reply = error_of(&client.call(&command));
-                    assert!(!reply.starts_with("UNKNOWN"), "{command}, {said}: {reply}");
+                    assert!(!reply.starts_with("UNKNOWN"), "{command}, {response}: {reply}");
                 } else {
-                    done(&mut client, &command);
+                    call_until_ok(&mut client, &command);
                 }
             }
         }
     }
-    let said = client.call("KEYSPACE EXPLAIN r:");
-    assert!(format!("{said:?}").contains("no majority: 1 of 3 replicas are here, 2 are needed"), "{said:?}");
+    let response = client.call("KEYSPACE EXPLAIN r:");
+    assert!(
+        format!("{response:?}").contains("no majority: 1 of 3 replicas are here, 2 are needed"),
+        "{response:?}"
+    );
     let refused = error_of(&client.call("GET r:key0"));
     assert!(
         refused.contains("no majority for slots") && refused.contains("2 of 3 replicas unreachable for"),
         "{refused}"
     );
-    // What was refused has shown the connection nothing, so its reads at another level go on.
+    // A refused read does not advance the session, so reads at another level still work.
     let mut client = cluster.client(0);
     assert!(client.call("GET r:key0").is_error());
-    assert_eq!(done(&mut client, "GET s:{r:key0}"), Value::Null);
+    assert_eq!(call_until_ok(&mut client, "GET s:{r:key0}"), Value::Null);
     assert_ne!(token(&mut client), "");
     for wrong in [
         "IF",
@@ -375,10 +379,10 @@ fn explained_is_what_happens() {
     assert!(client.call("KEYSPACE EXPLAIN nothing:").is_error());
 }
 
-/// What is said of one side of a partition: writes, reads, and reads by level.
-fn of_side(client: &mut Client, prefix: &str, fault: &str, side: usize) -> Vec<(String, String)> {
-    let said = client.call(format!("KEYSPACE EXPLAIN {prefix} {fault}").trim_end());
-    let Value::Array(sides) = field(&said, "sides") else { panic!("{said:?}") };
+/// The prediction for one side of a network partition: writes, reads, and reads by level.
+fn explain_side(client: &mut Client, prefix: &str, fault: &str, side: usize) -> Vec<(String, String)> {
+    let response = client.call(format!("KEYSPACE EXPLAIN {prefix} {fault}").trim_end());
+    let Value::Array(sides) = field(&response, "sides") else { panic!("{response:?}") };
     let text = |value: &Value| match value {
         Value::Bulk(text) => String::from_utf8_lossy(text).into_owned(),
         other => panic!("a text: {other:?}"),
@@ -397,10 +401,10 @@ fn of_side(client: &mut Client, prefix: &str, fault: &str, side: usize) -> Vec<(
     all
 }
 
-/// Cuts every way between the nodes of one side and those of the other, as a network does that loses everything.
-fn part(cluster: &Cluster, one: &[usize], other: &[usize]) {
-    for (side, away) in [(one, other), (other, one)] {
-        let names: Vec<String> = away.iter().map(|node| format!("n{node}")).collect();
+/// Cuts every link between two sets of nodes.
+fn cut_links(cluster: &Cluster, one: &[usize], other: &[usize]) {
+    for (side, unreachable) in [(one, other), (other, one)] {
+        let names: Vec<String> = unreachable.iter().map(|node| format!("n{node}")).collect();
         for &node in side {
             let reply = cluster.client(node).call(&format!("CONSORT FAULT CUT {}", names.join(" ")));
             assert_eq!(reply, Value::OK);
@@ -408,17 +412,18 @@ fn part(cluster: &Cluster, one: &[usize], other: &[usize]) {
     }
 }
 
-/// `KEYSPACE EXPLAIN ... PARTED` says of both sides what will be, at each level, and it is; and what may be stale is.
+/// Checks `KEYSPACE EXPLAIN ... PARTED` against reality on both sides and at each level, including that
+/// possibly stale reads are stale.
 #[test]
-fn explained_of_a_partition_is_what_happens_on_both_sides() {
+fn explain_predicts_both_sides_of_a_network_partition() {
     let cluster = Cluster::start(3, "development.faults = \"yes\"\n");
     let mut client = cluster.client(0);
     for (prefix, options) in EXPLAINED {
-        done(&mut client, &format!("KEYSPACE CREATE {prefix} {options}"));
+        call_until_ok(&mut client, &format!("KEYSPACE CREATE {prefix} {options}"));
         for node in 0..3 {
             let mut client = cluster.client(node);
-            done(&mut client, &format!("SET {prefix}key{node} old"));
-            done(&mut client, &format!("GET {prefix}key{node}"));
+            call_until_ok(&mut client, &format!("SET {prefix}key{node} old"));
+            call_until_ok(&mut client, &format!("GET {prefix}key{node}"));
         }
     }
     eventually("all to take part", || {
@@ -431,7 +436,7 @@ fn explained_of_a_partition_is_what_happens_on_both_sides() {
     let keys = |prefix: &str| [0, 1, 2].map(|node| format!("{prefix}key{node}"));
     for (prefix, _) in EXPLAINED {
         for node in 0..3 {
-            let mut reader = at(&cluster, node, "eventual");
+            let mut reader = client_at_level(&cluster, node, "eventual");
             for key in keys(prefix) {
                 eventually("the replica", || {
                     (reader.call(&format!("GET {key}")) == bulk("old")).then_some(())
@@ -439,39 +444,45 @@ fn explained_of_a_partition_is_what_happens_on_both_sides() {
             }
         }
     }
-    // Those reads may have been answered by the leader: a replica that has not caught up once passes them on, and refuses them when it is cut off.
+    // The leader may have served those reads: a replica that has never caught up forwards reads, and refuses
+    // them when it is cut off.
     (0..3).for_each(|node| cluster.wait_until_caught_up(node));
     let fault = "IF n0 n1 | n2 PARTED";
-    let foretold = EXPLAINED.map(|(prefix, _)| [0, 1].map(|side| of_side(&mut client, prefix, fault, side)));
-    part(&cluster, &[0, 1], &[2]);
-    for (node, away) in [(0, 1), (1, 1), (2, 2)] {
+    let predicted =
+        EXPLAINED.map(|(prefix, _)| [0, 1].map(|side| explain_side(&mut client, prefix, fault, side)));
+    cut_links(&cluster, &[0, 1], &[2]);
+    for (node, unreachable) in [(0, 1), (1, 1), (2, 2)] {
         let mut client = cluster.client(node);
         eventually("it to be noticed", || {
-            let said = client.call("CLUSTER PARTITIONS");
-            let Value::Array(gone) = field(&said, "unreachable") else { panic!("{said:?}") };
-            (gone.len() == away).then_some(())
+            let response = client.call("CLUSTER PARTITIONS");
+            let Value::Array(gone) = field(&response, "unreachable") else { panic!("{response:?}") };
+            (gone.len() == unreachable).then_some(())
         });
     }
-    let mut cut_off = cluster.client(2);
+    let mut isolated = cluster.client(2);
     eventually("it is told what happened", || {
-        let said = cut_off.call("CLUSTER PARTITIONS");
-        let events = format!("{:?}", field(&said, "events"));
-        let fares = format!("{:?}", field(&said, "keyspaces"));
-        let tells = events.contains("n0 cannot be reached from here")
+        let response = isolated.call("CLUSTER PARTITIONS");
+        let events = format!("{:?}", field(&response, "events"));
+        let availability = format!("{:?}", field(&response, "keyspaces"));
+        let is_logged = events.contains("n0 cannot be reached from here")
             && events.contains("keyspace r:: writes refused, reads refused (slots 0-16383: no majority")
             && events.contains("keyspace m:: writes accepted, reads possibly stale");
-        (tells && fares.contains("for_ms")).then_some(())
+        (is_logged && availability.contains("for_ms")).then_some(())
     });
     let kind = |text: &str| (text.contains("refused"), text.contains("possibly stale"));
-    // The side that goes on writes first, so that the other one has something to lack.
+    // The majority side writes first, so that the other side is stale.
     for (side, node) in [(0, 0), (1, 2)] {
         let mut client = cluster.client(node);
-        for ((prefix, _), foretold) in EXPLAINED.into_iter().zip(&foretold) {
-            let now = of_side(&mut client, prefix, "", 0);
-            for ((what, said), (_, now)) in foretold[side].iter().zip(&now) {
-                assert_eq!(kind(said), kind(now), "{prefix} at n{node}, {what}: {said}; now {now}");
+        for ((prefix, _), predicted) in EXPLAINED.into_iter().zip(&predicted) {
+            let now = explain_side(&mut client, prefix, "", 0);
+            for ((context, response), (_, now)) in predicted[side].iter().zip(&now) {
+                assert_eq!(
+                    kind(response),
+                    kind(now),
+                    "{prefix} at n{node}, {context}: {response}; now {now}"
+                );
             }
-            let (writes, reads) = (&foretold[side][0].1, &foretold[side][1].1);
+            let (writes, reads) = (&predicted[side][0].1, &predicted[side][1].1);
             let write = |client: &mut Client, value: &str| {
                 for key in keys(prefix) {
                     let set = format!("SET {key} {value}");
@@ -480,7 +491,7 @@ fn explained_of_a_partition_is_what_happens_on_both_sides() {
                             let reply = error_of(&client.call(&set));
                             assert!(!reply.starts_with("UNKNOWN"), "{set}, {writes}: {reply}");
                         }
-                        false => drop(done(client, &set)),
+                        false => drop(call_until_ok(client, &set)),
                     }
                 }
             };
@@ -488,7 +499,7 @@ fn explained_of_a_partition_is_what_happens_on_both_sides() {
             if side == 0 {
                 write(&mut client, "new");
             }
-            for (level, said) in foretold[side][1..].iter() {
+            for (level, response) in predicted[side][1..].iter() {
                 let level = match &level[..] {
                     "reads" => "default",
                     level if level.starts_with("bounded") => "bounded 200",
@@ -498,20 +509,20 @@ fn explained_of_a_partition_is_what_happens_on_both_sides() {
                 assert_eq!(reader.call(&format!("CLIENT CONSISTENCY {level}")), Value::OK);
                 for key in keys(prefix) {
                     let get = format!("GET {key}");
-                    let what = format!("{get} at n{node}, {level}, {said}");
-                    if said.contains("refused") {
+                    let context = format!("{get} at n{node}, {level}, {response}");
+                    if response.contains("refused") {
                         let reply = error_of(&reader.call(&get));
-                        assert!(!reply.starts_with("UNKNOWN"), "{what}: {reply}");
-                    } else if said.contains("possibly stale") && side == 1 {
-                        assert_eq!(done(&mut reader, &get), bulk("old"), "{what}");
+                        assert!(!reply.starts_with("UNKNOWN"), "{context}: {reply}");
+                    } else if response.contains("possibly stale") && side == 1 {
+                        assert_eq!(call_until_ok(&mut reader, &get), bulk("old"), "{context}");
                     } else {
-                        let is_stale = side == 1 || said.contains("possibly stale");
-                        // What is current on the side that wrote.
-                        let mut is_right = || done(&mut reader, &get) == bulk(current) || is_stale;
+                        let is_stale = side == 1 || response.contains("possibly stale");
+                        // The current value on the side that wrote.
+                        let mut is_right = || call_until_ok(&mut reader, &get) == bulk(current) || is_stale;
                         match level {
-                            "strong" => assert!(is_right(), "{what}"),
-                            // The nearest replica may have it a moment later.
-                            _ => eventually(&what, || is_right().then_some(())),
+                            "strong" => assert!(is_right(), "{context}"),
+                            // The nearest replica may receive it a moment later.
+                            _ => eventually(&context, || is_right().then_some(())),
                         }
                     }
                 }
@@ -527,7 +538,7 @@ fn explained_of_a_partition_is_what_happens_on_both_sides() {
     }
     for (prefix, _) in EXPLAINED {
         for key in keys(prefix) {
-            done(&mut cluster.client(2), &format!("SET {key} healed"));
+            call_until_ok(&mut cluster.client(2), &format!("SET {key} healed"));
             for node in 0..3 {
                 let mut reader = cluster.client(node);
                 eventually("all sides", || {
@@ -538,19 +549,18 @@ fn explained_of_a_partition_is_what_happens_on_both_sides() {
     }
 }
 
-/// What a node was not started for it does not do.
 #[test]
-fn faults_are_made_only_where_that_is_allowed() {
+fn fault_injection_is_off_by_default() {
     let cluster = Cluster::start(1, "");
     let reply = cluster.client(0).call("CONSORT FAULT CUT n1");
     assert!(error_of(&reply).starts_with("ERR this node makes no faults"), "{reply:?}");
 }
 
 #[test]
-fn after_a_reset_a_session_begins_anew() {
+fn reset_starts_a_new_session() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
-    done(&mut client, "SET k 1");
+    call_until_ok(&mut client, "SET k 1");
     assert_ne!(token(&mut client), "");
     assert_eq!(client.call("RESET"), Value::Simple("RESET".into()));
     assert_eq!(token(&mut client), "", "nothing was seen since");

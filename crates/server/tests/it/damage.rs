@@ -1,26 +1,26 @@
-//! Disks that were damaged, and power that goes everywhere at once: nothing wrong is ever answered, damage is found and told,
-//! the node is rebuilt from its peers, and everything acknowledged is there.
+//! Disk corruption and cluster-wide crashes. No reply is ever wrong, damage is detected and reported, the
+//! node is rebuilt from its peers, and every acknowledged write survives.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually};
 
-/// Logs and snapshots of several files each with little data.
+/// Settings under which little data produces several log segments and snapshots.
 const SMALL: &str = "partitions = 2\n[storage]\nsnapshot_log_bytes = \"256KiB\"\nsegment_bytes = \"64KiB\"";
 
-/// Where the records of a log file begin, at the most.
+/// An upper bound on the offset of a segment's first record.
 const HEADER_BYTES: usize = 512;
 
 /// The node whose disk is damaged.
 const VICTIM: usize = 2;
 
-/// Keys with values that tell the round in which they were written.
+/// Writes keys whose values identify the round.
 fn write_round(cluster: &Cluster, node: usize, round: usize) {
     let filler = "x".repeat(300);
     let commands: Vec<String> = (0..600).map(|key| format!("SET k{key} {round}.{key}.{filler}")).collect();
@@ -44,7 +44,7 @@ fn assert_round(cluster: &Cluster, node: usize, round: usize) {
     });
 }
 
-/// The files of a node whose names begin so, in their order.
+/// The files in `folder` whose names start with `prefix`, sorted.
 fn files(folder: &Path, prefix: &str) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = fs::read_dir(folder)
         .expect("the shard's folder is there")
@@ -56,10 +56,10 @@ fn files(folder: &Path, prefix: &str) -> Vec<PathBuf> {
     files
 }
 
-/// The log's files that hold records. The newest may have been begun and hold none yet: without it nothing is missing.
+/// The log segments that hold records. The newest may still be empty, and removing it would lose nothing.
 fn logs_with_records(folder: &Path) -> Vec<PathBuf> {
     let holds_records = |log: &PathBuf| {
-        // Of a node that runs, one may be gone again.
+        // A running node may have deleted the file by now.
         let bytes = fs::read(log).unwrap_or_default();
         bytes.iter().skip(HEADER_BYTES).any(|byte| *byte != 0)
     };
@@ -74,10 +74,11 @@ fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 
 type Damage = fn(&Path);
 
-/// Each is to be found at start.
+/// Each of these must be detected at startup.
 const DAMAGES: [(&str, Damage); 6] = [
     ("a flipped bit in the log", |folder| {
-        // In the first record of one that others follow: what stands behind a file's last record is nothing.
+        // Corrupt the first record of a segment that is not the last. Bytes after a segment's last record are
+        // ignored.
         let logs = logs_with_records(folder);
         change(&logs[logs.len() - 2], |bytes| bytes[HEADER_BYTES + 100] ^= 4);
     }),
@@ -107,11 +108,11 @@ const DAMAGES: [(&str, Damage); 6] = [
 ];
 
 #[test]
-fn damage_is_found_at_start_and_the_node_is_rebuilt_from_its_peers() {
+fn damage_is_detected_at_startup_and_repaired_by_a_rebuild() {
     let mut cluster = Cluster::start(3, SMALL);
     write_round(&cluster, 0, 0);
     write_round(&cluster, 0, 1);
-    for (round, (what, damage)) in (2..).zip(DAMAGES) {
+    for (round, (description, damage)) in (2..).zip(DAMAGES) {
         let folder = cluster.nodes[VICTIM].data().join("shard-0");
         eventually("several files of the log, and a snapshot", || {
             write_round(&cluster, 0, round);
@@ -120,25 +121,25 @@ fn damage_is_found_at_start_and_the_node_is_rebuilt_from_its_peers() {
         cluster.nodes[VICTIM].kill();
         damage(&folder);
         let before = cluster.nodes[VICTIM].log().len();
-        cluster.nodes[VICTIM].start(Start::Normal);
-        assert_eq!(cluster.nodes[VICTIM].wait().code(), Some(1), "{what}");
-        let told = cluster.nodes[VICTIM].log()[before..].to_owned();
-        assert!(told.contains("damaged at offset"), "{what}: {told}");
-        assert!(told.contains("wal-") || told.contains("snap-"), "{what}: which file? {told}");
-        // The others go on meanwhile.
+        cluster.nodes[VICTIM].start(StartMode::Normal);
+        assert_eq!(cluster.nodes[VICTIM].wait().code(), Some(1), "{description}");
+        let log = cluster.nodes[VICTIM].log()[before..].to_owned();
+        assert!(log.contains("damaged at offset"), "{description}: {log}");
+        assert!(log.contains("wal-") || log.contains("snap-"), "{description}: which file? {log}");
+        // The other nodes keep serving.
         assert_round(&cluster, 1, round);
-        cluster.nodes[VICTIM].start(Start::Rebuild(None));
+        cluster.nodes[VICTIM].start(StartMode::Rebuild(None));
         cluster.wait_until_serving(VICTIM);
         cluster.wait_until_member(VICTIM);
-        // Now it is one of the two that are left.
+        // Now the rebuilt node is needed for a majority.
         cluster.nodes[1].kill();
         assert_round(&cluster, VICTIM, round);
-        cluster.nodes[1].start(Start::Normal);
+        cluster.nodes[1].start(StartMode::Normal);
         cluster.wait_until_serving(1);
     }
 }
 
-/// Counts up in keys of its own and keeps what was acknowledged last, until the power goes.
+/// Increments its own key until the nodes crash, recording the last acknowledged value.
 fn count_until(stop: &AtomicBool, port: u16, writer: usize, acknowledged: &mut u64) {
     let Ok(mut client) = Client::connect(port) else { return };
     while !stop.load(Ordering::Relaxed) {
@@ -152,7 +153,7 @@ fn count_until(stop: &AtomicBool, port: u16, writer: usize, acknowledged: &mut u
 }
 
 #[test]
-fn all_nodes_that_die_at_once_under_load_come_back_with_everything_acknowledged() {
+fn acknowledged_writes_survive_a_full_crash_under_load() {
     const WRITERS: usize = 6;
     let mut cluster = Cluster::start(3, SMALL);
     let mut acknowledged = [0u64; WRITERS];
@@ -170,11 +171,11 @@ fn all_nodes_that_die_at_once_under_load_come_back_with_everything_acknowledged(
             stop.store(true, Ordering::Relaxed);
         });
         assert_ne!(before, acknowledged, "something was written");
-        cluster.nodes.iter_mut().for_each(|node| node.start(Start::Normal));
+        cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
         (0..3).for_each(|node| cluster.wait_until_serving(node));
         for (writer, acknowledged) in acknowledged.iter_mut().enumerate() {
             let reply = cluster.client(writer % 3).call(&format!("GET count{writer}"));
-            // The write that was under way may have happened, too.
+            // The write in flight may also have happened.
             let one_of = [*acknowledged, *acknowledged + 1].map(|number| bulk(&number.to_string()));
             let expected = if *acknowledged == 0 { reply == Value::Null } else { false };
             assert!(expected || one_of.contains(&reply), "{reply:?} after {acknowledged}");

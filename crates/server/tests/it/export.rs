@@ -1,33 +1,33 @@
-//! A real Redis follows the cluster (`PSYNC`), while that is written to and nodes die.
+//! A real Redis replicates from the cluster (`PSYNC`) under writes and node failures.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::bulk;
 use crate::support::redis::{Redis, content};
 use crate::support::{Client, Cluster, eventually, request};
 
-/// Nobody is elected only because the machine is busy.
-const PATIENT: &str = "[timing]\nelection_timeout = \"2s\"";
+/// Avoids elections caused only by a busy machine.
+const SLOW_ELECTIONS: &str = "[timing]\nelection_timeout = \"2s\"";
 
-/// A number in `INFO replication`, on a line of its own or in that of the first export.
-fn shown(client: &mut Client, name: &str) -> Option<i64> {
+/// A number from `INFO replication`, either on its own line or in the first export's row.
+fn replication_info(client: &mut Client, name: &str) -> Option<i64> {
     let Value::Bulk(text) = client.call("INFO replication") else { panic!("INFO gives a text") };
     let text = String::from_utf8_lossy(&text);
     let mut parts = text.lines().filter(|line| line.starts_with("export")).flat_map(|line| line.split(','));
     parts.find_map(|part| part.strip_prefix(name)?.get(1..)?.parse().ok())
 }
 
-/// As a cut-over does: waits until the replica is less behind than the last write is ago.
+/// Waits as a cut-over does: until the replica's lag is less than the age of the last write.
 fn wait_until_followed(cluster: &Cluster) {
     let (stopped, mut client) = (Instant::now(), cluster.client(0));
     eventually("the replica has all", || {
         let since = stopped.elapsed().as_millis() as i64;
-        shown(&mut client, "lag_ms").filter(|lag_ms| (0..=since).contains(lag_ms))
+        replication_info(&mut client, "lag_ms").filter(|lag_ms| (0..=since).contains(lag_ms))
     });
 }
 
@@ -36,17 +36,17 @@ fn follow(redis: &Redis, cluster: &Cluster) {
     assert_eq!(reply, Value::OK);
 }
 
-/// They can be done twice, so an election in between does not matter.
-fn do_all(client: &mut Client, commands: &[String]) {
-    for some in commands.chunks(500) {
+/// Retries until all commands succeed. They may run twice, so an election in between is harmless.
+fn run_all(client: &mut Client, commands: &[String]) {
+    for batch in commands.chunks(500) {
         eventually("they are done", || {
-            client.pipeline(some).iter().all(|reply| !reply.is_error()).then_some(())
+            client.pipeline(batch).iter().all(|reply| !reply.is_error()).then_some(())
         });
     }
 }
 
 fn run(client: &mut Client, command: &str) {
-    do_all(client, &[command.to_owned()]);
+    run_all(client, &[command.to_owned()]);
 }
 
 /// Writes of all types to keys with the prefix.
@@ -67,10 +67,10 @@ fn writes(prefix: &str, number: usize) -> Vec<String> {
 }
 
 #[test]
-fn a_redis_follows_through_failovers_and_takes_over() {
+fn redis_follows_through_failovers_and_takes_over() {
     let Some(redis) = Redis::start(&[]) else { return };
     const PREFIXES: [&str; 3] = ["raft:", "sync:", "async:"];
-    let mut cluster = Cluster::start(3, PATIENT);
+    let mut cluster = Cluster::start(3, SLOW_ELECTIONS);
     let mut client = cluster.client(0);
     for mode in ["sync", "async"] {
         assert_eq!(
@@ -80,13 +80,13 @@ fn a_redis_follows_through_failovers_and_takes_over() {
     }
     for prefix in PREFIXES {
         let strings: Vec<_> = (0..3000).map(|number| format!("SET {prefix}{number} {number:0200}")).collect();
-        do_all(&mut client, &strings);
-        // If it is there already, it was made by the try before.
+        run_all(&mut client, &strings);
+        // Retry until the group exists.
         eventually("the group is made", || {
             let reply = client.call(&format!("XGROUP CREATE {prefix}stream g 0 MKSTREAM"));
             matches!(reply, Value::Error(text) if text.starts_with("BUSYGROUP")).then_some(())
         });
-        do_all(&mut client, &(0..200).flat_map(|number| writes(prefix, number)).collect::<Vec<_>>());
+        run_all(&mut client, &(0..200).flat_map(|number| writes(prefix, number)).collect::<Vec<_>>());
     }
     assert_eq!(redis.client().call("SET raft:former 1"), Value::OK);
 
@@ -94,7 +94,7 @@ fn a_redis_follows_through_failovers_and_takes_over() {
     std::thread::scope(|scope| {
         let (stop, mut writer) = (&stop, cluster.client(0));
         scope.spawn(move || {
-            // Whatever is refused or unknown meanwhile: the replica is to have what the cluster has.
+            // Errors are ignored: whatever the outcome, the replica must match the cluster.
             for number in (200..6000).take_while(|_| !stop.load(Ordering::Relaxed)) {
                 writer.pipeline(&PREFIXES.map(|prefix| writes(prefix, number)).concat());
                 std::thread::sleep(Duration::from_millis(5));
@@ -105,7 +105,7 @@ fn a_redis_follows_through_failovers_and_takes_over() {
             wait_until_followed(&cluster);
             cluster.nodes[victim].kill();
             wait_until_followed(&cluster);
-            cluster.nodes[victim].start(Start::Normal);
+            cluster.nodes[victim].start(StartMode::Normal);
             cluster.wait_until_serving(victim);
             cluster.wait_until_caught_up(victim);
             eventually("all are in sync", || {
@@ -120,68 +120,77 @@ fn a_redis_follows_through_failovers_and_takes_over() {
         stop.store(true, Ordering::Relaxed);
     });
 
-    // Behind these nothing is unknown any more.
+    // Once these succeed, no earlier write is still undecided.
     for prefix in PREFIXES {
-        do_all(
+        run_all(
             &mut client,
             &(0..200).map(|number| format!("SET {prefix}last{number} 1")).collect::<Vec<_>>(),
         );
     }
     wait_until_followed(&cluster);
-    let mut there = redis.client();
-    assert_eq!(there.call("REPLICAOF NO ONE"), Value::OK);
-    let theirs = content(&mut there, "");
-    assert!(theirs.len() > 3 * 400, "{} keys", theirs.len());
+    let mut on_redis = redis.client();
+    assert_eq!(on_redis.call("REPLICAOF NO ONE"), Value::OK);
+    let redis_content = content(&mut on_redis, "");
+    assert!(redis_content.len() > 3 * 400, "{} keys", redis_content.len());
     eventually("the cluster tells what the replica has", || {
-        (content(&mut client, "") == theirs).then_some(())
+        (content(&mut client, "") == redis_content).then_some(())
     });
-    let ends = |client: &mut Client| match client.call("PEXPIRETIME raft:ends0") {
+    let expiry_minute = |client: &mut Client| match client.call("PEXPIRETIME raft:ends0") {
         Value::Integer(at_ms) => Some(at_ms / 60_000),
         _ => None,
     };
-    let (here, there) = (eventually("it tells", || ends(&mut client)), ends(&mut there));
-    assert!(there.is_some_and(|there| there.abs_diff(here) <= 1), "minute {there:?} for {here}");
-    eventually("the export has ended", || shown(&mut client, "exports").filter(|exports| *exports == 0));
+    let (on_consort, on_redis) =
+        (eventually("it tells", || expiry_minute(&mut client)), expiry_minute(&mut on_redis));
+    assert!(
+        on_redis.is_some_and(|on_redis| on_redis.abs_diff(on_consort) <= 1),
+        "minute {on_redis:?} for {on_consort}"
+    );
+    eventually("the export has ended", || {
+        replication_info(&mut client, "exports").filter(|exports| *exports == 0)
+    });
 }
 
 #[test]
-fn only_what_cannot_be_told_takes_another_copy() {
+fn full_sync_is_repeated_only_when_necessary() {
     let Some(redis) = Redis::start(&[]) else { return };
-    let mut cluster = Cluster::start(3, PATIENT);
-    let (mut client, mut there) = (cluster.client(0), redis.client());
+    let mut cluster = Cluster::start(3, SLOW_ELECTIONS);
+    let (mut client, mut on_redis) = (cluster.client(0), redis.client());
     assert_eq!(client.call("KEYSPACE CREATE sync: STRATEGY primary-replica ACK sync"), Value::OK);
     let keys = |prefix: &str| (0..100).map(|number| format!("SET {prefix}{number} 1")).collect::<Vec<_>>();
     follow(&redis, &cluster);
     wait_until_followed(&cluster);
-    let copies = shown(&mut client, "exports_begun");
+    let copies = replication_info(&mut client, "exports_begun");
 
-    do_all(&mut client, &keys("sync:"));
-    do_all(&mut client, &keys("before:"));
+    run_all(&mut client, &keys("sync:"));
+    run_all(&mut client, &keys("before:"));
     run(&mut client, "SET short 1 PX 200");
     cluster.nodes[1].kill();
-    do_all(&mut client, &keys("after:"));
+    run_all(&mut client, &keys("after:"));
     eventually("the key has ended", || (client.call("EXISTS short") == Value::Integer(0)).then_some(()));
     wait_until_followed(&cluster);
-    assert_eq!((there.call("DBSIZE"), shown(&mut client, "exports_begun")), (Value::Integer(300), copies));
+    assert_eq!(
+        (on_redis.call("DBSIZE"), replication_info(&mut client, "exports_begun")),
+        (Value::Integer(300), copies)
+    );
 
     run(&mut client, "FLUSHALL");
     run(&mut client, "SET only 1");
     wait_until_followed(&cluster);
-    assert_eq!(there.call("KEYS *"), Value::Array(vec![bulk("only")]));
-    assert!(shown(&mut client, "exports_begun") > copies);
+    assert_eq!(on_redis.call("KEYS *"), Value::Array(vec![bulk("only")]));
+    assert!(replication_info(&mut client, "exports_begun") > copies);
     assert!(cluster.nodes[0].log().contains("they were flushed"));
 }
 
 #[test]
-fn a_replica_is_given_what_its_user_may_read() {
+fn replica_receives_only_keys_its_user_may_read() {
     let Some(redis) = Redis::start(&["--masteruser", "leaving", "--masterauth", "secret"]) else { return };
     let cluster = Cluster::start(1, "");
-    let (mut client, mut there) = (cluster.client(0), redis.client());
+    let (mut client, mut on_redis) = (cluster.client(0), redis.client());
     assert_eq!(client.call("KEYSPACE CREATE merged: STRATEGY multi-primary"), Value::OK);
-    do_all(&mut client, &["a:1", "b:1", "c:1", "merged:1"].map(|key| format!("SET {key} 1")));
-    let refusal = |said: &[&str]| {
+    run_all(&mut client, &["a:1", "b:1", "c:1", "merged:1"].map(|key| format!("SET {key} 1")));
+    let refusal = |setup: &[&str]| {
         let mut replica = cluster.client(0);
-        assert!(said.iter().all(|command| replica.call(command) == Value::OK), "{said:?}");
+        assert!(setup.iter().all(|command| replica.call(command) == Value::OK), "{setup:?}");
         format!("{:?}", replica.call("PSYNC ? -1"))
     };
     assert!(refusal(&[]).contains("capa eof"));
@@ -196,63 +205,63 @@ fn a_replica_is_given_what_its_user_may_read() {
     run(&mut client, "ACL SETUSER leaving %R~a:*");
     follow(&redis, &cluster);
     wait_until_followed(&cluster);
-    do_all(&mut client, &["a:2", "b:2", "c:2"].map(|key| format!("SET {key} 1")));
+    run_all(&mut client, &["a:2", "b:2", "c:2"].map(|key| format!("SET {key} 1")));
     wait_until_followed(&cluster);
-    assert_eq!(content(&mut there, ""), content(&mut client, "a:"));
+    assert_eq!(content(&mut on_redis, ""), content(&mut client, "a:"));
 
     run(&mut client, "ACL SETUSER leaving resetkeys ~b:*");
     eventually("it has the others in their place", || {
-        (there.call("EXISTS b:1 b:2") == Value::Integer(2)).then_some(())
+        (on_redis.call("EXISTS b:1 b:2") == Value::Integer(2)).then_some(())
     });
-    assert_eq!(there.call("DBSIZE"), Value::Integer(2));
+    assert_eq!(on_redis.call("DBSIZE"), Value::Integer(2));
 
     assert_eq!(client.call("KEYSPACE CREATE b:new: STRATEGY primary-replica ACK sync"), Value::OK);
     run(&mut client, "SET b:new:1 1");
     wait_until_followed(&cluster);
-    assert_eq!(there.call("DBSIZE"), Value::Integer(3));
+    assert_eq!(on_redis.call("DBSIZE"), Value::Integer(3));
     assert_eq!(client.call("KEYSPACE DROP b:new: b:new:"), Value::OK);
     wait_until_followed(&cluster);
-    assert_eq!(there.call("DBSIZE"), Value::Integer(2));
+    assert_eq!(on_redis.call("DBSIZE"), Value::Integer(2));
     assert_eq!(client.call("CLIENT KILL TYPE replica"), Value::Integer(1));
 }
 
 #[test]
-fn a_replica_that_takes_nothing_is_cut_off_and_one_that_talks_nonsense_too() {
+fn stalled_or_malformed_replica_is_disconnected() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
     let limit = [&b"CONFIG"[..], b"SET", b"client-output-buffer-limit", b"normal 65536 0 0"];
-    assert_eq!(client.call_of(&limit), Value::OK);
+    assert_eq!(client.call_args(&limit), Value::OK);
     let begin = |client: &mut Client| {
         let mut replica = cluster.client(0);
         assert_eq!(replica.call("REPLCONF capa eof"), Value::OK);
         replica.send(&request("PSYNC ? -1")).expect("it is sent");
         assert!(matches!(replica.read(), Ok(Value::Simple(text)) if text.starts_with("FULLRESYNC")));
-        assert_eq!(shown(client, "exports"), Some(1));
+        assert_eq!(replication_info(client, "exports"), Some(1));
         replica
     };
     let _silent = begin(&mut client);
     let mut round = 0;
     eventually("it is cut off", || {
         round += 1;
-        do_all(
+        run_all(
             &mut client,
             &(0..1000).map(|number| format!("SET {round}:{number} {number:0500}")).collect::<Vec<_>>(),
         );
-        shown(&mut client, "exports").filter(|exports| *exports == 0)
+        replication_info(&mut client, "exports").filter(|exports| *exports == 0)
     });
     eventually("the log says why", || cluster.nodes[0].log().contains("too far behind").then_some(()));
     let mut talking = begin(&mut client);
     talking.send(b"*1\r\n$999999999\r\n").expect("it is sent");
-    eventually("it is cut off", || shown(&mut client, "exports").filter(|exports| *exports == 0));
+    eventually("it is cut off", || replication_info(&mut client, "exports").filter(|exports| *exports == 0));
 }
 
 #[test]
-fn redis_cli_fetches_a_snapshot_that_redis_starts_with() {
-    let Some(_there_is_one) = Redis::start(&[]) else { return };
+fn redis_loads_a_snapshot_fetched_by_redis_cli() {
+    let Some(_installed) = Redis::start(&[]) else { return };
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
     run(&mut client, "XGROUP CREATE stream g 0 MKSTREAM");
-    do_all(&mut client, &(0..300).flat_map(|number| writes("", number)).collect::<Vec<_>>());
+    run_all(&mut client, &(0..300).flat_map(|number| writes("", number)).collect::<Vec<_>>());
     let folder = cluster.nodes[0].data();
     let mut fetch = Command::new("redis-cli");
     fetch.args(["-p", &cluster.nodes[0].port.to_string(), "--rdb"]).arg(folder.join("copy.rdb"));

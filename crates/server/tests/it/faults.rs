@@ -1,14 +1,14 @@
-//! Nodes that die and come back; what was acknowledged stays.
+//! Nodes crash and restart, and acknowledged writes survive.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually};
 
-/// Writes rising numbers to keys of its own until told to stop; returns what was acknowledged.
+/// Writes increasing numbers to its own keys until stopped, and returns the acknowledged ones.
 pub fn write_until(stop: &AtomicBool, ports: &[u16], writer: usize) -> Vec<u64> {
     let mut acknowledged = Vec::new();
     let mut client: Option<Client> = None;
@@ -45,12 +45,12 @@ fn no_acknowledged_write_is_lost_when_nodes_are_killed_under_load() {
         for victim in 0..3 {
             std::thread::sleep(std::time::Duration::from_millis(300));
             cluster.nodes[victim].kill();
-            // The others go on without it.
+            // The other nodes keep serving.
             let mut client = cluster.client((victim + 1) % 3);
             eventually("a write in every partition without the dead node", || {
                 matches!(client.call("MSET a 1 b 2 c 3 d 4 e 5 f 6 g 7 h 8"), Value::Simple(_)).then_some(())
             });
-            cluster.nodes[victim].start(Start::Normal);
+            cluster.nodes[victim].start(StartMode::Normal);
             cluster.wait_until_serving(victim);
         }
         stop.store(true, Ordering::Relaxed);
@@ -69,7 +69,7 @@ fn no_acknowledged_write_is_lost_when_nodes_are_killed_under_load() {
 }
 
 #[test]
-fn all_nodes_killed_at_once_come_back_with_everything() {
+fn all_data_survives_a_full_crash() {
     let mut cluster = Cluster::start(3, "");
     let commands: Vec<String> = (0..2000).map(|key| format!("SET k{key} {key}")).collect();
     assert!(cluster.client(1).pipeline(&commands).iter().all(|reply| *reply == Value::OK));
@@ -77,7 +77,7 @@ fn all_nodes_killed_at_once_come_back_with_everything() {
         node.kill();
     }
     for node in &mut cluster.nodes {
-        node.start(Start::Normal);
+        node.start(StartMode::Normal);
     }
     for node in 0..3 {
         cluster.wait_until_serving(node);
@@ -89,8 +89,8 @@ fn all_nodes_killed_at_once_come_back_with_everything() {
 }
 
 #[test]
-fn a_node_that_was_away_catches_up() {
-    // Small logs, so that it has to be caught up by snapshots too.
+fn restarted_node_catches_up() {
+    // Keep logs small, so that catching up needs snapshots too.
     let mut cluster = Cluster::start(3, "[storage]\nsnapshot_log_bytes = \"64KiB\"");
     cluster.nodes[0].kill();
     let mut client = cluster.client(1);
@@ -101,9 +101,9 @@ fn a_node_that_was_away_catches_up() {
             client.pipeline(&commands).iter().all(|reply| *reply == Value::OK).then_some(())
         });
     }
-    cluster.nodes[0].start(Start::Normal);
+    cluster.nodes[0].start(StartMode::Normal);
     cluster.wait_until_serving(0);
-    // With another node gone, the one that was away is needed for every majority.
+    // With another node down, the restarted one is needed for every majority.
     cluster.nodes[2].kill();
     let mut client = cluster.client(0);
     eventually("a write in every partition", || {
@@ -116,7 +116,7 @@ fn a_node_that_was_away_catches_up() {
 }
 
 #[test]
-fn a_stopped_node_hands_over_and_answers_first() {
+fn stopping_node_transfers_leadership_and_drains() {
     let mut cluster = Cluster::start(3, "");
     for victim in 0..3 {
         let mut idle = cluster.client(victim);
@@ -126,7 +126,7 @@ fn a_stopped_node_hands_over_and_answers_first() {
         assert!(idle.read().is_err(), "closed");
         let log = cluster.nodes[victim].log();
         assert!(!log.contains("could not be handed over"), "{log}");
-        cluster.nodes[victim].start(Start::Normal);
+        cluster.nodes[victim].start(StartMode::Normal);
         cluster.wait_until_serving(victim);
     }
     // SHUTDOWN does the same.
@@ -138,7 +138,7 @@ fn a_stopped_node_hands_over_and_answers_first() {
 }
 
 #[test]
-fn without_a_majority_writes_are_refused_or_unknown_and_reads_are_refused() {
+fn reads_and_writes_fail_without_a_majority() {
     let mut cluster = Cluster::start(3, "[timing]\nrequest_timeout = \"1s\"");
     assert_eq!(cluster.client(0).call("SET a 1"), Value::OK);
     cluster.nodes[1].kill();
@@ -149,6 +149,6 @@ fn without_a_majority_writes_are_refused_or_unknown_and_reads_are_refused() {
         assert!(reply.is_error(), "{command}: {reply:?}");
     }
     assert_eq!(client.call("PING"), Value::Simple("PONG".into()));
-    cluster.nodes[1].start(Start::Normal);
+    cluster.nodes[1].start(StartMode::Normal);
     eventually("an answer again", || matches!(client.call("GET a"), Value::Bulk(_)).then_some(()));
 }

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 use crate::support::client::bulk;
@@ -13,7 +13,7 @@ use crate::support::{Client, Cluster, LIMIT, eventually};
 
 const SMALL_FILES: &str = "[storage]\nsegment_bytes = \"4MiB\"\nsnapshot_log_bytes = \"1MiB\"\n";
 
-/// Descriptors that are open stay usable, whatever the limit is.
+/// Descriptors that are already open stay usable under any limit.
 fn limit_descriptors(node: &Node, current: Option<u64>) {
     let limit = Rlimit { current, ..getrlimit(Resource::Nofile) };
     prlimit(Pid::from_raw(node.pid() as i32), Resource::Nofile, limit).expect("the node runs");
@@ -23,7 +23,7 @@ fn restore_descriptors(node: &Node) {
     limit_descriptors(node, getrlimit(Resource::Nofile).current);
 }
 
-fn insist(client: &mut Client, command: &str) {
+fn call_until_ok(client: &mut Client, command: &str) {
     eventually(command, || (client.call(command) == Value::OK).then_some(()));
 }
 
@@ -32,11 +32,11 @@ fn knows_keyspace(client: &mut Client, prefix: &str) -> bool {
 }
 
 #[test]
-fn changes_of_keyspaces_and_members_reach_a_node_without_descriptors() {
+fn catalogue_changes_reach_a_node_without_descriptors() {
     let mut cluster = Cluster::start(3, "");
     let (mut starved, mut other) = (cluster.client(0), cluster.client(1));
     assert_eq!(other.call("KEYSPACE CREATE old: STRATEGY primary-replica ACK sync"), Value::OK);
-    insist(&mut starved, "SET old:k 1");
+    call_until_ok(&mut starved, "SET old:k 1");
     let data = cluster.nodes[0].data();
     let read = |name: &str| std::fs::read_to_string(data.join(name)).expect("the file exists");
     limit_descriptors(&cluster.nodes[0], Some(0));
@@ -45,13 +45,13 @@ fn changes_of_keyspaces_and_members_reach_a_node_without_descriptors() {
     assert!(matches!(starved.call("INFO"), Value::Bulk(_)));
     let before = read("catalogue.toml");
     assert_eq!(other.call("KEYSPACE CREATE new: STRATEGY multi-primary"), Value::OK);
-    insist(&mut starved, "SET new:k 2");
+    call_until_ok(&mut starved, "SET new:k 2");
     assert_ne!(read("catalogue.toml"), before, "a keyspace is used only once it is noted durably");
 
     // Dropping a group removes its files.
-    insist(&mut other, "KEYSPACE DROP old: old:");
+    call_until_ok(&mut other, "KEYSPACE DROP old: old:");
     eventually("the drop", || (!knows_keyspace(&mut starved, "old:")).then_some(()));
-    insist(&mut starved, "SET new:k 3");
+    call_until_ok(&mut starved, "SET new:k 3");
 
     let joiner = cluster.add("");
     cluster.join(joiner, 1);
@@ -61,17 +61,17 @@ fn changes_of_keyspaces_and_members_reach_a_node_without_descriptors() {
     restore_descriptors(&cluster.nodes[0]);
     eventually("the new member in peers.toml", || read("peers.toml").contains("n3").then_some(()));
     cluster.nodes[0].kill();
-    cluster.nodes[0].start(Start::Normal);
+    cluster.nodes[0].start(StartMode::Normal);
     let mut client = cluster.client(0);
     eventually("the key", || (client.call("GET new:k") == bulk("3")).then_some(()));
 }
 
 #[test]
-fn a_node_without_descriptors_refuses_writes_and_recovers() {
+fn node_without_descriptors_refuses_writes_and_recovers() {
     let admin = free_ports(1)[0];
     let mut cluster = Cluster::start(1, &format!("{SMALL_FILES}[admin]\nlisten = \"127.0.0.1:{admin}\"\n"));
     let mut client = cluster.client(0);
-    insist(&mut client, "SET first 1");
+    call_until_ok(&mut client, "SET first 1");
     limit_descriptors(&cluster.nodes[0], Some(0));
 
     // The kernel completes these connections; the node cannot accept them yet.
@@ -96,13 +96,13 @@ fn a_node_without_descriptors_refuses_writes_and_recovers() {
     assert_eq!(client.call("GET first"), bulk("1"));
 
     restore_descriptors(&cluster.nodes[0]);
-    insist(&mut waiting, "SET last 2");
+    call_until_ok(&mut waiting, "SET last 2");
     let mut response = String::new();
     page.set_read_timeout(Some(LIMIT)).expect("a socket takes options");
     page.read_to_string(&mut response).expect("the admin port answers");
     assert!(response.contains("200 OK"), "{response}");
     cluster.nodes[0].kill();
-    cluster.nodes[0].start(Start::Normal);
+    cluster.nodes[0].start(StartMode::Normal);
     cluster.wait_until_serving(0);
     assert_eq!(cluster.client(0).call("DBSIZE"), Value::Integer(written + 2));
 }

@@ -1,4 +1,4 @@
-//! `KEYSPACE IMPORT` from a real Redis, while it is written to, nodes die and the connection breaks.
+//! `KEYSPACE IMPORT` from a real Redis, under writes, node failures and broken connections.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::{bulk, field};
 use crate::support::redis::{Redis, content};
@@ -24,7 +24,7 @@ fn phase(status: &Value) -> String {
 }
 
 #[test]
-fn a_running_redis_is_taken_over_and_nothing_is_missing_or_twice() {
+fn live_redis_is_imported_without_loss_or_duplication() {
     let Some(redis) = Redis::start(&[]) else { return };
     let mut source = redis.client();
     let commands: Vec<String> = (0..3000)
@@ -42,7 +42,7 @@ fn a_running_redis_is_taken_over_and_nothing_is_missing_or_twice() {
     {
         assert!(!source.call(other).is_error(), "{other}");
     }
-    // Short and long ones: each has a form of its own in the snapshot.
+    // Small and large collections have different encodings in the snapshot.
     let many = |count: usize, each: &dyn Fn(usize) -> String| -> String {
         (0..count).map(|number| format!(" {}", each(number))).collect()
     };
@@ -84,7 +84,7 @@ fn a_running_redis_is_taken_over_and_nothing_is_missing_or_twice() {
     assert_eq!(cluster.client(0).call(&format!("KEYSPACE IMPORT in: {from}")), Value::OK);
     assert!(cluster.client(0).call(&format!("KEYSPACE IMPORT in: {from}")).is_error(), "one at a time");
 
-    // The source is written to all the time, the other two nodes die, and the source breaks the connection.
+    // The source is written continuously, the other two nodes crash, and the source drops the connection.
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
@@ -117,7 +117,7 @@ fn a_running_redis_is_taken_over_and_nothing_is_missing_or_twice() {
                     format!("LMOVE in:q{key} in:q{key} LEFT RIGHT"),
                 ];
                 assert!(client.pipeline(&commands).iter().all(|reply| !reply.is_error()));
-                // Changes of one key are taken over one after another, each with a round to the disks.
+                // Changes to one key are imported sequentially, each waiting for a disk sync.
                 std::thread::sleep(Duration::from_millis(25));
             }
         });
@@ -130,7 +130,7 @@ fn a_running_redis_is_taken_over_and_nothing_is_missing_or_twice() {
             let killed = redis.client().call("CLIENT KILL TYPE replica");
             assert!(!killed.is_error(), "{killed:?}");
             std::thread::sleep(Duration::from_millis(300));
-            cluster.nodes[victim].start(Start::Normal);
+            cluster.nodes[victim].start(StartMode::Normal);
             cluster.wait_until_serving(victim);
             eventually("all are in sync", || {
                 let info = cluster.client(0).call("KEYSPACE INFO in:");
@@ -141,23 +141,27 @@ fn a_running_redis_is_taken_over_and_nothing_is_missing_or_twice() {
         writer.join().expect("the writer is well");
     });
 
-    // Cut-over: what was written there before is here, though one key after another takes its time.
+    // Cut-over: everything written before `STOP` arrives, even though writes to one key are slow.
     let last: Vec<String> = (0..500).map(|number| format!("RPUSH in:last {number}")).collect();
     assert!(redis.client().pipeline(&last).iter().all(|reply| !reply.is_error()));
     assert_eq!(cluster.client(0).call("KEYSPACE IMPORT in: STOP"), Value::OK);
     eventually("it has ended", || (phase(&status(&cluster, 0, "in:")) == "stopped").then_some(()));
-    let (there, here) = (content(&mut source, "in:"), content(&mut cluster.client(2), "in:"));
-    assert!(there.len() > 1000, "{}", there.len());
-    for (key, expected) in &there {
-        assert_eq!(here.get(key), Some(expected), "{}", key.escape_ascii());
+    let (on_redis, on_consort) = (content(&mut source, "in:"), content(&mut cluster.client(2), "in:"));
+    assert!(on_redis.len() > 1000, "{}", on_redis.len());
+    for (key, expected) in &on_redis {
+        assert_eq!(on_consort.get(key), Some(expected), "{}", key.escape_ascii());
     }
-    assert_eq!(here.len(), there.len());
+    assert_eq!(on_consort.len(), on_redis.len());
     assert_eq!(cluster.client(0).call("GET in:elsewhere"), Value::Null, "of another database");
-    assert_eq!(cluster.client(1).call("DBSIZE"), Value::Integer(here.len() as i64), "nothing else was taken");
+    assert_eq!(
+        cluster.client(1).call("DBSIZE"),
+        Value::Integer(on_consort.len() as i64),
+        "nothing else was taken"
+    );
 }
 
 #[test]
-fn an_import_ends_with_its_keyspace_at_whichever_node_that_is_dropped() {
+fn dropping_the_keyspace_on_any_node_ends_its_import() {
     let Some(redis) = Redis::start(&[]) else { return };
     let mut source = redis.client();
     assert_eq!(source.call("SET d:n 41"), Value::OK);
@@ -178,76 +182,76 @@ fn an_import_ends_with_its_keyspace_at_whichever_node_that_is_dropped() {
     let Value::Bulk(error) = field(&ended, "error") else { panic!("{ended:?}") };
     assert!(error.starts_with(b"the keyspace was dropped"), "{error:?}");
     assert_eq!(client.call("GET d:n"), Value::Null, "it would be in the keyspace around it");
-    // Another one of the same prefix can be imported into.
+    // A new keyspace with the same prefix can be imported into.
     assert_eq!(client.call(create), Value::OK);
     assert_eq!(client.call(&import), Value::OK);
     eventually("it is here again", || (client.call("GET d:n") == bulk("42")).then_some(()));
 }
 
 #[test]
-fn what_cannot_be_taken_over_ends_an_import_with_the_reason() {
+fn failed_import_reports_the_reason() {
     let Some(redis) = Redis::start(&["--requirepass", "secret"]) else { return };
     let mut source = redis.client();
     assert_eq!(source.call("AUTH secret"), Value::OK);
     assert_eq!(source.call("SET k:s 1"), Value::OK);
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
-    let mut ends = |from: &str, with: &str| {
+    let mut expect_failure = |from: &str, expected_error: &str| {
         eventually("it begins", || {
-            let begun = client.call_of(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", from.as_bytes()]);
-            (begun == Value::OK).then_some(())
+            let reply = client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", from.as_bytes()]);
+            (reply == Value::OK).then_some(())
         });
         let status = eventually("it fails", || {
-            let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+            let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
             (phase(&status) == "failed").then_some(status)
         });
         let Value::Bulk(error) = field(&status, "error") else { panic!("{status:?}") };
-        assert!(String::from_utf8_lossy(error).contains(with), "{error:?}");
+        assert!(String::from_utf8_lossy(error).contains(expected_error), "{error:?}");
     };
-    ends(&format!("redis://:wrong@127.0.0.1:{}", redis.port), "does not let this node in");
-    ends(&format!("redis://127.0.0.1:{}", redis.port), "NOAUTH");
-    // What newer sources than this one have: a hash with a field that ends.
+    expect_failure(&format!("redis://:wrong@127.0.0.1:{}", redis.port), "does not let this node in");
+    expect_failure(&format!("redis://127.0.0.1:{}", redis.port), "NOAUTH");
+    // A hash with field expiry, which only sources newer than the installed Redis produce.
     let hash = b"\xfe\x00\x19\x03k:h\0\x20\x4a\xa9\xd1\x01\0\0\x07\x07\0\0\0\0\0\xff";
-    let other = format!("redis://127.0.0.1:{}", pretend(snapshot(hash, &[]), 0, b""));
-    ends(&other, "the key 'k:h' holds a hash with fields that end");
-    let flushed = pretend(snapshot(hash, &["k:s".into()]), 0, b"SELECT 0\r\nFLUSHALL\r\n");
+    let other = format!("redis://127.0.0.1:{}", mock_source(snapshot(hash, &[]), 0, b""));
+    expect_failure(&other, "the key 'k:h' holds a hash with fields that end");
+    let flushed = mock_source(snapshot(hash, &["k:s".into()]), 0, b"SELECT 0\r\nFLUSHALL\r\n");
     let other = format!("redis://127.0.0.1:{flushed}");
     let skipping = [b"KEYSPACE".as_slice(), b"IMPORT", b"", b"FROM", other.as_bytes(), b"SKIP-OTHER-TYPES"];
-    assert_eq!(client.call_of(&skipping), Value::OK);
+    assert_eq!(client.call_args(&skipping), Value::OK);
     eventually("the string is here", || (client.call("GET k:s") == bulk("x")).then_some(()));
     let status = eventually("it fails", || {
-        let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+        let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
         (phase(&status) == "failed").then_some(status)
     });
     assert_eq!(field(&status, "keys_left_out"), &Value::Integer(1));
     assert_eq!(field(&status, "error"), &bulk("the source was told to FLUSHALL, which cannot be followed"));
-    // Nobody there: it goes on trying, until it is stopped.
+    // With an unreachable source, the import retries until it is stopped.
     drop(redis);
-    assert_eq!(client.call_of(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", b"redis://127.0.0.1:1"]), Value::OK);
+    assert_eq!(client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", b"redis://127.0.0.1:1"]), Value::OK);
     eventually("it says what it waits for", || {
-        let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+        let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
         (field(&status, "waiting_for") != &bulk("")).then_some(())
     });
-    assert_eq!(client.call_of(&[b"KEYSPACE", b"IMPORT", b"", b"STOP"]), Value::OK);
+    assert_eq!(client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"STOP"]), Value::OK);
     eventually("it says how to end it without its source", || {
-        let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+        let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
         assert_eq!(phase(&status), "connecting");
         let Value::Bulk(reason) = field(&status, "waiting_for") else { panic!("{status:?}") };
         String::from_utf8_lossy(reason).contains("STOP NOW").then_some(())
     });
-    assert_eq!(client.call_of(&[b"KEYSPACE", b"IMPORT", b"", b"STOP", b"NOW"]), Value::OK);
+    assert_eq!(client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"STOP", b"NOW"]), Value::OK);
     eventually("it has ended", || {
-        (phase(&client.call_of(&[b"KEYSPACE", b"IMPORT", b""])) == "stopped").then_some(())
+        (phase(&client.call_args(&[b"KEYSPACE", b"IMPORT", b""])) == "stopped").then_some(())
     });
     assert!(client.call("KEYSPACE IMPORT [] FROM http://x").is_error());
 }
 
 fn import_all(client: &mut Client, port: u16) -> Value {
     let source = format!("redis://127.0.0.1:{port}");
-    client.call_of(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", source.as_bytes()])
+    client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", source.as_bytes()])
 }
 
-/// A snapshot of one database: what stands before its keys, and strings.
+/// Builds a one-database snapshot from the raw bytes `before` and string keys.
 fn snapshot(before: &[u8], keys: &[String]) -> Vec<u8> {
     let mut bytes = [b"REDIS0011", before, b"\xfe\x00"].concat();
     for key in keys {
@@ -257,8 +261,9 @@ fn snapshot(before: &[u8], keys: &[String]) -> Vec<u8> {
     bytes
 }
 
-/// A source that sends `snapshot`, of which it has `missing` bytes more, and then `stream`. Returns its port.
-fn pretend(snapshot: Vec<u8>, missing: usize, stream: &'static [u8]) -> u16 {
+/// Starts a mock source that sends `snapshot` and then `stream`, announcing `missing` more bytes than the
+/// snapshot has. Returns its port.
+fn mock_source(snapshot: Vec<u8>, missing: usize, stream: &'static [u8]) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
@@ -266,7 +271,7 @@ fn pretend(snapshot: Vec<u8>, missing: usize, stream: &'static [u8]) -> u16 {
             let (Ok(mut connection), snapshot) = (connection, snapshot.clone()) else { return };
             std::thread::spawn(move || {
                 let mut request = [0; 1000];
-                // The importer waits for each answer.
+                // The importer waits for each reply.
                 while let Ok(count @ 1..) = connection.read(&mut request) {
                     let request = String::from_utf8_lossy(&request[..count]);
                     if request.contains("INFO") {
@@ -289,18 +294,20 @@ fn pretend(snapshot: Vec<u8>, missing: usize, stream: &'static [u8]) -> u16 {
 }
 
 #[test]
-fn a_source_that_is_lost_in_the_middle_of_its_snapshot_is_not_asked_for_another() {
+fn snapshot_interrupted_midway_is_not_requested_again() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
     let keys: Vec<String> = (0..100).map(|number| format!("in:{number}")).collect();
     let mut cut = snapshot(b"", &keys);
     cut.truncate(cut.len() - 9);
-    for (port, fails) in [(pretend(cut, 9, b""), true), (pretend(b"REDIS0011".to_vec(), 9, b""), false)] {
+    for (port, fails) in
+        [(mock_source(cut, 9, b""), true), (mock_source(b"REDIS0011".to_vec(), 9, b""), false)]
+    {
         eventually("it begins", || (import_all(&mut client, port) == Value::OK).then_some(()));
         let status = eventually("it says what is wrong", || {
-            let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
-            let says = if fails { "error" } else { "waiting_for" };
-            (field(&status, says) != &bulk("")).then_some(status)
+            let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
+            let field_name = if fails { "error" } else { "waiting_for" };
+            (field(&status, field_name) != &bulk("")).then_some(status)
         });
         let Value::Bulk(error) = field(&status, "error") else { panic!("{status:?}") };
         assert_eq!(String::from_utf8_lossy(error).contains("empty the keyspace"), fails, "{status:?}");
@@ -308,7 +315,7 @@ fn a_source_that_is_lost_in_the_middle_of_its_snapshot_is_not_asked_for_another(
 }
 
 #[test]
-fn a_source_that_is_a_replica_need_not_say_its_database_and_no_redirection_is_in_the_way() {
+fn import_from_a_replica_needs_no_select_and_ignores_redirects() {
     let cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
     for node in 0..3 {
@@ -316,10 +323,10 @@ fn a_source_that_is_a_replica_need_not_say_its_database_and_no_redirection_is_in
     }
     let keys: Vec<String> = (0..40).map(|number| format!("in:{number}")).collect();
     let stream = b"*3\r\n$3\r\nSET\r\n$7\r\nin:last\r\n$1\r\nx\r\n";
-    let port = pretend(snapshot(b"\xfa\x0erepl-stream-db\xc0\x00", &keys), 0, stream);
+    let port = mock_source(snapshot(b"\xfa\x0erepl-stream-db\xc0\x00", &keys), 0, stream);
     assert_eq!(import_all(&mut client, port), Value::OK);
     eventually("what came after the snapshot is done", || {
-        let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+        let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
         assert_ne!(phase(&status), "failed", "{status:?}");
         (field(&status, "commands_done") == &Value::Integer(1)).then_some(())
     });
@@ -328,21 +335,21 @@ fn a_source_that_is_a_replica_need_not_say_its_database_and_no_redirection_is_in
 }
 
 #[test]
-fn a_key_that_its_source_prolongs_is_kept_though_it_had_ended_when_it_came() {
+fn expired_key_is_kept_if_the_source_extends_it() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
     let ended = b"\xfe\x00\xfc\x01\0\0\0\0\0\0\0\x00\x06in:old\x01x";
     let stream = b"SELECT 0\r\nSET in:new x PXAT 1\r\nSET in:gone x PXAT 1\r\n\
                    PEXPIREAT in:old 4000000000000\r\nPEXPIREAT in:new 4000000000000\r\n";
-    assert_eq!(import_all(&mut client, pretend(snapshot(ended, &[]), 0, stream)), Value::OK);
+    assert_eq!(import_all(&mut client, mock_source(snapshot(ended, &[]), 0, stream)), Value::OK);
     eventually("all is done that the source did", || {
-        let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+        let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
         (field(&status, "commands_done") == &Value::Integer(4)).then_some(())
     });
     assert_eq!(client.call("EXISTS in:old in:new in:gone"), Value::Integer(3), "the source has deleted none");
-    assert_eq!(client.call_of(&[b"KEYSPACE", b"IMPORT", b"", b"STOP", b"NOW"]), Value::OK);
+    assert_eq!(client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"STOP", b"NOW"]), Value::OK);
     eventually("it has ended", || {
-        (phase(&client.call_of(&[b"KEYSPACE", b"IMPORT", b""])) == "stopped").then_some(())
+        (phase(&client.call_args(&[b"KEYSPACE", b"IMPORT", b""])) == "stopped").then_some(())
     });
     for key in ["in:old", "in:new"] {
         assert_eq!(client.call(&format!("PEXPIRETIME {key}")), Value::Integer(4_000_000_000_000), "{key}");
@@ -351,7 +358,7 @@ fn a_key_that_its_source_prolongs_is_kept_though_it_had_ended_when_it_came() {
 }
 
 #[test]
-fn a_snapshot_makes_no_partition_forget_the_tokens_of_others() {
+fn snapshot_import_evicts_no_idempotency_tokens() {
     let cluster = Cluster::start(1, "partitions = 1\n[tokens]\nlimit = 20");
     let mut client = cluster.client(0);
     assert_eq!(client.call("IDEMPOTENT pay-1 INCR x"), Value::Integer(1));
@@ -361,7 +368,7 @@ fn a_snapshot_makes_no_partition_forget_the_tokens_of_others() {
     };
     let lists: Vec<u8> = (0..100).flat_map(list).collect();
     let before = [b"\xfe\x00", &lists[..]].concat();
-    assert_eq!(import_all(&mut client, pretend(snapshot(&before, &[]), 0, b"")), Value::OK);
+    assert_eq!(import_all(&mut client, mock_source(snapshot(&before, &[]), 0, b"")), Value::OK);
     eventually("the snapshot is here", || (client.call("DBSIZE") == Value::Integer(101)).then_some(()));
     eventually("the last list, too", || {
         (client.call("LRANGE in:99 0 -1") == Value::Array(vec![bulk("a"), bulk("b")])).then_some(())
@@ -370,7 +377,7 @@ fn a_snapshot_makes_no_partition_forget_the_tokens_of_others() {
 }
 
 #[test]
-fn a_redis_cluster_is_refused_as_a_source() {
+fn redis_cluster_is_refused_as_a_source() {
     let bus_port = crate::support::process::free_ports(1)[0].to_string();
     let nodes_file = std::env::temp_dir().join(format!("consort-test-nodes-{bus_port}.conf"));
     let file = nodes_file.to_str().expect("a path");
@@ -385,7 +392,7 @@ fn a_redis_cluster_is_refused_as_a_source() {
     // A source that answers too late for the reply, or that hides its mode, fails the import.
     let fails_with = |client: &mut Client, reason: &str| {
         let status = eventually("the import fails", || {
-            let status = client.call_of(&[b"KEYSPACE", b"IMPORT", b""]);
+            let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
             (phase(&status) == "failed").then_some(status)
         });
         assert!(format!("{:?}", field(&status, "error")).contains(reason), "{status:?}");
@@ -402,7 +409,7 @@ fn a_redis_cluster_is_refused_as_a_source() {
 }
 
 #[test]
-fn the_lag_is_measured_against_the_offset_of_the_source() {
+fn lag_is_measured_against_the_source_offset() {
     // An address of more than 128 bytes must arrive whole.
     let password = "p".repeat(150);
     let Some(redis) = Redis::start(&["--requirepass", &password]) else { return };
@@ -427,7 +434,7 @@ fn the_lag_is_measured_against_the_offset_of_the_source() {
     wait_for("an unknown lag", &|status| field(status, "lag_bytes") == &Value::Null);
     redis.signal("CONT");
 
-    [1, 2].into_iter().for_each(|node| cluster.nodes[node].start(Start::Normal));
+    [1, 2].into_iter().for_each(|node| cluster.nodes[node].start(StartMode::Normal));
     wait_for("no lag", &|status| field(status, "lag_bytes") == &Value::Integer(0));
     assert_eq!(cluster.client(0).call("KEYSPACE IMPORT in: STOP"), Value::OK);
     wait_for("a complete import", &|status| field(status, "complete") == &bulk("yes"));

@@ -1,12 +1,12 @@
-//! Keyspaces without leaders: any node takes a request, and asks as many replicas as it is told to.
+//! Leaderless keyspaces: any node takes a request and consults the configured number of replicas.
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field};
 use crate::support::{Client, Cluster, eventually};
 
-/// The keyspace `p:`, once all of its replicas count.
+/// Creates the keyspace `p:` and waits until all its replicas are active.
 fn create(cluster: &Cluster, options: &str) {
     let mut client = cluster.client(0);
     let command = format!("KEYSPACE CREATE p: STRATEGY leaderless {options}");
@@ -18,12 +18,12 @@ fn create(cluster: &Cluster, options: &str) {
             (!info.is_error() && *field(&info, "take_part_at_least") == *field(&info, "replicas"))
                 .then_some(())
         });
-        done(&mut client, &format!("SET p:ready{node} 1"));
+        call_until_ok(&mut client, &format!("SET p:ready{node} 1"));
     }
 }
 
-/// Asks until it is no error: what is refused did not happen.
-fn done(client: &mut Client, command: &str) -> Value {
+/// Retries until the command succeeds. A refused command has no effect.
+fn call_until_ok(client: &mut Client, command: &str) -> Value {
     eventually(command, || Some(client.call(command)).filter(|reply| !reply.is_error()))
 }
 
@@ -36,12 +36,12 @@ fn error_of(reply: &Value) -> String {
 
 fn digests(cluster: &Cluster, node: usize) -> Vec<Value> {
     let status = cluster.client(node).call("CONSORT STATUS");
-    let of_group = |group: &Value| field(field(group, "replica"), "digest").clone();
-    elements(field(&status, "groups")).iter().map(of_group).collect()
+    let group_digest = |group: &Value| field(field(group, "replica"), "digest").clone();
+    elements(field(&status, "groups")).iter().map(group_digest).collect()
 }
 
 #[test]
-fn with_a_majority_nothing_is_refused_and_without_one_nothing_begins() {
+fn requests_succeed_with_a_quorum_and_are_refused_without() {
     let mut cluster = Cluster::start(3, "");
     create(&cluster, "");
     for round in 0..60 {
@@ -64,8 +64,8 @@ fn with_a_majority_nothing_is_refused_and_without_one_nothing_begins() {
     }
     let mut client = cluster.client(0);
     assert_eq!(client.call("CLIENT QUORUM R ALL"), Value::OK);
-    // Asked of the group that is written to below: each finds out by itself, up to a heartbeat apart, and a write that
-    // begins before is not refused, but unknown.
+    // Query the group that is written below. Each group detects the failure separately, up to a heartbeat
+    // apart, and a write that starts earlier is unknown rather than refused.
     eventually("it to be seen that not all can be reached", || {
         let reply = client.call("GET p:refused");
         reply.is_error().then(|| assert!(error_of(&reply).starts_with("NOQUORUM 2 of 3"), "{reply:?}"))
@@ -83,13 +83,13 @@ fn with_a_majority_nothing_is_refused_and_without_one_nothing_begins() {
     assert_eq!(client.call("CLIENT QUORUM R 1 W 1"), Value::OK);
     assert_eq!(client.call("SET p:alone 2"), Value::OK, "one is enough for who says so");
     assert_eq!(client.call("DEL p:1"), Value::Integer(1));
-    cluster.nodes[1].start(Start::Normal);
-    cluster.nodes[2].start(Start::Normal);
+    cluster.nodes[1].start(StartMode::Normal);
+    cluster.nodes[2].start(StartMode::Normal);
     for node in 0..3 {
         let mut client = cluster.client(node);
-        assert_eq!(done(&mut client, "GET p:count"), bulk("60"));
+        assert_eq!(call_until_ok(&mut client, "GET p:count"), bulk("60"));
         eventually("what was written meanwhile", || (client.call("GET p:alone") == bulk("2")).then_some(()));
-        // Acknowledged by one alone, so the two that a read asks may not have heard of it yet.
+        // Only one replica acknowledged it, so the two that a read consults may not have it yet.
         eventually("what was deleted meanwhile", || (client.call("GET p:1") == Value::Null).then_some(()));
     }
     eventually("the same state everywhere", || {
@@ -102,10 +102,10 @@ fn with_a_majority_nothing_is_refused_and_without_one_nothing_begins() {
 }
 
 #[test]
-fn bad_numbers_and_conditions_are_refused() {
+fn invalid_quorums_and_conditional_writes_are_refused() {
     let cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
-    for (options, says) in [
+    for (options, expected) in [
         ("R 4", "R 4 is out of range: there are 3 replicas"),
         ("W 9", "W 9 is out of range"),
         ("R 0", "R is a number of replicas from 1 on"),
@@ -114,7 +114,7 @@ fn bad_numbers_and_conditions_are_refused() {
         ("SLOPPY maybe", "SLOPPY is one of yes, no"),
     ] {
         let reply = client.call(&format!("KEYSPACE CREATE p: STRATEGY leaderless {options}"));
-        assert!(error_of(&reply).contains(says), "{options}: {reply:?}");
+        assert!(error_of(&reply).contains(expected), "{options}: {reply:?}");
     }
     create(&cluster, "R ONE W ONE");
     let info = client.call("KEYSPACE INFO p:");
@@ -140,16 +140,16 @@ fn bad_numbers_and_conditions_are_refused() {
     assert_eq!(client.call("CLIENT QUORUM W 7"), Value::OK);
     assert!(error_of(&client.call("SET p:a 1")).contains("W 7 is out of range: there are 3 replicas"));
     assert_eq!(client.call("CLIENT QUORUM DEFAULT"), Value::OK);
-    // That a key was not watched spoils a transaction that was sent with the WATCH, and no other.
+    // A refused `WATCH` aborts only a transaction that was pipelined with it.
     let answers = client.pipeline(&["WATCH p:a", "MULTI", "EXEC"].map(String::from));
     assert!(error_of(&answers[2]).starts_with("EXECABORT"));
     assert!(client.call("WATCH p:a").is_error());
-    // A transaction is of one slot, and becomes visible as a whole.
+    // A transaction covers one slot and becomes visible atomically.
     client.call("MULTI");
     client.call("SET p:{x}one 1");
     client.call("SADD p:{x}two a");
     assert_eq!(client.call("EXEC"), Value::Array(vec![Value::OK, Value::Integer(1)]));
-    // In each group of the keyspace and across them.
+    // `SCAN` works within each group and across groups.
     for key in 0..100 {
         assert_eq!(client.call(&format!("SET p:scan{key} 1")), Value::OK);
     }
@@ -167,7 +167,7 @@ fn bad_numbers_and_conditions_are_refused() {
     assert_eq!(found, 100);
 }
 
-/// What `INFO consort` of a node says under a name, or the value of a field of the first row whose name begins so.
+/// The value of the first `INFO consort` line that starts with `row`, or of its field `name`.
 fn info(cluster: &Cluster, node: usize, row: &str, name: Option<&str>) -> Option<String> {
     let Value::Bulk(text) = cluster.client(node).call("INFO consort") else { panic!("INFO is a text") };
     let text = String::from_utf8_lossy(&text);
@@ -182,7 +182,7 @@ fn info(cluster: &Cluster, node: usize, row: &str, name: Option<&str>) -> Option
 }
 
 #[test]
-fn others_stand_in_for_replicas_that_are_gone_and_hand_over_what_they_hold() {
+fn fallback_nodes_store_hints_and_hand_them_off() {
     let mut cluster = Cluster::start(5, "partitions = 1");
     create(&cluster, "REPLICAS 3 SLOPPY yes");
     let promise = cluster.client(0).call("KEYSPACE INFO p:");
@@ -194,14 +194,14 @@ fn others_stand_in_for_replicas_that_are_gone_and_hand_over_what_they_hold() {
     cluster.nodes[replicas[1]].kill();
     cluster.nodes[replicas[2]].kill();
     let mut client = cluster.client(replicas[0]);
-    done(&mut client, "SET p:first 1");
-    // Through a node that has no replica, too.
+    call_until_ok(&mut client, "SET p:first 1");
+    // Also write through a node without a replica.
     let mut elsewhere = cluster.client(others[0]);
     for round in 0..50 {
-        done(&mut client, &format!("SET p:{round} {round}"));
-        done(&mut elsewhere, "INCR p:count");
+        call_until_ok(&mut client, &format!("SET p:{round} {round}"));
+        call_until_ok(&mut elsewhere, "INCR p:count");
     }
-    assert_eq!(done(&mut elsewhere, "GET p:49"), bulk("49"));
+    assert_eq!(call_until_ok(&mut elsewhere, "GET p:49"), bulk("49"));
     eventually("both to be stood in for", || {
         (info(&cluster, replicas[0], "keyspace1_group0", Some("stand_ins"))? == "2").then_some(())
     });
@@ -210,41 +210,45 @@ fn others_stand_in_for_replicas_that_are_gone_and_hand_over_what_they_hold() {
             (info(&cluster, *node, "hints:", None)?.parse::<u64>().ok()? >= 100).then_some(())
         });
     }
-    // What they hold they hold on.
+    // Hints survive a restart.
     cluster.nodes[others[1]].kill();
-    cluster.nodes[others[1]].start(Start::Normal);
-    // The only replica that has it all is gone.
+    cluster.nodes[others[1]].start(StartMode::Normal);
+    // Kill the only replica that has all the writes.
     cluster.nodes[replicas[0]].kill();
-    cluster.nodes[replicas[1]].start(Start::Normal);
-    cluster.nodes[replicas[2]].start(Start::Normal);
+    cluster.nodes[replicas[1]].start(StartMode::Normal);
+    cluster.nodes[replicas[2]].start(StartMode::Normal);
     for node in [replicas[1], replicas[2], others[0]] {
         let mut client = cluster.client(node);
         eventually("what was written meanwhile", || (client.call("GET p:49") == bulk("49")).then_some(()));
-        assert_eq!(done(&mut client, "GET p:first"), bulk("1"));
+        assert_eq!(call_until_ok(&mut client, "GET p:first"), bulk("1"));
         eventually("all of it", || {
             let count = client.call("GET p:count");
             matches!(&count, Value::Bulk(bytes) if bytes[..] >= b"50"[..]).then_some(())
         });
     }
-    assert_eq!(done(&mut cluster.client(replicas[1]), "DEL p:first"), Value::Integer(1));
-    cluster.nodes[replicas[0]].start(Start::Normal);
+    assert_eq!(call_until_ok(&mut cluster.client(replicas[1]), "DEL p:first"), Value::Integer(1));
+    cluster.nodes[replicas[0]].start(StartMode::Normal);
     for node in 0..5 {
         eventually("nothing to be held any more", || {
             (info(&cluster, node, "hints:", None)? == "0").then_some(())
         });
     }
     eventually("the same state everywhere", || {
-        let of = |node: &usize| digests(&cluster, *node);
-        let first = of(&replicas[0]);
-        (!first.is_empty() && replicas.iter().all(|node| of(node) == first)).then_some(())
+        let digests_of = |node: &usize| digests(&cluster, *node);
+        let first = digests_of(&replicas[0]);
+        (!first.is_empty() && replicas.iter().all(|node| digests_of(node) == first)).then_some(())
     });
-    // It may not have heard of the others yet since its start: then it refuses.
-    assert_eq!(done(&mut cluster.client(replicas[0]), "GET p:first"), Value::Null, "nothing comes back");
+    // The restarted node refuses until it has heard from its peers.
+    assert_eq!(
+        call_until_ok(&mut cluster.client(replicas[0]), "GET p:first"),
+        Value::Null,
+        "nothing comes back"
+    );
 }
 
-/// What it holds for others it gives to the replica that it gets itself, whichever worker has that.
+/// The node delivers its hints to its own new replica, whichever worker owns that.
 #[test]
-fn a_node_that_stands_in_and_then_takes_the_place_holds_nothing_any_more() {
+fn fallback_node_that_becomes_a_replica_drains_its_hints() {
     let extra = "workers = 2\npartitions = 2\nreplication_factor = 3\nmembership.replace_after = \"4s\"";
     let mut cluster = Cluster::start(4, extra);
     create(&cluster, "REPLICAS 3 SLOPPY yes");
@@ -255,63 +259,63 @@ fn a_node_that_stands_in_and_then_takes_the_place_holds_nothing_any_more() {
     let gone =
         eventually("two of four nodes to have both groups", || (1..4).find(|node| has_both(&cluster, *node)));
     cluster.nodes[gone].kill();
-    let living: Vec<usize> = (0..4).filter(|node| *node != gone).collect();
-    let held = |node: usize| info(&cluster, node, "hints:", None)?.parse::<u64>().ok();
+    let survivors: Vec<usize> = (0..4).filter(|node| *node != gone).collect();
+    let hint_count = |node: usize| info(&cluster, node, "hints:", None)?.parse::<u64>().ok();
     let mut client = cluster.client(0);
     eventually("something to be held", || {
         (0..40).for_each(|key| drop(client.call(&format!("SET p:{key} 1"))));
-        living.iter().any(|node| held(*node).is_some_and(|hints| hints > 0)).then_some(())
+        survivors.iter().any(|node| hint_count(*node).is_some_and(|hints| hints > 0)).then_some(())
     });
-    for node in living {
+    for node in survivors {
         eventually("all groups to be whole again, and nothing to be held", || {
-            (has_both(&cluster, node) && held(node)? == 0).then_some(())
+            (has_both(&cluster, node) && hint_count(node)? == 0).then_some(())
         });
     }
 }
 
-/// Other R and W hold once all replicas know them, and have what was acknowledged before.
+/// New R and W values take effect once every replica knows them and holds all earlier acknowledged writes.
 #[test]
-fn other_quorums_hold_once_every_replica_is_there_to_hear_of_them() {
+fn quorum_change_takes_effect_once_all_replicas_have_it() {
     let mut cluster = Cluster::start(3, "");
     create(&cluster, "R 2 W 2");
-    let settled = |client: &mut Client, is: &str| {
-        eventually(is, || {
+    let settled = |client: &mut Client, expected: &str| {
+        eventually(expected, || {
             let info = client.call("KEYSPACE INFO p:");
-            (!info.is_error() && *field(&info, "quorums_settled") == bulk(is)).then_some(())
+            (!info.is_error() && *field(&info, "quorums_settled") == bulk(expected)).then_some(())
         });
     };
     let mut client = cluster.client(0);
     settled(&mut client, "yes");
     cluster.nodes[2].kill();
-    done(&mut client, "SET p:a two-of-three");
-    done(&mut client, "KEYSPACE ALTER p: R 1 W 3");
+    call_until_ok(&mut client, "SET p:a two-of-three");
+    call_until_ok(&mut client, "KEYSPACE ALTER p: R 1 W 3");
     settled(&mut client, "no");
     eventually("a write to be refused", || {
         let reply = client.call("SET p:b three");
         assert!(reply.is_error(), "two hold it, not three: {reply:?}");
         error_of(&reply).starts_with("NOQUORUM").then_some(())
     });
-    assert_eq!(done(&mut client, "GET p:a"), bulk("two-of-three"));
-    // The one that is away has not what two of three hold: one replica alone is not asked before it has.
+    assert_eq!(call_until_ok(&mut client, "GET p:a"), bulk("two-of-three"));
+    // The failed replica lacks a write that two of three hold, so R 1 does not apply until it has caught up.
     cluster.nodes[1].kill();
     eventually("a read to be refused", || {
         let reply = client.call("GET p:a");
         (reply.is_error() && error_of(&reply).starts_with("NOQUORUM")).then_some(())
     });
     for node in [1, 2] {
-        cluster.nodes[node].start(Start::Normal);
+        cluster.nodes[node].start(StartMode::Normal);
     }
     settled(&mut client, "yes");
-    done(&mut client, "SET p:a all");
+    call_until_ok(&mut client, "SET p:a all");
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     let mut last = cluster.client(2);
-    assert_eq!(done(&mut last, "GET p:a"), bulk("all"), "any one has what all acknowledged");
+    assert_eq!(call_until_ok(&mut last, "GET p:a"), bulk("all"), "any one has what all acknowledged");
 }
 
-/// `LOCAL-QUORUM`: a zone goes on by itself, and has what the other one did once that can be heard again.
+/// With `LOCAL-QUORUM` each zone serves on its own, and receives the other's writes once the network heals.
 #[test]
-fn a_zone_that_is_asked_alone_goes_on_alone() {
+fn local_quorum_keeps_each_zone_available() {
     let mut cluster = Cluster::prepare(4, "development.faults = \"yes\"\n");
     for node in &cluster.nodes {
         for (number, zone) in ["a", "a", "b", "b"].iter().enumerate() {
@@ -322,7 +326,7 @@ fn a_zone_that_is_asked_alone_goes_on_alone() {
         }
     }
     for node in &mut cluster.nodes {
-        node.start(Start::Bootstrap);
+        node.start(StartMode::Bootstrap);
     }
     (0..4).for_each(|node| cluster.wait_until_serving(node));
     create(&cluster, "REPLICAS 4 R LOCAL-QUORUM W LOCAL-QUORUM");
@@ -336,11 +340,11 @@ fn a_zone_that_is_asked_alone_goes_on_alone() {
     for node in [0, 2] {
         let mut client = cluster.client(node);
         eventually("the cut to be noticed", || {
-            let said = client.call("CLUSTER PARTITIONS");
-            (elements(field(&said, "unreachable")).len() == 2).then_some(())
+            let response = client.call("CLUSTER PARTITIONS");
+            (elements(field(&response, "unreachable")).len() == 2).then_some(())
         });
     }
-    // Both zones write and read, each what it wrote itself, through either of its nodes.
+    // Each zone reads its own writes through either of its nodes.
     for (writer, reader, value) in [(0, 1, "of-a"), (2, 3, "of-b")] {
         let mut writer = cluster.client(writer);
         for number in 0..20 {
@@ -350,7 +354,7 @@ fn a_zone_that_is_asked_alone_goes_on_alone() {
         }
         assert_eq!(cluster.client(reader).call("CLIENT QUORUM R QUORUM W QUORUM"), Value::OK);
     }
-    // Who asks for more than a zone has is refused.
+    // A quorum larger than the zone is refused.
     let mut strict = cluster.client(0);
     assert_eq!(strict.call("CLIENT QUORUM R QUORUM W QUORUM"), Value::OK);
     let refused = error_of(&strict.call("SET p:strict 1"));
@@ -359,7 +363,7 @@ fn a_zone_that_is_asked_alone_goes_on_alone() {
     let mut alone = cluster.client(0);
     eventually("half a zone to refuse", || alone.call("SET p:alone 1").is_error().then_some(()));
     assert_eq!(cluster.client(2).call("SET p:other 1"), Value::OK, "the other zone goes on");
-    cluster.nodes[1].start(Start::Normal);
+    cluster.nodes[1].start(StartMode::Normal);
     for node in [0, 2, 3] {
         assert_eq!(cluster.client(node).call("CONSORT FAULT HEAL"), Value::OK);
     }

@@ -1,4 +1,4 @@
-//! Clients that misbehave hurt nobody but themselves.
+//! A misbehaving client affects only itself.
 
 use std::io::{Read, Write};
 
@@ -7,15 +7,15 @@ use consort_resp::Value;
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually, request, request_of};
 
-/// Everything that the node says until it closes.
-fn last_words(client: &mut Client) -> String {
-    let mut words = Vec::new();
-    let _ = client.stream.read_to_end(&mut words);
-    String::from_utf8_lossy(&words).into_owned()
+/// Reads until the node closes the connection.
+fn read_until_closed(client: &mut Client) -> String {
+    let mut output = Vec::new();
+    let _ = client.stream.read_to_end(&mut output);
+    String::from_utf8_lossy(&output).into_owned()
 }
 
 #[test]
-fn malformed_oversized_and_half_sent_input_harms_nobody_else() {
+fn malformed_oversized_and_partial_input_affects_no_other_client() {
     let cluster = Cluster::start(3, "[limits]\nbulk_bytes = \"1MiB\"\nrequest_bytes = \"4MiB\"");
     let mut other = cluster.client(0);
     assert_eq!(other.call("SET a 1"), Value::OK);
@@ -32,13 +32,13 @@ fn malformed_oversized_and_half_sent_input_harms_nobody_else() {
         let mut client = cluster.client(0);
         client.send(&request("GET a")).unwrap();
         let _ = client.send(bytes);
-        let words = last_words(&mut client);
+        let output = read_until_closed(&mut client);
         let shown = String::from_utf8_lossy(&bytes[..bytes.len().min(40)]).into_owned();
-        assert!(words.starts_with("$1\r\n1\r\n"), "the command before {shown:?} is answered: {words:?}");
-        assert!(words.contains("-ERR Protocol error"), "{shown:?}: {words:?}");
+        assert!(output.starts_with("$1\r\n1\r\n"), "the command before {shown:?} is answered: {output:?}");
+        assert!(output.contains("-ERR Protocol error"), "{shown:?}: {output:?}");
         assert_eq!(other.call("GET a"), bulk("1"), "after {shown:?}");
     }
-    // Half a command, then nothing; half a command, then gone.
+    // One client stalls in mid-command, another disconnects there.
     let mut half = cluster.client(0);
     half.send(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$100\r\nabc").unwrap();
     let mut gone = cluster.client(0);
@@ -50,33 +50,34 @@ fn malformed_oversized_and_half_sent_input_harms_nobody_else() {
     assert_eq!(half.read().unwrap(), Value::OK, "a request may take its time");
 }
 
-/// The port at which the first node takes peers.
+/// The first node's peer port.
 fn peer_port(cluster: &Cluster) -> u16 {
     let text = std::fs::read_to_string(cluster.nodes[0].data().join("../consort.toml")).unwrap();
     let port = text.lines().find_map(|line| line.strip_prefix("peer = \"127.0.0.1:")).unwrap();
     port.trim_end_matches('"').parse().unwrap()
 }
 
-/// A crowd of them would take the file descriptors that the log needs. They go for one another, not only once they are late.
+/// Many such connections would use up the descriptors that the log needs, so they evict each other without
+/// waiting for a timeout.
 #[test]
-fn who_comes_to_the_peer_port_and_says_nothing_has_to_go_for_others() {
-    const CROWD: usize = 500;
+fn silent_peer_connections_are_evicted() {
+    const CONNECTIONS: usize = 500;
     let cluster = Cluster::start(3, "");
     let port = peer_port(&cluster);
-    let crowd: Vec<_> =
-        (0..CROWD).map(|_| std::net::TcpStream::connect(("127.0.0.1", port)).unwrap()).collect();
-    let is_there = |mut stream: &std::net::TcpStream| {
+    let connections: Vec<_> =
+        (0..CONNECTIONS).map(|_| std::net::TcpStream::connect(("127.0.0.1", port)).unwrap()).collect();
+    let is_open = |mut stream: &std::net::TcpStream| {
         stream.set_nonblocking(true).unwrap();
         matches!(stream.read(&mut [0]), Err(error) if error.kind() == std::io::ErrorKind::WouldBlock)
     };
     std::thread::sleep(std::time::Duration::from_secs(1));
-    let there = crowd.iter().filter(|stream| is_there(stream)).count();
-    assert!(there < CROWD / 5, "{there} are still there");
+    let open = connections.iter().filter(|stream| is_open(stream)).count();
+    assert!(open < CONNECTIONS / 5, "{open} are still there");
     assert_eq!(cluster.client(0).call("SET a 1"), Value::OK);
 }
 
 #[test]
-fn garbage_at_the_peer_port_harms_nobody() {
+fn garbage_on_the_peer_port_is_harmless() {
     let cluster = Cluster::start(3, "");
     let mut other = cluster.client(0);
     let peer_port = peer_port(&cluster);
@@ -96,13 +97,13 @@ fn garbage_at_the_peer_port_harms_nobody() {
 }
 
 #[test]
-fn a_client_that_does_not_read_is_cut_off() {
+fn client_that_does_not_read_is_disconnected() {
     let cluster = Cluster::start(1, "[limits]\nbulk_bytes = \"1MiB\"\noutput_buffer_bytes = \"1MiB\"");
     let mut other = cluster.client(0);
     let value = vec![b'v'; 100_000];
-    assert_eq!(other.call_of(&[b"SET", b"big", &value]), Value::OK);
+    assert_eq!(other.call_args(&[b"SET", b"big", &value]), Value::OK);
     let mut slow = cluster.client(0);
-    // Before it is served it is not listed either.
+    // A connection is not listed until it has been served.
     assert!(!slow.call("PING").is_error());
     let commands = request("GET big").repeat(500);
     let sent = slow.send(&commands);
@@ -110,13 +111,13 @@ fn a_client_that_does_not_read_is_cut_off() {
         let Value::Bulk(list) = other.call("CLIENT LIST") else { panic!("text") };
         (String::from_utf8_lossy(&list).lines().count() == 1).then_some(())
     });
-    let read = last_words(&mut slow).len();
+    let read = read_until_closed(&mut slow).len();
     assert!(sent.is_err() || read < 500 * value.len(), "it got {read} bytes");
     assert_eq!(other.call("STRLEN big"), Value::Integer(100_000));
 }
 
 #[test]
-fn one_connection_too_many_is_told_so() {
+fn connection_over_the_limit_gets_an_error() {
     let cluster = Cluster::start(1, "[limits]\nmax_clients = 3");
     let mut clients: Vec<Client> = Vec::new();
     eventually("three connections", || {
@@ -127,7 +128,7 @@ fn one_connection_too_many_is_told_so() {
         (clients.len() == 3).then_some(())
     });
     let mut fourth = cluster.client(0);
-    assert_eq!(last_words(&mut fourth), "-ERR max number of clients reached\r\n");
+    assert_eq!(read_until_closed(&mut fourth), "-ERR max number of clients reached\r\n");
     assert_eq!(clients[0].call("SET a 1"), Value::OK);
     clients.pop();
     eventually("room for another", || {
@@ -137,7 +138,7 @@ fn one_connection_too_many_is_told_so() {
 }
 
 #[test]
-fn many_commands_under_way_wait_their_turn() {
+fn commands_beyond_the_in_flight_limit_wait() {
     let cluster = Cluster::start(3, "[limits]\nin_flight = 4");
     let mut client = cluster.client(2);
     let commands: Vec<String> = (0..300).map(|number| format!("RPUSHX{}", number)).collect();
@@ -147,9 +148,9 @@ fn many_commands_under_way_wait_their_turn() {
     assert_eq!(client.pipeline(&commands), expected);
 }
 
-/// All at once would keep the nodes busy for longer than a leader may be silent.
+/// Running them all at once would keep the nodes busy for longer than the election timeout.
 #[test]
-fn a_crowd_with_long_pipelines_costs_no_leader_its_office() {
+fn many_long_pipelines_cause_no_election() {
     let cluster = Cluster::start(3, "");
     let mut clients: Vec<Client> = (0..100).map(|_| cluster.client(0)).collect();
     let commands: Vec<u8> = (0..1000).flat_map(|number| request(&format!("SET key:{number} v"))).collect();
@@ -164,10 +165,10 @@ fn a_crowd_with_long_pipelines_costs_no_leader_its_office() {
 }
 
 #[test]
-fn a_password_is_asked_for() {
+fn password_is_required() {
     let cluster = Cluster::prepare(1, "password = \"secret\"");
     let mut cluster = cluster;
-    cluster.nodes[0].start(consort_server::Start::Bootstrap);
+    cluster.nodes[0].start(consort_server::StartMode::Bootstrap);
     let mut client = cluster.client(0);
     assert_eq!(client.call("GET a"), Value::error("NOAUTH Authentication required."));
     assert_eq!(client.call("MULTI"), Value::error("NOAUTH Authentication required."));
@@ -177,7 +178,7 @@ fn a_password_is_asked_for() {
 }
 
 #[test]
-fn large_values_come_through_whole_on_every_node() {
+fn large_values_round_trip_on_every_node() {
     let cluster = Cluster::start(3, "");
     let value: Vec<u8> = (0..5_000_000u32).map(|number| (number % 251) as u8).collect();
     for node in 0..3 {
@@ -193,32 +194,32 @@ fn large_values_come_through_whole_on_every_node() {
 }
 
 #[test]
-fn strangers_may_not_send_much() {
+fn unauthenticated_requests_are_limited_in_size() {
     let mut cluster = Cluster::prepare(1, "password = \"secret\"");
-    cluster.nodes[0].start(consort_server::Start::Bootstrap);
+    cluster.nodes[0].start(consort_server::StartMode::Bootstrap);
     let many: Vec<&[u8]> = vec![b"a"; 20];
     let long = vec![b'v'; 20 << 10];
     let wrong = [
         (request_of(&many), "-ERR Protocol error: unauthenticated multibulk length\r\n"),
         (request_of(&[b"SET", b"a", &long]), "-ERR Protocol error: unauthenticated bulk length\r\n"),
     ];
-    for (bytes, words) in &wrong {
+    for (bytes, output) in &wrong {
         let mut client = cluster.client(0);
         client.send(bytes).unwrap();
-        assert_eq!(last_words(&mut client), *words);
+        assert_eq!(read_until_closed(&mut client), *output);
     }
-    let mut friend = cluster.client(0);
+    let mut authenticated = cluster.client(0);
     let mut bytes = request("AUTH secret");
     wrong.iter().for_each(|(request, _)| bytes.extend_from_slice(request));
-    friend.send(&bytes).unwrap();
-    assert_eq!(friend.read().unwrap(), Value::OK);
-    let said = format!("{:?}", (friend.read().unwrap(), friend.read().unwrap()));
-    assert!(!said.contains("unauthenticated"), "the same requests behind AUTH: {said}");
+    authenticated.send(&bytes).unwrap();
+    assert_eq!(authenticated.read().unwrap(), Value::OK);
+    let response = format!("{:?}", (authenticated.read().unwrap(), authenticated.read().unwrap()));
+    assert!(!response.contains("unauthenticated"), "the same requests behind AUTH: {response}");
 }
 
-/// The answers are far more than may wait to be sent at once: the connection stops and goes on, and loses nothing.
+/// The replies far exceed the output limit, so the connection must pause and resume without losing any.
 #[test]
-fn a_long_pipeline_of_long_answers_comes_whole_and_in_order() {
+fn long_pipeline_of_large_replies_arrives_in_order() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
     let mut bytes = Vec::new();
@@ -235,12 +236,12 @@ fn a_long_pipeline_of_long_answers_comes_whole_and_in_order() {
         assert_eq!(client.read().unwrap(), bulk(&number.to_string()));
         assert_eq!(client.read().unwrap(), Value::Integer(number + 1));
     }
-    assert_eq!(last_words(&mut client), "", "every answer, then the end");
+    assert_eq!(read_until_closed(&mut client), "", "every answer, then the end");
 }
 
-/// One command waits for a partition without a leader; what is answered behind it must not pile up.
+/// While one command waits for a partition without a leader, the replies behind it must stay bounded.
 #[test]
-fn answers_behind_a_command_that_waits_do_not_pile_up() {
+fn replies_behind_a_stalled_command_are_bounded() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
     assert_eq!(client.call("SET a 1"), Value::OK);
@@ -251,23 +252,23 @@ fn answers_behind_a_command_that_waits_do_not_pile_up() {
     (0..count).for_each(|_| bytes.extend(request("COMMAND")));
     client.send(&bytes).unwrap();
     let mut other = cluster.client(0);
-    let most = eventually("something that waits", || {
+    let max_bytes = eventually("something that waits", || {
         let Value::Bulk(list) = other.call("CLIENT LIST") else { panic!("text") };
         let list = String::from_utf8_lossy(&list).into_owned();
         let waiting =
             list.split(" omem=").skip(1).map(|rest| rest.split(' ').next().unwrap().parse::<u64>().unwrap());
-        waiting.max().filter(|most| *most > 0)
+        waiting.max().filter(|max_bytes| *max_bytes > 0)
     });
-    assert!(most < 4 << 20, "{most} bytes wait");
+    assert!(max_bytes < 4 << 20, "{max_bytes} bytes wait");
     assert!(client.read().unwrap().is_error(), "nobody can acknowledge it");
     for _ in 0..count {
         assert!(matches!(client.read().unwrap(), Value::Array(_)));
     }
 }
 
-/// As blocking clients do with a pipeline.
+/// Synchronous clients send pipelines this way.
 #[test]
-fn a_client_may_send_all_before_it_reads_anything() {
+fn client_may_send_everything_before_reading() {
     const COMMANDS: usize = 300_000;
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
@@ -282,29 +283,29 @@ fn a_client_may_send_all_before_it_reads_anything() {
 }
 
 #[test]
-fn one_reply_may_be_longer_than_what_may_pile_up() {
+fn single_reply_may_exceed_the_output_limit() {
     let cluster = Cluster::start(1, "[limits]\nbulk_bytes = \"1MiB\"\noutput_buffer_bytes = \"1MiB\"");
     let mut client = cluster.client(0);
     for number in 0..20 {
         assert_eq!(client.call(&format!("HSET h f{number} {}", "x".repeat(1_000_000))), Value::Integer(1));
     }
     client.send(&request("HVALS h")).unwrap();
-    // It need not read at once.
+    // The client need not read at once.
     std::thread::sleep(std::time::Duration::from_millis(300));
     assert!(matches!(client.read(), Ok(Value::Array(values)) if values.len() == 20));
 }
 
 #[test]
-fn what_comes_by_http_is_not_run() {
+fn http_request_is_not_executed() {
     let cluster = Cluster::start(1, "");
     let mut page = cluster.client(0);
     page.send(b"POST / HTTP/1.1\r\nHost: x\r\n\r\nSET k 1\r\n").unwrap();
-    assert_eq!(last_words(&mut page), "");
+    assert_eq!(read_until_closed(&mut page), "");
     assert_eq!(cluster.client(0).call("EXISTS k"), Value::Integer(0));
 }
 
 #[test]
-fn a_client_that_waits_is_not_idle_and_waits_on_while_its_key_is_something_else() {
+fn blocked_client_survives_the_idle_timeout_and_a_type_change() {
     let cluster = Cluster::start(1, "");
     let (mut waiting, mut client) = (cluster.client(0), cluster.client(0));
     assert_eq!(client.call("CONFIG SET timeout 2"), Value::OK);
@@ -324,20 +325,20 @@ fn a_client_that_waits_is_not_idle_and_waits_on_while_its_key_is_something_else(
     assert_eq!(waiting.call("PING"), Value::Simple("PONG".into()), "it goes on");
 }
 
-/// What leads the keys would make all answers at once, and say nothing else meanwhile.
+/// Without backpressure the leader would produce all replies at once and send no heartbeats meanwhile.
 #[test]
-fn a_pipeline_of_long_reads_costs_no_leader_its_office() {
+fn pipeline_of_large_reads_causes_no_election() {
     const READS: usize = 600;
     let cluster = Cluster::start(3, "");
     let value = vec![b'v'; 1 << 20];
-    assert_eq!(cluster.client(0).call_of(&[b"SET", b"big", &value]), Value::OK);
+    assert_eq!(cluster.client(0).call_args(&[b"SET", b"big", &value]), Value::OK);
     let changes = |node: usize| {
         let Value::Bulk(info) = cluster.client(node).call("INFO consort") else { panic!("a text") };
         let info = String::from_utf8_lossy(&info).into_owned();
         let line = info.lines().find_map(|line| line.strip_prefix("leader_changes:")).unwrap().to_owned();
         line.trim().parse::<u64>().unwrap()
     };
-    // Leaders go to those that are to lead first.
+    // Leadership first moves to the preferred nodes.
     let mut before = Vec::new();
     eventually("the leaders to stay", || {
         let now: Vec<u64> = (0..3).map(changes).collect();
@@ -359,15 +360,16 @@ fn a_pipeline_of_long_reads_costs_no_leader_its_office() {
     assert_eq!((0..3).map(changes).collect::<Vec<u64>>(), before);
 }
 
-/// Several of them are on their way between two nodes at a time, and what others ask for goes the same way.
+/// Several large replies are in transit between two nodes at once, on the same link as other clients'
+/// requests.
 #[test]
-fn long_answers_from_another_node_come_and_hold_up_nobody() {
-    // Where all share few processors a leader may be silent for longer than usual while it makes such answers.
+fn large_forwarded_replies_do_not_block_other_clients() {
+    // With few processors, a leader that builds such replies may be silent for longer than usual.
     let timing = "partitions = 1\n[timing]\nrequest_timeout = \"30s\"\nelection_timeout = \"3s\"";
     let cluster = Cluster::start(3, timing);
     let value = vec![b'v'; 1 << 20];
     for _ in 0..40 {
-        assert!(!cluster.client(0).call_of(&[b"RPUSH", b"{a}long", &value]).is_error());
+        assert!(!cluster.client(0).call_args(&[b"RPUSH", b"{a}long", &value]).is_error());
     }
     for node in 0..3 {
         std::thread::scope(|scope| {
@@ -386,38 +388,38 @@ fn long_answers_from_another_node_come_and_hold_up_nobody() {
 fn read_long_list(mut client: Client) {
     for round in 0..5 {
         let transaction = ["MULTI", "LRANGE {a}long 0 -1", "INCR {a}count", "EXEC"];
-        let said = client.pipeline(&transaction.map(str::to_owned));
-        let Value::Array(replies) = &said[3] else { panic!("round {round}: {:?}", said[3]) };
+        let response = client.pipeline(&transaction.map(str::to_owned));
+        let Value::Array(replies) = &response[3] else { panic!("round {round}: {:?}", response[3]) };
         assert!(matches!(&replies[0], Value::Array(values) if values.len() == 40));
     }
 }
 
 #[test]
-fn a_client_that_takes_its_time_is_not_idle() {
+fn slow_client_is_not_idle() {
     let cluster = Cluster::start(1, "");
     let (mut writer, mut reader) = (cluster.client(0), cluster.client(0));
     let value = vec![b'v'; 1 << 20];
     for _ in 0..50 {
-        assert!(!reader.call_of(&[b"RPUSH", b"l", &value]).is_error());
+        assert!(!reader.call_args(&[b"RPUSH", b"l", &value]).is_error());
     }
     assert_eq!(reader.call("CONFIG SET timeout 2"), Value::OK);
     reader.send(&request("LRANGE l 0 -1")).unwrap();
     let set = request(&format!("SET k {}", "x".repeat(50)));
-    let mut heard = 0;
+    let mut received = 0;
     for piece in set.chunks(set.len().div_ceil(50)) {
         writer.send(piece).unwrap();
         let mut part = vec![0; 1 << 20];
         reader.stream.read_exact(&mut part).unwrap();
-        heard += part.len();
+        received += part.len();
         std::thread::sleep(std::time::Duration::from_millis(150));
     }
     assert_eq!(writer.read().unwrap(), Value::OK);
-    assert!(heard > 30 << 20);
-    assert_eq!(last_words(&mut cluster.client(0)), "", "who says nothing is cut off as ever");
+    assert!(received > 30 << 20);
+    assert_eq!(read_until_closed(&mut cluster.client(0)), "", "who says nothing is cut off as ever");
 }
 
 #[test]
-fn who_waits_at_a_node_that_stops_is_cut_off_and_not_told_that_there_is_nothing() {
+fn blocked_client_of_a_stopping_node_is_disconnected_without_a_reply() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
     client.send(&request("BLPOP q 0")).unwrap();
@@ -426,5 +428,5 @@ fn who_waits_at_a_node_that_stops_is_cut_off_and_not_told_that_there_is_nothing(
         String::from_utf8_lossy(&list).contains("flags=b").then_some(())
     });
     cluster.nodes[0].terminate();
-    assert_eq!(last_words(&mut client), "");
+    assert_eq!(read_until_closed(&mut client), "");
 }

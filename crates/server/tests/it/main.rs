@@ -1,7 +1,7 @@
-//! Whole nodes as child processes on loopback, and clients that talk to them.
+//! Tests of whole nodes, run as child processes on loopback.
 //!
-//! A node is this same test program, started again to run [`node_process`] alone: so nodes can be killed as hard as real
-//! ones. No test asserts how long something takes; they wait until it is so, up to a generous limit.
+//! Each node is this test binary, restarted to run only [`node_process`], so it can be killed like a real
+//! one. No test asserts a duration; tests poll for a condition, with a generous timeout.
 #![allow(clippy::disallowed_methods, missing_docs)]
 
 mod acl;
@@ -41,7 +41,7 @@ mod tracking;
 mod transactions;
 mod upgrade;
 
-/// The life of a node, in a process of its own ([`support::Node`]).
+/// The entry point of a node's child process ([`support::Node`]).
 #[test]
 #[ignore = "runs in child processes only"]
 fn node_process() {

@@ -1,4 +1,4 @@
-//! Nodes that join, are drained and removed, and keyspaces, all while clients write.
+//! Joining, draining and removing nodes, and changing keyspaces, while clients write.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -8,13 +8,13 @@ use crate::faults::write_until;
 use crate::support::client::{bulk, elements, field};
 use crate::support::{Client, Cluster, eventually};
 
-/// How many partitions each member holds, by name, once nothing is left to be moved.
-fn settled(cluster: &Cluster, asked: usize) -> Vec<(String, i64, i64)> {
+/// Waits until no moves remain, and returns each member's name, replica count and leader count.
+fn settled(cluster: &Cluster, via: usize) -> Vec<(String, i64, i64)> {
     eventually("a cluster in which nothing is under way", || {
-        let mut client = cluster.client(asked);
+        let mut client = cluster.client(via);
         let members = client.call("NODE LIST");
         let quiet = |member: &Value| {
-            ["arriving", "leaving"].iter().all(|what| *field(member, what) == Value::Integer(0))
+            ["arriving", "leaving"].iter().all(|name| *field(member, name) == Value::Integer(0))
         };
         let counts = elements(&members).iter().map(|member| {
             let number = |name: &str| match field(member, name) {
@@ -26,13 +26,15 @@ fn settled(cluster: &Cluster, asked: usize) -> Vec<(String, i64, i64)> {
         });
         let mut counts: Vec<(String, i64, i64)> = counts.collect();
         counts.sort();
-        let (least, most) =
-            (counts.iter().map(|(_, held, _)| *held).min()?, counts.iter().map(|(_, held, _)| *held).max()?);
+        let (least, most) = (
+            counts.iter().map(|(_, replicas, _)| *replicas).min()?,
+            counts.iter().map(|(_, replicas, _)| *replicas).max()?,
+        );
         (elements(&members).iter().all(quiet) && most - least <= 1).then_some(counts)
     })
 }
 
-/// Writes; what is refused since a leadership moved is asked again.
+/// Writes a key, retrying while leadership moves.
 fn set(cluster: &Cluster, node: usize, key: &str, value: &str) {
     let mut client = cluster.client(node);
     eventually("a write", || {
@@ -42,7 +44,7 @@ fn set(cluster: &Cluster, node: usize, key: &str, value: &str) {
     });
 }
 
-/// A key has to hold this; an error is no answer, another value is a wrong one.
+/// Asserts a key's value. Errors are retried; a different value fails.
 fn assert_holds(cluster: &Cluster, node: usize, key: &str, value: &str) {
     let mut client = cluster.client(node);
     eventually("an answer", || {
@@ -52,7 +54,7 @@ fn assert_holds(cluster: &Cluster, node: usize, key: &str, value: &str) {
     });
 }
 
-/// Asks for the slots again and again: every answer has to cover all of them.
+/// Polls `CLUSTER SLOTS`, asserting that every reply covers all slots.
 fn poll_slots(stop: &AtomicBool, port: u16) -> u64 {
     let mut client = Client::connect(port).expect("a connection");
     let mut polls = 0;
@@ -72,7 +74,7 @@ fn poll_slots(stop: &AtomicBool, port: u16) -> u64 {
 }
 
 #[test]
-fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
+fn cluster_grows_and_shrinks_under_load_without_loss() {
     let mut cluster = Cluster::start(3, "partitions = 8");
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
     let stop = AtomicBool::new(false);
@@ -91,10 +93,10 @@ fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
         }
         let grown = settled(&cluster, 5);
         assert_eq!(grown.len(), 6);
-        assert_eq!(grown.iter().map(|(_, held, _)| held).sum::<i64>(), 24, "{grown:?}");
+        assert_eq!(grown.iter().map(|(_, replicas, _)| replicas).sum::<i64>(), 24, "{grown:?}");
         assert!(grown.iter().all(|(_, _, leads)| (1..=2).contains(leads)), "{grown:?}");
 
-        // A founder goes; its place in the list of the others means nothing.
+        // Remove a founder; its entry in the others' configuration no longer matters.
         assert_eq!(cluster.client(4).call("NODE REMOVE n1"), Value::OK);
         let code = cluster.nodes[1].wait();
         assert_eq!(code.code(), Some(1), "a removed node stops: {}", cluster.nodes[1].log());
@@ -135,7 +137,7 @@ fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
 }
 
 #[test]
-fn who_may_not_join_is_told_why_and_a_restarted_cluster_knows_its_members() {
+fn invalid_joins_are_explained_and_members_survive_a_restart() {
     let mut cluster = Cluster::start(3, "partitions = 4");
     let joined = cluster.add("");
     cluster.join(joined, 0);
@@ -149,11 +151,11 @@ fn who_may_not_join_is_told_why_and_a_restarted_cluster_knows_its_members() {
     });
     twin.nodes[3].peer = cluster.nodes[0].peer;
     let seed = consort_server::config::Address::loopback(cluster.nodes[0].peer);
-    twin.nodes[3].start(consort_server::Start::Join(seed.clone()));
+    twin.nodes[3].start(consort_server::StartMode::Join(seed.clone()));
     assert_eq!(twin.nodes[3].wait().code(), Some(1), "its name is taken");
     assert!(twin.nodes[3].log().contains("the name 'n3' is that of node"), "{}", twin.nodes[3].log());
     twin.nodes[2].reconfigure("cluster = \"test\"", "cluster = \"other\"");
-    twin.nodes[2].start(consort_server::Start::Join(seed));
+    twin.nodes[2].start(consort_server::StartMode::Join(seed));
     assert_eq!(twin.nodes[2].wait().code(), Some(1), "another cluster");
     assert!(
         twin.nodes[2].log().contains("this is the cluster 'test', not 'other'"),
@@ -165,7 +167,7 @@ fn who_may_not_join_is_told_why_and_a_restarted_cluster_knows_its_members() {
         node.kill();
     }
     for node in &mut cluster.nodes {
-        node.start(consort_server::Start::Normal);
+        node.start(consort_server::StartMode::Normal);
     }
     for node in 0..4 {
         cluster.wait_until_serving(node);
@@ -175,7 +177,7 @@ fn who_may_not_join_is_told_why_and_a_restarted_cluster_knows_its_members() {
 }
 
 #[test]
-fn a_node_that_stays_away_is_replaced_and_taken_back() {
+fn silent_node_is_replaced_and_readmitted() {
     let mut cluster = Cluster::start(3, "partitions = 4\nmembership.replace_after = \"3s\"");
     for _ in 0..2 {
         let joined = cluster.add("");
@@ -194,77 +196,79 @@ fn a_node_that_stays_away_is_replaced_and_taken_back() {
     eventually("its copies elsewhere", || {
         (state(&cluster) == (bulk("silent"), Value::Integer(0))).then_some(())
     });
-    cluster.nodes[1].start(consort_server::Start::Normal);
+    cluster.nodes[1].start(consort_server::StartMode::Normal);
     cluster.wait_until_serving(1);
     eventually("its return", || (state(&cluster).0 == bulk("active")).then_some(()));
     settled(&cluster, 1);
     assert_holds(&cluster, 1, "a", "b");
 }
 
-/// A write that is sent to another node as soon as the keyspace is there would else be of the default keyspace, where nobody looks for it any more.
+/// Otherwise a write sent to another node right after the creation would land in the default keyspace and be
+/// hidden.
 #[test]
-fn whoever_has_made_a_keyspace_finds_it_at_every_node() {
+fn new_keyspace_is_visible_on_every_node_at_once() {
     let cluster = Cluster::start(5, "");
     let mut clients: Vec<Client> = (0..5).map(|node| cluster.client(node)).collect();
     for number in 0..40 {
-        let (prefix, maker) = (format!("k{number}:"), number % 5);
-        let made =
-            clients[maker].call(&format!("KEYSPACE CREATE {prefix} STRATEGY primary-replica ACK async"));
-        assert_eq!(made, Value::OK);
+        let (prefix, creator) = (format!("k{number}:"), number % 5);
+        let created =
+            clients[creator].call(&format!("KEYSPACE CREATE {prefix} STRATEGY primary-replica ACK async"));
+        assert_eq!(created, Value::OK);
         for client in &mut clients {
-            let of = client.call(&format!("KEYSPACE OF {prefix}1"));
-            assert_eq!(*field(&of, "prefix"), bulk(&prefix));
+            let keyspace = client.call(&format!("KEYSPACE OF {prefix}1"));
+            assert_eq!(*field(&keyspace, "prefix"), bulk(&prefix));
         }
-        assert_eq!(clients[maker].call(&format!("KEYSPACE DROP {prefix} {prefix}")), Value::OK);
+        assert_eq!(clients[creator].call(&format!("KEYSPACE DROP {prefix} {prefix}")), Value::OK);
         for client in &mut clients {
-            let of = client.call(&format!("KEYSPACE OF {prefix}1"));
-            assert_eq!(*field(&of, "prefix"), bulk(""));
+            let keyspace = client.call(&format!("KEYSPACE OF {prefix}1"));
+            assert_eq!(*field(&keyspace, "prefix"), bulk(""));
         }
     }
 }
 
-/// Keyspaces of the strategy `raft` have no groups that could go with them.
+/// A `raft` keyspace has no groups of its own whose removal would delete its keys.
 #[test]
-fn the_keys_of_a_dropped_keyspace_are_gone() {
+fn dropping_a_keyspace_deletes_its_keys() {
     let cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
-    let mut ask = |line: &str| client.call(line);
+    let mut call = |line: &str| client.call(line);
     for prefix in ["cart:", "cart:vip:"] {
-        assert_eq!(ask(&format!("KEYSPACE CREATE {prefix} STRATEGY raft")), Value::OK);
+        assert_eq!(call(&format!("KEYSPACE CREATE {prefix} STRATEGY raft")), Value::OK);
     }
     for number in 0..1500 {
-        assert_eq!(ask(&format!("SET cart:{number} v")), Value::OK);
+        assert_eq!(call(&format!("SET cart:{number} v")), Value::OK);
     }
     for key in ["cart:vip:1", "cart", "other"] {
-        assert_eq!(ask(&format!("SET {key} v")), Value::OK);
+        assert_eq!(call(&format!("SET {key} v")), Value::OK);
     }
-    assert!(ask("KEYSPACE DROP cart: cart").is_error(), "named differently");
-    assert_eq!(ask("DBSIZE"), Value::Integer(1503));
-    assert_eq!(ask("KEYSPACE DROP cart: cart:"), Value::OK);
-    assert_eq!(ask("DBSIZE"), Value::Integer(3));
+    assert!(call("KEYSPACE DROP cart: cart").is_error(), "named differently");
+    assert_eq!(call("DBSIZE"), Value::Integer(1503));
+    assert_eq!(call("KEYSPACE DROP cart: cart:"), Value::OK);
+    assert_eq!(call("DBSIZE"), Value::Integer(3));
     for key in ["cart:vip:1", "cart", "other"] {
-        assert_eq!(ask(&format!("GET {key}")), bulk("v"));
+        assert_eq!(call(&format!("GET {key}")), bulk("v"));
     }
-    // Within a keyspace that has groups of its own, too: its keys would be hidden and come back with the next of that name.
-    assert_eq!(ask("KEYSPACE CREATE a: STRATEGY multi-primary"), Value::OK);
-    assert_eq!(ask("SET a:r:1 hidden"), Value::OK);
-    let hides = ask("KEYSPACE CREATE a:r: STRATEGY raft");
+    // Also inside a keyspace with its own groups, where leftover keys would be hidden and reappear with the
+    // next keyspace of that name.
+    assert_eq!(call("KEYSPACE CREATE a: STRATEGY multi-primary"), Value::OK);
+    assert_eq!(call("SET a:r:1 hidden"), Value::OK);
+    let hides = call("KEYSPACE CREATE a:r: STRATEGY raft");
     assert!(matches!(&hides, Value::Error(text) if text.contains("such as 'a:r:1'")), "{hides:?}");
-    assert_eq!(ask("DEL a:r:1"), Value::Integer(1));
-    assert_eq!(ask("KEYSPACE CREATE a:r: STRATEGY raft"), Value::OK);
-    assert_eq!(ask("SET a:r:1 v"), Value::OK);
-    // Keys of a keyspace within are not hidden by one around it.
-    assert_eq!(ask("KEYSPACE CREATE cart: STRATEGY primary-replica ACK sync"), Value::OK);
-    assert_eq!(ask("GET cart:vip:1"), bulk("v"));
+    assert_eq!(call("DEL a:r:1"), Value::Integer(1));
+    assert_eq!(call("KEYSPACE CREATE a:r: STRATEGY raft"), Value::OK);
+    assert_eq!(call("SET a:r:1 v"), Value::OK);
+    // An enclosing keyspace does not hide the keys of a nested one.
+    assert_eq!(call("KEYSPACE CREATE cart: STRATEGY primary-replica ACK sync"), Value::OK);
+    assert_eq!(call("GET cart:vip:1"), bulk("v"));
     for _ in 0..2 {
-        assert_eq!(ask("KEYSPACE DROP a:r: a:r:"), Value::OK);
-        assert_eq!(ask("KEYSPACE CREATE a:r: STRATEGY raft"), Value::OK);
-        assert_eq!(ask("GET a:r:1"), Value::Null);
+        assert_eq!(call("KEYSPACE DROP a:r: a:r:"), Value::OK);
+        assert_eq!(call("KEYSPACE CREATE a:r: STRATEGY raft"), Value::OK);
+        assert_eq!(call("GET a:r:1"), Value::Null);
     }
 }
 
 #[test]
-fn what_is_written_to_a_keyspace_made_within_one_that_is_being_dropped_stays() {
+fn keyspace_created_inside_one_being_dropped_keeps_its_keys() {
     let cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
     assert_eq!(client.call("KEYSPACE CREATE cart: STRATEGY raft"), Value::OK);
@@ -287,7 +291,7 @@ fn what_is_written_to_a_keyspace_made_within_one_that_is_being_dropped_stays() {
 }
 
 #[test]
-fn a_scan_goes_on_though_the_keyspace_where_it_stands_is_dropped() {
+fn scan_continues_after_its_current_keyspace_is_dropped() {
     let cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
     for prefix in ["a:", "b:"] {
@@ -318,7 +322,7 @@ fn a_scan_goes_on_though_the_keyspace_where_it_stands_is_dropped() {
 }
 
 #[test]
-fn keyspaces_are_known_everywhere_and_survive() {
+fn keyspaces_are_replicated_and_survive_restarts() {
     let mut cluster = Cluster::start(3, "");
     assert_eq!(cluster.client(0).call("KEYSPACE CREATE cart: STRATEGY raft"), Value::OK);
     assert_eq!(cluster.client(1).call("KEYSPACE CREATE cart:vip: STRATEGY raft"), Value::OK);
@@ -329,36 +333,37 @@ fn keyspaces_are_known_everywhere_and_survive() {
             let keyspaces = cluster.client(node).call("KEYSPACE LIST");
             (elements(&keyspaces).len() == 3).then_some(())
         });
-        let of = cluster.client(node).call("KEYSPACE OF cart:vip:7");
-        assert_eq!(*field(&of, "prefix"), bulk("cart:vip:"));
+        let keyspace = cluster.client(node).call("KEYSPACE OF cart:vip:7");
+        assert_eq!(*field(&keyspace, "prefix"), bulk("cart:vip:"));
     }
-    // Without a majority they are still known, and cannot be changed.
+    // Without a majority, keyspaces can be looked up but not changed.
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
-    let of = cluster.client(0).call("KEYSPACE OF cart:1");
-    assert_eq!(*field(&of, "prefix"), bulk("cart:"));
+    let keyspace = cluster.client(0).call("KEYSPACE OF cart:1");
+    assert_eq!(*field(&keyspace, "prefix"), bulk("cart:"));
     let refused = cluster.client(0).call("KEYSPACE DROP cart: cart:");
     assert!(refused.is_error(), "{refused:?}");
     for node in [1, 2] {
-        cluster.nodes[node].start(consort_server::Start::Normal);
+        cluster.nodes[node].start(consort_server::StartMode::Normal);
     }
     cluster.wait_until_serving(2);
     assert_eq!(cluster.client(2).call("KEYSPACE DROP cart:vip: cart:vip:"), Value::OK);
     assert_eq!(*field(&cluster.client(2).call("KEYSPACE OF cart:vip:7"), "strategy"), bulk("raft"));
 }
 
-/// The first of those who vote on it is preferred, and leads it a few seconds after the start.
+/// The catalogue's first voter is preferred, and becomes its leader within a few seconds of startup.
 fn leader_of_catalogue(cluster: &Cluster) -> usize {
     let catalogue = cluster.client(0).call("CONSORT CATALOGUE");
     let preferred = &elements(field(&catalogue, "voters"))[0];
     std::thread::sleep(std::time::Duration::from_secs(5));
-    let is_it = |node: &usize| field(&cluster.client(*node).call("CONSORT STATUS"), "id") == preferred;
-    (0..cluster.nodes.len()).find(is_it).expect("it is a member")
+    let is_preferred = |node: &usize| field(&cluster.client(*node).call("CONSORT STATUS"), "id") == preferred;
+    (0..cluster.nodes.len()).find(is_preferred).expect("it is a member")
 }
 
-/// It has not heard of the keyspace within the one that it drops, whose keys it would take for those of that one.
+/// The node has missed the creation of a nested keyspace, whose keys it would mistake for those of the
+/// dropped one.
 #[test]
-fn a_node_that_hears_nothing_of_the_catalogue_drops_no_keys_of_other_keyspaces() {
+fn node_with_a_stale_catalogue_deletes_no_keys_of_other_keyspaces() {
     let cluster = Cluster::start(3, "partitions = 12\ndevelopment.faults = \"yes\"");
     let leads = leader_of_catalogue(&cluster);
     let (behind, other) = ((leads + 1) % 3, (leads + 2) % 3);
@@ -367,7 +372,7 @@ fn a_node_that_hears_nothing_of_the_catalogue_drops_no_keys_of_other_keyspaces()
     assert_eq!(client.call("KEYSPACE CREATE cart: STRATEGY raft"), Value::OK);
     assert_eq!(late.call(&format!("CONSORT FAULT CUT n{leads} IN")), Value::OK);
     assert_eq!(client.call("CONFIG SET timeout 2"), Value::OK);
-    // It is waited for in vain, which takes longer than a client may be idle.
+    // The wait for the isolated node times out, which takes longer than the idle timeout.
     assert_eq!(client.call("KEYSPACE CREATE cart:vip: STRATEGY raft"), Value::OK);
     for key in 0..24 {
         set(&cluster, other, &format!("cart:vip:{key}"), "v");
@@ -380,9 +385,9 @@ fn a_node_that_hears_nothing_of_the_catalogue_drops_no_keys_of_other_keyspaces()
     }
 }
 
-/// One of the others is to vote on the catalogue in its place, and cannot.
+/// The node that should replace the drained one as a catalogue voter is dead.
 #[test]
-fn groups_have_primaries_again_though_the_leader_of_the_catalogue_is_drained_and_a_node_is_dead() {
+fn groups_regain_primaries_with_a_drained_catalogue_leader_and_a_dead_node() {
     let mut cluster = Cluster::start(3, "partitions = 4");
     let joined = cluster.add("");
     cluster.join(joined, 0);
@@ -398,7 +403,7 @@ fn groups_have_primaries_again_though_the_leader_of_the_catalogue_is_drained_and
     std::thread::sleep(std::time::Duration::from_secs(2));
     cluster.nodes[victim].kill();
     std::thread::sleep(std::time::Duration::from_secs(5));
-    cluster.nodes[victim].start(consort_server::Start::Normal);
+    cluster.nodes[victim].start(consort_server::StartMode::Normal);
     cluster.wait_until_serving(victim);
     for key in 0..24 {
         set(&cluster, other, &format!("p:{key}"), "v");

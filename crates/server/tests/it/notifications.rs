@@ -1,14 +1,14 @@
-//! Messages about changed keys, and `MONITOR`.
+//! Keyspace notifications and `MONITOR`.
 
 use consort_resp::Value;
 
-use crate::pubsub::heard_from_everywhere;
+use crate::pubsub::wait_for_messages_from_all;
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually};
 
-/// The next message, as channel and text.
-fn next(listener: &mut Client) -> (String, String) {
-    let Ok(Value::Array(words)) = listener.read() else { panic!("a message") };
+/// The next message, as (channel, payload).
+fn next(subscriber: &mut Client) -> (String, String) {
+    let Ok(Value::Array(words)) = subscriber.read() else { panic!("a message") };
     let text = |word: &Value| match word {
         Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
         other => panic!("{other:?} is no text"),
@@ -16,20 +16,20 @@ fn next(listener: &mut Client) -> (String, String) {
     (text(&words[2]), text(&words[3]))
 }
 
-/// A connection that hears what is told of keys, wherever they are led.
-fn listener(cluster: &Cluster, node: usize, letters: &str) -> Client {
+/// Enables the notification classes `letters` and subscribes to all keyspace notifications.
+fn subscriber(cluster: &Cluster, node: usize, letters: &str) -> Client {
     let set = format!("CONFIG SET notify-keyspace-events {letters}");
     assert_eq!(cluster.client((node + 1) % cluster.nodes.len()).call(&set), Value::OK);
-    let mut listener = cluster.client(node);
-    listener.call("PSUBSCRIBE __key*__:*");
-    listener
+    let mut subscriber = cluster.client(node);
+    subscriber.call("PSUBSCRIBE __key*__:*");
+    subscriber
 }
 
 #[test]
-fn what_any_node_changes_is_told_at_any_other_once_and_in_order() {
+fn notifications_reach_other_nodes_once_and_in_order() {
     let cluster = Cluster::start(3, "");
-    let mut listener = listener(&cluster, 0, "KEA");
-    heard_from_everywhere(&cluster, &mut listener, "__key__:x");
+    let mut listener = subscriber(&cluster, 0, "KEA");
+    wait_for_messages_from_all(&cluster, &mut listener, "__key__:x");
     let names = |name: &str, key: &str| {
         [
             (format!("__keyspace@0__:{key}"), name.to_owned()),
@@ -56,24 +56,24 @@ fn what_any_node_changes_is_told_at_any_other_once_and_in_order() {
     let get = "CONFIG GET notify-keyspace-events";
     let is = |letters| Value::Array(vec![bulk("notify-keyspace-events"), bulk(letters)]);
     assert_eq!(cluster.client(2).call(get), is("AKE"), "it holds for all nodes");
-    assert_eq!(cluster.client(2).call_of(&[b"CONFIG", b"SET", b"notify-keyspace-events", b""]), Value::OK);
+    assert_eq!(cluster.client(2).call_args(&[b"CONFIG", b"SET", b"notify-keyspace-events", b""]), Value::OK);
     assert_eq!(cluster.client(0).call(get), is(""));
     assert_eq!(cluster.client(1).call("SET k x"), Value::OK);
     assert!(!listener.has_more(), "nothing more is to be told");
 }
 
 #[test]
-fn where_all_replicas_take_writes_the_one_that_made_it_tells_it() {
+fn every_strategy_notifies_once_per_write() {
     let cluster = Cluster::start(3, "");
     let mut admin = cluster.client(0);
     for (prefix, strategy) in
         [("m:", "multi-primary"), ("l:", "leaderless"), ("p:", "primary-replica ACK sync")]
     {
-        let made = admin.call(&format!("KEYSPACE CREATE {prefix} STRATEGY {strategy}"));
-        assert_eq!(made, Value::OK, "{strategy}");
+        let created = admin.call(&format!("KEYSPACE CREATE {prefix} STRATEGY {strategy}"));
+        assert_eq!(created, Value::OK, "{strategy}");
     }
-    let mut listener = listener(&cluster, 1, "Eg$x");
-    heard_from_everywhere(&cluster, &mut listener, "__key__:x");
+    let mut listener = subscriber(&cluster, 1, "Eg$x");
+    wait_for_messages_from_all(&cluster, &mut listener, "__key__:x");
     for prefix in ["m:", "l:", "p:"] {
         for node in 0..3 {
             let (mut client, key) = (cluster.client(node), format!("{prefix}{node}"));
@@ -88,7 +88,7 @@ fn where_all_replicas_take_writes_the_one_that_made_it_tells_it() {
 }
 
 #[test]
-fn who_may_see_what_others_ask_for_sees_no_password() {
+fn monitor_redacts_passwords() {
     let cluster = Cluster::start(1, "");
     let (mut monitor, mut client) = (cluster.client(0), cluster.client(0));
     eventually("a user", || {
@@ -112,7 +112,7 @@ fn who_may_see_what_others_ask_for_sees_no_password() {
 }
 
 #[test]
-fn who_does_not_read_what_others_ask_for_is_cut_off() {
+fn monitor_that_does_not_read_is_disconnected() {
     let cluster = Cluster::start(1, "[limits]\noutput_buffer_bytes = \"16MiB\"");
     let (mut monitor, mut client) = (cluster.client(0), cluster.client(0));
     assert_eq!(monitor.call("MONITOR"), Value::OK);

@@ -1,8 +1,8 @@
-//! A connection's commands have the effect that they have one after another, however they are sent.
+//! A connection's commands behave as if run one after another, however they are sent.
 //!
-//! Any program of commands runs twice on keys of its own: once each command waits for the answer to the one before, once all
-//! of them come in pipelines that are cut anywhere. Both have to be answered alike. What makes that hard is what waits for
-//! others: `WATCH`, `WAIT`, `BLPOP`, reads at a weaker level, and primaries that change meanwhile.
+//! Each random program runs twice on separate keys: once waiting for every reply, and once pipelined and cut
+//! at arbitrary points. The replies must match. The hard cases involve waiting: `WATCH`, `WAIT`, `BLPOP`,
+//! weak reads and concurrent failovers.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -16,20 +16,20 @@ use proptest::test_runner::{Config, TestRunner};
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually, request};
 
-/// Stands for the name of the run in the names of keys.
+/// Placeholder for the run's name in keys.
 const RUN: &str = "~";
-/// After so long an answer is missing: far more than it takes, and short enough to look for the least program that shows it.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// A reply counts as missing after this long: far longer than it takes, yet short enough for shrinking.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Programs that were answered otherwise once, or never.
-const KEPT: &[&[&str]] = &[
-    // The question of `WATCH` was held, too, and forgotten.
+/// Programs that once got different replies, or none.
+const REGRESSIONS: &[&[&str]] = &[
+    // The `WATCH` request was held back too, and then lost.
     &["CLIENT CONSISTENCY session", "MGET p:{1}~s0 p:{2}~s0", "WATCH r:{3}~s0", "GET r:{3}~s0"],
-    // What stood behind the command that waits was done before it.
+    // A command behind a blocking one ran before it.
     &["SET p:{1}~s0 1", "BLPOP p:{1}~l0 0.02", "RPUSH p:{1}~l0 1"],
 ];
 
-/// Commands that stand together, and whether they are answered.
+/// Consecutive commands, and whether they get replies.
 #[derive(Clone)]
 struct Piece {
     commands: Vec<String>,
@@ -46,23 +46,23 @@ fn piece(commands: Vec<String>) -> Piece {
     Piece { commands, is_answered: true }
 }
 
-/// Where keys are: a keyspace, and one of a few slots.
-fn place() -> impl Strategy<Value = String> {
+/// A key prefix that selects a keyspace and one of a few slots.
+fn key_prefix() -> impl Strategy<Value = String> {
     (select(vec!["r:", "p:", "s:", "m:", "l:"]), 0..4)
         .prop_map(|(prefix, slot)| format!("{prefix}{{{slot}}}{RUN}"))
 }
 
-/// A command about one key of that place.
-fn about(place: &str, which: usize, key: usize, value: usize) -> String {
+/// A single-key command under that prefix.
+fn single_key_command(key_prefix: &str, which: usize, key: usize, value: usize) -> String {
     match which {
-        0 => format!("SET {place}s{key} {value}"),
-        1 => format!("GET {place}s{key}"),
-        2 => format!("APPEND {place}s{key} {value}"),
-        3 => format!("DEL {place}s{key}"),
-        4 => format!("INCR {place}c{key}"),
-        5 => format!("RPUSH {place}l{key} {value}"),
-        6 => format!("LPOP {place}l{key}"),
-        _ => format!("LRANGE {place}l{key} 0 -1"),
+        0 => format!("SET {key_prefix}s{key} {value}"),
+        1 => format!("GET {key_prefix}s{key}"),
+        2 => format!("APPEND {key_prefix}s{key} {value}"),
+        3 => format!("DEL {key_prefix}s{key}"),
+        4 => format!("INCR {key_prefix}c{key}"),
+        5 => format!("RPUSH {key_prefix}l{key} {value}"),
+        6 => format!("LPOP {key_prefix}l{key}"),
+        _ => format!("LRANGE {key_prefix}l{key} 0 -1"),
     }
 }
 
@@ -71,18 +71,18 @@ fn one() -> impl Strategy<Value = (usize, usize, usize)> {
 }
 
 fn pieces() -> impl Strategy<Value = Piece> {
-    let single = (place(), one())
-        .prop_map(|(place, (which, key, value))| piece(vec![about(&place, which, key, value)]));
-    let several = (place(), place(), select(vec!["MGET", "EXISTS", "DEL"]))
+    let single = (key_prefix(), one())
+        .prop_map(|(place, (which, key, value))| piece(vec![single_key_command(&place, which, key, value)]));
+    let several = (key_prefix(), key_prefix(), select(vec!["MGET", "EXISTS", "DEL"]))
         .prop_map(|(one, other, name)| piece(vec![format!("{name} {one}s0 {other}s0 {one}s1")]));
-    let waits = (place(), 0..3).prop_map(|(place, which)| {
+    let waits = (key_prefix(), 0..3).prop_map(|(place, which)| {
         piece(vec![match which {
             0 => format!("BLPOP {place}l0 {place}l1 0.02"),
             1 => format!("BLMOVE {place}l0 {place}l1 LEFT RIGHT 0.02"),
             _ => "WAIT 1 50".into(),
         }])
     });
-    let transaction = (place(), any::<bool>(), any::<bool>(), prop::collection::vec(one(), 1..4));
+    let transaction = (key_prefix(), any::<bool>(), any::<bool>(), prop::collection::vec(one(), 1..4));
     let transaction = transaction.prop_map(|(place, watches, spoils, queued)| {
         let mut commands = Vec::new();
         if watches {
@@ -92,7 +92,9 @@ fn pieces() -> impl Strategy<Value = Piece> {
             commands.push(format!("APPEND {place}s0 x"));
         }
         commands.push("MULTI".into());
-        commands.extend(queued.into_iter().map(|(which, key, value)| about(&place, which, key, value)));
+        commands.extend(
+            queued.into_iter().map(|(which, key, value)| single_key_command(&place, which, key, value)),
+        );
         commands.push("EXEC".into());
         piece(commands)
     });
@@ -108,14 +110,14 @@ fn pieces() -> impl Strategy<Value = Piece> {
         "KEYSPACE FAILOVER s:",
     ])
     .prop_map(|command| piece(vec![command.into()]));
-    let silent = place().prop_map(|place| Piece {
+    let silent = key_prefix().prop_map(|place| Piece {
         commands: vec!["CLIENT REPLY SKIP".into(), format!("INCR {place}c0")],
         is_answered: false,
     });
     prop_oneof![12 => single, 2 => several, 3 => waits, 3 => transaction, 3 => session, 1 => silent]
 }
 
-/// What is the same however the command was sent.
+/// Normalizes a reply to the part that does not depend on how the command was sent.
 fn comparable(command: &str, answer: &Value, run: &str) -> String {
     let varies = ["WAIT", "CLIENT SESSION", "HELLO", "KEYSPACE"].iter().any(|name| command.starts_with(name));
     match answer {
@@ -125,34 +127,35 @@ fn comparable(command: &str, answer: &Value, run: &str) -> String {
     }
 }
 
-/// Was something refused because nodes had too much to do? Then what comes behind it may be answered otherwise, too.
+/// Whether a command failed because the nodes were overloaded, in which case later replies may differ too.
 fn is_disturbed(answers: &[String]) -> bool {
     let refusals = ["UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "NOREPLICAS", "NOQUORUM", "STALE"];
     answers.iter().any(|answer| refusals.iter().any(|refusal| answer.contains(&format!("Error(\"{refusal}"))))
 }
 
-/// The commands that are answered.
+/// The commands that get replies.
 fn answered(program: &[Piece]) -> impl Iterator<Item = &String> {
     program.iter().filter(|piece| piece.is_answered).flat_map(|piece| &piece.commands)
 }
 
-/// The first transaction that was given up once and not the other time, in either protocol's word for nil.
-fn given_up_once(program: &[Piece], answers: &[String], expected: &[String]) -> Option<usize> {
+/// The index of the first `EXEC` that returned nil, in either protocol, in only one of the runs.
+fn first_diverging_exec(program: &[Piece], answers: &[String], expected: &[String]) -> Option<usize> {
     let is_nil = |answer: &String| answer == "NullArray" || answer == "Null";
     let mut all = answered(program).zip(answers.iter().zip(expected));
     all.position(|(command, (one, other))| command == "EXEC" && is_nil(one) != is_nil(other))
 }
 
-/// Was a transaction given up in one go only, since a `WATCH` before it was refused? Whoever has heard that has none that it depends on.
-fn is_given_up_unheard(program: &[Piece], answers: &[String], expected: &[String]) -> bool {
-    let is_given_up = |answer: &String| answer.contains("EXECABORT");
+/// Whether a transaction aborted only in the pipelined run, because of a refused `WATCH`. A client that has
+/// already read the refusal does not depend on that watch.
+fn is_aborted_by_unread_refusal(program: &[Piece], answers: &[String], expected: &[String]) -> bool {
+    let is_aborted = |answer: &String| answer.contains("EXECABORT");
     answered(program)
         .zip(answers)
         .any(|(command, answer)| command.starts_with("WATCH") && answer.starts_with("Error"))
-        && answers.iter().zip(expected).any(|(one, other)| is_given_up(one) && !is_given_up(other))
+        && answers.iter().zip(expected).any(|(one, other)| is_aborted(one) && !is_aborted(other))
 }
 
-/// Each command waits for the answer to the one before.
+/// Runs a program, waiting for each reply.
 fn one_by_one(client: &mut Client, program: &[Piece], run: &str) -> Vec<String> {
     let mut answers = Vec::new();
     for piece in program {
@@ -166,11 +169,11 @@ fn one_by_one(client: &mut Client, program: &[Piece], run: &str) -> Vec<String> 
     answers
 }
 
-/// Everything is sent in pieces of these sizes, over and over, while answers come.
+/// Runs a program by sending chunks of these sizes, cyclically, while reading replies.
 fn in_pipelines(client: &mut Client, program: &[Piece], run: &str, sizes: &[usize]) -> Vec<String> {
     let commands = program.iter().flat_map(|piece| &piece.commands);
     let bytes: Vec<u8> = commands.flat_map(|command| request(&command.replace(RUN, run))).collect();
-    client.stream.set_read_timeout(Some(PATIENCE)).expect("a time that is not zero");
+    client.stream.set_read_timeout(Some(REPLY_TIMEOUT)).expect("a time that is not zero");
     let mut sender = client.stream.try_clone().expect("a second handle");
     std::thread::scope(|scope| {
         scope.spawn(move || {
@@ -196,7 +199,7 @@ fn in_pipelines(client: &mut Client, program: &[Piece], run: &str, sizes: &[usiz
 }
 
 #[test]
-fn commands_say_the_same_in_pipelines_as_one_by_one() {
+fn pipelined_and_sequential_replies_match() {
     let cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
     for keyspace in [
@@ -229,19 +232,19 @@ fn commands_say_the_same_in_pipelines_as_one_by_one() {
         let mut answers =
             in_pipelines(&mut cluster.client(other), program, &format!("b{}.", runs.get()), sizes);
         prop_assume!(!is_disturbed(&answers) && !is_disturbed(&expected));
-        // A new leader does not know what was changed before it led, and gives up transactions that watch a key since then. It may have been asked for by
-        // this program, by the one before, or by nobody.
-        if let Some(alike) = given_up_once(program, &answers, &expected)
+        // A new leader cannot tell what changed before its term, and aborts transactions whose watches are
+        // older. The failover may come from this program, the previous one, or neither.
+        if let Some(matching) = first_diverging_exec(program, &answers, &expected)
             && leadership() != before
         {
-            answers.truncate(alike);
-            expected.truncate(alike);
+            answers.truncate(matching);
+            expected.truncate(matching);
         }
-        prop_assume!(!is_given_up_unheard(program, &answers, &expected));
+        prop_assume!(!is_aborted_by_unread_refusal(program, &answers, &expected));
         prop_assert_eq!(answers, expected);
         Ok(())
     };
-    for program in KEPT {
+    for program in REGRESSIONS {
         let program = [piece(program.iter().map(|command| command.to_string()).collect())];
         eventually("undisturbed nodes", || match is_same(&program, &[usize::MAX], 0, 1) {
             Ok(()) => Some(()),
@@ -256,9 +259,9 @@ fn commands_say_the_same_in_pipelines_as_one_by_one() {
     ran.unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// A pipeline that makes a keyspace or a user, and then uses it.
+/// A pipeline that creates a keyspace or a user and then uses it.
 #[test]
-fn what_stands_behind_a_change_of_the_catalogue_goes_by_it() {
+fn pipelined_command_sees_the_preceding_catalogue_change() {
     let cluster = Cluster::start(3, "");
     let mut other = cluster.client(2);
     for (number, strategy) in
@@ -272,7 +275,7 @@ fn what_stands_behind_a_change_of_the_catalogue_goes_by_it() {
         ];
         let answers = cluster.client(number).pipeline(&commands);
         assert_eq!(answers, [Value::OK, Value::Integer(1), Value::OK, Value::OK], "{strategy}");
-        // Replicas of some strategies hear of it a moment later; of a key that is hidden nobody ever does.
+        // Some strategies replicate the key a moment later; a hidden key would never appear.
         let get = format!("GET k{number}:a");
         eventually(&format!("{get} where the key belongs"), || (other.call(&get) == bulk("1")).then_some(()));
 
@@ -295,15 +298,15 @@ fn what_stands_behind_a_change_of_the_catalogue_goes_by_it() {
 }
 
 #[test]
-fn a_key_that_is_written_while_its_keyspace_is_made_is_not_hidden_in_silence() {
+fn key_written_during_keyspace_creation_is_not_silently_hidden() {
     let cluster = Cluster::start(3, "");
-    let (mut maker, mut reader) = (cluster.client(0), cluster.client(1));
+    let (mut creator, mut reader) = (cluster.client(0), cluster.client(1));
     for round in 0..40 {
-        let is_made = AtomicBool::new(false);
+        let is_created = AtomicBool::new(false);
         let mut writer = cluster.client(2);
         let (answer, written) = thread::scope(|scope| {
             let writes = scope.spawn(|| {
-                // Into the moments in which the maker has looked for such keys and others do not know of the keyspace yet.
+                // Aim at the window between the creator's scan and the other nodes applying the change.
                 thread::sleep(Duration::from_micros(300 * round));
                 let mut written = Vec::new();
                 for key in (0..).map(|number| format!("k{round}:{number}")) {
@@ -311,21 +314,22 @@ fn a_key_that_is_written_while_its_keyspace_is_made_is_not_hidden_in_silence() {
                         Value::Simple(_) => written.push(key),
                         refused => assert!(refused.is_error(), "{refused:?}"),
                     }
-                    if is_made.load(Ordering::Relaxed) {
+                    if is_created.load(Ordering::Relaxed) {
                         return written;
                     }
                 }
                 unreachable!("keys have no end")
             });
-            let answer = maker.call(&format!("KEYSPACE CREATE k{round}: STRATEGY primary-replica ACK sync"));
-            is_made.store(true, Ordering::Relaxed);
+            let answer =
+                creator.call(&format!("KEYSPACE CREATE k{round}: STRATEGY primary-replica ACK sync"));
+            is_created.store(true, Ordering::Relaxed);
             (answer, writes.join().unwrap())
         });
         match &answer {
             Value::Error(text) if text.contains("is made") => {
                 let key = text.split('\'').nth(1).unwrap();
                 assert_eq!(reader.call(&format!("GET {key}")), Value::Null, "{answer:?}");
-                assert_eq!(maker.call(&format!("KEYSPACE DROP k{round}: k{round}:")), Value::OK);
+                assert_eq!(creator.call(&format!("KEYSPACE DROP k{round}: k{round}:")), Value::OK);
                 assert_eq!(reader.call(&format!("GET {key}")), bulk("v"), "it is seen again");
             }
             Value::Error(_) | Value::Simple(_) => {
@@ -333,7 +337,7 @@ fn a_key_that_is_written_while_its_keyspace_is_made_is_not_hidden_in_silence() {
                     assert_eq!(reader.call(&format!("GET {key}")), bulk("v"), "{key} after {answer:?}");
                 }
                 if answer == Value::OK {
-                    assert_eq!(maker.call(&format!("KEYSPACE DROP k{round}: k{round}:")), Value::OK);
+                    assert_eq!(creator.call(&format!("KEYSPACE DROP k{round}: k{round}:")), Value::OK);
                 }
             }
             other => panic!("{other:?}"),

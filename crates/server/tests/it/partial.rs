@@ -6,13 +6,13 @@ use crate::support::client::bulk;
 use crate::support::{Cluster, eventually};
 
 #[test]
-fn a_write_that_is_applied_in_part_does_not_say_that_nothing_was_done() {
+fn partly_applied_write_does_not_claim_that_nothing_was_done() {
     let mut cluster = Cluster::start(3, "timing.request_timeout = \"1s\"");
     let mut client = cluster.client(0);
     eventually("the keyspace", || {
         client.call("KEYSPACE CREATE m: STRATEGY multi-primary");
-        let is_there = !client.call("KEYSPACE INFO m:").is_error();
-        (is_there && client.call("SET m:k before") == Value::OK).then_some(())
+        let exists = !client.call("KEYSPACE INFO m:").is_error();
+        (exists && client.call("SET m:k before") == Value::OK).then_some(())
     });
     [1, 2].into_iter().for_each(|node| cluster.nodes[node].kill());
     let text = eventually("the raft key is refused", || match client.call("MSET m:k after k after") {

@@ -1,7 +1,7 @@
 //! A password protects the cluster, not only the nodes whose configuration has it.
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually};
@@ -10,7 +10,7 @@ const PASSWORD: &str = "password = \"secret\"";
 const SMALL: &str =
     "partitions = 1\nstorage.segment_bytes = \"1MiB\"\npeer_secret = \"peers\"\ndevelopment.faults = \"yes\"";
 
-/// One command of each way into a cluster.
+/// One command for each kind of access to a cluster.
 const PROTECTED: [&str; 9] = [
     "GET k",
     "SET k stranger",
@@ -27,7 +27,7 @@ fn starts_with(reply: &Value, prefix: &str) -> bool {
     matches!(reply, Value::Error(text) if text.starts_with(prefix))
 }
 
-fn done(client: &mut Client, command: &str) {
+fn call_until_ok(client: &mut Client, command: &str) {
     eventually(command, || (client.call(command) == Value::OK).then_some(()));
 }
 
@@ -35,14 +35,14 @@ fn done(client: &mut Client, command: &str) {
 fn login(cluster: &Cluster, node: usize, password: &str) -> Client {
     eventually("a login", || {
         let mut client = cluster.client(node);
-        let is_in = client.try_call(&format!("AUTH {password}")).ok()? == Value::OK;
-        (is_in && !client.try_call("GET k").ok()?.is_error()).then_some(client)
+        let is_logged_in = client.try_call(&format!("AUTH {password}")).ok()? == Value::OK;
+        (is_logged_in && !client.try_call("GET k").ok()?.is_error()).then_some(client)
     })
 }
 
 /// Sends every protected command at once, each on a connection without a password.
 #[track_caller]
-fn assert_serves_no_stranger(cluster: &Cluster, node: usize) {
+fn assert_refuses_anonymous(cluster: &Cluster, node: usize) {
     let mut clients = PROTECTED.map(|_| cluster.client(node));
     for (client, command) in clients.iter_mut().zip(PROTECTED) {
         let _ = client.send(&crate::support::request(command));
@@ -53,14 +53,15 @@ fn assert_serves_no_stranger(cluster: &Cluster, node: usize) {
     }
 }
 
-/// The node is closed from its first answer on, and ends up asking for the password.
+/// Asserts that the node refuses anonymous clients from its first reply on, and eventually asks for the
+/// password.
 #[track_caller]
 fn assert_protected(cluster: &Cluster, node: usize) {
-    assert_serves_no_stranger(cluster, node);
+    assert_refuses_anonymous(cluster, node);
     eventually("NOAUTH", || {
         starts_with(&cluster.client(node).try_call("GET k").ok()?, "NOAUTH").then_some(())
     });
-    assert_serves_no_stranger(cluster, node);
+    assert_refuses_anonymous(cluster, node);
 }
 
 fn is_open(cluster: &Cluster, node: usize) -> bool {
@@ -69,25 +70,25 @@ fn is_open(cluster: &Cluster, node: usize) -> bool {
 
 fn start_protected() -> Cluster {
     let mut cluster = Cluster::prepare(3, &format!("{PASSWORD}\n{SMALL}"));
-    cluster.nodes.iter_mut().for_each(|node| node.start(Start::Bootstrap));
+    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Bootstrap));
     for node in 0..3 {
         // Answered once the catalogue has this node's password.
-        done(&mut login(&cluster, node, "secret"), "CONFIG SET requirepass secret");
+        call_until_ok(&mut login(&cluster, node, "secret"), "CONFIG SET requirepass secret");
     }
     cluster
 }
 
-fn restart_without_password(cluster: &mut Cluster, node: usize, start: Start) {
+fn restart_without_password(cluster: &mut Cluster, node: usize, start: StartMode) {
     cluster.nodes[node].kill();
     cluster.nodes[node].reconfigure(PASSWORD, "");
     cluster.nodes[node].start(start);
 }
 
 #[test]
-fn a_node_that_joins_or_is_rebuilt_without_the_password_asks_for_it() {
+fn joined_or_rebuilt_node_without_the_setting_requires_the_password() {
     let mut cluster = start_protected();
-    done(&mut login(&cluster, 0, "secret"), "SET k v");
-    restart_without_password(&mut cluster, 2, Start::Rebuild(None));
+    call_until_ok(&mut login(&cluster, 0, "secret"), "SET k v");
+    restart_without_password(&mut cluster, 2, StartMode::Rebuild(None));
     assert_protected(&cluster, 2);
     let joined = cluster.add(SMALL);
     cluster.join(joined, 0);
@@ -97,7 +98,7 @@ fn a_node_that_joins_or_is_rebuilt_without_the_password_asks_for_it() {
 }
 
 #[test]
-fn a_joined_node_serves_nobody_before_it_has_read_the_catalogue() {
+fn joined_node_serves_nobody_before_loading_the_catalogue() {
     let mut cluster = start_protected();
     let joined = cluster.add(SMALL);
     // With its client port taken, the node is admitted and then fails to start.
@@ -106,8 +107,8 @@ fn a_joined_node_serves_nobody_before_it_has_read_the_catalogue() {
     assert_eq!(cluster.nodes[joined].wait().code(), Some(1));
     drop(taken);
     (0..3).for_each(|node| cluster.nodes[node].pause());
-    cluster.nodes[joined].start(Start::Normal);
-    assert_serves_no_stranger(&cluster, joined);
+    cluster.nodes[joined].start(StartMode::Normal);
+    assert_refuses_anonymous(&cluster, joined);
     let [mut early, mut guesser] = [joined; 2].map(|node| cluster.client(node));
     for command in ["INFO", "CONFIG GET *", "SHUTDOWN", "CLIENT LIST", "ACL LIST"] {
         assert!(starts_with(&early.call(command), "CLUSTERDOWN"), "{command}");
@@ -115,23 +116,23 @@ fn a_joined_node_serves_nobody_before_it_has_read_the_catalogue() {
     assert!(starts_with(&guesser.call("AUTH default wrong"), "CLUSTERDOWN"));
     assert_eq!(early.call("CLIENT TRACKING ON BCAST"), Value::OK);
 
-    (0..3).for_each(|node| cluster.nodes[node].go_on());
+    (0..3).for_each(|node| cluster.nodes[node].resume());
     login(&cluster, joined, "secret");
     assert!(early.try_call("GET k").is_err());
     assert!(starts_with(&guesser.call("GET k"), "NOAUTH"));
 }
 
 #[test]
-fn losing_the_setting_opens_nothing_but_a_command_does() {
+fn only_a_command_removes_the_password() {
     let mut cluster = start_protected();
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     for node in 0..3 {
-        restart_without_password(&mut cluster, node, Start::Normal);
-        // The first one is alone.
+        restart_without_password(&mut cluster, node, StartMode::Normal);
+        // The first node to restart has no peers.
         assert_protected(&cluster, node);
     }
     let mut admins = [0, 1, 2].map(|node| login(&cluster, node, "secret"));
-    admins.iter_mut().for_each(|admin| done(admin, "CONFIG SET requirepass "));
+    admins.iter_mut().for_each(|admin| call_until_ok(admin, "CONFIG SET requirepass "));
     (0..3).for_each(|node| eventually("an open node", || is_open(&cluster, node).then_some(())));
 }
 
@@ -139,17 +140,17 @@ fn losing_the_setting_opens_nothing_but_a_command_does() {
 fn one_founder_with_a_password_protects_all() {
     let mut cluster = Cluster::prepare(3, SMALL);
     cluster.nodes[0].reconfigure("partitions", &format!("{PASSWORD}\npartitions"));
-    cluster.nodes.iter_mut().for_each(|node| node.start(Start::Bootstrap));
+    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Bootstrap));
     (0..3).for_each(|node| assert_protected(&cluster, node));
     login(&cluster, 2, "secret");
 }
 
 #[test]
-fn a_password_is_rotated_node_by_node() {
+fn password_is_rotated_node_by_node() {
     let mut cluster = start_protected();
-    restart_without_password(&mut cluster, 2, Start::Normal);
+    restart_without_password(&mut cluster, 2, StartMode::Normal);
     let mut old = login(&cluster, 2, "secret");
-    done(&mut login(&cluster, 0, "secret"), "CONFIG SET requirepass next");
+    call_until_ok(&mut login(&cluster, 0, "secret"), "CONFIG SET requirepass next");
     assert!(starts_with(&cluster.client(0).call("AUTH secret"), "WRONGPASS"));
     login(&cluster, 1, "secret");
     login(&cluster, 2, "secret");
@@ -157,7 +158,7 @@ fn a_password_is_rotated_node_by_node() {
 
     cluster.nodes[1].kill();
     cluster.nodes[1].reconfigure(PASSWORD, "password = \"next\"");
-    cluster.nodes[1].start(Start::Normal);
+    cluster.nodes[1].start(StartMode::Normal);
     login(&cluster, 1, "next");
     eventually("the end of the old password", || {
         starts_with(&cluster.client(2).call("AUTH secret"), "WRONGPASS").then_some(())
@@ -166,11 +167,11 @@ fn a_password_is_rotated_node_by_node() {
 }
 
 #[test]
-fn clients_that_a_cut_off_node_admitted_are_checked_when_it_returns() {
+fn clients_admitted_by_an_isolated_node_are_rechecked() {
     let cluster = Cluster::start(3, SMALL);
     let mut admins = [0, 1].map(|node| cluster.client(node));
-    admins.iter_mut().for_each(|admin| done(admin, "CONSORT FAULT CUT n2"));
-    done(&mut admins[0], "CONFIG SET requirepass secret");
+    admins.iter_mut().for_each(|admin| call_until_ok(admin, "CONSORT FAULT CUT n2"));
+    call_until_ok(&mut admins[0], "CONFIG SET requirepass secret");
     assert_protected(&cluster, 1);
 
     eventually("n2 noticing", || {
@@ -179,7 +180,7 @@ fn clients_that_a_cut_off_node_admitted_are_checked_when_it_returns() {
     let [mut idle, mut subscriber, mut intruder] = [2; 3].map(|node| cluster.client(node));
     assert!(!idle.call("PING").is_error() && !subscriber.call("SUBSCRIBE channel").is_error());
     intruder.send(&crate::support::request(PROTECTED[2])).unwrap();
-    admins.iter_mut().for_each(|admin| done(admin, "CONSORT FAULT HEAL"));
+    admins.iter_mut().for_each(|admin| call_until_ok(admin, "CONSORT FAULT HEAL"));
 
     let mut admin = login(&cluster, 2, "secret");
     assert!(idle.try_call("GET k").is_err() && subscriber.read().is_err());
@@ -187,12 +188,12 @@ fn clients_that_a_cut_off_node_admitted_are_checked_when_it_returns() {
 }
 
 #[test]
-fn an_upgraded_cluster_is_protected_before_and_after_finalization() {
+fn upgraded_cluster_is_protected_before_and_after_finalization() {
     let mut cluster = Cluster::start_unfinalized(3, SMALL);
-    let mut stranger = cluster.client(2);
-    assert!(!stranger.call("PING").is_error());
+    let mut anonymous = cluster.client(2);
+    assert!(!anonymous.call("PING").is_error());
     for node in 0..2 {
-        done(&mut cluster.client(node), "CONFIG SET requirepass secret");
+        call_until_ok(&mut cluster.client(node), "CONFIG SET requirepass secret");
     }
     let joined = cluster.add(SMALL);
     cluster.join(joined, 0);
@@ -206,5 +207,5 @@ fn an_upgraded_cluster_is_protected_before_and_after_finalization() {
         login(&cluster, node, "secret");
         assert_protected(&cluster, node);
     }
-    assert!(stranger.try_call("PING").is_err());
+    assert!(anonymous.try_call("PING").is_err());
 }

@@ -6,7 +6,7 @@ use crate::support::Cluster;
 use crate::support::client::{bulk, elements};
 
 #[test]
-fn a_pattern_that_is_slow_to_match_is_refused_wherever_it_is_given() {
+fn slow_pattern_is_refused_by_every_command() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
     let key = format!("{}b", "a".repeat(100_000));

@@ -6,11 +6,11 @@ use crate::support::Cluster;
 use crate::support::client::{bulk, field};
 
 #[test]
-fn a_pattern_is_refused_with_the_prefix_that_was_meant() {
+fn pattern_is_refused_with_a_suggested_prefix() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
     assert_eq!(client.call("KEYSPACE CREATE cart: STRATEGY multi-primary"), Value::OK);
-    for (command, meant) in [
+    for (command, suggestion) in [
         ("KEYSPACE CREATE user:* STRATEGY raft", "'user:'"),
         ("KEYSPACE CREATE user:*:cart STRATEGY raft", "'user:'"),
         ("KEYSPACE CREATE user:[0-9]* STRATEGY raft", "'user:'"),
@@ -26,13 +26,16 @@ fn a_pattern_is_refused_with_the_prefix_that_was_meant() {
         ("CONFLICTS LOG cart:* COUNT 5", "'cart:'"),
     ] {
         let reply = client.call(command);
-        assert!(matches!(&reply, Value::Error(text) if text.contains(&format!("use {meant}"))), "{reply:?}");
+        assert!(
+            matches!(&reply, Value::Error(text) if text.contains(&format!("use {suggestion}"))),
+            "{reply:?}"
+        );
     }
     assert_eq!(field(&client.call("KEYSPACE OF user:*"), "prefix"), &bulk(""), "nothing was created");
 }
 
 #[test]
-fn a_keyspace_with_a_literal_star_is_managed_by_its_prefix() {
+fn keyspace_with_a_literal_star_is_managed_by_its_prefix() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
     assert_eq!(client.call("KEYSPACE CREATE a:* STRATEGY multi-primary LITERAL READ eventual"), Value::OK);

@@ -1,19 +1,19 @@
-//! `primary-replica` keyspaces: acknowledgement, failover by accident and by order, and what is refused.
+//! `primary-replica` keyspaces: acknowledgement levels, failover, switchover and refusals.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field};
 use crate::support::{Client, Cluster, eventually};
 
 fn create(cluster: &Cluster, prefix: &str, options: &str) {
-    let made =
+    let created =
         cluster.client(0).call(&format!("KEYSPACE CREATE {prefix} STRATEGY primary-replica {options}"));
-    assert_eq!(made, Value::OK, "{prefix} {options}");
+    assert_eq!(created, Value::OK, "{prefix} {options}");
     for node in 0..cluster.nodes.len() {
         eventually("the keyspace takes writes through each node", || {
             let mut client = cluster.client(node);
@@ -23,10 +23,10 @@ fn create(cluster: &Cluster, prefix: &str, options: &str) {
     }
 }
 
-/// Writers stop also if the test fails.
-struct Stop<'a>(&'a AtomicBool);
+/// Stops the writers on drop, even if the test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stop<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -39,10 +39,10 @@ fn error_of(value: &Value) -> &str {
     }
 }
 
-/// Goes through a writer's keys, one number after the other in each, until it is told to stop. Returns the last number that
-/// was acknowledged and the last that was asked for, by key.
+/// Writes increasing numbers to a writer's keys in turn until stopped. Returns the last acknowledged and the
+/// last attempted number of each key.
 fn write_until(stop: &AtomicBool, ports: &[u16], prefix: &str) -> BTreeMap<String, (u64, u64)> {
-    let mut known: BTreeMap<String, (u64, u64)> = BTreeMap::new();
+    let mut progress: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     let mut client: Option<Client> = None;
     let mut number = 0u64;
     while !stop.load(Ordering::Relaxed) {
@@ -52,7 +52,7 @@ fn write_until(stop: &AtomicBool, ports: &[u16], prefix: &str) -> BTreeMap<Strin
             continue;
         };
         let key = format!("{prefix}{}", number % 40);
-        let entry = known.entry(key.clone()).or_default();
+        let entry = progress.entry(key.clone()).or_default();
         entry.1 = number;
         match connected.try_call(&format!("SET {key} {number}")) {
             Ok(Value::Simple(_)) => entry.0 = number,
@@ -60,17 +60,17 @@ fn write_until(stop: &AtomicBool, ports: &[u16], prefix: &str) -> BTreeMap<Strin
             Err(_) => client = None,
         }
     }
-    known
+    progress
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_when_primaries_are_killed_under_load() {
+fn no_acknowledged_write_is_lost_when_primaries_are_killed() {
     let mut cluster = Cluster::start(3, "");
     create(&cluster, "s:", "ACK sync");
     create(&cluster, "h:", "ACK semi-sync 1");
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
     let stop = AtomicBool::new(false);
-    let known = std::thread::scope(|scope| {
+    let progress = std::thread::scope(|scope| {
         let writers: Vec<_> = ["s:x", "s:y", "h:x", "h:y"]
             .into_iter()
             .map(|prefix| {
@@ -88,7 +88,7 @@ fn nothing_acknowledged_is_lost_when_primaries_are_killed_under_load() {
                     writes.all(|reply| reply == Value::OK).then_some(())
                 });
             }
-            cluster.nodes[victim].start(Start::Normal);
+            cluster.nodes[victim].start(StartMode::Normal);
             cluster.wait_until_serving(victim);
             eventually("the node is in sync again", || {
                 let info = cluster.client(victim).call("KEYSPACE INFO s:");
@@ -99,18 +99,21 @@ fn nothing_acknowledged_is_lost_when_primaries_are_killed_under_load() {
         let writers = writers.into_iter().map(|writer| writer.join().expect("the writer is well"));
         writers.flatten().collect::<BTreeMap<_, _>>()
     });
-    assert!(known.len() > 100, "all writers wrote");
+    assert!(progress.len() > 100, "all writers wrote");
     for node in 0..3 {
         let mut client = cluster.client(node);
-        for (key, (acknowledged, asked)) in &known {
+        for (key, (acknowledged, attempted)) in &progress {
             let reply = client.call(&format!("GET {key}"));
             let Value::Bulk(bytes) = &reply else {
                 panic!("{key} holds {reply:?}, {acknowledged} was acknowledged")
             };
-            let held: u64 = std::str::from_utf8(bytes).unwrap().parse().unwrap();
-            assert!((*acknowledged..=*asked).contains(&held), "{key}: {held}, not {acknowledged} to {asked}");
+            let stored: u64 = std::str::from_utf8(bytes).unwrap().parse().unwrap();
+            assert!(
+                (*acknowledged..=*attempted).contains(&stored),
+                "{key}: {stored}, not {acknowledged} to {attempted}"
+            );
         }
-        // What a killed primary had on its disk and nobody else is kept, and nobody was told that it is there.
+        // Writes that only a killed primary held are listed as lost, but none was acknowledged.
         let Value::Array(lost) = client.call("KEYSPACE LOST s:") else { panic!("a list") };
         for write in lost {
             assert_ne!(field(&write, "acknowledged"), &Value::Bulk("yes".into()), "{write:?}");
@@ -118,7 +121,7 @@ fn nothing_acknowledged_is_lost_when_primaries_are_killed_under_load() {
     }
 }
 
-/// Does the node lead all groups of `a:`, the first keyspace that was made?
+/// Whether the node leads all groups of `a:`, the first keyspace created.
 fn leads_all(cluster: &Cluster, node: usize) -> bool {
     let info = cluster.client(node).call("INFO consort");
     let Value::Bulk(text) = info else { panic!("a text") };
@@ -130,14 +133,14 @@ fn leads_all(cluster: &Cluster, node: usize) -> bool {
 }
 
 #[test]
-fn a_failover_by_order_refuses_and_loses_nothing() {
+fn switchover_refuses_and_loses_nothing() {
     let cluster = Cluster::start(3, "");
     create(&cluster, "a:", "ACK async");
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // Whatever happens here, the writer ends.
-        let stopping = Stop(&stop);
+        // Stop the writer even if an assertion fails.
+        let stopping = StopOnDrop(&stop);
         let writer = scope.spawn(|| {
             let mut client = Client::connect(ports[0]).expect("it connects");
             let mut number = 0u64;
@@ -169,7 +172,7 @@ fn a_failover_by_order_refuses_and_loses_nothing() {
 }
 
 #[test]
-fn what_cannot_be_acknowledged_is_refused_before_it_takes_effect() {
+fn unacknowledgeable_write_is_refused_before_it_takes_effect() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(1);
     assert_eq!(client.call("SET a:[*]old 1"), Value::OK);
@@ -182,7 +185,7 @@ fn what_cannot_be_acknowledged_is_refused_before_it_takes_effect() {
     create(&cluster, "a:", "ACK async");
     create(&cluster, "m:", "ACK sync MIN-IN-SYNC 2");
     let mut client = cluster.client(0);
-    // All three in sync.
+    // All three replicas are in sync.
     assert_eq!(client.call("SET a:w 1"), Value::OK);
     assert_eq!(client.call("WAIT 2 5000"), Value::Integer(2));
     assert_eq!(client.call("WAITAOF 1 2 5000"), Value::Array(vec![Value::Integer(1), Value::Integer(2)]));
@@ -197,9 +200,12 @@ fn what_cannot_be_acknowledged_is_refused_before_it_takes_effect() {
     assert!(error_of(&too_many).starts_with("NOREPLICAS 2 replicas are in sync"), "{too_many:?}");
     assert_eq!(client.call("GET a:w"), bulk("2"), "it had no effect");
     assert_eq!(client.call("CLIENT ACK DEFAULT"), Value::OK);
-    // Keys of keyspaces that are replicated apart are not written together.
-    let apart = client.call("MSETNX {k}1 1 a:{k} 2");
-    assert!(error_of(&apart).starts_with("CROSSSLOT Keys in request are in keyspaces"), "{apart:?}");
+    // Keys of separately replicated keyspaces cannot be written atomically.
+    let cross_keyspace = client.call("MSETNX {k}1 1 a:{k} 2");
+    assert!(
+        error_of(&cross_keyspace).starts_with("CROSSSLOT Keys in request are in keyspaces"),
+        "{cross_keyspace:?}"
+    );
     assert_eq!(client.call("MSET a:{k} 1 m:{k} 2 {k} 3"), Value::OK, "MSET is split");
     assert_eq!(client.call("MGET a:{k} m:{k} {k}"), Value::Array(vec![bulk("1"), bulk("2"), bulk("3")]));
     let mut cursor = "0".to_owned();
@@ -214,22 +220,22 @@ fn what_cannot_be_acknowledged_is_refused_before_it_takes_effect() {
         }
     }
     assert_eq!(found.len(), 3, "SCAN goes through all keyspaces: {found:?}");
-    // One node left: what asks for two is refused, what does not goes on, as far as this node can be sure to be primary.
-    let led = |cluster: &Cluster| {
+    // With one node down, writes continue unless they require more in-sync replicas than remain.
+    let move_leadership_to_n0 = |cluster: &Cluster| {
         eventually("n0 leads all groups", || {
             let mut client = cluster.client(0);
             let moved = ["a:", "m:"].map(|prefix| client.call(&format!("KEYSPACE FAILOVER {prefix} TO n0")));
             assert_eq!(moved, [Value::OK, Value::OK]);
             let Value::Bulk(text) = client.call("INFO consort") else { panic!("a text") };
             let text = String::from_utf8_lossy(&text).into_owned();
-            let is_asked = |line: &&str| line.contains("prefix=a:,") || line.contains("prefix=m:,");
-            let rows: Vec<&str> = text.lines().filter(is_asked).collect();
+            let is_relevant = |line: &&str| line.contains("prefix=a:,") || line.contains("prefix=m:,");
+            let rows: Vec<&str> = text.lines().filter(is_relevant).collect();
             let groups = field(&client.call("KEYSPACE INFO a:"), "groups").clone();
             let Value::Integer(groups) = groups else { panic!("a number") };
             rows.iter().all(|row| row.contains(&format!(",groups_led={groups},"))).then_some(())
         });
     };
-    led(&cluster);
+    move_leadership_to_n0(&cluster);
     cluster.nodes[2].kill();
     eventually("two are in sync", || {
         let info = cluster.client(0).call("KEYSPACE INFO a:");
@@ -246,23 +252,23 @@ fn what_cannot_be_acknowledged_is_refused_before_it_takes_effect() {
     });
     assert!(error_of(&refused).starts_with("NOREPLICAS 2 replicas are in sync"), "{refused:?}");
     assert_eq!(cluster.client(0).call("GET m:w"), bulk("4"));
-    cluster.nodes[2].start(Start::Normal);
+    cluster.nodes[2].start(StartMode::Normal);
     eventually("all are in sync again, and it is taken", || {
         (cluster.client(0).call("SET m:w 6") == Value::OK).then_some(())
     });
     assert_eq!(cluster.client(1).call("GET m:w"), bulk("6"));
-    // Its keys go with the keyspace.
+    // Dropping the keyspace deletes its keys.
     assert_eq!(cluster.client(1).call("KEYSPACE DROP a: a:"), Value::OK);
     eventually("the keys are gone", || (cluster.client(2).call("GET a:w") == Value::Null).then_some(()));
 }
 
-/// Writes numbers to a keyspace and returns how many were taken.
+/// Writes 300 keys to a keyspace and returns how many writes were acknowledged.
 fn write_all(client: &mut Client, prefix: &str, value: &str) -> usize {
     let commands: Vec<String> = (0..300).map(|key| format!("SET {prefix}{key} {value}{key}")).collect();
     client.pipeline(&commands).iter().filter(|reply| **reply == Value::OK).count()
 }
 
-/// Which replies of a keyspace's keys are not what was written.
+/// Counts the keys whose value is not the one written.
 fn wrong(client: &mut Client, prefix: &str, value: &str) -> usize {
     let commands: Vec<String> = (0..300).map(|key| format!("GET {prefix}{key}")).collect();
     let replies = client.pipeline(&commands);
@@ -271,7 +277,7 @@ fn wrong(client: &mut Client, prefix: &str, value: &str) -> usize {
 }
 
 #[test]
-fn copies_that_are_not_yet_on_disks_survive_processes_and_the_death_of_a_machine() {
+fn relaxed_durability_survives_process_and_machine_crashes() {
     let mut cluster = Cluster::start(3, "");
     create(&cluster, "r:", "ACK sync DURABILITY relaxed");
     let info = cluster.client(0).call("KEYSPACE INFO r:");
@@ -280,13 +286,13 @@ fn copies_that_are_not_yet_on_disks_survive_processes_and_the_death_of_a_machine
     assert_eq!(write_all(&mut client, "r:", "a"), 300);
     assert_eq!(client.call("WAIT 2 5000"), Value::Integer(2));
     assert_eq!(client.call("WAITAOF 1 2 5000"), Value::Array(vec![Value::Integer(1), Value::Integer(2)]));
-    // All processes at once: the kernel has what they had written.
+    // Kill all processes at once: their writes are still in the page cache.
     assert_eq!(write_all(&mut client, "r:", "b"), 300);
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    cluster.nodes.iter_mut().for_each(|node| node.start(Start::Normal));
+    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
     (0..3).for_each(|node| cluster.wait_until_serving(node));
     eventually("everything is there again", || (wrong(&mut cluster.client(1), "r:", "b") == 0).then_some(()));
-    // One that its file says to have run on a machine that has died since: it does not vouch for anything, and the others do.
+    // Fake a machine crash in `boot.toml`. The node then no longer vouches for its data, and the others do.
     eventually("all are in sync", || {
         let info = cluster.client(0).call("KEYSPACE INFO r:");
         (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
@@ -301,7 +307,7 @@ fn copies_that_are_not_yet_on_disks_survive_processes_and_the_death_of_a_machine
             let other =
                 text.lines().map(|line| if line.starts_with("boot") { "boot = \"other\"" } else { line });
             std::fs::write(&file, other.collect::<Vec<_>>().join("\n")).unwrap();
-            cluster.nodes[node].start(Start::Normal);
+            cluster.nodes[node].start(StartMode::Normal);
         }
         victims.iter().for_each(|&node| cluster.wait_until_serving(node));
         eventually("everything is there again", || {
@@ -310,7 +316,7 @@ fn copies_that_are_not_yet_on_disks_survive_processes_and_the_death_of_a_machine
     }
     let text = std::fs::read_to_string(cluster.nodes[0].data().join("boot.toml")).unwrap();
     assert!(text.contains("losses = 2"), "{text}");
-    // The other way is a change of the keyspace like any other.
+    // Switching back to durable is an ordinary keyspace change.
     assert_eq!(cluster.client(1).call("KEYSPACE ALTER r: DURABILITY durable"), Value::OK);
     eventually("it takes writes", || (write_all(&mut cluster.client(2), "r:", "d") == 300).then_some(()));
     assert_eq!(wrong(&mut cluster.client(0), "r:", "d"), 0);
@@ -321,7 +327,7 @@ fn copies_that_are_not_yet_on_disks_survive_processes_and_the_death_of_a_machine
 }
 
 #[test]
-fn the_number_of_copies_can_be_changed_while_clients_write() {
+fn replica_count_can_change_under_load() {
     let cluster = Cluster::start(3, "");
     create(&cluster, "c:", "ACK semi-sync 1");
     let in_sync = |wanted: i64| {
@@ -333,7 +339,7 @@ fn the_number_of_copies_can_be_changed_while_clients_write() {
     in_sync(3);
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
     let stop = AtomicBool::new(false);
-    let known = std::thread::scope(|scope| {
+    let progress = std::thread::scope(|scope| {
         let writer = scope.spawn(|| write_until(&stop, &ports, "c:x"));
         for copies in [2, 3] {
             let altered = cluster.client(0).call(&format!("KEYSPACE ALTER c: REPLICAS {copies}"));
@@ -346,10 +352,10 @@ fn the_number_of_copies_can_be_changed_while_clients_write() {
         writer.join().expect("the writer is well")
     });
     let mut client = cluster.client(2);
-    for (key, (acknowledged, asked)) in &known {
-        let held = client.call(&format!("GET {key}"));
-        let may_be = (*acknowledged..=*asked).any(|number| held == bulk(&number.to_string()));
-        assert!(may_be, "{key}: {held:?}, not {acknowledged} to {asked}");
+    for (key, (acknowledged, attempted)) in &progress {
+        let stored = client.call(&format!("GET {key}"));
+        let is_possible = (*acknowledged..=*attempted).any(|number| stored == bulk(&number.to_string()));
+        assert!(is_possible, "{key}: {stored:?}, not {acknowledged} to {attempted}");
     }
     let few = client.call("KEYSPACE ALTER c: REPLICAS 1");
     assert!(error_of(&few).contains("ACK semi-sync 1 makes no sense with 1 copies"), "{few:?}");
@@ -357,16 +363,16 @@ fn the_number_of_copies_can_be_changed_while_clients_write() {
     assert!(error_of(&many).contains("more than the 3 copies"), "{many:?}");
 }
 
-/// Until it has read the catalogue a node that starts knows of no keyspace: it must not look for keys, or put them, where they
-/// would be without one.
+/// A starting node knows no keyspaces until it has loaded the catalogue, and must not read or write their
+/// keys in the default keyspace.
 #[test]
-fn a_node_that_has_just_started_knows_where_keys_are_before_it_serves_them() {
+fn starting_node_loads_keyspaces_before_serving_keys() {
     let mut cluster = Cluster::start(3, "");
     create(&cluster, "s:", "ACK sync");
     for round in 0..6 {
         let victim = round % 3;
         cluster.nodes[victim].kill();
-        cluster.nodes[victim].start(Start::Normal);
+        cluster.nodes[victim].start(StartMode::Normal);
         let mut client = cluster.nodes[victim].client();
         assert_eq!(client.call("READONLY"), Value::OK);
         eventually("a read through the node", || {
@@ -379,7 +385,7 @@ fn a_node_that_has_just_started_knows_where_keys_are_before_it_serves_them() {
 }
 
 #[test]
-fn what_was_written_to_a_dropped_keyspace_is_not_waited_for() {
+fn wait_ignores_writes_to_a_dropped_keyspace() {
     let cluster = Cluster::start(1, "");
     create(&cluster, "a:", "ACK async");
     let mut client = cluster.client(0);
@@ -392,7 +398,7 @@ fn what_was_written_to_a_dropped_keyspace_is_not_waited_for() {
 }
 
 #[test]
-fn a_write_that_is_sent_again_is_held_by_as_many_as_are_asked_for_now() {
+fn retried_write_meets_the_current_ack_level() {
     let mut cluster = Cluster::start(3, "");
     create(&cluster, "a:", "ACK async");
     cluster.nodes[2].kill();
@@ -403,15 +409,15 @@ fn a_write_that_is_sent_again_is_held_by_as_many_as_are_asked_for_now() {
     assert_eq!(client.call("CLIENT ACK semi-sync 2"), Value::OK);
     let unknown = client.call(write);
     assert!(error_of(&unknown).starts_with("UNKNOWN"), "two hold it: {unknown:?}");
-    cluster.nodes[2].start(Start::Normal);
+    cluster.nodes[2].start(StartMode::Normal);
     eventually("all three hold it", || (client.call(write) == Value::OK).then_some(()));
 }
 
 #[test]
-fn a_new_copy_arrives_while_writes_never_cease() {
+fn new_replica_catches_up_under_continuous_writes() {
     let mut cluster = Cluster::start(3, "");
     create(&cluster, "a:", "ACK async");
-    // All in one group, and more than is kept of its log in memory.
+    // Write to one group, and more than its in-memory log holds.
     let long = "x".repeat(2000);
     let commands: Vec<String> = (0..1000).map(|key| format!("SET a:{{x}}{key} {long}")).collect();
     assert!(cluster.client(0).pipeline(&commands).iter().all(|reply| *reply == Value::OK));
@@ -426,8 +432,8 @@ fn a_new_copy_arrives_while_writes_never_cease() {
                 }
             });
         }
-        let stopping = Stop(&stop);
-        cluster.nodes[2].start(Start::Rebuild(None));
+        let stopping = StopOnDrop(&stop);
+        cluster.nodes[2].start(StartMode::Rebuild(None));
         eventually("the new node is in sync", || {
             let info = cluster.client(0).call("KEYSPACE INFO a:");
             (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
@@ -437,7 +443,7 @@ fn a_new_copy_arrives_while_writes_never_cease() {
 }
 
 #[test]
-fn a_new_primary_answers_reads_though_it_may_take_no_writes() {
+fn new_primary_serves_reads_while_it_refuses_writes() {
     let mut cluster = Cluster::start(3, "");
     create(&cluster, "s:", "ACK semi-sync 2");
     let mut client = cluster.client(1);
@@ -448,7 +454,7 @@ fn a_new_primary_answers_reads_though_it_may_take_no_writes() {
     for key in 0..24 {
         let read = format!("GET s:first{key}");
         eventually("an answer", || (client.call(&read) == bulk("1")).then_some(()));
-        // What has ended cannot be deleted now. Whatever is said of it, it is no refusal.
+        // Expired keys cannot be deleted now, but reading them must not fail.
         let ended = format!("GET s:short{key}");
         eventually("an answer", || (!client.call(&ended).is_error()).then_some(()));
     }
@@ -457,7 +463,7 @@ fn a_new_primary_answers_reads_though_it_may_take_no_writes() {
 }
 
 #[test]
-fn a_wait_ends_with_the_term_it_asks_about_and_with_its_client() {
+fn wait_ends_with_its_term_or_its_client() {
     let cluster = Cluster::start(3, "");
     create(&cluster, "a:", "ACK async");
     let (mut client, mut other) = (cluster.client(0), cluster.client(1));
@@ -466,7 +472,7 @@ fn a_wait_ends_with_the_term_it_asks_about_and_with_its_client() {
         let Value::Bulk(list) = other.call("CLIENT LIST") else { panic!("a text") };
         String::from_utf8_lossy(&list).matches("cmd=wait").count()
     };
-    // More than there are: it waits for ever.
+    // Ask for more replicas than exist, so that the command waits forever.
     let mut gone = cluster.client(1);
     assert_eq!(gone.call("SET a:k 2"), Value::OK);
     gone.send(&crate::support::request("WAIT 9 0")).unwrap();
@@ -477,27 +483,28 @@ fn a_wait_ends_with_the_term_it_asks_about_and_with_its_client() {
     eventually("another primary", || (client.call("WAIT 1 0") == Value::Integer(0)).then_some(()));
 }
 
-/// For less time than after which others take its place. Writes that come right afterwards are not refused for want of members.
+/// The pauses are shorter than the failover timeout. Writes right after them must not be refused for lack of
+/// in-sync members.
 #[test]
-fn a_primary_that_stood_still_keeps_its_members_in_sync() {
+fn paused_primary_keeps_its_in_sync_set() {
     let cluster = Cluster::start(3, "");
     create(&cluster, "s:", "ACK sync MIN-IN-SYNC 2");
     let mut client = cluster.client(0);
-    for still in [350, 400, 450, 350, 400, 450] {
+    for pause_ms in [350, 400, 450, 350, 400, 450] {
         cluster.nodes[0].pause();
-        std::thread::sleep(Duration::from_millis(still));
-        cluster.nodes[0].go_on();
+        std::thread::sleep(Duration::from_millis(pause_ms));
+        cluster.nodes[0].resume();
         for key in 0..24 {
-            let reply = client.call(&format!("SET s:first{key} {still}"));
+            let reply = client.call(&format!("SET s:first{key} {pause_ms}"));
             let refused = matches!(&reply, Value::Error(text) if text.starts_with("NOREPLICAS"));
-            assert!(!refused, "after {still} ms: {reply:?}");
+            assert!(!refused, "after {pause_ms} ms: {reply:?}");
         }
         std::thread::sleep(Duration::from_millis(500));
     }
 }
 
 #[test]
-fn a_failover_by_force_lists_what_it_lost_once_the_old_primary_is_back() {
+fn forced_failover_lists_lost_writes_when_the_old_primary_returns() {
     let mut cluster = Cluster::start(3, "");
     create(&cluster, "f:", "ACK sync REPLICAS 2");
     let write = |client: &mut Client, value: &str| {
@@ -511,13 +518,13 @@ fn a_failover_by_force_lists_what_it_lost_once_the_old_primary_is_back() {
         error_of(&refused).starts_with("ERR n1 does not answer").then_some(())
     });
     cluster.nodes[0].kill();
-    cluster.nodes[1].start(Start::Normal);
+    cluster.nodes[1].start(StartMode::Normal);
     eventually("writes in groups whose only member in sync is gone", || {
         let mut client = cluster.nodes[1].client();
-        // Until the dead node is missed by both that is refused.
+        // This is refused until both survivors have noticed the dead node.
         (client.call("KEYSPACE FAILOVER f: TO n1 FORCE") == Value::OK).then(|| write(&mut client, "new"))?
     });
-    cluster.nodes[0].start(Start::Normal);
+    cluster.nodes[0].start(StartMode::Normal);
     eventually("the old primary is in sync", || {
         let info = cluster.nodes[0].client().call("KEYSPACE INFO f:");
         (!info.is_error() && field(&info, "in_sync_at_least") == &Value::Integer(2)).then_some(())
@@ -539,13 +546,13 @@ fn a_failover_by_force_lists_what_it_lost_once_the_old_primary_is_back() {
     assert_eq!(client.call("KEYSPACE LOST f:"), Value::Array(Vec::new()));
 }
 
-/// Whoever hears both says so.
+/// A node that reaches both reports that the primary is up.
 #[test]
-fn a_primary_that_only_one_node_does_not_hear_is_not_forced_out() {
+fn primary_unreachable_from_only_one_node_is_not_forced_out() {
     let cluster = Cluster::start(3, "development.faults = \"yes\"\n");
     create(&cluster, "f:", "ACK sync REPLICAS 2");
     let Value::Array(mut nodes) = cluster.client(0).call("NODE LIST") else { panic!("a list") };
-    // The first one leads the catalogue, so both others can have it changed.
+    // The first node leads the catalogue, so both others can request changes.
     nodes.sort_by_key(|node| format!("{:?}", field(node, "id")));
     let number = |node: &Value| (0..3).find(|number| *field(node, "name") == bulk(&format!("n{number}")));
     let [between, one, other] = [0, 1, 2].map(|at| number(&nodes[at]).expect("one of the three"));
@@ -555,20 +562,20 @@ fn a_primary_that_only_one_node_does_not_hear_is_not_forced_out() {
         let mut all = (0..24).map(|key| client.call(&format!("SET f:first{key} since")));
         all.all(|reply| reply == Value::OK).then_some(())
     });
-    // Until they are sure not to hear each other.
+    // Wait until each considers the other unreachable.
     std::thread::sleep(Duration::from_millis(3500));
-    // There are groups of which one of them is primary and the other one was in sync.
-    let order = |node| cluster.client(node).call(&format!("KEYSPACE FAILOVER f: TO n{node} FORCE"));
-    let replies = [one, other].map(order);
-    let names_the_living = |reply: &Value| matches!(reply, Value::Error(text) if text.contains("with which others go on that live"));
-    assert!(replies.iter().any(names_the_living), "{replies:?}");
+    // In some groups, one of the two is primary and the other was in sync.
+    let force_failover = |node| cluster.client(node).call(&format!("KEYSPACE FAILOVER f: TO n{node} FORCE"));
+    let replies = [one, other].map(force_failover);
+    let reports_live_primary = |reply: &Value| matches!(reply, Value::Error(text) if text.contains("with which others go on that live"));
+    assert!(replies.iter().any(reports_live_primary), "{replies:?}");
     for key in 0..24 {
         assert_eq!(client.call(&format!("GET f:first{key}")), bulk("since"));
     }
 }
 
 #[test]
-fn writes_that_a_failover_lost_are_done_again_where_nobody_has_written_since() {
+fn lost_writes_are_replayed_unless_their_keys_changed() {
     let cluster = Cluster::start(3, "development.faults = \"yes\"\n");
     create(&cluster, "a:", "ACK async");
     let (mut old, mut new) = (cluster.client(0), cluster.client(1));
@@ -578,7 +585,7 @@ fn writes_that_a_failover_lost_are_done_again_where_nobody_has_written_since() {
         |value: &str| -> Vec<String> { (0..24).map(|key| format!("SET a:first{key} {value}")).collect() };
     assert!(old.pipeline(&set("before")).iter().all(|reply| *reply == Value::OK));
     assert_eq!(old.call("WAIT 2 5000"), Value::Integer(2));
-    // It has just heard the others, so it acknowledges alone for a moment.
+    // Its lease is still valid, so it briefly keeps acknowledging writes alone.
     let mut commands = set("lost");
     commands.insert(0, "CONSORT FAULT CUT n1 n2".into());
     let replies = old.pipeline(&commands).split_off(1);

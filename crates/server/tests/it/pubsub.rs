@@ -1,4 +1,4 @@
-//! `SUBSCRIBE` at one node, `PUBLISH` at another.
+//! `SUBSCRIBE` on one node, `PUBLISH` on another.
 
 use consort_resp::Value;
 
@@ -13,62 +13,65 @@ fn next(client: &mut Client) -> Value {
     client.read().expect("a message")
 }
 
-/// Nodes find each other a moment after they answer.
-pub fn heard_from_everywhere(cluster: &Cluster, listener: &mut Client, channel: &str) {
+/// Waits until messages from every node arrive. Peer links may come up after a node starts serving.
+pub fn wait_for_messages_from_all(cluster: &Cluster, subscriber: &mut Client, channel: &str) {
     for node in 0..3 {
         let mut other = cluster.client(node);
         let text = format!("from-{node}");
         eventually(&text, || {
             other.call(&format!("PUBLISH {channel} {text}"));
-            listener.has_more().then_some(())
+            subscriber.has_more().then_some(())
         });
-        while listener.has_more() {
-            next(listener);
+        while subscriber.has_more() {
+            next(subscriber);
         }
     }
 }
 
 #[test]
-fn what_is_said_at_any_node_is_heard_at_all_in_order() {
+fn published_messages_reach_other_nodes_in_order() {
     let cluster = Cluster::start(3, "");
-    let mut listener = cluster.client(0);
+    let mut subscriber = cluster.client(0);
     assert_eq!(
-        listener.call("SUBSCRIBE news"),
+        subscriber.call("SUBSCRIBE news"),
         Value::Array(vec![bulk("subscribe"), bulk("news"), Value::Integer(1)])
     );
-    heard_from_everywhere(&cluster, &mut listener, "news");
-    listener.send(b"PSUBSCRIBE n*\r\n").expect("it takes it");
-    assert_eq!(next(&mut listener), Value::Array(vec![bulk("psubscribe"), bulk("n*"), Value::Integer(2)]));
-    let refused = listener.call("GET k");
+    wait_for_messages_from_all(&cluster, &mut subscriber, "news");
+    subscriber.send(b"PSUBSCRIBE n*\r\n").expect("it takes it");
+    assert_eq!(next(&mut subscriber), Value::Array(vec![bulk("psubscribe"), bulk("n*"), Value::Integer(2)]));
+    let refused = subscriber.call("GET k");
     assert!(
         matches!(&refused, Value::Error(text) if text.starts_with("ERR Can't execute 'get'")),
         "{refused:?}"
     );
-    assert_eq!(listener.call("PING"), array(&["pong", ""]));
+    assert_eq!(subscriber.call("PING"), array(&["pong", ""]));
 
     let mut other = cluster.client(2);
-    let said: Vec<String> = (0..500).map(|number| format!("PUBLISH news {number}")).collect();
-    assert!(other.pipeline(&said).iter().all(|heard| *heard == Value::Integer(0)), "nobody listens there");
+    let publishes: Vec<String> = (0..500).map(|number| format!("PUBLISH news {number}")).collect();
+    assert!(
+        other.pipeline(&publishes).iter().all(|count| *count == Value::Integer(0)),
+        "nobody listens there"
+    );
     for number in 0..500 {
         let number = number.to_string();
-        assert_eq!(next(&mut listener), array(&["message", "news", &number]));
-        assert_eq!(next(&mut listener), array(&["pmessage", "n*", "news", &number]));
+        assert_eq!(next(&mut subscriber), array(&["message", "news", &number]));
+        assert_eq!(next(&mut subscriber), array(&["pmessage", "n*", "news", &number]));
     }
     assert_eq!(
         cluster.client(0).call("PUBSUB NUMSUB news none"),
         Value::Array(vec![bulk("news"), Value::Integer(1), bulk("none"), Value::Integer(0)])
     );
-    drop(listener);
+    drop(subscriber);
     eventually("nobody listens", || {
         (cluster.client(0).call("PUBSUB CHANNELS") == Value::Array(Vec::new())).then_some(())
     });
 }
 
 #[test]
-fn a_transaction_that_was_not_done_says_nothing() {
+fn aborted_transaction_publishes_nothing() {
     let cluster = Cluster::start(1, "");
-    let (mut listener, mut client) = (cluster.client(0), cluster.client(0));
-    listener.call("SUBSCRIBE news");
+    let (mut subscriber, mut client) = (cluster.client(0), cluster.client(0));
+    subscriber.call("SUBSCRIBE news");
     for changed in [true, false] {
         eventually("a leader", || (client.call("SET k 1") == Value::OK).then_some(()));
         assert_eq!(client.call("WATCH k"), Value::OK);
@@ -81,34 +84,34 @@ fn a_transaction_that_was_not_done_says_nothing() {
         let replies = vec![Value::Integer(1), Value::OK, Value::Integer(0), bulk("3")];
         assert_eq!(client.call("EXEC"), if changed { Value::NullArray } else { Value::Array(replies) });
     }
-    assert_eq!(next(&mut listener), array(&["message", "news", "done"]));
-    assert!(!listener.has_more(), "the first one said nothing");
+    assert_eq!(next(&mut subscriber), array(&["message", "news", "done"]));
+    assert!(!subscriber.has_more(), "the first one said nothing");
 }
 
 #[test]
-fn who_does_not_read_what_it_listens_for_is_cut_off() {
+fn subscriber_that_does_not_read_is_disconnected() {
     let cluster = Cluster::start(1, "[limits]\nbulk_bytes = \"1MiB\"\noutput_buffer_bytes = \"4MiB\"");
-    let (mut listener, mut client) = (cluster.client(0), cluster.client(0));
-    listener.call("SUBSCRIBE news");
+    let (mut subscriber, mut client) = (cluster.client(0), cluster.client(0));
+    subscriber.call("SUBSCRIBE news");
     let text = "x".repeat(100_000);
     eventually("it is cut off", || {
         (client.call(&format!("PUBLISH news {text}")) == Value::Integer(0)).then_some(())
     });
-    while listener.read().is_ok() {}
+    while subscriber.read().is_ok() {}
 }
 
-/// A client of RESP2 takes what comes for the reply to its next command.
+/// A RESP2 client would mistake a late message for the reply to its next command.
 #[test]
-fn who_listens_no_more_is_told_nothing() {
+fn no_message_follows_unsubscribe() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut other = cluster.client(0);
-            let said = vec!["PUBLISH news hello".to_owned(); 50];
+            let publishes = vec!["PUBLISH news hello".to_owned(); 50];
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
-                other.pipeline(&said);
+                other.pipeline(&publishes);
             }
         });
         for round in 0..200 {
@@ -132,7 +135,7 @@ fn who_listens_no_more_is_told_nothing() {
 }
 
 #[test]
-fn users_hear_and_say_what_they_may() {
+fn channel_permissions_are_enforced() {
     let cluster = Cluster::start(1, "");
     let mut admin = cluster.client(0);
     let rules = "ACL SETUSER alice on >pw ~* &news:* +@all";
@@ -153,9 +156,9 @@ fn users_hear_and_say_what_they_may() {
     for script in
         ["return redis.call('PUBLISH', 'other', 'x')", "return redis.call('publish', 'news:1', 'x')"]
     {
-        let reply = alice.call_of(&[b"EVAL", script.as_bytes(), b"0"]);
+        let reply = alice.call_args(&[b"EVAL", script.as_bytes(), b"0"]);
         assert!(matches!(&reply, Value::Error(text) if text.starts_with("NOPERM ")), "{reply:?}");
-        assert_eq!(admin.call_of(&[b"EVAL", script.as_bytes(), b"0"]), Value::Integer(0));
+        assert_eq!(admin.call_args(&[b"EVAL", script.as_bytes(), b"0"]), Value::Integer(0));
     }
     assert!(!alice.call("PSUBSCRIBE news:*").is_error());
     assert_eq!(admin.call("ACL SETUSER alice resetchannels"), Value::OK);

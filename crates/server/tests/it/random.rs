@@ -7,7 +7,7 @@ use consort_resp::Value;
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually};
 
-/// How often each reply is given.
+/// Counts how often each reply occurs.
 fn histogram(client: &mut Client, command: &str, draws: usize) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     while counts.values().sum::<usize>() < draws {
@@ -21,7 +21,7 @@ fn histogram(client: &mut Client, command: &str, draws: usize) -> BTreeMap<Strin
 }
 
 #[test]
-fn reads_and_scripts_draw_anew_in_every_strategy() {
+fn reads_and_scripts_use_fresh_randomness_in_every_strategy() {
     let cluster = Cluster::start(3, "");
     let mut writer = cluster.client(0);
     for keyspace in
@@ -41,7 +41,7 @@ fn reads_and_scripts_draw_anew_in_every_strategy() {
         for (node, level) in [(0, "default"), (1, "eventual"), (2, "eventual")] {
             let mut client = cluster.client(node);
             assert_eq!(client.call(&format!("CLIENT CONSISTENCY {level}")), Value::OK);
-            // Every replica holds the number that was drawn once.
+            // The number is drawn once, and every replica holds the same one.
             eventually("the number", || (client.call(&format!("GET {prefix}drawn")) == drawn).then_some(()));
             for (key, command) in [("s", "SRANDMEMBER"), ("h", "HRANDFIELD"), ("z", "ZRANDMEMBER")] {
                 let exists = format!("EXISTS {prefix}{key}");
@@ -57,7 +57,7 @@ fn reads_and_scripts_draw_anew_in_every_strategy() {
         }
     }
     assert!(histogram(&mut writer, "EVAL return(math.random(1e9)) 0", 50).len() > 45);
-    // The node that is asked draws the key's name to route the script, and the leader draws the same.
+    // The receiving node draws the key's name to route the script, and the leader draws the same name.
     let names_its_key = "EVAL return(redis.call('INCR','n'..math.random(1e9))) 0";
     assert!(histogram(&mut writer, names_its_key, 50)["Integer(1)"] > 45);
 }

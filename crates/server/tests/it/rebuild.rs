@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::path::PathBuf;
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field};
 use crate::support::process::free_ports;
@@ -63,10 +63,10 @@ fn rebuilding_all_nodes_in_turn_keeps_the_keys_of_every_strategy() {
     let mut cluster = Cluster::start(3, FAULTS);
     STRATEGIES.iter().for_each(|(prefix, strategy)| create(&cluster, prefix, strategy));
     for node in 0..3 {
-        // The stop has to deliver this write.
+        // Shutdown must replicate this write.
         ok(&cluster, node, &format!("SET m:last{node} 1"));
         stop(&mut cluster, node);
-        cluster.nodes[node].start(Start::Rebuild(None));
+        cluster.nodes[node].start(StartMode::Rebuild(None));
         wait_for_moves(&cluster, node);
     }
     STRATEGIES.iter().for_each(|(prefix, _)| expect_keys(&cluster, 2, prefix));
@@ -75,14 +75,14 @@ fn rebuilding_all_nodes_in_turn_keeps_the_keys_of_every_strategy() {
 
 /// The new replica cannot reach one member, so its copy stays incomplete while everything else settles.
 #[test]
-fn an_incomplete_multi_primary_copy_is_visible_and_blocks_the_next_rebuild() {
+fn incomplete_multi_primary_copy_is_visible_and_blocks_the_next_rebuild() {
     let mut cluster = Cluster::start(5, &format!("replication_factor = 5\n{FAULTS}"));
     create(&cluster, "m:", "multi-primary");
     let port = free_ports(1)[0];
     cluster.nodes[0].reconfigure(FAULTS, &format!("{FAULTS}\nadmin.listen = \"127.0.0.1:{port}\""));
     stop(&mut cluster, 4);
     stop(&mut cluster, 0);
-    cluster.nodes[0].start(Start::Rebuild(None));
+    cluster.nodes[0].start(StartMode::Rebuild(None));
     for node in [0, 1] {
         eventually("the keyspace alone in NODE MOVES", || {
             let Value::Array(moves) = cluster.client(node).call("NODE MOVES") else { return None };
@@ -101,19 +101,19 @@ fn an_incomplete_multi_primary_copy_is_visible_and_blocks_the_next_rebuild() {
     assert!(old.join("node.toml").exists() && old.join("shard-0/shard.toml").exists());
 
     stop(&mut cluster, 1);
-    cluster.nodes[1].start(Start::Rebuild(None));
+    cluster.nodes[1].start(StartMode::Rebuild(None));
     let refused = |cluster: &Cluster| cluster.nodes[1].log().contains("too few nodes hold the keyspace 'm:'");
     eventually("the refusal", || refused(&cluster).then_some(()));
     cluster.nodes[1].kill();
-    cluster.nodes[4].start(Start::Normal);
-    cluster.nodes[1].start(Start::Normal);
+    cluster.nodes[4].start(StartMode::Normal);
+    cluster.nodes[1].start(StartMode::Normal);
     eventually("readiness", || http_get(port, "/health/ready").contains("200 OK").then_some(()));
     eventually("the deletion of the old files", || old_files(&cluster, 0).is_none().then_some(()));
     expect_keys(&cluster, 0, "m:");
 }
 
 #[test]
-fn a_node_with_the_only_copy_of_a_write_is_not_rebuilt() {
+fn node_with_the_only_copy_of_a_write_is_not_rebuilt() {
     let mut cluster = Cluster::start(3, FAULTS);
     create(&cluster, "m:", "multi-primary");
     assert!(!matches!(cluster.client(0).call("CONSORT FAULT CUT n1 n2"), Value::Error(_)));
@@ -121,20 +121,20 @@ fn a_node_with_the_only_copy_of_a_write_is_not_rebuilt() {
     let marker = cluster.nodes[0].data().join("unreplicated");
     eventually("the marker", || marker.exists().then_some(()));
     cluster.nodes[0].kill();
-    cluster.nodes[0].start(Start::Rebuild(None));
+    cluster.nodes[0].start(StartMode::Rebuild(None));
     assert_eq!(cluster.nodes[0].wait().code(), Some(1));
     assert!(cluster.nodes[0].log().contains("a rebuild would lose them"), "{}", cluster.nodes[0].log());
 
-    cluster.nodes[0].start(Start::Normal);
+    cluster.nodes[0].start(StartMode::Normal);
     eventually("the removal of the marker", || (!marker.exists()).then_some(()));
     stop(&mut cluster, 0);
-    cluster.nodes[0].start(Start::Rebuild(None));
+    cluster.nodes[0].start(StartMode::Rebuild(None));
     wait_for_moves(&cluster, 0);
     eventually("the write", || (cluster.client(0).call("GET m:alone") == bulk("1")).then_some(()));
 }
 
 #[test]
-fn a_folder_that_the_first_release_ran_on_is_not_rebuilt_until_its_writes_are_known_to_be_replicated() {
+fn first_release_folder_is_not_rebuilt_until_its_writes_are_replicated() {
     let mut cluster = Cluster::start(3, FAULTS);
     create(&cluster, "m:", "multi-primary");
     assert!(!matches!(cluster.client(0).call("CONSORT FAULT CUT n1 n2"), Value::Error(_)));
@@ -147,17 +147,17 @@ fn a_folder_that_the_first_release_ran_on_is_not_rebuilt_until_its_writes_are_kn
     std::fs::write(&boot, std::fs::read_to_string(&boot).unwrap().replace("tracks_writes = true", ""))
         .unwrap();
 
-    cluster.nodes[0].start(Start::Rebuild(None));
+    cluster.nodes[0].start(StartMode::Rebuild(None));
     assert_eq!(cluster.nodes[0].wait().code(), Some(1));
     assert!(cluster.nodes[0].log().contains("a rebuild would lose them"), "{}", cluster.nodes[0].log());
-    cluster.nodes[0].start(Start::Normal);
+    cluster.nodes[0].start(StartMode::Normal);
     eventually("the removal of the marker", || (!marker.exists()).then_some(()));
     let mut others = [cluster.client(1), cluster.client(2)];
     assert!(others.iter_mut().any(|other| other.call("GET m:alone") == bulk("1")));
 }
 
 #[test]
-fn a_dead_node_with_the_only_copy_of_a_keyspace_is_removed_only_by_force() {
+fn dead_node_with_the_only_copy_is_removed_only_by_force() {
     let mut cluster = Cluster::start(4, "partitions = 1");
     create(&cluster, "m:", "multi-primary REPLICAS 1");
     let refusal = |cluster: &Cluster, command: &str| match cluster.client(1).call(command) {

@@ -1,7 +1,7 @@
 //! A temporary refusal never changes the meaning of the commands behind it on the same connection.
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually};
@@ -14,7 +14,7 @@ fn assert_refused(reply: Value, prefix: &str) {
     assert!(matches!(&reply, Value::Error(text) if text.starts_with(prefix)), "{prefix}: {reply:?}");
 }
 
-fn done(client: &mut Client, command: &str) {
+fn call_until_ok(client: &mut Client, command: &str) {
     eventually(command, || (client.call(command) == Value::OK).then_some(()));
 }
 
@@ -29,7 +29,7 @@ fn read(client: &mut Client, command: &str) -> Value {
     eventually(command, || Some(client.call(command)).filter(|reply| !reply.is_error()))
 }
 
-/// Has n0 and n1 drop all traffic with n2, or stop doing so.
+/// Makes n0 and n1 drop all traffic with n2, or stop doing so.
 fn isolate(cluster: &Cluster, verb: &str) {
     for node in 0..2 {
         assert_eq!(cluster.client(node).call(&format!("CONSORT FAULT {verb} n2")), Value::OK);
@@ -38,14 +38,14 @@ fn isolate(cluster: &Cluster, verb: &str) {
 
 fn restart(cluster: &mut Cluster) {
     cluster.nodes[2].kill();
-    cluster.nodes[2].start(Start::Normal);
+    cluster.nodes[2].start(StartMode::Normal);
 }
 
 #[test]
-fn a_transaction_that_began_before_the_catalogue_was_read_is_aborted() {
+fn transaction_begun_before_the_catalogue_is_loaded_is_aborted() {
     let mut cluster = Cluster::start(3, FAULTS);
     let mut admin = cluster.client(0);
-    done(&mut admin, "MSET {a}from 100 {a}to 0");
+    call_until_ok(&mut admin, "MSET {a}from 100 {a}to 0");
     isolate(&cluster, "CUT");
     restart(&mut cluster);
     let [mut transfer, mut watcher, mut retrier, mut selector] = [2; 4].map(|node| cluster.client(node));
@@ -66,13 +66,13 @@ fn a_transaction_that_began_before_the_catalogue_was_read_is_aborted() {
     assert!(selector.try_call("GET {a}to").is_err(), "it would run without the SELECT");
     assert_eq!(read(&mut admin, "MGET {a}from {a}to"), Value::Array(vec![bulk("100"), bulk("0")]));
 
-    done(&mut retrier, "WATCH {a}from");
+    call_until_ok(&mut retrier, "WATCH {a}from");
     let reply = retrier.pipeline(&guarded).remove(2);
     assert!(!format!("{reply:?}").contains("EXECABORT"), "the WATCH was repeated: {reply:?}");
 }
 
 #[test]
-fn a_watch_without_a_leader_stops_its_transaction() {
+fn watch_without_a_leader_aborts_its_transaction() {
     let mut cluster = Cluster::start(3, FAULTS);
     isolate(&cluster, "CUT");
     let mut client = cluster.client(2);
@@ -84,17 +84,17 @@ fn a_watch_without_a_leader_stops_its_transaction() {
 }
 
 #[test]
-fn a_session_resumed_on_a_lagging_node_reads_its_writes_or_nothing() {
+fn session_resumed_on_a_lagging_node_reads_its_writes_or_fails() {
     let cluster = Cluster::start(3, FAULTS);
     isolate(&cluster, "CUT");
     let mut writer = cluster.client(0);
     create(&mut writer, "m: STRATEGY multi-primary");
-    done(&mut writer, "SET m:k new");
+    call_until_ok(&mut writer, "SET m:k new");
     let Value::Bulk(token) = read(&mut writer, "CLIENT SESSION TOKEN") else { panic!("a token") };
 
     let mut reader = cluster.client(2);
     assert_eq!(reader.call("CLIENT CONSISTENCY session"), Value::OK);
-    reader.call_of(&[b"CLIENT", b"SESSION", b"RESUME", &token]);
+    reader.call_args(&[b"CLIENT", b"SESSION", b"RESUME", &token]);
     assert_refused(reader.call("GET m:k"), "TRYAGAIN");
     isolate(&cluster, "HEAL");
     assert_eq!(read(&mut reader, "GET m:k"), bulk("new"));
@@ -104,16 +104,16 @@ fn a_session_resumed_on_a_lagging_node_reads_its_writes_or_nothing() {
 fn commands_behind_a_refusal_by_outdated_users_do_not_run() {
     let mut cluster = Cluster::start(3, FAULTS);
     let mut admin = cluster.client(0);
-    done(&mut admin, "ACL SETUSER bob on >pw ~* +@all -multi");
-    done(&mut cluster.client(2), "AUTH bob pw");
-    // A change of keyspaces makes n2 record how far it has read the catalogue.
+    call_until_ok(&mut admin, "ACL SETUSER bob on >pw ~* +@all -multi");
+    call_until_ok(&mut cluster.client(2), "AUTH bob pw");
+    // A keyspace change makes n2 write its catalogue checkpoint.
     create(&mut cluster.client(2), "p: STRATEGY raft");
     isolate(&cluster, "CUT");
-    done(&mut admin, "ACL SETUSER reader on >pw ~* +@read");
-    done(&mut admin, "ACL SETUSER bob +multi");
+    call_until_ok(&mut admin, "ACL SETUSER reader on >pw ~* +@read");
+    call_until_ok(&mut admin, "ACL SETUSER bob +multi");
     restart(&mut cluster);
     let [mut reader, mut greeter, mut careful, mut bob] = [2; 4].map(|node| cluster.client(node));
-    done(&mut bob, "AUTH bob pw");
+    call_until_ok(&mut bob, "AUTH bob pw");
     assert_refused(bob.call("MULTI"), "NOPERM");
     assert!(reader.call("AUTH reader pw").is_error());
     assert!(greeter.call("HELLO 3 AUTH reader pw").is_error());
@@ -135,17 +135,17 @@ fn commands_behind_a_refusal_by_outdated_users_do_not_run() {
 fn lifting_the_password_does_not_admit_the_rest_of_a_refused_transaction() {
     let cluster = Cluster::start(1, "");
     let mut admin = cluster.client(0);
-    done(&mut admin, "ACL SETUSER default >pw");
+    call_until_ok(&mut admin, "ACL SETUSER default >pw");
     let [mut transfer, mut idle] = [0; 2].map(|node| cluster.client(node));
     assert_refused(transfer.call("MULTI"), "NOAUTH");
     assert_refused(idle.call("GET k"), "NOAUTH");
-    done(&mut admin, "ACL SETUSER default nopass");
+    call_until_ok(&mut admin, "ACL SETUSER default nopass");
     assert_refused(transfer.call("INCR k"), "NOAUTH");
     assert_eq!(idle.call("GET k"), Value::Null);
 }
 
 #[test]
-fn a_refused_exec_ends_its_transaction() {
+fn refused_exec_ends_its_transaction() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
     let replies = client.pipeline(&["MULTI", "SET k 1", "EXEC now", "GET k"].map(String::from));

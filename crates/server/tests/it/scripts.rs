@@ -1,13 +1,13 @@
 //! `EVAL` on any node, in every strategy.
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually};
 
 fn call(client: &mut Client, words: &[&str]) -> Value {
-    client.call_of(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>())
+    client.call_args(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>())
 }
 
 fn eval(client: &mut Client, name: &str, script: &str, keys: &[&str], arguments: &[&str]) -> Value {
@@ -17,20 +17,20 @@ fn eval(client: &mut Client, name: &str, script: &str, keys: &[&str], arguments:
     call(client, &words.collect::<Vec<_>>())
 }
 
-/// What locks of well-known clients are released with.
+/// The script with which common clients release a lock.
 const RELEASE: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) else return 0 end";
 
 #[test]
-fn a_script_runs_where_its_keys_are_led_in_every_strategy() {
+fn script_runs_on_its_keys_leader_in_every_strategy() {
     let cluster = Cluster::start(3, "");
     let mut first = cluster.client(0);
-    let made = [
+    let keyspaces = [
         "p: STRATEGY primary-replica ACK semi-sync 1",
         "m: STRATEGY multi-primary",
         "l: STRATEGY leaderless",
     ];
-    for keyspace in made {
+    for keyspace in keyspaces {
         assert_eq!(first.call(&format!("KEYSPACE CREATE {keyspace}")), Value::OK);
     }
     for prefix in ["", "p:", "m:", "l:"] {
@@ -48,7 +48,7 @@ fn a_script_runs_where_its_keys_are_led_in_every_strategy() {
 }
 
 #[test]
-fn a_script_runs_by_its_digest_in_a_transaction_and_with_a_token() {
+fn script_runs_by_digest_in_a_transaction_and_with_a_token() {
     let cluster = Cluster::start(3, "");
     let (mut one, mut other) = (cluster.client(0), cluster.client(1));
     let Value::Bulk(name) = call(&mut one, &["SCRIPT", "LOAD", RELEASE]) else { panic!("a name") };
@@ -60,7 +60,7 @@ fn a_script_runs_by_its_digest_in_a_transaction_and_with_a_token() {
         Value::Array(vec![Value::Integer(1), Value::Integer(0)])
     );
 
-    // In a transaction, and once though it is sent twice.
+    // In a transaction, and only once when sent twice with a token.
     let sets = "return redis.call('APPEND', KEYS[1], ARGV[1])";
     assert_eq!(one.call("MULTI"), Value::OK);
     for _ in 0..2 {
@@ -74,9 +74,9 @@ fn a_script_runs_by_its_digest_in_a_transaction_and_with_a_token() {
     assert_eq!(other.call("GET text"), bulk("ababc"));
 }
 
-/// As Redisson does it.
+/// Mirrors Redisson's unlock script.
 #[test]
-fn what_a_script_says_is_heard_once_it_was_done() {
+fn script_publishes_after_it_is_done() {
     let cluster = Cluster::start(3, "");
     let (mut listener, mut client) = (cluster.client(0), cluster.client(1));
     listener.call("SUBSCRIBE {lock}:channel");
@@ -99,9 +99,9 @@ fn what_a_script_says_is_heard_once_it_was_done() {
     assert_eq!(listener.read().expect("a message"), Value::Array(message.to_vec()));
 }
 
-/// Nobody else waits for it for longer than that, and no leadership goes.
+/// The time limit bounds how long other clients wait, and no leader is lost.
 #[test]
-fn a_script_without_an_end_is_ended() {
+fn endless_script_is_aborted() {
     let cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
     eventually("a leader", || (client.call("SET k before") == Value::OK).then_some(()));
@@ -113,9 +113,9 @@ fn a_script_without_an_end_is_ended() {
     }
 }
 
-/// As queues do it that make the names of their jobs of a prefix.
+/// Job queues build key names from a prefix in this way.
 #[test]
-fn a_script_makes_up_names_of_keys_where_its_own_live() {
+fn script_may_use_undeclared_keys_in_its_own_group() {
     let cluster = Cluster::start(3, "");
     let mut first = cluster.client(0);
     for keyspace in
@@ -133,7 +133,7 @@ fn a_script_makes_up_names_of_keys_where_its_own_live() {
                 Value::Integer(id) => Some(id),
                 _ => None,
             });
-            // Without a key that says where it runs.
+            // No declared key determines where the script runs.
             assert_eq!(
                 eval(&mut client, "EVAL", looks, &[], &[&format!("{key}:{id}")]),
                 bulk("job"),
@@ -149,7 +149,7 @@ fn a_script_makes_up_names_of_keys_where_its_own_live() {
 }
 
 #[test]
-fn all_nodes_know_a_function_that_one_was_told() {
+fn function_loaded_on_one_node_runs_on_all() {
     let mut cluster = Cluster::start(3, "");
     let library = "#!lua name=lib\nredis.register_function('add', function(keys, args) return redis.call('INCRBY', keys[1], args[1]) end)\n\
                    redis.register_function{function_name = 'look', callback = function(keys) return redis.call('GET', keys[1]) end, flags = {'no-writes'}}";
@@ -161,7 +161,7 @@ fn all_nodes_know_a_function_that_one_was_told() {
         assert!(client.call("FCALL_RO add 1 sum 2").is_error());
     }
     cluster.nodes[1].kill();
-    cluster.nodes[1].start(Start::Normal);
+    cluster.nodes[1].start(StartMode::Normal);
     let mut client = eventually("the node is there", || Client::connect(cluster.nodes[1].port).ok());
     eventually("it has read the catalogue", || {
         (client.try_call("FCALL look 1 sum").ok()? == bulk("6")).then_some(())

@@ -1,10 +1,10 @@
-//! Partitions that are split while clients write, and what a whole database is afterwards.
+//! Splitting partitions under load, and checking the whole database afterwards.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::elements;
 use crate::support::{Client, Cluster, eventually};
@@ -26,35 +26,35 @@ fn wait_for(cluster: &Cluster, wanted: usize) {
     }
 }
 
-/// Counts up in pipelines over some keys, through one node: each reply has to follow from the one before, so none may be lost,
-/// doubled, or overtake another, and none may be an error. Returns how far each key has come.
+/// Increments some keys in pipelines through one node, and returns their final counts. Each reply must follow
+/// from the previous one, so no write may be lost, duplicated, reordered or refused.
 fn count_up(port: u16, name: &str, stop: &AtomicBool) -> Vec<i64> {
     let mut client = Client::connect(port).expect("a connection");
     let mut counts = vec![0; 100];
     while !stop.load(Ordering::Relaxed) {
-        // Each key twice, one behind the other.
+        // Each key twice in a row.
         let commands = (0..counts.len()).flat_map(|key| [key, key]);
         let commands: Vec<String> = commands.map(|key| format!("INCR {name}:{key}")).collect();
         let replies = client.pipeline(&commands);
-        for (place, reply) in replies.into_iter().enumerate() {
-            let count = &mut counts[place / 2];
+        for (index, reply) in replies.into_iter().enumerate() {
+            let count = &mut counts[index / 2];
             *count += 1;
-            assert_eq!(reply, Value::Integer(*count), "{name}:{}", place / 2);
+            assert_eq!(reply, Value::Integer(*count), "{name}:{}", index / 2);
         }
     }
     counts
 }
 
-/// Ends the counters, also where the test fails.
-struct Stops<'a>(&'a AtomicBool);
+/// Stops the counters on drop, even if the test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stops<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// All keys, by way of SCAN: each once.
+/// Collects all keys with `SCAN`, asserting that none repeats.
 fn scan(client: &mut Client) -> BTreeSet<Vec<u8>> {
     let (mut found, mut cursor) = (BTreeSet::new(), "0".to_string());
     loop {
@@ -71,7 +71,7 @@ fn scan(client: &mut Client) -> BTreeSet<Vec<u8>> {
     }
 }
 
-fn assert_whole(cluster: &Cluster, names: &[String], counts: &[Vec<i64>]) {
+fn assert_complete(cluster: &Cluster, names: &[String], counts: &[Vec<i64>]) {
     for node in 0..cluster.nodes.len() {
         let mut client = cluster.client(node);
         for (name, counts) in names.iter().zip(counts) {
@@ -88,7 +88,7 @@ fn assert_whole(cluster: &Cluster, names: &[String], counts: &[Vec<i64>]) {
 }
 
 #[test]
-fn partitions_are_split_under_load_and_nothing_is_lost_refused_or_out_of_order() {
+fn splits_under_load_lose_refuse_and_reorder_nothing() {
     let mut cluster = Cluster::start(3, "partitions = 2\nworkers = 2");
     wait_for(&cluster, 2);
     let stop = AtomicBool::new(false);
@@ -103,39 +103,39 @@ fn partitions_are_split_under_load_and_nothing_is_lost_refused_or_out_of_order()
                 scope.spawn(move || count_up(*port, name, stop))
             })
             .collect();
-        let stops = Stops(&stop);
+        let guard = StopOnDrop(&stop);
         assert_eq!(cluster.client(1).call("NODE SPLIT 0 100"), Value::OK);
         wait_for(&cluster, 3);
         assert_eq!(cluster.client(2).call("NODE SETTING partitions 13"), Value::OK);
         wait_for(&cluster, 13);
-        drop(stops);
+        drop(guard);
         counters.into_iter().map(|counter| counter.join().expect("a counter went on")).collect()
     });
-    assert_whole(&cluster, &names, &counts);
+    assert_complete(&cluster, &names, &counts);
 
-    // What came about by a split is there after a restart of everything, and can be split again.
+    // Partitions created by splits survive a full restart and can be split again.
     for node in 0..3 {
         cluster.nodes[node].kill();
     }
     for node in 0..3 {
-        cluster.nodes[node].start(Start::Normal);
+        cluster.nodes[node].start(StartMode::Normal);
     }
     for node in 0..3 {
         cluster.wait_until_serving(node);
     }
     wait_for(&cluster, 13);
-    assert_whole(&cluster, &names, &counts);
+    assert_complete(&cluster, &names, &counts);
     assert_eq!(cluster.client(0).call("NODE SPLIT 12"), Value::OK);
     wait_for(&cluster, 14);
-    assert_whole(&cluster, &names, &counts);
+    assert_complete(&cluster, &names, &counts);
 
     assert_eq!(cluster.client(0).call("FLUSHALL"), Value::OK);
     assert_eq!(cluster.client(1).call("DBSIZE"), Value::Integer(0));
 }
 
-/// Its keys are gone through while partitions become more.
+/// The keyspace's keys are scanned while partitions split.
 #[test]
-fn a_keyspace_is_dropped_whole_beside_splits() {
+fn keyspace_is_dropped_completely_during_splits() {
     let cluster = Cluster::start(3, "partitions = 2");
     wait_for(&cluster, 2);
     let mut client = cluster.client(0);
@@ -160,11 +160,11 @@ fn a_keyspace_is_dropped_whole_beside_splits() {
 }
 
 #[test]
-fn what_cannot_be_split_is_refused() {
+fn invalid_splits_and_settings_are_refused() {
     let cluster = Cluster::start(3, "partitions = 4");
     wait_for(&cluster, 4);
     let mut client = cluster.client(0);
-    for (command, says) in [
+    for (command, expected) in [
         ("NODE SPLIT 4", "no partition '4'; accepted: a number from 0 to 3"),
         ("NODE SPLIT -1", "no partition '-1'"),
         ("NODE SPLIT x", "no partition 'x'"),
@@ -180,16 +180,16 @@ fn what_cannot_be_split_is_refused() {
     ] {
         let reply = client.call(command);
         let Value::Error(text) = &reply else { panic!("{command}: {reply:?}") };
-        assert!(text.starts_with("ERR ") && text.contains(says), "{command}: {text}");
+        assert!(text.starts_with("ERR ") && text.contains(expected), "{command}: {text}");
     }
     assert_eq!(partitions(&cluster, 0), 4);
-    for (command, says) in [
+    for (command, expected) in [
         ("NODE SETTING move-bytes-per-second 4mb", "move-bytes-per-second=4194304"),
         ("NODE SETTING replace-after 5min", "replace-after=300000"),
         ("NODE SETTING replace-after 7000", "replace-after=7000"),
     ] {
         assert_eq!(client.call(command), Value::OK, "{command}");
-        let (name, value) = says.split_once("=").expect("a name and a value");
+        let (name, value) = expected.split_once("=").expect("a name and a value");
         let settings = format!("{:?}", client.call("NODE SETTING"));
         assert!(settings.contains(name) && settings.contains(&format!("Integer({value})")), "{settings}");
     }

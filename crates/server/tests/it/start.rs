@@ -1,25 +1,25 @@
-//! What a node needs to be let start, and to be let in.
+//! The conditions under which a node starts and is admitted.
 
 use std::fs;
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field};
 use crate::support::{Cluster, eventually};
 
 #[test]
-fn an_empty_folder_needs_consent() {
+fn empty_folder_needs_a_flag() {
     let mut cluster = Cluster::prepare(1, "");
     let node = &mut cluster.nodes[0];
-    node.start(Start::Normal);
+    node.start(StartMode::Normal);
     assert_eq!(node.wait().code(), Some(1));
     assert!(node.log().contains("--bootstrap") && node.log().contains("--rebuild"), "{}", node.log());
-    node.start(Start::Bootstrap);
+    node.start(StartMode::Bootstrap);
     cluster.wait_until_serving(0);
     assert_eq!(cluster.client(0).call("SET a 1"), Value::OK);
-    // The flag may stay; and a fixed field may not change.
-    for start in [Start::Bootstrap, Start::Normal] {
+    // The flag may be left on, but a setting fixed at formatting may not change.
+    for start in [StartMode::Bootstrap, StartMode::Normal] {
         cluster.nodes[0].kill();
         cluster.nodes[0].start(start);
         cluster.wait_until_serving(0);
@@ -28,7 +28,7 @@ fn an_empty_folder_needs_consent() {
     let node = &mut cluster.nodes[0];
     node.kill();
     node.reconfigure("cluster = \"test\"", "cluster = \"other\"");
-    node.start(Start::Normal);
+    node.start(StartMode::Normal);
     assert_eq!(node.wait().code(), Some(1));
     assert!(node.log().contains("formatted with cluster = test"), "{}", node.log());
 }
@@ -41,7 +41,7 @@ fn one_folder_serves_one_process() {
     let data = cluster.nodes[0].data();
     twin.nodes[0].reconfigure(&twin.nodes[0].data().display().to_string(), &data.display().to_string());
     assert_ne!(port, twin.nodes[0].port);
-    twin.nodes[0].start(Start::Normal);
+    twin.nodes[0].start(StartMode::Normal);
     assert_eq!(twin.nodes[0].wait().code(), Some(1));
     assert!(twin.nodes[0].log().contains("another process has the folder open"), "{}", twin.nodes[0].log());
     assert_eq!(cluster.client(0).call("SET a 1"), Value::OK);
@@ -49,11 +49,11 @@ fn one_folder_serves_one_process() {
 }
 
 #[test]
-fn a_node_of_another_cluster_is_turned_away() {
+fn node_of_another_cluster_is_rejected() {
     let mut cluster = Cluster::prepare(3, "");
     cluster.nodes[2].reconfigure("cluster = \"test\"", "cluster = \"other\"");
     for node in &mut cluster.nodes {
-        node.start(Start::Bootstrap);
+        node.start(StartMode::Bootstrap);
     }
     cluster.wait_until_serving(0);
     assert_eq!(cluster.client(1).call("SET a 1"), Value::OK);
@@ -66,11 +66,11 @@ fn a_node_of_another_cluster_is_turned_away() {
 }
 
 #[test]
-fn neither_the_order_of_the_nodes_matters_nor_later_their_list() {
+fn node_list_order_and_later_edits_do_not_matter() {
     let mut cluster = Cluster::prepare(3, "");
     cluster.nodes[2].reverse_nodes();
     for node in &mut cluster.nodes {
-        node.start(Start::Bootstrap);
+        node.start(StartMode::Bootstrap);
     }
     for node in 0..3 {
         cluster.wait_until_serving(node);
@@ -86,18 +86,18 @@ fn neither_the_order_of_the_nodes_matters_nor_later_their_list() {
     node.kill();
     let fourth = "[[nodes]]\nname = \"a\"\nclient = \"127.0.0.1:1\"\npeer = \"127.0.0.1:2\"\n\n[[nodes]]\nname = \"n0\"";
     node.reconfigure("[[nodes]]\nname = \"n0\"", fourth);
-    node.start(Start::Normal);
+    node.start(StartMode::Normal);
     cluster.wait_until_serving(1);
     assert_eq!(voters(&cluster, 1), voters(&cluster, 0), "the list is for founders");
 }
 
 #[test]
-fn a_node_without_one_of_its_shards_does_not_start() {
+fn node_with_a_missing_shard_does_not_start() {
     let mut cluster = Cluster::start(1, "");
     let node = &mut cluster.nodes[0];
     node.kill();
     fs::remove_dir_all(node.data().join("shard-0")).unwrap();
-    node.start(Start::Bootstrap);
+    node.start(StartMode::Bootstrap);
     assert_eq!(node.wait().code(), Some(1));
     assert!(node.log().contains("shard-0 does not belong to the node.toml beside it"), "{}", node.log());
 }
@@ -107,48 +107,48 @@ fn peers_must_share_the_secret() {
     let mut cluster = Cluster::prepare(3, "peer_secret = \"one\"");
     cluster.nodes[2].reconfigure("peer_secret = \"one\"", "peer_secret = \"two\"");
     for node in &mut cluster.nodes {
-        node.start(Start::Bootstrap);
+        node.start(StartMode::Bootstrap);
     }
     cluster.wait_until_serving(0);
     let text = "`peer_secret` differs";
     eventually("the reason in the log", || cluster.nodes[2].log().contains(text).then_some(()));
     cluster.nodes[2].kill();
     cluster.nodes[2].reconfigure("peer_secret = \"two\"", "peer_secret = \"one\"");
-    cluster.nodes[2].start(Start::Normal);
+    cluster.nodes[2].start(StartMode::Normal);
     cluster.wait_until_serving(2);
 }
 
 #[test]
-fn a_node_whose_every_file_is_damaged_is_rebuilt() {
+fn node_with_every_file_damaged_is_rebuilt() {
     let mut cluster = Cluster::start(3, "");
     cluster.nodes[2].kill();
     for file in ["node.toml", "peers.toml", "boot.toml", "catalogue.toml"] {
         fs::write(cluster.nodes[2].data().join(file), "no = sense").unwrap();
     }
-    cluster.nodes[2].start(Start::Normal);
+    cluster.nodes[2].start(StartMode::Normal);
     assert_eq!(cluster.nodes[2].wait().code(), Some(1));
-    cluster.nodes[2].start(Start::Rebuild(None));
+    cluster.nodes[2].start(StartMode::Rebuild(None));
     cluster.wait_until_serving(2);
     cluster.wait_until_member(2);
 }
 
 #[test]
-fn a_wiped_node_must_be_rebuilt_and_then_holds_everything() {
+fn wiped_node_must_be_rebuilt_and_then_holds_everything() {
     let mut cluster = Cluster::start(3, "");
     let commands: Vec<String> = (0..200).map(|key| format!("SET k{key} {key}")).collect();
     assert!(cluster.client(0).pipeline(&commands).iter().all(|reply| *reply == Value::OK));
     cluster.nodes[2].kill();
     fs::remove_dir_all(cluster.nodes[2].data()).unwrap();
 
-    cluster.nodes[2].start(Start::Normal);
+    cluster.nodes[2].start(StartMode::Normal);
     assert_eq!(cluster.nodes[2].wait().code(), Some(1), "an empty folder");
-    cluster.nodes[2].start(Start::Bootstrap);
+    cluster.nodes[2].start(StartMode::Bootstrap);
     assert_eq!(cluster.nodes[2].wait().code(), Some(1), "the peers know it with another disk");
     assert!(cluster.nodes[2].log().contains("Start it with --rebuild"), "{}", cluster.nodes[2].log());
 
-    cluster.nodes[2].start(Start::Rebuild(None));
+    cluster.nodes[2].start(StartMode::Rebuild(None));
     cluster.wait_until_serving(2);
-    // The rebuilt node must become a full member everywhere: then the cluster can do without another one.
+    // Once the rebuilt node is a full member everywhere, the cluster can lose another node.
     cluster.wait_until_member(2);
     cluster.nodes[1].kill();
     let mut client = cluster.client(2);
@@ -156,32 +156,32 @@ fn a_wiped_node_must_be_rebuilt_and_then_holds_everything() {
         let expected = bulk(&key.to_string());
         eventually("an answer", || (client.call(&format!("GET k{key}")) == expected).then_some(()));
     }
-    // The old identity is gone for good, also where a node restarts.
-    cluster.nodes[1].start(Start::Normal);
+    // The old identity stays retired, even on a node that restarts.
+    cluster.nodes[1].start(StartMode::Normal);
     cluster.wait_until_serving(1);
     assert_eq!(cluster.client(1).call("DBSIZE"), Value::Integer(200));
 }
 
-/// What the first one has not got yet would be left with one of three.
+/// Otherwise, data that the first node has not received yet would be left with one copy of three.
 #[test]
-fn a_second_node_is_not_rebuilt_while_the_first_is_still_given_its_copies() {
+fn second_rebuild_waits_for_the_first() {
     let extra = "partitions = 1\nstorage.snapshot_log_bytes = \"256KiB\"\nmembership.move_bytes_per_second = \"200KiB\"";
     let mut cluster = Cluster::start(3, extra);
     let long = "v".repeat(10_000);
     let commands: Vec<String> = (0..400).map(|key| format!("SET k{key} {long}")).collect();
     assert!(cluster.client(0).pipeline(&commands).iter().all(|reply| *reply == Value::OK));
     cluster.nodes[2].kill();
-    cluster.nodes[2].start(Start::Rebuild(None));
+    cluster.nodes[2].start(StartMode::Rebuild(None));
     cluster.wait_until_serving(2);
-    // By now it votes on the catalogue.
+    // By now the node is a catalogue voter.
     std::thread::sleep(std::time::Duration::from_secs(2));
 
     cluster.nodes[1].kill();
-    cluster.nodes[1].start(Start::Rebuild(None));
+    cluster.nodes[1].start(StartMode::Rebuild(None));
     let reason = "too few nodes hold partition 0";
     eventually("the reason in the log", || cluster.nodes[1].log().contains(reason).then_some(()));
     cluster.nodes[1].kill();
-    cluster.nodes[1].start(Start::Normal);
+    cluster.nodes[1].start(StartMode::Normal);
     cluster.wait_until_serving(1);
     assert_eq!(cluster.client(0).call("NODE SETTING move-bytes-per-second 0"), Value::OK);
     cluster.wait_until_member(2);
@@ -190,7 +190,7 @@ fn a_second_node_is_not_rebuilt_while_the_first_is_still_given_its_copies() {
     });
 
     cluster.nodes[1].kill();
-    cluster.nodes[1].start(Start::Rebuild(None));
+    cluster.nodes[1].start(StartMode::Rebuild(None));
     cluster.wait_until_serving(1);
     cluster.wait_until_member(1);
     assert_eq!(cluster.client(1).call("DBSIZE"), Value::Integer(400));

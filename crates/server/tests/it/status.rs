@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field};
 use crate::support::process::free_ports;
@@ -33,26 +33,26 @@ fn after_a_failover_writes_are_accepted_and_the_dead_replica_lags() {
     let ports = free_ports(3);
     for (node, port) in cluster.nodes.iter_mut().zip(&ports) {
         node.reconfigure("ADMIN", &format!("127.0.0.1:{port}"));
-        node.start(Start::Bootstrap);
+        node.start(StartMode::Bootstrap);
     }
     (0..3).for_each(|node| cluster.wait_until_serving(node));
     let mut client = cluster.client(0);
-    let mut done =
+    let mut call_until_ok =
         |command: &str| eventually(command, || Some(client.call(command)).filter(|it| !it.is_error()));
     let keyspaces = [("p:", "primary-replica ACK async"), ("m:", "multi-primary"), ("l:", "leaderless")];
     for (prefix, strategy) in keyspaces {
-        done(&format!("KEYSPACE CREATE {prefix} STRATEGY {strategy}"));
+        call_until_ok(&format!("KEYSPACE CREATE {prefix} STRATEGY {strategy}"));
     }
     cluster.wait_until_caught_up(2);
-    let write = |done: &mut dyn FnMut(&str) -> Value| {
+    let write = |call_until_ok: &mut dyn FnMut(&str) -> Value| {
         for prefix in ["", "p:", "m:", "l:"] {
-            (0..WRITES).for_each(|number| drop(done(&format!("SET {prefix}key {number}"))));
+            (0..WRITES).for_each(|number| drop(call_until_ok(&format!("SET {prefix}key {number}"))));
         }
     };
-    write(&mut done);
+    write(&mut call_until_ok);
     cluster.wait_until_caught_up(2);
     cluster.nodes[2].kill();
-    write(&mut done);
+    write(&mut call_until_ok);
 
     let survivors = &ports[..2];
     eventually("the end of the failover", || {
@@ -60,7 +60,7 @@ fn after_a_failover_writes_are_accepted_and_the_dead_replica_lags() {
         (is_noticed && samples(survivors, "consort_keyspace_writes{") == [0.0; 8]).then_some(())
     });
     eventually("CLUSTER PARTITIONS and the page to agree", || {
-        let partitions = done("CLUSTER PARTITIONS");
+        let partitions = call_until_ok("CLUSTER PARTITIONS");
         let is_accepted = |keyspace: &Value| *field(keyspace, "writes") == bulk("accepted");
         let all_accepted = elements(field(&partitions, "keyspaces")).iter().all(is_accepted);
         (all_accepted && !get(ports[0], "/api/state").contains("accepted after a failover")).then_some(())
@@ -70,12 +70,12 @@ fn after_a_failover_writes_are_accepted_and_the_dead_replica_lags() {
         let lags = || samples(survivors, &metric).into_iter().any(|lag| lag >= WRITES as f64);
         eventually(&metric, || lags().then_some(()));
     }
-    let Value::Bulk(info) = done("INFO consort") else { panic!("INFO is text") };
+    let Value::Bulk(info) = call_until_ok("INFO consort") else { panic!("INFO is text") };
     let info = String::from_utf8_lossy(&info);
     let peer = info.lines().find(|line| line.starts_with("peer_n2:")).expect("a row for the peer");
     assert!(peer.contains("lag_entries=") && !peer.ends_with("lag_entries=0"), "{peer}");
 
-    cluster.nodes[2].start(Start::Normal);
+    cluster.nodes[2].start(StartMode::Normal);
     let has_caught_up = || samples(survivors, "consort_group_lag_entries{").iter().all(|lag| *lag == 0.0);
     eventually("no lag", || has_caught_up().then_some(()));
 }

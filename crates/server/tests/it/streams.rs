@@ -1,13 +1,13 @@
-//! Streams over nodes: clients that wait for entries, and workers whose nodes die.
+//! Streams across nodes: blocking reads, and consumer groups under node failures.
 
 use consort_resp::Value;
 
-use crate::collections::until_blocked;
+use crate::collections::wait_until_blocked;
 use crate::support::client::{Client, bulk, elements};
 use crate::support::{Cluster, eventually, request};
 
-/// What a read gives of one stream.
-fn given(key: &str, entries: &[(&str, &str)]) -> Value {
+/// The reply to a read of one stream.
+fn stream_reply(key: &str, entries: &[(&str, &str)]) -> Value {
     let entry =
         |(id, value): &(&str, &str)| Value::Array(vec![bulk(id), Value::Array(vec![bulk("f"), bulk(value)])]);
     Value::Array(vec![Value::Array(vec![bulk(key), Value::Array(entries.iter().map(entry).collect())])])
@@ -16,27 +16,27 @@ fn given(key: &str, entries: &[(&str, &str)]) -> Value {
 fn wait(cluster: &Cluster, node: usize, command: &str) -> Client {
     let mut client = cluster.client(node);
     client.send(&request(command)).unwrap();
-    until_blocked(cluster, node, 1);
+    wait_until_blocked(cluster, node, 1);
     client
 }
 
 #[test]
-fn all_who_wait_for_a_stream_are_told_and_of_a_group_one_for_each_entry() {
+fn entry_wakes_all_readers_but_one_consumer_per_group() {
     let cluster = Cluster::start(3, "");
     let mut writer = cluster.client(0);
     eventually("it serves", || (writer.call("XADD s 1 f old") == bulk("1-0")).then_some(()));
     let mut readers: Vec<Client> =
         (0..3).map(|node| wait(&cluster, node, "XREAD BLOCK 0 STREAMS other{s} s $ $")).collect();
-    // A wait is renewed after a second, and `$` is still what it was.
+    // A blocking read is renewed after a second, and `$` must keep its original meaning.
     std::thread::sleep(std::time::Duration::from_millis(1500));
     assert_eq!(writer.call("XADD s 2 f new"), bulk("2-0"));
     for reader in &mut readers {
-        assert_eq!(reader.read().unwrap(), given("s", &[("2-0", "new")]));
+        assert_eq!(reader.read().unwrap(), stream_reply("s", &[("2-0", "new")]));
     }
 
     assert_eq!(writer.call("XGROUP CREATE s g $"), Value::OK);
-    let ask = |consumer: usize| format!("XREADGROUP GROUP g c{consumer} COUNT 1 BLOCK 0 STREAMS s >");
-    let mut workers: Vec<Client> = (0..3).map(|node| wait(&cluster, node, &ask(node))).collect();
+    let read_group = |consumer: usize| format!("XREADGROUP GROUP g c{consumer} COUNT 1 BLOCK 0 STREAMS s >");
+    let mut workers: Vec<Client> = (0..3).map(|node| wait(&cluster, node, &read_group(node))).collect();
     for id in 3..6 {
         assert_eq!(writer.call(&format!("XADD s {id} f v{id}")), bulk(&format!("{id}-0")));
     }
@@ -50,12 +50,12 @@ fn all_who_wait_for_a_stream_are_told_and_of_a_group_one_for_each_entry() {
     ids.sort();
     assert_eq!(ids, ["3-0", "4-0", "5-0"].map(|id| format!("{:?}", bulk(id))));
 
-    let mut worker = wait(&cluster, 1, &ask(1));
+    let mut worker = wait(&cluster, 1, &read_group(1));
     assert_eq!(writer.call("XGROUP DESTROY s g"), Value::Integer(1));
     let Value::Error(reason) = worker.read().unwrap() else { panic!("the group is gone") };
     assert!(reason.starts_with("NOGROUP"), "{reason}");
 
-    // RESP3 has a map.
+    // RESP3 replies with a map.
     writer.call("HELLO 3");
     let Value::Map(streams) = writer.call("XREAD COUNT 1 STREAMS s 0") else { panic!("a map") };
     assert_eq!(streams[0].0, bulk("s"));
@@ -71,14 +71,17 @@ fn all_who_wait_for_a_stream_are_told_and_of_a_group_one_for_each_entry() {
 }
 
 #[test]
-fn what_a_worker_had_is_known_after_nodes_died() {
+fn pending_entries_survive_node_failures() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
     eventually("it serves", || (client.call("XGROUP CREATE s g $ MKSTREAM") == Value::OK).then_some(()));
     for id in 1..=300 {
         client.call(&format!("XADD s {id} f v{id}"));
     }
-    assert_eq!(client.call("XREADGROUP GROUP g one COUNT 1 STREAMS s >"), given("s", &[("1-0", "v1")]));
+    assert_eq!(
+        client.call("XREADGROUP GROUP g one COUNT 1 STREAMS s >"),
+        stream_reply("s", &[("1-0", "v1")])
+    );
     for node in [1, 2] {
         cluster.nodes[node].kill();
         let pending = eventually("the others go on", || match client.call("XPENDING s g") {
@@ -86,12 +89,15 @@ fn what_a_worker_had_is_known_after_nodes_died() {
             _ => None,
         });
         assert_eq!(pending[..2], [Value::Integer(1), bulk("1-0")]);
-        cluster.nodes[node].start(consort_server::Start::Normal);
+        cluster.nodes[node].start(consort_server::StartMode::Normal);
         cluster.wait_until_serving(node);
     }
     let mut client = cluster.client(1);
     let claimed = client.call("XAUTOCLAIM s g two 0 0 JUSTID");
     assert_eq!(elements(&claimed)[1], Value::Array(vec![bulk("1-0")]));
-    assert_eq!(client.call("XREADGROUP GROUP g two COUNT 1 STREAMS s >"), given("s", &[("2-0", "v2")]));
+    assert_eq!(
+        client.call("XREADGROUP GROUP g two COUNT 1 STREAMS s >"),
+        stream_reply("s", &[("2-0", "v2")])
+    );
     assert_eq!(client.call("XLEN s"), Value::Integer(300));
 }

@@ -10,7 +10,7 @@ fn queued() -> Value {
 }
 
 #[test]
-fn a_transaction_runs_whole_or_not_at_all() {
+fn transaction_is_all_or_nothing() {
     let cluster = Cluster::start(3, "");
     for node in 0..3 {
         let mut client = cluster.client(node);
@@ -32,7 +32,7 @@ fn a_transaction_runs_whole_or_not_at_all() {
 }
 
 #[test]
-fn what_cannot_be_queued_spoils_the_transaction() {
+fn queueing_error_aborts_the_transaction() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
     for wrong in ["NOSUCHCOMMAND", "SET onlyakey", "SET {another}slot 1", "FLUSHALL", "SUBSCRIBE x", "SCAN 0"]
@@ -57,7 +57,7 @@ fn what_cannot_be_queued_spoils_the_transaction() {
 }
 
 #[test]
-fn a_watched_key_that_changed_stops_the_transaction() {
+fn changed_watched_key_aborts_the_transaction() {
     let cluster = Cluster::start(3, "");
     let (mut ours, mut theirs) = (cluster.client(0), cluster.client(2));
     assert_eq!(ours.call("SET {w}a 1"), Value::OK);
@@ -69,7 +69,7 @@ fn a_watched_key_that_changed_stops_the_transaction() {
     assert!(matches!(ours.call("EXEC"), Value::Null | Value::NullArray));
     assert_eq!(ours.call("GET {w}a"), bulk("1"));
 
-    // The watch is over; and one that nobody disturbs lets the transaction through, also in one pipeline.
+    // `EXEC` ended the watch. An undisturbed watch lets the transaction run, even in one pipeline.
     let commands = ["WATCH {w}a", "MULTI", "INCR {w}a", "EXEC"].map(String::from);
     let replies = [Value::OK, Value::OK, queued(), Value::Array(vec![Value::Integer(2)])];
     assert_eq!(ours.pipeline(&commands), replies);
@@ -85,9 +85,9 @@ fn a_watched_key_that_changed_stops_the_transaction() {
     assert_eq!(ours.call("EXEC"), Value::Array(Vec::new()), "that was refused, and nothing is left of it");
 }
 
-/// Increments by many clients through all nodes, each by WATCH and EXEC: none is lost.
+/// Many clients increment a counter with `WATCH` and `EXEC` through all nodes, and no increment is lost.
 #[test]
-fn watch_makes_read_and_write_one() {
+fn watch_makes_read_modify_write_atomic() {
     let cluster = Cluster::start(3, "");
     const CLIENTS: usize = 6;
     const EACH: usize = 15;
@@ -122,7 +122,7 @@ fn watch_makes_read_and_write_one() {
 }
 
 #[test]
-fn a_write_is_not_done_where_its_key_is_at_home_no_more() {
+fn queued_write_is_refused_after_its_key_changes_keyspace() {
     let cluster = Cluster::start(1, "");
     let (mut client, mut other) = (cluster.client(0), cluster.client(0));
     assert_eq!(client.call("MULTI"), Value::OK);
@@ -138,14 +138,14 @@ fn a_write_is_not_done_where_its_key_is_at_home_no_more() {
     assert_eq!(client.call("GET cart:1"), bulk("x"));
 }
 
-/// As programs do that were written for one Redis.
+/// Programs written for a single Redis rely on this.
 #[test]
-fn a_keyspace_with_one_group_takes_any_of_its_keys_together() {
+fn single_group_keyspace_allows_cross_slot_commands() {
     let cluster = Cluster::start(3, "");
     let mut client = cluster.client(1);
     eventually("the keyspace", || {
-        let made = client.call("KEYSPACE CREATE rq: STRATEGY primary-replica ACK sync GROUPS 1");
-        (made == Value::OK).then_some(())
+        let created = client.call("KEYSPACE CREATE rq: STRATEGY primary-replica ACK sync GROUPS 1");
+        (created == Value::OK).then_some(())
     });
     for node in 0..3 {
         let mut client = cluster.client(node);
@@ -171,23 +171,23 @@ fn a_keyspace_with_one_group_takes_any_of_its_keys_together() {
     );
 }
 
-/// While it waited its keys came to belong to two keyspaces.
+/// While the command is blocked, its keys come to belong to two keyspaces.
 #[test]
-fn who_waits_loses_nothing_when_a_keyspace_is_made() {
+fn blocked_move_loses_nothing_when_a_keyspace_is_created() {
     let cluster = Cluster::start(3, "partitions = 1");
-    let (mut client, mut waits) = (cluster.client(0), cluster.client(1));
+    let (mut client, mut blocked) = (cluster.client(0), cluster.client(1));
     assert_eq!(client.call("RPUSH any:1 x"), Value::Integer(1), "it is served");
-    waits.send(b"BLMOVE source done:1 LEFT RIGHT 0\r\n").unwrap();
+    blocked.send(b"BLMOVE source done:1 LEFT RIGHT 0\r\n").unwrap();
     eventually("it waits", || {
         let Value::Bulk(list) = cluster.client(1).call("CLIENT LIST") else { panic!("a list") };
         String::from_utf8_lossy(&list).contains("flags=b").then_some(())
     });
     eventually("the keyspace", || {
-        let made = client.call("KEYSPACE CREATE done: STRATEGY primary-replica ACK sync GROUPS 1");
-        (made == Value::OK).then_some(())
+        let created = client.call("KEYSPACE CREATE done: STRATEGY primary-replica ACK sync GROUPS 1");
+        (created == Value::OK).then_some(())
     });
     client.call("RPUSH source x");
-    let Value::Error(text) = waits.read().unwrap() else { panic!("it took it to where nobody looks") };
+    let Value::Error(text) = blocked.read().unwrap() else { panic!("it took it to where nobody looks") };
     assert!(text.starts_with("TRYAGAIN"), "{text}");
     assert_eq!(client.call("LRANGE source 0 -1"), Value::Array(vec![bulk("x")]));
 }

@@ -3,7 +3,7 @@
 use std::fs;
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field};
 use crate::support::process::Node;
@@ -26,18 +26,18 @@ fn finalization_waits_for_every_member_and_then_marks_every_folder() {
     let status = client.call("NODE UPGRADE STATUS");
     assert_eq!(field(&status, "state"), &bulk("waiting"));
     let versions: Vec<&Value> =
-        elements(field(&status, "members")).iter().map(|of| field(of, "version")).collect();
+        elements(field(&status, "members")).iter().map(|member| field(member, "version")).collect();
     assert_eq!(versions, [&Value::Integer(2), &Value::Integer(2), &Value::Null]);
     let refusal = client.call("NODE UPGRADE FINALIZE");
     assert!(matches!(&refusal, Value::Error(text) if text.contains("n2 does not answer")), "{refusal:?}");
     assert!(cluster.nodes.iter().all(|node| folder_version(node) == 2), "the old binary can still return");
 
-    cluster.nodes[2].start(Start::Normal);
+    cluster.nodes[2].start(StartMode::Normal);
     eventually("finalization", || (client.call("NODE UPGRADE FINALIZE") == Value::OK).then_some(()));
     eventually("marked folders", || cluster.nodes.iter().all(|node| folder_version(node) == 3).then_some(()));
 
     cluster.nodes.iter_mut().for_each(Node::kill);
-    cluster.nodes.iter_mut().for_each(|node| node.start(Start::Normal));
+    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
     cluster.wait_until_serving(1);
     let mut client = cluster.client(1);
     assert_eq!(field(&client.call("NODE UPGRADE STATUS"), "state"), &bulk("finalized"));
@@ -45,7 +45,7 @@ fn finalization_waits_for_every_member_and_then_marks_every_folder() {
 }
 
 #[test]
-fn a_new_cluster_starts_at_the_newest_version_and_a_joining_node_follows_it() {
+fn new_cluster_and_joining_node_use_the_newest_version() {
     let mut cluster = Cluster::start(1, "partitions = 1\nreplication_factor = 1");
     let status = cluster.client(0).call("NODE UPGRADE STATUS");
     assert_eq!(field(&status, "state"), &bulk("finalized"));

@@ -1,38 +1,39 @@
-//! A counter that is only ever incremented by one.
+//! Checker for a counter that is only incremented by one.
 //!
-//! Checked: every increment that was answered made a value of its own; values grow with real time; no value is higher
-//! than the number of increments that could have run; the last value lies between the acknowledged increments and those
-//! plus the unknown ones. A write that ran twice or was lost breaks one of these.
+//! Every acknowledged increment must return a distinct value, values must grow with real time, and no value
+//! may exceed the number of increments that could have run. The final value must be at least the number of
+//! acknowledged increments, and at most that plus the unknown ones. A duplicated or lost write breaks one of
+//! these rules.
 
-use super::{Interval, check_growth};
+use super::{Interval, check_monotonic};
 
-/// What was done to one counter.
+/// The operations on one counter.
 #[derive(Debug, Default)]
 pub struct History {
-    /// Increments that were answered, with their answers.
+    /// Acknowledged increments and their results.
     pub increments: Vec<(Interval, u64)>,
-    /// When increments of unknown outcome were asked for.
+    /// The invocation times of increments with an unknown outcome.
     pub unknown: Vec<u64>,
     /// Reads (an absent key counts as 0).
     pub reads: Vec<(Interval, u64)>,
-    /// What the counter held at the very end.
+    /// The final value.
     pub last: Option<u64>,
 }
 
 /// Checks one counter.
 ///
 /// # Errors
-/// What is wrong, in words.
+/// Describes the violation.
 pub fn check(history: &History) -> Result<(), String> {
     let mut values: Vec<u64> = history.increments.iter().map(|(_, value)| *value).collect();
     values.sort_unstable();
-    if let Some(twice) = values.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(format!("two increments were both answered with {}", twice[0]));
+    if let Some(duplicate) = values.windows(2).find(|pair| pair[0] == pair[1]) {
+        return Err(format!("two increments were both answered with {}", duplicate[0]));
     }
     let mut seen: Vec<(Interval, u64, bool)> = Vec::new();
     seen.extend(history.increments.iter().map(|&(interval, value)| (interval, value, true)));
     seen.extend(history.reads.iter().map(|&(interval, value)| (interval, value, false)));
-    check_growth(&seen)?;
+    check_monotonic(&seen)?;
     check_bounds(history, &seen)?;
     let acknowledged = history.increments.len() as u64;
     let possible = acknowledged + history.unknown.len() as u64;
@@ -48,13 +49,13 @@ pub fn check(history: &History) -> Result<(), String> {
     }
 }
 
-/// No value may be higher than the number of increments asked for before it was seen.
+/// No value may exceed the number of increments invoked before it was observed.
 fn check_bounds(history: &History, seen: &[(Interval, u64, bool)]) -> Result<(), String> {
-    let mut asked: Vec<u64> = history.increments.iter().map(|(interval, _)| interval.invoked).collect();
-    asked.extend(&history.unknown);
-    asked.sort_unstable();
+    let mut invocations: Vec<u64> = history.increments.iter().map(|(interval, _)| interval.invoked).collect();
+    invocations.extend(&history.unknown);
+    invocations.sort_unstable();
     for (interval, value, _) in seen {
-        let possible = asked.partition_point(|&at| at <= interval.returned) as u64;
+        let possible = invocations.partition_point(|&at| at <= interval.returned) as u64;
         if *value > possible {
             return Err(format!(
                 "{value} was seen at {} ns, when only {possible} increments had been asked for",

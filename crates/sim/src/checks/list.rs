@@ -1,44 +1,42 @@
-//! A string or a list that only grows: each `APPEND` or `RPUSH` adds an element that nobody else adds.
+//! Checker for an append-only string or list, where each `APPEND` or `RPUSH` adds a unique element.
 //!
-//! The last value shows the order in which all appends took effect, which makes the check complete and cheap: every
-//! acknowledged element is there once and ends where its answer said; an unknown one is there at most once, a refused
-//! one never; every read is a beginning of the last value; and all of them grow with real time.
+//! The final value shows the order in which all appends took effect, which makes the check complete and
+//! cheap. An acknowledged element must appear once, at the position that its reply gave; an unknown one at
+//! most once; a refused one never. Every read must be a prefix of the final value, and lengths must grow with
+//! real time.
 
 use std::collections::BTreeMap;
 
-use super::{Interval, check_growth};
+use super::{Interval, check_monotonic};
 
-/// What became of an append.
+/// The outcome of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Done; the string was this long afterwards.
+    /// Done, with the resulting string length.
     Done(u64),
-    /// Done; there were so many elements afterwards.
+    /// Done, with the resulting number of elements.
     Counted(u64),
-    /// Refused.
     Refused,
-    /// Unknown.
     Unknown,
 }
 
-/// What was done to one list.
+/// The operations on one list.
 #[derive(Debug, Default)]
 pub struct History {
     /// Appends: interval, element (with its separator), outcome.
     pub appends: Vec<(Interval, String, Outcome)>,
-    /// Reads.
     pub reads: Vec<(Interval, String)>,
-    /// What the list held at the very end.
+    /// The final value.
     pub last: Option<String>,
 }
 
-/// Elements end with this.
+/// The terminator of each element.
 pub const SEPARATOR: char = ';';
 
 /// Checks one list.
 ///
 /// # Errors
-/// What is wrong, in words.
+/// Describes the violation.
 pub fn check(history: &History) -> Result<(), String> {
     let longest = history.reads.iter().map(|(_, value)| value).max_by_key(|value| value.len());
     let Some(last) = history.last.as_ref().or(longest) else {
@@ -65,7 +63,7 @@ pub fn check(history: &History) -> Result<(), String> {
             (Outcome::Done(length), Some((end, _))) => {
                 return Err(format!("{element} was answered with {length} and ends at {end} in {last:?}"));
             }
-            // Without a last value the longest read may be older than the append.
+            // Without a final value, the longest read may be older than the append.
             (Outcome::Done(_) | Outcome::Counted(_), None) if history.last.is_none() => {}
             (Outcome::Done(_) | Outcome::Counted(_), None) => {
                 return Err(format!("{element} was acknowledged at {} ns and is lost", interval.returned));
@@ -78,10 +76,10 @@ pub fn check(history: &History) -> Result<(), String> {
         }
     }
     seen.extend(history.reads.iter().map(|(interval, value)| (*interval, value.len() as u64, false)));
-    check_growth(&seen)
+    check_monotonic(&seen)
 }
 
-/// Where each element ends, and the how manieth it is.
+/// Each element's end offset and position, counted from 1.
 fn element_ends(list: &str) -> Result<BTreeMap<&str, (u64, u64)>, String> {
     let mut ends = BTreeMap::new();
     let mut end = 0;

@@ -1,9 +1,10 @@
-//! What clients saw, and whether a linearizable store could have shown it.
+//! Records the operations that clients observed and checks them for linearizability.
 //!
-//! Four kinds of keys, each with a check of its own: `register` (unique values, conditional writes, expiry), `counter`
-//! (increments by one), `list` (appends of unique elements, which also show double and lost executions) and `queue`
-//! (elements that are taken out again). All times are virtual, so "before" is exact. An operation whose outcome is unknown has no end: it may take effect at any
-//! later time or never. A refused one must never show.
+//! There are four kinds of keys, each with its own checker: `register` (unique values, conditional writes,
+//! expiry), `counter` (increments by one), `list` (appends of unique elements, which also expose duplicated
+//! and lost writes) and `queue` (elements that are removed again). All times are virtual, so real-time order
+//! is exact. An operation with an unknown outcome has no end: it may take effect at any later time, or never.
+//! A refused operation must never be visible.
 
 pub mod counter;
 pub mod list;
@@ -19,68 +20,63 @@ use crate::clock::TrueTime;
 use crate::counters::Counters;
 use crate::oracle::Violation;
 
-/// When an operation was asked for and when its answer came ([`TrueTime::MAX`]: it never came for certain).
+/// The time span of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interval {
-    /// The client sent it.
+    /// When the client sent it.
     pub invoked: TrueTime,
-    /// The client had the answer.
+    /// When the client got the reply, or [`TrueTime::MAX`] if the outcome is unknown.
     pub returned: TrueTime,
 }
 
 impl Interval {
-    /// Between these times.
     pub fn new(invoked: TrueTime, returned: TrueTime) -> Interval {
         Interval { invoked, returned }
     }
 
-    /// Never answered for certain.
+    /// The interval of an operation with an unknown outcome.
     pub fn open(invoked: TrueTime) -> Interval {
         Interval { invoked, returned: TrueTime::MAX }
     }
 
-    /// Is the outcome known?
+    /// Whether the outcome is known.
     pub fn is_closed(&self) -> bool {
         self.returned != TrueTime::MAX
     }
 }
 
-/// Everything that clients saw, by key.
+/// All recorded operations, by key.
 #[derive(Debug, Default)]
 pub struct History {
-    /// Registers.
     pub registers: BTreeMap<String, Vec<register::Observed>>,
-    /// Counters.
     pub counters: BTreeMap<String, counter::History>,
-    /// Lists.
     pub lists: BTreeMap<String, list::History>,
-    /// Queues.
     pub queues: BTreeMap<String, queue::History>,
-    /// Counters as sessions saw them that read at all levels.
+    /// Counters read by sessions at any consistency level.
     pub sessions: BTreeMap<String, session::History>,
-    /// By key: a write that was sent again under its token had another answer than at first.
-    pub repeated_otherwise: BTreeMap<String, String>,
-    /// Values that nobody else writes, of writes that were refused.
+    /// By key, a description of a write whose reply changed when it was repeated with its token.
+    pub idempotence_violations: BTreeMap<String, String>,
+    /// The unique values of refused writes.
     pub refused: BTreeSet<Bytes>,
 }
 
 impl History {
-    /// Of these nothing can be said: some of their writes were lost, as their keyspace may lose them.
+    /// Excludes keys from checking because they lost writes, as their keyspace permits.
     pub fn forget(&mut self, keys: &BTreeSet<String>) {
         self.registers.retain(|key, _| !keys.contains(key));
         self.counters.retain(|key, _| !keys.contains(key));
         self.lists.retain(|key, _| !keys.contains(key));
         self.queues.retain(|key, _| !keys.contains(key));
         self.sessions.retain(|key, _| !keys.contains(key));
-        self.repeated_otherwise.retain(|key, _| !keys.contains(key));
+        self.idempotence_violations.retain(|key, _| !keys.contains(key));
     }
 
     /// Checks every key.
     ///
     /// # Errors
-    /// The first key that no linearizable store could have shown.
+    /// Returns the violation of the first key that is not linearizable.
     pub fn check(&self, counters: &mut Counters) -> Result<(), Violation> {
-        if let Some(text) = self.repeated_otherwise.values().next() {
+        if let Some(text) = self.idempotence_violations.values().next() {
             return Err(Violation::new("idempotence", text.clone()));
         }
         self.check_sessions()?;
@@ -103,10 +99,10 @@ impl History {
         Ok(())
     }
 
-    /// Checks what sessions saw.
+    /// Checks the session guarantees.
     ///
     /// # Errors
-    /// The first key of which one saw what it must not have seen.
+    /// Returns the violation of the first key that breaks them.
     pub fn check_sessions(&self) -> Result<(), Violation> {
         for (key, history) in &self.sessions {
             session::check(history).map_err(|text| Violation::new("sessions", format!("{key}: {text}")))?;
@@ -114,7 +110,7 @@ impl History {
         Ok(())
     }
 
-    /// Every key that was touched, for the last reads.
+    /// All keys used, by kind, for the final reads.
     pub fn keys(&self) -> [Vec<String>; 4] {
         [
             self.registers.keys().cloned().collect(),
@@ -125,27 +121,27 @@ impl History {
     }
 }
 
-/// Checks that values that only ever grow were seen growing: `seen` holds, per operation, its interval, the value it
-/// showed and whether it made that value itself. An operation that began after another had ended must show no less, and
-/// more if it made its value.
-fn check_growth(seen: &[(Interval, u64, bool)]) -> Result<(), String> {
+/// Checks that a monotonic value was observed in order. For each operation, `observations` holds its
+/// interval, its value and whether it wrote that value. An operation that began after another ended must show
+/// at least the same value, and a greater one if it is a write.
+fn check_monotonic(observations: &[(Interval, u64, bool)]) -> Result<(), String> {
     let mut ends: Vec<(TrueTime, u64)> =
-        seen.iter().map(|(interval, value, _)| (interval.returned, *value)).collect();
+        observations.iter().map(|(interval, value, _)| (interval.returned, *value)).collect();
     ends.sort_unstable();
-    let mut starts: Vec<&(Interval, u64, bool)> = seen.iter().collect();
+    let mut starts: Vec<&(Interval, u64, bool)> = observations.iter().collect();
     starts.sort_unstable_by_key(|(interval, value, _)| (interval.invoked, *value));
     let mut ends = ends.into_iter().peekable();
     let mut highest = None;
-    for (interval, value, made) in starts {
+    for (interval, value, is_write) in starts {
         while let Some((_, ended)) = ends.next_if(|(at, _)| *at < interval.invoked) {
             highest = highest.max(Some(ended));
         }
         if let Some(highest) = highest
-            && (*value < highest || (*made && *value == highest))
+            && (*value < highest || (*is_write && *value == highest))
         {
-            let what = if *made { "a write made" } else { "a read saw" };
+            let action = if *is_write { "a write made" } else { "a read saw" };
             return Err(format!(
-                "{what} {value} at {}..{} ns, after {highest} had been seen",
+                "{action} {value} at {}..{} ns, after {highest} had been seen",
                 interval.invoked, interval.returned
             ));
         }

@@ -1,35 +1,37 @@
-//! A queue: elements that nobody else adds are put in at one end and taken out at the other, by whoever comes first.
+//! Checker for a queue of unique elements that any client may push or pop.
 //!
-//! Checked: what is taken out was put in, and is taken out once; what was put in for certain is taken out or there at the end, but for as many as pops of
-//! unknown outcome may have taken; no pop finds nothing while something is there; and where there is an order, the first comes first. A pop that ran
-//! twice or was undone breaks one of these.
+//! A popped element must have been pushed, and is popped only once. An acknowledged push must be popped or
+//! present at the end, except that each pop with an unknown outcome may account for one. No pop finds the
+//! queue empty while it holds an element, and ordered queues are FIFO. A duplicated or undone pop breaks one
+//! of these rules.
 
 use std::collections::BTreeMap;
 
 use super::Interval;
 
-/// What was done to one queue.
+/// The operations on one queue.
 #[derive(Debug, Default)]
 pub struct History {
-    /// The first that comes is the first that goes; in a set that is any.
+    /// Whether the queue is FIFO. A set may pop any element.
     pub is_ordered: bool,
-    /// What was put in. An interval that is open: perhaps.
+    /// Pushed elements. An open interval means an unknown outcome.
     pub pushes: Vec<(Interval, u64)>,
-    /// What was taken out; `None`: nothing was there. Of one whose interval is open nothing is known.
+    /// Popped elements, or `None` if the queue was empty. With an open interval the result is unknown.
     pub pops: Vec<(Interval, Option<u64>)>,
-    /// What was there at the very end.
+    /// The final contents.
     pub last: Option<Vec<u64>>,
 }
 
 /// Checks one queue.
 ///
 /// # Errors
-/// What is wrong, in words.
+/// Describes the violation.
 pub fn check(history: &History) -> Result<(), String> {
     let pushed: BTreeMap<u64, Interval> =
         history.pushes.iter().map(|(interval, element)| (*element, *interval)).collect();
-    // When each may have gone first. What is left is taken out at the very end.
-    let mut gone: BTreeMap<u64, u64> = BTreeMap::new();
+    // The earliest time at which each element may have been removed. Remaining elements count as popped at
+    // the end.
+    let mut removed_at: BTreeMap<u64, u64> = BTreeMap::new();
     let answered = || history.pops.iter().filter(|(interval, _)| interval.is_closed());
     let popped = answered().filter_map(|(interval, element)| Some((*interval, (*element)?)));
     let left = history.last.iter().flatten().map(|element| (Interval::open(u64::MAX), *element));
@@ -41,21 +43,21 @@ pub fn check(history: &History) -> Result<(), String> {
             }
             Some(_) => {}
         }
-        if let Some(before) = gone.insert(element, interval.invoked) {
+        if let Some(before) = removed_at.insert(element, interval.invoked) {
             let when = |at| if at == u64::MAX { "at the end".to_owned() } else { format!("at {at} ns") };
             return Err(format!("{element} came out twice, {} and {}", when(before), when(interval.invoked)));
         }
     }
-    check_losses(history, &gone)?;
+    check_losses(history, &removed_at)?;
     for (pop, found) in answered() {
         for (push, element) in &history.pushes {
-            let was_there =
-                push.returned < pop.invoked && gone.get(element).is_some_and(|&gone| pop.returned < gone);
+            let was_queued = push.returned < pop.invoked
+                && removed_at.get(element).is_some_and(|&removed_at| pop.returned < removed_at);
             let is_wrong = match found {
                 None => true,
                 Some(found) => history.is_ordered && push.returned < pushed[found].invoked,
             };
-            if was_there && is_wrong {
+            if was_queued && is_wrong {
                 return Err(format!(
                     "a pop at {}..{} ns gave {found:?}, though {element} was there before",
                     pop.invoked, pop.returned
@@ -66,10 +68,10 @@ pub fn check(history: &History) -> Result<(), String> {
     Ok(())
 }
 
-/// A pop of unknown outcome has taken one element at the most.
-fn check_losses(history: &History, gone: &BTreeMap<u64, u64>) -> Result<(), String> {
+/// Each pop with an unknown outcome accounts for at most one missing element.
+fn check_losses(history: &History, removed_at: &BTreeMap<u64, u64>) -> Result<(), String> {
     let is_lost =
-        |(interval, element): &&(Interval, u64)| interval.is_closed() && !gone.contains_key(element);
+        |(interval, element): &&(Interval, u64)| interval.is_closed() && !removed_at.contains_key(element);
     let lost: Vec<u64> = history.pushes.iter().filter(is_lost).map(|(_, element)| *element).collect();
     let unknown = history.pops.iter().filter(|(interval, _)| !interval.is_closed()).count();
     match history.last.is_some() && lost.len() > unknown {

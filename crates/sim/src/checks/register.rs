@@ -1,7 +1,7 @@
-//! A key that holds one of many unique values, with conditional writes and expiry.
+//! Checker for a register of unique values, with conditional writes and expiry.
 //!
-//! Expiry is the one thing that happens by itself: a value with a time to live may be found gone from some moment on,
-//! and once it was found gone it must not come back without a write.
+//! Expiry is the only spontaneous change: a value with a TTL may be found missing from some time on, and must
+//! not then reappear without a write.
 
 use consort_check::{Budget, Model, Outcome, Verdict};
 use serde::{Deserialize, Serialize};
@@ -11,35 +11,35 @@ use super::Interval;
 /// An operation with its interval.
 pub type Observed = (Interval, Operation);
 
-/// What was done and what was answered; `None` in place of an answer: unknown.
+/// An operation and its result. A result of `None` is unknown, except in `Read`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Operation {
     /// `SET`, or a part of `MSET` or of a transaction.
     Write { value: u64, lives_until: Option<u64> },
-    /// `SET ... NX`: was it set?
+    /// `SET ... NX`, and whether it set the key.
     WriteIfAbsent { value: u64, lives_until: Option<u64>, set: Option<bool> },
     /// `GETSET`.
     Swap { value: u64, old: Option<Option<u64>> },
-    /// `WATCH`, `GET`, `MULTI`, `SET`, `EXEC`: went through, seeing `expected`.
+    /// A successful `WATCH`, `GET`, `MULTI`, `SET`, `EXEC` that read `expected`.
     CompareAndSet { expected: Option<u64>, value: u64 },
     /// `GET`.
     Read { value: Option<u64> },
-    /// `DEL`: was it there?
+    /// `DEL`, and whether the key existed.
     Delete { found: Option<bool> },
-    /// `PEXPIRE`: was it there?
+    /// `PEXPIRE`, and whether the key existed.
     Expire { lives_until: u64, found: Option<bool> },
-    /// `PERSIST`: was it there and had a time to live?
+    /// `PERSIST`, and whether the key existed and had a TTL.
     Persist { found: Option<bool> },
 }
 
-/// A value and, if it has a time to live, the earliest true time at which it may be found gone.
+/// A value and, if it has a TTL, the earliest true time at which it may be found expired.
 type State = Option<(u64, Option<u64>)>;
 
-/// The sequential register.
+/// The sequential model.
 #[derive(Debug, Default)]
 struct Register;
 
-/// An operation with its answer, and when that came: what has a time to live may be found gone from some time on.
+/// An operation and the time of its reply, which decides whether a value may have expired.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Input {
     operation: Operation,
@@ -56,8 +56,8 @@ impl Model for Register {
         None
     }
 
-    /// One state at the most: if the answer is known it tells whether a value had expired; and if it is not, that the
-    /// value had expired and nothing was changed is as if the operation had not taken effect.
+    /// One successor state is enough. A known result shows whether the value had expired. With an unknown
+    /// result, finding it expired and changing nothing is equivalent to the operation not taking effect.
     fn step(&mut self, state: &State, input: &Input, _: Option<&()>) -> Option<State> {
         let expired = match state {
             Some((_, Some(lives_until))) if input.returned >= *lives_until => Some(None),
@@ -66,7 +66,7 @@ impl Model for Register {
         step_from(*state, &input.operation).or_else(|| step_from(expired?, &input.operation))
     }
 
-    /// An answer that says that nothing is there may be what makes an expired value vanish for good, so it is no read.
+    /// Finding the key missing may make an expiry final, so that does not count as a read.
     fn is_read(input: &Input, _: Option<&()>) -> bool {
         matches!(
             input.operation,
@@ -84,7 +84,7 @@ impl Model for Register {
         }
     }
 
-    fn makes_use_of(&self, _: &State, input: &Input, _: Option<&()>) -> bool {
+    fn may_depend_on(&self, _: &State, input: &Input, _: Option<&()>) -> bool {
         !matches!(input.operation, Operation::Write { .. })
     }
 
@@ -98,14 +98,14 @@ impl Model for Register {
 }
 
 fn step_from(state: State, operation: &Operation) -> Option<State> {
-    let there = state.is_some();
+    let exists = state.is_some();
     let value_now = state.map(|(value, _)| value);
-    // Of two outcomes that are both possible for want of an answer, the one that changes something.
+    // If the result is unknown and two outcomes are possible, take the one that changes the state.
     let fits = |answer: &Option<bool>, truth: bool| answer.is_none_or(|answer| answer == truth);
     match operation {
         Operation::Write { value, lives_until } => Some(Some((*value, *lives_until))),
-        Operation::WriteIfAbsent { set: Some(false), .. } if there => Some(state),
-        Operation::WriteIfAbsent { value, lives_until, set } if !there && fits(set, true) => {
+        Operation::WriteIfAbsent { set: Some(false), .. } if exists => Some(state),
+        Operation::WriteIfAbsent { value, lives_until, set } if !exists && fits(set, true) => {
             Some(Some((*value, *lives_until)))
         }
         Operation::Swap { value, old } if old.is_none_or(|old| old == value_now) => {
@@ -113,8 +113,8 @@ fn step_from(state: State, operation: &Operation) -> Option<State> {
         }
         Operation::CompareAndSet { expected, value } if *expected == value_now => Some(Some((*value, None))),
         Operation::Read { value } if *value == value_now => Some(state),
-        Operation::Delete { found } if fits(found, there) => Some(None),
-        Operation::Expire { lives_until, found } if fits(found, there) => {
+        Operation::Delete { found } if fits(found, exists) => Some(None),
+        Operation::Expire { lives_until, found } if fits(found, exists) => {
             Some(state.map(|(value, _)| (value, Some(*lives_until))))
         }
         Operation::Persist { found } if fits(found, matches!(state, Some((_, Some(_))))) => {
@@ -136,8 +136,8 @@ impl Operation {
         }
     }
 
-    /// The value that it saw.
-    fn seen(&self) -> Option<u64> {
+    /// The value that it read.
+    fn observed(&self) -> Option<u64> {
         match self {
             Operation::Read { value } => *value,
             Operation::Swap { old, .. } => (*old)?,
@@ -146,8 +146,8 @@ impl Operation {
         }
     }
 
-    /// Does it write something with a time to live?
-    fn may_vanish(&self) -> bool {
+    /// Whether it writes a value with a TTL.
+    fn writes_ttl(&self) -> bool {
         match self {
             Operation::Write { lives_until, .. } | Operation::WriteIfAbsent { lives_until, .. } => {
                 lives_until.is_some()
@@ -156,7 +156,7 @@ impl Operation {
         }
     }
 
-    /// Did it see that something was there, without seeing what?
+    /// Whether it observed that the key exists, without reading the value.
     fn saw_presence(&self) -> bool {
         match self {
             Operation::WriteIfAbsent { set, .. } => *set == Some(false),
@@ -168,17 +168,17 @@ impl Operation {
     }
 }
 
-/// What the search for one key may cost: a moment.
+/// The search budget for one key.
 const BUDGET: Budget = Budget { steps: 2_000_000, memory_bytes: 256 << 20 };
 
-/// Checks one key. `false`: the search was given up.
+/// Checks one key. Returns `Ok(false)` if the search ran out of budget.
 ///
 /// # Errors
-/// What is wrong, in words.
+/// Describes the violation.
 pub fn check(key: &str, history: &[Observed]) -> Result<bool, String> {
-    let relevant = without_the_unseen(history);
+    let relevant = without_unobserved_writes(history);
     check_values_have_writers(&relevant)?;
-    let mut judged = consort_check::History::new();
+    let mut checker_history = consort_check::History::new();
     for (interval, operation) in &relevant {
         let Interval { invoked, returned } = *interval;
         let outcome = match interval.is_closed() {
@@ -186,7 +186,7 @@ pub fn check(key: &str, history: &[Observed]) -> Result<bool, String> {
             false => Outcome::Unknown,
         };
         let input = Input { operation: operation.clone(), returned };
-        judged.push(consort_check::Operation {
+        checker_history.push(consort_check::Operation {
             process: 0,
             key: key.to_owned(),
             input,
@@ -194,38 +194,39 @@ pub fn check(key: &str, history: &[Observed]) -> Result<bool, String> {
             outcome,
         });
     }
-    match consort_check::check::<Register>(&judged, BUDGET) {
+    match consort_check::check::<Register>(&checker_history, BUDGET) {
         Verdict::Valid => Ok(true),
         Verdict::Unknown { .. } => Ok(false),
         Verdict::Invalid(failure) => Err(failure.text),
     }
 }
 
-/// Writes of unknown outcome that nobody saw can be taken as never having happened, which keeps the search small. Not so
-/// those with a time to live: they may explain why something was gone.
-fn without_the_unseen(history: &[Observed]) -> Vec<Observed> {
+/// Drops unobserved writes with an unknown outcome, which keeps the search small. Writes with a TTL stay,
+/// since they may explain why the key was missing.
+fn without_unobserved_writes(history: &[Observed]) -> Vec<Observed> {
     let closed = || history.iter().filter(|(interval, _)| interval.is_closed());
     let last_presence = closed()
         .filter(|(_, op)| op.saw_presence())
         .map(|(interval, _)| interval.returned)
         .max()
         .unwrap_or(0);
-    // An unknown one may have been seen by another unknown one (a compare-and-set).
-    let seen: std::collections::BTreeSet<u64> = history.iter().filter_map(|(_, op)| op.seen()).collect();
+    // An unknown write may have been observed by an unknown compare-and-set.
+    let observed: std::collections::BTreeSet<u64> =
+        history.iter().filter_map(|(_, op)| op.observed()).collect();
     let needed = |(interval, operation): &&Observed| {
         interval.is_closed()
             || interval.invoked < last_presence
-            || operation.may_vanish()
-            || operation.written().is_none_or(|value| seen.contains(&value))
+            || operation.writes_ttl()
+            || operation.written().is_none_or(|value| observed.contains(&value))
     };
     history.iter().filter(needed).cloned().collect()
 }
 
-/// A value that was seen must have been written, by an operation that had begun by then (a refused one is not in the
-/// history at all).
+/// Every observed value must come from a write that had been invoked by then. Refused writes are not in the
+/// history.
 fn check_values_have_writers(history: &[Observed]) -> Result<(), String> {
     for observed in history.iter().filter(|(interval, _)| interval.is_closed()) {
-        let Some(value) = observed.1.seen() else { continue };
+        let Some(value) = observed.1.observed() else { continue };
         let writer = history.iter().find(|(_, operation)| operation.written() == Some(value));
         match writer {
             None => return Err(format!("nobody wrote what this saw: {}", describe(observed))),
@@ -272,13 +273,13 @@ mod tests {
         assert!(!legal(&[(1, 2, write(1)), (3, 4, Read { value: None })]), "a lost write");
         assert!(!legal(&[(1, 2, write(1)), (3, 4, write(2)), (5, 6, read(1))]), "a stale read");
         assert!(!legal(&[(1, 2, read(7))]), "a value that nobody wrote");
-        let there_and_back =
+        let flip_flop =
             [(1, 9, write(1)), (1, 9, write(2)), (2, 3, read(1)), (4, 5, read(2)), (6, 7, read(1))];
-        assert!(!legal(&there_and_back), "reads that go back");
+        assert!(!legal(&flip_flop), "reads that go back");
     }
 
     #[test]
-    fn an_unknown_write_may_take_effect_late_or_never() {
+    fn unknown_write_may_take_effect_late_or_never() {
         assert!(legal(&[(1, OPEN, write(1)), (3, 4, Read { value: None }), (5, 6, read(1))]));
         assert!(legal(&[(1, OPEN, write(1)), (3, 4, Read { value: None })]));
         let twice = [(1, OPEN, write(1)), (3, 4, read(1)), (5, 6, write(2)), (7, 8, read(1))];
@@ -321,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn conditional_writes_see_the_present_value() {
+    fn conditional_writes_see_the_current_value() {
         let absent = |value, set| WriteIfAbsent { value, lives_until: None, set: Some(set) };
         assert!(legal(&[(1, 2, absent(1, true)), (3, 4, absent(2, false)), (5, 6, read(1))]));
         assert!(!legal(&[(1, 2, absent(1, true)), (3, 4, absent(2, true))]));

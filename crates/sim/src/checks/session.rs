@@ -1,8 +1,8 @@
-//! What sessions saw of counters that are only ever incremented by one, at levels that need not show all there is.
+//! Checker for reads of increment-only counters at every consistency level.
 //!
-//! Checked: a session's reads at `session` and `bounded` never show less than what it has written or seen before, on whichever connection; a read with
-//! a bound shows all increments that were acknowledged, to anyone, that long before it was sent; and no read at any level shows more than was ever
-//! asked for.
+//! A read at `session` or `bounded` never shows less than its session has written or read before, on any
+//! connection. A bounded read shows all increments acknowledged to any client at least the bound before it
+//! was sent. No read shows more than the number of increments invoked.
 
 use std::collections::BTreeMap;
 
@@ -11,33 +11,31 @@ use consort_replication::model::consistency::Consistency;
 use super::Interval;
 use crate::clock::MILLISECOND;
 
-/// One thing that a session did.
+/// One operation of a session.
 #[derive(Clone, Copy, Debug)]
 pub struct Step {
-    /// The session.
     pub session: u64,
-    /// When.
     pub interval: Interval,
-    /// At which level it read; `None`: it was an increment.
+    /// The level of a read; `None` for an increment.
     pub level: Option<Consistency>,
-    /// The value that it saw or made; `None`: of the increment nothing is known.
+    /// The value read or produced; `None` for an increment with an unknown outcome.
     pub value: Option<u64>,
 }
 
-/// What was done with one counter, in the order in which answers came.
+/// The operations on one counter, in the order of their replies.
 pub type History = Vec<Step>;
 
 /// Checks one counter.
 ///
 /// # Errors
-/// What is wrong, in words.
+/// Describes the violation.
 pub fn check(history: &History) -> Result<(), String> {
     let increments = || history.iter().filter(|step| step.level.is_none());
     let acknowledged = increments().filter(|step| step.value.is_some());
     let mut acknowledged: Vec<u64> = acknowledged.map(|step| step.interval.returned).collect();
     acknowledged.sort_unstable();
-    let mut asked: Vec<u64> = increments().map(|step| step.interval.invoked).collect();
-    asked.sort_unstable();
+    let mut invocations: Vec<u64> = increments().map(|step| step.interval.invoked).collect();
+    invocations.sort_unstable();
     let mut seen: BTreeMap<u64, u64> = BTreeMap::new();
     for step in history {
         let Some(value) = step.value else { continue };
@@ -51,22 +49,22 @@ pub fn check(history: &History) -> Result<(), String> {
         }
         *highest = value.max(*highest);
         if let Some(level) = step.level {
-            let back = match level {
+            let max_staleness = match level {
                 Consistency::Strong => Some(0),
                 Consistency::Bounded(bound) => Some(u64::from(bound) * MILLISECOND),
                 Consistency::Session | Consistency::Eventual => None,
             };
-            let certain = back.map_or(0, |back| {
-                acknowledged.partition_point(|at| *at < invoked.saturating_sub(back)) as u64
+            let required = max_staleness.map_or(0, |max_staleness| {
+                acknowledged.partition_point(|at| *at < invoked.saturating_sub(max_staleness)) as u64
             });
-            if value < certain {
+            if value < required {
                 return Err(format!(
-                    "a read at {invoked}..{returned} ns, {}, showed {value}; {certain} increments had been acknowledged by then",
+                    "a read at {invoked}..{returned} ns, {}, showed {value}; {required} increments had been acknowledged by then",
                     level.name()
                 ));
             }
         }
-        let possible = asked.partition_point(|at| *at <= returned) as u64;
+        let possible = invocations.partition_point(|at| *at <= returned) as u64;
         if value > possible {
             return Err(format!(
                 "{value} was seen at {returned} ns, when only {possible} increments had been asked for"
@@ -86,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_back_is_seen_and_what_may_be_old_is_not() {
+    fn staleness_is_checked_by_level() {
         let written = vec![step(1, 10, None, 1), step(1, 20, None, 2)];
         let with = |more: Step| [written.clone(), vec![more]].concat();
         let session = Some(Consistency::Session);

@@ -1,4 +1,4 @@
-//! What a client wants: the commands it sends for it and what it makes of the answers.
+//! Client operations: the commands sent for each, and how its replies are recorded in the history.
 
 use bytes::{Bytes, BytesMut};
 use consort_replication::model::consistency::Consistency;
@@ -9,10 +9,10 @@ use crate::checks::{History, Interval, counter, list, session};
 use crate::clock::MILLISECOND;
 use crate::oracle::Violation;
 
-/// One thing that a client wants done.
+/// One client operation.
 #[derive(Clone, Debug)]
 pub enum Intent {
-    /// `SET`, perhaps with a time to live.
+    /// `SET`, optionally with a TTL.
     Set { key: String, value: u64, ttl_ms: Option<u64> },
     /// `SET ... NX`.
     SetIfAbsent { key: String, value: u64, ttl_ms: Option<u64> },
@@ -26,53 +26,53 @@ pub enum Intent {
     Expire { key: String, ttl_ms: u64 },
     /// `PERSIST`.
     Persist { key: String },
-    /// `MSET` over any partitions.
+    /// `MSET`, possibly across partitions.
     MSet { pairs: Vec<(String, u64)> },
-    /// `MGET` over any partitions.
+    /// `MGET`, possibly across partitions.
     MGet { keys: Vec<String> },
-    /// `INCR`; with a token, so that it may be sent again.
+    /// `INCR`, optionally with an idempotency token.
     Increment { key: String, token: Option<String> },
-    /// `INCRBY`, or `DECRBY` of what must not fall below zero.
+    /// `INCRBY` or `DECRBY` of a bounded counter.
     Change { key: String, amount: i64 },
     /// `GET` of a counter.
     ReadCounter { key: String },
-    /// `APPEND`; with a token, so that it may be sent again.
+    /// `APPEND`, optionally with an idempotency token.
     Append { key: String, element: String, token: Option<String> },
-    /// The same at a level of consistency, so many times in one go.
+    /// `times` pipelined reads of a counter at a consistency level.
     ReadAt { key: String, level: Consistency, times: usize },
     /// `GET` of a list.
     ReadList { key: String },
-    /// Puts an element into a queue; with a token, so that it may be sent again.
+    /// Adds an element to a queue, optionally with an idempotency token.
     Push { key: String, element: u64, token: Option<String> },
-    /// Takes one out; likewise.
+    /// Removes an element from a queue, optionally with an idempotency token.
     Pop { key: String, token: Option<String> },
-    /// Reads all that is in a queue.
+    /// Reads a whole queue.
     ReadQueue { key: String },
-    /// Two keys of one slot get one value together: by `MULTI ... EXEC` or by `MSET`.
+    /// Atomically writes one value to two keys of a slot, by `MULTI ... EXEC` or `MSET`.
     PairWrite { tag: String, value: u64, transaction: bool },
-    /// Two keys of one slot are read together: by `MULTI ... EXEC` or by `MGET`.
+    /// Atomically reads two keys of a slot, by `MULTI ... EXEC` or `MGET`.
     PairRead { tag: String, transaction: bool },
-    /// `WATCH`; then `GET`; then `MULTI`, `SET`, `EXEC`. Or `GET`, and then a script.
+    /// `WATCH`, then `GET`, then `MULTI`, `SET`, `EXEC`. Alternatively `GET` and then a script.
     CompareAndSet { key: String, value: u64, step: Step },
-    /// `SET` and `GET` of a key of one's own, sent in one go: the read must see the write.
+    /// A pipelined `SET` and `GET` of a private key. The read must see the write.
     Pipeline { key: String, value: u64 },
 }
 
-/// Where a compare-and-set stands.
+/// The next step of a compare-and-set.
 #[derive(Clone, Copy, Debug)]
 pub enum Step {
-    /// The key is to be watched.
+    /// Watch the key.
     Watch,
-    /// It is to be read.
+    /// Read the key.
     Read,
-    /// It is to be written if it still holds this.
+    /// Write the key if it still holds `expected`.
     Write { expected: Option<u64> },
 }
 
-/// How an attempt ended.
+/// The outcome of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Done.
+    /// It happened.
     Done,
     /// It did not happen and never will.
     Refused,
@@ -80,7 +80,7 @@ pub enum Outcome {
     Unknown,
 }
 
-/// What one reply says about the outcome. None (the connection broke, or nobody waited) says nothing.
+/// The outcome that a reply implies. Without a reply (a broken connection or a timeout) it is unknown.
 pub fn outcome_of(reply: Option<&Value>) -> Outcome {
     match reply {
         None => Outcome::Unknown,
@@ -90,17 +90,17 @@ pub fn outcome_of(reply: Option<&Value>) -> Outcome {
     }
 }
 
-/// The bytes that stand for a unique value: the number and a filling whose length and content follow from it, so that
-/// values differ in size and damage shows.
+/// Encodes a unique value as its number plus padding derived from it, so that values vary in size and
+/// corruption is detectable.
 pub fn value_text(value: u64) -> String {
     let mut mixed = value;
     let spread = crate::random::splitmix(&mut mixed);
     let length = if spread.is_multiple_of(23) { 700 + spread % 900 } else { spread % 90 } as usize;
-    let filling = char::from(b'a' + (spread >> 32) as u8 % 26);
-    format!("{value}:{}", String::from(filling).repeat(length))
+    let padding = char::from(b'a' + (spread >> 32) as u8 % 26);
+    format!("{value}:{}", String::from(padding).repeat(length))
 }
 
-/// The number that these bytes stand for.
+/// The inverse of `value_text`.
 fn value_number(bytes: &[u8]) -> Result<u64, Violation> {
     let text = String::from_utf8_lossy(bytes);
     let number = text.split(':').next().and_then(|number| number.parse().ok());
@@ -114,7 +114,7 @@ fn command(parts: &[&str]) -> Vec<Bytes> {
     parts.iter().map(|part| Bytes::copy_from_slice(part.as_bytes())).collect()
 }
 
-/// Appends a request to `out` as a client sends it.
+/// Appends a request to `out` in RESP.
 pub fn encode_request(arguments: &[Bytes], out: &mut BytesMut) {
     out.extend_from_slice(format!("*{}\r\n", arguments.len()).as_bytes());
     for argument in arguments {
@@ -135,37 +135,37 @@ fn pair(tag: &str) -> (String, String) {
     (format!("{{{tag}}}a"), format!("{{{tag}}}b"))
 }
 
-/// In what a counter is kept, or a list (a string or a list), or a queue (a list, a set or a sorted set). The name of the key says it, so that nothing has
-/// to be drawn.
+/// The Redis type that backs a counter, a list (string or list) or a queue (list, set or sorted set). It is
+/// derived from the key name, so that it consumes no random numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Held {
+enum KeyType {
     Plain,
     Hash,
     SortedSet,
 }
 
-impl Held {
-    /// Keys are a letter, a number, and more.
-    fn of(key: &str) -> Held {
+impl KeyType {
+    /// Key names start with a letter and a digit.
+    fn from_key(key: &str) -> KeyType {
         match key.as_bytes().get(1).copied().unwrap_or(b'0') % 3 {
-            0 => Held::Plain,
-            1 => Held::Hash,
-            _ => Held::SortedSet,
+            0 => KeyType::Plain,
+            1 => KeyType::Hash,
+            _ => KeyType::SortedSet,
         }
     }
 }
 
-/// Swaps a value if it is the one that was seen.
+/// A compare-and-set script.
 const SWAP: &str = "if redis.call('GET', KEYS[1]) ~= (ARGV[2] or false) then return false end \
                     return redis.call('SET', KEYS[1], ARGV[1])";
 
-/// Is this key changed by scripts?
-fn is_by_script(key: &str) -> bool {
-    Held::of(key) != Held::Plain
+/// Whether compare-and-set on this key uses a script.
+fn uses_script(key: &str) -> bool {
+    KeyType::from_key(key) != KeyType::Plain
 }
 
 impl Intent {
-    /// The commands to send in one go.
+    /// The commands to send as one pipeline.
     pub fn commands(&self) -> Vec<Vec<Bytes>> {
         let set = |key: &str, value: u64, ttl: &Option<u64>, condition: &[&str]| {
             let mut arguments = command(&["SET", key, &value_text(value)]);
@@ -179,10 +179,10 @@ impl Intent {
             Intent::Set { key, value, ttl_ms } => vec![set(key, *value, ttl_ms, &[])],
             Intent::SetIfAbsent { key, value, ttl_ms } => vec![set(key, *value, ttl_ms, &["NX"])],
             Intent::Get { key } => vec![command(&["GET", key])],
-            Intent::ReadCounter { key } => vec![match Held::of(key) {
-                Held::Plain => command(&["GET", key]),
-                Held::Hash => command(&["HGET", key, "n"]),
-                Held::SortedSet => command(&["ZSCORE", key, "n"]),
+            Intent::ReadCounter { key } => vec![match KeyType::from_key(key) {
+                KeyType::Plain => command(&["GET", key]),
+                KeyType::Hash => command(&["HGET", key, "n"]),
+                KeyType::SortedSet => command(&["ZSCORE", key, "n"]),
             }],
             Intent::ReadAt { key, level, times } => {
                 let level = format!("CLIENT CONSISTENCY {}", level.name());
@@ -190,8 +190,8 @@ impl Intent {
                 let reads = std::iter::repeat_n(read, *times).flatten();
                 std::iter::once(command(&level.split(' ').collect::<Vec<_>>())).chain(reads).collect()
             }
-            Intent::ReadList { key } => vec![match Held::of(key) {
-                Held::Plain => command(&["GET", key]),
+            Intent::ReadList { key } => vec![match KeyType::from_key(key) {
+                KeyType::Plain => command(&["GET", key]),
                 _ => command(&["LRANGE", key, "0", "-1"]),
             }],
             Intent::GetSet { key, value } => vec![command(&["GETSET", key, &value_text(*value)])],
@@ -211,10 +211,10 @@ impl Intent {
                 vec![arguments]
             }
             Intent::Increment { key, token } => {
-                let increment = match Held::of(key) {
-                    Held::Plain => command(&["INCR", key]),
-                    Held::Hash => command(&["HINCRBY", key, "n", "1"]),
-                    Held::SortedSet => command(&["ZINCRBY", key, "1", "n"]),
+                let increment = match KeyType::from_key(key) {
+                    KeyType::Plain => command(&["INCR", key]),
+                    KeyType::Hash => command(&["HINCRBY", key, "n", "1"]),
+                    KeyType::SortedSet => command(&["ZINCRBY", key, "1", "n"]),
                 };
                 vec![with_token(token.as_ref(), increment)]
             }
@@ -223,31 +223,31 @@ impl Intent {
                 vec![command(&[name, key, &amount.unsigned_abs().to_string()])]
             }
             Intent::Append { key, element, token } => {
-                let name = if Held::of(key) == Held::Plain { "APPEND" } else { "RPUSH" };
+                let name = if KeyType::from_key(key) == KeyType::Plain { "APPEND" } else { "RPUSH" };
                 vec![with_token(token.as_ref(), command(&[name, key, element]))]
             }
             Intent::Push { key, element, token } => {
                 let element = element.to_string();
-                let push = match Held::of(key) {
-                    Held::Plain => command(&["RPUSH", key, &element]),
-                    Held::Hash => command(&["SADD", key, &element]),
-                    // Whoever comes later has a higher number.
-                    Held::SortedSet => command(&["ZADD", key, &element, &element]),
+                let push = match KeyType::from_key(key) {
+                    KeyType::Plain => command(&["RPUSH", key, &element]),
+                    KeyType::Hash => command(&["SADD", key, &element]),
+                    // Later elements have higher numbers, and so higher scores.
+                    KeyType::SortedSet => command(&["ZADD", key, &element, &element]),
                 };
                 vec![with_token(token.as_ref(), push)]
             }
             Intent::Pop { key, token } => {
-                let name = match Held::of(key) {
-                    Held::Plain => "LPOP",
-                    Held::Hash => "SPOP",
-                    Held::SortedSet => "ZPOPMIN",
+                let name = match KeyType::from_key(key) {
+                    KeyType::Plain => "LPOP",
+                    KeyType::Hash => "SPOP",
+                    KeyType::SortedSet => "ZPOPMIN",
                 };
                 vec![with_token(token.as_ref(), command(&[name, key]))]
             }
-            Intent::ReadQueue { key } => vec![match Held::of(key) {
-                Held::Plain => command(&["LRANGE", key, "0", "-1"]),
-                Held::Hash => command(&["SMEMBERS", key]),
-                Held::SortedSet => command(&["ZRANGE", key, "0", "-1"]),
+            Intent::ReadQueue { key } => vec![match KeyType::from_key(key) {
+                KeyType::Plain => command(&["LRANGE", key, "0", "-1"]),
+                KeyType::Hash => command(&["SMEMBERS", key]),
+                KeyType::SortedSet => command(&["ZRANGE", key, "0", "-1"]),
             }],
             Intent::PairWrite { tag, value, transaction } => {
                 let ((a, b), text) = (pair(tag), value_text(*value));
@@ -273,12 +273,12 @@ impl Intent {
                     false => vec![command(&["MGET", &a, &b])],
                 }
             }
-            Intent::CompareAndSet { key, step: Step::Watch, .. } if !is_by_script(key) => {
+            Intent::CompareAndSet { key, step: Step::Watch, .. } if !uses_script(key) => {
                 vec![command(&["WATCH", key])]
             }
             Intent::CompareAndSet { key, step: Step::Watch, .. } => vec![command(&["GET", key])],
             Intent::CompareAndSet { key, step: Step::Read, .. } => vec![command(&["GET", key])],
-            Intent::CompareAndSet { key, value, step: Step::Write { expected } } if is_by_script(key) => {
+            Intent::CompareAndSet { key, value, step: Step::Write { expected } } if uses_script(key) => {
                 let mut arguments = command(&["EVAL", SWAP, "1", key, &value_text(*value)]);
                 arguments.extend(expected.map(|expected| Bytes::from(value_text(expected))));
                 vec![arguments]
@@ -290,7 +290,7 @@ impl Intent {
         }
     }
 
-    /// The name under which it is counted.
+    /// The name of its coverage counter.
     pub fn name(&self) -> &'static str {
         match self {
             Intent::Set { .. } => "operation.set",
@@ -321,7 +321,7 @@ impl Intent {
         }
     }
 
-    /// The value that it alone writes, whole or not at all.
+    /// The unique value that it writes atomically.
     fn value(&self) -> Option<u64> {
         match self {
             Intent::Set { value, .. }
@@ -334,7 +334,7 @@ impl Intent {
         }
     }
 
-    /// The token under which it may be sent again.
+    /// Its idempotency token.
     pub fn token(&self) -> Option<&String> {
         match self {
             Intent::Increment { token, .. }
@@ -345,8 +345,8 @@ impl Intent {
         }
     }
 
-    /// The key that it writes to under a token.
-    pub fn key_of_token(&self) -> Option<&String> {
+    /// The key that it writes, if it has a token.
+    pub fn token_key(&self) -> Option<&String> {
         match self {
             Intent::Increment { key, token: Some(_) }
             | Intent::Append { key, token: Some(_), .. }
@@ -356,7 +356,7 @@ impl Intent {
         }
     }
 
-    /// Is it a read and nothing else?
+    /// Whether it only reads.
     pub fn is_read(&self) -> bool {
         matches!(
             self,
@@ -370,10 +370,10 @@ impl Intent {
         )
     }
 
-    /// Writes down what a session did with a counter.
+    /// Records a counter operation in the session history.
     ///
     /// # Errors
-    /// A reply is no number.
+    /// Fails if a reply is not a number.
     pub fn record_session(
         &self,
         session: u64,
@@ -394,13 +394,13 @@ impl Intent {
             return Ok(());
         }
         for reply in replies.iter().filter(|reply| !matches!(reply, Value::Error(_))) {
-            let value = if level.is_none() { counted(reply)? } else { counter_value(reply)? };
+            let value = if level.is_none() { incremented_value(reply)? } else { counter_value(reply)? };
             steps.push(step(Some(value)));
         }
         Ok(())
     }
 
-    /// How the whole ended, by the last reply: in a transaction that of `EXEC`.
+    /// The outcome of the whole operation, normally that of its last reply (`EXEC` in a transaction).
     pub fn outcome(&self, replies: &[Value], expected: usize) -> Outcome {
         match self {
             Intent::Pipeline { .. } => outcome_of(replies.first()),
@@ -409,10 +409,11 @@ impl Intent {
         }
     }
 
-    /// Writes down what the client saw. `expiry_tolerance_ms`: how early a key may expire, if that is bounded.
+    /// Records the operation and its result. `expiry_tolerance_ms` is how early a key may expire, if that is
+    /// bounded.
     ///
     /// # Errors
-    /// The answer is nothing that was ever written, or not of the kind that the command gives.
+    /// Fails if the reply has the wrong type or holds a value that was never written.
     pub fn record(
         &self,
         interval: Interval,
@@ -421,15 +422,15 @@ impl Intent {
         expiry_tolerance_ms: Option<u64>,
         history: &mut History,
     ) -> Result<(), Violation> {
-        let sure = outcome == Outcome::Done;
+        let is_done = outcome == Outcome::Done;
         if outcome == Outcome::Refused && !matches!(self, Intent::Append { .. }) {
             history.refused.extend(self.value().map(|value| Bytes::from(value_text(value))));
             return Ok(());
         }
-        if !sure && self.is_read() {
+        if !is_done && self.is_read() {
             return Ok(());
         }
-        let interval = if sure { interval } else { Interval::open(interval.invoked) };
+        let interval = if is_done { interval } else { Interval::open(interval.invoked) };
         let reply = replies.last().unwrap_or(&Value::Null);
         let lives_until = |ttl_ms: u64| match expiry_tolerance_ms {
             Some(early_ms) => {
@@ -437,19 +438,19 @@ impl Intent {
             }
             None => 0,
         };
-        let answer = |sure: bool, truth: &dyn Fn() -> Result<bool, Violation>| {
-            if sure { truth().map(Some) } else { Ok(None) }
+        let answer = |is_done: bool, parse: &dyn Fn() -> Result<bool, Violation>| {
+            if is_done { parse().map(Some) } else { Ok(None) }
         };
         let mut register = |key: &String, operation| {
             history.registers.entry(key.clone()).or_default().push((interval, operation))
         };
         match self {
             Intent::Set { key, value, ttl_ms } => {
-                expect(reply, !sure || *reply == Value::OK)?;
+                expect(reply, !is_done || *reply == Value::OK)?;
                 register(key, Operation::Write { value: *value, lives_until: ttl_ms.map(lives_until) });
             }
             Intent::SetIfAbsent { key, value, ttl_ms } => {
-                let set = answer(sure, &|| match reply {
+                let set = answer(is_done, &|| match reply {
                     Value::Null => Ok(false),
                     reply => expect(reply, *reply == Value::OK).map(|()| true),
                 })?;
@@ -460,21 +461,21 @@ impl Intent {
             }
             Intent::Get { key } => register(key, Operation::Read { value: optional_value(reply)? }),
             Intent::GetSet { key, value } => {
-                let old = if sure { Some(optional_value(reply)?) } else { None };
+                let old = if is_done { Some(optional_value(reply)?) } else { None };
                 register(key, Operation::Swap { value: *value, old });
             }
             Intent::Delete { key } => {
-                register(key, Operation::Delete { found: answer(sure, &|| flag(reply))? });
+                register(key, Operation::Delete { found: answer(is_done, &|| flag(reply))? });
             }
             Intent::Expire { key, ttl_ms } => {
-                let found = answer(sure, &|| flag(reply))?;
+                let found = answer(is_done, &|| flag(reply))?;
                 register(key, Operation::Expire { lives_until: lives_until(*ttl_ms), found });
             }
             Intent::Persist { key } => {
-                register(key, Operation::Persist { found: answer(sure, &|| flag(reply))? });
+                register(key, Operation::Persist { found: answer(is_done, &|| flag(reply))? });
             }
             Intent::MSet { pairs } => {
-                expect(reply, !sure || *reply == Value::OK)?;
+                expect(reply, !is_done || *reply == Value::OK)?;
                 for (key, value) in pairs {
                     register(key, Operation::Write { value: *value, lives_until: None });
                 }
@@ -486,19 +487,21 @@ impl Intent {
             }
             Intent::Increment { key, .. } => {
                 let counter = history.counters.entry(key.clone()).or_default();
-                match sure {
-                    true => counter.increments.push((interval, counted(reply)?)),
+                match is_done {
+                    true => counter.increments.push((interval, incremented_value(reply)?)),
                     false => counter.unknown.push(interval.invoked),
                 }
             }
-            Intent::Change { .. } if sure => {
-                // It is not below zero.
+            Intent::Change { .. } if is_done => {
+                // Checks that the counter is not negative.
                 integer(reply)?;
             }
             Intent::Change { .. } => {}
             Intent::Append { key, element, .. } => {
                 let outcome = match outcome {
-                    Outcome::Done if Held::of(key) == Held::Plain => list::Outcome::Done(integer(reply)?),
+                    Outcome::Done if KeyType::from_key(key) == KeyType::Plain => {
+                        list::Outcome::Done(integer(reply)?)
+                    }
                     Outcome::Done => list::Outcome::Counted(integer(reply)?),
                     Outcome::Refused => list::Outcome::Refused,
                     Outcome::Unknown => list::Outcome::Unknown,
@@ -517,18 +520,18 @@ impl Intent {
                 list.reads.push((interval, list_text(reply)?));
             }
             Intent::Push { key, element, .. } => {
-                if sure {
+                if is_done {
                     integer(reply)?;
                 }
                 let queue = history.queues.entry(key.clone()).or_default();
-                queue.is_ordered = Held::of(key) != Held::Hash;
+                queue.is_ordered = KeyType::from_key(key) != KeyType::Hash;
                 queue.pushes.push((interval, *element));
             }
             Intent::Pop { key, .. } => {
-                let element = if sure { popped(reply)? } else { None };
+                let element = if is_done { popped(reply)? } else { None };
                 history.queues.entry(key.clone()).or_default().pops.push((interval, element));
             }
-            // See `Intent::record_last`.
+            // See `Intent::record_final`.
             Intent::ReadQueue { .. } => {}
             Intent::PairWrite { tag, value, .. } => {
                 register(tag, Operation::Write { value: *value, lives_until: None });
@@ -544,7 +547,7 @@ impl Intent {
                 register(tag, Operation::Read { value: a });
             }
             Intent::CompareAndSet { key, value, step: Step::Write { expected } } => {
-                if !matches!(reply, Value::NullArray | Value::Null) || !sure {
+                if !matches!(reply, Value::NullArray | Value::Null) || !is_done {
                     register(key, Operation::CompareAndSet { expected: *expected, value: *value });
                 }
             }
@@ -555,7 +558,7 @@ impl Intent {
                     && outcome_of(Some(read)) == Outcome::Done
                 {
                     let seen = optional_value(read)?;
-                    if sure && seen != Some(*value) {
+                    if is_done && seen != Some(*value) {
                         let text =
                             format!("{key}: a read sent right after the write of {value} saw {seen:?}");
                         return Err(Violation::new("read your writes", text));
@@ -566,11 +569,11 @@ impl Intent {
         Ok(())
     }
 
-    /// The last look at a key: writes down what it ended with.
+    /// Records the final value of a key.
     ///
     /// # Errors
-    /// As [`Intent::record`].
-    pub fn record_last(&self, reply: &Value, history: &mut History) -> Result<(), Violation> {
+    /// See [`Intent::record`].
+    pub fn record_final(&self, reply: &Value, history: &mut History) -> Result<(), Violation> {
         match self {
             Intent::ReadCounter { key } => {
                 history.counters.entry(key.clone()).or_default().last = Some(counter_value(reply)?);
@@ -589,11 +592,11 @@ impl Intent {
     }
 }
 
-fn expect(reply: &Value, holds: bool) -> Result<(), Violation> {
-    if holds { Ok(()) } else { Err(Violation::new("reply", format!("unexpected answer {reply:?}"))) }
+fn expect(reply: &Value, condition: bool) -> Result<(), Violation> {
+    if condition { Ok(()) } else { Err(Violation::new("reply", format!("unexpected answer {reply:?}"))) }
 }
 
-/// The value of a register as `GET` and its kin answer it.
+/// Parses a register's value from the reply to `GET` or a similar command.
 pub fn optional_value(reply: &Value) -> Result<Option<u64>, Violation> {
     match reply {
         Value::Null => Ok(None),
@@ -602,15 +605,15 @@ pub fn optional_value(reply: &Value) -> Result<Option<u64>, Violation> {
     }
 }
 
-/// What an increment answers: the score of a member as a string.
-fn counted(reply: &Value) -> Result<u64, Violation> {
+/// Parses the reply to an increment. `ZINCRBY` returns the score as a string.
+fn incremented_value(reply: &Value) -> Result<u64, Violation> {
     match reply {
         Value::Bulk(_) => counter_value(reply),
         _ => integer(reply),
     }
 }
 
-/// The element that a pop took out, if there was one. That of a sorted set comes with its score.
+/// The popped element, if any. `ZPOPMIN` also returns its score.
 fn popped(reply: &Value) -> Result<Option<u64>, Violation> {
     match reply {
         Value::Null => Ok(None),
@@ -619,7 +622,7 @@ fn popped(reply: &Value) -> Result<Option<u64>, Violation> {
     }
 }
 
-/// A list as a string: its elements one after another.
+/// Concatenates a list's elements.
 fn list_text(reply: &Value) -> Result<String, Violation> {
     match reply {
         Value::Array(elements) => elements.iter().map(text).collect(),

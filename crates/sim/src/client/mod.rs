@@ -1,8 +1,9 @@
-//! A client: one operation at a time (a pipeline or a transaction counts as one), over one connection to any node.
+//! A simulated client. It runs one operation at a time (a pipeline or transaction counts as one) over one
+//! connection to any node.
 //!
-//! It speaks RESP bytes, knows nothing of the cluster, and writes into the [`History`] what it saw. An operation with a
-//! token whose outcome it does not know it sends again, to any node, until it knows; now and then it sends one again
-//! that it does know, and the answer must be the same.
+//! It speaks RESP, knows nothing of the cluster, and records what it observes in the [`History`]. An
+//! operation with an idempotency token and an unknown outcome is retried, at any node, until the outcome is
+//! known. Occasionally a completed operation is repeated too, and must get the same reply.
 
 pub mod intent;
 pub mod workload;
@@ -15,99 +16,100 @@ use intent::{Intent, Outcome, Step, encode_request};
 use crate::checks::{History, Interval};
 use crate::clock::{MINUTE, SECOND, TrueTime};
 use crate::counters::Counters;
-use crate::node::front::Memory;
+use crate::node::front::SessionState;
 use crate::oracle::Violation;
 use crate::random::Random;
 
-/// After this long without a definite answer to a token, the client leaves it at unknown.
-const TOKEN_PATIENCE: TrueTime = 20 * SECOND;
+/// How long an operation with a token is retried before it is left as unknown.
+const TOKEN_RETRY_TIMEOUT: TrueTime = 20 * SECOND;
 
-/// A token may be forgotten after this long (`tokens.retention`, less what clocks may be off): to send it again would be another operation.
-const TOKEN_LASTS: TrueTime = 9 * MINUTE;
+/// The age at which a token may be forgotten (`tokens.retention` minus clock error). A later retry would be a
+/// new operation.
+const TOKEN_LIFETIME: TrueTime = 9 * MINUTE;
 
 /// An open connection to a node.
 #[derive(Debug)]
 pub struct Connection {
     /// Unique in the simulation.
     pub id: u64,
-    /// The node.
+    /// The node's index.
     pub node: usize,
     decoder: ValueDecoder,
     buffer: BytesMut,
 }
 
 impl Connection {
-    /// A fresh connection.
     pub fn new(id: u64, node: usize) -> Connection {
         Connection { id, node, decoder: ValueDecoder::new(Limits::default()), buffer: BytesMut::new() }
     }
 }
 
-/// What a client is about.
+/// The operation in progress.
 #[derive(Debug)]
-struct Running {
+struct Operation {
     intent: Intent,
-    /// Only this node will do (for probes).
+    /// The node that it must be sent to, for probes.
     node: Option<usize>,
-    /// The very last look at this key.
-    last: bool,
-    /// Try again until it is done, whatever the outcome (reads and probes).
-    insist: bool,
+    /// Whether this is the final read of the key.
+    is_final: bool,
+    /// Retry until done, whatever the outcome (for reads and probes).
+    retry_until_done: bool,
     first_invoked: TrueTime,
     /// An earlier attempt may have taken effect.
     maybe_done: bool,
-    /// It was done before with this answer, which must not change.
-    answered: Option<Value>,
-    expected: usize,
+    /// The reply of an earlier completed attempt, which a repeat must match.
+    first_reply: Option<Value>,
+    expected_replies: usize,
     replies: Vec<Value>,
-    /// It was sent and is not yet answered.
+    /// Sent and not yet answered.
     in_flight: bool,
 }
 
-/// What a client does next.
+/// A client's next action.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Next {
-    /// It waits.
+    /// Wait for more input.
     Wait,
-    /// It sends these bytes on its connection and waits for the answer.
+    /// Send these bytes and wait for the reply.
     Send(Bytes),
-    /// It sends its operation again, on a new connection.
+    /// Resend the operation on a new connection.
     Reconnect,
-    /// It is ready for another operation.
+    /// Start another operation.
     Ready,
 }
 
-/// What a client shares with the others.
+/// State shared by all clients.
 #[derive(Debug)]
 pub struct Shared<'a> {
-    /// Now.
+    /// The current time.
     pub at: TrueTime,
     /// How early a key may expire, if that is bounded.
     pub expiry_tolerance_ms: Option<u64>,
-    /// Sessions are judged.
+    /// Whether session guarantees are checked.
     pub sessions: bool,
-    /// What was seen.
+    /// The recorded operations.
     pub history: &'a mut History,
-    /// What was exercised.
+    /// Coverage counters.
     pub counters: &'a mut Counters,
 }
 
-/// A client.
+/// A simulated client.
 #[derive(Debug)]
 pub struct Client {
-    /// Its chance.
+    /// Its random number generator.
     pub random: Random,
-    /// Its connection.
+    /// Its connection, if open.
     pub connection: Option<Connection>,
-    /// Counts what it sends, so that a timeout knows whether it still matters.
+    /// Numbers the attempts, so that stale timeouts can be ignored.
     pub attempt: u64,
-    /// Its session goes on while it takes along what it has seen.
+    /// The session id. A session lasts as long as the client carries its position along.
     pub session: u64,
-    /// What that is, as of the last answer.
-    pub memory: Option<Memory>,
-    /// The node whose replica has shown it all that it has seen, and the origin of that replica, if it never takes a token along.
-    pub stays_at: Option<(NodeId, u64)>,
-    running: Option<Running>,
+    /// The session's position as of the last reply.
+    pub memory: Option<SessionState>,
+    /// For a client that never carries a session token: the node whose replica served all its requests, and
+    /// that replica's id.
+    pub pinned_to: Option<(NodeId, u64)>,
+    running: Option<Operation>,
 }
 
 impl Client {
@@ -119,29 +121,29 @@ impl Client {
             attempt: 0,
             session: 0,
             memory: None,
-            stays_at: None,
+            pinned_to: None,
             running: None,
         }
     }
 
-    /// Has it nothing under way?
+    /// Whether no operation is in progress.
     pub fn is_idle(&self) -> bool {
         self.running.is_none()
     }
 
-    /// The node that its operation insists on.
-    pub fn wanted_node(&self) -> Option<usize> {
+    /// The node that the current operation must be sent to.
+    pub fn required_node(&self) -> Option<usize> {
         self.running.as_ref().and_then(|running| running.node)
     }
 
-    /// Takes up an operation. `insist`: it is sent again until it is done, at `node` if that is given; `last`: nothing is
-    /// written any more.
+    /// Starts an operation, at `node` if given. With `retry_until_done` it is retried until done. `last`
+    /// means that no writes follow.
     pub fn begin(
         &mut self,
         intent: Intent,
         node: Option<usize>,
-        insist: bool,
-        last: bool,
+        retry_until_done: bool,
+        is_final: bool,
         shared: &mut Shared,
     ) {
         shared.counters.add(intent.name());
@@ -149,41 +151,41 @@ impl Client {
             shared.counters.add("operation.idempotent");
         }
         let first_invoked = shared.at;
-        self.running = Some(Running {
+        self.running = Some(Operation {
             intent,
             node,
-            last,
-            insist,
+            is_final,
+            retry_until_done,
             first_invoked,
             maybe_done: false,
-            answered: None,
-            expected: 0,
+            first_reply: None,
+            expected_replies: 0,
             replies: Vec::new(),
             in_flight: false,
         });
     }
 
-    /// What was to be sent again, and whose token may be forgotten by now, is left as it is. Says whether there was such a thing.
+    /// Abandons a pending retry whose token may have been forgotten. Returns true if there was one.
     ///
     /// # Errors
-    /// As [`Client::on_bytes`].
-    pub fn leave_too_old(&mut self, shared: &mut Shared) -> Result<bool, Violation> {
-        let too_old = |running: &mut Running| {
-            let was_sent = running.maybe_done || running.answered.is_some();
-            was_sent && running.intent.token().is_some() && shared.at > running.first_invoked + TOKEN_LASTS
+    /// See [`Client::on_bytes`].
+    pub fn abandon_expired_retry(&mut self, shared: &mut Shared) -> Result<bool, Violation> {
+        let too_old = |running: &mut Operation| {
+            let was_sent = running.maybe_done || running.first_reply.is_some();
+            was_sent && running.intent.token().is_some() && shared.at > running.first_invoked + TOKEN_LIFETIME
         };
         let Some(running) = self.running.take_if(too_old) else { return Ok(false) };
-        if running.answered.is_none() {
+        if running.first_reply.is_none() {
             self.record(&running, Outcome::Unknown, shared)?;
         }
         Ok(true)
     }
 
-    /// The bytes of the operation under way, to be sent on a connection that is open.
+    /// Starts an attempt of the current operation and returns the bytes to send.
     pub fn attempt(&mut self) -> Option<Bytes> {
         let running = self.running.as_mut()?;
         let commands = running.intent.commands();
-        running.expected = commands.len();
+        running.expected_replies = commands.len();
         running.replies.clear();
         running.in_flight = true;
         self.attempt += 1;
@@ -194,15 +196,15 @@ impl Client {
         Some(bytes.freeze())
     }
 
-    /// What it is doing, for the story.
+    /// Describes the current operation for the trace.
     pub fn describe(&self) -> String {
         self.running.as_ref().map_or_else(String::new, |running| format!("{:?}", running.intent))
     }
 
-    /// Bytes came from the node.
+    /// Handles bytes from the node.
     ///
     /// # Errors
-    /// The answer breaks a promise, or is no RESP.
+    /// Fails if a reply violates a guarantee or is not valid RESP.
     pub fn on_bytes(&mut self, bytes: &[u8], shared: &mut Shared) -> Result<Next, Violation> {
         let Some(connection) = &mut self.connection else { return Ok(Next::Wait) };
         connection.buffer.extend_from_slice(bytes);
@@ -214,16 +216,16 @@ impl Client {
                 return Err(Violation::new("replies", format!("an answer that nobody asked for: {value:?}")));
             };
             running.replies.push(value);
-            if running.replies.len() == running.expected {
+            if running.replies.len() == running.expected_replies {
                 return self.on_answered(shared);
             }
         }
     }
 
-    /// The connection broke, or the client did not want to wait any longer: what was not answered is unknown.
+    /// Handles a broken connection or a client timeout. Unanswered commands have an unknown outcome.
     ///
     /// # Errors
-    /// As [`Client::on_bytes`].
+    /// See [`Client::on_bytes`].
     pub fn on_connection_lost(&mut self, shared: &mut Shared) -> Result<Next, Violation> {
         self.connection = None;
         if !self.running.as_ref().is_some_and(|running| running.in_flight) {
@@ -232,13 +234,13 @@ impl Client {
         self.on_answered(shared)
     }
 
-    /// All replies are there that will ever be.
+    /// Completes an attempt once no more replies can arrive.
     fn on_answered(&mut self, shared: &mut Shared) -> Result<Next, Violation> {
         let Some(mut running) = self.running.take() else { return Ok(Next::Ready) };
-        // From here on no timeout of this attempt counts.
+        // Invalidates this attempt's timeout.
         self.attempt += 1;
         running.in_flight = false;
-        let outcome = running.intent.outcome(&running.replies, running.expected);
+        let outcome = running.intent.outcome(&running.replies, running.expected_replies);
         shared.counters.add(match outcome {
             Outcome::Done => "client.done",
             Outcome::Refused => "client.refused",
@@ -258,15 +260,15 @@ impl Client {
         {
             return Err(Violation::new("reads", format!("{:?} was refused: {text}", running.intent)));
         }
-        if running.answered.is_some() {
+        if running.first_reply.is_some() {
             return Ok(self.on_repeated(running, outcome, shared));
         }
         if let Intent::CompareAndSet { step: Step::Watch | Step::Read, .. } = running.intent {
-            return self.on_compared(running, outcome, shared);
+            return self.advance_compare_and_set(running, outcome, shared);
         }
-        if outcome != Outcome::Done && self.shall_retry(&running, outcome, shared) {
-            if running.insist && !running.intent.is_read() && outcome == Outcome::Unknown {
-                // A probe without a token: each attempt that may have run stands for itself.
+        if outcome != Outcome::Done && self.should_retry(&running, outcome, shared) {
+            if running.retry_until_done && !running.intent.is_read() && outcome == Outcome::Unknown {
+                // A probe has no token, so each attempt that may have run is a separate operation.
                 self.record(&running, outcome, shared)?;
                 running.first_invoked = shared.at;
             }
@@ -276,12 +278,12 @@ impl Client {
             return Ok(Next::Reconnect);
         }
         let outcome = match outcome {
-            Outcome::Refused if running.maybe_done && !running.insist => Outcome::Unknown,
+            Outcome::Refused if running.maybe_done && !running.retry_until_done => Outcome::Unknown,
             outcome => outcome,
         };
         self.record(&running, outcome, shared)?;
         if outcome == Outcome::Done && running.intent.token().is_some() && self.random.chance(200) {
-            running.answered = running.replies.last().cloned();
+            running.first_reply = running.replies.last().cloned();
             self.running = Some(running);
             shared.counters.add("client.repeated");
             return Ok(Next::Reconnect);
@@ -289,54 +291,56 @@ impl Client {
         Ok(Next::Ready)
     }
 
-    fn record(&self, running: &Running, outcome: Outcome, shared: &mut Shared) -> Result<(), Violation> {
+    fn record(&self, running: &Operation, outcome: Outcome, shared: &mut Shared) -> Result<(), Violation> {
         let interval = Interval::new(running.first_invoked, shared.at);
-        let Running { intent, replies, .. } = running;
+        let Operation { intent, replies, .. } = running;
         intent.record(interval, outcome, replies, shared.expiry_tolerance_ms, shared.history)?;
         if shared.sessions {
             intent.record_session(self.session, interval, outcome, replies, shared.history)?;
         }
         match replies.last() {
-            Some(reply) if running.last && outcome == Outcome::Done => {
-                intent.record_last(reply, shared.history)
+            Some(reply) if running.is_final && outcome == Outcome::Done => {
+                intent.record_final(reply, shared.history)
             }
             _ => Ok(()),
         }
     }
 
-    fn shall_retry(&self, running: &Running, outcome: Outcome, shared: &Shared) -> bool {
-        let patient = shared.at < running.first_invoked + TOKEN_PATIENCE;
+    fn should_retry(&self, running: &Operation, outcome: Outcome, shared: &Shared) -> bool {
+        let within_timeout = shared.at < running.first_invoked + TOKEN_RETRY_TIMEOUT;
         let uncertain = outcome == Outcome::Unknown || running.maybe_done;
-        // Tokens have no meaning there: to ask again is of no use.
+        // The keyspace does not support tokens, so a retry is useless.
         let is_misuse =
             matches!(running.replies.last(), Some(Value::Error(text)) if text.starts_with("ERR "));
-        running.insist || (running.intent.token().is_some() && uncertain && patient && !is_misuse)
+        running.retry_until_done
+            || (running.intent.token().is_some() && uncertain && within_timeout && !is_misuse)
     }
 
-    /// An operation that had been done was sent again under its token.
-    fn on_repeated(&mut self, running: Running, outcome: Outcome, shared: &mut Shared) -> Next {
-        if outcome == Outcome::Done && running.answered.as_ref() != running.replies.last() {
-            let (first, second) = (&running.answered, running.replies.last());
+    /// Checks the reply to a completed operation that was repeated with its token.
+    fn on_repeated(&mut self, running: Operation, outcome: Outcome, shared: &mut Shared) -> Next {
+        if outcome == Outcome::Done && running.first_reply.as_ref() != running.replies.last() {
+            let (first, second) = (&running.first_reply, running.replies.last());
             let text = format!(
                 "{:?} was answered with {first:?}, and when sent again with {second:?}",
                 running.intent
             );
-            let key = running.intent.key_of_token().cloned().unwrap_or_default();
-            shared.history.repeated_otherwise.insert(key, text);
+            let key = running.intent.token_key().cloned().unwrap_or_default();
+            shared.history.idempotence_violations.insert(key, text);
         }
         Next::Ready
     }
 
-    /// A step before the last of a compare-and-set was answered: now the next, on the same connection.
-    fn on_compared(
+    /// Advances a compare-and-set to its next step, on the same connection.
+    fn advance_compare_and_set(
         &mut self,
-        running: Running,
+        running: Operation,
         outcome: Outcome,
         shared: &mut Shared,
     ) -> Result<Next, Violation> {
         let Intent::CompareAndSet { key, value, step } = running.intent else { return Ok(Next::Ready) };
         if outcome != Outcome::Done || self.connection.is_none() {
-            // The connection may be watching the key: no other transaction must depend on that.
+            // Drop the connection: it may still be watching the key, which must not affect a later
+            // transaction.
             self.connection = None;
             return Ok(Next::Ready);
         }
@@ -344,7 +348,7 @@ impl Client {
             (Step::Read, Some(reply)) => Step::Write { expected: intent::optional_value(reply)? },
             _ => Step::Read,
         };
-        self.running = Some(Running {
+        self.running = Some(Operation {
             intent: Intent::CompareAndSet { key, value, step },
             first_invoked: shared.at,
             replies: Vec::new(),

@@ -1,5 +1,5 @@
-//! What the clients of one simulation want, drawn at random: few keys at a time, so that clients collide, and new keys
-//! every few seconds, so that histories stay short and old keys have to survive what comes after.
+//! Random client workloads. Only a few keys are in use at a time, so that clients conflict. The keys change
+//! every few seconds, so that histories stay short and old keys must survive later faults.
 
 use consort_replication::model::consistency::Consistency;
 use serde::{Deserialize, Serialize};
@@ -9,11 +9,11 @@ use crate::clock::{SECOND, TrueTime};
 use crate::random::Random;
 use crate::scenario::milliseconds;
 
-/// How the clients of one simulation behave.
+/// The parameters of a simulation's clients.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Workload {
-    /// Keys of each kind at a time.
+    /// The number of keys of each kind in use at a time.
     pub keys: u64,
     /// How long a set of keys is used.
     #[serde(with = "milliseconds")]
@@ -21,21 +21,21 @@ pub struct Workload {
     /// The longest pause between two operations of a client.
     #[serde(with = "milliseconds")]
     pub think: TrueTime,
-    /// How often each kind of operation is drawn: registers, expiring registers, counters, lists, pairs, several keys,
-    /// compare-and-set, pipelines.
+    /// The relative frequency of each kind of operation: registers, expiring registers, counters, lists,
+    /// pairs, multi-key, compare-and-set, pipelines.
     pub weights: [u32; 8],
     /// Writes that carry a token, per mille.
     pub token_per_mille: u32,
-    /// So many operations, per mille, put something into a queue or take it out. Nothing is drawn for it where that is 0.
+    /// Queue operations, per mille. At 0 no random number is consumed for them.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub queue_per_mille: u32,
-    /// Keys expire after so many times the usual fractions of a second.
+    /// A multiplier for the default TTLs.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub ttl_factor: u64,
-    /// Nothing but counters that must not fall below zero.
+    /// Use only bounded counters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub bounded: bool,
-    /// Nothing but counters, read at these levels.
+    /// If not empty, use only counters and read them at these levels.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub levels: Vec<Consistency>,
 }
@@ -53,7 +53,7 @@ fn is_zero(number: &u32) -> bool {
 }
 
 impl Workload {
-    /// A workload as some seed has it.
+    /// Generates a random workload.
     pub fn draw(random: &mut Random) -> Workload {
         let mut weights = [20, 14, 14, 14, 10, 10, 8, 6];
         for weight in &mut weights {
@@ -72,7 +72,7 @@ impl Workload {
         }
     }
 
-    /// The next thing that `client` wants. `unique` is a number that is given once.
+    /// Generates the next operation of `client`. `unique` must never repeat.
     pub fn next(&self, client: usize, at: TrueTime, unique: u64, random: &mut Random) -> Intent {
         if self.bounded {
             return self.bounded(random);

@@ -1,8 +1,8 @@
-//! A node's client side, as simple as it can be: RESP bytes to [`Request`]s by way of the production decoder and the
-//! production routing, replies gathered and given out in the order of the commands.
+//! A minimal client frontend for a simulated node. It turns RESP bytes into [`Request`]s with the production
+//! decoder and routing, and returns replies in command order.
 //!
-//! A command that was scattered over partitions is one command to the client: if it is a write and a part of it may have
-//! happened while another did not, the outcome is unknown, never refused.
+//! A command scattered over partitions is one command to the client. If it is a write and only some parts may
+//! have happened, its outcome is unknown, never refused.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -10,24 +10,24 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use consort_core::{NodeId, Now, PartitionId, Time, Watch};
 use consort_data::route::Gather;
-use consort_data::{Command, Home, Homes, Route};
+use consort_data::{Command, KeyLocation, KeyLocator, Route};
 use consort_raft::group::Acknowledgement;
-use consort_replication::model::consistency::{Consistency, Seen};
+use consort_replication::model::consistency::{Consistency, SessionPosition};
 use consort_replication::model::request::{Call, RequestId};
 use consort_replication::{Placement, Reply, Request};
 use consort_resp::{Limits, Protocol, RequestDecoder, Value};
 
 use crate::oracle::Violation;
 
-/// How long a client gets until it must have an answer.
+/// The deadline given to each request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A reply that is overdue by this much is one that will never come.
+/// A reply this far past its deadline counts as missing.
 const OVERDUE: Duration = Duration::from_secs(2);
 
 /// All connections of one process.
 #[derive(Debug, Default)]
-pub struct Front {
+pub struct Frontend {
     connections: BTreeMap<u64, Connection>,
     pending: BTreeMap<RequestId, Pending>,
     next_request: u64,
@@ -37,41 +37,43 @@ pub struct Front {
 struct Connection {
     decoder: RequestDecoder,
     buffer: BytesMut,
-    /// The number of the first of `slots`, counted since the connection began.
+    /// The sequence number of the first of `slots` on this connection.
     first: u64,
     slots: VecDeque<Slot>,
     transaction: Option<Vec<(&'static Command, Vec<Bytes>)>>,
     watches: Vec<Watch>,
-    /// A read that any replica may answer is under way: nothing more is taken until it is answered.
-    alone: bool,
-    /// What its session has seen matters.
-    tells: bool,
-    /// It says no level and never asks for its token, so it is not told what a replica at this node shows it.
+    /// An unordered read is in flight, so no further commands are read until it is answered.
+    exclusive: bool,
+    /// Whether the session position is tracked.
+    tracks_position: bool,
+    /// Set if the client never sets a level or requests its token. Replies from a replica on this node then
+    /// carry no position.
     plain_at: Option<NodeId>,
     /// `CLIENT CONSISTENCY`.
     consistency: Option<Consistency>,
-    /// All that is under way are reads that any replica may answer.
-    relaxed: bool,
-    /// A command that waits until what is under way is answered.
+    /// Whether all requests in flight are weak reads.
+    weak_reads: bool,
+    /// A command that waits until the requests in flight are answered.
     held: Option<(Slot, Vec<Part>)>,
-    memory: Memory,
-    /// How many partitions there were for what is under way: with more of them nothing more is taken until it is answered.
-    layout: u32,
+    session: SessionState,
+    /// The partition count of the requests in flight. If it grows, no commands are read until they are
+    /// answered.
+    partition_count: u32,
 }
 
-/// What a session has seen: what goes with its token.
+/// A session's positions: the contents of its token.
 #[derive(Clone, Debug, Default)]
-pub struct Memory {
-    /// There were so many partitions.
-    pub layout: u32,
-    seen: BTreeMap<PartitionId, Seen>,
-    /// Used without being told what was seen.
-    used: BTreeSet<PartitionId>,
-    /// Asked for all there is, which is told with the answer.
-    telling: BTreeSet<PartitionId>,
+pub struct SessionState {
+    /// The partition count when it was captured.
+    pub partition_count: u32,
+    positions: BTreeMap<PartitionId, SessionPosition>,
+    /// Partitions accessed without getting a position back.
+    untracked: BTreeSet<PartitionId>,
+    /// Partitions with a request in flight whose reply will bring the position up to date.
+    awaiting_position: BTreeSet<PartitionId>,
 }
 
-/// A command that was read and is not yet answered.
+/// A command that has been read but not yet answered.
 #[derive(Debug)]
 struct Slot {
     answer: Option<Value>,
@@ -90,16 +92,16 @@ struct Pending {
     deadline: Time,
 }
 
-/// What came of some bytes or replies.
+/// The output of handling client bytes or shard replies.
 #[derive(Debug, Default)]
-pub struct Produced {
-    /// For the shard.
+pub struct Effects {
+    /// Requests for the shard.
     pub requests: Vec<Request>,
-    /// For the clients.
+    /// Reply bytes, by connection.
     pub answers: Vec<(u64, Bytes)>,
 }
 
-/// One part of a command on its way to the shard.
+/// The part of a command that goes to one partition.
 #[derive(Debug)]
 struct Part {
     partition: PartitionId,
@@ -107,16 +109,16 @@ struct Part {
 }
 
 impl Part {
-    fn wish(&mut self, consistency: Option<Consistency>, seen: Option<&Seen>) {
-        self.after(seen);
+    fn set_consistency(&mut self, consistency: Option<Consistency>, position: Option<&SessionPosition>) {
+        self.require_position(position);
         let call = self.take_call();
-        self.call = Call::At { consistency, call: Box::new(call) };
+        self.call = Call::WithConsistency { consistency, call: Box::new(call) };
     }
 
-    fn after(&mut self, seen: Option<&Seen>) {
-        if let Some(seen) = seen {
+    fn require_position(&mut self, position: Option<&SessionPosition>) {
+        if let Some(position) = position {
             let call = self.take_call();
-            self.call = Call::After { seen: seen.clone(), call: Box::new(call) };
+            self.call = Call::After { position: position.clone(), call: Box::new(call) };
         }
     }
 
@@ -125,16 +127,17 @@ impl Part {
     }
 }
 
-impl Memory {
-    /// Was it told anything? What it was shown otherwise is where it was.
-    pub fn is_told(&self) -> bool {
-        !self.seen.is_empty()
+impl SessionState {
+    /// Whether any position is recorded. If not, the session's history is implicit in the replica that served
+    /// it.
+    pub fn has_positions(&self) -> bool {
+        !self.positions.is_empty()
     }
 }
 
-impl Front {
-    /// A client connected.
-    pub fn connect(&mut self, connection: u64, tells: bool, plain_at: Option<NodeId>) {
+impl Frontend {
+    /// Registers a new connection.
+    pub fn connect(&mut self, connection: u64, tracks_position: bool, plain_at: Option<NodeId>) {
         let fresh = Connection {
             decoder: RequestDecoder::new(Limits::default()),
             buffer: BytesMut::new(),
@@ -142,80 +145,85 @@ impl Front {
             slots: VecDeque::new(),
             transaction: None,
             watches: Vec::new(),
-            alone: false,
+            exclusive: false,
             consistency: None,
-            tells,
+            tracks_position,
             plain_at,
-            relaxed: false,
+            weak_reads: false,
             held: None,
-            memory: Memory::default(),
-            layout: 0,
+            session: SessionState::default(),
+            partition_count: 0,
         };
         self.connections.insert(connection, fresh);
     }
 
-    /// It goes on with a session.
-    pub fn resume(&mut self, connection: u64, memory: Memory) {
+    /// Resumes a session on a connection.
+    pub fn resume(&mut self, connection: u64, session: SessionState) {
         if let Some(open) = self.connections.get_mut(&connection) {
-            open.memory = memory;
+            open.session = session;
         }
     }
 
-    /// What its session has seen.
-    pub fn memory(&self, connection: u64) -> Option<Memory> {
+    /// The state of a connection's session.
+    pub fn session(&self, connection: u64) -> Option<SessionState> {
         let open = self.connections.get(&connection)?;
-        Some(Memory { layout: open.layout, telling: BTreeSet::new(), ..open.memory.clone() })
+        Some(SessionState {
+            partition_count: open.partition_count,
+            awaiting_position: BTreeSet::new(),
+            ..open.session.clone()
+        })
     }
 
-    /// A client went away; what it asked for goes on.
+    /// Closes a connection. Its requests keep running.
     pub fn disconnect(&mut self, connection: u64) {
         self.connections.remove(&connection);
     }
 
-    /// The connections that are open.
     pub fn open_connections(&self) -> Vec<u64> {
         self.connections.keys().copied().collect()
     }
 
-    /// Bytes came from a client.
+    /// Handles bytes from a client.
     ///
     /// # Errors
-    /// The decoder refuses what a well-behaved client sent.
+    /// Fails if the decoder rejects them, since simulated clients send only valid RESP.
     pub fn on_bytes(
         &mut self,
         connection: u64,
         bytes: &[u8],
         now: Now,
         placement: &Placement,
-        produced: &mut Produced,
+        effects: &mut Effects,
     ) -> Result<(), Violation> {
         let Some(open) = self.connections.get_mut(&connection) else { return Ok(()) };
         open.buffer.extend_from_slice(bytes);
-        self.take_commands(connection, now, placement, produced)
+        self.take_commands(connection, now, placement, effects)
     }
 
-    /// Takes the commands that are there, unless a read that stands alone has to be answered first.
+    /// Submits buffered commands until one has to wait for earlier replies.
     fn take_commands(
         &mut self,
         connection: u64,
         now: Now,
         placement: &Placement,
-        produced: &mut Produced,
+        effects: &mut Effects,
     ) -> Result<(), Violation> {
         loop {
-            self.flush(connection, produced);
+            self.flush(connection, effects);
             let Some(open) = self.connections.get_mut(&connection) else { return Ok(()) };
-            open.alone &= !open.slots.is_empty();
-            if open.alone || (open.layout != placement.layout() && !open.slots.is_empty()) {
+            open.exclusive &= !open.slots.is_empty();
+            if open.exclusive
+                || (open.partition_count != placement.partition_count() && !open.slots.is_empty())
+            {
                 return Ok(());
             }
-            if open.layout != placement.layout() {
-                let layout = open.layout.max(open.memory.layout);
-                placement.with_children(&mut open.memory.used, layout);
-                open.layout = placement.layout();
+            if open.partition_count != placement.partition_count() {
+                let partition_count = open.partition_count.max(open.session.partition_count);
+                placement.with_children(&mut open.session.untracked, partition_count);
+                open.partition_count = placement.partition_count();
             }
             if let Some((slot, parts)) = open.held.take_if(|_| open.slots.is_empty()) {
-                self.submit(connection, slot, parts, placement, now, produced);
+                self.submit(connection, slot, parts, placement, now, effects);
                 continue;
             }
             if open.held.is_some() {
@@ -225,7 +233,7 @@ impl Front {
             let arguments = decoded.map_err(|error| Violation::new("resp", error.to_string()))?;
             let Some(arguments) = arguments else { return Ok(()) };
             let (slot, parts) = open.take_command(arguments, placement);
-            self.submit(connection, slot, parts, placement, now, produced);
+            self.submit(connection, slot, parts, placement, now, effects);
         }
     }
 
@@ -236,31 +244,31 @@ impl Front {
         mut parts: Vec<Part>,
         placement: &Placement,
         now: Now,
-        produced: &mut Produced,
+        effects: &mut Effects,
     ) {
         let Some(open) = self.connections.get_mut(&connection) else { return };
-        let (layout, keyspaces) = (open.layout, placement.keyspaces_numbered);
+        let (partition_count, keyspaces) = (open.partition_count, placement.keyspaces_numbered);
         let in_flight = open.slots.iter().any(|slot| slot.answer.is_none());
-        let relaxed = open.wish(&mut parts, slot.writes, in_flight, placement);
-        if in_flight && open.relaxed && !relaxed && !parts.is_empty() {
+        let weak_reads = open.apply_session_options(&mut parts, slot.writes, in_flight, placement);
+        if in_flight && open.weak_reads && !weak_reads && !parts.is_empty() {
             open.held = Some((slot, parts));
             return;
         }
-        if relaxed {
-            // Nothing else is under way: who was asked for all there is has told it, or never will.
-            open.memory.telling.clear();
+        if weak_reads {
+            // No other kind of request is in flight, so each expected position has arrived or never will.
+            open.session.awaiting_position.clear();
         } else if open.consistency.is_some() {
-            open.memory.telling.extend(parts.iter().map(|part| part.partition));
+            open.session.awaiting_position.extend(parts.iter().map(|part| part.partition));
         }
-        let ordered = match relaxed {
+        let ordered = match weak_reads {
             true => in_flight,
             false => slot.writes || !open.buffer.is_empty() || in_flight,
         };
         let writes = slot.writes;
         if !parts.is_empty() {
-            open.relaxed = relaxed;
+            open.weak_reads = weak_reads;
         }
-        open.alone = !ordered && !relaxed && !parts.is_empty();
+        open.exclusive = !ordered && !weak_reads && !parts.is_empty();
         let number = open.first + open.slots.len() as u64;
         open.slots.push_back(slot);
         let deadline = now.time + REQUEST_TIMEOUT;
@@ -269,22 +277,22 @@ impl Front {
             let id = RequestId(self.next_request);
             self.pending.insert(id, Pending { connection, slot: number, part: index, deadline });
             let Part { partition, call } = part;
-            // Some want to know their writes held by more than the keyspace asks for.
-            let demand = match self.next_request % 9 {
+            // Some writes request a stricter acknowledgement level than the keyspace's.
+            let ack_level = match self.next_request % 9 {
                 0 => Some(Acknowledgement::Sync),
                 1 => Some(Acknowledgement::SemiSync(1)),
                 _ => None,
             };
-            let call = match demand.filter(|_| writes && partition.keyspace() != 0) {
-                Some(demand) => Call::Demanding { demand, call: Box::new(call) },
+            let call = match ack_level.filter(|_| writes && partition.keyspace() != 0) {
+                Some(ack_level) => Call::WithAckLevel { ack_level, call: Box::new(call) },
                 None => call,
             };
             let origin = connection;
-            produced.requests.push(Request {
+            effects.requests.push(Request {
                 id,
-                origin,
+                connection: origin,
                 partition,
-                layout,
+                partition_count,
                 keyspaces,
                 call,
                 deadline,
@@ -293,7 +301,7 @@ impl Front {
         }
     }
 
-    /// A request of the simulator's own, whose reply goes nowhere.
+    /// Builds a request from the simulator itself, whose reply is discarded.
     pub fn request(&mut self, partition: PartitionId, call: Call, now: Now) -> Request {
         self.next_request += 1;
         let id = RequestId(self.next_request);
@@ -302,9 +310,9 @@ impl Front {
         let origin = u64::MAX - id.0;
         Request {
             id,
-            origin,
+            connection: origin,
             partition,
-            layout: u32::MAX,
+            partition_count: u32::MAX,
             keyspaces: u16::MAX,
             call,
             deadline,
@@ -312,17 +320,17 @@ impl Front {
         }
     }
 
-    /// The shard answered.
+    /// Handles a reply from the shard.
     ///
     /// # Errors
-    /// Nobody asked, or this was answered before, or the text says something else than the kind of the reply.
+    /// Fails if the reply is unsolicited or a duplicate, or if its text contradicts its kind.
     pub fn on_reply(
         &mut self,
         id: RequestId,
-        (reply, seen): (Reply, Option<(PartitionId, Seen)>),
+        (reply, position): (Reply, Option<(PartitionId, SessionPosition)>),
         now: Now,
         placement: &Placement,
-        produced: &mut Produced,
+        effects: &mut Effects,
     ) -> Result<(), Violation> {
         let Some(pending) = self.pending.remove(&id) else {
             return Err(Violation::new(
@@ -336,14 +344,14 @@ impl Front {
             return Err(Violation::new("replies", format!("refused with {text:?}")));
         }
         let Some(open) = self.connections.get_mut(&pending.connection) else { return Ok(()) };
-        if let Some((partition, seen)) = seen {
-            let seen = match open.memory.seen.remove(&partition) {
-                Some(former) => former.and(seen),
-                None => seen,
+        if let Some((partition, position)) = position {
+            let position = match open.session.positions.remove(&partition) {
+                Some(former) => former.merge(position),
+                None => position,
             };
-            open.memory.seen.insert(partition, seen);
-            if open.memory.telling.remove(&partition) {
-                open.memory.used.remove(&partition);
+            open.session.positions.insert(partition, position);
+            if open.session.awaiting_position.remove(&partition) {
+                open.session.untracked.remove(&partition);
             }
         }
         let Some(slot) = open.slots.get_mut((pending.slot - open.first) as usize) else { return Ok(()) };
@@ -359,13 +367,13 @@ impl Front {
                 slot.answer = Some(value);
             }
         }
-        self.take_commands(pending.connection, now, placement, produced)
+        self.take_commands(pending.connection, now, placement, effects)
     }
 
-    /// Requests that should have been answered long ago.
+    /// Checks that no request is long past its deadline.
     ///
     /// # Errors
-    /// There is one.
+    /// Reports the first overdue request.
     pub fn check_overdue(&self, now: Now) -> Result<(), Violation> {
         match self.pending.iter().find(|(_, pending)| pending.deadline + OVERDUE < now.time) {
             None => Ok(()),
@@ -379,8 +387,8 @@ impl Front {
         }
     }
 
-    /// Gives out the answers that are complete and next in order.
-    fn flush(&mut self, connection: u64, produced: &mut Produced) {
+    /// Emits the completed replies at the front of the queue.
+    fn flush(&mut self, connection: u64, effects: &mut Effects) {
         let Some(open) = self.connections.get_mut(&connection) else { return };
         let mut out = BytesMut::new();
         while let Some(answer) = open.slots.front_mut().and_then(|slot| slot.answer.take()) {
@@ -389,7 +397,7 @@ impl Front {
             open.first += 1;
         }
         if !out.is_empty() {
-            produced.answers.push((connection, out.freeze()));
+            effects.answers.push((connection, out.freeze()));
         }
     }
 }
@@ -412,7 +420,7 @@ impl Slot {
         (slot, parts)
     }
 
-    /// One value of all replies.
+    /// Combines the replies of all parts.
     fn join(&mut self) -> Value {
         let replies: Vec<Reply> = self.parts.drain(..).flatten().collect();
         let any_refused = replies.iter().any(|reply| matches!(reply, Reply::Refused(_)));
@@ -442,42 +450,56 @@ impl Slot {
 }
 
 impl Connection {
-    /// What is to be done for one command.
-    /// Says with each part how fresh it is to be and what the session has seen, as a node does. Are they reads that any replica may answer?
-    fn wish(&mut self, parts: &mut [Part], writes: bool, in_flight: bool, placement: &Placement) -> bool {
+    /// Attaches the consistency level and session position to each part, as the server does. Returns true if
+    /// the parts are weak reads.
+    fn apply_session_options(
+        &mut self,
+        parts: &mut [Part],
+        writes: bool,
+        in_flight: bool,
+        placement: &Placement,
+    ) -> bool {
         let Some(level) = self.consistency else {
             for part in parts {
-                let primaries = placement.primaries.get(&part.partition).filter(|_| self.tells);
-                let seen = self.memory.seen.get(&part.partition);
-                match primaries {
-                    // A node asks such a replica when somebody asks for the token.
-                    Some(group) if self.plain_at.is_none_or(|here| !group.seats.contains_key(&here)) => {
-                        part.wish(None, seen);
+                let replica_set =
+                    placement.replica_sets.get(&part.partition).filter(|_| self.tracks_position);
+                let position = self.session.positions.get(&part.partition);
+                match replica_set {
+                    // The server queries a local replica's position only when the client requests its token.
+                    Some(group) if self.plain_at.is_none_or(|here| !group.members.contains_key(&here)) => {
+                        part.set_consistency(None, position);
                     }
-                    Some(_) => part.after(seen),
-                    None => drop(self.memory.used.insert(part.partition)),
+                    Some(_) => part.require_position(position),
+                    None => drop(self.session.untracked.insert(part.partition)),
                 }
             }
             return false;
         };
         let is_command = |part: &Part| matches!(part.call, Call::Command { .. });
-        let merges = |part: &Part| placement.primaries.contains_key(&part.partition);
-        // What was seen there before nobody has told: all there is, from now on. If one part sees that, all do that can.
-        let has_to_see_all = |part: &Part| {
-            level != Consistency::Eventual && !merges(part) && self.memory.used.contains(&part.partition)
+        let is_merged = |part: &Part| placement.replica_sets.contains_key(&part.partition);
+        // The session used this partition without learning its position, so the read must be strong. If one
+        // part is strong, all are that can be.
+        let needs_strong = |part: &Part| {
+            level != Consistency::Eventual
+                && !is_merged(part)
+                && self.session.untracked.contains(&part.partition)
         };
-        let relaxed = !writes
+        let weak_reads = !writes
             && level != Consistency::Strong
-            && parts.iter().all(|part| is_command(part) && !has_to_see_all(part))
-            && (self.relaxed || !in_flight);
+            && parts.iter().all(|part| is_command(part) && !needs_strong(part))
+            && (self.weak_reads || !in_flight);
         for part in parts.iter_mut() {
-            let merges = merges(part);
-            let level = if merges || writes || relaxed { level } else { Consistency::Strong };
-            let is_free = matches!(level, Consistency::Strong | Consistency::Eventual);
-            let seen = self.memory.seen.get(&part.partition).filter(|_| !is_free && (merges || !writes));
-            part.wish(Some(level), seen);
+            let is_merged = is_merged(part);
+            let level = if is_merged || writes || weak_reads { level } else { Consistency::Strong };
+            let ignores_position = matches!(level, Consistency::Strong | Consistency::Eventual);
+            let position = self
+                .session
+                .positions
+                .get(&part.partition)
+                .filter(|_| !ignores_position && (is_merged || !writes));
+            part.set_consistency(Some(level), position);
         }
-        relaxed
+        weak_reads
     }
 
     fn take_command(&mut self, mut arguments: Vec<Bytes>, placement: &Placement) -> (Slot, Vec<Part>) {
@@ -499,7 +521,7 @@ impl Connection {
             }
             b"WATCH" => {
                 let keys: Vec<Bytes> = arguments.split_off(1);
-                let partition = placement.at(placement.home_of(&keys[0]));
+                let partition = placement.group_at(placement.location_of(&keys[0]));
                 let call = Call::Fingerprint { keys: keys.clone() };
                 return Slot::waiting(vec![Part { partition, call }], None, false, keys);
             }
@@ -519,12 +541,12 @@ impl Connection {
             commands.push((command, arguments));
             return Slot::answered(Value::Simple("QUEUED".into()));
         }
-        routed(command, arguments, token, placement)
+        route_command(command, arguments, token, placement)
     }
 }
 
-/// A command on its way to one partition or to several.
-fn routed(
+/// Routes a command to one or more partitions.
+fn route_command(
     command: &'static Command,
     arguments: Vec<Bytes>,
     token: Option<Bytes>,
@@ -535,8 +557,8 @@ fn routed(
     match consort_data::route(command, &arguments, placement, 0) {
         Err(error) => Slot::answered(error),
         Ok(Route::Server) => Slot::answered(Value::error("ERR not in a simulation")),
-        Ok(Route::Home(home)) => {
-            let part = Part { partition: placement.at(home), call: call(arguments) };
+        Ok(Route::Location(location)) => {
+            let part = Part { partition: placement.group_at(location), call: call(arguments) };
             Slot::waiting(vec![part], None, writes, Vec::new())
         }
         Ok(Route::Scatter { parts, gather }) => {
@@ -554,54 +576,57 @@ fn routed(
     }
 }
 
-/// Every slot by itself: what a transaction is atomic in.
+/// Treats each slot as its own group, since a transaction must stay within one slot.
 struct PerSlot<'a>(&'a Placement);
 
-impl Homes for PerSlot<'_> {
+impl KeyLocator for PerSlot<'_> {
     fn keyspace_of(&self, key: &[u8]) -> u16 {
         self.0.keyspace_of(key)
     }
 
-    fn group_of(&self, home: Home) -> u32 {
-        u32::from(home.keyspace) << 16 | u32::from(home.slot)
+    fn group_of(&self, location: KeyLocation) -> u32 {
+        u32::from(location.keyspace) << 16 | u32::from(location.slot)
     }
 }
 
-/// `EXEC`: all commands in one slot.
+/// Routes `EXEC`, whose commands must share a slot.
 fn transaction(
     commands: Vec<(&'static Command, Vec<Bytes>)>,
     watches: Vec<Watch>,
     placement: &Placement,
 ) -> (Slot, Vec<Part>) {
-    let mut homes: Vec<Home> = Vec::new();
+    let mut locations: Vec<KeyLocation> = Vec::new();
     for (command, arguments) in &commands {
         match consort_data::route(command, arguments, &PerSlot(placement), 0) {
-            Ok(Route::Home(home)) => homes.push(home),
-            Ok(Route::Scatter { parts, .. }) => homes.extend(parts.iter().map(|part| part.home)),
+            Ok(Route::Location(location)) => locations.push(location),
+            Ok(Route::Scatter { parts, .. }) => locations.extend(parts.iter().map(|part| part.location)),
             Ok(_) => return Slot::answered(Value::error("EXECABORT not in a transaction")),
             Err(error) => return Slot::answered(error),
         }
     }
-    homes.dedup();
-    match homes[..] {
+    locations.dedup();
+    match locations[..] {
         [] => Slot::answered(Value::Array(Vec::new())),
-        [home] => {
+        [location] => {
             let writes = commands.iter().any(|(command, _)| !command.is_read());
-            let part = Part { partition: placement.at(home), call: Call::Transaction { commands, watches } };
+            let part = Part {
+                partition: placement.group_at(location),
+                call: Call::Transaction { commands, watches },
+            };
             Slot::waiting(vec![part], None, writes, Vec::new())
         }
         _ => Slot::answered(Value::error("CROSSSLOT Keys in request don't hash to the same slot")),
     }
 }
 
-/// The watches that an answer to [`Call::Fingerprint`] stands for; none if it was not done.
+/// Converts a reply to [`Call::Fingerprint`] into watches; `None` if the call failed.
 fn watches_of(keys: &[Bytes], value: &Value) -> Result<Option<Vec<Watch>>, Violation> {
-    let Value::Array(prints) = value else { return Ok(None) };
-    let wrong = || Violation::new("replies", format!("no fingerprints: {value:?}"));
+    let Value::Array(fingerprints) = value else { return Ok(None) };
+    let violation = || Violation::new("replies", format!("no fingerprints: {value:?}"));
     let mut watches = Vec::new();
-    for (key, print) in keys.iter().zip(prints) {
-        let Value::Bulk(bytes) = print else { return Err(wrong()) };
-        let bytes: [u8; 16] = bytes[..].try_into().map_err(|_| wrong())?;
+    for (key, fingerprint) in keys.iter().zip(fingerprints) {
+        let Value::Bulk(bytes) = fingerprint else { return Err(violation()) };
+        let bytes: [u8; 16] = bytes[..].try_into().map_err(|_| violation())?;
         watches.push(Watch { key: key.clone(), fingerprint: u128::from_le_bytes(bytes) });
     }
     Ok(Some(watches))
@@ -612,32 +637,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn if_one_part_of_a_command_sees_all_there_is_the_others_do() {
-        let (placement, now) = (Placement::of_slots(2), Now::default());
-        let mut front = Front::default();
-        (0..2).for_each(|connection| front.connect(connection, true, None));
-        let mut ask = |connection, words: &str| {
-            let mut produced = Produced::default();
+    fn one_strong_part_makes_all_parts_strong() {
+        let (placement, now) = (Placement::with_equal_ranges(2), Now::default());
+        let mut frontend = Frontend::default();
+        (0..2).for_each(|connection| frontend.connect(connection, true, None));
+        let mut execute = |connection, words: &str| {
+            let mut effects = Effects::default();
             let bytes = format!("{words}\r\n");
-            front.on_bytes(connection, bytes.as_bytes(), now, &placement, &mut produced).unwrap();
-            for request in &produced.requests {
+            frontend.on_bytes(connection, bytes.as_bytes(), now, &placement, &mut effects).unwrap();
+            for request in &effects.requests {
                 let reply = (Reply::Done(Value::Array(vec![Value::Null])), None);
-                front.on_reply(request.id, reply, now, &placement, &mut Produced::default()).unwrap();
+                frontend.on_reply(request.id, reply, now, &placement, &mut Effects::default()).unwrap();
             }
             let level = |request: Request| match request.call {
-                Call::At { consistency, .. } => consistency,
+                Call::WithConsistency { consistency, .. } => consistency,
                 _ => None,
             };
-            produced.requests.into_iter().map(level).collect::<Vec<_>>()
+            effects.requests.into_iter().map(level).collect::<Vec<_>>()
         };
         // One key in each half of the slots.
         let keys = ["a", "b"];
-        let partitions = keys.map(|key| placement.at(placement.home_of(key.as_bytes())));
+        let partitions = keys.map(|key| placement.group_at(placement.location_of(key.as_bytes())));
         assert_ne!(partitions[0], partitions[1]);
         for (connection, key) in (0..).zip(keys) {
-            assert_eq!(ask(connection, &format!("GET {key}")), [None], "nobody tells what it shows");
-            ask(connection, "CLIENT CONSISTENCY session");
-            assert_eq!(ask(connection, "MGET a b"), [Some(Consistency::Strong); 2], "{key}");
+            assert_eq!(execute(connection, &format!("GET {key}")), [None], "nobody tells what it shows");
+            execute(connection, "CLIENT CONSISTENCY session");
+            assert_eq!(execute(connection, "MGET a b"), [Some(Consistency::Strong); 2], "{key}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! One node: a disk, clocks, and a process that lives and dies. The process is what the server's driver is in
-//! production: it hands inputs to the shard in batches, writes what the shard wants persisted, syncs in the background,
-//! and says so.
+//! A simulated node: a disk, clocks, and a process that can crash and restart. The process plays the role of
+//! the server's worker: it feeds the shard batches of inputs, writes its log records, syncs them in the
+//! background and reports completion.
 
 pub mod front;
 pub mod store;
@@ -14,109 +14,113 @@ use consort_replication::Placement;
 use consort_replication::contract::{Input, Output};
 use consort_replication::shard::{Options, Shard};
 use consort_storage::MemoryDisk;
-use front::Front;
+use front::Frontend;
 use store::Store;
 
 use crate::clock::{Clock, TrueTime, true_wall_ms};
 use crate::random::Random;
 
-/// How many inputs one batch takes at the most.
-const BATCH: usize = 32;
+/// The maximum number of inputs per batch.
+const MAX_BATCH_INPUTS: usize = 32;
 
-/// A node.
+/// A simulated machine.
 #[derive(Debug)]
 pub struct Node {
-    /// Its identity; another one after it lost its disk.
+    /// Its id, which changes when it loses its disk.
     pub id: NodeId,
-    /// What it held when it started, as its disk says.
+    /// The partitions recovered from disk at its last start.
     pub partitions: Vec<PartitionId>,
-    /// What its disk is formatted with at the first start.
+    /// The hard states with which its disk is formatted at the first start.
     pub format: Option<Vec<(PartitionId, HardState)>>,
-    /// It has not joined yet, or is not to take part any more.
+    /// It has not joined yet, or has left the cluster.
     pub outside: bool,
     /// Its disk, which outlives its processes.
     pub disk: MemoryDisk,
-    /// Its clocks.
     pub clock: Clock,
-    /// For what happens to it.
+    /// The source of this node's random behaviour.
     pub random: Random,
-    /// Counts its processes: what was meant for an earlier one is void.
-    pub life: u64,
-    /// The process, if it is alive.
+    /// Numbers its processes, so that events for an earlier one can be ignored.
+    pub generation: u64,
+    /// The process, if running.
     pub process: Option<Process>,
-    /// It stands still until then.
+    /// When its current pause ends.
     pub paused_until: TrueTime,
-    /// Faults that slow its disk down.
-    pub slow: u32,
-    /// Faults that fill its disk.
-    pub full: u32,
-    /// Its next sync fails; it comes back after so long.
+    /// The number of active faults that slow its disk.
+    pub slow_faults: u32,
+    /// The number of active faults that fill its disk.
+    pub full_faults: u32,
+    /// If set, its next sync fails and it restarts after this long.
     pub sync_fails: Option<TrueTime>,
-    /// Its syncs do nothing. Once it loses power its disk is as good as gone.
+    /// Its syncs do nothing, so after a power loss its disk counts as lost.
     pub lying: bool,
-    /// A bit of its disk is wrong.
-    pub rotten: bool,
-    /// What its disk held is gone: it comes back as another node.
-    pub lost: bool,
-    /// How often it has lost what was not on its disk.
+    /// A bit on its disk is flipped.
+    pub corrupted: bool,
+    /// Its data is lost, so it returns as a new node.
+    pub disk_lost: bool,
+    /// How many times it has lost unsynced data.
     pub losses: u64,
-    /// It is not to be started by a fault's end (another fault keeps it down).
-    pub kept_down: u32,
+    /// The number of active faults that keep it down. The end of one fault does not restart it while others
+    /// remain.
+    pub down_faults: u32,
 }
 
-/// A process.
+/// A running server process.
 #[derive(Debug)]
 pub struct Process {
-    /// Told to peers with each message.
+    /// Sent to peers with every message.
     pub incarnation: u64,
     /// The production shard.
     pub shard: Shard,
     /// The production log.
     pub store: Store,
-    /// The clients' side.
-    pub front: Front,
-    /// Which partition a slot is in, as far as the clients' side knows.
+    /// The client connections.
+    pub frontend: Frontend,
+    /// The placement used to route client requests.
     pub placement: Arc<Placement>,
     inbox: Vec<Input>,
-    /// A step is on its way.
-    pub step_planned: bool,
-    /// When the next wake-up is planned.
-    pub wake_planned: TrueTime,
-    /// Counts planned wake-ups: only the last one counts.
+    /// Whether a step is scheduled.
+    pub step_scheduled: bool,
+    /// The time of the next scheduled wake-up.
+    pub wake_at: TrueTime,
+    /// Numbers the scheduled wake-ups; only the latest is valid.
     pub wake_number: u64,
-    /// So many wake-ups in a row came as soon as they can.
-    pub hurried: u64,
+    /// The number of consecutive immediate wake-ups.
+    pub immediate_wakes: u64,
     /// The error of the wall clock at its latest step.
     pub wall_error_ms: i64,
-    /// The last batch that is durable.
+    /// The last durable batch.
     pub synced: u64,
-    /// A sync is under way.
+    /// Whether a sync is in progress.
     pub syncing: bool,
-    /// What is written need be durable only then; `None`: at once, if anything is.
+    /// The deadline for syncing written batches; `None` means at once.
     pub sync_by: Option<TrueTime>,
-    /// The shard was told that the disk is full.
-    pub told_full: bool,
-    /// By partition: the last entry that was written.
+    /// Whether the shard was notified that the disk is full.
+    pub reported_full: bool,
+    /// The last entry written for each partition.
     pub last_written: BTreeMap<PartitionId, u64>,
 }
 
-/// What a process starts with.
-pub struct Start {
-    /// How the shard is made; node, incarnation and seed are filled in.
+/// The parameters of a new process.
+pub struct StartOptions {
+    /// The shard's options. Node, incarnation and seed are filled in at the start.
     pub options: Options,
-    /// The placement that it knows.
+    /// The initial placement.
     pub placement: Arc<Placement>,
-    /// How the log is kept.
+    /// The journal's options.
     pub journal: consort_storage::journal::Options,
 }
 
 impl Node {
-    /// Starts the process: recovers the log and makes the shard.
+    /// Starts the process: recovers the log and creates the shard.
     ///
     /// # Errors
-    /// Recovery fails.
-    pub fn start(&mut self, at: TrueTime, start: Start) -> Result<store::Found, store::Broken> {
-        self.life += 1;
+    /// Fails if recovery fails.
+    pub fn start(
+        &mut self,
+        at: TrueTime,
+        start: StartOptions,
+    ) -> Result<store::RecoverySummary, store::StoreError> {
+        self.generation += 1;
         let open = || Store::open(&self.disk, start.journal.clone(), &start.placement);
         let (mut store, mut recovered, found) = open()?;
         if let Some(format) = &self.format {
@@ -127,7 +131,7 @@ impl Node {
             let writes = format.iter().map(write).collect();
             store.write(Batch { number: 1, writes, ..Batch::default() })?;
             if store.is_full() {
-                return Err(store::Broken("there is no room for a new node".into()));
+                return Err(store::StoreError("there is no room for a new node".into()));
             }
             store.sync()?;
             drop(store);
@@ -135,7 +139,7 @@ impl Node {
             self.format = None;
         }
         let held = recovered.iter().filter(|found| {
-            !consort_replication::contract::recovered::is_given_up(found) || found.partition == CATALOGUE
+            !consort_replication::contract::recovered::is_dropped(found) || found.partition == CATALOGUE
         });
         self.partitions = held.map(|found| found.partition).collect();
         self.clock.restart(at, Time(self.random.below(1 << 40)));
@@ -154,45 +158,45 @@ impl Node {
             incarnation,
             shard,
             store,
-            front: Front::default(),
+            frontend: Frontend::default(),
             placement,
             inbox: Vec::new(),
-            step_planned: false,
-            wake_planned: TrueTime::MAX,
+            step_scheduled: false,
+            wake_at: TrueTime::MAX,
             wake_number: 0,
-            hurried: 0,
+            immediate_wakes: 0,
             wall_error_ms: 0,
             synced: 0,
             syncing: false,
             sync_by: Some(TrueTime::MAX),
-            told_full: false,
+            reported_full: false,
             last_written: BTreeMap::new(),
         });
         Ok(found)
     }
 
-    /// Both clocks.
+    /// Reads both clocks.
     pub fn now(&self, at: TrueTime) -> Now {
         self.clock.now(at)
     }
 }
 
 impl Process {
-    /// Something is to be stepped.
-    pub fn take_in(&mut self, input: Input) {
+    /// Queues an input for the next step.
+    pub fn enqueue(&mut self, input: Input) {
         self.inbox.push(input);
     }
 
-    /// Is there nothing to be stepped?
+    /// Whether no inputs are queued.
     pub fn is_idle(&self) -> bool {
         self.inbox.is_empty()
     }
 
-    /// Steps a batch of what came in, oldest first.
+    /// Runs one batch of queued inputs, oldest first.
     pub fn step(&mut self, now: Now, at: TrueTime) -> Vec<Output> {
         self.wall_error_ms = now.wall_ms as i64 - true_wall_ms(at) as i64;
         let mut outputs = Vec::new();
-        let count = self.inbox.len().min(BATCH);
+        let count = self.inbox.len().min(MAX_BATCH_INPUTS);
         for input in self.inbox.drain(..count) {
             self.shard.step(now, input, &mut outputs);
         }

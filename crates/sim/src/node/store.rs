@@ -1,7 +1,8 @@
-//! The production journal on a simulated disk, and what a driver does around it: batches that a full disk would not take
-//! are held back, in order, until there is room.
+//! The production journal on a simulated disk, with the worker's handling of a full disk: batches that do not
+//! fit are held back, in order, until there is space.
 //!
-//! Every other batch is written past the journal if that allows it, as the server has the kernel do it.
+//! Where the journal allows it, every other batch is written directly to the file, as the server does with
+//! asynchronous kernel writes.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -10,31 +11,31 @@ use consort_core::{Batch, Entry, PartitionId, SnapshotWrite};
 use consort_data::Table;
 use consort_replication::Placement;
 use consort_replication::contract::Input;
-use consort_replication::contract::recovered::Content;
+use consort_replication::contract::recovered::SnapshotContent;
 use consort_replication::shard::Recovered;
 use consort_storage::journal::{Journal, Options};
 use consort_storage::memory::MemoryFile;
 use consort_storage::{AppendError, File, MemoryDisk, SnapshotError};
 
-/// The process cannot go on: in words.
+/// A fatal storage error.
 #[derive(Debug)]
-pub struct Broken(pub String);
+pub struct StoreError(pub String);
 
-impl<E: std::fmt::Display> From<E> for Broken {
+impl<E: std::fmt::Display> From<E> for StoreError {
     fn from(error: E) -> Self {
-        Broken(error.to_string())
+        StoreError(error.to_string())
     }
 }
 
-/// What recovery found.
+/// A summary of a recovery.
 #[derive(Clone, Debug, Default)]
-pub struct Found {
-    /// Log entries.
+pub struct RecoverySummary {
+    /// The number of log entries.
     pub entries: u64,
-    /// Snapshots.
+    /// The number of snapshots.
     pub snapshots: u64,
-    /// What there is of groups.
-    pub groups: crate::oracle::copies::Found,
+    /// The recovered entries of each group.
+    pub groups: crate::oracle::copies::RecoveredGroups,
 }
 
 /// The journal of one process.
@@ -42,91 +43,91 @@ pub struct Found {
 pub struct Store {
     journal: Journal<MemoryDisk>,
     held_back: VecDeque<Batch>,
-    /// There was no room for a snapshot when it was last tried.
+    /// Whether the last snapshot failed for lack of space.
     snapshot_failed: bool,
-    /// What was last written past the journal, and is not durable yet.
-    written_past: Option<MemoryFile>,
+    /// The file of a direct write that is not yet durable.
+    direct_write: Option<MemoryFile>,
     /// The last batch that was written.
     pub written: u64,
-    /// There was no room for what was to be written past the journal.
-    pub refused: bool,
+    /// Whether a direct write failed for lack of space.
+    pub direct_write_refused: bool,
 }
 
 impl Store {
-    /// Recovers what the disk holds.
+    /// Recovers the journal from the disk.
     ///
     /// # Errors
-    /// Something that was durable cannot be read.
+    /// Fails if durable data cannot be read.
     pub fn open(
         disk: &MemoryDisk,
         options: Options,
         placement: &Placement,
-    ) -> Result<(Store, Vec<Recovered>, Found), Broken> {
+    ) -> Result<(Store, Vec<Recovered>, RecoverySummary), StoreError> {
         let make_table = |partition: PartitionId| match placement.get(partition) {
             Some(place) => Table::with_slots(place.first_slot, place.last_slot),
             None => Table::new(),
         };
         let (journal, recovered) =
-            Journal::open(disk.clone(), options, |partition| Content::Table(make_table(partition)))?;
-        let found = Found {
+            Journal::open(disk.clone(), options, |partition| SnapshotContent::Table(make_table(partition)))?;
+        let found = RecoverySummary {
             entries: recovered.iter().map(|found| found.entries.count()).sum(),
             snapshots: recovered.iter().filter(|found| found.snapshot.is_some()).count() as u64,
-            groups: crate::oracle::copies::Found::of(&recovered),
+            groups: crate::oracle::copies::RecoveredGroups::new(&recovered),
         };
         Ok((
             Store {
                 journal,
                 held_back: VecDeque::new(),
                 snapshot_failed: false,
-                written_past: None,
+                direct_write: None,
                 written: 0,
-                refused: false,
+                direct_write_refused: false,
             },
             recovered,
             found,
         ))
     }
 
-    /// Writes a batch, or holds it back if the disk is full. It is not durable yet.
+    /// Writes a batch without syncing it, or holds it back if the disk is full.
     ///
     /// # Errors
-    /// The process has to stop.
-    pub fn write(&mut self, batch: Batch) -> Result<(), Broken> {
-        self.end_write()?;
+    /// Any error is fatal to the process.
+    pub fn write(&mut self, batch: Batch) -> Result<(), StoreError> {
+        self.finish_direct_write()?;
         self.held_back.push_back(batch);
         let [batch] = self.held_back.make_contiguous() else { return self.write_held_back() };
         if batch.number.is_multiple_of(2)
-            && let Some(unwritten) = self.journal.append_unwritten(std::iter::once(&*batch))?
+            && let Some(unwritten) = self.journal.prepare_write(std::iter::once(&*batch))?
         {
             match unwritten.file.write_at(unwritten.offset, &unwritten.bytes) {
                 Ok(()) => {
-                    (self.written, self.written_past) = (batch.number, Some(unwritten.file));
+                    (self.written, self.direct_write) = (batch.number, Some(unwritten.file));
                     self.held_back.clear();
                     return Ok(());
                 }
-                Err(error) if error.kind() == ErrorKind::StorageFull => self.refused = true,
+                Err(error) if error.kind() == ErrorKind::StorageFull => self.direct_write_refused = true,
                 Err(error) => return Err(error.into()),
             }
         }
         self.write_held_back()
     }
 
-    /// Is a batch under way that was written past the journal?
-    pub fn has_written_past(&self) -> bool {
-        self.written_past.is_some()
+    /// Whether a direct write is in progress.
+    pub fn has_direct_write(&self) -> bool {
+        self.direct_write.is_some()
     }
 
-    /// The journal takes no other call before this.
-    fn end_write(&mut self) -> Result<(), Broken> {
-        if let Some(file) = self.written_past.take() {
+    /// Completes a direct write. This must precede any other journal call.
+    fn finish_direct_write(&mut self) -> Result<(), StoreError> {
+        if let Some(file) = self.direct_write.take() {
             file.sync()?;
-            let number = self.journal.note_written();
-            self.journal.keep_house(number.is_multiple_of(4))?;
+            let number = self.journal.complete_write();
+            self.journal.housekeeping(number.is_multiple_of(4))?;
         }
         Ok(())
     }
 
-    fn write_held_back(&mut self) -> Result<(), Broken> {
+    fn write_held_back(&mut self) -> Result<(), StoreError> {
         while let Some(batch) = self.held_back.front() {
             let number = batch.number;
             match self.journal.append(batch) {
@@ -141,12 +142,12 @@ impl Store {
         Ok(())
     }
 
-    /// Looks again whether there is room, and writes what was held back if so.
+    /// Checks for free space, and writes the held-back batches if there is some.
     ///
     /// # Errors
-    /// The process has to stop.
-    pub fn try_again(&mut self) -> Result<(), Broken> {
-        self.end_write()?;
+    /// Any error is fatal to the process.
+    pub fn retry_held_back(&mut self) -> Result<(), StoreError> {
+        self.finish_direct_write()?;
         if self.journal.try_reclaim()? {
             self.snapshot_failed = false;
             self.write_held_back()?;
@@ -154,42 +155,41 @@ impl Store {
         Ok(())
     }
 
-    /// Is the disk full?
     pub fn is_full(&self) -> bool {
         self.snapshot_failed || !self.held_back.is_empty() || self.journal.is_full()
     }
 
-    /// Makes durable what was written.
+    /// Makes all written batches durable.
     ///
     /// # Errors
-    /// The process has to stop.
-    pub fn sync(&mut self) -> Result<(), Broken> {
-        self.end_write()?;
+    /// Any error is fatal to the process.
+    pub fn sync(&mut self) -> Result<(), StoreError> {
+        self.finish_direct_write()?;
         self.journal.sync()?;
         Ok(())
     }
 
-    /// Reads entries back.
+    /// Reads entries back from the log.
     ///
     /// # Errors
-    /// The process has to stop.
+    /// Any error is fatal to the process.
     pub fn fetch(
         &mut self,
         partition: PartitionId,
         from: u64,
         to: u64,
         max_bytes: usize,
-    ) -> Result<Vec<Entry>, Broken> {
-        self.end_write()?;
+    ) -> Result<Vec<Entry>, StoreError> {
+        self.finish_direct_write()?;
         Ok(self.journal.fetch(partition, from, to, max_bytes)?)
     }
 
-    /// Writes a piece of a snapshot. What to tell the shard; nothing if there is nothing to tell.
+    /// Writes part of a snapshot and returns the resulting input for the shard, if any.
     ///
     /// # Errors
-    /// The process has to stop.
-    pub fn snapshot(&mut self, write: SnapshotWrite) -> Result<Option<Input>, Broken> {
-        self.end_write()?;
+    /// Any error is fatal to the process.
+    pub fn snapshot(&mut self, write: SnapshotWrite) -> Result<Option<Input>, StoreError> {
+        self.finish_direct_write()?;
         let (partition, snapshot) = write.file();
         match self.journal.snapshot(write) {
             Err(SnapshotError::Full) => {

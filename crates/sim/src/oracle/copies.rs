@@ -1,5 +1,5 @@
-//! Who holds the entries of groups whose keyspace is `DURABILITY relaxed`: by that one can tell what went with the machines that died
-//! from what was lost otherwise.
+//! Tracks which nodes hold each entry of `DURABILITY relaxed` groups, to tell entries lost with crashed
+//! machines from entries lost otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,107 +7,106 @@ use consort_core::{Entry, NodeId, PartitionId};
 use consort_replication::catalogue::Catalogue;
 use consort_replication::shard::Recovered;
 
-/// An entry, by its group, index and term.
-pub type Name = (PartitionId, u64, u64);
+/// An entry's group, index and term.
+pub type EntryId = (PartitionId, u64, u64);
 
-/// See the module.
+/// The holders of every entry written.
 #[derive(Debug, Default)]
 pub struct Copies {
-    entries: BTreeMap<Name, Copied>,
+    entries: BTreeMap<EntryId, EntryCopies>,
 }
 
 #[derive(Debug, Default)]
-struct Copied {
-    /// Who ever wrote it.
-    ever: BTreeSet<NodeId>,
-    /// Who has it still.
-    now: BTreeSet<NodeId>,
-    /// There was a moment when nobody who was in sync had it.
+struct EntryCopies {
+    /// The nodes that ever wrote it.
+    ever_held_by: BTreeSet<NodeId>,
+    /// The nodes that still have it.
+    held_by: BTreeSet<NodeId>,
+    /// Whether at some point no in-sync member had it.
     gone: bool,
     keys: Vec<String>,
 }
 
 impl Copies {
-    /// A node writes an entry.
+    /// Records that a node wrote an entry.
     pub fn on_written(&mut self, node: NodeId, partition: PartitionId, entry: &Entry) {
-        // The first entry of a term among them: a retry may be answered once that is held.
+        // A term's first entry is tracked too: a retry may be answered once it is replicated.
         if partition.keyspace() == 0 {
             return;
         }
         let copied = self.entries.entry((partition, entry.index, entry.term)).or_insert_with(|| {
             let keys = consort_replication::ordered::keys_written(&entry.payload);
             let keys = keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
-            Copied { keys, ..Copied::default() }
+            EntryCopies { keys, ..EntryCopies::default() }
         });
-        copied.ever.insert(node);
-        copied.now.insert(node);
+        copied.ever_held_by.insert(node);
+        copied.held_by.insert(node);
     }
 
-    /// A node comes back, with this; by what the catalogue says of the groups, who is in sync now?
-    pub fn on_start(&mut self, node: NodeId, found: &Found, catalogue: &Catalogue) {
+    /// Records what a restarted node recovered, and marks entries that no current in-sync member has.
+    pub fn on_start(&mut self, node: NodeId, found: &RecoveredGroups, catalogue: &Catalogue) {
         let in_sync = |partition: &PartitionId| {
             catalogue.groups.get(partition).map_or(&[][..], |group| group.in_sync.as_slice())
         };
-        for (name, copied) in &mut self.entries {
-            if copied.now.contains(&node) && !found.has(name) {
-                copied.now.remove(&node);
-                copied.gone |= !in_sync(&name.0).iter().any(|node| copied.now.contains(node));
+        for (id, copied) in &mut self.entries {
+            if copied.held_by.contains(&node) && !found.contains(id) {
+                copied.held_by.remove(&node);
+                copied.gone |= !in_sync(&id.0).iter().any(|node| copied.held_by.contains(node));
             }
         }
     }
 
-    /// Did every copy that counts go with a machine?
-    pub fn is_gone(&self, name: &Name) -> bool {
-        self.entries.get(name).is_some_and(|copied| copied.gone)
+    /// Whether all copies on in-sync members were lost in crashes.
+    pub fn is_gone(&self, id: &EntryId) -> bool {
+        self.entries.get(id).is_some_and(|copied| copied.gone)
     }
 
-    /// Are there keys that the entry writes?
-    pub fn writes_anything(&self, name: &Name) -> bool {
-        self.entries.get(name).is_none_or(|copied| !copied.keys.is_empty())
+    /// Whether the entry writes any keys. True for an unknown entry.
+    pub fn writes_anything(&self, id: &EntryId) -> bool {
+        self.entries.get(id).is_none_or(|copied| !copied.keys.is_empty())
     }
 
-    /// Who ever wrote it.
-    pub fn holders(&self, name: &Name) -> BTreeSet<NodeId> {
-        self.entries.get(name).map(|copied| copied.ever.clone()).unwrap_or_default()
+    /// The nodes that ever wrote the entry.
+    pub fn holders(&self, id: &EntryId) -> BTreeSet<NodeId> {
+        self.entries.get(id).map(|copied| copied.ever_held_by.clone()).unwrap_or_default()
     }
 
-    /// All that anyone ever wrote, and the keys.
-    pub fn written(&self) -> impl Iterator<Item = (&Name, &[String])> {
-        self.entries.iter().map(|(name, copied)| (name, copied.keys.as_slice()))
+    /// All entries ever written, with their keys.
+    pub fn written(&self) -> impl Iterator<Item = (&EntryId, &[String])> {
+        self.entries.iter().map(|(id, copied)| (id, copied.keys.as_slice()))
     }
 
-    /// Those that are gone, and the keys that they wrote: others may have seen what nobody was told to be done.
-    pub fn gone(&self) -> impl Iterator<Item = (&Name, &[String])> {
+    /// The lost entries, with their keys. Clients may have read them even if they were never acknowledged.
+    pub fn gone(&self) -> impl Iterator<Item = (&EntryId, &[String])> {
         let gone = self.entries.iter().filter(|(_, copied)| copied.gone);
-        gone.map(|(name, copied)| (name, copied.keys.as_slice()))
+        gone.map(|(id, copied)| (id, copied.keys.as_slice()))
     }
 }
 
-/// What a node has of its groups when it starts.
+/// The entries of each group that a node recovered at its start.
 #[derive(Clone, Debug, Default)]
-pub struct Found {
+pub struct RecoveredGroups {
     groups: BTreeMap<PartitionId, Group>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Group {
-    /// Everything up to here is in a snapshot.
+    /// Entries up to this index are in a snapshot.
     start: u64,
     entries: BTreeSet<(u64, u64)>,
 }
 
-impl Found {
-    /// What recovery found.
-    pub fn of(recovered: &[Recovered]) -> Found {
+impl RecoveredGroups {
+    pub fn new(recovered: &[Recovered]) -> RecoveredGroups {
         let groups = recovered.iter().filter(|found| found.partition.keyspace() != 0).map(|found| {
             let log = found.entries.iter().map(|entry| (entry.index, entry.term));
             let lost = found.lost.iter().map(|lost| (lost.index, lost.term));
             (found.partition, Group { start: found.log_start, entries: log.chain(lost).collect() })
         });
-        Found { groups: groups.collect() }
+        RecoveredGroups { groups: groups.collect() }
     }
 
-    fn has(&self, &(partition, index, term): &Name) -> bool {
+    fn contains(&self, &(partition, index, term): &EntryId) -> bool {
         let group = self.groups.get(&partition);
         group.is_some_and(|group| index <= group.start || group.entries.contains(&(index, term)))
     }
@@ -120,31 +119,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_gone_once_nobody_has_it() {
+    fn entry_is_lost_once_no_in_sync_member_has_it() {
         let group = PartitionId::of_keyspace(1, 0);
-        let (name, mut copies) = ((group, 7, 2), Copies::default());
+        let (id, mut copies) = ((group, 7, 2), Copies::default());
         let entry =
             Entry { index: 7, term: 2, kind: consort_core::EntryKind::Normal, payload: Default::default() };
         copies.on_written(NodeId(1), group, &entry);
         copies.on_written(NodeId(2), group, &entry);
         copies.on_written(NodeId(3), group, &entry);
         let acknowledgement = Acknowledgement::Sync;
-        let founding = Configuration::founding((0, 16383), vec![NodeId(1), NodeId(2)], acknowledgement);
+        let founding = Configuration::initial((0, 16383), vec![NodeId(1), NodeId(2)], acknowledgement);
         let mut catalogue = Catalogue::default();
         catalogue.groups.insert(group, founding);
-        let nothing = Found::default();
+        let nothing = RecoveredGroups::default();
         copies.on_start(NodeId(1), &nothing, &catalogue);
-        assert!(!copies.is_gone(&name), "another one has it");
-        let with = Recovered { entries: [entry.clone()].into_iter().collect(), ..Recovered::nothing(group) };
-        copies.on_start(NodeId(2), &Found::of(&[with]), &catalogue);
-        assert!(!copies.is_gone(&name));
-        let trimmed = Recovered { log_start: 7, ..Recovered::nothing(group) };
-        copies.on_start(NodeId(2), &Found::of(&[trimmed]), &catalogue);
-        assert!(!copies.is_gone(&name));
+        assert!(!copies.is_gone(&id), "another one has it");
+        let with = Recovered { entries: [entry.clone()].into_iter().collect(), ..Recovered::empty(group) };
+        copies.on_start(NodeId(2), &RecoveredGroups::new(&[with]), &catalogue);
+        assert!(!copies.is_gone(&id));
+        let trimmed = Recovered { log_start: 7, ..Recovered::empty(group) };
+        copies.on_start(NodeId(2), &RecoveredGroups::new(&[trimmed]), &catalogue);
+        assert!(!copies.is_gone(&id));
         copies.on_start(NodeId(2), &nothing, &catalogue);
-        assert!(copies.is_gone(&name), "whoever else has it does not count");
+        assert!(copies.is_gone(&id), "whoever else has it does not count");
         copies.on_written(NodeId(1), group, &entry);
-        assert!(copies.is_gone(&name), "for a moment it was");
-        assert_eq!(copies.holders(&name).len(), 3);
+        assert!(copies.is_gone(&id), "for a moment it was");
+        assert_eq!(copies.holders(&id).len(), 3);
     }
 }

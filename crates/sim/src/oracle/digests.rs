@@ -6,29 +6,29 @@ use consort_core::{NodeId, PartitionId};
 
 use super::Violation;
 
-/// The digest that a partition has at each index.
+/// The digest of each partition at each index.
 #[derive(Debug, Default)]
 pub struct Digests {
     known: BTreeMap<(PartitionId, u64), (u128, NodeId)>,
-    /// A replica that was loaded from a snapshot taken while writes went on is exact only from here on.
+    /// The index from which a replica is exact, if it loaded a snapshot taken during writes.
     exact_from: BTreeMap<(NodeId, PartitionId), u64>,
 }
 
 impl Digests {
-    /// A replica was loaded from a snapshot; nothing after `highest` had been applied by anyone when it was taken.
+    /// Records that a replica loaded a snapshot. No replica had applied beyond `highest` when it was taken.
     pub fn on_loaded(&mut self, node: NodeId, partition: PartitionId, highest: u64) {
         self.exact_from.insert((node, partition), highest);
     }
 
-    /// What replicas of the partition held from this index on is not what they are to hold.
+    /// Discards a partition's digests from index `from` on, because those entries were voided.
     pub fn forget(&mut self, partition: PartitionId, from: u64) {
-        self.known.retain(|(of, index), _| *of != partition || *index < from);
+        self.known.retain(|(owner, index), _| *owner != partition || *index < from);
     }
 
-    /// A replica has this digest at this index. True if there was another to compare it with.
+    /// Records a replica's digest. Returns true if it was compared with another node's.
     ///
     /// # Errors
-    /// Another replica had another digest there.
+    /// Fails if another replica had a different digest at this index.
     pub fn on_digest(
         &mut self,
         node: NodeId,
@@ -39,15 +39,15 @@ impl Digests {
         if self.exact_from.get(&(node, partition)).is_some_and(|&from| index < from) {
             return Ok(false);
         }
-        let (known, by) = *self.known.entry((partition, index)).or_insert((digest, node));
+        let (known, first_node) = *self.known.entry((partition, index)).or_insert((digest, node));
         if known == digest {
-            return Ok(by != node);
+            return Ok(first_node != node);
         }
         Err(Violation::new(
             "digest",
             format!(
                 "at entry {index} of partition {} node {} holds {digest:032x} and node {} held {known:032x}",
-                partition.0, node.0, by.0
+                partition.0, node.0, first_node.0
             ),
         ))
     }

@@ -6,17 +6,17 @@ use consort_core::{NodeId, PartitionId};
 
 use super::Violation;
 
-/// Who ever led.
+/// The leader of every term so far.
 #[derive(Debug, Default)]
 pub struct Leaders {
     by_term: BTreeMap<(PartitionId, u64), (NodeId, u64)>,
 }
 
 impl Leaders {
-    /// A node became leader. True if this is an election that was not known.
+    /// Records a leader. Returns true if the election is new.
     ///
     /// # Errors
-    /// Another node, or the same one before a restart, led in this term.
+    /// Fails if another node, or an earlier incarnation of this one, led in the same term.
     pub fn on_leader(
         &mut self,
         partition: PartitionId,
@@ -37,12 +37,12 @@ impl Leaders {
         }
     }
 
-    /// The leader of the highest term of a partition, dead or alive.
+    /// The leader of a partition's highest term, whether or not it is still running.
     pub fn latest(&self, partition: PartitionId) -> Option<NodeId> {
         self.last(partition).map(|(_, node)| node)
     }
 
-    /// The highest term that anyone led a partition in.
+    /// The highest term in which the partition had a leader.
     pub fn latest_term(&self, partition: PartitionId) -> u64 {
         self.last(partition).map_or(0, |(term, _)| term)
     }
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_leader_of_a_term_is_an_alarm_even_after_a_restart() {
+    fn second_leader_in_a_term_is_a_violation_even_after_a_restart() {
         let mut leaders = Leaders::default();
         let p = PartitionId(0);
         assert_eq!(leaders.on_leader(p, 1, NodeId(1), 1), Ok(true));

@@ -1,4 +1,4 @@
-//! Leases of two leaders never overlap in true time: while one holds, nobody else may hold one, whatever the clocks say.
+//! The leases of two leaders never overlap in true time, whatever their clocks read.
 
 use std::collections::BTreeMap;
 
@@ -14,17 +14,17 @@ pub struct Lease {
     until: Time,
 }
 
-/// The leases that may hold now.
+/// The leases that may still be valid.
 #[derive(Debug, Default)]
 pub struct Leases {
     held: BTreeMap<(PartitionId, NodeId), Lease>,
 }
 
 impl Leases {
-    /// A leader holds a lease until then on its own clock. `local` shows any node's clock now.
+    /// Records a lease that lasts to `until` on the holder's clock. `local` reads any node's clock.
     ///
     /// # Errors
-    /// Another leader's lease still holds.
+    /// Fails if another leader's lease is still valid.
     pub fn on_lease(
         &mut self,
         partition: PartitionId,
@@ -34,8 +34,8 @@ impl Leases {
         at: TrueTime,
         local: &dyn Fn(NodeId) -> Option<Time>,
     ) -> Result<(), Violation> {
-        let mine = local(node).unwrap_or(Time::NEVER);
-        if until > mine {
+        let holder_now = local(node).unwrap_or(Time::NEVER);
+        if until > holder_now {
             self.held.insert((partition, node), Lease { term, until });
         } else {
             self.held.remove(&(partition, node));
@@ -58,12 +58,12 @@ impl Leases {
         Ok(())
     }
 
-    /// A node does not lead this partition (any more).
+    /// Records that a node does not lead this partition.
     pub fn on_not_leading(&mut self, partition: PartitionId, node: NodeId) {
         self.held.remove(&(partition, node));
     }
 
-    /// A node died.
+    /// Discards a crashed node's leases.
     pub fn on_crash(&mut self, node: NodeId) {
         self.held.retain(|(_, holder), _| *holder != node);
     }
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overlapping_leases_are_an_alarm() {
+    fn overlapping_leases_are_a_violation() {
         let p = PartitionId(0);
         let at = |now: u64| move |_: NodeId| Some(Time(now));
         let mut leases = Leases::default();

@@ -1,13 +1,13 @@
-//! What was applied once is applied for ever: by index, every replica and every restart applies the same entry (Raft,
-//! figure 3: state machine safety), each replica in order and once, and each new leader has it (leader completeness).
+//! Applied entries are permanent. Every replica, across restarts, applies the same entry at each index (Raft,
+//! figure 3: state machine safety), in order and once, and every new leader has it (leader completeness).
 //!
-//! Unless an operator appoints a leader by force: then what its log does not have is void, whoever had applied it, and goes on doing so until it
-//! hears of that leader.
+//! The exception is a leader appointed by force. Entries missing from its log are void, even if replicas have
+//! applied them, and they may keep applying them until they learn of that leader.
 
 use std::collections::BTreeMap;
 
 use consort_core::{NodeId, PartitionId};
-use consort_replication::FIRST_OF_CHILD;
+use consort_replication::CHILD_FIRST_INDEX;
 
 use super::Violation;
 
@@ -15,7 +15,7 @@ use super::Violation;
 #[derive(Debug, Default)]
 pub struct Logs {
     partitions: BTreeMap<PartitionId, Applied>,
-    /// By node and partition: where it stands since its start, and what it may apply next at the most.
+    /// The last index that each replica applied since its start, which limits what it may apply next.
     positions: BTreeMap<(NodeId, PartitionId), Option<u64>>,
 }
 
@@ -23,55 +23,56 @@ pub struct Logs {
 struct Applied {
     /// By index: term and hash.
     entries: BTreeMap<u64, (u64, u64)>,
-    /// By index: it was committed in this term at the latest.
+    /// By index: an upper bound on the term in which it was committed.
     committed_in: BTreeMap<u64, u64>,
-    /// The highest that was ever applied, void or not.
+    /// The highest index ever applied, including void entries.
     highest: u64,
-    /// The leaders that were appointed by force, the last one last.
-    forced: Vec<Forced>,
+    /// The leaders appointed by force, oldest first.
+    forced: Vec<ForcedLeader>,
 }
 
 /// A leader that was appointed by force.
 #[derive(Debug, Default)]
-struct Forced {
+struct ForcedLeader {
     term: u64,
-    /// The terms of its log's entries, from the first on, as far as it knew them.
+    /// The term of each entry in its log from index 1, where known.
     log: Vec<Option<u64>>,
 }
 
-impl Forced {
-    /// What this leader had at `index`; `None`: nothing.
+impl ForcedLeader {
+    /// The term of this leader's entry at `index`, if known. The outer `None` means that it had no entry
+    /// there.
     fn term_at(&self, index: u64) -> Option<Option<u64>> {
         self.log.get(usize::try_from(index.checked_sub(1)?).ok()?).copied()
     }
 
-    fn makes_void(&self, index: u64, term: u64) -> bool {
-        let has_another = |theirs: Option<u64>| theirs.is_some_and(|theirs| theirs != term);
-        term < self.term && self.term_at(index).is_none_or(has_another)
+    fn voids(&self, index: u64, term: u64) -> bool {
+        let differs = |theirs: Option<u64>| theirs.is_some_and(|theirs| theirs != term);
+        term < self.term && self.term_at(index).is_none_or(differs)
     }
 }
 
 impl Logs {
-    /// A node started: it may go on anywhere up to the next entry.
+    /// Records a restart. The node may resume at any index up to one past the highest applied.
     pub fn on_start(&mut self, node: NodeId) {
-        self.positions.retain(|(of, _), _| *of != node);
+        self.positions.retain(|(owner, _), _| *owner != node);
     }
 
-    /// A replica begins empty.
+    /// Records that a replica was opened empty.
     pub fn on_opened(&mut self, node: NodeId, partition: PartitionId) {
         self.positions.insert((node, partition), None);
     }
 
-    /// A replica begins with part of the state of another partition: all of them at the same index.
-    pub fn on_born(&mut self, node: NodeId, partition: PartitionId) {
-        self.partitions.entry(partition).or_default().entries.entry(FIRST_OF_CHILD).or_default();
-        self.positions.insert((node, partition), Some(FIRST_OF_CHILD));
+    /// Records that a split created a replica. All children start at the same index.
+    pub fn on_split_child(&mut self, node: NodeId, partition: PartitionId) {
+        self.partitions.entry(partition).or_default().entries.entry(CHILD_FIRST_INDEX).or_default();
+        self.positions.insert((node, partition), Some(CHILD_FIRST_INDEX));
     }
 
-    /// A snapshot took the place of a replica's state.
+    /// Records that a replica installed a snapshot.
     ///
     /// # Errors
-    /// It stands for more than was ever applied, or for less than what the replica had.
+    /// Fails if the snapshot is beyond the highest index ever applied.
     pub fn on_installed(
         &mut self,
         node: NodeId,
@@ -93,43 +94,44 @@ impl Logs {
         Ok(())
     }
 
-    /// A leader was appointed by force, and has a log with these terms. Returns the first entry that was applied and is void now.
+    /// Records a forced leader and the terms in its log. Returns the first applied index that is now void.
     pub fn on_forced(&mut self, partition: PartitionId, term: u64, log: Vec<Option<u64>>) -> Option<u64> {
         let highest = self.highest(partition);
         let applied = self.partitions.entry(partition).or_default();
         applied.highest = highest;
-        let forced = Forced { term, log };
-        let void = applied.entries.extract_if(.., |index, (term, _)| forced.makes_void(*index, *term));
+        let forced = ForcedLeader { term, log };
+        let void = applied.entries.extract_if(.., |index, (term, _)| forced.voids(*index, *term));
         let void: Vec<u64> = void.map(|(index, _)| index).collect();
         applied.forced.push(forced);
         applied.committed_in.retain(|index, _| !void.contains(index));
         void.first().copied()
     }
 
-    /// Is the entry lost since the last time that a leader was appointed by force?
+    /// Whether the latest forced leader voided the entry.
     pub fn is_void(&self, (partition, index, term): (PartitionId, u64, u64)) -> bool {
         let last = self.partitions.get(&partition).and_then(|applied| applied.forced.last());
-        last.is_some_and(|forced| forced.makes_void(index, term))
+        last.is_some_and(|forced| forced.voids(index, term))
     }
 
-    /// Was it lost at any of those times? A later such leader may have it again: clients saw it, then not, then again. Or its log does not
-    /// reach back to it, and so does not tell.
+    /// Whether any forced leader voided the entry. A later one may have it again, so that clients saw it
+    /// vanish and reappear, or its log may not reach back far enough to tell.
     pub fn was_void(&self, (partition, index, term): (PartitionId, u64, u64)) -> bool {
         let mut forced = self.partitions.get(&partition).into_iter().flat_map(|applied| &applied.forced);
-        forced.any(|forced| forced.makes_void(index, term))
+        forced.any(|forced| forced.voids(index, term))
     }
 
-    /// A replica applied such an entry.
+    /// Records that a replica applied a void entry.
     pub fn on_void(&mut self, node: NodeId, partition: PartitionId, index: u64) {
         self.positions.insert((node, partition), Some(index));
         let applied = self.partitions.entry(partition).or_default();
         applied.highest = applied.highest.max(index);
     }
 
-    /// A replica applied an entry; `latest_term` is the highest that anyone led in so far. True if it is the first to do so.
+    /// Records an applied entry. `latest_term` is the highest term with a leader so far. Returns true if no
+    /// replica had applied it before.
     ///
     /// # Errors
-    /// Another entry was applied at this index, here or elsewhere, or one was left out or applied again.
+    /// Fails if a different entry was applied at this index, or if the replica skipped or repeated an index.
     pub fn on_applied(
         &mut self,
         node: NodeId,
@@ -167,11 +169,11 @@ impl Logs {
         }
     }
 
-    /// The log of the leader of `term` ends at `last_index` as it begins to lead.
+    /// Checks a new leader of `term` whose log ends at `last_index`.
     ///
     /// # Errors
-    /// It lacks something that was committed in an earlier term. (What was committed in a later one it need not have, though
-    /// it be an entry of an earlier one: its votes may have been on their way for long.)
+    /// Fails if it lacks an entry committed in an earlier term. It need not have entries committed in a later
+    /// term, even ones from earlier terms, since its votes may have been delayed.
     pub fn on_leader(
         &self,
         node: NodeId,
@@ -191,7 +193,7 @@ impl Logs {
         ))
     }
 
-    /// The term of the entry that was applied for good at `index`.
+    /// The term of the entry permanently applied at `index`.
     pub fn term_at(&self, partition: PartitionId, index: u64) -> Option<u64> {
         let applied = self.partitions.get(&partition)?;
         let known = applied.entries.get(&index).map(|(term, _)| *term);
@@ -226,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_leader_by_force_lacks_is_void() {
+    fn entries_missing_on_a_forced_leader_are_void() {
         let mut logs = Logs::default();
         for index in 1..=4 {
             assert_eq!(logs.on_applied(NodeId(1), P, index, 1, index, 1), Ok(true));
@@ -238,7 +240,7 @@ mod tests {
         logs.on_start(NodeId(1));
         logs.on_void(NodeId(1), P, 5);
         assert!(logs.on_leader(NodeId(2), P, 3, 3).is_ok(), "it need not have the fourth");
-        // The first one is appointed by force in turn.
+        // Now the first node is appointed by force.
         assert_eq!(logs.on_forced(P, 4, vec![Some(1), Some(1), Some(1), Some(1), Some(4)]), Some(3));
         assert!(logs.is_void((P, 3, 2)) && !logs.is_void((P, 4, 1)));
         assert_eq!(logs.term_at(P, 4), Some(1));
@@ -246,14 +248,14 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_must_have_what_was_applied() {
+    fn leader_must_have_all_applied_entries() {
         let mut logs = Logs::default();
         assert_eq!(logs.on_applied(NodeId(1), P, 1, 1, 1, 1), Ok(true));
         assert!(logs.on_leader(NodeId(2), P, 2, 0).is_err());
         assert!(logs.on_leader(NodeId(2), P, 2, 1).is_ok());
         assert!(logs.on_leader(NodeId(2), P, 1, 0).is_ok(), "elected late");
         assert!(logs.on_installed(NodeId(2), P, 2).is_err());
-        // An entry of term 1 that the leader of term 5 committed: one of term 4 whose votes were late may lack it.
+        // An entry of term 1 is committed in term 5. A leader of term 4 whose votes were delayed may lack it.
         assert_eq!(logs.on_applied(NodeId(1), P, 2, 1, 2, 5), Ok(true));
         assert!(logs.on_leader(NodeId(2), P, 4, 1).is_ok());
         assert!(logs.on_leader(NodeId(2), P, 6, 1).is_err());

@@ -1,9 +1,10 @@
-//! Judges that watch every step of every node and know what no node can know: true time and everyone's state.
+//! Oracles that check every step of every node, using what no node can see: true time and the state of all
+//! nodes.
 //!
-//! Each is cheap and incremental: `leaders` (one leader per term, and it has everything that was ever applied), `logs`
-//! (applied entries agree everywhere and for ever), `leases` (never two at one true time), `digests` (equal index, equal
-//! state); `copies` tells what went with dying machines; `merged` is about
-//! replicas that all take writes. What clients saw is judged at the end ([`crate::history`]).
+//! Each is cheap and incremental. `leaders` checks for one leader per term; `logs` that applied entries agree
+//! everywhere and that each leader has them; `leases` that leases never overlap in true time; `digests` that
+//! equal indexes mean equal state; and `merged` checks merged replicas. `copies` tracks the entries lost with
+//! crashed machines. Client observations are checked at the end ([`crate::history`]).
 
 pub mod copies;
 pub mod digests;
@@ -14,17 +15,16 @@ pub mod merged;
 
 use std::fmt;
 
-/// A promise that was broken.
+/// A broken guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which judge says so.
+    /// The oracle that found it.
     pub oracle: &'static str,
-    /// What happened.
+    /// A description.
     pub text: String,
 }
 
 impl Violation {
-    /// A broken promise.
     pub fn new(oracle: &'static str, text: impl Into<String>) -> Violation {
         Violation { oracle, text: text.into() }
     }

@@ -1,7 +1,7 @@
 //! Scenarios of [`Focus::Clocks`]: clock faults on top of the usual faults of some strategy.
 
 use super::draw::planned;
-use super::{Fault, Focus, Planned, Scenario};
+use super::{Fault, Focus, PlannedFault, Scenario};
 use crate::clock::{MILLISECOND, SECOND};
 use crate::random::Random;
 
@@ -36,7 +36,7 @@ impl Scenario {
         let mut at = random.between(1, 3) * SECOND;
         while at < scenario.breaks_until {
             let lasts = random.between(300, 6000) * MILLISECOND;
-            scenario.faults.push(Planned { node, ..planned(fault, at, lasts, random) });
+            scenario.faults.push(PlannedFault { node, ..planned(fault, at, lasts, random) });
             at += lasts + random.between(100, 4000) * MILLISECOND;
         }
         scenario.faults.sort_by_key(|planned| planned.at);

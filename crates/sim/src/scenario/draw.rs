@@ -1,22 +1,22 @@
-//! Scenarios from seeds.
+//! Generates scenarios from seeds.
 
 use consort_raft::group::Acknowledgement;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::replica_set::{Conflict, Leaderless, Level};
 
-use super::{Consensus, Fault, Planned, Scenario};
+use super::{Fault, PlannedFault, RaftSettings, Scenario};
 use crate::client::workload::Workload;
 use crate::clock::{MILLISECOND, MINUTE, SECOND, TrueTime};
 use crate::network::Profile;
 use crate::random::Random;
 
-/// The stream of numbers that decides whether the cluster changes its shape all the time.
-const RESTLESS: u64 = 1 << 20;
+/// The random stream that decides whether a scenario has membership churn.
+const CHURN_STREAM: u64 = 1 << 20;
 
-/// A run of hours takes as long as some ten others.
-const EVERY_SO_MANY_FOR_HOURS: u64 = 25;
+/// One seed in this many runs for simulated hours, which costs about as much as ten other runs.
+const LONG_RUN_ONE_IN: u64 = 25;
 
-/// When writes of `primary-replica` keyspaces are acknowledged.
+/// The acknowledgement levels of `primary-replica` keyspaces.
 const MODES: [Acknowledgement; 3] =
     [Acknowledgement::Async, Acknowledgement::SemiSync(1), Acknowledgement::Sync];
 
@@ -47,21 +47,21 @@ const KINDS: [(Fault, u32); 23] = [
 ];
 
 impl Scenario {
-    /// What a seed makes.
-    pub fn of_seed(seed: u64) -> Scenario {
-        if seed.is_multiple_of(EVERY_SO_MANY_FOR_HOURS) {
-            return Scenario::of_seed_focused(seed, Focus::Hours);
+    /// Generates the scenario for a seed.
+    pub fn from_seed(seed: u64) -> Scenario {
+        if seed.is_multiple_of(LONG_RUN_ONE_IN) {
+            return Scenario::from_seed_focused(seed, Focus::Hours);
         }
         let mut scenario = Scenario::draw(&mut Random::new(seed));
-        let mut random = Random::of_part(seed, RESTLESS);
+        let mut random = Random::for_stream(seed, CHURN_STREAM);
         if random.chance(400) {
-            scenario.make_restless(&mut random);
+            scenario.add_churn(&mut random);
         }
         scenario
     }
 
-    /// Gives the cluster nodes that may join, and an operator who has an idea every few seconds.
-    fn make_restless(&mut self, random: &mut Random) {
+    /// Adds spare nodes that may join, a catalogue change every few seconds, and some splits.
+    fn add_churn(&mut self, random: &mut Random) {
         self.founders = self.nodes;
         self.nodes += random.between(1, 3) as usize;
         self.partitions = random.between(1, 6) as u32;
@@ -79,8 +79,8 @@ impl Scenario {
         self.faults.sort_by_key(|planned| planned.at);
     }
 
-    /// What a seed makes that dwells on something.
-    pub fn of_seed_focused(seed: u64, focus: Focus) -> Scenario {
+    /// Generates the scenario for a seed and a focus.
+    pub fn from_seed_focused(seed: u64, focus: Focus) -> Scenario {
         Scenario::draw_focused(focus, &mut Random::new(seed))
     }
 
@@ -88,7 +88,7 @@ impl Scenario {
         let nodes = *random.pick(&[3, 3, 3, 4, 5]);
         let wall_trusted = random.chance(300);
         let breaks_until = random.between(15, 35) * SECOND;
-        let mut consensus = Consensus {
+        let mut consensus = RaftSettings {
             max_append_bytes: *random.pick(&[512, 16 << 10, 1 << 20]),
             max_inflight_bytes: *random.pick(&[4 << 10, 256 << 10, 8 << 20]),
             memory_tail_bytes: *random.pick(&[0, 2 << 10, 64 << 10]),
@@ -98,7 +98,7 @@ impl Scenario {
             commit_delay: 0,
             ship_interval: 0,
         };
-        // Every third is like that.
+        // Enabled in two of the three settings.
         consensus.quick_start = consensus.max_apply_entries > 16;
         let mut scenario = Scenario {
             about: String::new(),
@@ -108,7 +108,7 @@ impl Scenario {
             #[cfg(feature = "planted-bugs")]
             planted_merged: None,
             syncs_lie: false,
-            chance: chance(random),
+            chance: draw_seed(random),
             nodes,
             founders: 0,
             partitions: random.between(1, 4) as u32,
@@ -136,7 +136,7 @@ impl Scenario {
             breaks_until,
         };
         if scenario.chance.is_multiple_of(3) {
-            // Not drawn: seeds stay what they were.
+            // Derived without a random draw, so that existing seeds keep their scenarios.
             scenario.workload.queue_per_mille = 150;
         }
         scenario.consensus.commit_delay = [0, 1, 8, 8, 50][(scenario.chance / 7 % 5) as usize] * MILLISECOND;
@@ -145,44 +145,44 @@ impl Scenario {
     }
 }
 
-/// What a seed dwells on: some sequences of events are too rare to wait for.
+/// A bias towards sequences of events that are too rare in unfocused scenarios.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Focus {
-    /// Members change, and in the middle of that the network falls apart, leaders die, logs are cut.
+    /// Membership changes, interrupted by network partitions, leader crashes and log trimming.
     Members,
-    /// Leaders stand still until others lead, and then go on as if nothing had been.
+    /// Leaders are paused until others take over, and then resume unaware.
     Pauses,
-    /// Nodes die and come back while leaders are elected.
+    /// Nodes crash and restart during elections.
     Elections,
-    /// A partition goes from node to node and back, as a catalogue says, while some are cut off and die.
+    /// A partition moves back and forth between nodes, while some are isolated or crash.
     Moves,
     /// The keys are in a `primary-replica` keyspace.
     Primary,
-    /// The same, with copies that are on disks a moment later only, and machines that lose power.
+    /// `primary-replica` with relaxed durability and power failures.
     Relaxed,
-    /// The same: primaries are left alone and die, and an operator appoints others by force.
+    /// `primary-replica` where a lone primary crashes and an operator forces a failover.
     Forced,
     /// The keys are in a `multi-primary` keyspace.
     Merged,
-    /// The same, with counters that must not fall below zero.
+    /// `multi-primary` with bounded counters.
     Bounded,
     /// The keys are in a `leaderless` keyspace.
     Leaderless,
-    /// The same, and nodes without a replica stand in for those that cannot be reached.
+    /// `leaderless` with sloppy quorums.
     Sloppy,
-    /// Counters are read at all levels, whatever the strategy.
+    /// Counters are read at every consistency level, in any strategy.
     Reads,
-    /// The same in keyspaces with leaders, and so many are read that copies for reads alone come about, in the middle of everything.
+    /// Like `Reads` in ordered keyspaces, with enough load that read replicas are added during faults.
     Hot,
-    /// Partitions are split, and at that very moment nodes die or are cut off; logs are cut all the time.
+    /// Nodes crash or are isolated during splits, and logs are trimmed constantly.
     Splits,
-    /// A Redis follows the keys through splits, moves and failovers of all kinds.
+    /// A Redis replica follows the keys through splits, moves and all kinds of failover.
     Exports,
     /// An operator rebuilds all nodes in turn, in any strategy, while links are slow or cut and nodes crash.
     Rebuilds,
     /// A rolling upgrade with rollbacks, on any strategy and among its usual faults.
     Upgrades,
-    /// Hours in which clients come for a few seconds now and then, and nodes and links are gone for minutes.
+    /// Hours of simulated time, with occasional bursts of client activity and outages that last minutes.
     Hours,
     /// Wall clocks are hours off and are corrected, or virtual machines are paused, in any strategy.
     Clocks,
@@ -194,16 +194,16 @@ impl Scenario {
         match focus {
             Focus::Exports => {
                 use Focus::{Elections, Forced, Moves, Pauses, Primary, Relaxed, Splits};
-                let beside = *random
+                let base = *random
                     .pick(&[Splits, Splits, Primary, Primary, Relaxed, Forced, Moves, Pauses, Elections]);
-                scenario = Scenario { exports: true, ..Scenario::draw_focused(beside, random) };
+                scenario = Scenario { exports: true, ..Scenario::draw_focused(base, random) };
             }
             Focus::Upgrades => {
                 use Focus::{Leaderless, Merged, Moves, Primary, Reads, Sloppy, Splits};
-                let beside = *random.pick(&[Moves, Splits, Primary, Merged, Leaderless, Sloppy, Reads]);
-                scenario = Scenario { upgrades: true, ..Scenario::draw_focused(beside, random) };
+                let base = *random.pick(&[Moves, Splits, Primary, Merged, Leaderless, Sloppy, Reads]);
+                scenario = Scenario { upgrades: true, ..Scenario::draw_focused(base, random) };
                 let steps = [Fault::SwapBinary, Fault::Finalize];
-                scenario.faults.extend(often(&steps, (50, 600), scenario.breaks_until, random));
+                scenario.faults.extend(frequent_faults(&steps, (50, 600), scenario.breaks_until, random));
                 scenario.faults.sort_by_key(|planned| planned.at);
             }
             Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),
@@ -217,19 +217,20 @@ impl Scenario {
                 }
                 scenario.snapshot_log_bytes = *random.pick(&[1 << 10, 64 << 10]);
                 scenario.sync_time = (0..scenario.nodes).map(|_| disk_speed(random)).collect();
-                scenario.faults = changes_of_members(scenario.breaks_until, random);
+                scenario.faults = membership_changes(scenario.breaks_until, random);
             }
-            Focus::Rebuilds => scenario.rebuild_all(random),
+            Focus::Rebuilds => scenario.add_rolling_rebuilds(random),
             Focus::Pauses => {
                 scenario.partitions = 1;
-                scenario.faults = often(&[Fault::Pause], (700, 2000), scenario.breaks_until, random);
+                scenario.faults =
+                    frequent_faults(&[Fault::Pause], (700, 2000), scenario.breaks_until, random);
             }
             Focus::Elections => {
                 const KINDS: [Fault; 4] =
                     [Fault::CrashLeader, Fault::CrashNewLeader, Fault::CrashAll, Fault::CrashSeveral];
                 scenario.partitions = 2;
                 scenario.sync_time = vec![(50_000, 300_000); scenario.nodes];
-                scenario.faults = often(&KINDS, (1, 120), scenario.breaks_until, random);
+                scenario.faults = frequent_faults(&KINDS, (1, 120), scenario.breaks_until, random);
             }
             Focus::Moves => {
                 const KINDS: [Fault; 6] = [
@@ -245,20 +246,21 @@ impl Scenario {
                 scenario.replication_factor = 3;
                 scenario.partitions = 2;
                 scenario.sync_time = vec![(50_000, 300_000); scenario.nodes];
-                scenario.faults = often(&KINDS, (500, 3000), scenario.breaks_until, random);
+                scenario.faults = frequent_faults(&KINDS, (500, 3000), scenario.breaks_until, random);
             }
             Focus::Primary | Focus::Relaxed => {
                 let mode = *random.pick(&MODES);
                 scenario.acknowledgement = Some(mode);
                 if random.chance(300) {
-                    scenario.make_restless(random);
+                    scenario.add_churn(random);
                 }
-                // A primary may be left as the only one in sync, and nothing survives the loss of its disk; what is lost at
-                // once is lost only while all copies are there, see `World::rebuild`.
+                // A primary may be the only in-sync member, and no guarantee survives the loss of its disk.
+                // Faults that destroy a disk at once are injected only while all copies exist; see
+                // `World::rebuild`.
                 scenario.faults.retain(|planned| !matches!(planned.fault, Fault::LyingSync | Fault::BitRot));
                 if mode == Acknowledgement::Async || focus == Focus::Relaxed {
-                    // What only the primary held goes with its disk, and nothing can list it. And where others are in doubt, an
-                    // operator has to say that nobody will ever know better.
+                    // Writes that only the primary held are lost with its disk and cannot be listed. And if
+                    // the other members are in doubt, an operator must force the failover.
                     scenario.faults.retain(|planned| planned.fault != Fault::Rebuild);
                 }
                 if focus == Focus::Relaxed {
@@ -266,7 +268,7 @@ impl Scenario {
                         [Fault::CrashLeader, Fault::CrashNewLeader, Fault::CrashAll, Fault::CrashSeveral];
                     scenario.relaxed = true;
                     if random.chance(500) {
-                        let more = often(&KINDS, (300, 3000), scenario.breaks_until, random);
+                        let more = frequent_faults(&KINDS, (300, 3000), scenario.breaks_until, random);
                         scenario.faults.extend(more);
                         scenario.faults.sort_by_key(|planned| planned.at);
                     }
@@ -276,14 +278,14 @@ impl Scenario {
                 const MODES: [Acknowledgement; 3] =
                     [Acknowledgement::Async, Acknowledgement::SemiSync(1), Acknowledgement::Sync];
                 scenario.acknowledgement = Some(*random.pick(&MODES));
-                // Where most replicas of a group are away the others still are a majority for the catalogue.
+                // With five nodes the catalogue keeps its majority when most replicas of a group are down.
                 (scenario.nodes, scenario.founders) = (5, 5);
                 scenario.replication_factor = 3;
                 scenario.partitions = 1;
-                // Where logs are never cut all that is lost can be listed.
+                // If logs are never trimmed, every lost write can be listed.
                 scenario.snapshot_log_bytes = *random.pick(&[1 << 10, 16 << 10, 1 << 30]);
                 scenario.sync_time = (0..scenario.nodes).map(|_| disk_speed(random)).collect();
-                // What was written may be lost before it is read.
+                // Disable pipelines: their write may be lost before it is read back.
                 scenario.workload.weights[7] = 0;
                 scenario.faults = forced_failovers(scenario.breaks_until, random);
             }
@@ -294,12 +296,12 @@ impl Scenario {
                 scenario.partitions = 1;
                 scenario.snapshot_log_bytes = *random.pick(&[1 << 10, 8 << 10, 256 << 10]);
                 if random.chance(500) {
-                    scenario.make_restless(random);
+                    scenario.add_churn(random);
                 }
-                // What only one replica has goes with its disk.
-                const LOSES: [Fault; 3] = [Fault::LyingSync, Fault::BitRot, Fault::Rebuild];
-                let had = scenario.faults.clone();
-                scenario.faults.retain(|planned| !LOSES.contains(&planned.fault));
+                // Writes that only one replica has are lost with its disk.
+                const DISK_LOSS_FAULTS: [Fault; 3] = [Fault::LyingSync, Fault::BitRot, Fault::Rebuild];
+                let all_faults = scenario.faults.clone();
+                scenario.faults.retain(|planned| !DISK_LOSS_FAULTS.contains(&planned.fault));
                 if matches!(focus, Focus::Leaderless | Focus::Sloppy) {
                     const QUORUMS: [(Level, Level); 5] = [
                         (Level::Quorum, Level::Quorum),
@@ -315,19 +317,20 @@ impl Scenario {
                     }
                     scenario.leaderless =
                         Some(Leaderless { replicas: 0, read, write, conflict: Conflict::Lww, sloppy });
-                    // Not drawn: seeds stay what they were.
+                    // Derived without a random draw, so that existing seeds keep their scenarios.
                     scenario.alters =
                         !sloppy && write != Level::Count(1) && scenario.chance.is_multiple_of(2);
                     if write != Level::Count(1) {
-                        // What two hold one may lose.
-                        let survives = |planned: &Planned| !LOSES[..2].contains(&planned.fault);
-                        scenario.faults = had.into_iter().filter(survives).collect();
+                        // With two copies of each write, one disk may be lost.
+                        let survives =
+                            |planned: &PlannedFault| !DISK_LOSS_FAULTS[..2].contains(&planned.fault);
+                        scenario.faults = all_faults.into_iter().filter(survives).collect();
                         if sloppy && random.chance(700) {
                             scenario.faults = long_cuts(scenario.breaks_until, random);
                         } else if random.chance(300) {
                             const KINDS: [Fault; 3] =
                                 [Fault::Rebuild, Fault::CutIsolated, Fault::CrashSeveral];
-                            let more = often(&KINDS, (1000, 4000), scenario.breaks_until, random);
+                            let more = frequent_faults(&KINDS, (1000, 4000), scenario.breaks_until, random);
                             scenario.faults.extend(more);
                             scenario.faults.sort_by_key(|planned| planned.at);
                         }
@@ -340,14 +343,14 @@ impl Scenario {
                 let (session, eventual) = (Consistency::Session, Consistency::Eventual);
                 let mut levels = vec![session, session, bounded, bounded, eventual, Consistency::Strong];
                 if random.chance(500) {
-                    scenario.make_restless(random);
+                    scenario.add_churn(random);
                 }
-                const LOSES: [Fault; 3] = [Fault::LyingSync, Fault::BitRot, Fault::Rebuild];
+                const DISK_LOSS_FAULTS: [Fault; 3] = [Fault::LyingSync, Fault::BitRot, Fault::Rebuild];
                 match random.below(10) {
                     0..5 => {}
                     5..7 => {
                         let relaxed = random.chance(300);
-                        scenario.read_primaries(relaxed, random);
+                        scenario.use_primary_replica(relaxed, random);
                     }
                     7 => {
                         scenario.merged = true;
@@ -369,7 +372,7 @@ impl Scenario {
                 }
                 if scenario.merged {
                     scenario.partitions = 1;
-                    scenario.faults.retain(|planned| !LOSES.contains(&planned.fault));
+                    scenario.faults.retain(|planned| !DISK_LOSS_FAULTS.contains(&planned.fault));
                 }
                 scenario.workload.levels = levels;
             }
@@ -383,10 +386,10 @@ impl Scenario {
                 scenario.sync_time = (0..scenario.nodes).map(|_| disk_speed(random)).collect();
                 scenario.hot_reads = *random.pick(&[2, 5, 10]);
                 if random.chance(500) {
-                    scenario.make_restless(random);
+                    scenario.add_churn(random);
                 }
                 if random.chance(400) {
-                    scenario.read_primaries(false, random);
+                    scenario.use_primary_replica(false, random);
                 }
                 let (session, eventual) = (Consistency::Session, Consistency::Eventual);
                 scenario.workload.levels = vec![session, session, bounded, eventual, Consistency::Strong];
@@ -398,7 +401,7 @@ impl Scenario {
                 scenario.partitions = 1;
                 scenario.snapshot_log_bytes = *random.pick(&[200, 2 << 10]);
                 scenario.sync_time = (0..scenario.nodes).map(|_| disk_speed(random)).collect();
-                scenario.faults = splits_with_mishaps(scenario.breaks_until, random);
+                scenario.faults = splits_with_faults(scenario.breaks_until, random);
             }
             Focus::Hours => {
                 const STRATEGIES: [Option<Focus>; 6] = [
@@ -413,11 +416,11 @@ impl Scenario {
                 if let Some(strategy) = strategy {
                     scenario = Scenario::draw_focused(strategy, random);
                 }
-                scenario.last_for_hours(random);
+                scenario.stretch_to_hours(random);
                 if strategy.is_some() {
-                    // Some of them lose what was on a disk.
-                    const LOSES: [Fault; 3] = [Fault::LyingSync, Fault::BitRot, Fault::Rebuild];
-                    scenario.faults.retain(|planned| !LOSES.contains(&planned.fault));
+                    // Some of these strategies lose data with a disk.
+                    const DISK_LOSS_FAULTS: [Fault; 3] = [Fault::LyingSync, Fault::BitRot, Fault::Rebuild];
+                    scenario.faults.retain(|planned| !DISK_LOSS_FAULTS.contains(&planned.fault));
                 }
             }
         }
@@ -425,7 +428,7 @@ impl Scenario {
     }
 
     /// Draws a strategy whose acknowledged writes survive a graceful stop, and rolling rebuilds among faults.
-    fn rebuild_all(&mut self, random: &mut Random) {
+    fn add_rolling_rebuilds(&mut self, random: &mut Random) {
         const QUORUMS: [(Level, Level); 3] = [
             (Level::Quorum, Level::Quorum),
             (Level::Count(1), Level::Quorum),
@@ -453,11 +456,11 @@ impl Scenario {
             self.partitions = 1;
         }
         self.snapshot_log_bytes = *random.pick(&[1 << 10, 8 << 10, 256 << 10]);
-        self.faults = often(&MEANWHILE, (200, 2500), self.breaks_until, random);
+        self.faults = frequent_faults(&MEANWHILE, (200, 2500), self.breaks_until, random);
         self.faults.retain(|_| random.chance(500));
         if random.chance(300) {
             self.faults.extend(
-                changes_of_members(self.breaks_until, random)
+                membership_changes(self.breaks_until, random)
                     .into_iter()
                     .filter(|planned| planned.fault == Fault::Members),
             );
@@ -469,8 +472,8 @@ impl Scenario {
         self.faults.sort_by_key(|planned| planned.at);
     }
 
-    /// What is read at all levels is in a `primary-replica` keyspace of some mode.
-    fn read_primaries(&mut self, relaxed: bool, random: &mut Random) {
+    /// Puts the keys of a read workload in a `primary-replica` keyspace with a random acknowledgement level.
+    fn use_primary_replica(&mut self, relaxed: bool, random: &mut Random) {
         let mode = *random.pick(&MODES);
         (self.acknowledgement, self.relaxed) = (Some(mode), relaxed);
         self.faults.retain(|planned| match planned.fault {
@@ -481,23 +484,25 @@ impl Scenario {
         });
     }
 
-    /// Stretches the run to hours in which little happens: what waits for minutes, or goes wrong slowly, is not seen in half a minute.
-    fn last_for_hours(&mut self, random: &mut Random) {
+    /// Stretches the run to mostly idle hours, to expose long timers and slow failures that half a minute
+    /// would miss.
+    fn stretch_to_hours(&mut self, random: &mut Random) {
         self.breaks_until = random.between(30, 240) * MINUTE;
-        self.faults = rare_visits(self.breaks_until, self.wall_trusted, random);
-        // Keys and their expiry outlast the pauses between visits.
+        self.faults = rare_bursts(self.breaks_until, self.wall_trusted, random);
+        // Keys and their TTLs outlast the pauses between bursts.
         self.workload.epoch = random.between(5, 30) * MINUTE;
         self.workload.ttl_factor = *random.pick(&[1, 20, 400]);
     }
 }
 
-/// Clients come every few minutes, for some seconds; things go wrong while they are there, and some of that lasts until they come back or longer.
-fn rare_visits(until: TrueTime, wall_trusted: bool, random: &mut Random) -> Vec<Planned> {
+/// Clients are active for a few seconds every few minutes. Faults start during these bursts, and some last
+/// until the next burst or longer.
+fn rare_bursts(until: TrueTime, wall_trusted: bool, random: &mut Random) -> Vec<PlannedFault> {
     let mut faults = Vec::new();
     let mut at = 0;
     while at < until {
-        let visit = (random.between(2, 8) * SECOND).min(until - at);
-        for mut planned in schedule(visit, wall_trusted, random) {
+        let burst = (random.between(2, 8) * SECOND).min(until - at);
+        for mut planned in schedule(burst, wall_trusted, random) {
             planned.at += at;
             if planned.fault != Fault::Rest && random.chance(200) {
                 planned.lasts = random.between(10, 900) * SECOND;
@@ -507,7 +512,7 @@ fn rare_visits(until: TrueTime, wall_trusted: bool, random: &mut Random) -> Vec<
         if random.chance(100) {
             faults.push(planned(Fault::Split, at, 0, random));
         }
-        at += visit;
+        at += burst;
         let pause = (random.between(10, 1200) * SECOND).min(until - at);
         faults.push(planned(Fault::Rest, at, pause, random));
         at += pause;
@@ -516,18 +521,18 @@ fn rare_visits(until: TrueTime, wall_trusted: bool, random: &mut Random) -> Vec<
     faults
 }
 
-/// A primary is left alone and dies; others that have come back are to go on without it.
-fn forced_failovers(until: TrueTime, random: &mut Random) -> Vec<Planned> {
+/// A primary loses its replicas and then crashes. Replicas that have returned are promoted by force.
+fn forced_failovers(until: TrueTime, random: &mut Random) -> Vec<PlannedFault> {
     const MEANWHILE: [Fault; 5] =
         [Fault::LinkBad, Fault::Pause, Fault::DiskSlow, Fault::CutOneWay, Fault::Crash];
     let mut faults = Vec::new();
     let mut at = SECOND;
     while at < until {
-        let away = random.between(800, 3000);
-        faults.push(planned(Fault::CrashOthers, at, away * MILLISECOND, random));
-        let dies = *random.pick(&[Fault::CrashLeader, Fault::CrashSender]);
-        at += random.between(500, away + 300) * MILLISECOND;
-        faults.push(planned(dies, at, random.between(1000, 6000) * MILLISECOND, random));
+        let down_ms = random.between(800, 3000);
+        faults.push(planned(Fault::CrashOthers, at, down_ms * MILLISECOND, random));
+        let crash = *random.pick(&[Fault::CrashLeader, Fault::CrashSender]);
+        at += random.between(500, down_ms + 300) * MILLISECOND;
+        faults.push(planned(crash, at, random.between(1000, 6000) * MILLISECOND, random));
         for _ in 0..3 {
             faults.push(planned(Fault::Force, at + random.between(100, 3000) * MILLISECOND, 0, random));
         }
@@ -543,8 +548,8 @@ fn forced_failovers(until: TrueTime, random: &mut Random) -> Vec<Planned> {
     faults
 }
 
-/// A split every second or so, and something that goes wrong about then.
-fn splits_with_mishaps(until: TrueTime, random: &mut Random) -> Vec<Planned> {
+/// A split about every second, each with a few faults.
+fn splits_with_faults(until: TrueTime, random: &mut Random) -> Vec<PlannedFault> {
     const MISHAPS: [Fault; 8] = [
         Fault::CrashAll,
         Fault::CrashAll,
@@ -561,7 +566,7 @@ fn splits_with_mishaps(until: TrueTime, random: &mut Random) -> Vec<Planned> {
         faults.push(planned(Fault::Split, at, 0, random));
         for _ in 0..random.between(1, 3) {
             let lasts = random.between(20, 1500) * MILLISECOND;
-            // What an operator wants is asked for some time later.
+            // The operator's request is submitted after a delay.
             let at = at + random.between(0, 400) * MILLISECOND;
             faults.push(planned(*random.pick(&MISHAPS), at, lasts, random));
         }
@@ -571,8 +576,13 @@ fn splits_with_mishaps(until: TrueTime, random: &mut Random) -> Vec<Planned> {
     faults
 }
 
-/// Faults of these kinds one soon after the other, each lasting so many milliseconds.
-fn often(kinds: &[Fault], lasts_ms: (u64, u64), until: TrueTime, random: &mut Random) -> Vec<Planned> {
+/// Faults of the given kinds in quick succession, with durations in the range `lasts_ms`.
+fn frequent_faults(
+    kinds: &[Fault],
+    lasts_ms: (u64, u64),
+    until: TrueTime,
+    random: &mut Random,
+) -> Vec<PlannedFault> {
     let mut faults = Vec::new();
     let mut at = SECOND;
     while at < until {
@@ -583,8 +593,8 @@ fn often(kinds: &[Fault], lasts_ms: (u64, u64), until: TrueTime, random: &mut Ra
     faults
 }
 
-/// Replicas are away for long enough that others stand in for them, and a disk is lost soon after.
-fn long_cuts(until: TrueTime, random: &mut Random) -> Vec<Planned> {
+/// Outages long enough for fallback nodes to be used, often followed by the loss of a disk.
+fn long_cuts(until: TrueTime, random: &mut Random) -> Vec<PlannedFault> {
     const CUTS: [Fault; 5] =
         [Fault::CutHalves, Fault::CutHalves, Fault::CutIsolated, Fault::CutOneWay, Fault::CrashSeveral];
     const MEANWHILE: [Fault; 5] =
@@ -611,8 +621,8 @@ fn long_cuts(until: TrueTime, random: &mut Random) -> Vec<Planned> {
     faults
 }
 
-/// A change of members every few seconds, and something that goes wrong while it is under way.
-fn changes_of_members(until: TrueTime, random: &mut Random) -> Vec<Planned> {
+/// A membership change every few seconds, with faults while it is in progress.
+fn membership_changes(until: TrueTime, random: &mut Random) -> Vec<PlannedFault> {
     const MEANWHILE: [Fault; 6] = [
         Fault::CutHalves,
         Fault::CutHalves,
@@ -637,15 +647,15 @@ fn changes_of_members(until: TrueTime, random: &mut Random) -> Vec<Planned> {
     faults
 }
 
-/// A fast disk, a usual one, or a slow one.
+/// The sync times of a fast, typical or slow disk.
 fn disk_speed(random: &mut Random) -> (TrueTime, TrueTime) {
     let (low, high) =
         *random.pick(&[(50_000, 300_000), (300_000, 4 * MILLISECOND), (10 * MILLISECOND, 60 * MILLISECOND)]);
     (low, random.between(low, high))
 }
 
-/// Faults at random times, of kinds that this seed likes.
-fn schedule(until: TrueTime, wall_trusted: bool, random: &mut Random) -> Vec<Planned> {
+/// Faults at random times, from a random subset of the kinds.
+fn schedule(until: TrueTime, wall_trusted: bool, random: &mut Random) -> Vec<PlannedFault> {
     let mut weights: Vec<u32> = KINDS.iter().map(|(_, weight)| *weight).collect();
     for (weight, (fault, _)) in weights.iter_mut().zip(KINDS) {
         if random.chance(350) || (wall_trusted && fault == Fault::WallJump) {
@@ -669,11 +679,11 @@ fn schedule(until: TrueTime, wall_trusted: bool, random: &mut Random) -> Vec<Pla
     faults
 }
 
-pub(super) fn planned(fault: Fault, at: TrueTime, lasts: TrueTime, random: &mut Random) -> Planned {
-    Planned { fault, at, lasts, node: None, chance: chance(random), after_event: None }
+pub(super) fn planned(fault: Fault, at: TrueTime, lasts: TrueTime, random: &mut Random) -> PlannedFault {
+    PlannedFault { fault, at, lasts, node: None, chance: draw_seed(random), after_event: None }
 }
 
-/// What a stream of numbers follows from; short, since people read it.
-fn chance(random: &mut Random) -> u64 {
+/// A seed for a random stream, kept short because it appears in scenario files.
+fn draw_seed(random: &mut Random) -> u64 {
     random.next() >> 32
 }

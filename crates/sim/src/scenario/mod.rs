@@ -1,10 +1,9 @@
-//! What a simulation is made of: a cluster, its options, its clients, and a schedule of what goes wrong when. A seed makes one
-//! (`draw`); as text it can be kept, read and changed (`text`); of a failing one the least that still fails is sought
-//! ([`crate::shrink`]).
+//! A scenario: a cluster, its options, its clients and a schedule of faults. Scenarios are generated from a
+//! seed (`draw`), stored and edited as text (`text`), and minimised when they fail ([`crate::shrink`]).
 //!
-//! A scenario settles everything that happens. What it does not name (how long a message takes, what a client wants) follows
-//! from its `chance`, for each node, link, client and fault from a stream of numbers of its own: a fault that is left out
-//! changes for the others only what follows from it.
+//! A scenario determines the whole run. Details that it does not name, such as message delays and client
+//! operations, derive from its `chance` seed. Each node, link, client and fault has its own random stream, so
+//! removing one fault does not disturb the others' draws.
 
 mod clocks;
 mod draw;
@@ -14,43 +13,43 @@ use consort_raft::group::Acknowledgement;
 use consort_replication::model::replica_set::Leaderless;
 pub use draw::Focus;
 use serde::{Deserialize, Serialize};
-pub use text::Unreadable;
+pub use text::ParseError;
 pub(crate) use text::milliseconds;
 
 use crate::client::workload::Workload;
 use crate::clock::TrueTime;
 use crate::network::Profile;
 
-/// Something that goes wrong, or an operator's doing. Who is hit is drawn when it happens.
+/// A fault or an operator action. Its target is chosen when it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fault {
-    /// One node dies.
+    /// One node crashes.
     Crash,
-    /// The leader of some partition dies.
+    /// The leader of some partition crashes.
     CrashLeader,
-    /// The next node that is elected dies right afterwards.
+    /// The next node to be elected crashes right afterwards.
     CrashNewLeader,
-    /// Several nodes die at once.
+    /// Several nodes crash at once.
     CrashSeveral,
-    /// All nodes die at once.
+    /// All nodes crash at once.
     CrashAll,
-    /// The nodes fall into two groups that do not hear one another.
+    /// A network partition splits the nodes into two sets.
     CutHalves,
-    /// One node, by preference a leader, hears nobody and is not heard.
+    /// One node, preferably a leader, is isolated.
     CutIsolated,
-    /// One node is not heard, or hears nobody.
+    /// One node either cannot send or cannot receive.
     CutOneWay,
-    /// Each node hears only its two neighbours in a ring (with three nodes: one link is cut).
+    /// Each node reaches only its two neighbours in a ring. With three nodes, one link is cut.
     CutRing,
-    /// Some links lose, double and delay.
+    /// Some links lose, duplicate and delay messages.
     LinkBad,
-    /// A process stands still and then goes on.
+    /// A process is paused and then resumed.
     Pause,
-    /// Syncs of one node take long.
+    /// One node's syncs are slow.
     DiskSlow,
     /// The disk of one node is full.
     DiskFull,
-    /// A sync fails: the process dies, the machine does not.
+    /// A sync fails, which kills the process but not the machine.
     SyncFails,
     /// A wall clock jumps.
     WallJump,
@@ -60,43 +59,45 @@ pub enum Fault {
     WallStepMajority,
     /// A virtual machine is paused: the process and its monotonic clock both stand still.
     Freeze,
-    /// A monotonic clock runs at another rate.
+    /// A monotonic clock changes its rate.
     RateChange,
-    /// Leadership is handed over by order.
+    /// An operator transfers leadership.
     Transfer,
-    /// A node is told that its connection to a peer broke, though it may not have.
+    /// A node is notified that a link broke, possibly falsely.
     PeerLostHint,
-    /// A node loses its disk and comes back as another node in its place.
+    /// A node loses its disk and is replaced by a new node.
     Rebuild,
     /// An operator rebuilds all nodes in turn, each time waiting until `NODE MOVES` is empty.
     RollingRebuild,
-    /// The same without waiting.
+    /// A rolling rebuild without waiting.
     HastyRebuild,
-    /// A disk says that it has synced and has not; in the end the machine loses power, and its disk counts as lost.
+    /// A disk acknowledges syncs without performing them. At the end the machine loses power and its disk
+    /// counts as lost.
     LyingSync,
-    /// A bit turns over on a disk; the process stops and reads everything again.
+    /// A bit flips on a disk, and the process restarts and reads everything again.
     BitRot,
-    /// An operator changes the catalogue: a node joins, leaves, is drained, is taken back or gets another share, a partition
-    /// is to be elsewhere, or all are to have more or fewer replicas.
+    /// An operator changes the catalogue: adds, removes, drains, restores or reweights a node, moves a
+    /// partition, or changes the replication factor.
     Members,
-    /// An operator has a partition split.
+    /// An operator splits a partition.
     Split,
-    /// The clients rest, so that groups fall quiet.
+    /// The clients pause, so that groups quiesce.
     Rest,
-    /// An operator wants partition 0 in the place of one of its replicas, drawn, on the node that is hit (without a
-    /// number: on one that does not hold it).
+    /// An operator moves a random replica of partition 0 to the target node, by default one that does not
+    /// hold it.
     Move,
-    /// The replica that such a move takes away dies; of a partition that was split, the preferred leader.
+    /// The source of such a move crashes; after a split, the preferred leader.
     CrashSource,
-    /// The replica that such a move brings dies; of a partition that was split, the last of the list.
+    /// The destination of such a move crashes; after a split, the last replica in the list.
     CrashDestination,
-    /// The leader of the catalogue dies.
+    /// The catalogue's leader crashes.
     CrashCatalogueLeader,
-    /// The replicas of partition 0 die but for who leads it.
+    /// All replicas of partition 0 except its leader crash.
     CrashOthers,
-    /// The next leader dies that has just brought another replica up with a state.
+    /// The next leader that finishes sending a snapshot crashes.
     CrashSender,
-    /// An operator appoints a node by force wherever nobody else is left, whatever that node lacks.
+    /// An operator forces a failover in groups with no other candidate, even if the node lacks acknowledged
+    /// writes.
     Force,
     /// A node is restarted with the new binary, or with the previous one.
     SwapBinary,
@@ -104,11 +105,11 @@ pub enum Fault {
     Finalize,
 }
 
-/// A fault with its time.
+/// A scheduled fault.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Planned {
-    /// What it is.
+pub struct PlannedFault {
+    /// The kind of fault.
     pub fault: Fault,
     /// When it begins.
     #[serde(with = "text::milliseconds")]
@@ -116,21 +117,21 @@ pub struct Planned {
     /// How long it lasts.
     #[serde(with = "text::milliseconds")]
     pub lasts: TrueTime,
-    /// The number of the node that it hits, from 1; else that is drawn (by preference a leader, where that makes sense).
+    /// The target node, numbered from 1. By default it is random, preferring a leader where that makes sense.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<usize>,
-    /// What else there is to draw for it follows from this.
+    /// The seed for the fault's other random choices.
     #[serde(default)]
     pub chance: u64,
-    /// It begins right after so many events of the run, not at a time.
+    /// If set, the fault begins after this many events instead of at `at`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after_event: Option<u64>,
 }
 
-/// The numbers of the consensus that a scenario chooses.
+/// The Raft settings that a scenario chooses.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Consensus {
+pub struct RaftSettings {
     /// The most payload bytes in one append message.
     pub max_append_bytes: usize,
     /// The most payload bytes sent to one follower and not yet acknowledged.
@@ -139,56 +140,57 @@ pub struct Consensus {
     pub memory_tail_bytes: usize,
     /// The most entries that are applied at once.
     pub max_apply_entries: u64,
-    /// After a start everything known to be committed is applied together, however little, and who is to lead asks for votes again and
-    /// again. Without it neither happens, as when most scenarios were kept.
+    /// After a start, replay all committed entries in bulk however few they are, and let the preferred leader
+    /// campaign repeatedly. Off by default, as it was when most stored scenarios were recorded.
     #[serde(default)]
     pub quick_start: bool,
-    /// A leader with nothing to do falls quiet after so long.
+    /// An idle leader quiesces after this long.
     #[serde(with = "text::milliseconds")]
     pub quiet_after: TrueTime,
-    /// A write waits for those of other clients for so long at the most.
+    /// The longest that a write waits for those of other clients.
     #[serde(default, with = "text::milliseconds")]
     pub commit_delay: TrueTime,
-    /// Asynchronous replicas are sent new writes no more often than this.
+    /// The minimum interval between shipments to asynchronous replicas.
     #[serde(default, with = "text::milliseconds")]
     pub ship_interval: TrueTime,
 }
 
-/// What a run is made of.
+/// The complete description of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
-    /// What it is about, for people.
+    /// A description for human readers.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub about: String,
-    /// The judge that has to raise the alarm. Without one nothing may go wrong.
+    /// The oracle that must report a violation. If `None`, the run must pass.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alarm: Option<String>,
-    /// A fault built in on purpose.
+    /// A planted bug.
     #[cfg(feature = "planted-bugs")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub planted: Option<consort_raft::Bug>,
-    /// A fault built in on purpose in replicas of a `multi-primary` keyspace.
+    /// A planted bug in merged replicas.
     #[cfg(feature = "planted-bugs")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub planted_merged: Option<consort_replication::causal::Bug>,
-    /// All syncs of all disks do nothing, which no promise survives.
+    /// Makes every sync a no-op, which no guarantee survives.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub syncs_lie: bool,
-    /// Everything that is not named follows from this.
+    /// The seed for everything not specified here.
     pub chance: u64,
-    /// Nodes.
+    /// The number of nodes.
     pub nodes: usize,
-    /// So many of them found the cluster, the others may join; 0: all of them.
+    /// The number of founders, or 0 for all nodes. The others may join later.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub founders: usize,
-    /// Partitions.
+    /// The number of partitions.
     pub partitions: u32,
-    /// Replicas of each.
+    /// The number of replicas per partition.
     pub replication_factor: usize,
-    /// Clients.
+    /// The number of clients.
     pub clients: usize,
-    /// All keys are in a `primary-replica` keyspace with this acknowledgement; without one, in one of `raft`.
+    /// If set, all keys are in a `primary-replica` keyspace with this acknowledgement level. The default
+    /// strategy is `raft`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acknowledgement: Option<Acknowledgement>,
     /// That keyspace is `DURABILITY relaxed`.
@@ -200,65 +202,65 @@ pub struct Scenario {
     /// That keyspace is `COUNTERS bounded`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub bounded: bool,
-    /// All keys are in a `leaderless` keyspace with these numbers; `merged` is set, too.
+    /// All keys are in a `leaderless` keyspace with these options. `merged` is then set too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaderless: Option<Leaderless>,
-    /// Now and then that keyspace is given other numbers of which the same can be said.
+    /// Occasionally alters that keyspace to other options with the same guarantees.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub alters: bool,
-    /// A Redis follows all keys.
+    /// A Redis replica follows all keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exports: bool,
     /// The cluster is founded by the previous release.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upgrades: bool,
-    /// Copies for reads alone come about from so many reads a second for each copy on.
+    /// The reads per second and replica at which a read replica is added.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub hot_reads: u32,
-    /// When logs are cut: after so many bytes.
+    /// The log size in bytes that triggers a snapshot.
     pub snapshot_log_bytes: u64,
-    /// The size of a segment of the log.
+    /// The size of a log segment.
     pub segment_bytes: u64,
-    /// Wall clocks are right to the millisecond and never jump: then nothing may expire early.
+    /// Wall clocks are accurate to the millisecond and never jump, so no key may expire early.
     pub wall_trusted: bool,
-    /// Only a minority of the wall clocks is ever far off: then nothing may expire more than two seconds early.
+    /// Only a minority of the wall clocks is ever far off, so no key may expire more than two seconds early.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub most_clocks_right: bool,
     /// Reads rely on no clock (`reads.leases = "no"`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_leases: bool,
-    /// Things break until then; afterwards all is healed.
+    /// The end of the fault phase, after which everything is healed.
     #[serde(with = "text::milliseconds")]
     pub breaks_until: TrueTime,
-    /// The usual time of a sync, at the least and at the most, by node. Where they differ much, what one node holds
-    /// durably another will not for long.
+    /// The usual minimum and maximum sync time of each node. Large differences let an entry be durable on one
+    /// node long before another.
     #[serde(with = "text::ranges")]
     pub sync_time: Vec<(TrueTime, TrueTime)>,
-    /// What clients do.
+    /// The clients' workload.
     pub workload: Workload,
     /// The network between nodes.
     pub network: Profile,
-    /// The consensus' numbers.
-    pub consensus: Consensus,
-    /// What goes wrong.
+    /// The Raft settings.
+    pub consensus: RaftSettings,
+    /// The fault schedule.
     #[serde(default)]
-    pub faults: Vec<Planned>,
+    pub faults: Vec<PlannedFault>,
 }
 
 fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
     *number == T::default()
 }
 
-/// How far a clock's rate may be off: two clocks then differ by less than the stated bound.
+/// The maximum error of a clock's rate, chosen so that two clocks stay within the configured drift bound.
 pub const RATE_ERROR_PPM: i64 = 24_000;
 
 impl Scenario {
-    /// May nodes stand in for replicas that cannot be reached?
+    /// Whether the keyspace uses sloppy quorums.
     pub fn is_sloppy(&self) -> bool {
         self.leaderless.is_some_and(|options| options.sloppy)
     }
 
-    /// How early a key may expire; `None` if the clocks are too wrong for any promise.
+    /// How early a key may expire; `None` if the clocks are too wrong for any guarantee.
     pub(crate) fn expiry_tolerance_ms(&self) -> Option<u64> {
         match (self.most_clocks_right, self.wall_trusted) {
             (true, _) => Some(2 * consort_replication::model::cluster_clock::TOLERANCE_MS),
@@ -267,17 +269,17 @@ impl Scenario {
         }
     }
 
-    /// Are primaries appointed by force?
-    pub(crate) fn forces(&self) -> bool {
+    /// Whether the scenario includes forced failovers.
+    pub(crate) fn has_forced_failover(&self) -> bool {
         self.faults.iter().any(|planned| planned.fault == Fault::Force)
     }
 
-    /// How many nodes found the cluster.
+    /// The number of founders.
     pub(crate) fn founders(&self) -> usize {
         if self.founders == 0 { self.nodes } else { self.founders }
     }
 
-    /// The consensus' options.
+    /// The Raft options.
     pub(crate) fn raft(&self) -> consort_raft::Options {
         consort_raft::Options {
             max_append_bytes: self.consensus.max_append_bytes,
@@ -286,7 +288,7 @@ impl Scenario {
             max_apply_entries: self.consensus.max_apply_entries,
             lease_reads: !self.no_leases,
             early_timeouts: if self.consensus.quick_start { 10 } else { 0 },
-            quiet_after: std::time::Duration::from_nanos(self.consensus.quiet_after),
+            quiesce_after: std::time::Duration::from_nanos(self.consensus.quiet_after),
             #[cfg(feature = "planted-bugs")]
             planted: self.planted,
             ..consort_raft::Options::default()

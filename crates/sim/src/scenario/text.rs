@@ -1,56 +1,56 @@
-//! Scenarios as text (TOML). Times are milliseconds, with as many digits as a nanosecond needs.
+//! The TOML format of scenarios. Times are fractional milliseconds with nanosecond precision.
 
 use std::fmt;
 
 use super::Scenario;
 
-/// The text is not a scenario.
+/// The reason why a text is not a valid scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unreadable(pub String);
+pub struct ParseError(pub String);
 
-impl fmt::Display for Unreadable {
+impl fmt::Display for ParseError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.0.trim_end())
     }
 }
 
-impl std::error::Error for Unreadable {}
+impl std::error::Error for ParseError {}
 
-/// Limits within which a scenario makes sense, and ends.
-const MOST_NODES: usize = 9;
-const MOST_PARTITIONS: u32 = 64;
-const MOST_CLIENTS: usize = 64;
+/// Limits that keep a scenario meaningful and its run finite.
+const MAX_NODES: usize = 9;
+const MAX_PARTITIONS: u32 = 64;
+const MAX_CLIENTS: usize = 64;
 
 impl Scenario {
-    /// The scenario as text: [`Scenario::from_text`] makes the same one of it.
+    /// Serialises the scenario. [`Scenario::from_text`] is the inverse.
     pub fn to_text(&self) -> String {
         toml::to_string(self).expect("numbers, texts and lists always have a form in TOML")
     }
 
-    /// The scenario that a text says.
+    /// Parses and validates a scenario.
     ///
     /// # Errors
-    /// It is none, or one that makes no sense; with the line and the reason.
-    pub fn from_text(text: &str) -> Result<Scenario, Unreadable> {
-        let scenario: Scenario = toml::from_str(text).map_err(|error| Unreadable(error.to_string()))?;
+    /// Returns the reason, with the line for syntax errors.
+    pub fn from_text(text: &str) -> Result<Scenario, ParseError> {
+        let scenario: Scenario = toml::from_str(text).map_err(|error| ParseError(error.to_string()))?;
         scenario.check()?;
         Ok(scenario)
     }
 
-    fn check(&self) -> Result<(), Unreadable> {
+    fn check(&self) -> Result<(), ParseError> {
         let nodes = self.nodes;
         let problem = [
-            (!(1..=MOST_NODES).contains(&nodes), format!("nodes must be 1 to {MOST_NODES}")),
+            (!(1..=MAX_NODES).contains(&nodes), format!("nodes must be 1 to {MAX_NODES}")),
             (
-                !(1..=MOST_PARTITIONS).contains(&self.partitions),
-                format!("partitions must be 1 to {MOST_PARTITIONS}"),
+                !(1..=MAX_PARTITIONS).contains(&self.partitions),
+                format!("partitions must be 1 to {MAX_PARTITIONS}"),
             ),
             (self.founders > nodes, "founders must not be more than nodes".to_owned()),
             (
                 !(1..=nodes).contains(&self.replication_factor),
                 "replication_factor must be 1 to the number of nodes".to_owned(),
             ),
-            (!(1..=MOST_CLIENTS).contains(&self.clients), format!("clients must be 1 to {MOST_CLIENTS}")),
+            (!(1..=MAX_CLIENTS).contains(&self.clients), format!("clients must be 1 to {MAX_CLIENTS}")),
             (self.sync_time.len() != nodes, "sync_time must have an entry for each node".to_owned()),
             (
                 self.faults
@@ -66,24 +66,24 @@ impl Scenario {
             (self.workload.keys == 0 || self.workload.epoch == 0, "keys and epoch must not be 0".to_owned()),
             (self.segment_bytes < 4096, "segment_bytes must be 4096 or more".to_owned()),
         ];
-        match problem.into_iter().find(|(is, _)| *is) {
-            Some((_, text)) => Err(Unreadable(text)),
+        match problem.into_iter().find(|(violated, _)| *violated) {
+            Some((_, text)) => Err(ParseError(text)),
             None => Ok(()),
         }
     }
 }
 
-/// Nanoseconds as milliseconds. Exact for every time below a hundred days.
+/// Serialises nanoseconds as milliseconds. Exact for all times below 100 days.
 pub(crate) mod milliseconds {
     use serde::{Deserialize, Deserializer, Serializer};
 
     use crate::clock::{MILLISECOND, TrueTime};
 
-    pub(super) fn of(time: TrueTime) -> f64 {
+    pub(super) fn to_millis(time: TrueTime) -> f64 {
         time as f64 / MILLISECOND as f64
     }
 
-    pub(super) fn read<E: serde::de::Error>(value: f64) -> Result<TrueTime, E> {
+    pub(super) fn from_millis<E: serde::de::Error>(value: f64) -> Result<TrueTime, E> {
         let nanoseconds = (value * MILLISECOND as f64).round();
         match (0.0..9e15).contains(&nanoseconds) {
             true => Ok(nanoseconds as TrueTime),
@@ -92,11 +92,11 @@ pub(crate) mod milliseconds {
     }
 
     pub(crate) fn serialize<S: Serializer>(time: &TrueTime, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_f64(of(*time))
+        serializer.serialize_f64(to_millis(*time))
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<TrueTime, D::Error> {
-        read(f64::deserialize(deserializer)?)
+        from_millis(f64::deserialize(deserializer)?)
     }
 }
 
@@ -111,15 +111,19 @@ pub(crate) mod ranges {
         ranges: &[(TrueTime, TrueTime)],
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        serializer
-            .collect_seq(ranges.iter().map(|&(from, to)| (milliseconds::of(from), milliseconds::of(to))))
+        serializer.collect_seq(
+            ranges.iter().map(|&(from, to)| (milliseconds::to_millis(from), milliseconds::to_millis(to))),
+        )
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Vec<(TrueTime, TrueTime)>, D::Error> {
         let pairs = Vec::<(f64, f64)>::deserialize(deserializer)?;
-        pairs.into_iter().map(|(from, to)| Ok((milliseconds::read(from)?, milliseconds::read(to)?))).collect()
+        pairs
+            .into_iter()
+            .map(|(from, to)| Ok((milliseconds::from_millis(from)?, milliseconds::from_millis(to)?)))
+            .collect()
     }
 }
 
@@ -129,9 +133,9 @@ mod tests {
     use crate::scenario::Focus;
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn scenarios_round_trip() {
         for seed in 0..200 {
-            let drawn = Scenario::of_seed(seed);
+            let drawn = Scenario::from_seed(seed);
             let text = drawn.to_text();
             assert_eq!(Scenario::from_text(&text), Ok(drawn), "{text}");
         }
@@ -151,14 +155,14 @@ mod tests {
             Focus::Reads,
             Focus::Hot,
         ] {
-            let drawn = Scenario::of_seed_focused(7, focus);
+            let drawn = Scenario::from_seed_focused(7, focus);
             assert_eq!(Scenario::from_text(&drawn.to_text()), Ok(drawn));
         }
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_with_the_reason() {
-        let text = Scenario::of_seed(1).to_text();
+    fn invalid_scenarios_are_rejected_with_a_reason() {
+        let text = Scenario::from_seed(1).to_text();
         let nodes = text.lines().find(|line| line.starts_with("nodes")).unwrap();
         for (from, to, reason) in [
             (nodes, "nodes = 0", "nodes must be"),

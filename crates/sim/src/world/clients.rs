@@ -1,4 +1,4 @@
-//! What happens at clients.
+//! Handles client events.
 
 use bytes::Bytes;
 
@@ -6,11 +6,11 @@ use super::stages::Stage;
 use super::{Event, World};
 use crate::client::{Connection, Next, Shared};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
-use crate::node::front::Memory;
+use crate::node::front::SessionState;
 use crate::oracle::Violation;
 
 impl World {
-    /// A client does one thing, with what it shares at hand.
+    /// Runs `act` on a client with access to the shared state.
     fn with_client<R>(
         &mut self,
         client: usize,
@@ -26,18 +26,18 @@ impl World {
         act(&mut self.clients[client], &mut shared)
     }
 
-    pub(super) fn on_turn(&mut self, client: usize) -> Result<(), Violation> {
-        if self.with_client(client, crate::client::Client::leave_too_old)? {
+    pub(super) fn on_client_turn(&mut self, client: usize) -> Result<(), Violation> {
+        if self.with_client(client, crate::client::Client::abandon_expired_retry)? {
             self.counters.add("client.left_too_old");
         }
-        if self.clients[client].is_idle() && !self.give_work(client) {
+        if self.clients[client].is_idle() && !self.start_next_operation(client) {
             let at = self.at + 20 * MILLISECOND;
-            self.queue.push(at.max(self.rest_until), Event::Turn { client });
+            self.queue.push(at.max(self.rest_until), Event::ClientTurn { client });
             return Ok(());
         }
         if !self.connect(client) {
             let at = self.at + self.clients[client].random.between(5, 60) * MILLISECOND;
-            self.queue.push(at, Event::Turn { client });
+            self.queue.push(at, Event::ClientTurn { client });
             return Ok(());
         }
         if let Some(bytes) = self.clients[client].attempt() {
@@ -46,9 +46,9 @@ impl World {
         Ok(())
     }
 
-    /// Something to do, if there is anything.
-    fn give_work(&mut self, client: usize) -> bool {
-        let (node, intent, insist) = match self.stage {
+    /// Starts the client's next operation. Returns false if there is none.
+    fn start_next_operation(&mut self, client: usize) -> bool {
+        let (node, intent, retry_until_done) = match self.stage {
             Stage::Break | Stage::Calm => {
                 if self.rest_until > self.at {
                     return false;
@@ -64,49 +64,53 @@ impl World {
             },
             _ => return false,
         };
-        let last = self.stage == Stage::Audit;
-        self.with_client(client, |this, shared| this.begin(intent, node, insist, last, shared));
+        let is_final = self.stage == Stage::Audit;
+        self.with_client(client, |this, shared| this.begin(intent, node, retry_until_done, is_final, shared));
         true
     }
 
-    /// A connection to a node that lives: the one there is, most of the time.
+    /// Connects the client to a running node, usually by keeping its current connection.
     fn connect(&mut self, client: usize) -> bool {
-        // One that was removed since is not waited for.
-        let wanted = self.clients[client].wanted_node().filter(|&node| !self.nodes[node].outside);
-        let is_over = !matches!(self.stage, Stage::Break | Stage::Calm);
-        if is_over && !self.scenario.workload.levels.is_empty() {
-            // What is asked now is asked as by anybody.
+        // Do not wait for a node that has been removed.
+        let required = self.clients[client].required_node().filter(|&node| !self.nodes[node].outside);
+        let is_winding_down = !matches!(self.stage, Stage::Break | Stage::Calm);
+        if is_winding_down && !self.scenario.workload.levels.is_empty() {
+            // The later stages use fresh sessions.
             self.disconnect(client);
-            (self.clients[client].memory, self.clients[client].stays_at) = (None, None);
+            (self.clients[client].memory, self.clients[client].pinned_to) = (None, None);
         }
         if let Some(connection) = &self.clients[client].connection {
-            let fits = wanted.is_none_or(|wanted| wanted == connection.node);
+            let fits = required.is_none_or(|required| required == connection.node);
             if fits && !self.clients[client].random.chance(150) {
                 return true;
             }
             self.disconnect(client);
         }
-        let node = wanted.unwrap_or_else(|| self.clients[client].random.index(self.nodes.len()));
+        let node = required.unwrap_or_else(|| self.clients[client].random.index(self.nodes.len()));
         let id = self.next_connection;
         let is_plain = self.is_plain(client);
         let here = self.nodes[node].id;
         let Some(process) = &mut self.nodes[node].process else { return false };
         self.next_connection += 1;
-        let judges_sessions = !self.scenario.workload.levels.is_empty();
-        process.front.connect(id, judges_sessions, is_plain.then_some(here));
-        if judges_sessions {
+        let checks_sessions = !self.scenario.workload.levels.is_empty();
+        process.frontend.connect(id, checks_sessions, is_plain.then_some(here));
+        if checks_sessions {
             let this = &mut self.clients[client];
-            let memory = this.memory.take().filter(|memory| memory.layout <= process.placement.layout());
-            let seat = process.placement.primaries.values().find_map(|group| group.seats.get(&here));
-            let stays_at = seat.filter(|seat| is_plain && seat.origin != 0).map(|seat| (here, seat.origin));
-            let stayed_at = std::mem::replace(&mut this.stays_at, stays_at);
-            // What was told came from elsewhere, and is known to that connection alone.
-            let is_here = !memory.as_ref().is_some_and(Memory::is_told);
-            if stays_at.is_some() && stays_at == stayed_at && is_here {
+            let session = this
+                .memory
+                .take()
+                .filter(|session| session.partition_count <= process.placement.partition_count());
+            let member = process.placement.replica_sets.values().find_map(|group| group.members.get(&here));
+            let pinned_to =
+                member.filter(|member| is_plain && member.origin != 0).map(|member| (here, member.origin));
+            let was_pinned_to = std::mem::replace(&mut this.pinned_to, pinned_to);
+            // Recorded positions came from other nodes and are known only to the old connection.
+            let is_here = !session.as_ref().is_some_and(SessionState::has_positions);
+            if pinned_to.is_some() && pinned_to == was_pinned_to && is_here {
                 self.counters.add("client.session_stayed");
-            } else if let Some(memory) = memory.filter(|_| !is_plain && this.random.chance(800)) {
+            } else if let Some(session) = session.filter(|_| !is_plain && this.random.chance(800)) {
                 self.counters.add("client.session_resumed");
-                process.front.resume(id, memory);
+                process.frontend.resume(id, session);
             } else {
                 self.next_connection += 1;
                 this.session = self.next_connection;
@@ -117,8 +121,8 @@ impl World {
         true
     }
 
-    /// Half of the clients of a `multi-primary` keyspace say nothing of levels and take no token along: their session is their connection, or all that
-    /// they do at one node with a replica.
+    /// In a `multi-primary` keyspace, half of the clients set no level and carry no session token. Their
+    /// session is their connection, or all their connections to one node with a replica.
     fn is_plain(&self, client: usize) -> bool {
         self.scenario.merged && self.scenario.leaderless.is_none() && client % 2 == 1
     }
@@ -128,53 +132,53 @@ impl World {
         self.owners.remove(&connection.id);
         self.last_answer.remove(&connection.id);
         if let Some(process) = &mut self.nodes[connection.node].process {
-            process.front.disconnect(connection.id);
+            process.frontend.disconnect(connection.id);
         }
     }
 
-    /// Sends a client's bytes in one piece or in two.
+    /// Sends a client's bytes in one or two pieces.
     fn send_from_client(&mut self, client: usize, bytes: Bytes) {
-        let doing = self.clients[client].describe();
+        let operation = self.clients[client].describe();
         let attempt = self.clients[client].attempt;
         let Some((connection, node)) = self.clients[client].connection.as_ref().map(|c| (c.id, c.node))
         else {
             return;
         };
         let id = self.nodes[node].id.0;
-        self.tell(|| format!("client {client} asks node {id}: {doing}"));
-        let life = self.nodes[node].life;
+        self.log(|| format!("client {client} asks node {id}: {operation}"));
+        let generation = self.nodes[node].generation;
         let random = &mut self.clients[client].random;
         let mut at = self.at + random.between(20_000, 300_000);
         let cut = if random.chance(100) { random.index(bytes.len()) } else { bytes.len() };
         for piece in [bytes.slice(..cut), bytes.slice(cut..)] {
             if !piece.is_empty() {
-                self.queue.push(at, Event::ToNode { node, life, connection, bytes: piece });
+                self.queue.push(at, Event::ToNode { node, generation, connection, bytes: piece });
                 at += random.between(1_000, 100_000);
             }
         }
-        let patience = if random.chance(30) { random.between(1, 50) * MILLISECOND } else { 5 * SECOND };
-        self.queue.push(self.at + patience, Event::Timeout { client, attempt });
+        let timeout = if random.chance(30) { random.between(1, 50) * MILLISECOND } else { 5 * SECOND };
+        self.queue.push(self.at + timeout, Event::Timeout { client, attempt });
     }
 
     pub(super) fn on_to_node(
         &mut self,
         node: usize,
-        life: u64,
+        generation: u64,
         connection: u64,
         bytes: Bytes,
     ) -> Result<(), Violation> {
         let paused_until = self.nodes[node].paused_until;
-        if paused_until > self.at && self.nodes[node].life == life {
-            self.queue.push(paused_until, Event::ToNode { node, life, connection, bytes });
+        if paused_until > self.at && self.nodes[node].generation == generation {
+            self.queue.push(paused_until, Event::ToNode { node, generation, connection, bytes });
             return Ok(());
         }
         let now = self.nodes[node].now(self.at);
-        let mut produced = Default::default();
-        if let Some(process) = self.process(node, life) {
+        let mut effects = Default::default();
+        if let Some(process) = self.process(node, generation) {
             let placement = process.placement.clone();
-            process.front.on_bytes(connection, &bytes, now, &placement, &mut produced)?;
+            process.frontend.on_bytes(connection, &bytes, now, &placement, &mut effects)?;
         }
-        self.on_produced(node, life, produced);
+        self.on_frontend_effects(node, generation, effects);
         Ok(())
     }
 
@@ -188,26 +192,24 @@ impl World {
             return Ok(());
         }
         self.story.mark(self.at, connection, xxhash_rust::xxh3::xxh3_64(bytes));
-        self.tell(|| {
-            format!("client {client} is answered {}", String::from_utf8_lossy(bytes).escape_debug())
-        });
+        self.log(|| format!("client {client} is answered {}", String::from_utf8_lossy(bytes).escape_debug()));
         if !self.scenario.workload.levels.is_empty() {
             let node = self.clients[client].connection.as_ref().map_or(0, |open| open.node);
-            // Of what was seen after the last token nothing is left when the node dies.
+            // If the node has crashed, the session's position is lost.
             let process = self.nodes[node].process.as_ref();
-            self.clients[client].memory = process.and_then(|process| process.front.memory(connection));
+            self.clients[client].memory = process.and_then(|process| process.frontend.session(connection));
         }
         let next = self.with_client(client, |this, shared| this.on_bytes(bytes, shared))?;
-        self.go_on(client, next);
+        self.schedule_next(client, next);
         Ok(())
     }
 
-    pub(super) fn on_lost(&mut self, client: usize, connection: u64) -> Result<(), Violation> {
+    pub(super) fn on_connection_lost(&mut self, client: usize, connection: u64) -> Result<(), Violation> {
         if self.clients[client].connection.as_ref().is_none_or(|open| open.id != connection) {
             return Ok(());
         }
         self.counters.add("client.connection_lost");
-        self.give_up(client)
+        self.abandon_attempt(client)
     }
 
     pub(super) fn on_timeout(&mut self, client: usize, attempt: u64) -> Result<(), Violation> {
@@ -218,18 +220,18 @@ impl World {
             return Ok(());
         }
         self.counters.add("client.timeout");
-        self.give_up(client)
+        self.abandon_attempt(client)
     }
 
-    fn give_up(&mut self, client: usize) -> Result<(), Violation> {
-        self.tell(|| format!("client {client} has no answer"));
+    fn abandon_attempt(&mut self, client: usize) -> Result<(), Violation> {
+        self.log(|| format!("client {client} has no answer"));
         self.disconnect(client);
         let next = self.with_client(client, |this, shared| this.on_connection_lost(shared))?;
-        self.go_on(client, next);
+        self.schedule_next(client, next);
         Ok(())
     }
 
-    fn go_on(&mut self, client: usize, next: Next) {
+    fn schedule_next(&mut self, client: usize, next: Next) {
         let pause: TrueTime = match next {
             Next::Wait => return,
             Next::Send(bytes) => return self.send_from_client(client, bytes),
@@ -244,6 +246,6 @@ impl World {
             }
             Next::Ready => MILLISECOND,
         };
-        self.queue.push(self.at + pause, Event::Turn { client });
+        self.queue.push(self.at + pause, Event::ClientTurn { client });
     }
 }

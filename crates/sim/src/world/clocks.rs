@@ -3,23 +3,23 @@
 use consort_replication::model::cluster_clock::TOLERANCE_MS;
 
 use super::World;
-use super::faults::Undo;
+use super::faults::FaultEnd;
 use crate::clock::{MILLISECOND, TrueTime};
 use crate::oracle::Violation;
 
 const STEPS_MS: [i64; 4] = [300_000, -300_000, 8 * 3_600_000, -8 * 3_600_000];
 
 impl World {
-    /// Sets `count` wall clocks off by the same large amount, beginning with the node that is aimed at.
+    /// Offsets `count` wall clocks by the same large amount, starting with the target node.
     pub(super) fn step_wall_clocks(&mut self, count: usize, lasts: TrueTime) {
-        let (first, offset_ms) = (self.some_node(), *self.random.pick(&STEPS_MS));
+        let (first, offset_ms) = (self.pick_node(), *self.random.pick(&STEPS_MS));
         for node in first..first + count {
             let (node, number) = (node % self.nodes.len(), self.next_fault);
             self.next_fault += 1;
             let id = self.nodes[node].id.0;
-            self.tell(|| format!("#{number} node {id}'s wall clock is off by {offset_ms} ms"));
+            self.log(|| format!("#{number} node {id}'s wall clock is off by {offset_ms} ms"));
             self.nodes[node].clock.set_wall_offset(offset_ms);
-            self.plan_undo(number, lasts, Undo::Wall(node));
+            self.schedule_fault_end(number, lasts, FaultEnd::CorrectWallClock(node));
         }
         self.counters.add("clock.wall_stepped");
     }
@@ -28,7 +28,7 @@ impl World {
     pub(super) fn freeze(&mut self, node: usize, lasts: TrueTime) {
         let until = self.nodes[node].paused_until.max(self.at + lasts.min(2500 * MILLISECOND));
         let (id, at) = (self.nodes[node].id.0, self.at);
-        self.tell(|| format!("node {id} and its clock stand still for {} ms", (until - at) / MILLISECOND));
+        self.log(|| format!("node {id} and its clock stand still for {} ms", (until - at) / MILLISECOND));
         self.nodes[node].paused_until = until;
         self.nodes[node].clock.freeze(at, until);
         self.counters.add("clock.frozen");
@@ -45,8 +45,8 @@ impl World {
             // The correction is that of the node's latest step, which may precede a change of its wall clock.
             let error_ms = process.wall_error_ms + status.correction_ms;
             // Without a majority, a starting node may lose a tie to a slow clock, but never to a fast one.
-            let is_promised = status.is_confirmed || (status.is_settled && error_ms > 0);
-            if is_promised && error_ms.unsigned_abs() > 3 * TOLERANCE_MS {
+            let is_guaranteed = status.is_confirmed || (status.is_settled && error_ms > 0);
+            if is_guaranteed && error_ms.unsigned_abs() > 3 * TOLERANCE_MS {
                 let text = format!("the cluster time of node {} is off by {error_ms} ms", node.id.0);
                 return Err(Violation::new("clock", text));
             }

@@ -1,45 +1,47 @@
-//! What comes out of a process goes to the judges, the counters and the clients.
+//! Passes the outputs of processes to the oracles, the counters and the clients.
 
 use std::sync::Arc;
 
 use consort_core::{Batch, PartitionId, Role, Write};
 use consort_replication::causal;
-use consort_replication::contract::event::Event as Told;
+use consort_replication::contract::event::Event as ShardEvent;
 use consort_replication::contract::wire;
 
 use super::operator::Members;
 use super::{Event, World};
 use crate::clock::MILLISECOND;
-use crate::node::front::Produced;
+use crate::node::front::Effects;
 use crate::oracle::Violation;
 
 impl World {
-    /// Something that a shard tells: the judges listen. `touched` gets what was applied, by partition.
+    /// Passes a shard's event to the oracles. `touched` collects the highest applied index of each partition.
     pub(super) fn on_event(
         &mut self,
         node: usize,
-        event: Told,
+        event: ShardEvent,
         touched: &mut Vec<(PartitionId, u64)>,
     ) -> Result<(), Violation> {
         let id = self.nodes[node].id;
-        if !matches!(event, Told::Applied { .. } | Told::Lease { .. }) {
-            self.tell(|| format!("node {} tells {event:?}", id.0));
+        if !matches!(event, ShardEvent::Applied { .. } | ShardEvent::Lease { .. }) {
+            self.log(|| format!("node {} tells {event:?}", id.0));
         }
         match event {
-            Told::Causal { event: causal::Event::Differs { from, .. }, .. } => {
-                self.look_at_merged()?;
+            ShardEvent::Causal { event: causal::Event::DigestMismatch { from, .. }, .. } => {
+                self.check_merged_replicas()?;
                 let text = format!("node {} says that node {} has another state", id.0, from.0);
                 return Err(Violation::new("digest", text));
             }
-            Told::Asked { partition, round } => self.merged.on_asked(id, partition, round),
-            Told::Covered { partition, round, needed, vector } => {
+            ShardEvent::QuorumRoundStarted { partition, round } => {
+                self.merged.on_round_started(id, partition, round)
+            }
+            ShardEvent::Covered { partition, round, needed, vector } => {
                 self.counters.add("quorum.covered");
-                let strict = self.operator.newest().primaries.get(&partition).is_some_and(|group| {
+                let strict = self.operator.newest().replica_sets.get(&partition).is_some_and(|group| {
                     let copies = group.copies as usize;
                     group.leaderless.is_some_and(|options| {
-                        // Whoever goes by former numbers asks enough, too.
-                        let reads = group.former.iter().map(|(read, _)| read.of(copies));
-                        let least = reads.chain([options.read.of(copies)]).min();
+                        // A replica that still uses earlier quorum sizes must also consult enough replicas.
+                        let reads = group.former_quorums.iter().map(|(read, _)| read.required(copies));
+                        let least = reads.chain([options.read.required(copies)]).min();
                         options.is_strict(copies) == Some(true)
                             && !options.sloppy
                             && least.is_some_and(|least| needed >= least)
@@ -47,27 +49,31 @@ impl World {
                 });
                 if strict {
                     self.counters.add("check.quorum_reads");
-                    self.merged.on_covered(id, partition, round, &vector)?;
+                    self.merged.on_round_completed(id, partition, round, &vector)?;
                 }
             }
-            Told::Causal { event: causal::Event::HintsFull { .. }, .. } => self.counters.add("hints.full"),
-            Told::Causal { event: causal::Event::Malformed { from }, .. } => {
+            ShardEvent::Causal { event: causal::Event::HintsFull { .. }, .. } => {
+                self.counters.add("hints.full")
+            }
+            ShardEvent::Causal { event: causal::Event::Malformed { from }, .. } => {
                 return Err(Violation::new("wire", format!("node {} sent what cannot be read", from.0)));
             }
-            Told::Causal { event: causal::Event::Repaired { with_state, .. }, .. } => {
-                let what =
+            ShardEvent::Causal { event: causal::Event::Repaired { with_state, .. }, .. } => {
+                let counter =
                     if with_state { "merged.repaired_with_state" } else { "merged.repaired_with_steps" };
-                self.counters.add(what);
+                self.counters.add(counter);
             }
-            Told::Causal { event: causal::Event::Skewed { .. }, .. } => self.counters.add("merged.skewed"),
-            Told::Role { partition, term, role, .. } => self.on_role(node, partition, term, role)?,
-            Told::Applied { partition, index, term, hash } => {
+            ShardEvent::Causal { event: causal::Event::Skewed { .. }, .. } => {
+                self.counters.add("merged.skewed")
+            }
+            ShardEvent::Role { partition, term, role, .. } => self.on_role(node, partition, term, role)?,
+            ShardEvent::Applied { partition, index, term, hash } => {
                 self.counters.add("raft.applied");
                 if let Some(process) = &mut self.nodes[node].process {
-                    process.hurried = 0;
+                    process.immediate_wakes = 0;
                 }
                 if self.logs.is_void((partition, index, term)) {
-                    // It does not know yet that another was appointed by force.
+                    // The replica has not yet learned of the forced failover.
                     self.counters.add("forced.void_applied");
                     touched.retain(|(touched, _)| *touched != partition);
                     self.logs.on_void(id, partition, index);
@@ -80,20 +86,20 @@ impl World {
                     None => touched.push((partition, index)),
                 }
             }
-            Told::Lease { partition, term, until } => {
+            ShardEvent::Lease { partition, term, until } => {
                 self.counters.add("raft.leases");
                 let (nodes, index_of, at) = (&self.nodes, &self.index_of, self.at);
                 let local = |other| index_of.get(&other).map(|&index: &usize| nodes[index].clock.local(at));
                 self.leases.on_lease(partition, id, term, until, at, &local)?;
             }
-            Told::DigestMismatch { partition, index, peer, .. } => {
+            ShardEvent::DigestMismatch { partition, index, peer, .. } => {
                 let text = format!(
                     "node {} says that node {} has another state of partition {} at {index}",
                     id.0, peer.0, partition.0
                 );
                 return Err(Violation::new("digest", text));
             }
-            Told::Membership { partition, index, voters, outgoing, learners, committed } => {
+            ShardEvent::Membership { partition, index, voters, outgoing, learners, committed } => {
                 if !outgoing.is_empty() {
                     self.counters.add("raft.joint");
                 }
@@ -106,69 +112,69 @@ impl World {
                     }
                 }
             }
-            Told::SnapshotSent { partition, resumed, finished, .. } => {
+            ShardEvent::SnapshotSent { partition, resumed, finished, .. } => {
                 match finished {
                     true => self.counters.add("raft.snapshot_sent"),
-                    false => self.on_bringing_up(partition, false),
+                    false => self.on_snapshot_transfer(partition, false),
                 }
                 if resumed {
                     self.counters.add("raft.snapshot_resumed");
                 }
             }
-            Told::SnapshotInstalled { partition, .. }
+            ShardEvent::SnapshotInstalled { partition, .. }
                 if self.scenario.merged && partition.keyspace() != 0 =>
             {
                 self.counters.add("merged.state_installed");
             }
-            Told::SnapshotInstalled { partition, index } => {
+            ShardEvent::SnapshotInstalled { partition, index } => {
                 self.counters.add("raft.snapshot_installed");
                 touched.retain(|(touched, _)| *touched != partition);
                 self.logs.on_installed(id, partition, index)?;
                 self.digests.on_loaded(id, partition, self.logs.highest(partition));
-                self.on_bringing_up(partition, true);
+                self.on_snapshot_transfer(partition, true);
             }
-            Told::Hedged { .. } => self.counters.add("forward.hedged"),
-            Told::TakenElsewhere { .. } => self.counters.add("forward.taken_elsewhere"),
-            Told::SnapshotTaken { .. } => self.counters.add("raft.snapshot_taken"),
-            Told::Catalogue(catalogue, _) => {
+            ShardEvent::Hedged { .. } => self.counters.add("forward.hedged"),
+            ShardEvent::Rerouted { .. } => self.counters.add("forward.taken_elsewhere"),
+            ShardEvent::SnapshotTaken { .. } => self.counters.add("raft.snapshot_taken"),
+            ShardEvent::Catalogue(catalogue, _) => {
                 if let Some(process) = &mut self.nodes[node].process {
                     process.placement = Arc::new(catalogue.placement());
                 }
                 self.check_catalogue_version(&catalogue)?;
                 self.on_catalogue(node, catalogue)?;
             }
-            Told::Split { partition, child, index } => {
+            ShardEvent::Split { partition, child, index } => {
                 self.counters.add("split.applied");
                 self.on_split(node, partition, child, index)?;
             }
-            Told::Born { partition } => {
+            ShardEvent::ChildCreated { partition } => {
                 self.counters.add("split.born");
-                self.note_move();
-                self.logs.on_born(id, partition);
-                touched.push((partition, consort_replication::FIRST_OF_CHILD));
+                self.extend_move();
+                self.logs.on_split_child(id, partition);
+                touched.push((partition, consort_replication::CHILD_FIRST_INDEX));
             }
-            Told::Steered(_) => self.counters.add("catalogue.steered"),
-            // Nobody asks for either here.
-            Told::Happened(_) | Told::Changed(_) => {}
-            Told::Opened { partition } => {
+            ShardEvent::ControllerProposed(_) => self.counters.add("catalogue.steered"),
+            // The simulator enables neither notifications nor tracking.
+            ShardEvent::KeyspaceEvents(_) | ShardEvent::Changed(_) => {}
+            ShardEvent::Opened { partition } => {
                 self.counters.add("catalogue.opened");
                 self.logs.on_opened(id, partition);
                 self.digests.on_loaded(id, partition, self.logs.highest(partition));
             }
-            Told::Lost { entries, .. } => {
+            ShardEvent::Lost { entries, .. } => {
                 self.counters.add_many("primary.lost_entries", entries);
-                self.note_lists(node);
+                self.record_lost_lists(node);
             }
-            Told::LostUnlisted { partition, .. } => {
+            ShardEvent::LostUnlisted { partition, .. } => {
                 self.counters.add("primary.lost_unlisted");
                 self.unlisted.insert(partition);
             }
-            Told::Acknowledged { partition, index, term, demand } => {
+            ShardEvent::Acknowledged { partition, index, term, ack_level: demand } => {
                 self.on_acknowledged(node, partition, (index, term), demand)?;
             }
-            Told::GivenUp { partition } => {
+            ShardEvent::Dropped { partition } => {
                 self.counters.add("catalogue.given_up");
-                self.note_move();
+                self.extend_move();
                 self.leases.on_not_leading(partition, id);
                 touched.retain(|(touched, _)| *touched != partition);
             }
@@ -205,7 +211,7 @@ impl World {
         Ok(())
     }
 
-    /// After a batch: equal index, equal state.
+    /// Checks after a batch that equal indexes mean equal state.
     pub(super) fn compare_digests(
         &mut self,
         node: usize,
@@ -215,7 +221,7 @@ impl World {
         let id = self.nodes[node].id;
         for &(partition, index) in touched {
             let Some(table) = process.shard.table(partition) else { continue };
-            // A primary may be ahead of what is final.
+            // A primary may have applied beyond the stable index.
             if process.shard.applied(partition) != Some(index) {
                 continue;
             }
@@ -226,11 +232,11 @@ impl World {
         Ok(())
     }
 
-    /// Bytes for clients, and requests for the shard.
-    pub(super) fn on_produced(&mut self, node: usize, life: u64, produced: Produced) {
-        for (connection, bytes) in produced.answers {
+    /// Delivers the frontend's replies to clients and its requests to the shard.
+    pub(super) fn on_frontend_effects(&mut self, node: usize, generation: u64, effects: Effects) {
+        for (connection, bytes) in effects.answers {
             if let Some(&client) = self.owners.get(&connection) {
-                // A connection keeps the order of its bytes.
+                // A connection delivers its bytes in order.
                 let at = self.at + self.clients[client].random.between(20_000, 300_000);
                 let last = self.last_answer.entry(connection).or_default();
                 let at = at.max(*last + 1);
@@ -238,23 +244,26 @@ impl World {
                 self.queue.push(at, Event::ToClient { client, connection, bytes });
             }
         }
-        for request in produced.requests {
-            self.take_in(node, life, consort_replication::Input::Request(request));
+        for request in effects.requests {
+            self.enqueue(node, generation, consort_replication::Input::Request(request));
         }
     }
 
-    /// Looks through what is written: an entry at or below the last one takes its place.
-    pub(super) fn count_writes(&mut self, node: usize, batch: &Batch) {
+    /// Passes a log batch to the oracles and counters. An append at or below the last index is a truncation.
+    pub(super) fn observe_writes(&mut self, node: usize, batch: &Batch) {
         let id = self.nodes[node].id;
         let Some(process) = &mut self.nodes[node].process else { return };
         for write in &batch.writes {
             match write {
                 Write::Append { partition, entry } => {
-                    if self.scenario.merged && partition.keyspace() != 0 && partition.hinted().is_none() {
-                        let noted = self.merged.on_logged(*partition, &entry.payload);
-                        self.alarm = self.alarm.take().or(noted.err());
+                    if self.scenario.merged && partition.keyspace() != 0 && partition.hinted_group().is_none()
+                    {
+                        let result = self.merged.on_logged(*partition, &entry.payload);
+                        self.pending_violation = self.pending_violation.take().or(result.err());
                     }
-                    if partition.keyspace() != 0 && (self.scenario.relaxed || self.scenario.forces()) {
+                    if partition.keyspace() != 0
+                        && (self.scenario.relaxed || self.scenario.has_forced_failover())
+                    {
                         self.copies.on_written(id, *partition, entry);
                     }
                     let last = process.last_written.insert(*partition, entry.index).unwrap_or(0);
@@ -271,11 +280,11 @@ impl World {
         }
     }
 
-    /// Now and then: nothing may be left without an answer; which groups sleep?
-    pub(super) fn look_around(&mut self) -> Result<(), Violation> {
+    /// Periodic checks: overdue replies, disks, cluster time and merged state. Also counts quiesced groups.
+    pub(super) fn periodic_checks(&mut self) -> Result<(), Violation> {
         for node in 0..self.nodes.len() {
             if self.nodes[node].paused_until <= self.at {
-                self.look_for_room(node);
+                self.retry_full_disk(node);
             }
         }
         for node in &self.nodes {
@@ -283,25 +292,25 @@ impl World {
             if node.paused_until + 3000 * MILLISECOND > self.at && node.paused_until > 0 {
                 continue;
             }
-            process.front.check_overdue(node.now(self.at)).map_err(|violation| {
+            process.frontend.check_overdue(node.now(self.at)).map_err(|violation| {
                 Violation::new(violation.oracle, format!("node {}: {}", node.id.0, violation.text))
             })?;
             if (self.at / (100 * MILLISECOND)).is_multiple_of(10) {
-                let quiet = process.shard.status().iter().filter(|status| status.quiet).count();
+                let quiet = process.shard.status().iter().filter(|status| status.quiesced).count();
                 self.counters.add_many("raft.quiet", quiet as u64);
             }
         }
         self.check_disks()?;
         self.check_cluster_time()?;
         if self.scenario.merged && (self.at / (100 * MILLISECOND)).is_multiple_of(30) {
-            self.look_at_merged()?;
+            self.check_merged_replicas()?;
         }
         Ok(())
     }
 }
 
-/// A message in one line of bounded length.
-pub(super) fn short(message: &wire::Message) -> String {
+/// Formats a message as one line of bounded length.
+pub(super) fn summarize(message: &wire::Message) -> String {
     let mut text = match message {
         wire::Message::SnapshotChunk(chunk) => format!(
             "SnapshotChunk p{} term {} {:?} from {:x?} next {:x?} ({} bytes)",

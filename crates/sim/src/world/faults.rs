@@ -1,4 +1,4 @@
-//! What goes wrong, and how it is put right again.
+//! Injects faults and ends them.
 
 use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_replication::contract::Input;
@@ -9,36 +9,36 @@ use crate::clock::{MILLISECOND, MINUTE, SECOND, TrueTime};
 use crate::network::{Effect, Link, links_between};
 use crate::oracle::Violation;
 use crate::random::Random;
-use crate::scenario::{Fault, Planned, RATE_ERROR_PPM};
+use crate::scenario::{Fault, PlannedFault, RATE_ERROR_PPM};
 
-/// How something is put right again.
+/// The action that ends a fault.
 #[derive(Clone, Debug)]
-pub enum Undo {
-    /// These nodes are started.
+pub enum FaultEnd {
+    /// Restart these nodes.
     Start(Vec<usize>),
-    /// An effect on the network ends.
+    /// Remove a network effect.
     Network,
-    /// A disk is fast again.
-    Fast(usize),
-    /// A disk has room again.
-    Room(usize),
-    /// A wall clock is set right.
-    Wall(usize),
-    /// A machine whose disk lies loses power.
+    /// Restore a disk's speed.
+    RestoreDiskSpeed(usize),
+    /// Restore a disk's free space.
+    RestoreDiskSpace(usize),
+    /// Correct a wall clock.
+    CorrectWallClock(usize),
+    /// Cut the power of a machine whose disk ignores syncs.
     PowerCut(usize),
-    /// A process with a rotten disk stops and starts.
-    Reread(usize),
+    /// Restart a process with a corrupted disk.
+    RestartCorrupted(usize),
 }
 
 impl World {
     pub(super) fn on_fault(&mut self, index: usize) -> Result<(), Violation> {
-        let Planned { fault, lasts, node, chance, .. } = self.scenario.faults[index];
-        let rest = std::mem::replace(&mut self.random, Random::new(chance));
-        self.aim = node.map(|node| node - 1);
-        let done = self.begin_fault(fault, lasts);
-        self.aim = None;
-        self.random = rest;
-        done
+        let PlannedFault { fault, lasts, node, chance, .. } = self.scenario.faults[index];
+        let world_random = std::mem::replace(&mut self.random, Random::new(chance));
+        self.target = node.map(|node| node - 1);
+        let result = self.begin_fault(fault, lasts);
+        self.target = None;
+        self.random = world_random;
+        result
     }
 
     fn begin_fault(&mut self, fault: Fault, lasts: TrueTime) -> Result<(), Violation> {
@@ -55,61 +55,61 @@ impl World {
             }
             Fault::CutHalves | Fault::CutIsolated | Fault::CutOneWay | Fault::CutRing => {
                 let links = self.links_to_cut(fault);
-                self.tell(|| format!("#{number} {fault:?} for {} ms: {links:?}", lasts / MILLISECOND));
+                self.log(|| format!("#{number} {fault:?} for {} ms: {links:?}", lasts / MILLISECOND));
                 self.network.add(number, Effect::Cut(links));
-                self.plan_undo(number, lasts, Undo::Network);
+                self.schedule_fault_end(number, lasts, FaultEnd::Network);
             }
-            Fault::LinkBad => self.spoil_links(number, lasts),
-            Fault::CrashNewLeader => self.doom = Some(lasts),
-            Fault::CrashSender => self.dies_after_sending = Some(lasts),
+            Fault::LinkBad => self.degrade_links(number, lasts),
+            Fault::CrashNewLeader => self.crash_next_leader = Some(lasts),
+            Fault::CrashSender => self.crash_next_sender = Some(lasts),
             Fault::Force => self.appoint_by_force(),
             Fault::Pause => {
-                let node = if self.random.chance(700) { self.some_leader() } else { self.some_node() };
+                let node = if self.random.chance(700) { self.pick_leader() } else { self.pick_node() };
                 let lasts = lasts.min(2500 * MILLISECOND);
                 let id = self.nodes[node].id.0;
-                self.tell(|| format!("node {id} stands still for {} ms", lasts / MILLISECOND));
+                self.log(|| format!("node {id} stands still for {} ms", lasts / MILLISECOND));
                 self.nodes[node].paused_until = self.nodes[node].paused_until.max(self.at + lasts);
                 self.counters.add("fault.pause");
             }
             Fault::DiskSlow => {
-                let node = self.some_node();
-                self.nodes[node].slow += 1;
+                let node = self.pick_node();
+                self.nodes[node].slow_faults += 1;
                 self.counters.add("disk.slow");
-                self.plan_undo(number, lasts, Undo::Fast(node));
+                self.schedule_fault_end(number, lasts, FaultEnd::RestoreDiskSpeed(node));
             }
             Fault::DiskFull => {
-                let node = self.some_node();
-                let (id, room) = (self.nodes[node].id.0, self.random.below(40_000));
-                self.tell(|| {
-                    format!("node {id} has {room} bytes of disk left for {} ms", lasts / MILLISECOND)
+                let node = self.pick_node();
+                let (id, free_bytes) = (self.nodes[node].id.0, self.random.below(40_000));
+                self.log(|| {
+                    format!("node {id} has {free_bytes} bytes of disk left for {} ms", lasts / MILLISECOND)
                 });
-                self.nodes[node].full += 1;
-                self.nodes[node].disk.limit_room(Some(room));
-                // On some disks that holds where the log has room of its own, too.
-                self.nodes[node].disk.copy_on_write(room.is_multiple_of(2));
-                self.plan_undo(number, lasts, Undo::Room(node));
+                self.nodes[node].full_faults += 1;
+                self.nodes[node].disk.limit_space(Some(free_bytes));
+                // On a copy-on-write disk the limit also applies to the log's preallocated space.
+                self.nodes[node].disk.copy_on_write(free_bytes.is_multiple_of(2));
+                self.schedule_fault_end(number, lasts, FaultEnd::RestoreDiskSpace(node));
             }
             Fault::SyncFails => self.fail_sync(number, lasts),
             Fault::WallJump => self.jump_wall_clock(number, lasts),
             Fault::WallStep => self.step_wall_clocks(1, lasts),
             Fault::WallStepMajority => self.step_wall_clocks(self.nodes.len() / 2 + 1, lasts),
             Fault::Freeze => {
-                let node = if self.random.chance(700) { self.some_leader() } else { self.some_node() };
+                let node = if self.random.chance(700) { self.pick_leader() } else { self.pick_node() };
                 self.freeze(node, lasts);
             }
             Fault::RateChange => {
-                let node = self.some_node();
+                let node = self.pick_node();
                 let rate = self.random.signed_between(-RATE_ERROR_PPM, RATE_ERROR_PPM);
                 self.nodes[node].clock.set_rate(self.at, rate);
-                self.replan_wake(node);
+                self.reschedule_wake(node);
                 self.counters.add("clock.rate_changed");
             }
             Fault::Transfer => self.transfer(),
             Fault::PeerLostHint => {
-                let (node, other) = (self.some_node(), self.some_node());
-                let (life, peer) = (self.nodes[node].life, self.nodes[other].id);
+                let (node, other) = (self.pick_node(), self.pick_node());
+                let (generation, peer) = (self.nodes[node].generation, self.nodes[other].id);
                 if node != other {
-                    self.take_in(node, life, Input::PeerLost { node: peer });
+                    self.enqueue(node, generation, Input::PeerLost { node: peer });
                     self.counters.add("fault.peer_lost_hint");
                 }
             }
@@ -117,26 +117,26 @@ impl World {
             Fault::RollingRebuild => self.begin_rolling_rebuild(true),
             Fault::HastyRebuild => self.begin_rolling_rebuild(false),
             Fault::LyingSync => self.lie_about_syncs(number, lasts),
-            Fault::BitRot => self.rot(number, lasts),
-            Fault::Members => self.want_change(),
-            Fault::Split => self.want_split(),
+            Fault::BitRot => self.corrupt_disk(number, lasts),
+            Fault::Members => self.request_change(),
+            Fault::Split => self.request_split(),
             Fault::SwapBinary => self.swap_binary(lasts),
             Fault::Finalize => self.finalize_upgrade(),
             Fault::Rest => {
                 self.rest_until = self.at + lasts;
                 if lasts > MINUTE {
-                    self.operator.let_steward_place();
+                    self.operator.abandon_placements();
                 }
             }
-            Fault::Move => self.move_by_order(),
+            Fault::Move => self.request_move(),
             Fault::CrashSource | Fault::CrashDestination | Fault::CrashCatalogueLeader => {
                 let victim = match fault {
                     Fault::CrashSource => self.moved.map(|moved| moved.source),
                     Fault::CrashDestination => self.moved.map(|moved| moved.destination),
                     _ => self.leaders.latest(CATALOGUE),
                 };
-                self.aim = victim.and_then(|id| self.index_of.get(&id).copied());
-                if self.aim.is_some() {
+                self.target = victim.and_then(|id| self.index_of.get(&id).copied());
+                if self.target.is_some() {
                     self.crash(number, lasts, Fault::Crash);
                 }
             }
@@ -144,46 +144,46 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn plan_undo(&mut self, number: u64, after: TrueTime, undo: Undo) {
-        self.undos.insert(number, undo);
-        self.queue.push(self.at + after, Event::Undo { number });
+    pub(super) fn schedule_fault_end(&mut self, number: u64, after: TrueTime, end: FaultEnd) {
+        self.undos.insert(number, end);
+        self.queue.push(self.at + after, Event::EndFault { number });
     }
 
-    pub(super) fn on_undo(&mut self, number: u64) -> Result<(), Violation> {
+    pub(super) fn on_fault_end(&mut self, number: u64) -> Result<(), Violation> {
         match self.undos.remove(&number) {
-            Some(undo) => self.put_right(number, undo),
+            Some(end) => self.end_fault(number, end),
             None => Ok(()),
         }
     }
 
-    fn put_right(&mut self, number: u64, undo: Undo) -> Result<(), Violation> {
-        match undo {
-            Undo::Network => {
-                self.tell(|| format!("#{number} ends"));
+    fn end_fault(&mut self, number: u64, end: FaultEnd) -> Result<(), Violation> {
+        match end {
+            FaultEnd::Network => {
+                self.log(|| format!("#{number} ends"));
                 self.network.remove(number);
             }
-            Undo::Fast(node) => self.nodes[node].slow -= 1,
-            Undo::Room(node) => {
-                self.nodes[node].full -= 1;
-                if self.nodes[node].full == 0 {
-                    self.nodes[node].disk.limit_room(None);
+            FaultEnd::RestoreDiskSpeed(node) => self.nodes[node].slow_faults -= 1,
+            FaultEnd::RestoreDiskSpace(node) => {
+                self.nodes[node].full_faults -= 1;
+                if self.nodes[node].full_faults == 0 {
+                    self.nodes[node].disk.limit_space(None);
                 }
             }
-            Undo::Wall(node) => self.nodes[node].clock.set_wall_offset(0),
-            Undo::PowerCut(node) => {
+            FaultEnd::CorrectWallClock(node) => self.nodes[node].clock.set_wall_offset(0),
+            FaultEnd::PowerCut(node) => {
                 self.kill_node(node, true);
-                self.nodes[node].lost |= self.nodes[node].lying;
-                self.come_back(node, 100 * MILLISECOND);
+                self.nodes[node].disk_lost |= self.nodes[node].lying;
+                self.schedule_restart(node, 100 * MILLISECOND);
             }
-            Undo::Reread(node) => {
+            FaultEnd::RestartCorrupted(node) => {
                 let power_lost = self.nodes[node].random.chance(500);
                 self.kill_node(node, power_lost);
-                self.come_back(node, 100 * MILLISECOND);
+                self.schedule_restart(node, 100 * MILLISECOND);
             }
-            Undo::Start(nodes) => {
+            FaultEnd::Start(nodes) => {
                 for node in nodes {
-                    self.nodes[node].kept_down -= 1;
-                    if self.nodes[node].kept_down == 0 {
+                    self.nodes[node].down_faults -= 1;
+                    if self.nodes[node].down_faults == 0 {
                         self.count_restart(node);
                         self.start_node(node)?;
                     }
@@ -201,40 +201,40 @@ impl World {
         }
     }
 
-    /// Everything is put right, now.
+    /// Ends all faults now.
     pub(super) fn heal(&mut self) {
         self.network.heal();
         self.rest_until = 0;
-        (self.doom, self.dies_after_sending) = (None, None);
+        (self.crash_next_leader, self.crash_next_sender) = (None, None);
         let numbers: Vec<u64> = self.undos.keys().copied().collect();
         for number in numbers {
-            self.queue.push(self.at, Event::Undo { number });
+            self.queue.push(self.at, Event::EndFault { number });
         }
         for node in &mut self.nodes {
             node.paused_until = node.paused_until.min(self.at + MILLISECOND);
-            // Whose next sync is still to fail is back soon after that.
+            // A node whose sync is still due to fail restarts soon afterwards.
             node.sync_fails = node.sync_fails.map(|lasts| lasts.min(SECOND));
         }
     }
 
-    /// The node that is aimed at, else any.
-    pub(super) fn some_node(&mut self) -> usize {
+    /// The target node, or else a random one.
+    pub(super) fn pick_node(&mut self) -> usize {
         let drawn = self.random.index(self.nodes.len());
-        self.aim.unwrap_or(drawn)
+        self.target.unwrap_or(drawn)
     }
 
-    /// The node that is aimed at, else one that leads some partition, if one does; else any.
-    fn some_leader(&mut self) -> usize {
+    /// The target node, or else the leader of a random partition, or else a random node.
+    fn pick_leader(&mut self) -> usize {
         let partition = self.random.below(u64::from(self.scenario.partitions)) as u16;
         let partition =
             PartitionId::of_keyspace(u16::from(self.scenario.acknowledgement.is_some()), partition);
         let leader = self.leaders.latest(partition).and_then(|id| self.index_of.get(&id).copied());
-        self.aim.or(leader).unwrap_or_else(|| self.some_node())
+        self.target.or(leader).unwrap_or_else(|| self.pick_node())
     }
 
-    fn put_aim_first(&self, order: &mut [usize]) {
-        if let Some(place) = order.iter().position(|&node| Some(node) == self.aim) {
-            order.swap(0, place);
+    fn put_target_first(&self, order: &mut [usize]) {
+        if let Some(position) = order.iter().position(|&node| Some(node) == self.target) {
+            order.swap(0, position);
         }
     }
 
@@ -242,9 +242,9 @@ impl World {
         let count = self.nodes.len();
         let mut victims: Vec<usize> = (0..count).collect();
         self.random.shuffle(&mut victims);
-        self.put_aim_first(&mut victims);
+        self.put_target_first(&mut victims);
         match fault {
-            Fault::CrashLeader => victims = vec![self.some_leader()],
+            Fault::CrashLeader => victims = vec![self.pick_leader()],
             Fault::CrashOthers => {
                 let (partition, replicas) = self.partition_or_group(0);
                 let leader = self.leaders.latest(partition);
@@ -263,53 +263,55 @@ impl World {
             Fault::CrashAll => "fault.crash_all",
             _ => "fault.crash",
         });
-        self.tell(|| format!("#{number} {fault:?} for {} ms", lasts / MILLISECOND));
-        // All back at once, or one after another.
+        self.log(|| format!("#{number} {fault:?} for {} ms", lasts / MILLISECOND));
+        // The nodes restart either together or one by one.
         let together = self.random.chance(500);
         for &node in &victims {
             let power_lost = self.random.chance(800);
             self.kill_node(node, power_lost);
-            self.nodes[node].kept_down += 1;
+            self.nodes[node].down_faults += 1;
         }
         match together {
-            true => self.plan_undo(number, lasts, Undo::Start(victims)),
+            true => self.schedule_fault_end(number, lasts, FaultEnd::Start(victims)),
             false => {
                 for node in victims {
                     let (number, after) = (self.next_fault, self.random.between(lasts / 4, lasts));
                     self.next_fault += 1;
-                    self.plan_undo(number, after, Undo::Start(vec![node]));
+                    self.schedule_fault_end(number, after, FaultEnd::Start(vec![node]));
                 }
             }
         }
     }
 
-    /// A node was elected: if a new leader is to die, it dies soon.
+    /// Schedules the crash of a newly elected node, if that fault is pending.
     pub(super) fn on_elected(&mut self, node: usize) {
-        if let Some(lasts) = self.doom.take() {
+        if let Some(lasts) = self.crash_next_leader.take() {
             let after = self.nodes[node].random.below(40 * MILLISECOND);
-            let life = self.nodes[node].life;
-            self.queue.push(self.at + after, Event::Doom { node, life, lasts });
+            let generation = self.nodes[node].generation;
+            self.queue.push(self.at + after, Event::CrashElected { node, generation, lasts });
         }
     }
 
-    /// A replica has just taken over a state, or begins to be sent one: if whoever sends it is to die, it dies about now.
-    pub(super) fn on_bringing_up(&mut self, partition: PartitionId, is_done: bool) {
+    /// Called when a snapshot transfer begins or is installed. Schedules the sender's crash, if that fault is
+    /// pending.
+    pub(super) fn on_snapshot_transfer(&mut self, partition: PartitionId, is_done: bool) {
         let leader = self.leaders.latest(partition).and_then(|id| self.index_of.get(&id).copied());
         let Some(node) = leader.filter(|_| partition.keyspace() != 0) else { return };
-        // Every second time at the beginning. Not drawn: seeds stay what they were.
+        // Half of the crashes happen at the start of the transfer. This is derived without a random draw, so
+        // that existing seeds keep their runs.
         let is_now = |lasts: &mut TrueTime| is_done || (*lasts / MILLISECOND).is_multiple_of(2);
-        if let Some(lasts) = self.dies_after_sending.take_if(is_now) {
+        if let Some(lasts) = self.crash_next_sender.take_if(is_now) {
             let after = self.nodes[node].random.below(2 * MILLISECOND);
-            let life = self.nodes[node].life;
-            self.queue.push(self.at + after, Event::Doom { node, life, lasts });
+            let generation = self.nodes[node].generation;
+            self.queue.push(self.at + after, Event::CrashElected { node, generation, lasts });
         }
     }
 
-    pub(super) fn on_doom(&mut self, node: usize, life: u64, lasts: TrueTime) {
-        if self.process(node, life).is_some() {
+    pub(super) fn on_crash_elected(&mut self, node: usize, generation: u64, lasts: TrueTime) {
+        if self.process(node, generation).is_some() {
             self.counters.add("fault.crash_new_leader");
             self.kill_node(node, true);
-            self.come_back(node, lasts);
+            self.schedule_restart(node, lasts);
         }
     }
 
@@ -317,9 +319,9 @@ impl World {
         let count = self.nodes.len();
         let mut order: Vec<usize> = (0..count).collect();
         self.random.shuffle(&mut order);
-        self.put_aim_first(&mut order);
-        let alone = if self.random.chance(600) { self.some_leader() } else { order[0] };
-        let others: Vec<usize> = (0..count).filter(|&node| node != alone).collect();
+        self.put_target_first(&mut order);
+        let isolated = if self.random.chance(600) { self.pick_leader() } else { order[0] };
+        let others: Vec<usize> = (0..count).filter(|&node| node != isolated).collect();
         match fault {
             Fault::CutHalves => {
                 self.counters.add("fault.cut_halves");
@@ -328,28 +330,32 @@ impl World {
             }
             Fault::CutIsolated => {
                 self.counters.add("fault.cut_isolated");
-                links_between(&[alone], &others)
+                links_between(&[isolated], &others)
             }
             Fault::CutOneWay => {
                 self.counters.add("fault.cut_one_way");
                 let outward = self.random.chance(500);
-                others.iter().map(|&other| if outward { (alone, other) } else { (other, alone) }).collect()
+                others
+                    .iter()
+                    .map(|&other| if outward { (isolated, other) } else { (other, isolated) })
+                    .collect()
             }
             _ => {
                 self.counters.add("fault.cut_ring");
-                // Each hears its neighbours in the drawn order; three nodes are all neighbours, so there it is a line.
+                // Each node reaches its neighbours in the shuffled order. A ring of three would be fully
+                // connected, so three nodes form a line.
                 let near = |a: usize, b: usize| {
-                    let apart = a.abs_diff(b);
-                    apart == 1 || (count > 3 && apart == count - 1)
+                    let distance = a.abs_diff(b);
+                    distance == 1 || (count > 3 && distance == count - 1)
                 };
-                let place = |node: usize| order.iter().position(|&other| other == node).unwrap_or(0);
+                let position = |node: usize| order.iter().position(|&other| other == node).unwrap_or(0);
                 let pairs = (0..count).flat_map(|a| (0..count).map(move |b| (a, b)));
-                pairs.filter(|&(a, b)| a != b && !near(place(a), place(b))).collect()
+                pairs.filter(|&(a, b)| a != b && !near(position(a), position(b))).collect()
             }
         }
     }
 
-    fn spoil_links(&mut self, number: u64, lasts: TrueTime) {
+    fn degrade_links(&mut self, number: u64, lasts: TrueTime) {
         let nodes: Vec<usize> = (0..self.nodes.len()).collect();
         let mut links: Vec<Link> =
             links_between(&nodes, &nodes).into_iter().filter(|(from, to)| from != to).collect();
@@ -365,55 +371,56 @@ impl World {
             duplicate_per_mille: *self.random.pick(&[0, 100, 400]),
             extra_delay: *self.random.pick(&[0, 20, 200]) * MILLISECOND,
         };
-        self.tell(|| format!("#{number} for {} ms: {effect:?}", lasts / MILLISECOND));
+        self.log(|| format!("#{number} for {} ms: {effect:?}", lasts / MILLISECOND));
         self.network.add(number, effect);
         self.counters.add("fault.link_bad");
-        self.plan_undo(number, lasts, Undo::Network);
+        self.schedule_fault_end(number, lasts, FaultEnd::Network);
     }
 
-    /// The next sync of a node fails, which ends the process; the machine goes on, and the process is started again.
+    /// Makes a node's next sync fail. The process exits and is restarted; the machine stays up.
     fn fail_sync(&mut self, number: u64, lasts: TrueTime) {
-        let node = self.some_node();
+        let node = self.pick_node();
         if self.nodes[node].process.is_none() {
             return;
         }
         let id = self.nodes[node].id.0;
-        self.tell(|| format!("#{number} a sync of node {id} fails"));
+        self.log(|| format!("#{number} a sync of node {id} fails"));
         self.nodes[node].disk.fail_syncs(true);
         self.nodes[node].sync_fails = Some(lasts);
     }
 
-    /// A sync failed and the process is dead: it comes back after a while.
+    /// Schedules the restart of a process that exited after a failed sync.
     pub(super) fn on_sync_failed(&mut self, node: usize) {
         self.counters.add("disk.sync_failed");
         let lasts = self.nodes[node].sync_fails.take().unwrap_or(100 * MILLISECOND);
-        self.come_back(node, lasts);
+        self.schedule_restart(node, lasts);
     }
 
-    /// A node that is down is started after a while.
-    pub(super) fn come_back(&mut self, node: usize, after: TrueTime) {
-        self.nodes[node].kept_down += 1;
+    /// Schedules the restart of a node that is down.
+    pub(super) fn schedule_restart(&mut self, node: usize, after: TrueTime) {
+        self.nodes[node].down_faults += 1;
         let number = self.next_fault;
         self.next_fault += 1;
-        self.plan_undo(number, after, Undo::Start(vec![node]));
+        self.schedule_fault_end(number, after, FaultEnd::Start(vec![node]));
     }
 
     fn jump_wall_clock(&mut self, number: u64, lasts: TrueTime) {
-        let node = self.some_node();
-        let most = *self.random.pick(&[50, 2_000, 60_000]);
-        let mut offset = self.random.signed_between(-most, most);
-        // Now and then by up to an hour.
-        if most == 60_000 && offset % 4 == 0 {
+        let node = self.pick_node();
+        let max_offset = *self.random.pick(&[50, 2_000, 60_000]);
+        let mut offset = self.random.signed_between(-max_offset, max_offset);
+        // Occasionally by up to an hour.
+        if max_offset == 60_000 && offset % 4 == 0 {
             offset *= 60;
         }
         let id = self.nodes[node].id.0;
-        self.tell(|| format!("#{number} node {id}'s wall clock is off by {offset} ms"));
+        self.log(|| format!("#{number} node {id}'s wall clock is off by {offset} ms"));
         self.nodes[node].clock.set_wall_offset(offset);
         self.counters.add("clock.wall_jumped");
-        self.plan_undo(number, lasts, Undo::Wall(node));
+        self.schedule_fault_end(number, lasts, FaultEnd::CorrectWallClock(node));
     }
 
-    /// The partition of that number, or the group over it if keys are there, and its replicas.
+    /// The partition with this number, or the `primary-replica` group over it if there is one, and its
+    /// replicas.
     fn partition_or_group(&self, number: u16) -> (PartitionId, Vec<NodeId>) {
         let catalogue = self.operator.newest();
         let group = PartitionId::of_keyspace(1, number);
@@ -423,57 +430,57 @@ impl World {
         }
     }
 
-    /// An operator asks some node to see to it that another leads.
+    /// Submits an operator's leadership transfer to some node.
     fn transfer(&mut self) {
         let number = self.random.below(u64::from(self.scenario.partitions)) as u16;
         let (partition, replicas) = self.partition_or_group(number);
         let drawn = *self.random.pick(&replicas);
-        let to = self.aim.map_or(drawn, |aim| self.nodes[aim].id);
-        self.aim = None;
-        let node = self.some_leader();
-        let (life, now) = (self.nodes[node].life, self.nodes[node].now(self.at));
-        let Some(process) = self.process(node, life) else { return };
+        let to = self.target.map_or(drawn, |aim| self.nodes[aim].id);
+        self.target = None;
+        let node = self.pick_leader();
+        let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
+        let Some(process) = self.process(node, generation) else { return };
         let call = Call::Admin(Admin::Transfer { to });
-        let request = process.front.request(partition, call, now);
+        let request = process.frontend.request(partition, call, now);
         self.counters.add("fault.transfer");
-        self.tell(|| format!("partition {} is to be led by node {}", partition.0, to.0));
-        self.take_in(node, life, Input::Request(request));
+        self.log(|| format!("partition {} is to be led by node {}", partition.0, to.0));
+        self.enqueue(node, generation, Input::Request(request));
     }
 
-    /// Does every node hold what it has acknowledged, and is no change of members under way? Only then may something
-    /// happen that costs one node its disk: the others must hold everything.
-    pub(super) fn copies_are_whole(&self) -> bool {
-        let whole = |node: &crate::node::Node| !node.lying && !node.rotten && !node.lost;
-        // A change that is under way may leave fewer copies than the last one that is known to be committed.
-        let under_way = |(partition, proposed): (&PartitionId, &u64)| {
+    /// Whether every node holds what it acknowledged and no membership change is in progress. Only then may a
+    /// fault destroy a disk, since the other nodes must hold everything.
+    pub(super) fn can_lose_a_disk(&self) -> bool {
+        let is_intact = |node: &crate::node::Node| !node.lying && !node.corrupted && !node.disk_lost;
+        // A pending change may leave fewer copies than the last committed membership.
+        let is_pending = |(partition, proposed): (&PartitionId, &u64)| {
             self.members.get(partition).is_none_or(|(committed, _)| committed < proposed)
         };
-        self.nodes.iter().all(whole)
-            // What was asked for may be decided when it is too late.
-            && (self.scenario.acknowledgement.is_none() || self.at > self.doubted_at + 4 * SECOND)
-            && !self.proposed_members.iter().any(under_way)
+        self.nodes.iter().all(is_intact)
+            // A recent request to shrink the in-sync set may still be granted after the disk is lost.
+            && (self.scenario.acknowledgement.is_none() || self.at > self.removal_requested_at + 4 * SECOND)
+            && !self.proposed_members.iter().any(is_pending)
             && self.operator.unsettled(&self.members).is_none()
-            && self.loss_is_made_up_for()
+            && self.is_loss_repaired()
     }
 
-    /// A node loses its disk and comes back under another identity.
+    /// Destroys a node's disk. It returns with a new id.
     fn rebuild(&mut self, number: u64, lasts: TrueTime) {
-        let node = self.some_node();
-        if !self.copies_are_whole() || self.nodes[node].partitions.is_empty() || self.nodes[node].outside {
+        let node = self.pick_node();
+        if !self.can_lose_a_disk() || self.nodes[node].partitions.is_empty() || self.nodes[node].outside {
             return;
         }
         self.counters.add("fault.rebuild");
         self.kill_node(node, true);
-        self.nodes[node].lost = true;
-        self.nodes[node].kept_down += 1;
-        self.plan_undo(number, lasts, Undo::Start(vec![node]));
+        self.nodes[node].disk_lost = true;
+        self.nodes[node].down_faults += 1;
+        self.schedule_fault_end(number, lasts, FaultEnd::Start(vec![node]));
     }
 
-    /// The node gets an empty disk and another identity, under which it asks to be let in for the one that it was.
+    /// Gives the node an empty disk and a new id, under which it requests to replace its old self.
     pub(super) fn lose_disk(&mut self, node: usize) {
         let (old, new) = (self.nodes[node].id, NodeId(self.next_node_id));
         self.next_node_id += 1;
-        self.tell(|| format!("node {} has lost its disk and becomes node {}", old.0, new.0));
+        self.log(|| format!("node {} has lost its disk and becomes node {}", old.0, new.0));
         self.index_of.remove(&old);
         self.index_of.insert(new, node);
         let victim = &mut self.nodes[node];
@@ -481,35 +488,35 @@ impl World {
         victim.disk = consort_storage::MemoryDisk::new();
         self.merged.on_loss(old, self.operator.newest().removed.len());
         let victim = &mut self.nodes[node];
-        (victim.lying, victim.rotten, victim.lost) = (false, false, false);
-        self.come_back_for(node, old);
+        (victim.lying, victim.corrupted, victim.disk_lost) = (false, false, false);
+        self.request_replacement(node, old);
     }
 
-    /// Syncs of a node do nothing from now on, until the machine loses power.
+    /// Makes a node's syncs no-ops until the machine loses power.
     fn lie_about_syncs(&mut self, number: u64, lasts: TrueTime) {
-        let node = self.some_node();
-        if !self.copies_are_whole() || self.nodes[node].process.is_none() {
+        let node = self.pick_node();
+        if !self.can_lose_a_disk() || self.nodes[node].process.is_none() {
             return;
         }
         let id = self.nodes[node].id.0;
-        self.tell(|| format!("#{number} syncs of node {id} do nothing for {} ms", lasts / MILLISECOND));
+        self.log(|| format!("#{number} syncs of node {id} do nothing for {} ms", lasts / MILLISECOND));
         self.nodes[node].lying = true;
         self.nodes[node].disk.lie_about_sync(true);
         self.counters.add("disk.lied");
-        self.plan_undo(number, lasts, Undo::PowerCut(node));
+        self.schedule_fault_end(number, lasts, FaultEnd::PowerCut(node));
     }
 
-    /// A bit of a node's disk turns over; some time later its process starts anew.
-    fn rot(&mut self, number: u64, lasts: TrueTime) {
-        let (node, seed) = (self.some_node(), self.random.next());
-        if !self.copies_are_whole() || self.nodes[node].process.is_none() {
+    /// Flips a bit on a node's disk, and restarts its process some time later.
+    fn corrupt_disk(&mut self, number: u64, lasts: TrueTime) {
+        let (node, seed) = (self.pick_node(), self.random.next());
+        if !self.can_lose_a_disk() || self.nodes[node].process.is_none() {
             return;
         }
-        let Some(place) = self.nodes[node].disk.rot(seed) else { return };
+        let Some(position) = self.nodes[node].disk.flip_bit(seed) else { return };
         let id = self.nodes[node].id.0;
-        self.tell(|| format!("#{number} a bit turns over on the disk of node {id}: {place}"));
-        self.nodes[node].rotten = true;
+        self.log(|| format!("#{number} a bit turns over on the disk of node {id}: {position}"));
+        self.nodes[node].corrupted = true;
         self.counters.add("disk.rot");
-        self.plan_undo(number, lasts, Undo::Reread(node));
+        self.schedule_fault_end(number, lasts, FaultEnd::RestartCorrupted(node));
     }
 }

@@ -1,4 +1,5 @@
-//! An operator who appoints primaries by force, and what the judges make of that: whatever the appointed one lacks is lost, in every mode.
+//! Forced failovers and their effect on the oracles: in every mode, writes that the new primary lacks are
+//! lost.
 
 use consort_core::{NodeId, PartitionId};
 use consort_replication::catalogue::{Catalogue, Change, Target};
@@ -8,52 +9,55 @@ use super::World;
 use crate::oracle::Violation;
 
 impl World {
-    /// An order that is given once: where somebody comes back meanwhile it has to be thought over.
+    /// Submits a forced failover once. It is not retried, since a returning node may make it wrong.
     pub(super) fn appoint_by_force(&mut self) {
         let running = |node: &usize| self.nodes[*node].process.is_some();
-        let (up, down): (Vec<usize>, Vec<usize>) = self.inside().into_iter().partition(running);
+        let (up, down): (Vec<usize>, Vec<usize>) = self.member_nodes().into_iter().partition(running);
         let dead: Vec<NodeId> = down.into_iter().map(|node| self.nodes[node].id).collect();
         let shard = |node: usize| self.nodes[node].process.as_ref().map(|process| &process.shard);
         let known = up.iter().filter_map(|&node| Some((node, shard(node)?.catalogue()?.clone())));
-        let Some((asked, known)) = known.max_by_key(|(_, known)| known.epoch) else { return };
-        let order = |&node: &usize| {
-            // As `KEYSPACE FAILOVER ... FORCE` does, he asks the node what its copies are worth.
-            let is_half = |group: &&PartitionId| !shard(node).is_some_and(|shard| shard.is_whole(**group));
-            let except = known.groups.keys().filter(is_half).copied().collect();
+        let Some((via, known)) = known.max_by_key(|(_, known)| known.epoch) else { return };
+        let change = |&node: &usize| {
+            // Like `KEYSPACE FAILOVER ... FORCE`, skip the groups of which the node has an incomplete copy.
+            let is_incomplete =
+                |group: &&PartitionId| !shard(node).is_some_and(|shard| shard.is_complete(**group));
+            let except = known.groups.keys().filter(is_incomplete).copied().collect();
             let target = Target::Forced { node: self.nodes[node].id, dead: dead.clone(), except };
-            let order = Change::Failover { prefix: bytes::Bytes::new(), target };
-            let (after, _) = order.apply(&known).ok()?;
-            (!terms_raised(&known, &after).is_empty()).then_some(order)
+            let change = Change::Failover { prefix: bytes::Bytes::new(), target };
+            let (after, _) = change.apply(&known).ok()?;
+            (!terms_raised(&known, &after).is_empty()).then_some(change)
         };
-        let orders: Vec<Change> = up.iter().filter_map(order).collect();
-        if orders.is_empty() {
+        let changes: Vec<Change> = up.iter().filter_map(change).collect();
+        if changes.is_empty() {
             return;
         }
-        let order = self.random.pick(&orders).clone();
+        let change = self.random.pick(&changes).clone();
         self.counters.add("fault.force");
-        self.tell(|| format!("an operator wants {order:?}"));
-        let (life, now) = (self.nodes[asked].life, self.nodes[asked].now(self.at));
-        let Some(process) = self.process(asked, life) else { return };
-        if let Ok(Some(call)) = order.call(&known) {
-            let request = process.front.request(consort_core::CATALOGUE, call, now);
-            self.take_in(asked, life, Input::Request(request));
+        self.log(|| format!("an operator wants {change:?}"));
+        let (generation, now) = (self.nodes[via].generation, self.nodes[via].now(self.at));
+        let Some(process) = self.process(via, generation) else { return };
+        if let Ok(Some(call)) = change.call(&known) {
+            let request = process.frontend.request(consort_core::CATALOGUE, call, now);
+            self.enqueue(via, generation, Input::Request(request));
         }
     }
 
-    /// A catalogue that comes after another one: who was appointed, without all being asked who may know of more?
-    pub(super) fn note_forced(&mut self, before: &Catalogue, after: &Catalogue) {
-        let passes_over = |(partition, _): &(PartitionId, u64)| {
+    /// Records the primaries appointed between two catalogues without consulting every member that may hold
+    /// more.
+    pub(super) fn record_forced_failovers(&mut self, before: &Catalogue, after: &Catalogue) {
+        let skips_holder = |(partition, _): &(PartitionId, u64)| {
             let (former, next) = (&before.groups[partition], &after.groups[partition]);
             let holders = if former.witnesses.is_empty() { &former.in_sync } else { &former.witnesses };
             holders.iter().any(|holder| !next.witnesses.contains(holder))
         };
-        self.forced.extend(terms_raised(before, after).into_iter().filter(passes_over));
+        self.forced.extend(terms_raised(before, after).into_iter().filter(skips_holder));
     }
 
-    /// Such a one leads now, or who came after it.
+    /// Handles the first leader after a forced failover.
     ///
     /// # Errors
-    /// It has nothing, and others had: whoever comes back throws everything away.
+    /// Fails if its copy is empty while others had data, since returning replicas would then discard
+    /// everything.
     pub(super) fn on_forced_leader(
         &mut self,
         node: usize,
@@ -64,7 +68,7 @@ impl World {
         self.forced.remove(&partition);
         let Some(process) = &self.nodes[node].process else { return Ok(()) };
         let log: Vec<Option<u64>> = (1..=last).map(|index| process.shard.term_at(partition, index)).collect();
-        if log.iter().all(|of| *of == Some(term)) && self.logs.highest(partition) > 0 {
+        if log.iter().all(|entry_term| *entry_term == Some(term)) && self.logs.highest(partition) > 0 {
             let id = self.nodes[node].id.0;
             let text =
                 format!("node {id} was appointed with an empty copy of {:x} in term {term}", partition.0);
@@ -79,7 +83,7 @@ impl World {
     }
 }
 
-/// The groups whose primary was appointed between the two, and the terms.
+/// The groups whose term increased between two catalogues, with the new terms.
 fn terms_raised(before: &Catalogue, after: &Catalogue) -> Vec<(PartitionId, u64)> {
     let is_later = |partition: &PartitionId, term: u64| {
         before.groups.get(partition).is_some_and(|former| former.term < term)

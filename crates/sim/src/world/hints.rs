@@ -1,4 +1,4 @@
-//! What nodes hold for replicas that cannot be reached (`SLOPPY yes`).
+//! Checks of hinted handoff (`SLOPPY yes`) and of the number of durable copies.
 
 use consort_core::PartitionId;
 use consort_replication::causal::{Causal, Message};
@@ -8,38 +8,39 @@ use super::World;
 use crate::oracle::Violation;
 
 impl World {
-    /// What is told to a node that stands in is told.
+    /// Reports mutations sent as hints to the merged oracle.
     pub(super) fn on_hint_sent(&mut self, message: &wire::Message) -> Result<(), Violation> {
         if let wire::Message::Causal { partition, message } = message
             && let Message::Hint { mutations, .. } = &**message
         {
             for payload in mutations {
                 self.counters.add("hints.told");
-                self.merged.on_told(*partition, payload)?;
+                self.merged.on_sent(*partition, payload)?;
             }
         }
         Ok(())
     }
 
-    /// Is there anything that a node holds for others, though all are back?
-    pub(super) fn undelivered(&self) -> Option<String> {
+    /// Describes a node that still holds hints, if any.
+    pub(super) fn undelivered_hints(&self) -> Option<String> {
         self.nodes.iter().find_map(|node| {
             let all = node.process.as_ref()?.shard.hints();
-            let some = all.into_iter().find(|hints| hints.hints > 0)?;
-            Some(format!("node {} still holds {some:?}", node.id.0))
+            let pending = all.into_iter().find(|hints| hints.hints > 0)?;
+            Some(format!("node {} still holds {pending:?}", node.id.0))
         })
     }
 
-    /// What was acknowledged before a disk or a node was lost, or goes, is with all replicas by now: so another one may be lost.
-    pub(super) fn loss_is_made_up_for(&self) -> bool {
+    /// Whether all writes acknowledged before the last loss of a disk or node are now on every replica, so
+    /// that another may be lost.
+    pub(super) fn is_loss_repaired(&self) -> bool {
         if !self.scenario.is_sloppy() {
             return true;
         }
         let newest = self.operator.newest();
         let (acknowledged, removed) = self.merged.at_loss();
         let everywhere = |partition: &PartitionId| {
-            let Some(group) = newest.primaries.get(partition) else { return true };
-            group.seats.keys().all(|id| {
+            let Some(group) = newest.replica_sets.get(partition) else { return true };
+            group.members.keys().all(|id| {
                 let node = self.nodes.iter().find(|node| node.id == *id);
                 let replica = node.and_then(|node| node.process.as_ref()?.shard.causal(*partition));
                 replica.is_some_and(|replica| replica.durable().includes(&acknowledged[partition]))
@@ -48,7 +49,7 @@ impl World {
         removed == newest.removed.len() && acknowledged.keys().all(everywhere)
     }
 
-    /// Now and then: is what was acknowledged on two disks at least? Whoever was removed has taken what it held with it, at the most.
+    /// Checks that acknowledged writes are on at least two disks. A removed node counts as a lost disk.
     pub(super) fn check_disks(&mut self) -> Result<(), Violation> {
         if self.scenario.leaderless.is_none() {
             return Ok(());
@@ -60,18 +61,19 @@ impl World {
                 self.merged.on_loss(*node, removed);
             }
         }
-        for (&partition, group) in &newest.primaries {
+        for (&partition, group) in &newest.replica_sets {
             for node in &self.nodes {
                 let Some(process) = &node.process else {
-                    self.merged.is_down(node.id, partition);
+                    self.merged.on_down(node.id, partition);
                     continue;
                 };
-                let has_seat = group.seats.contains_key(&node.id);
+                let is_member = group.members.contains_key(&node.id);
                 let durable = process.shard.causal(partition).map(Causal::durable);
                 let hinted = process.shard.hinted(partition);
-                let who = (node.id, node.life, self.at);
-                let has_more = (has_seat && durable.is_none()) || process.shard.has_unopened_hints(partition);
-                self.merged.on_disk(who, (partition, has_more), durable, hinted);
+                let reporter = (node.id, node.generation, self.at);
+                let has_more =
+                    (is_member && durable.is_none()) || process.shard.has_unopened_hints(partition);
+                self.merged.on_disk(reporter, (partition, has_more), durable, hinted);
             }
             self.merged.check_disks(partition)?;
             self.counters.add("check.disks");
@@ -83,7 +85,7 @@ impl World {
         Ok(())
     }
 
-    /// A write was acknowledged: with how many of the replicas, and with whom else?
+    /// Counts an acknowledged write that relied on a hint for its second copy.
     pub(super) fn count_hinted(&mut self, partition: PartitionId, dot: consort_data::crdt::Dot) {
         if !self.scenario.is_sloppy() {
             return;

@@ -1,9 +1,10 @@
-//! The world: one queue of events, nodes, clients, a network, and the judges.
+//! The simulated world: one event queue, the nodes, the clients, the network and the oracles.
 //!
-//! A run goes through stages. `Break`: clients work while things go wrong, and nothing they were told may turn out false.
-//! Then everything is healed, and things must go on within bounded time: `Calm` (clients work), `Drain` (they finish),
-//! `Probe` (a write and a read of every partition through every node), `Audit` (every key is read a last time),
-//! `Converge` (all replicas hold the same), and `Rest` (they fall quiet). The first violation ends the run.
+//! A run goes through stages. In `Break`, clients work while faults are injected, and no reply may prove
+//! false. Then everything is healed and the cluster must make progress in bounded time: `Calm` (clients
+//! work), `Drain` (they finish), `Probe` (a write and a read of every partition through every node), `Audit`
+//! (a final read of every key), `Converge` (all replicas become equal) and `Rest` (they quiesce). The first
+//! violation ends the run.
 
 mod clients;
 mod clocks;
@@ -28,7 +29,7 @@ use consort_raft::group::Acknowledgement;
 use consort_replication::Placement;
 use consort_replication::contract::Input;
 
-use self::faults::Undo;
+use self::faults::FaultEnd;
 use self::operator::{Members, Operator};
 use self::stages::Stage;
 use crate::checks::History;
@@ -44,55 +45,55 @@ use crate::oracle::digests::Digests;
 use crate::oracle::leaders::Leaders;
 use crate::oracle::leases::Leases;
 use crate::oracle::logs::Logs;
-use crate::oracle::merged::Merged;
+use crate::oracle::merged::MergedOracle;
 use crate::queue::Queue;
 use crate::random::Random;
 use crate::scenario::{RATE_ERROR_PPM, Scenario};
 use crate::story::Story;
 
-/// Something that happens. `life`: only to that process of the node.
+/// A scheduled event. One with a `generation` applies only to that process of the node.
 #[derive(Debug)]
 enum Event {
     /// A message arrives.
     Deliver { to: usize, identity: NodeId, from: NodeId, incarnation: u64, frame: Bytes },
-    /// The disk has done something.
-    Completed { node: usize, life: u64, input: Input },
-    /// A sync that covers batches up to `number` ends.
-    Synced { node: usize, life: u64, number: u64, done: bool },
-    /// A node steps what came in.
-    Step { node: usize, life: u64 },
-    /// The shard wanted to be woken.
-    Wake { node: usize, life: u64, number: u64 },
+    /// A disk operation completes.
+    Completed { node: usize, generation: u64, input: Input },
+    /// A sync of the batches up to `number` completes.
+    Synced { node: usize, generation: u64, number: u64, done: bool },
+    /// A node processes its queued inputs.
+    Step { node: usize, generation: u64 },
+    /// A shard's timer fires.
+    Wake { node: usize, generation: u64, number: u64 },
     /// A client's bytes arrive.
-    ToNode { node: usize, life: u64, connection: u64, bytes: Bytes },
+    ToNode { node: usize, generation: u64, connection: u64, bytes: Bytes },
     /// A node's bytes arrive.
     ToClient { client: usize, connection: u64, bytes: Bytes },
     /// A client notices that its connection is gone.
-    Lost { client: usize, connection: u64 },
-    /// A client looks for something to do, or for a node to do it at.
-    Turn { client: usize },
-    /// A client does not wait any longer.
+    ConnectionLost { client: usize, connection: u64 },
+    /// A client starts an operation or connects to a node.
+    ClientTurn { client: usize },
+    /// A client's attempt times out.
     Timeout { client: usize, attempt: u64 },
-    /// A node that was just elected dies.
-    Doom { node: usize, life: u64, lasts: TrueTime },
-    /// The next fault of the schedule.
+    /// A newly elected node crashes.
+    CrashElected { node: usize, generation: u64, lasts: TrueTime },
+    /// A scheduled fault begins.
     Fault { index: usize },
-    /// The end of one.
-    Undo { number: u64 },
-    /// A Redis that follows the cluster looks for something to do.
+    /// A fault ends.
+    EndFault { number: u64 },
+    /// The simulated Redis replica polls its export.
     ExportTurn,
-    /// A look at the stage of the run.
+    /// Periodic checks and stage transitions.
     Tick,
 }
 
-/// A partition goes from one node to another.
+/// A replica's move from one node to another.
 #[derive(Clone, Copy, Debug)]
 struct Move {
     source: NodeId,
     destination: NodeId,
-    /// Events of the run before it began.
+    /// The number of events before it began.
     begun: u64,
-    /// Events of the run when the last thing happened to it.
+    /// The number of events at its latest step.
     latest: u64,
 }
 
@@ -100,66 +101,68 @@ struct Move {
 #[derive(Debug)]
 pub struct World {
     scenario: Scenario,
-    /// For what belongs to no node, link or client; while a fault happens, for that.
+    /// The generator for everything not owned by a node, link or client. It is replaced by a fault's own
+    /// while that fault is injected.
     random: Random,
-    /// The node that the present fault is aimed at.
-    aim: Option<usize>,
+    /// The target node of the current fault.
+    target: Option<usize>,
     at: TrueTime,
     events: u64,
     queue: Queue<Event>,
     nodes: Vec<Node>,
     index_of: BTreeMap<NodeId, usize>,
     next_node_id: u64,
-    /// Which slots are in which partition, and where each was at first.
+    /// The mapping of slots to partitions, and their initial placement.
     placement: Arc<Placement>,
     network: Network,
     clients: Vec<Client>,
     next_connection: u64,
     next_unique: u64,
-    /// Replicas that were quiet since nobody wants anything.
-    rested: BTreeSet<(NodeId, PartitionId)>,
-    /// By connection: the client.
+    /// The replicas that have quiesced since the clients stopped.
+    quiesced: BTreeSet<(NodeId, PartitionId)>,
+    /// The client of each connection.
     owners: BTreeMap<u64, usize>,
-    /// By connection: when the last bytes arrive at the client.
+    /// When the latest bytes on each connection reach the client.
     last_answer: BTreeMap<u64, TrueTime>,
     rest_until: TrueTime,
-    /// The next node that is elected dies, for so long.
-    doom: Option<TrueTime>,
-    /// The same of the next one that brings a replica up.
-    dies_after_sending: Option<TrueTime>,
-    /// What clients are to do in the later stages, each at its node if one is given.
+    /// If set, the next node to be elected crashes for this long.
+    crash_next_leader: Option<TrueTime>,
+    /// If set, the next node to send a snapshot crashes for this long.
+    crash_next_sender: Option<TrueTime>,
+    /// Client operations for the later stages, each optionally bound to a node.
     tasks: VecDeque<(Option<usize>, Intent)>,
     stage: Stage,
     stage_began: TrueTime,
     stage_ends: TrueTime,
-    undos: BTreeMap<u64, Undo>,
+    undos: BTreeMap<u64, FaultEnd>,
     next_fault: u64,
-    /// By partition: the newest membership that is committed for good, and its index.
+    /// Each partition's latest permanently committed membership, and its index.
     members: BTreeMap<PartitionId, (u64, Members)>,
-    /// By partition: the index of the newest membership that any replica knew, committed or not.
+    /// The index of each partition's latest membership on any replica, committed or not.
     proposed_members: BTreeMap<PartitionId, u64>,
     operator: Operator,
-    rolling: rolling::Rolling,
-    /// By partition that came about by a split: of which, and with which entry.
+    rolling: rolling::RollingRebuild,
+    /// The parent of each split child, and the index of the split.
     splits: BTreeMap<PartitionId, (PartitionId, u64)>,
     /// The move that a [`Fault::Move`](crate::scenario::Fault::Move) began, or the first split.
     moved: Option<Move>,
-    /// A violation found where it cannot be returned.
-    alarm: Option<Violation>,
+    /// A violation found where it could not be returned.
+    pending_violation: Option<Violation>,
     leaders: Leaders,
-    merged: Merged,
-    /// What clients were told to be done, by group, index and term.
+    merged: MergedOracle,
+    /// Acknowledged writes, by group, index and term.
     acknowledged: BTreeMap<(PartitionId, u64, u64), Option<Acknowledgement>>,
-    /// By partition or group: the term and index of the latest of them.
+    /// The term and index of the latest acknowledged write of each group.
     last_acknowledged: BTreeMap<PartitionId, (u64, u64)>,
-    /// By node: what it ever listed as lost, and the keys. With a node that is removed its list goes.
-    listed: BTreeMap<NodeId, BTreeMap<(PartitionId, u64, u64), Vec<String>>>,
-    /// By group: the term for which an operator appointed a primary by force, until somebody leads in that or a later one.
+    /// The writes that each node has ever listed as lost, with their keys. A removed node's list is
+    /// discarded.
+    listed_lost: BTreeMap<NodeId, BTreeMap<(PartitionId, u64, u64), Vec<String>>>,
+    /// The term of each group's forced failover, until a leader of that or a later term appears.
     forced: BTreeMap<PartitionId, u64>,
-    /// Some of what was lost of these groups cannot be listed: logs did not reach back to it.
+    /// Groups with lost writes that cannot be listed because the logs were trimmed.
     unlisted: BTreeSet<PartitionId>,
-    /// When a replica of a group last asked for another to be taken out of sync.
-    doubted_at: TrueTime,
+    /// When a replica last requested that another be removed from the in-sync set.
+    removal_requested_at: TrueTime,
     copies: Copies,
     logs: Logs,
     leases: Leases,
@@ -167,21 +170,21 @@ pub struct World {
     history: History,
     follower: export::Follower,
     upgrade: upgrade::Upgrade,
-    /// What was exercised.
+    /// Coverage counters.
     pub counters: Counters,
-    /// What happened.
+    /// The event trace.
     pub story: Story,
 }
 
 impl World {
-    /// The world of a scenario.
+    /// Builds the world for a scenario.
     pub fn new(scenario: Scenario, keep_story: bool) -> World {
-        let part = |part: u64| Random::of_part(scenario.chance, part);
+        let part = |part: u64| Random::for_stream(scenario.chance, part);
         let ids: Vec<NodeId> = (1..=scenario.nodes as u64).map(NodeId).collect();
-        let operator = Operator::of(&scenario, &ids);
+        let operator = Operator::new(&scenario, &ids);
         let placement = operator.founding.placement();
         let new = |&id: &NodeId| {
-            let mut node = new_node(id, &scenario, part(NODES + id.0));
+            let mut node = new_node(id, &scenario, part(NODE_STREAMS + id.0));
             operator.format(&mut node);
             node
         };
@@ -194,13 +197,13 @@ impl World {
         let members = members.collect();
         let placement = Arc::new(placement);
         let clients =
-            (0..scenario.clients as u64).map(|number| Client::new(part(CLIENTS + number))).collect();
+            (0..scenario.clients as u64).map(|number| Client::new(part(CLIENT_STREAMS + number))).collect();
         let world = World {
-            network: Network::new(scenario.network.clone(), part(NETWORK).next()),
+            network: Network::new(scenario.network.clone(), part(NETWORK_STREAM).next()),
             stage_began: 0,
             stage_ends: scenario.breaks_until,
-            random: part(REST),
-            aim: None,
+            random: part(WORLD_STREAM),
+            target: None,
             at: 0,
             events: 0,
             queue: Queue::default(),
@@ -211,12 +214,12 @@ impl World {
             clients,
             next_connection: 1,
             next_unique: 1,
-            rested: BTreeSet::new(),
+            quiesced: BTreeSet::new(),
             owners: BTreeMap::new(),
             last_answer: BTreeMap::new(),
             rest_until: 0,
-            doom: None,
-            dies_after_sending: None,
+            crash_next_leader: None,
+            crash_next_sender: None,
             tasks: VecDeque::new(),
             stage: Stage::Break,
             undos: BTreeMap::new(),
@@ -224,18 +227,18 @@ impl World {
             members,
             proposed_members: BTreeMap::new(),
             operator,
-            rolling: rolling::Rolling::default(),
+            rolling: rolling::RollingRebuild::default(),
             splits: BTreeMap::new(),
             moved: None,
-            alarm: None,
+            pending_violation: None,
             leaders: Leaders::default(),
-            merged: Merged::default(),
+            merged: MergedOracle::default(),
             acknowledged: BTreeMap::new(),
             last_acknowledged: BTreeMap::new(),
-            listed: BTreeMap::new(),
+            listed_lost: BTreeMap::new(),
             forced: BTreeMap::new(),
             unlisted: BTreeSet::new(),
-            doubted_at: 0,
+            removal_requested_at: 0,
             copies: Copies::default(),
             logs: Logs::default(),
             leases: Leases::default(),
@@ -253,20 +256,20 @@ impl World {
         world
     }
 
-    /// Virtual time.
+    /// The current virtual time.
     pub fn at(&self) -> TrueTime {
         self.at
     }
 
-    /// The events between which a partition was moved by order ([`crate::scenario::Fault::Move`]), or first split.
+    /// The range of events spanning a requested move ([`crate::scenario::Fault::Move`]) or the first split.
     pub fn moved(&self) -> Option<std::ops::Range<u64>> {
         self.moved.map(|moved| moved.begun..moved.latest)
     }
 
-    /// Runs from the beginning to the end.
+    /// Runs the scenario to its end.
     ///
     /// # Errors
-    /// The first violation.
+    /// Returns the first violation.
     pub fn run(&mut self) -> Result<(), Violation> {
         for node in 0..self.nodes.len() {
             if !self.nodes[node].outside {
@@ -275,7 +278,7 @@ impl World {
         }
         for client in 0..self.clients.len() {
             let at = self.clients[client].random.between(MILLISECOND, 500 * MILLISECOND);
-            self.queue.push(at, Event::Turn { client });
+            self.queue.push(at, Event::ClientTurn { client });
         }
         let mut after_event = BTreeMap::new();
         for (index, planned) in self.scenario.faults.iter().enumerate() {
@@ -294,65 +297,67 @@ impl World {
             debug_assert!(at >= self.at);
             self.events += 1;
             let seconds = self.at / SECOND;
-            if self.events > EVENT_LIMIT + seconds * EVENTS_A_SECOND {
+            if self.events > EVENT_LIMIT + seconds * EVENTS_PER_SECOND {
                 let text = format!("{} events in {seconds} s: something spins", self.events);
                 return Err(Violation::new("progress", text));
             }
             self.at = at;
-            self.happen(event)?;
+            self.handle(event)?;
             if let Some(index) = after_event.remove(&self.events) {
                 self.on_fault(index)?;
             }
-            if let Some(violation) = self.alarm.take() {
+            if let Some(violation) = self.pending_violation.take() {
                 return Err(violation);
             }
         }
-        let lost_keys = self.check_promises()?;
+        let lost_keys = self.check_acknowledged_writes()?;
         self.history.forget(&lost_keys);
         if self.scenario.merged {
-            // What clients see there is not one order of all operations.
+            // Merged keyspaces are not linearizable.
             self.history.check_sessions()?;
             return self.check_merged();
         }
         self.history.check(&mut self.counters)
     }
 
-    fn happen(&mut self, event: Event) -> Result<(), Violation> {
+    fn handle(&mut self, event: Event) -> Result<(), Violation> {
         match event {
             Event::Deliver { to, identity, from, incarnation, frame } => {
                 self.on_deliver(to, identity, from, incarnation, frame)
             }
-            Event::Completed { node, life, input } => {
-                self.take_in(node, life, input);
+            Event::Completed { node, generation, input } => {
+                self.enqueue(node, generation, input);
                 Ok(())
             }
-            Event::Synced { node, life, number, done } => {
-                self.on_synced(node, life, number, done);
+            Event::Synced { node, generation, number, done } => {
+                self.on_synced(node, generation, number, done);
                 Ok(())
             }
-            Event::Step { node, life } => self.on_step(node, life),
-            Event::Wake { node, life, number } => {
-                self.on_wake(node, life, number);
+            Event::Step { node, generation } => self.on_step(node, generation),
+            Event::Wake { node, generation, number } => {
+                self.on_wake(node, generation, number);
                 Ok(())
             }
-            Event::ToNode { node, life, connection, bytes } => self.on_to_node(node, life, connection, bytes),
+            Event::ToNode { node, generation, connection, bytes } => {
+                self.on_to_node(node, generation, connection, bytes)
+            }
             Event::ToClient { client, connection, bytes } => self.on_to_client(client, connection, &bytes),
-            Event::Lost { client, connection } => self.on_lost(client, connection),
-            Event::Turn { client } => self.on_turn(client),
+            Event::ConnectionLost { client, connection } => self.on_connection_lost(client, connection),
+            Event::ClientTurn { client } => self.on_client_turn(client),
             Event::Timeout { client, attempt } => self.on_timeout(client, attempt),
-            Event::Doom { node, life, lasts } => {
-                self.on_doom(node, life, lasts);
+            Event::CrashElected { node, generation, lasts } => {
+                self.on_crash_elected(node, generation, lasts);
                 Ok(())
             }
             Event::Fault { index } => self.on_fault(index),
-            Event::Undo { number } => self.on_undo(number),
+            Event::EndFault { number } => self.on_fault_end(number),
             Event::ExportTurn => self.on_export_turn(),
             Event::Tick => self.on_tick(),
         }
     }
 
-    fn tell(&mut self, line: impl FnOnce() -> String) {
-        self.story.tell(self.at, line);
+    fn log(&mut self, line: impl FnOnce() -> String) {
+        self.story.log(self.at, line);
     }
 }
 
@@ -368,28 +373,28 @@ fn new_node(id: NodeId, scenario: &Scenario, mut random: Random) -> Node {
         disk: consort_storage::MemoryDisk::new(),
         clock: Clock::new(0, consort_core::Time(random.below(1 << 40)), rate, skew),
         random,
-        life: 0,
+        generation: 0,
         process: None,
         paused_until: 0,
-        slow: 0,
-        full: 0,
+        slow_faults: 0,
+        full_faults: 0,
         sync_fails: None,
         lying: false,
-        rotten: false,
-        lost: false,
+        corrupted: false,
+        disk_lost: false,
         losses: 0,
-        kept_down: 0,
+        down_faults: 0,
     }
 }
 
-/// Numbers of streams, see [`Random::of_part`].
-const NETWORK: u64 = 1;
-const REST: u64 = 2;
-const NODES: u64 = 1 << 16;
-const CLIENTS: u64 = 1 << 17;
-/// Far more than half a minute under load needs.
+/// Random stream ids; see [`Random::for_stream`].
+const NETWORK_STREAM: u64 = 1;
+const WORLD_STREAM: u64 = 2;
+const NODE_STREAMS: u64 = 1 << 16;
+const CLIENT_STREAMS: u64 = 1 << 17;
+/// Far more events than half a minute under load needs.
 const EVENT_LIMIT: u64 = 5_000_000;
-/// More than a cluster at rest needs.
-const EVENTS_A_SECOND: u64 = 2_000;
-/// How long things may take after everything was healed.
+/// More events per second than an idle cluster needs.
+const EVENTS_PER_SECOND: u64 = 2_000;
+/// The time allowed for progress after healing.
 const PROGRESS_BOUND: TrueTime = 20 * SECOND;

@@ -1,37 +1,38 @@
-//! What happens at nodes: messages come in, batches are stepped, disks complete, processes start and die.
+//! Handles node events: message delivery, input batches, disk completions, and process starts and crashes.
 
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use consort_core::{Batch, NodeId, SnapshotWrite, Urgency};
 use consort_raft as raft;
-use consort_raft::group::{Ask, Wish};
+use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 use consort_replication::causal;
 use consort_replication::contract::{Input, Output, wire};
 
 use super::{Event, World};
 use crate::clock::{MILLISECOND, TrueTime};
-use crate::node::store::Broken;
-use crate::node::{Node, Start};
+use crate::node::store::StoreError;
+use crate::node::{Node, StartOptions};
 use crate::oracle::Violation;
 
-/// The shortest time between a wake-up and the next: a shard that always wants to be woken at once does not stop time.
+/// The minimum time between wake-ups, so that a shard that always requests an immediate one cannot stop
+/// virtual time.
 const WAKE_GAP: TrueTime = 20_000;
-/// So often in a row that may have a reason, though nothing is applied.
-const HURRIED: u64 = 1_000;
+/// More consecutive immediate wake-ups than this, with nothing applied, count as a busy loop.
+const MAX_IMMEDIATE_WAKES: u64 = 1_000;
 
 impl World {
-    /// The process of a node, if it is still the one of that life.
-    pub(super) fn process(&mut self, node: usize, life: u64) -> Option<&mut crate::node::Process> {
+    /// A node's process, if it is still of this generation.
+    pub(super) fn process(&mut self, node: usize, generation: u64) -> Option<&mut crate::node::Process> {
         let node = &mut self.nodes[node];
-        if node.life == life { node.process.as_mut() } else { None }
+        if node.generation == generation { node.process.as_mut() } else { None }
     }
 
     pub(super) fn start_node(&mut self, node: usize) -> Result<(), Violation> {
         if self.nodes[node].outside {
             return Ok(());
         }
-        if self.nodes[node].lost {
+        if self.nodes[node].disk_lost {
             self.lose_disk(node);
         }
         let mut options = consort_replication::shard::Options::new(self.nodes[node].id, 0, 0);
@@ -47,9 +48,9 @@ impl World {
         options.ship_interval = Duration::from_nanos(self.scenario.consensus.ship_interval);
         options.hot_reads = self.scenario.hot_reads;
         if self.scenario.is_sloppy() {
-            let chance = self.scenario.chance;
-            options.hint_bytes = [64 << 20, 64 << 20, 4 << 10][(chance / 5 % 3) as usize];
-            options.hint_window = Duration::from_secs([3600, 3600, 4][(chance / 15 % 3) as usize]);
+            let seed = self.scenario.chance;
+            options.hint_bytes = [64 << 20, 64 << 20, 4 << 10][(seed / 5 % 3) as usize];
+            options.hint_window = Duration::from_secs([3600, 3600, 4][(seed / 15 % 3) as usize]);
         }
         let journal = consort_storage::journal::Options {
             segment_bytes: self.scenario.segment_bytes,
@@ -59,33 +60,33 @@ impl World {
         if self.operator.is_founder(options.node) {
             options.founding = Some(self.operator.founding.clone());
         }
-        let start = Start { options, placement: self.placement.clone(), journal };
+        let start = StartOptions { options, placement: self.placement.clone(), journal };
         let started = self.nodes[node].start(self.at, start);
         let found = match started {
             Ok(found) => found,
-            // Without any room a process may not even start; it is tried again.
-            Err(_) if self.nodes[node].full > 0 => {
+            // A process may fail to start on a full disk, so retry later.
+            Err(_) if self.nodes[node].full_faults > 0 => {
                 self.counters.add("disk.too_full_to_start");
-                self.come_back(node, 300 * MILLISECOND);
+                self.schedule_restart(node, 300 * MILLISECOND);
                 return Ok(());
             }
-            Err(Broken(text)) if self.nodes[node].rotten => {
+            Err(StoreError(text)) if self.nodes[node].corrupted => {
                 let id = self.nodes[node].id.0;
-                self.tell(|| format!("node {id} does not start: {text}"));
+                self.log(|| format!("node {id} does not start: {text}"));
                 self.counters.add("disk.rot_found");
                 self.lose_disk(node);
                 return self.start_node(node);
             }
-            Err(Broken(text)) => {
+            Err(StoreError(text)) => {
                 let id = self.nodes[node].id.0;
                 return Err(Violation::new("recovery", format!("node {id} does not start: {text}")));
             }
         };
-        let (id, life) = (self.nodes[node].id, self.nodes[node].life);
+        let (id, generation) = (self.nodes[node].id, self.nodes[node].generation);
         self.counters.add_many("log.recovered_entries", found.entries);
         self.counters.add_many("log.recovered_snapshots", found.snapshots);
         self.story.mark(self.at, 1, id.0);
-        self.tell(|| format!("node {} starts (life {life}, {} entries found)", id.0, found.entries));
+        self.log(|| format!("node {} starts (life {generation}, {} entries found)", id.0, found.entries));
         self.logs.on_start(id);
         if self.scenario.relaxed {
             self.copies.on_start(id, &found.groups, self.operator.newest());
@@ -93,40 +94,40 @@ impl World {
         for &partition in &self.nodes[node].partitions.clone() {
             self.digests.on_loaded(id, partition, self.logs.highest(partition));
         }
-        self.nodes[node].rotten = false;
+        self.nodes[node].corrupted = false;
         Ok(())
     }
 
-    /// The process dies. `power_lost`: the machine too, and with it what was not synced.
+    /// Kills the process. With `power_lost` the machine crashes too, losing unsynced data.
     pub(super) fn kill_node(&mut self, node: usize, power_lost: bool) {
         let victim = &mut self.nodes[node];
         let seed = victim.random.next();
         let Some(process) = victim.process.take() else { return };
-        victim.life += 1;
+        victim.generation += 1;
         victim.paused_until = 0;
         match power_lost {
             true => victim.disk.crash(seed),
             false => victim.disk.kill(),
         }
-        victim.lost |= power_lost && victim.lying;
+        victim.disk_lost |= power_lost && victim.lying;
         victim.losses += u64::from(power_lost);
         let id = victim.id;
         self.leases.on_crash(id);
         self.story.mark(self.at, 2, id.0);
-        self.tell(|| {
+        self.log(|| {
             format!("node {} dies ({})", id.0, if power_lost { "power lost" } else { "process only" })
         });
-        for connection in process.front.open_connections() {
+        for connection in process.frontend.open_connections() {
             if let Some(&client) = self.owners.get(&connection) {
                 let at = self.at + self.clients[client].random.between(50_000, 2 * MILLISECOND);
-                self.queue.push(at, Event::Lost { client, connection });
+                self.queue.push(at, Event::ConnectionLost { client, connection });
             }
         }
         for other in 0..self.nodes.len() {
             if other != node && self.nodes[other].random.chance(600) {
                 let at = self.at + self.nodes[other].random.between(50_000, 5 * MILLISECOND);
-                let (life, input) = (self.nodes[other].life, Input::PeerLost { node: id });
-                self.queue.push(at, Event::Completed { node: other, life, input });
+                let (generation, input) = (self.nodes[other].generation, Input::PeerLost { node: id });
+                self.queue.push(at, Event::Completed { node: other, generation, input });
             }
         }
     }
@@ -139,7 +140,7 @@ impl World {
         incarnation: u64,
         frame: Bytes,
     ) -> Result<(), Violation> {
-        let life = self.nodes[to].life;
+        let generation = self.nodes[to].generation;
         if self.nodes[to].id != identity || self.nodes[to].process.is_none() {
             return Ok(());
         }
@@ -147,145 +148,149 @@ impl World {
         self.story.mark(self.at, from.0 << 32 | identity.0, xxhash_rust::xxh3::xxh3_64(&frame));
         let message = wire::decode(frame)
             .map_err(|error| Violation::new("wire", format!("a message is not understood: {}", error.0)))?;
-        self.tell(|| format!("{} -> {}  {}", from.0, identity.0, super::effects::short(&message)));
-        self.take_in(to, life, Input::Message { from, incarnation, message });
+        self.log(|| format!("{} -> {}  {}", from.0, identity.0, super::effects::summarize(&message)));
+        self.enqueue(to, generation, Input::Message { from, incarnation, message });
         Ok(())
     }
 
-    /// Hands an input to a process and plans the step that takes it.
-    pub(super) fn take_in(&mut self, node: usize, life: u64, input: Input) {
-        if let Some(process) = self.process(node, life) {
-            process.take_in(input);
-            self.plan_step(node, life);
+    /// Queues an input for a process and schedules a step.
+    pub(super) fn enqueue(&mut self, node: usize, generation: u64, input: Input) {
+        if let Some(process) = self.process(node, generation) {
+            process.enqueue(input);
+            self.schedule_step(node, generation);
         }
     }
 
-    fn plan_step(&mut self, node: usize, life: u64) {
+    fn schedule_step(&mut self, node: usize, generation: u64) {
         let after = self.nodes[node].random.between(2_000, 80_000);
         let at = (self.at + after).max(self.nodes[node].paused_until);
-        if let Some(process) = self.process(node, life)
-            && !process.step_planned
+        if let Some(process) = self.process(node, generation)
+            && !process.step_scheduled
         {
-            process.step_planned = true;
-            self.queue.push(at, Event::Step { node, life });
+            process.step_scheduled = true;
+            self.queue.push(at, Event::Step { node, generation });
         }
     }
 
-    pub(super) fn on_step(&mut self, node: usize, life: u64) -> Result<(), Violation> {
+    pub(super) fn on_step(&mut self, node: usize, generation: u64) -> Result<(), Violation> {
         let (now, paused_until) = (self.nodes[node].now(self.at), self.nodes[node].paused_until);
         let at = self.at;
-        let Some(process) = self.process(node, life) else { return Ok(()) };
+        let Some(process) = self.process(node, generation) else { return Ok(()) };
         if paused_until > at {
-            self.queue.push(paused_until, Event::Step { node, life });
+            self.queue.push(paused_until, Event::Step { node, generation });
             return Ok(());
         }
-        process.step_planned = false;
+        process.step_scheduled = false;
         let outputs = process.step(now, at);
         let more = !process.is_idle();
         if process.shard.delays_writes() {
             self.counters.add("client.anticipated");
         }
-        self.on_outputs(node, life, outputs)?;
-        if self.process(node, life).is_some() {
+        self.on_outputs(node, generation, outputs)?;
+        if self.process(node, generation).is_some() {
             if more {
-                self.plan_step(node, life);
+                self.schedule_step(node, generation);
             }
-            self.start_sync(node, life);
-            self.plan_wake(node, life);
+            self.start_sync(node, generation);
+            self.schedule_wake(node, generation);
         }
         Ok(())
     }
 
-    fn plan_wake(&mut self, node: usize, life: u64) {
+    fn schedule_wake(&mut self, node: usize, generation: u64) {
         let from = self.at + WAKE_GAP;
         let (id, clock) = (self.nodes[node].id.0, self.nodes[node].clock.clone());
-        let Some(process) = self.process(node, life) else { return };
+        let Some(process) = self.process(node, generation) else { return };
         let at = clock.true_at(process.shard.wake_at(), from);
-        if at == process.wake_planned {
+        if at == process.wake_at {
             return;
         }
-        process.hurried = if at == from { process.hurried + 1 } else { 0 };
-        if process.hurried > HURRIED {
+        process.immediate_wakes = if at == from { process.immediate_wakes + 1 } else { 0 };
+        if process.immediate_wakes > MAX_IMMEDIATE_WAKES {
             let partition = process.shard.wakes_first();
             let text =
                 format!("node {id} wants to be woken again and again, and does nothing: {partition:?}");
-            self.alarm.get_or_insert(Violation::new("spin", text));
+            self.pending_violation.get_or_insert(Violation::new("spin", text));
             return;
         }
-        process.wake_planned = at;
+        process.wake_at = at;
         process.wake_number += 1;
         let number = process.wake_number;
         if at != TrueTime::MAX {
-            self.queue.push(at, Event::Wake { node, life, number });
+            self.queue.push(at, Event::Wake { node, generation, number });
         }
     }
 
-    /// After a change of a clock's rate the planned wake-up is wrong.
-    pub(super) fn replan_wake(&mut self, node: usize) {
-        let life = self.nodes[node].life;
-        if let Some(process) = self.process(node, life) {
-            process.wake_planned = 0;
-            self.plan_wake(node, life);
+    /// Reschedules the wake-up after a change of the clock's rate.
+    pub(super) fn reschedule_wake(&mut self, node: usize) {
+        let generation = self.nodes[node].generation;
+        if let Some(process) = self.process(node, generation) {
+            process.wake_at = 0;
+            self.schedule_wake(node, generation);
         }
     }
 
-    pub(super) fn on_wake(&mut self, node: usize, life: u64, number: u64) {
-        let Some(process) = self.process(node, life) else { return };
+    pub(super) fn on_wake(&mut self, node: usize, generation: u64, number: u64) {
+        let Some(process) = self.process(node, generation) else { return };
         if process.wake_number == number {
-            process.wake_planned = 0;
-            self.take_in(node, life, Input::Wake);
+            process.wake_at = 0;
+            self.enqueue(node, generation, Input::Wake);
         }
     }
 
-    fn on_outputs(&mut self, node: usize, life: u64, outputs: Vec<Output>) -> Result<(), Violation> {
+    fn on_outputs(&mut self, node: usize, generation: u64, outputs: Vec<Output>) -> Result<(), Violation> {
         let mut touched = Vec::new();
         for output in outputs {
-            if self.process(node, life).is_none() {
+            if self.process(node, generation).is_none() {
                 return Ok(());
             }
             match output {
                 Output::Send { to, message } => {
-                    if let wire::Message::Ask(Ask { wish: Wish::Remove(_) | Wish::Suspect, .. }) = &message {
-                        self.doubted_at = self.at;
+                    if let wire::Message::Reconfigure(ReconfigurationRequest {
+                        reconfiguration: Reconfiguration::Remove(_) | Reconfiguration::Suspect,
+                        ..
+                    }) = &message
+                    {
+                        self.removal_requested_at = self.at;
                     }
                     if let wire::Message::Causal { partition, message } = &message
                         && let causal::Message::Mutations(all) = &**message
                     {
                         for payload in all {
-                            self.merged.on_told(*partition, payload)?;
+                            self.merged.on_sent(*partition, payload)?;
                         }
                     }
                     self.on_hint_sent(&message)?;
                     self.check_message_version(node, &message)?;
                     if let wire::Message::Causal { message, .. } = &message
-                        && matches!(**message, causal::Message::Rights { .. })
+                        && matches!(**message, causal::Message::EscrowRequest { .. })
                     {
                         self.counters.add("bounded.rights_asked");
                     }
                     self.send(node, to, &message);
                 }
-                Output::Persist(batch) => self.on_persist(node, life, batch),
+                Output::Persist(batch) => self.on_persist(node, generation, batch),
                 Output::Fetch { partition, from, to, max_bytes } => {
                     self.counters.add("raft.fetch");
-                    let Some(process) = self.process(node, life) else { return Ok(()) };
+                    let Some(process) = self.process(node, generation) else { return Ok(()) };
                     match process.store.fetch(partition, from, to, max_bytes) {
                         Ok(entries) => {
                             let at = self.at + self.random.between(50_000, 3 * MILLISECOND);
                             let input = Input::Fetched { partition, from, entries };
-                            self.queue.push(at, Event::Completed { node, life, input });
+                            self.queue.push(at, Event::Completed { node, generation, input });
                         }
-                        Err(broken) => self.on_disk_result(node, Err(broken)),
+                        Err(error) => self.on_disk_result(node, Err(error)),
                     }
                 }
-                Output::Snapshot(write) => self.on_snapshot_write(node, life, write),
-                Output::Reply { id, reply, seen } => {
-                    self.on_export_reply((node, life, id), &reply)?;
-                    let mut produced = Default::default();
+                Output::Snapshot(write) => self.on_snapshot_write(node, generation, write),
+                Output::Reply { id, reply, position } => {
+                    self.on_export_reply((node, generation, id), &reply)?;
+                    let mut effects = Default::default();
                     let now = self.nodes[node].now(self.at);
-                    let Some(process) = self.process(node, life) else { return Ok(()) };
+                    let Some(process) = self.process(node, generation) else { return Ok(()) };
                     let placement = process.placement.clone();
-                    process.front.on_reply(id, (reply, seen), now, &placement, &mut produced)?;
-                    self.on_produced(node, life, produced);
+                    process.frontend.on_reply(id, (reply, position), now, &placement, &mut effects)?;
+                    self.on_frontend_effects(node, generation, effects);
                 }
                 Output::Event(event) => self.on_event(node, event, &mut touched)?,
             }
@@ -303,123 +308,123 @@ impl World {
         let frame = bytes.freeze();
         if let wire::Message::Forward { partition, .. } = message {
             self.counters.add("message.forwarded");
-            let mut readers = self.operator.newest().readers.get(partition).into_iter().flatten();
-            if readers.any(|reader| reader.node == self.nodes[target].id && reader.ready) {
+            let mut read_replicas = self.operator.newest().read_replicas.get(partition).into_iter().flatten();
+            if read_replicas.any(|reader| reader.node == self.nodes[target].id && reader.ready) {
                 self.counters.add("readers.asked");
             }
         }
-        let passage = self.network.pass((node, target), self.at, frame.len());
-        if passage.cut {
+        let delivery = self.network.send((node, target), self.at, frame.len());
+        if delivery.cut {
             self.counters.add("message.cut");
-        } else if passage.arrival.is_none() {
+        } else if delivery.arrival.is_none() {
             self.counters.add("message.lost");
-            self.tell(|| format!("{} -x {}  {}", from.0, to.0, super::effects::short(message)));
+            self.log(|| format!("{} -x {}  {}", from.0, to.0, super::effects::summarize(message)));
         }
-        if passage.overtakes {
+        if delivery.overtakes {
             self.counters.add("message.overtook");
         }
-        if passage.copy.is_some() {
+        if delivery.copy.is_some() {
             self.counters.add("message.duplicated");
         }
         if let wire::Message::Raft { message: raft::Message::GrantedInDoubt { .. }, .. } = message {
             self.counters.add("primary.granted_in_doubt");
         }
-        for at in passage.arrival.into_iter().chain(passage.copy) {
+        for at in delivery.arrival.into_iter().chain(delivery.copy) {
             let frame = frame.clone();
             self.queue.push(at, Event::Deliver { to: target, identity: to, from, incarnation, frame });
         }
     }
 
-    fn on_persist(&mut self, node: usize, life: u64, batch: Batch) {
-        self.count_writes(node, &batch);
-        // A driver syncs soon what need not be durable at once; how soon, nobody may count on.
-        let mut later = |from, to| if batch.tells_written { self.random.between(from, to) } else { 0 };
+    fn on_persist(&mut self, node: usize, generation: u64, batch: Batch) {
+        self.observe_writes(node, &batch);
+        // The worker syncs non-urgent writes after an unspecified delay.
+        let mut later = |from, to| if batch.notify_written { self.random.between(from, to) } else { 0 };
         let relaxed_by = self.at + later(1, 900) * MILLISECOND;
-        let told_at = self.at + later(20_000, 500_000);
+        let written_at = self.at + later(20_000, 500_000);
         let by = match batch.urgency {
-            Urgency::AtOnce => None,
+            Urgency::Immediate => None,
             Urgency::Soon => Some(self.at + self.random.between(0, 50) * MILLISECOND),
             Urgency::Relaxed => Some(relaxed_by),
         };
-        let (number, tells_written) = (batch.number, batch.tells_written);
-        let Some(process) = self.process(node, life) else { return };
+        let (number, notify_written) = (batch.number, batch.notify_written);
+        let Some(process) = self.process(node, generation) else { return };
         process.sync_by = process.sync_by.zip(by).map(|(before, by)| before.min(by));
         let result = process.store.write(batch);
         let is_written = process.store.written >= number;
-        let (written_past, refused) =
-            (process.store.has_written_past(), std::mem::take(&mut process.store.refused));
-        if written_past {
+        let (is_direct, refused) =
+            (process.store.has_direct_write(), std::mem::take(&mut process.store.direct_write_refused));
+        if is_direct {
             self.counters.add("log.written_past_the_journal");
         }
         if refused {
             self.counters.add("log.refused_past_the_journal");
         }
-        if tells_written && is_written && result.is_ok() {
+        if notify_written && is_written && result.is_ok() {
             self.counters.add("log.written_before_durable");
             let input = Input::Written { number };
-            self.queue.push(told_at, Event::Completed { node, life, input });
+            self.queue.push(written_at, Event::Completed { node, generation, input });
         }
         self.on_disk_result(node, result);
-        self.tell_of_room(node, life);
+        self.report_disk_space(node, generation);
     }
 
-    fn on_snapshot_write(&mut self, node: usize, life: u64, write: SnapshotWrite) {
-        let Some(process) = self.process(node, life) else { return };
+    fn on_snapshot_write(&mut self, node: usize, generation: u64, write: SnapshotWrite) {
+        let Some(process) = self.process(node, generation) else { return };
         match process.store.snapshot(write) {
             Ok(None) => {}
             Ok(Some(input)) => {
                 let at = self.at + self.sync_time(node);
-                self.queue.push(at, Event::Completed { node, life, input });
+                self.queue.push(at, Event::Completed { node, generation, input });
             }
-            Err(broken) => self.on_disk_result(node, Err(broken)),
+            Err(error) => self.on_disk_result(node, Err(error)),
         }
-        self.tell_of_room(node, life);
+        self.report_disk_space(node, generation);
     }
 
-    /// Tells the shard when the disk has run full, and when it has room again.
-    pub(super) fn tell_of_room(&mut self, node: usize, life: u64) {
-        let Some(process) = self.process(node, life) else { return };
+    /// Notifies the shard when the disk becomes full or has space again.
+    pub(super) fn report_disk_space(&mut self, node: usize, generation: u64) {
+        let Some(process) = self.process(node, generation) else { return };
         let full = process.store.is_full();
-        if full == process.told_full {
+        if full == process.reported_full {
             return;
         }
-        process.told_full = full;
+        process.reported_full = full;
         let id = self.nodes[node].id.0;
-        self.tell(|| format!("node {id}: the disk {}", if full { "is full" } else { "has room again" }));
+        self.log(|| format!("node {id}: the disk {}", if full { "is full" } else { "has room again" }));
         if full {
             self.counters.add("disk.full");
         }
-        self.take_in(node, life, Input::Disk { full });
+        self.enqueue(node, generation, Input::Disk { full });
     }
 
-    /// A driver whose disk is full looks again from time to time.
-    pub(super) fn look_for_room(&mut self, node: usize) {
-        let life = self.nodes[node].life;
-        let Some(process) = self.process(node, life) else { return };
-        if !process.told_full {
+    /// Retries writes on a full disk, as the worker does periodically.
+    pub(super) fn retry_full_disk(&mut self, node: usize) {
+        let generation = self.nodes[node].generation;
+        let Some(process) = self.process(node, generation) else { return };
+        if !process.reported_full {
             return;
         }
-        let result = process.store.try_again();
+        let result = process.store.retry_held_back();
         self.on_disk_result(node, result);
-        self.tell_of_room(node, life);
-        self.start_sync(node, life);
+        self.report_disk_space(node, generation);
+        self.start_sync(node, generation);
     }
 
     fn sync_time(&mut self, node: usize) -> TrueTime {
         let (low, high) = self.scenario.sync_time[node];
-        let Node { random, slow, .. } = &mut self.nodes[node];
+        let Node { random, slow_faults: slow, .. } = &mut self.nodes[node];
         let usual = random.between(low, high);
         let slow = if *slow > 0 { random.between(20, 400) * MILLISECOND } else { 0 };
         usual + slow
     }
 
-    /// If something was written since the last sync and none is under way, one begins. Whether the disk is done early and
-    /// the answer takes its time, or the other way round, nobody can tell; both are tried.
-    fn start_sync(&mut self, node: usize, life: u64) {
-        let takes = self.sync_time(node);
+    /// Starts a sync if there are unsynced writes and none is in progress. The data may become durable at the
+    /// start or at the end of the sync, which a node cannot tell apart, so both are simulated.
+    fn start_sync(&mut self, node: usize, generation: u64) {
+        let duration = self.sync_time(node);
         let early = self.nodes[node].random.chance(500);
-        let at = self.at + takes;
-        let Some(process) = self.process(node, life) else { return };
+        let at = self.at + duration;
+        let Some(process) = self.process(node, generation) else { return };
         if process.syncing || process.store.written == process.synced {
             return;
         }
@@ -430,30 +435,30 @@ impl World {
         process.sync_by = Some(TrueTime::MAX);
         let number = process.store.written;
         let result = if early { process.store.sync() } else { Ok(()) };
-        self.queue.push(at, Event::Synced { node, life, number, done: early });
+        self.queue.push(at, Event::Synced { node, generation, number, done: early });
         self.on_disk_result(node, result)
     }
 
-    pub(super) fn on_synced(&mut self, node: usize, life: u64, number: u64, done: bool) {
-        let Some(process) = self.process(node, life) else { return };
+    pub(super) fn on_synced(&mut self, node: usize, generation: u64, number: u64, done: bool) {
+        let Some(process) = self.process(node, generation) else { return };
         let result = if done { Ok(()) } else { process.store.sync() };
         if result.is_ok() {
             process.syncing = false;
             process.synced = number;
-            self.take_in(node, life, Input::Persisted { number });
-            self.start_sync(node, life);
+            self.enqueue(node, generation, Input::Persisted { number });
+            self.start_sync(node, generation);
         }
         self.on_disk_result(node, result);
     }
 
-    /// A failed sync or write ends the process; it is started again after a while.
-    fn on_disk_result(&mut self, node: usize, result: Result<(), Broken>) {
-        if let Err(Broken(text)) = result {
+    /// Kills the process after a failed sync or write, and schedules its restart.
+    fn on_disk_result(&mut self, node: usize, result: Result<(), StoreError>) {
+        if let Err(StoreError(text)) = result {
             let id = self.nodes[node].id.0;
-            self.tell(|| format!("node {id}: {text}"));
-            if self.nodes[node].sync_fails.is_none() && !self.nodes[node].rotten {
+            self.log(|| format!("node {id}: {text}"));
+            if self.nodes[node].sync_fails.is_none() && !self.nodes[node].corrupted {
                 let text = format!("node {id} stops though nothing was done to its disk: {text}");
-                self.alarm.get_or_insert(Violation::new("storage", text));
+                self.pending_violation.get_or_insert(Violation::new("storage", text));
             }
             self.kill_node(node, false);
             self.nodes[node].losses += 1;

@@ -1,6 +1,6 @@
-//! The operator, who lets nodes join and leave and moves partitions about, and the judges of what comes of it.
+//! The simulated operator, which adds and removes nodes and moves partitions, and the checks on the results.
 //!
-//! What is wanted is asked for again and again, each time of some node that is there, until the catalogue shows it.
+//! Each requested change is resubmitted through random running nodes until the catalogue reflects it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, Set
 use consort_replication::contract::Input;
 use consort_replication::model::policy::Policy;
 use consort_replication::model::replica_set::{
-    Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas, Seat,
+    Conflict, Counters, Leaderless, Level, MultiPrimary, ReplicaSetMember, Replicas,
 };
 
 use super::{Move, World};
@@ -20,28 +20,28 @@ use crate::node::Node;
 use crate::oracle::Violation;
 use crate::scenario::Scenario;
 
-/// Who takes part in a partition, each list sorted.
+/// The members of a partition. Both lists are sorted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Members {
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
 }
 
-/// How many copies for reads alone have caught up, and how many there are.
-fn readers(catalogue: &Catalogue) -> (usize, usize) {
-    let all = || catalogue.readers.values().flatten();
+/// The number of read replicas that have caught up, and their total.
+fn read_replicas(catalogue: &Catalogue) -> (usize, usize) {
+    let all = || catalogue.read_replicas.values().flatten();
     (all().filter(|reader| reader.ready).count(), all().count())
 }
 
-/// What an operator wants, and what is known of the catalogue.
+/// The operator's pending changes and the catalogues observed.
 #[derive(Debug)]
 pub(super) struct Operator {
-    /// What the cluster began with.
+    /// The initial catalogue.
     pub founding: Arc<Catalogue>,
-    /// By epoch: what it was for whoever knew it first.
-    known: BTreeMap<u64, Arc<Catalogue>>,
-    /// Asked for until it is so.
-    wanted: Vec<Change>,
+    /// The first catalogue observed at each epoch.
+    catalogues: BTreeMap<u64, Arc<Catalogue>>,
+    /// Changes that are resubmitted until they take effect.
+    pending: Vec<Change>,
 }
 
 fn member(id: NodeId, nodes: usize) -> Member {
@@ -57,44 +57,48 @@ fn member(id: NodeId, nodes: usize) -> Member {
     }
 }
 
-/// The same, with groups for all keys.
-fn with_groups(mut founding: Catalogue, acknowledgement: Acknowledgement, relaxed: bool) -> Catalogue {
-    let everything = bytes::Bytes::new();
-    founding.keyspaces.remove(&everything);
+/// Puts all keys in a `primary-replica` keyspace.
+fn with_primary_replica(
+    mut founding: Catalogue,
+    acknowledgement: Acknowledgement,
+    relaxed: bool,
+) -> Catalogue {
+    let empty_prefix = bytes::Bytes::new();
+    founding.keyspaces.remove(&empty_prefix);
     let options = PrimaryReplica { max_lag_ms: 2_000, relaxed, ..PrimaryReplica::new(acknowledgement) };
     let policy = Policy::PrimaryReplica { number: 0, options };
-    let (after, _) = Change::CreateKeyspace { prefix: everything, policy, read: None }
+    let (after, _) = Change::CreateKeyspace { prefix: empty_prefix, policy, read: None }
         .apply(&founding)
         .expect("a keyspace of all keys can be made");
     Catalogue { epoch: founding.epoch, ..after }
 }
 
-/// The same, with replicas that all take writes of all keys.
-fn with_primaries(mut founding: Catalogue, counters: Counters) -> Catalogue {
-    let everything = bytes::Bytes::new();
-    founding.keyspaces.remove(&everything);
+/// Puts all keys in a `multi-primary` keyspace.
+fn with_multi_primary(mut founding: Catalogue, counters: Counters) -> Catalogue {
+    let empty_prefix = bytes::Bytes::new();
+    founding.keyspaces.remove(&empty_prefix);
     let options = MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(0), counters };
     let policy = Policy::MultiPrimary { number: 0, options };
-    let (after, _) = Change::CreateKeyspace { prefix: everything, policy, read: None }
+    let (after, _) = Change::CreateKeyspace { prefix: empty_prefix, policy, read: None }
         .apply(&founding)
         .expect("a keyspace of all keys can be made");
     Catalogue { epoch: founding.epoch, ..after }
 }
 
-/// The same, without leaders.
-fn with_peers(mut founding: Catalogue, options: Leaderless) -> Catalogue {
-    let everything = bytes::Bytes::new();
-    founding.keyspaces.remove(&everything);
+/// Puts all keys in a `leaderless` keyspace.
+fn with_leaderless(mut founding: Catalogue, options: Leaderless) -> Catalogue {
+    let empty_prefix = bytes::Bytes::new();
+    founding.keyspaces.remove(&empty_prefix);
     let policy = Policy::Leaderless { number: 0, options };
-    let (after, _) = Change::CreateKeyspace { prefix: everything, policy, read: None }
+    let (after, _) = Change::CreateKeyspace { prefix: empty_prefix, policy, read: None }
         .apply(&founding)
         .expect("a keyspace of all keys can be made");
     Catalogue { epoch: founding.epoch, ..after }
 }
 
 impl Operator {
-    /// The operator of a scenario.
-    pub fn of(scenario: &Scenario, ids: &[NodeId]) -> Operator {
+    /// Builds the operator and the initial catalogue for a scenario.
+    pub fn new(scenario: &Scenario, ids: &[NodeId]) -> Operator {
         let founders = scenario.founders();
         let members = ids[..founders].iter().map(|&id| (id, member(id, ids.len()))).collect();
         let settings = Settings {
@@ -108,29 +112,29 @@ impl Operator {
             founding.version = consort_replication::Version::OLDEST;
         }
         if let Some(acknowledgement) = scenario.acknowledgement {
-            founding = with_groups(founding, acknowledgement, scenario.relaxed);
+            founding = with_primary_replica(founding, acknowledgement, scenario.relaxed);
         }
         if let Some(options) = scenario.leaderless {
-            founding = with_peers(founding, options);
+            founding = with_leaderless(founding, options);
         } else if scenario.merged {
             let counters = if scenario.bounded { Counters::Bounded } else { Counters::Sum };
-            founding = with_primaries(founding, counters);
+            founding = with_multi_primary(founding, counters);
         }
         let founding = Arc::new(founding);
-        Operator { founding, known: BTreeMap::new(), wanted: Vec::new() }
+        Operator { founding, catalogues: BTreeMap::new(), pending: Vec::new() }
     }
 
-    /// Gives up where partitions are to be: the steward wants them elsewhere, and that would go back and forth for as long as nobody else has work.
-    pub fn let_steward_place(&mut self) {
-        self.wanted.retain(|change| !matches!(change, Change::Place(_)));
+    /// Abandons manual placements. The controller would keep reverting them, and partitions would move back
+    /// and forth throughout an idle period.
+    pub fn abandon_placements(&mut self) {
+        self.pending.retain(|change| !matches!(change, Change::Place(_)));
     }
 
-    /// Was it there from the beginning?
     pub fn is_founder(&self, node: NodeId) -> bool {
         self.founding.members.contains_key(&node)
     }
 
-    /// Says what a new node's disk is formatted with.
+    /// Sets the state with which a new node's disk is formatted.
     pub fn format(&self, node: &mut Node) {
         let id = node.id;
         node.outside = !self.is_founder(id);
@@ -138,27 +142,27 @@ impl Operator {
         let held = held.filter(|(_, record)| record.replicas.contains(&id)).map(|(partition, _)| partition);
         node.format = Some(match self.is_founder(id) {
             true => held.chain([CATALOGUE]).map(|partition| (partition, HardState::default())).collect(),
-            false => vec![(CATALOGUE, HardState::default().forgotten())],
+            false => vec![(CATALOGUE, HardState::default().after_drop())],
         });
     }
 
-    /// The newest that anyone knows.
+    /// The newest catalogue that any node has loaded.
     pub fn newest(&self) -> &Arc<Catalogue> {
-        self.known.last_key_value().map_or(&self.founding, |(_, catalogue)| catalogue)
+        self.catalogues.last_key_value().map_or(&self.founding, |(_, catalogue)| catalogue)
     }
 
-    /// What is under way, or ought to be.
+    /// Describes a change that is in progress or still due, if any.
     pub fn unsettled(&self, members: &BTreeMap<PartitionId, (u64, Members)>) -> Option<String> {
         let catalogue = self.newest();
-        if let Some(change) = self.wanted.first() {
+        if let Some(change) = self.pending.first() {
             return Some(format!("an operator still wants {change:?}"));
         }
         if catalogue.split.is_some() || catalogue.partitions.len() < catalogue.partitions_wanted as usize {
-            let wanted = catalogue.partitions_wanted;
-            return Some(format!("{:?} is under way, {wanted} partitions are wanted", catalogue.split));
+            let pending = catalogue.partitions_wanted;
+            return Some(format!("{:?} is under way, {pending} partitions are wanted", catalogue.split));
         }
-        if let Some((partition, readers)) = catalogue.readers.first_key_value() {
-            return Some(format!("partition {} is still read at {readers:?}", partition.0));
+        if let Some((partition, read_replicas)) = catalogue.read_replicas.first_key_value() {
+            return Some(format!("partition {} is still read at {read_replicas:?}", partition.0));
         }
         let planned = plan::plan(catalogue);
         for ((partition, record), planned) in (0..).map(PartitionId).zip(&catalogue.partitions).zip(planned) {
@@ -184,79 +188,80 @@ impl Operator {
                 _ => None,
             });
             let copies = copies.max().unwrap_or(0);
-            let planned = catalogue.home_of_group(*partition, (group.first_slot, group.last_slot), copies);
-            let is_whole =
+            let planned =
+                catalogue.desired_group_nodes(*partition, (group.first_slot, group.last_slot), copies);
+            let is_complete =
                 replicas == group.in_sync && group.witnesses.is_empty() && group.settling.is_empty();
-            if !is_whole || planned != group.replicas {
+            if !is_complete || planned != group.replicas {
                 return Some(format!("group {:x} is to be on {planned:?}: {group:?}", partition.0));
             }
         }
-        for (partition, primaries) in &catalogue.primaries {
-            let present: Vec<NodeId> = primaries.seats.keys().copied().collect();
-            let mut planned = match primaries.leaderless {
-                Some(options) => plan::peers(catalogue, primaries.slots.0, options.replicas),
-                None => plan::primaries(catalogue, Replicas::Count(0), &present),
+        for (partition, replica_set) in &catalogue.replica_sets {
+            let present: Vec<NodeId> = replica_set.members.keys().copied().collect();
+            let mut planned = match replica_set.leaderless {
+                Some(options) => plan::leaderless_nodes(catalogue, replica_set.slots.0, options.replicas),
+                None => plan::multi_primary_nodes(catalogue, Replicas::Count(0), &present),
             };
             planned.sort_unstable();
-            let in_between = |seat: &Seat| {
-                let counts = seat.joined || primaries.leaderless.is_none();
-                seat.leaving || seat.away || seat.origin == 0 || !counts
+            let is_transitional = |set_member: &ReplicaSetMember| {
+                let counts = set_member.joined || replica_set.leaderless.is_none();
+                set_member.leaving || set_member.excluded || set_member.origin == 0 || !counts
             };
-            let is_settled = primaries.former.is_empty();
-            if primaries.seats.values().any(in_between) || present != planned || !is_settled {
-                return Some(format!("group {:x} is to be on {planned:?}: {primaries:?}", partition.0));
+            let is_settled = replica_set.former_quorums.is_empty();
+            if replica_set.members.values().any(is_transitional) || present != planned || !is_settled {
+                return Some(format!("group {:x} is to be on {planned:?}: {replica_set:?}", partition.0));
             }
         }
         let (_, group) = members.get(&CATALOGUE)?;
         let everyone: BTreeSet<NodeId> = group.voters.iter().chain(&group.learners).copied().collect();
-        let is_whole = group.voters == catalogue.voters
+        let is_complete = group.voters == catalogue.voters
             && catalogue.voters == plan::catalogue_voters(catalogue)
             && everyone == catalogue.members.keys().copied().collect();
-        (!is_whole).then(|| format!("the catalogue has {group:?}: {catalogue:?}"))
+        (!is_complete).then(|| format!("the catalogue has {group:?}: {catalogue:?}"))
     }
 }
 
 impl World {
-    /// The nodes that take part.
-    pub(super) fn inside(&self) -> Vec<usize> {
+    /// The nodes that are in the cluster.
+    pub(super) fn member_nodes(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|&node| !self.nodes[node].outside).collect()
     }
 
-    /// The operator has an idea.
-    pub(super) fn want_change(&mut self) {
+    /// Requests a random catalogue change.
+    pub(super) fn request_change(&mut self) {
         let (kind, weight) = (self.random.below(9), self.random.between(0, 3) as u32);
-        let chosen = self.some_node();
+        let chosen = self.pick_node();
         let shuffled = {
-            let mut nodes = self.inside();
+            let mut nodes = self.member_nodes();
             self.random.shuffle(&mut nodes);
             nodes.into_iter().map(|node| self.nodes[node].id).collect::<Vec<_>>()
         };
         let partition = PartitionId(self.random.below(u64::from(self.scenario.partitions)) as u32);
-        let whole = self.copies_are_whole();
+        let can_lose_disk = self.can_lose_a_disk();
         let total = self.nodes.len();
         let catalogue = self.operator.newest().clone();
         let node = self.nodes[chosen].id;
         let waiting =
             self.nodes.iter().position(|node| node.outside && !catalogue.removed.contains_key(&node.id));
-        let order = match self.scenario.acknowledgement {
-            Some(mode) if self.random.chance(500) => Some(self.order_about_groups(mode)),
+        let group_change = match self.scenario.acknowledgement {
+            Some(mode) if self.random.chance(500) => Some(self.random_group_change(mode)),
             _ => None,
         };
         let change = match (kind, waiting) {
-            _ if order.is_some() => order.expect("it is there"),
+            _ if group_change.is_some() => group_change.expect("it is there"),
             (3 | 5 | 8, _) if self.scenario.alters => self.other_quorums(&catalogue),
             (0..=2, Some(waiting)) => {
                 let node = self.nodes[waiting].id;
                 self.nodes[waiting].outside = false;
-                self.undos.insert(self.next_fault, super::Undo::Start(vec![waiting]));
-                self.nodes[waiting].kept_down += 1;
-                self.queue.push(self.at, super::Event::Undo { number: self.next_fault });
+                self.undos.insert(self.next_fault, super::FaultEnd::Start(vec![waiting]));
+                self.nodes[waiting].down_faults += 1;
+                self.queue.push(self.at, super::Event::EndFault { number: self.next_fault });
                 self.next_fault += 1;
                 Change::Join { node, member: member(node, total), replaces: None }
             }
             (3, _) => Change::State { node, state: MemberState::Draining },
-            // For good: nothing else may have cost a copy meanwhile.
-            (4, _) if whole => Change::State { node, state: MemberState::Leaving },
+            // Removal is permanent, so no other fault may have cost a copy.
+            (4, _) if can_lose_disk => Change::State { node, state: MemberState::Leaving },
             (5, _) => Change::Weight { node, weight },
             (6, _) => {
                 let copies = catalogue.settings.replication_factor as usize;
@@ -275,11 +280,11 @@ impl World {
             return;
         }
         self.counters.add("fault.catalogue_change");
-        self.tell(|| format!("an operator wants {change:?}"));
-        self.operator.wanted.push(change);
+        self.log(|| format!("an operator wants {change:?}"));
+        self.operator.pending.push(change);
     }
 
-    /// Other numbers for the `leaderless` keyspace, of which it can be said, too, that a read asks one that holds the last write.
+    /// Switches the `leaderless` keyspace to other quorums that also intersect.
     fn other_quorums(&mut self, catalogue: &Catalogue) -> Change {
         const QUORUMS: [(Level, Level); 3] =
             [(Level::Quorum, Level::Quorum), (Level::Count(1), Level::All), (Level::All, Level::Quorum)];
@@ -293,17 +298,17 @@ impl World {
         }
     }
 
-    /// Something about the `primary-replica` keyspace: who is to be primary, or other options.
-    fn order_about_groups(&mut self, mode: Acknowledgement) -> Change {
+    /// A random switchover or option change for the `primary-replica` keyspace.
+    fn random_group_change(&mut self, mode: Acknowledgement) -> Change {
         let prefix = bytes::Bytes::new();
-        let node = self.some_node();
+        let node = self.pick_node();
         let node = self.nodes[node].id;
         self.counters.add("fault.order_about_groups");
         match self.random.below(4) {
             0 => Change::Failover { prefix, target: Target::Back },
             1 | 2 => Change::Failover { prefix, target: Target::Node(node) },
             _ => {
-                // What a mode promises has to hold in all of a run.
+                // The scenario's guarantee must hold throughout the run.
                 let modes = match mode {
                     Acknowledgement::Async => [Acknowledgement::Async, Acknowledgement::Sync],
                     _ => [Acknowledgement::SemiSync(1), Acknowledgement::Sync],
@@ -327,8 +332,8 @@ impl World {
         }
     }
 
-    /// A partition is to be split, somewhere; or there are to be more, wherever.
-    pub(super) fn want_split(&mut self) {
+    /// Requests a split at a random slot, or a higher partition count.
+    pub(super) fn request_split(&mut self) {
         let catalogue = self.operator.newest().clone();
         let chosen = self.random.index(catalogue.partitions.len());
         let record = &catalogue.partitions[chosen];
@@ -344,16 +349,16 @@ impl World {
         }
         self.counters.add("fault.split");
         if self.moved.is_none() {
-            // Whoever dies in the middle of a split is one of these.
+            // These are the victims of faults that crash a node during the split.
             let source = record.replicas[0];
             let destination = record.replicas.last().copied().unwrap_or(source);
             self.moved = Some(Move { source, destination, begun: self.events, latest: self.events });
         }
-        self.tell(|| format!("an operator wants {change:?}"));
-        self.operator.wanted.push(change);
+        self.log(|| format!("an operator wants {change:?}"));
+        self.operator.pending.push(change);
     }
 
-    /// A split is at the same entry for everyone.
+    /// Checks that all replicas split at the same entry.
     pub(super) fn on_split(
         &mut self,
         node: usize,
@@ -361,7 +366,7 @@ impl World {
         child: PartitionId,
         index: u64,
     ) -> Result<(), Violation> {
-        self.note_move();
+        self.extend_move();
         let known = *self.splits.entry(child).or_insert((partition, index));
         if known == (partition, index) {
             return Ok(());
@@ -375,89 +380,91 @@ impl World {
         Err(Violation::new("split", text))
     }
 
-    /// Partition 0 is to be on another node, in the place of one that is drawn.
-    pub(super) fn move_by_order(&mut self) {
+    /// Requests that a random replica of partition 0 move to another node.
+    pub(super) fn request_move(&mut self) {
         let catalogue = self.operator.newest().clone();
         let replicas = &catalogue.partitions[0].replicas;
         let source = *self.random.pick(replicas);
         let others: Vec<NodeId> =
             catalogue.members.keys().copied().filter(|node| !replicas.contains(node)).collect();
-        let aimed = self.aim.map(|node| self.nodes[node].id);
-        let Some(destination) = aimed.or(others.first().copied()) else { return };
+        let target = self.target.map(|node| self.nodes[node].id);
+        let Some(destination) = target.or(others.first().copied()) else { return };
         let to = replicas.iter().map(|&node| if node == source { destination } else { node }).collect();
         let change = Change::Place(vec![(PartitionId(0), to)]);
-        self.tell(|| format!("an operator wants {change:?}"));
+        self.log(|| format!("an operator wants {change:?}"));
         self.moved = Some(Move { source, destination, begun: self.events, latest: self.events });
-        self.operator.wanted.push(change);
+        self.operator.pending.push(change);
     }
 
-    /// Something happened that may have been a step of the move.
-    pub(super) fn note_move(&mut self) {
+    /// Extends the move's range of events to the current one.
+    pub(super) fn extend_move(&mut self) {
         if let Some(moved) = &mut self.moved {
             moved.latest = self.events;
         }
     }
 
-    /// A node that lost its disk wants to be let in for the one that it was.
-    pub(super) fn come_back_for(&mut self, node: usize, old: NodeId) {
+    /// Requests that a node that lost its disk replace its old self.
+    pub(super) fn request_replacement(&mut self, node: usize, old: NodeId) {
         let (new, total) = (self.nodes[node].id, self.nodes.len());
         let operator = &mut self.operator;
         operator.format(&mut self.nodes[node]);
         self.nodes[node].outside = false;
-        // It may still be waiting to be let in itself.
+        // The old id may itself still be waiting to join.
         let waits = |change: &Change| matches!(change, Change::Join { node, .. } if *node == old);
         let mut replaces = Some(old);
-        if let Some(place) = operator.wanted.iter().position(waits)
-            && let Change::Join { replaces: before, .. } = operator.wanted.remove(place)
+        if let Some(place) = operator.pending.iter().position(waits)
+            && let Change::Join { replaces: before, .. } = operator.pending.remove(place)
         {
             replaces = before;
         }
         let mut member = member(new, total);
         member.name = operator.newest().members.get(&old).map_or(member.name, |former| former.name.clone());
-        operator.wanted.push(Change::Join { node: new, member, replaces });
+        operator.pending.push(Change::Join { node: new, member, replaces });
         self.counters.add("fault.catalogue_rebuild");
     }
 
-    /// Asks for what is wanted.
-    pub(super) fn ask_for_changes(&mut self) {
+    /// Submits one of the pending changes.
+    pub(super) fn submit_changes(&mut self) {
         let operator = &mut self.operator;
         let newest = operator.newest().clone();
-        // What is so, or makes no sense any more, is not wanted any more.
+        // Drop changes that have taken effect or become invalid.
         let open = |change: &Change| match change.apply(&newest) {
             Ok((_, touched)) => !touched.is_empty() || newest.epoch <= 1,
             Err(_) => newest.epoch <= 1 || matches!(change, Change::Join { .. }),
         };
-        // A first catalogue that nobody has seen yet.
-        if operator.known.is_empty() {
+        // No node has loaded the initial catalogue yet.
+        if operator.catalogues.is_empty() {
             return;
         }
-        // In the end the steward has its way with everything but who is to be a member.
-        let ends = self.stage != super::Stage::Break;
-        operator.wanted.retain(|change| open(change) && (!ends || matches!(change, Change::Join { .. })));
-        let Some(change) = operator.wanted.first().cloned() else { return };
-        operator.wanted.rotate_left(1);
-        let able: Vec<usize> =
-            self.inside().into_iter().filter(|&node| self.nodes[node].process.is_some()).collect();
-        if able.is_empty() {
+        // After the fault phase only joins are kept, and the controller decides everything else.
+        let is_healed = self.stage != super::Stage::Break;
+        operator
+            .pending
+            .retain(|change| open(change) && (!is_healed || matches!(change, Change::Join { .. })));
+        let Some(change) = operator.pending.first().cloned() else { return };
+        operator.pending.rotate_left(1);
+        let running: Vec<usize> =
+            self.member_nodes().into_iter().filter(|&node| self.nodes[node].process.is_some()).collect();
+        if running.is_empty() {
             return;
         }
-        let node = *self.random.pick(&able);
-        let (life, now) = (self.nodes[node].life, self.nodes[node].now(self.at));
-        let Some(process) = self.process(node, life) else { return };
+        let node = *self.random.pick(&running);
+        let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
+        let Some(process) = self.process(node, generation) else { return };
         let Some(known) = process.shard.catalogue().cloned() else { return };
         if let Ok(Some(call)) = change.call(&known) {
-            let request = process.front.request(CATALOGUE, call, now);
-            self.take_in(node, life, Input::Request(request));
+            let request = process.frontend.request(CATALOGUE, call, now);
+            self.enqueue(node, generation, Input::Request(request));
         }
     }
 
-    /// A node reads a catalogue: at each epoch there is one, with an owner for each slot.
+    /// Checks a loaded catalogue: all nodes agree on each epoch, and every slot has exactly one owner.
     pub(super) fn on_catalogue(&mut self, node: usize, catalogue: Arc<Catalogue>) -> Result<(), Violation> {
         let id = self.nodes[node].id;
         self.counters.add("catalogue.read");
         let operator = &mut self.operator;
         let epoch = catalogue.epoch;
-        if let Some(known) = operator.known.get(&epoch) {
+        if let Some(known) = operator.catalogues.get(&epoch) {
             self.counters.add("check.catalogues_compared");
             if *known != catalogue {
                 let text = format!(
@@ -487,26 +494,26 @@ impl World {
         if catalogue.partitions.iter().any(|record| !record.moving_to.is_empty()) {
             self.counters.add("catalogue.moving");
         }
-        let (ready, seats) = readers(&catalogue);
-        let (had_ready, had_seats) = readers(operator.newest());
-        for (name, is_so) in [
-            ("readers.added", seats > had_seats),
+        let (ready, total) = read_replicas(&catalogue);
+        let (had_ready, had_total) = read_replicas(operator.newest());
+        for (name, happened) in [
+            ("readers.added", total > had_total),
             ("readers.ready", ready > had_ready),
-            ("readers.dropped", seats < had_seats),
+            ("readers.dropped", total < had_total),
         ] {
-            if is_so {
+            if happened {
                 self.counters.add(name);
             }
         }
-        let before = operator.known.range(..epoch).next_back().map(|(_, before)| before.clone());
-        operator.known.insert(epoch, catalogue.clone());
-        if let Some(before) = before.filter(|_| self.scenario.forces()) {
-            self.note_forced(&before, &catalogue);
+        let before = operator.catalogues.range(..epoch).next_back().map(|(_, before)| before.clone());
+        operator.catalogues.insert(epoch, catalogue.clone());
+        if let Some(before) = before.filter(|_| self.scenario.has_forced_failover()) {
+            self.record_forced_failovers(&before, &catalogue);
         }
-        self.note_move();
-        // Who was removed is switched off.
-        for gone in self.inside() {
-            if operator_removed(&catalogue, self.nodes[gone].id) && !self.nodes[gone].lost {
+        self.extend_move();
+        // Shut down removed nodes.
+        for gone in self.member_nodes() {
+            if is_removed(&catalogue, self.nodes[gone].id) && !self.nodes[gone].disk_lost {
                 self.counters.add("catalogue.removed");
                 self.nodes[gone].outside = true;
                 self.kill_node(gone, true);
@@ -515,7 +522,7 @@ impl World {
         Ok(())
     }
 
-    /// A membership is committed for good, as some replica tells.
+    /// Records a permanently committed membership.
     pub(super) fn on_members(&mut self, partition: PartitionId, index: u64, members: Members) {
         if self.members.get(&partition).is_none_or(|(known, _)| *known < index) {
             self.counters.add("fault.members_changed");
@@ -523,8 +530,8 @@ impl World {
         }
     }
 
-    /// A replica that ought not to be there any more, if there is one.
-    pub(super) fn left_over(&self) -> Option<String> {
+    /// Describes a replica that should have been dropped, if any.
+    pub(super) fn leftover_replica(&self) -> Option<String> {
         let catalogue = self.operator.newest();
         for node in &self.nodes {
             let Some(process) = &node.process else { continue };
@@ -532,7 +539,7 @@ impl World {
                 let placed = catalogue.partitions.get(status.partition.0 as usize);
                 let group = catalogue.groups.get(&status.partition);
                 if placed.is_some_and(|record| !record.replicas.contains(&node.id))
-                    || group.is_some_and(|group| !group.places(node.id))
+                    || group.is_some_and(|group| !group.involves(node.id))
                 {
                     return Some(format!("node {} still holds {status:?}", node.id.0));
                 }
@@ -542,6 +549,6 @@ impl World {
     }
 }
 
-fn operator_removed(catalogue: &Catalogue, node: NodeId) -> bool {
+fn is_removed(catalogue: &Catalogue, node: NodeId) -> bool {
     catalogue.removed.contains_key(&node)
 }

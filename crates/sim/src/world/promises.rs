@@ -1,4 +1,5 @@
-//! What a `primary-replica` keyspace promises about writes that were acknowledged, by its mode.
+//! Checks the guarantees for acknowledged writes: by mode in `primary-replica` keyspaces, and in merged
+//! keyspaces.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +12,13 @@ use crate::oracle::Violation;
 use crate::scenario::Fault;
 
 impl World {
-    /// A client is told that a write is done.
+    /// Records and checks an acknowledged write.
     pub(super) fn on_acknowledged(
         &mut self,
         node: usize,
         partition: PartitionId,
         (index, term): (u64, u64),
-        demand: Option<Acknowledgement>,
+        ack_level: Option<Acknowledgement>,
     ) -> Result<(), Violation> {
         let last = self.last_acknowledged.entry(partition).or_default();
         *last = (term, index).max(*last);
@@ -28,7 +29,7 @@ impl World {
             self.counters.add("merged.acknowledged");
             self.count_hinted(partition, Dot { origin: term, counter: index });
             let survives = self.scenario.leaderless.is_some()
-                && matches!(demand, Some(Acknowledgement::SemiSync(copies)) if copies > 0);
+                && matches!(ack_level, Some(Acknowledgement::SemiSync(copies)) if copies > 0);
             let may_be_lost = || self.scenario.faults.iter().any(|planned| planned.fault == Fault::Rebuild);
             if survives || !may_be_lost() {
                 self.merged.on_acknowledged(partition, Dot { origin: term, counter: index }, survives);
@@ -36,15 +37,16 @@ impl World {
             return Ok(());
         }
         self.counters.add("primary.acknowledged");
-        if demand.is_some() {
+        if ack_level.is_some() {
             self.counters.add("primary.demands_met");
         }
-        self.acknowledged.insert((partition, index, term), demand);
-        self.check_copies(node, (partition, index, term), demand)?;
+        self.acknowledged.insert((partition, index, term), ack_level);
+        self.check_copies(node, (partition, index, term), ack_level)?;
         let latest = self.leaders.latest_term(partition);
-        // With copies to wait for, the last of them may have been given before the successor asked.
-        // A deposed primary answers, too, when it learns that its successor has the write; and what every member in sync held
-        // before any of them turned to the successor survives, however late its acknowledgements come.
+        // If the write waited for copies, the last may have been made before the successor consulted that
+        // member. A deposed primary also replies when it learns that its successor has the write. And a write
+        // that every in-sync member held before any of them followed the successor survives, however late its
+        // acknowledgements arrive.
         let leads = |process: &crate::node::Process| {
             let statuses = process.shard.status();
             let found = statuses.iter().find(|status| status.partition == partition);
@@ -59,9 +61,10 @@ impl World {
                     && !status.group.as_ref().is_some_and(all_hold)
             })
         };
-        // Who asked for one more copy is answered when that is there, which may have been given before the successor asked.
+        // A semi-sync write is answered when its copy is made, which may have been before the successor
+        // consulted that member.
         if self.scenario.acknowledgement == Some(Acknowledgement::Async)
-            && !matches!(demand, Some(Acknowledgement::SemiSync(_)))
+            && !matches!(ack_level, Some(Acknowledgement::SemiSync(_)))
             && latest > term
             && self.nodes[node].process.as_ref().is_some_and(leads)
         {
@@ -77,17 +80,18 @@ impl World {
         Ok(())
     }
 
-    /// Where copies are not durable at once, what is acknowledged may be lost with all of them: so they are counted now.
+    /// Counts the copies of a write at acknowledgement time. With relaxed durability this cannot wait, since
+    /// all of them may be lost later.
     fn check_copies(
         &self,
         node: usize,
-        name: (PartitionId, u64, u64),
-        demand: Option<Acknowledgement>,
+        entry_id: (PartitionId, u64, u64),
+        ack_level: Option<Acknowledgement>,
     ) -> Result<(), Violation> {
         let (true, Some(process)) = (self.scenario.relaxed, self.nodes[node].process.as_ref()) else {
             return Ok(());
         };
-        let (partition, index, term) = name;
+        let (partition, index, term) = entry_id;
         let statuses = process.shard.status();
         let Some(status) = statuses.iter().find(|status| status.partition == partition) else {
             return Ok(());
@@ -100,10 +104,11 @@ impl World {
         if index <= status.stable {
             return Ok(());
         }
-        // What a mode promises has to hold in all of a run, and options change; a demand is as it was.
+        // Options change during a run, so check only what the scenario's mode always guarantees. A request's
+        // own level does not change.
         let in_sync = &group.configuration.in_sync;
-        let holders = self.copies.holders(&name);
-        let needed = match (demand, self.scenario.acknowledgement) {
+        let holders = self.copies.holders(&entry_id);
+        let needed = match (ack_level, self.scenario.acknowledgement) {
             (Some(Acknowledgement::SemiSync(copies)), _) => copies as usize + 1,
             (Some(Acknowledgement::Sync), _) if in_sync.iter().all(|node| holders.contains(node)) => 1,
             (Some(Acknowledgement::Sync), _) => usize::MAX,
@@ -114,26 +119,26 @@ impl World {
             return Ok(());
         }
         let text = format!(
-            "entry {index} of {:x} in term {term} is acknowledged ({demand:?}), and {holders:?} hold it of {in_sync:?}",
+            "entry {index} of {:x} in term {term} is acknowledged ({ack_level:?}), and {holders:?} hold it of {in_sync:?}",
             partition.0
         );
         Err(Violation::new("copies", text))
     }
 
-    /// Looks at all replicas that take writes.
+    /// Checks all merged replicas.
     ///
     /// # Errors
-    /// One of them holds something else than it ought to.
-    pub(super) fn look_at_merged(&mut self) -> Result<(), Violation> {
-        let primaries: Vec<PartitionId> = self.operator.newest().primaries.keys().copied().collect();
+    /// Fails if a replica's state does not match its applied mutations.
+    pub(super) fn check_merged_replicas(&mut self) -> Result<(), Violation> {
+        let groups: Vec<PartitionId> = self.operator.newest().replica_sets.keys().copied().collect();
         let newest = self.operator.newest().clone();
-        for partition in primaries {
-            let seats = newest.primaries[&partition].seats.values();
-            self.counters.add_many("merged.away", seats.filter(|seat| seat.away).count() as u64);
+        for partition in groups {
+            let members = newest.replica_sets[&partition].members.values();
+            self.counters.add_many("merged.away", members.filter(|member| member.excluded).count() as u64);
             for node in &self.nodes {
                 let replica = node.process.as_ref().and_then(|process| process.shard.causal(partition));
                 if let Some(replica) = replica {
-                    self.merged.look(node.id, partition, self.scenario.bounded, replica)?;
+                    self.merged.check_replica(node.id, partition, self.scenario.bounded, replica)?;
                     self.counters.add("check.merged_states");
                 }
             }
@@ -141,20 +146,22 @@ impl World {
         Ok(())
     }
 
-    /// At the end.
+    /// The final checks of merged keyspaces.
     pub(super) fn check_merged(&mut self) -> Result<(), Violation> {
-        self.look_at_merged()?;
+        self.check_merged_replicas()?;
         let catalogue = self.operator.newest().clone();
-        for (&partition, primaries) in &catalogue.primaries {
-            let takes_part = |origin| primaries.members().any(|(_, other)| other == origin);
+        for (&partition, replica_set) in &catalogue.replica_sets {
+            let is_member = |origin| replica_set.origins().any(|(_, other)| other == origin);
             for node in &self.nodes {
                 let replica = node.process.as_ref().and_then(|process| process.shard.causal(partition));
                 if let Some(replica) = replica {
-                    // What a replica had that was removed without having told it to others went with it.
-                    // A rolling rebuild alone excuses nothing.
+                    // A removed replica's unreplicated writes are lost with it. A rolling rebuild alone does
+                    // not excuse a loss.
                     let is_excused =
                         self.rolling.rebuilt == 0 || self.rolling.rebuilt < catalogue.removed.len();
-                    self.merged.check_acknowledged(partition, replica, |of| is_excused && !takes_part(of))?;
+                    self.merged.check_acknowledged(partition, replica, |replica_id| {
+                        is_excused && !is_member(replica_id)
+                    })?;
                 }
             }
         }
@@ -164,10 +171,10 @@ impl World {
         Ok(())
     }
 
-    /// What a node lists as lost now.
-    pub(super) fn note_lists(&mut self, node: usize) {
+    /// Records the writes that a node currently lists as lost.
+    pub(super) fn record_lost_lists(&mut self, node: usize) {
         let Some(process) = &self.nodes[node].process else { return };
-        let listed = self.listed.entry(self.nodes[node].id).or_default();
+        let listed = self.listed_lost.entry(self.nodes[node].id).or_default();
         for (partition, lost) in process.shard.lost() {
             for lost in lost {
                 let keys = consort_replication::ordered::keys_written(&lost.payload);
@@ -177,23 +184,24 @@ impl World {
         }
     }
 
-    /// At the end: whatever was acknowledged is there, or it is listed as lost (only if the mode is `async`, or another primary was appointed by force); and
-    /// nothing that is there is listed. Returns the keys of what is lost.
+    /// The final check of acknowledged writes. Each must be in the log, or else listed as lost, which is
+    /// allowed only in `async` mode or after a forced failover. No write in the log may be listed. Returns
+    /// the keys of the lost writes.
     ///
     /// # Errors
-    /// It is not so.
-    pub(super) fn check_promises(&mut self) -> Result<BTreeSet<String>, Violation> {
+    /// Describes the first write that breaks these rules.
+    pub(super) fn check_acknowledged_writes(&mut self) -> Result<BTreeSet<String>, Violation> {
         let mut listed = BTreeSet::new();
         let mut keys = BTreeSet::new();
         for process in self.nodes.iter().filter_map(|node| node.process.as_ref()) {
             for (partition, lost) in process.shard.lost() {
                 for lost in lost {
-                    let name = (partition, lost.index, lost.term);
-                    if lost.acknowledged == Some(false) && self.acknowledged.contains_key(&name) {
-                        let text = format!("{name:?} was acknowledged, and is listed as if it was not");
+                    let entry_id = (partition, lost.index, lost.term);
+                    if lost.acknowledged == Some(false) && self.acknowledged.contains_key(&entry_id) {
+                        let text = format!("{entry_id:?} was acknowledged, and is listed as if it was not");
                         return Err(Violation::new("lost writes", text));
                     }
-                    listed.insert(name);
+                    listed.insert(entry_id);
                     let written = consort_replication::ordered::keys_written(&lost.payload);
                     keys.extend(written.iter().map(|key| String::from_utf8_lossy(key).into_owned()));
                 }
@@ -207,17 +215,19 @@ impl World {
                 format!("entry {index} of {:x} in term {term} is listed as lost, and is there", partition.0);
             return Err(Violation::new("lost writes", text));
         }
-        // The list of a node that was removed went with it.
+        // A removed node's list is lost with it.
         let removed = self.nodes.iter().filter(|node| node.outside);
-        for (name, written) in removed.filter_map(|node| self.listed.get(&node.id)).flatten() {
-            listed.insert(*name);
+        for (entry_id, written) in removed.filter_map(|node| self.listed_lost.get(&node.id)).flatten() {
+            listed.insert(*entry_id);
             keys.extend(written.iter().cloned());
         }
-        let is_lost = |name: &&(PartitionId, u64, u64)| self.logs.term_at(name.0, name.1) != Some(name.2);
-        let gone = self.copies.gone().filter(|(name, _)| is_lost(name));
+        let is_lost = |entry_id: &&(PartitionId, u64, u64)| {
+            self.logs.term_at(entry_id.0, entry_id.1) != Some(entry_id.2)
+        };
+        let gone = self.copies.gone().filter(|(entry_id, _)| is_lost(entry_id));
         let gone: BTreeSet<String> = gone.flat_map(|(_, keys)| keys.iter().cloned()).collect();
         let may_be_lost = self.scenario.acknowledgement == Some(Acknowledgement::Async);
-        for (&(partition, index, term), demand) in &self.acknowledged {
+        for (&(partition, index, term), ack_level) in &self.acknowledged {
             if self.logs.term_at(partition, index) == Some(term) {
                 self.counters.add("check.acknowledged_kept");
                 continue;
@@ -226,7 +236,8 @@ impl World {
                 self.counters.add("check.acknowledged_gone_with_machines");
                 continue;
             }
-            // A retry may be answered once the first entry of a term is held, which writes nothing: no list has it.
+            // A retry may be answered once a term's first entry is replicated. That entry writes nothing, so
+            // it is never listed.
             if !self.copies.writes_anything(&(partition, index, term)) {
                 continue;
             }
@@ -236,14 +247,14 @@ impl World {
                     self.counters.add("check.acknowledged_listed_after_force");
                     continue;
                 }
-                // With a node that was removed its log went, too.
+                // A removed node's log is lost too.
                 if self.unlisted.contains(&partition) || !self.operator.newest().removed.is_empty() {
                     self.counters.add("check.acknowledged_unlisted_after_force");
                     continue;
                 }
             }
-            // What every member in sync was asked to hold is not lost, whatever the keyspace's own mode.
-            if may_be_lost && is_listed && *demand != Some(Acknowledgement::Sync) {
+            // A write that requested `sync` must not be lost, whatever the keyspace's mode.
+            if may_be_lost && is_listed && *ack_level != Some(Acknowledgement::Sync) {
                 self.counters.add("check.acknowledged_listed");
                 continue;
             }
@@ -252,16 +263,17 @@ impl World {
                 format!("entry {index} of {:x} in term {term} was acknowledged and {listed}", partition.0);
             return Err(Violation::new("acknowledged writes", text));
         }
-        // Without that nothing that was acknowledged is among them, so clients cannot have seen them.
+        // In other modes no listed write was acknowledged, so clients cannot have seen them.
         let keys = if may_be_lost { keys } else { BTreeSet::new() };
-        // Listed or not, acknowledged or only seen.
-        let void = self.copies.written().filter(|(name, _)| self.logs.was_void(**name));
+        // Void writes count whether or not they were listed or acknowledged, since clients may have read
+        // them.
+        let void = self.copies.written().filter(|(entry_id, _)| self.logs.was_void(**entry_id));
         let void = void.flat_map(|(_, keys)| keys);
         Ok(keys.iter().chain(&gone).chain(void).map(|key| tag_of(key)).collect())
     }
 }
 
-/// Keys that are written together are judged by their tag.
+/// Keys that are written together are checked under their hash tag.
 fn tag_of(key: &str) -> String {
     key.strip_prefix('{').and_then(|rest| rest.split_once('}')).map_or(key, |(tag, _)| tag).to_owned()
 }

@@ -1,4 +1,4 @@
-//! The stages of a run, and what each must reach in time.
+//! The stages of a run, and the goal that each must reach before its deadline.
 
 use consort_core::PartitionId;
 
@@ -7,24 +7,24 @@ use crate::client::intent::Intent;
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::oracle::Violation;
 
-/// Where a run stands.
+/// The current stage of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Things go wrong.
+    /// Faults are injected.
     Break,
-    /// All is healed; clients work on.
+    /// All faults have ended, and clients keep working.
     Calm,
-    /// Clients finish what they have begun.
+    /// Clients finish their operations.
     Drain,
     /// Every node must serve every partition.
     Probe,
-    /// Every key is read a last time.
+    /// Every key is read once more.
     Audit,
-    /// All replicas must come to hold the same.
+    /// All replicas must converge.
     Converge,
-    /// Nobody wants anything: all replicas must fall quiet, each at some time.
+    /// There is no load, and every replica must quiesce at some point.
     Rest,
-    /// The end.
+    /// The run has ended.
     Over,
 }
 
@@ -34,10 +34,10 @@ const TICK: TrueTime = 100 * MILLISECOND;
 impl World {
     pub(super) fn on_tick(&mut self) -> Result<(), Violation> {
         self.queue.push(self.at + TICK, Event::Tick);
-        self.look_around()?;
-        self.roll_on()?;
+        self.periodic_checks()?;
+        self.step_rolling_rebuild()?;
         if (self.at / TICK).is_multiple_of(5) {
-            self.ask_for_changes();
+            self.submit_changes();
         }
         let idle = self.clients.iter().all(crate::client::Client::is_idle);
         let reached = match self.stage {
@@ -45,13 +45,13 @@ impl World {
             Stage::Drain => idle,
             Stage::Probe | Stage::Audit => idle && self.tasks.is_empty(),
             Stage::Converge => self.differences().is_none() && self.export_is_complete()?,
-            Stage::Rest => self.restless().is_none(),
+            Stage::Rest => self.unquiesced_replica().is_none(),
             Stage::Over => return Ok(()),
         };
         if reached {
             self.next_stage();
         } else if self.at > self.stage_ends {
-            return Err(Violation::new("progress", self.what_is_missing()));
+            return Err(Violation::new("progress", self.describe_stall()));
         }
         Ok(())
     }
@@ -75,18 +75,19 @@ impl World {
             Stage::Converge => Stage::Rest,
             Stage::Rest | Stage::Over => Stage::Over,
         };
-        let takes = match self.stage {
+        let duration = match self.stage {
             Stage::Calm => CALM,
-            // Replicas that all take writes go over their keys, 500 a second, before they rest, and may have to begin anew.
-            Stage::Rest => PROGRESS_BOUND + 4 * MILLISECOND * self.most_keys(),
+            // Merged replicas scan their keys, at 500 a second, before they quiesce, and may have to start
+            // over.
+            Stage::Rest => PROGRESS_BOUND + 4 * MILLISECOND * self.max_keys(),
             _ => PROGRESS_BOUND,
         };
-        (self.stage_began, self.stage_ends) = (self.at, self.at + takes);
+        (self.stage_began, self.stage_ends) = (self.at, self.at + duration);
         let stage = self.stage;
-        self.tell(|| format!("==== {stage:?}"));
+        self.log(|| format!("==== {stage:?}"));
     }
 
-    fn most_keys(&self) -> TrueTime {
+    fn max_keys(&self) -> TrueTime {
         let statuses = self
             .nodes
             .iter()
@@ -95,10 +96,10 @@ impl World {
         statuses.map(|status| status.keys as TrueTime).max().unwrap_or(0)
     }
 
-    /// A write and a read of every partition through every node.
+    /// Queues a write and a read of every partition through every node.
     fn plan_probes(&mut self) {
         let partitions = self.operator.newest().partitions.len() as u32;
-        for node in self.inside() {
+        for node in self.member_nodes() {
             for partition in 0..partitions {
                 let key = self.key_in(PartitionId(partition), &format!("probe{node}"));
                 self.next_unique += 1;
@@ -123,11 +124,11 @@ impl World {
             .unwrap_or_default()
     }
 
-    /// A last read of every key, each through some node.
+    /// Queues a final read of every key, each through a random node.
     fn plan_audit(&mut self) {
         let [registers, counters, lists, queues] = self.history.keys();
-        let inside = self.inside();
-        let node = |random: &mut crate::random::Random| Some(inside[random.index(inside.len())]);
+        let members = self.member_nodes();
+        let node = |random: &mut crate::random::Random| Some(members[random.index(members.len())]);
         for key in registers {
             let intent = match key.starts_with('p') && !key.starts_with("probe") {
                 true => Intent::PairRead { tag: key, transaction: false },
@@ -147,19 +148,19 @@ impl World {
         }
     }
 
-    /// Why the replicas of some partition cannot be said to hold the same, if so.
+    /// Describes why the cluster has not converged, if it has not.
     fn differences(&self) -> Option<String> {
         if let Some(text) = self.operator.unsettled(&self.members) {
             return Some(text);
         }
-        if let Some(text) = self.left_over() {
+        if let Some(text) = self.leftover_replica() {
             return Some(text);
         }
-        if let Some(text) = self.undelivered() {
+        if let Some(text) = self.undelivered_hints() {
             return Some(text);
         }
-        let different = |partition: &PartitionId| self.difference_of_primaries(*partition);
-        if let Some(text) = self.operator.newest().primaries.keys().find_map(different) {
+        let different = |partition: &PartitionId| self.merged_difference(*partition);
+        if let Some(text) = self.operator.newest().replica_sets.keys().find_map(different) {
             return Some(text);
         }
         let groups = self.operator.newest().groups.keys().copied();
@@ -169,28 +170,28 @@ impl World {
             .find_map(|partition| self.difference(partition))
     }
 
-    /// A replica that has not been quiet yet since nobody wants anything.
-    fn restless(&mut self) -> Option<String> {
-        let mut restless = None;
+    /// Describes a replica that has not quiesced since the load stopped, if any.
+    fn unquiesced_replica(&mut self) -> Option<String> {
+        let mut unquiesced_replica = None;
         for node in &self.nodes {
             for status in node.process.iter().flat_map(|process| process.shard.status()) {
-                if status.quiet {
-                    self.rested.insert((node.id, status.partition));
-                } else if !self.rested.contains(&(node.id, status.partition)) {
-                    restless =
+                if status.quiesced {
+                    self.quiesced.insert((node.id, status.partition));
+                } else if !self.quiesced.contains(&(node.id, status.partition)) {
+                    unquiesced_replica =
                         Some(format!("group {:08x} is not quiet at node {}", status.partition.0, node.id.0));
                 }
             }
         }
-        restless
+        unquiesced_replica
     }
 
-    /// The same of replicas that all take writes.
-    fn difference_of_primaries(&self, partition: PartitionId) -> Option<String> {
+    /// Describes why the replicas of a merged group have not converged, if they have not.
+    fn merged_difference(&self, partition: PartitionId) -> Option<String> {
         let catalogue = self.operator.newest();
-        let seats = catalogue.primaries.get(&partition)?.seats.keys();
+        let members = catalogue.replica_sets.get(&partition)?.members.keys();
         let mut first: Option<(u64, u128)> = None;
-        for id in seats {
+        for id in members {
             let node = self.nodes.iter().find(|node| node.id == *id);
             let replica = node.and_then(|node| node.process.as_ref()?.shard.causal(partition));
             let Some(replica) = replica else { return Some(format!("node {} holds no replica", id.0)) };
@@ -236,8 +237,8 @@ impl World {
         None
     }
 
-    /// What a stage that takes too long is waiting for.
-    fn what_is_missing(&mut self) -> String {
+    /// Describes what an overdue stage is waiting for.
+    fn describe_stall(&mut self) -> String {
         let mut text = format!("{:?} should be over by now", self.stage);
         for (number, client) in self.clients.iter().enumerate().filter(|(_, client)| !client.is_idle()) {
             text.push_str(&format!("\n    client {number} wants {}", client.describe()));
@@ -245,7 +246,7 @@ impl World {
         if self.stage == Stage::Converge && !matches!(self.export_is_complete(), Ok(true)) {
             text.push_str("\n    the export is not complete");
         }
-        if let Some(missing) = self.differences().or_else(|| self.restless()) {
+        if let Some(missing) = self.differences().or_else(|| self.unquiesced_replica()) {
             text.push_str(&format!("\n    {missing}"));
         }
         for node in &self.nodes {

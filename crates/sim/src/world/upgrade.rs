@@ -30,10 +30,10 @@ impl World {
         if is_new { Version::NEWEST } else { Version::OLDEST }
     }
 
-    /// Restarts a node with the other binary; mostly an upgrade, so that runs reach finalization.
+    /// Restarts a node with the other binary. Upgrades are favoured, so that runs reach finalization.
     pub(super) fn swap_binary(&mut self, lasts: TrueTime) {
         let old = (0..self.nodes.len()).find(|node| !self.upgrade.upgraded.contains(node));
-        let drawn = self.some_node();
+        let drawn = self.pick_node();
         let node = old.filter(|_| self.random.chance(700)).unwrap_or(drawn);
         if self.upgrade.upgraded.insert(node) {
             self.counters.add("upgrade.upgraded");
@@ -44,42 +44,42 @@ impl World {
             self.counters.add("upgrade.rolled_back");
         }
         let (id, version) = (self.nodes[node].id.0, self.binary_of(node));
-        self.tell(|| format!("node {id} gets the binary of version {version}"));
+        self.log(|| format!("node {id} gets the binary of version {version}"));
         if self.nodes[node].process.is_some() {
             self.kill_node(node, false);
-            self.come_back(node, lasts);
+            self.schedule_restart(node, lasts);
         }
     }
 
     /// An operator asks some upgraded node to finalize, whether or not the cluster is ready.
     pub(super) fn finalize_upgrade(&mut self) {
-        let asked = self.some_node();
-        if self.binary_of(asked) < Version::NEWEST {
+        let via = self.pick_node();
+        if self.binary_of(via) < Version::NEWEST {
             return;
         }
-        let answers = |other: &usize| {
+        let is_reachable = |other: &usize| {
             self.nodes[*other].process.is_some()
-                && !self.network.is_cut((asked, *other))
-                && !self.network.is_cut((*other, asked))
+                && !self.network.is_cut((via, *other))
+                && !self.network.is_cut((*other, via))
         };
         let reported = |other: usize| (self.nodes[other].id, self.binary_of(other));
         #[allow(unused_mut)]
         let mut supported: BTreeMap<NodeId, Version> =
-            (0..self.nodes.len()).filter(answers).map(reported).collect();
+            (0..self.nodes.len()).filter(is_reachable).map(reported).collect();
         #[cfg(feature = "planted-bugs")]
         if self.scenario.planted == Some(consort_raft::Bug::FinalizeIgnoresAbsent) {
             self.nodes.iter().for_each(|node| _ = supported.entry(node.id).or_insert(Version::NEWEST));
         }
-        let (life, now) = (self.nodes[asked].life, self.nodes[asked].now(self.at));
-        let Some(process) = self.process(asked, life) else { return };
+        let (generation, now) = (self.nodes[via].generation, self.nodes[via].now(self.at));
+        let Some(process) = self.process(via, generation) else { return };
         let Some(known) = process.shard.catalogue().cloned() else { return };
         match (Change::Finalize { to: Version::NEWEST, supported }).call(&known) {
             Ok(Some(call)) => {
-                let request = process.front.request(CATALOGUE, call, now);
-                self.take_in(asked, life, Input::Request(request));
-                self.tell(|| "an operator finalizes the upgrade".into());
+                let request = process.frontend.request(CATALOGUE, call, now);
+                self.enqueue(via, generation, Input::Request(request));
+                self.log(|| "an operator finalizes the upgrade".into());
                 self.upgrade.is_finalizing = true;
-                // The server turns old binaries away from now on, so nodes that join later get the new one.
+                // The server rejects old binaries from now on, so nodes that join later get the new one.
                 let joining =
                     (0..self.nodes.len()).filter(|node| !known.members.contains_key(&self.nodes[*node].id));
                 self.upgrade.upgraded.extend(joining);
@@ -89,7 +89,8 @@ impl World {
         }
     }
 
-    /// A new catalogue has only records of its version, and every member's binary supports that version.
+    /// Checks that a new catalogue has only records of its version, and that every member's binary supports
+    /// it.
     pub(super) fn check_catalogue_version(&mut self, catalogue: &Catalogue) -> Result<(), Violation> {
         if !self.scenario.upgrades {
             return Ok(());
@@ -109,7 +110,8 @@ impl World {
         Ok(())
     }
 
-    /// A message is never newer than the active version, since its receiver may roll back before it arrives.
+    /// Checks that a message is not newer than the active version, since its receiver may roll back before it
+    /// arrives.
     pub(super) fn check_message_version(
         &self,
         from: usize,

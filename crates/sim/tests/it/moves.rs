@@ -1,12 +1,13 @@
-//! One move of a partition from node to node, again and again: each time the node that loses the partition, the one that gets
-//! it, the leader of the partition or the leader of the catalogue dies after another event of the move. Whatever the moment,
-//! nothing acknowledged is lost, the catalogue has one owner for each slot, and the move ends or is undone. The same for the
-//! split of a partition, in which one of its followers, its leader, the catalogue's or all nodes at once die.
+//! Repeats one partition move, each time crashing the source, the destination, the partition's leader
+//! or the catalogue's leader after a different event. Whatever the moment, no acknowledged write is
+//! lost, every slot has one owner, and the move completes or is undone. Splits are tested in the same
+//! way, crashing a follower, the leader, the catalogue's leader or all nodes.
 //!
-//! An event is the finest step there is: a message that arrives, a sync that ends, a batch that a node steps. Each run of the
-//! tests takes a share of them; `EVERY=1 cargo test --release -p sim --test moves -- --nocapture` takes them all.
+//! An event is the simulator's smallest step: a message delivery, a completed sync or an input batch.
+//! By default only a sample of the events is tested; `EVERY=1 cargo test --release -p sim --test
+//! moves -- --nocapture` tests them all.
 
-use consort_sim::{Fault, Focus, Planned, Scenario};
+use consort_sim::{Fault, Focus, PlannedFault, Scenario};
 
 const SECOND: u64 = 1_000_000_000;
 const MILLISECOND: u64 = 1_000_000;
@@ -15,13 +16,13 @@ const VICTIMS: [Fault; 4] =
     [Fault::CrashSource, Fault::CrashDestination, Fault::CrashLeader, Fault::CrashCatalogueLeader];
 
 const MOVE: (Fault, &[Fault]) = (Fault::Move, &VICTIMS);
-const SPLIT: (Fault, &[Fault]) = (Fault::Split, &VICTIMS_OF_SPLITS);
+const SPLIT: (Fault, &[Fault]) = (Fault::Split, &SPLIT_VICTIMS);
 
-fn planned(fault: Fault, at: u64, lasts: u64, chance: u64, after_event: Option<u64>) -> Planned {
-    Planned { fault, at, lasts, node: None, chance, after_event }
+fn planned(fault: Fault, at: u64, lasts: u64, chance: u64, after_event: Option<u64>) -> PlannedFault {
+    PlannedFault { fault, at, lasts, node: None, chance, after_event }
 }
 
-const VICTIMS_OF_SPLITS: [Fault; 5] = [
+const SPLIT_VICTIMS: [Fault; 5] = [
     Fault::CrashSource,
     Fault::CrashDestination,
     Fault::CrashLeader,
@@ -29,30 +30,31 @@ const VICTIMS_OF_SPLITS: [Fault; 5] = [
     Fault::CrashAll,
 ];
 
-/// A quiet cluster of four nodes with one partition, which is moved or split once. Which of its replicas goes, and where it is
-/// split, follows from `chance`.
-fn quiet(fault: Fault, chance: u64, lasts: u64, replaces_silent: bool) -> Scenario {
-    let drawn = Scenario::of_seed_focused(1, Focus::Moves);
+/// A fault-free cluster of four nodes with one partition, which is moved or split once. `chance` selects the
+/// replica to move or the slot to split at.
+fn base_scenario(fault: Fault, chance: u64, lasts: u64, replaces_silent: bool) -> Scenario {
+    let drawn = Scenario::from_seed_focused(1, Focus::Moves);
     Scenario {
-        // The sixteenths of it choose how fast moves are, the thirds whether silent nodes are replaced.
+        // `chance / 16` selects the speed of moves, and `chance % 3` whether silent nodes are replaced.
         chance: 48 * chance + u64::from(replaces_silent),
         nodes: 4,
         founders: 4,
         partitions: 1,
         replication_factor: 3,
         clients: 3,
-        // The log is cut, so that the newcomer needs a snapshot.
+        // Trim the log, so that the new replica needs a snapshot.
         snapshot_log_bytes: 1 << 10,
         sync_time: vec![(100_000, 400_000); 4],
         breaks_until: 3 * SECOND + lasts,
         workload: consort_sim::Workload { think: 20 * MILLISECOND, ..drawn.workload },
-        network: consort_sim::Profile::quiet(),
+        network: consort_sim::Profile::reliable(),
         faults: vec![planned(fault, 2 * SECOND, 0, chance, None)],
         ..drawn
     }
 }
 
-/// Kills at every `every`-th event of the move; returns the number of events that a move has, and of runs.
+/// Crashes each victim at every `every`-th event of the move. Returns the move's number of events and the
+/// number of runs.
 fn kill_at_each_event(
     (fault, victims): (Fault, &[Fault]),
     chance: u64,
@@ -60,10 +62,10 @@ fn kill_at_each_event(
     replaces_silent: bool,
     every: usize,
 ) -> (u64, u64) {
-    let scenario = quiet(fault, chance, lasts, replaces_silent);
-    let calm = consort_sim::run(&scenario, false);
-    assert_eq!(calm.violation, None, "without a death");
-    let moved = calm.moved.expect("it was moved");
+    let scenario = base_scenario(fault, chance, lasts, replaces_silent);
+    let baseline = consort_sim::run(&scenario, false);
+    assert_eq!(baseline.violation, None, "without a death");
+    let moved = baseline.moved.expect("it was moved");
     let events = moved.end - moved.start;
     assert!((30..20_000).contains(&events), "{events} events of a move");
     let mut runs = 0;
@@ -79,22 +81,22 @@ fn kill_at_each_event(
     (events, runs)
 }
 
-/// Every how many events: `EVERY`, or a share that takes some seconds.
-fn every(share: usize) -> usize {
-    std::env::var("EVERY").ok().and_then(|text| text.parse().ok()).unwrap_or(share)
+/// The sampling interval in events: `EVERY`, or a default that takes a few seconds.
+fn every(default: usize) -> usize {
+    std::env::var("EVERY").ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
 #[test]
-fn whoever_dies_after_whichever_event_of_a_move_comes_back_and_the_move_ends() {
+fn move_completes_after_a_brief_crash_at_any_event() {
     for chance in 0..4 {
         let (events, runs) = kill_at_each_event(MOVE, chance, 300 * MILLISECOND, false, every(131));
         println!("move {chance}: {events} events, {runs} deaths, each for 300 ms");
     }
 }
 
-/// Silent for so long that the others take its share, or what is left of it: the move is undone or ends without it.
+/// The node is down long enough to be replaced, so the move is undone or completes without it.
 #[test]
-fn whoever_dies_for_long_after_whichever_event_of_a_move_is_replaced() {
+fn node_with_a_long_crash_at_any_event_of_a_move_is_replaced() {
     for chance in 0..4 {
         let (events, runs) = kill_at_each_event(MOVE, chance, 9 * SECOND, true, every(199));
         println!("move {chance}: {events} events, {runs} deaths, each for 9 s");
@@ -102,7 +104,7 @@ fn whoever_dies_for_long_after_whichever_event_of_a_move_is_replaced() {
 }
 
 #[test]
-fn whoever_dies_after_whichever_event_of_a_split_comes_back_and_the_split_ends() {
+fn split_completes_after_a_brief_crash_at_any_event() {
     for chance in 0..4 {
         let (events, runs) = kill_at_each_event(SPLIT, chance, 300 * MILLISECOND, false, every(131));
         println!("split {chance}: {events} events, {runs} deaths, each for 300 ms");
@@ -110,7 +112,7 @@ fn whoever_dies_after_whichever_event_of_a_split_comes_back_and_the_split_ends()
 }
 
 #[test]
-fn whoever_dies_for_long_after_whichever_event_of_a_split_is_replaced() {
+fn node_with_a_long_crash_at_any_event_of_a_split_is_replaced() {
     for chance in 0..4 {
         let (events, runs) = kill_at_each_event(SPLIT, chance, 9 * SECOND, true, every(199));
         println!("split {chance}: {events} events, {runs} deaths, each for 9 s");

@@ -1,25 +1,25 @@
-//! Faults built in on purpose that plain seeds show soon: any change to the simulator keeps being able to see them. Those that
-//! take hundreds of seeds are kept as scenarios, see `scenarios.rs`; [`keep_a_scenario`] makes one.
+//! Planted bugs that a few ordinary seeds expose, which shows that the simulator can still detect them. Bugs
+//! that take hundreds of seeds have stored scenarios instead; [`keep_a_scenario`] records one.
 
 use consort_raft::Bug;
 use consort_replication::causal::Bug as MergedBug;
 use consort_sim::{Focus, Scenario, Violation};
 
-/// What is made wrong on purpose.
+/// The kind of planted bug.
 #[derive(Clone, Copy, Debug)]
 enum Sabotage {
-    /// Syncs return without having made anything durable.
+    /// Syncs return without making anything durable.
     SyncsLie,
-    /// A fault in the consensus, or near it.
+    /// A bug in Raft or the code around it.
     Consensus(Bug),
-    /// A fault in a replica of a `multi-primary` keyspace.
+    /// A bug in a merged replica.
     Merged(MergedBug),
 }
 
 fn scenario(seed: u64, focus: Option<Focus>, sabotage: Sabotage) -> Scenario {
     let drawn = match focus {
-        Some(focus) => Scenario::of_seed_focused(seed, focus),
-        None => Scenario::of_seed(seed),
+        Some(focus) => Scenario::from_seed_focused(seed, focus),
+        None => Scenario::from_seed(seed),
     };
     match sabotage {
         Sabotage::SyncsLie => Scenario { syncs_lie: true, ..drawn },
@@ -32,21 +32,21 @@ fn violation(seed: u64, focus: Option<Focus>, sabotage: Sabotage) -> Option<Viol
     consort_sim::run(&scenario(seed, focus, sabotage), false).violation
 }
 
-/// Expects an alarm by one of these judges within so many seeds.
-fn assert_alarm(sabotage: Sabotage, seeds: u64, judges: &[&str]) {
-    assert_alarm_in(None, sabotage, seeds, judges);
+/// Asserts that one of these oracles reports a violation within `seeds` seeds.
+fn assert_detected(sabotage: Sabotage, seeds: u64, oracles: &[&str]) {
+    assert_detected_in(None, sabotage, seeds, oracles);
 }
 
-fn assert_alarm_in(focus: Option<Focus>, sabotage: Sabotage, seeds: u64, judges: &[&str]) {
+fn assert_detected_in(focus: Option<Focus>, sabotage: Sabotage, seeds: u64, oracles: &[&str]) {
     let alarm = (1..=seeds).find_map(|seed| Some((seed, violation(seed, focus, sabotage)?)));
     let Some((seed, violation)) = alarm else { panic!("{sabotage:?} went unseen") };
     println!("{sabotage:?} was seen in seed {seed}: {violation}");
-    assert!(judges.contains(&violation.oracle), "another alarm than expected: {violation}");
+    assert!(oracles.contains(&violation.oracle), "another alarm than expected: {violation}");
 }
 
 #[test]
-fn a_disk_that_lies_about_its_syncs() {
-    let judges = [
+fn detects_ignored_syncs() {
+    let oracles = [
         "recovery",
         "state machine safety",
         "leader completeness",
@@ -54,35 +54,35 @@ fn a_disk_that_lies_about_its_syncs() {
         "panic",
         "apply order",
     ];
-    assert_alarm(Sabotage::SyncsLie, 10, &judges);
+    assert_detected(Sabotage::SyncsLie, 10, &oracles);
 }
 
 #[test]
-fn a_vote_without_a_look_at_the_log() {
-    let judges = ["leader completeness", "state machine safety", "panic"];
-    assert_alarm(Sabotage::Consensus(Bug::VoteWithoutLogCheck), 20, &judges);
+fn detects_vote_without_log_check() {
+    let oracles = ["leader completeness", "state machine safety", "panic"];
+    assert_detected(Sabotage::Consensus(Bug::VoteWithoutLogCheck), 20, &oracles);
 }
 
 #[test]
-fn entries_taken_without_a_look_at_the_one_before() {
-    let judges = ["state machine safety", "leader completeness", "digest", "panic"];
-    assert_alarm(Sabotage::Consensus(Bug::AppendWithoutCheck), 200, &judges);
+fn detects_append_without_consistency_check() {
+    let oracles = ["state machine safety", "leader completeness", "digest", "panic"];
+    assert_detected(Sabotage::Consensus(Bug::AppendWithoutCheck), 200, &oracles);
 }
 
 #[test]
-fn a_lease_that_is_too_long() {
-    assert_alarm(Sabotage::Consensus(Bug::LeaseTooLong), 40, &["lease", "register", "counter", "list"]);
+fn detects_overlong_lease() {
+    assert_detected(Sabotage::Consensus(Bug::LeaseTooLong), 40, &["lease", "register", "counter", "list"]);
 }
 
 #[test]
-fn a_request_that_is_executed_twice() {
-    let judges = ["counter", "list", "queue", "read your writes", "register", "idempotence"];
-    assert_alarm(Sabotage::Consensus(Bug::DuplicateApply), 10, &judges);
+fn detects_duplicate_execution() {
+    let oracles = ["counter", "list", "queue", "read your writes", "register", "idempotence"];
+    assert_detected(Sabotage::Consensus(Bug::DuplicateApply), 10, &oracles);
 }
 
-/// What the second pop takes out goes to nobody.
+/// The element removed by the second pop reaches no client.
 #[test]
-fn a_pop_that_is_executed_twice() {
+fn detects_duplicate_pop() {
     let seen = (1..=10).find_map(|seed| {
         let mut scenario = scenario(seed, None, Sabotage::Consensus(Bug::DuplicateApply));
         (scenario.workload.queue_per_mille, scenario.workload.token_per_mille) = (1000, 0);
@@ -92,19 +92,19 @@ fn a_pop_that_is_executed_twice() {
 }
 
 #[test]
-fn a_token_that_only_the_leader_remembers() {
-    assert_alarm(Sabotage::Consensus(Bug::TokenLost), 20, &["counter", "list", "queue", "idempotence"]);
+fn detects_token_known_only_to_the_leader() {
+    assert_detected(Sabotage::Consensus(Bug::TokenLost), 20, &["counter", "list", "queue", "idempotence"]);
 }
 
 #[test]
-fn followers_that_expire_keys_by_their_own_clocks() {
-    assert_alarm(Sabotage::Consensus(Bug::ExpiryByFollower), 10, &["digest"]);
+fn detects_expiry_by_follower_clocks() {
+    assert_detected(Sabotage::Consensus(Bug::ExpiryByFollower), 10, &["digest"]);
 }
 
-/// Each fault of a replica that takes writes beside others, and how many seeds it takes.
+/// Prints the first seed that exposes each bug of merged replicas.
 #[test]
 #[ignore = "a tool: it says how soon each is seen"]
-fn faults_of_replicas_that_all_take_writes() {
+fn report_seeds_for_merged_bugs() {
     for bug in MergedBug::ALL {
         let focus = if bug == MergedBug::RightsIgnored { Focus::Bounded } else { Focus::Merged };
         let found =
@@ -113,9 +113,10 @@ fn faults_of_replicas_that_all_take_writes() {
     }
 }
 
-/// Looks for a seed in which a fault is seen, takes away what it does not need, and keeps the scenario.
+/// Finds a seed that exposes a bug, shrinks its scenario and stores it.
 ///
-/// `BUG=LeaseTooLong FOCUS=Pauses SEEDS=1000 cargo test --release -p sim --test planted -- --ignored --nocapture`
+/// `BUG=LeaseTooLong FOCUS=Pauses SEEDS=1000 cargo test --release -p sim --test
+/// planted -- --ignored --nocapture`
 #[test]
 #[ignore = "a tool: it looks for scenarios"]
 fn keep_a_scenario() {
@@ -151,54 +152,58 @@ fn keep_a_scenario() {
     let found = (first..first + seeds).find_map(|seed| Some((seed, violation(seed, focus, sabotage)?)));
     let Some((seed, alarm)) = found else { panic!("{bug} went unseen in {seeds} seeds of {focus:?}") };
     println!("{bug}: seed {seed} of {focus:?}: {alarm}");
-    // Some take long, and need all that they have.
+    // `RUNS` limits the shrinking of scenarios that are slow and cannot be reduced.
     let runs = variable("RUNS").parse().unwrap_or(4000);
-    let mut least = consort_sim::shrink(
+    let mut minimal = consort_sim::shrink(
         &scenario(seed, focus, sabotage),
-        consort_sim::Shrinking { runs, tries: 12 },
+        consort_sim::ShrinkBudget { runs, tries: 12 },
         |_, _| (),
     )
     .unwrap();
-    // How often it is seen: what the scenario does not name changes with its chance.
-    let first = least.chance;
-    let seen = (0..200).filter(|more| {
-        let scenario = Scenario { chance: first + more, ..least.clone() };
+    // Measure the detection rate, since unspecified details vary with the scenario's seed.
+    let first = minimal.chance;
+    let seen = (0..200).filter(|offset| {
+        let scenario = Scenario { chance: first + offset, ..minimal.clone() };
         consort_sim::run(&scenario, false).violation.is_some_and(|found| found.oracle == alarm.oracle)
     });
-    println!("{bug}: seen in {} of 200 streams of chance; {} faults left", seen.count(), least.faults.len());
-    least.about = format!("Found with {bug} planted.");
+    println!(
+        "{bug}: seen in {} of 200 streams of chance; {} faults left",
+        seen.count(),
+        minimal.faults.len()
+    );
+    minimal.about = format!("Found with {bug} planted.");
     let path = format!("{}/scenarios/{bug}.toml", env!("CARGO_MANIFEST_DIR"));
     std::fs::create_dir_all(format!("{}/scenarios", env!("CARGO_MANIFEST_DIR"))).unwrap();
-    std::fs::write(path, least.to_text()).unwrap();
+    std::fs::write(path, minimal.to_text()).unwrap();
 }
 
 #[test]
-fn of_a_failing_scenario_the_least_is_found_that_fails_in_the_same_way() {
+fn shrinking_preserves_the_failure() {
     let long = scenario(3, None, Sabotage::Consensus(Bug::ExpiryByFollower));
     let before = consort_sim::run(&long, false).violation.expect("it fails");
-    let effort = consort_sim::Shrinking { runs: 150, tries: 2 };
-    let least = consort_sim::shrink(&long, effort, |_, _| ()).expect("it fails");
-    let outcome = consort_sim::run(&least, false);
+    let budget = consort_sim::ShrinkBudget { runs: 150, tries: 2 };
+    let minimal = consort_sim::shrink(&long, budget, |_, _| ()).expect("it fails");
+    let outcome = consort_sim::run(&minimal, false);
     let after = outcome.violation.expect("what is left still fails");
     assert_eq!(after.oracle, before.oracle);
-    assert_eq!(least.alarm.as_deref(), Some(before.oracle));
-    assert!(least.faults.len() < long.faults.len() / 2, "{} faults are left", least.faults.len());
-    assert!(least.clients < long.clients, "clients it does not need are left");
-    // As text it is the same one.
-    let again = Scenario::from_text(&least.to_text()).expect("it is readable");
+    assert_eq!(minimal.alarm.as_deref(), Some(before.oracle));
+    assert!(minimal.faults.len() < long.faults.len() / 2, "{} faults are left", minimal.faults.len());
+    assert!(minimal.clients < long.clients, "clients it does not need are left");
+    // The scenario round-trips through text.
+    let again = Scenario::from_text(&minimal.to_text()).expect("it is readable");
     assert_eq!(consort_sim::run(&again, false).trace, outcome.trace);
     let sound = Scenario { planted: None, ..long };
-    assert!(consort_sim::shrink(&sound, effort, |_, _| ()).is_none(), "a good scenario cannot be made less");
+    assert!(consort_sim::shrink(&sound, budget, |_, _| ()).is_none(), "a good scenario cannot be made less");
 }
 
-/// The same seeds without a fault are good.
+/// Without a planted bug the seeds pass.
 #[test]
-fn seeds_that_dwell_on_something_are_good() {
+fn focused_seeds_pass() {
     for focus in
         [Focus::Members, Focus::Pauses, Focus::Elections, Focus::Moves, Focus::Merged, Focus::Leaderless]
     {
         for seed in 1..=8 {
-            let outcome = consort_sim::run(&Scenario::of_seed_focused(seed, focus), false);
+            let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
             assert_eq!(outcome.violation, None, "{focus:?}, seed {seed}");
         }
     }

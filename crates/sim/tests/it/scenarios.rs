@@ -1,9 +1,11 @@
-//! Scenarios that were kept (`scenarios/*.toml`): the least that made a fault show. Most have the fault planted, and the
-//! judge that is named there has to raise the alarm; without it the same scenario has to be good.
+//! Replays the stored scenarios (`scenarios/*.toml`), each a minimal reproduction of a bug. Most have
+//! the bug planted, and the oracle that they name must report it. Without the bug the same scenario
+//! must pass.
 //!
-//! What a scenario does not name follows from its `chance`, so after a change of the product the fault may show only with
-//! another one; some hundred are tried. `ONLY=TokenLost CHANCES=5000 cargo test --release -p sim --test scenarios each --
-//! --nocapture` tells the first that does, to be written into the file.
+//! Unspecified details derive from a scenario's `chance` seed, so after a change to the product the
+//! bug may appear only with another seed; a few hundred are tried. `ONLY=TokenLost CHANCES=5000 cargo
+//! test --release -p sim --test scenarios each -- --nocapture` prints the first that works, to be
+//! written into the file.
 
 use std::path::PathBuf;
 
@@ -11,10 +13,11 @@ use consort_raft::Bug;
 use consort_replication::causal::Bug as MergedBug;
 use consort_sim::Scenario;
 
-/// Bugs that have not been seen in whole clusters, within a thousand seeds of each kind; the consensus' own tests see them,
-/// and those of `shard::splits` `SplitForgottenTooEarly` (which one of 1900 seeds of `Focus::Splits` did show) and `GivenUpByRecord`. That one, `AdmitsUnvouched` and
-/// `OwnVoteBeforeDurable` had scenarios that did not show them any more once nodes waited for those that had been late.
-const UNSEEN: [Bug; 9] = [
+/// Bugs that whole-cluster simulations have not exposed within a thousand seeds of each kind. Raft's own
+/// tests detect them, except `SplitForgottenTooEarly` (exposed by one of 1900 seeds of `Focus::Splits`) and
+/// `GivenUpByRecord`, which the tests of `shard::splits` detect. `GivenUpByRecord`, `AdmitsUnvouched` and
+/// `OwnVoteBeforeDurable` had scenarios, which stopped exposing them once stalled nodes got a grace period.
+const UNDETECTED: [Bug; 9] = [
     Bug::AdmitsUnvouched,
     Bug::GivenUpByRecord,
     Bug::OwnVoteBeforeDurable,
@@ -26,11 +29,19 @@ const UNSEEN: [Bug; 9] = [
     Bug::SnapshotDropsSuffix,
 ];
 
-/// The same of replicas that all take writes; the tests of `replication::merged::causal` see each of them. What is not passed on is asked for once
-/// it is folded; what a replica has that goes others have mostly; after all is healed clients write, and what is new is told without a question; the others take more than a hundred seeds, and another hundred after each change
-/// (`QuorumsAtOnce` is seen in seed 456 of `--focus leaderless`; `RaisedUnknown` was a fault of ours: two seeds in a thousand showed it, with another one that is mended too).
-/// `OldCatalogueTaken` hides since nodes that start wait for the present catalogue; the tests of `shard::primaries` see it.
-const UNSEEN_MERGED: [MergedBug; 10] = [
+/// The same for merged replicas. The causal replication tests detect each of these. The simulator misses them
+/// because:
+///
+/// - mutations that are not relayed are requested once they are compacted;
+/// - other replicas usually have a leaving replica's mutations;
+/// - clients write after healing, and new mutations are sent without a request;
+/// - the rest take over a hundred seeds, and different ones after each change. Seed 456 of `--focus
+///   leaderless` exposes `QuorumsAtOnce`. `RaisedUnknown` was a real bug, exposed by two seeds in a thousand
+///   together with another that is also fixed.
+///
+/// `OldCatalogueTaken` is masked because starting nodes wait for the current catalogue; the shard's tests
+/// detect it.
+const UNDETECTED_MERGED: [MergedBug; 10] = [
     MergedBug::OldCatalogueTaken,
     MergedBug::NothingRelayed,
     MergedBug::SeenForgotten,
@@ -43,9 +54,9 @@ const UNSEEN_MERGED: [MergedBug; 10] = [
     MergedBug::QuestionIgnored,
 ];
 
-fn kept() -> Vec<(String, Scenario)> {
+fn stored_scenarios() -> Vec<(String, Scenario)> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("scenarios");
-    let mut kept: Vec<(String, Scenario)> = std::fs::read_dir(&folder)
+    let mut stored_scenarios: Vec<(String, Scenario)> = std::fs::read_dir(&folder)
         .expect("the folder is there")
         .map(|file| {
             let path = file.expect("a file").path();
@@ -55,45 +66,49 @@ fn kept() -> Vec<(String, Scenario)> {
             (name, scenario)
         })
         .collect();
-    kept.sort_by(|one, other| one.0.cmp(&other.0));
-    kept
+    stored_scenarios.sort_by(|one, other| one.0.cmp(&other.0));
+    stored_scenarios
 }
 
-fn with_chance(scenario: &Scenario, more: u64) -> Scenario {
-    Scenario { chance: scenario.chance.wrapping_add(more), ..scenario.clone() }
+fn with_seed_offset(scenario: &Scenario, offset: u64) -> Scenario {
+    Scenario { chance: scenario.chance.wrapping_add(offset), ..scenario.clone() }
 }
 
 #[test]
-fn each_planted_fault_raises_its_alarm() {
+fn each_planted_bug_is_detected() {
     let chances: u64 = std::env::var("CHANCES").ok().and_then(|text| text.parse().ok()).unwrap_or(400);
     let only = std::env::var("ONLY").ok();
-    let mut unseen = Vec::new();
+    let mut undetected = Vec::new();
     for (name, scenario) in
-        kept().into_iter().filter(|(name, _)| only.as_ref().is_none_or(|only| only == name))
+        stored_scenarios().into_iter().filter(|(name, _)| only.as_ref().is_none_or(|only| only == name))
     {
         let Some(alarm) = &scenario.alarm else { continue };
         let is_planted = scenario.planted.is_some() || scenario.planted_merged.is_some();
         assert!(is_planted, "{name}: an alarm is expected and nothing is planted");
-        let raised = |more: u64| {
-            let violation = consort_sim::run(&with_chance(&scenario, more), false).violation?;
-            (violation.oracle == *alarm).then_some((more, violation))
+        let raised = |offset: u64| {
+            let violation = consort_sim::run(&with_seed_offset(&scenario, offset), false).violation?;
+            (violation.oracle == *alarm).then_some((offset, violation))
         };
         match (0..chances).find_map(raised) {
-            Some((more, violation)) => {
-                println!("{name}: with chance {}: {violation}", scenario.chance.wrapping_add(more));
+            Some((offset, violation)) => {
+                println!("{name}: with chance {}: {violation}", scenario.chance.wrapping_add(offset));
             }
-            None => unseen.push(name),
+            None => undetected.push(name),
         }
     }
-    assert!(unseen.is_empty(), "no alarm with any of {chances} chances: {unseen:?}");
+    assert!(undetected.is_empty(), "no alarm with any of {chances} chances: {undetected:?}");
 }
 
 #[test]
-fn without_the_planted_fault_all_are_good() {
-    for (name, scenario) in kept() {
-        for more in 0..4 {
-            let sound =
-                Scenario { planted: None, planted_merged: None, alarm: None, ..with_chance(&scenario, more) };
+fn scenarios_pass_without_the_planted_bug() {
+    for (name, scenario) in stored_scenarios() {
+        for offset in 0..4 {
+            let sound = Scenario {
+                planted: None,
+                planted_merged: None,
+                alarm: None,
+                ..with_seed_offset(&scenario, offset)
+            };
             let violation = consort_sim::run(&sound, false).violation;
             assert_eq!(violation, None, "{name}, chance {}", sound.chance);
         }
@@ -101,16 +116,17 @@ fn without_the_planted_fault_all_are_good() {
 }
 
 #[test]
-fn every_fault_that_can_be_planted_has_a_scenario_or_is_known_to_hide() {
-    let seen: Vec<Bug> = kept().into_iter().filter_map(|(_, scenario)| scenario.planted).collect();
-    let without: Vec<Bug> =
-        Bug::ALL.into_iter().filter(|bug| !seen.contains(bug) && !UNSEEN.contains(bug)).collect();
-    assert!(without.is_empty(), "no scenario shows {without:?}");
-    let seen: Vec<MergedBug> =
-        kept().into_iter().filter_map(|(_, scenario)| scenario.planted_merged).collect();
-    let without: Vec<MergedBug> = MergedBug::ALL
+fn every_planted_bug_has_a_scenario_or_is_listed_as_undetected() {
+    let covered: Vec<Bug> =
+        stored_scenarios().into_iter().filter_map(|(_, scenario)| scenario.planted).collect();
+    let uncovered: Vec<Bug> =
+        Bug::ALL.into_iter().filter(|bug| !covered.contains(bug) && !UNDETECTED.contains(bug)).collect();
+    assert!(uncovered.is_empty(), "no scenario shows {uncovered:?}");
+    let covered: Vec<MergedBug> =
+        stored_scenarios().into_iter().filter_map(|(_, scenario)| scenario.planted_merged).collect();
+    let uncovered: Vec<MergedBug> = MergedBug::ALL
         .into_iter()
-        .filter(|bug| !seen.contains(bug) && !UNSEEN_MERGED.contains(bug))
+        .filter(|bug| !covered.contains(bug) && !UNDETECTED_MERGED.contains(bug))
         .collect();
-    assert!(without.is_empty(), "no scenario shows {without:?}");
+    assert!(uncovered.is_empty(), "no scenario shows {uncovered:?}");
 }

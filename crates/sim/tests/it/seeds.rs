@@ -1,4 +1,4 @@
-//! Whole simulations: a few seeds are good, exercise everything, and are the same each time.
+//! Whole simulations: a few seeds pass, cover every counter and are deterministic.
 
 use consort_sim::{Counters, Focus, Scenario};
 
@@ -6,28 +6,28 @@ use consort_sim::{Counters, Focus, Scenario};
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=24;
 
 #[test]
-fn seeds_are_good_and_leave_nothing_untried() {
+fn seeds_pass_and_cover_every_counter() {
     let mut counters = Counters::default();
     for seed in SEEDS {
-        let outcome = consort_sim::run(&Scenario::of_seed(seed), false);
+        let outcome = consort_sim::run(&Scenario::from_seed(seed), false);
         if let Some(violation) = outcome.violation {
             panic!("seed {seed}: {violation}\nagain: cargo xtask sim --seeds 1 --first-seed {seed} --story");
         }
         counters.merge(&outcome.counters);
     }
     println!("{counters}");
-    // So rare that it takes more seeds: a transfer of a snapshot has to be cut in the middle.
+    // Needs more seeds, because a snapshot transfer must be interrupted halfway.
     let rare = ["raft.snapshot_resumed"];
     let missing: Vec<_> = counters.missing().into_iter().filter(|name| !rare.contains(name)).collect();
     assert!(missing.is_empty(), "never happened: {missing:?}");
 }
 
 #[test]
-fn a_seed_gives_the_same_run_each_time_with_or_without_its_story() {
+fn seed_is_deterministic_with_or_without_its_story() {
     for seed in [3, 4] {
         let (first, second) = (
-            consort_sim::run(&Scenario::of_seed(seed), false),
-            consort_sim::run(&Scenario::of_seed(seed), true),
+            consort_sim::run(&Scenario::from_seed(seed), false),
+            consort_sim::run(&Scenario::from_seed(seed), true),
         );
         assert_eq!(first.trace, second.trace, "seed {seed}");
         assert_eq!(first.simulated_ns, second.simulated_ns);
@@ -35,19 +35,23 @@ fn a_seed_gives_the_same_run_each_time_with_or_without_its_story() {
         assert!(first.story.is_empty() && second.story.len() > 1000);
     }
     assert_ne!(
-        consort_sim::run(&Scenario::of_seed(3), false).trace,
-        consort_sim::run(&Scenario::of_seed(4), false).trace
+        consort_sim::run(&Scenario::from_seed(3), false).trace,
+        consort_sim::run(&Scenario::from_seed(4), false).trace
     );
 }
 
-/// Seeds that found a fault, which is mended. A change of the product makes other runs of them; these few are cheap enough to be looked at all the same.
+/// Regression seeds that found bugs, now fixed. Changes to the product alter their runs, but these few are
+/// cheap enough to keep.
 #[test]
-fn seeds_that_failed_once_are_good() {
-    // A session took what a replica told it for all that there is, since the one that had been asked for that had refused.
-    // Of two reads of a pipeline the second was answered by the leader while the first still waited here, for more than that.
-    // A write that went by three copies was missed by a read that went by four, of five; one of which two that went had left the only copy was missed.
-    // A replica that came about by a split after its partition had gone elsewhere was never given up.
-    // A node that no longer led was woken without end for what it had been copying to a new member.
+fn regression_seeds_pass() {
+    // The bugs that these seeds found:
+    // - A session took one replica's position as complete, because the replica queried for it had refused.
+    // - The leader answered the second of two pipelined reads while the first still waited locally for a
+    //   later position.
+    // - With five replicas, a read of four missed a write to three; a write whose only copy was left by two
+    //   departing replicas was missed.
+    // - A split child created after its partition had moved away was never dropped.
+    // - A former leader woke endlessly for a snapshot that it had been sending to a new member.
     let failed = [
         (Focus::Reads, 5023),
         (Focus::Reads, 20954),
@@ -62,14 +66,14 @@ fn seeds_that_failed_once_are_good() {
         (Focus::Hot, 635_874),
         (Focus::Exports, 77),
         (Focus::Exports, 2068),
-        // Two replicas that left at the same time asked only to exclude each other.
+        // Two replicas leaving at the same time only requested each other's exclusion.
         (Focus::Upgrades, 40),
-        // A starting node took a fast clock for the right one.
+        // A starting node mistook a fast clock for the correct one.
         (Focus::Clocks, 108),
         (Focus::Clocks, 209),
     ];
     for (focus, seed) in failed {
-        let outcome = consort_sim::run(&Scenario::of_seed_focused(seed, focus), false);
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
         assert!(outcome.violation.is_none(), "seed {seed}: {:?}", outcome.violation);
     }
 }
@@ -78,7 +82,7 @@ fn seeds_that_failed_once_are_good() {
 fn rolling_upgrades_roll_back_and_finalize_under_faults() {
     let mut counters = Counters::default();
     for seed in 1..=8 {
-        let outcome = consort_sim::run(&Scenario::of_seed_focused(seed, Focus::Upgrades), false);
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Upgrades), false);
         assert_eq!(outcome.violation, None, "seed {seed}");
         counters.merge(&outcome.counters);
     }

@@ -1,17 +1,19 @@
-//! The bytes of the log, version 1. All numbers are little endian; everything starts at a multiple of 8 bytes.
+//! On-disk format of the log, version 1. Integers are little-endian and all structures are 8-byte aligned.
 //!
 //! ```text
-//! segment  header in the first 512 bytes (nothing else shares its sector), then groups, one after the other
-//! header   magic 8, version 4, segment 4, first sequence 8, length 8 (of the file; 0: not said), zeros, crc 4 (at 60, in
-//!          every version)
-//! group    magic 4, crc 4, sequence 8, durable 8, life 4, records 4, length 8; then `length` bytes of records
-//! record   crc 4, length 4, partition 4, kind 1, entry kind 1, zeros 2, position 8, epoch 8; then payload, padded to 8
-//! mark     as a group without records, with its own magic; one at 128 says that there is a next segment
+//! segment  header, alone in the first 512-byte sector; then consecutive groups
+//! header   magic 8, version 4, segment 4, first sequence 8, file length 8 (0: unspecified), zeros,
+//!          crc 4 (at offset 60 in every version)
+//! group    magic 4, crc 4, sequence 8, durable 8, generation 4, records 4, length 8;
+//!          then `length` bytes of records
+//! record   crc 4, length 4, partition 4, kind 1, entry kind 1, zeros 2, position 8, epoch 8;
+//!          then the payload, padded to 8
+//! mark     like a group without records, with its own magic; one at offset 128 means a next segment exists
 //! ```
 //!
-//! The checksum of a group header, mark or record begins from a number that follows from the segment's id and the
-//! offset there, so that bytes from a recycled segment's former life, or from another place, never pass for what
-//! should be here. A record's checksum covers its header and payload, a group's covers its header alone.
+//! The checksum of a group header, mark or record is seeded with the segment id and offset, so stale bytes in
+//! a recycled segment and misplaced writes never validate. A record's checksum covers its header and payload.
+//! A group's covers only its header.
 
 use bytes::Bytes;
 
@@ -20,7 +22,7 @@ pub const VERSION: u32 = 1;
 
 pub(super) const SEGMENT_HEADER_BYTES: usize = 64;
 pub(super) const FIRST_GROUP: u64 = 512;
-/// Where the mark stands that says that there is a next segment.
+/// Offset of the mark which records that a next segment exists.
 pub(super) const CLOSING_MARK: u64 = 128;
 pub(super) const GROUP_HEADER_BYTES: usize = 40;
 pub(super) const RECORD_HEADER_BYTES: usize = 32;
@@ -34,34 +36,34 @@ pub(super) const MARK_MAGIC: u32 = u32::from_le_bytes(*b"MRK\x9c");
 /// An entry of a partition's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry<P = Bytes> {
-    /// Its place, consecutive within the partition, from 1.
+    /// Index in the partition's log, consecutive from 1.
     pub position: u64,
-    /// What distinguishes it from another that held this place (a term).
+    /// The term, which distinguishes entries that occupied the same position.
     pub epoch: u64,
-    /// The caller's own.
+    /// A tag that is opaque to the log.
     pub kind: u8,
-    /// Its content.
+    /// The entry's content.
     pub payload: P,
 }
 
-/// What is written to the log.
+/// A log record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs)] // the fields say it
+#[allow(missing_docs)] // the field names are self-explanatory
 pub enum Record<P = Bytes> {
-    /// An entry: it follows the partition's last, or takes the place of that at its position and of all after it.
+    /// Appends an entry, first truncating any entries at or after its position.
     Append { partition: u32, entry: Entry<P> },
-    /// Small state of the partition: the latest wins.
+    /// Replaces the partition's small state value.
     State { partition: u32, bytes: P },
-    /// The partition's entries are dropped; it goes on after `position`.
+    /// Drops all of the partition's entries. Its log continues after `position`.
     Reset { partition: u32, position: u64 },
-    /// Entries up to and including `position` are dropped.
+    /// Drops entries up to and including `position`.
     Trim { partition: u32, position: u64 },
-    /// Everything about the partition is dropped.
+    /// Drops all of the partition's records.
     Forget { partition: u32 },
 }
 
 impl<P> Record<P> {
-    /// The partition that it is about.
+    /// The partition that the record belongs to.
     pub fn partition(&self) -> u32 {
         match self {
             Record::Append { partition, .. }
@@ -80,7 +82,7 @@ impl<P> Record<P> {
             |kind, partition, position| RecordHeader { kind, entry_kind: 0, partition, position, epoch: 0 };
         match self {
             Record::Append { partition, entry } => {
-                (RecordHeader::of_entry(Kind::Append, *partition, entry), entry.payload.as_ref())
+                (RecordHeader::from_entry(Kind::Append, *partition, entry), entry.payload.as_ref())
             }
             Record::State { partition, bytes } => (header(Kind::State, *partition, 0), bytes.as_ref()),
             Record::Reset { partition, position } => (header(Kind::Reset, *partition, *position), &[]),
@@ -90,7 +92,7 @@ impl<P> Record<P> {
     }
 }
 
-/// Kinds of records as stored.
+/// On-disk record kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Kind {
@@ -99,7 +101,7 @@ pub(super) enum Kind {
     Reset = 3,
     Trim = 4,
     Forget = 5,
-    /// A live entry that was moved here from an old segment. It takes its place among the others and drops none.
+    /// A live entry moved here from an old segment. Unlike `Append`, it does not truncate later entries.
     Rewrite = 6,
 }
 
@@ -122,7 +124,7 @@ pub(super) struct RecordHeader {
 }
 
 impl RecordHeader {
-    pub fn of_entry<P>(kind: Kind, partition: u32, entry: &Entry<P>) -> RecordHeader {
+    pub fn from_entry<P>(kind: Kind, partition: u32, entry: &Entry<P>) -> RecordHeader {
         RecordHeader { kind, entry_kind: entry.kind, partition, position: entry.position, epoch: entry.epoch }
     }
 
@@ -131,19 +133,20 @@ impl RecordHeader {
     }
 }
 
-/// Where a record is, and how long, to an eighth: there is one of these in memory for each entry, so it is packed.
+/// A record's location and approximate size. Packed, because one is kept in memory per entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(Rust, packed)]
 pub(super) struct Location {
     pub segment: u32,
-    /// In units of [`ALIGNMENT`], so that segments may be large.
-    eighth: u32,
-    /// In the same units: below 16 the number itself, else four binary digits and, above them, how many follow, plus one.
+    /// Offset in units of [`ALIGNMENT`], to allow large segments.
+    offset_units: u32,
+    /// Size in the same units, as a tiny float: exact below 16, otherwise the four leading bits and an
+    /// exponent.
     length: u8,
 }
 
 impl Location {
-    /// The place of a record that takes so many bytes.
+    /// Creates the location of a record of `bytes` bytes.
     pub fn new(segment: u32, offset: u64, bytes: u64) -> Location {
         assert!(
             offset.is_multiple_of(ALIGNMENT) && offset / ALIGNMENT <= u64::from(u32::MAX),
@@ -153,14 +156,14 @@ impl Location {
         let length = match length {
             0..16 => length as u8,
             _ => {
-                let more = length.ilog2() - 3;
-                (more * 8 + (length >> more) as u32) as u8
+                let exponent = length.ilog2() - 3;
+                (exponent * 8 + (length >> exponent) as u32) as u8
             }
         };
-        Location { segment, eighth: (offset / ALIGNMENT) as u32, length }
+        Location { segment, offset_units: (offset / ALIGNMENT) as u32, length }
     }
 
-    /// What the record takes, or up to an eighth less.
+    /// The record's size, rounded down by at most an eighth.
     pub fn bytes(self) -> u64 {
         let length = u64::from(self.length);
         let length = if length < 16 { length } else { (8 + length % 8) << (length / 8 - 1) };
@@ -168,21 +171,21 @@ impl Location {
     }
 
     pub fn offset(self) -> u64 {
-        u64::from(self.eighth) * ALIGNMENT
+        u64::from(self.offset_units) * ALIGNMENT
     }
 }
 
-/// The head of a group or mark.
+/// Header of a group or mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GroupHeader {
-    /// Rises by one from group to group through all segments.
+    /// Increases by one per group, across all segments.
     pub sequence: u64,
     /// Groups up to and including this one were durable when this was written.
     pub durable: u64,
-    /// Rises by one with each opening of the log.
-    pub life: u32,
+    /// Incremented each time the log is opened.
+    pub generation: u32,
     pub records: u32,
-    /// Bytes of records.
+    /// Total size of the records in bytes.
     pub length: u64,
 }
 
@@ -194,21 +197,20 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("they are eight"))
 }
 
-/// The bytes that a record with this payload takes.
+/// Encoded size of a record with a payload of this length.
 pub(super) fn record_bytes(payload: usize) -> u64 {
     RECORD_HEADER_BYTES as u64 + (payload as u64).next_multiple_of(ALIGNMENT)
 }
 
-/// A checksum that holds only at this place. For one offset it differs between any two segments: the multiplier is
-/// odd and CRC-32 maps different beginnings to different ends.
+/// A checksum that is valid only at this location. At a given offset it differs between any two segments,
+/// because the multiplier is odd and CRC-32 is injective in its initial value.
 fn checksum(segment: u32, offset: u64, bytes: &[u8]) -> u32 {
-    let place = segment.wrapping_mul(0x9e37_79b1) ^ (offset / ALIGNMENT) as u32;
-    let mut hasher = crc32fast::Hasher::new_with_initial(place);
+    let seed = segment.wrapping_mul(0x9e37_79b1) ^ (offset / ALIGNMENT) as u32;
+    let mut hasher = crc32fast::Hasher::new_with_initial(seed);
     hasher.update(bytes);
     hasher.finalize()
 }
 
-/// The header of a segment.
 pub(super) fn encode_segment_header(
     segment: u32,
     first_sequence: u64,
@@ -225,13 +227,12 @@ pub(super) fn encode_segment_header(
     bytes
 }
 
-/// What is wrong with a segment's header.
 pub(super) enum HeaderError {
     Version(u32),
     Damaged(&'static str),
 }
 
-/// The first sequence of segment `segment` and the length that its file has at least, from its header.
+/// Decodes a segment header into the first sequence number and the minimum file length.
 pub(super) fn decode_segment_header(
     bytes: &[u8; SEGMENT_HEADER_BYTES],
     segment: u32,
@@ -252,7 +253,7 @@ pub(super) fn decode_segment_header(
     Ok((u64_at(bytes, 16), u64_at(bytes, 24)))
 }
 
-/// Writes a group's header (or a mark) into its first [`GROUP_HEADER_BYTES`].
+/// Encodes a group header or mark into the first [`GROUP_HEADER_BYTES`] of `bytes`.
 pub(super) fn encode_group_header(
     bytes: &mut [u8],
     magic: u32,
@@ -263,14 +264,14 @@ pub(super) fn encode_group_header(
     bytes[..4].copy_from_slice(&magic.to_le_bytes());
     bytes[8..16].copy_from_slice(&header.sequence.to_le_bytes());
     bytes[16..24].copy_from_slice(&header.durable.to_le_bytes());
-    bytes[24..28].copy_from_slice(&header.life.to_le_bytes());
+    bytes[24..28].copy_from_slice(&header.generation.to_le_bytes());
     bytes[28..32].copy_from_slice(&header.records.to_le_bytes());
     bytes[32..40].copy_from_slice(&header.length.to_le_bytes());
     let crc = checksum(segment, offset, &bytes[8..GROUP_HEADER_BYTES]);
     bytes[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Reads the header of a group (or of a mark, by its magic) that should be here.
+/// Decodes a group header or mark, depending on `magic`. Returns `None` unless it is valid at this location.
 pub(super) fn decode_group_header(
     bytes: &[u8],
     magic: u32,
@@ -286,13 +287,13 @@ pub(super) fn decode_group_header(
     Some(GroupHeader {
         sequence: u64_at(bytes, 8),
         durable: u64_at(bytes, 16),
-        life: u32_at(bytes, 24),
+        generation: u32_at(bytes, 24),
         records: u32_at(bytes, 28),
         length: u64_at(bytes, 32),
     })
 }
 
-/// Appends a record to `buffer`, as it has to be at `location`.
+/// Appends a record to `buffer`, checksummed for `location`.
 pub(super) fn encode_record(buffer: &mut Vec<u8>, header: &RecordHeader, payload: &[u8], location: Location) {
     let at = buffer.len();
     let length = u32::try_from(payload.len()).expect("payloads are below 4 GiB");
@@ -310,13 +311,13 @@ pub(super) fn encode_record(buffer: &mut Vec<u8>, header: &RecordHeader, payload
     buffer.resize(at + record_bytes(payload.len()) as usize, 0);
 }
 
-/// The length of the payload that a record's header says, unchecked.
+/// Returns the unvalidated payload length from a record header.
 pub(super) fn payload_bytes(bytes: &[u8]) -> usize {
     u32_at(bytes, 4) as usize
 }
 
-/// Reads the record that should be at the beginning of `bytes`; returns its header and the length of its payload,
-/// which follows the [`RECORD_HEADER_BYTES`].
+/// Decodes the record at the start of `bytes`. Returns its header and the length of the payload, which starts
+/// at [`RECORD_HEADER_BYTES`].
 pub(super) fn decode_record(
     bytes: &[u8],
     segment: u32,
@@ -344,11 +345,11 @@ pub(super) fn decode_record(
     Ok((header, length))
 }
 
-/// Calls `each` for every record of a group's body, with its place and the offset of its payload in `body`.
+/// Calls `each` for every record of a group, with its location and the range of its payload in `body`.
 ///
 /// # Errors
-/// The first record that is not as it was written: its offset in the segment and what is wrong. `each` has been
-/// called for those before it.
+/// Returns the segment offset of the first corrupt record and the reason. `each` has been called for earlier
+/// records.
 pub(super) fn decode_group(
     group: &GroupHeader,
     body: &[u8],
@@ -358,12 +359,12 @@ pub(super) fn decode_group(
 ) -> Result<(), (u64, &'static str)> {
     let mut at = 0;
     for _ in 0..group.records {
-        let place = offset + (GROUP_HEADER_BYTES + at) as u64;
+        let record_offset = offset + (GROUP_HEADER_BYTES + at) as u64;
         let (header, length) =
-            decode_record(&body[at..], segment, place).map_err(|reason| (place, reason))?;
+            decode_record(&body[at..], segment, record_offset).map_err(|reason| (record_offset, reason))?;
         each(
             header,
-            Location::new(segment, place, record_bytes(length)),
+            Location::new(segment, record_offset, record_bytes(length)),
             at + RECORD_HEADER_BYTES..at + RECORD_HEADER_BYTES + length,
         );
         at += record_bytes(length) as usize;
@@ -371,18 +372,18 @@ pub(super) fn decode_group(
     if at == body.len() { Ok(()) } else { Err((offset, "the group is longer than its records")) }
 }
 
-/// A group that is being put together, a part of it after the other: of a small one there is one.
+/// Encodes a group in parts. A small group has only one.
 #[derive(Debug, Default)]
-pub(super) struct Group {
-    /// The next part.
+pub(super) struct GroupEncoder {
+    /// The part being encoded.
     pub buffer: Vec<u8>,
     segment: u32,
-    /// Where that part goes.
+    /// Segment offset of that part.
     pub offset: u64,
 }
 
-impl Group {
-    /// Begins a group at this place.
+impl GroupEncoder {
+    /// Starts a group at the given location.
     pub fn begin(&mut self, header: &GroupHeader, segment: u32, offset: u64) {
         self.buffer.clear();
         self.buffer.resize(GROUP_HEADER_BYTES, 0);
@@ -390,7 +391,7 @@ impl Group {
         (self.segment, self.offset) = (segment, offset);
     }
 
-    /// Adds a record and says where it will be.
+    /// Adds a record and returns its location.
     pub fn push(&mut self, header: &RecordHeader, payload: &[u8]) -> Location {
         let offset = self.offset + self.buffer.len() as u64;
         let location = Location::new(self.segment, offset, record_bytes(payload.len()));
@@ -398,7 +399,7 @@ impl Group {
         location
     }
 
-    /// The part in the buffer is written: the next one begins.
+    /// Starts the next part, after the buffer has been written.
     pub fn next_part(&mut self) {
         self.offset += self.buffer.len() as u64;
         self.buffer.clear();

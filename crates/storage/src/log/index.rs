@@ -1,23 +1,23 @@
-//! Where each live record is, and how many live records each segment holds.
+//! In-memory index of live records: their locations, and their number per segment.
 //!
 //! A record is live if recovery needs it: an entry that has been neither dropped nor replaced, a partition's
-//! latest state, and the latest record that says where its log begins. The index is changed only after the records
+//! latest state, or the latest record that sets the start of its log. The index is updated only after records
 //! are written.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::format::{Kind, Location, RecordHeader};
 
-/// What is known of one partition. 9 bytes an entry.
+/// The index of one partition. It takes 9 bytes per entry.
 #[derive(Debug, Default)]
 pub(super) struct Partition {
     /// The position after which the log begins.
     pub start: u64,
-    /// The record that says so.
+    /// Location of the record that set `start`.
     pub start_at: Option<Location>,
-    /// The latest state.
+    /// Location of the latest state.
     pub state_at: Option<Location>,
-    /// The entries at `start + 1` and on.
+    /// Locations of the entries from `start + 1`.
     pub entries: VecDeque<Location>,
 }
 
@@ -28,19 +28,19 @@ impl Partition {
     }
 
     pub fn entry(&self, position: u64) -> Option<Location> {
-        let place = position.checked_sub(self.start + 1)?;
-        self.entries.get(usize::try_from(place).ok()?).copied()
+        let index = position.checked_sub(self.start + 1)?;
+        self.entries.get(usize::try_from(index).ok()?).copied()
     }
 }
 
-/// Live records per segment: how many, and how many bytes they take, about.
+/// Number and approximate total size of the live records in each segment.
 #[derive(Debug, Default)]
-struct Live {
+struct LiveCounts {
     first_segment: u32,
     segments: VecDeque<(u64, u64)>,
 }
 
-impl Live {
+impl LiveCounts {
     fn add(&mut self, at: Location) {
         let (count, bytes) = &mut self.segments[(at.segment - self.first_segment) as usize];
         (*count, *bytes) = (*count + 1, *bytes + at.bytes());
@@ -58,48 +58,46 @@ impl Live {
 #[derive(Debug, Default)]
 pub(super) struct Index {
     pub partitions: BTreeMap<u32, Partition>,
-    live: Live,
+    live: LiveCounts,
 }
 
 impl Index {
-    /// An empty index of a log whose oldest segment is this one.
+    /// Creates an empty index for a log whose oldest segment is `first_segment`.
     pub fn new(first_segment: u32) -> Index {
-        Index { partitions: BTreeMap::new(), live: Live { first_segment, segments: VecDeque::new() } }
+        Index { partitions: BTreeMap::new(), live: LiveCounts { first_segment, segments: VecDeque::new() } }
     }
 
-    /// A new newest segment.
     pub fn add_segment(&mut self) {
         self.live.segments.push_back((0, 0));
     }
 
-    /// The oldest segment is gone.
     pub fn remove_oldest_segment(&mut self) {
         assert_eq!(self.live.segments.pop_front(), Some((0, 0)), "a segment goes when nothing in it is live");
         self.live.first_segment += 1;
     }
 
-    /// Live records in a segment.
+    /// Number of live records in a segment.
     pub fn live(&self, segment: u32) -> u64 {
         self.live.segments[(segment - self.live.first_segment) as usize].0
     }
 
-    /// The bytes that they take, about.
+    /// Approximate size of the live records in a segment.
     pub fn live_bytes(&self, segment: u32) -> u64 {
         self.live.segments[(segment - self.live.first_segment) as usize].1
     }
 
-    /// Takes over a partition as recovery found it.
+    /// Adds a recovered partition.
     pub fn insert(&mut self, partition: u32, found: Partition) {
         found.entries.iter().chain(&found.start_at).chain(&found.state_at).for_each(|at| self.live.add(*at));
         self.partitions.insert(partition, found);
     }
 
-    /// Where the partition's log begins and ends.
+    /// Returns the partition's start position and last position.
     pub fn bounds(&self, partition: u32) -> (u64, u64) {
-        self.partitions.get(&partition).map_or((0, 0), |known| (known.start, known.last()))
+        self.partitions.get(&partition).map_or((0, 0), |indexed| (indexed.start, indexed.last()))
     }
 
-    /// Is the record at this place live?
+    /// Whether the record at `at` is live.
     pub fn is_live(&self, header: &RecordHeader, at: Location) -> bool {
         let Some(partition) = self.partitions.get(&header.partition) else { return false };
         match header.kind {
@@ -110,11 +108,11 @@ impl Index {
         }
     }
 
-    /// Takes in a record that was written.
+    /// Updates the index for a record that has been written.
     pub fn apply(&mut self, header: &RecordHeader, at: Location) {
         if header.kind == Kind::Forget {
-            if let Some(gone) = self.partitions.remove(&header.partition) {
-                let all = gone.entries.into_iter().chain(gone.start_at).chain(gone.state_at);
+            if let Some(removed) = self.partitions.remove(&header.partition) {
+                let all = removed.entries.into_iter().chain(removed.start_at).chain(removed.state_at);
                 all.for_each(|at| self.live.remove(Some(at)));
             }
             return;
@@ -130,8 +128,8 @@ impl Index {
                 partition.entries.push_back(at);
             }
             Kind::Rewrite => {
-                let place = (header.position - partition.start - 1) as usize;
-                self.live.remove(Some(std::mem::replace(&mut partition.entries[place], at)));
+                let index = (header.position - partition.start - 1) as usize;
+                self.live.remove(Some(std::mem::replace(&mut partition.entries[index], at)));
             }
             Kind::State => self.live.remove(partition.state_at.replace(at)),
             Kind::Reset => {
@@ -147,7 +145,7 @@ impl Index {
                         None => partition.start = header.position,
                     }
                 }
-                // A trim to before the start says nothing: the record that says where the log begins must stay.
+                // A trim below the start is a no-op, so the record that set the start stays live.
                 let superseded = if partition.start == header.position {
                     partition.start_at.replace(at)
                 } else {

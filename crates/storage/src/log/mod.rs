@@ -1,36 +1,36 @@
-//! The write-ahead log: one per shard, shared by its partitions.
+//! The write-ahead log. Each shard has one, shared by its partitions.
 //!
-//! **What it promises.** Each [`Log::append`] is one *group*, which recovery finds whole or not at all, and in the
-//! order of writing: if a group is recovered, so are all before it. After [`Log::sync`] has returned, every group
-//! appended before is recovered. Nothing that was synced is dropped in silence: if it cannot be read,
-//! [`Log::open`] or [`Log::read`] says which file is damaged and where.
+//! **Guarantees.** Each [`Log::append`] writes one *group*. Recovery finds a group completely or not at all,
+//! and if it finds one it finds all earlier ones. Every group appended before [`Log::sync`] returned is
+//! recovered. Synced data is never dropped silently: if it is unreadable, [`Log::open`] or [`Log::read`]
+//! reports the file and offset.
 //!
-//! **How a torn tail is told from damage.** Groups that were not synced may be on disk in part and in any order.
-//! So where the newest segment stops making sense the question is: had the group that should be here been synced?
-//! Every group header carries the sequence number up to which all was durable when it was written, and after each
-//! sync a *mark* with that number is written (not synced itself) a sector beyond the tail. Recovery looks through
-//! the whole rest of the segment for headers and marks. If one says that the missing group was durable, it is
-//! damage; otherwise it is what a crash leaves, and is cut. Once a new segment is there durably a mark in the head of
-//! the one before says so (not synced itself either): then the new one cannot go missing unnoticed. In older segments all groups were durable before the
-//! next segment began, so there anything invalid is damage. What remains undetectable is damage to the last synced
-//! group together with everything after it, at the same time.
+//! **Torn tail or corruption.** Unsynced groups may reach the disk partially and in any order, so at the
+//! first invalid group of the newest segment, recovery must decide whether that group had been synced. Each
+//! group header carries the highest sequence number that was durable when it was written. After each sync, an
+//! unsynced *mark* with that number is written in the next sector past the tail. Recovery scans the rest of
+//! the segment for headers and marks. If one shows that the missing group was durable, the log is corrupt.
+//! Otherwise the tail was torn by a crash and is truncated.
 //!
-//! **Why bytes beyond the tail cannot come back to life.** A recycled segment's have another segment id in their
-//! checksums. Groups that survived a crash, behind one that did not, belong to an earlier *life*: each opening
-//! writes a group of its own with the next life's number before anything else, and lives never decrease along the
-//! log.
+//! Once a new segment is durable, an unsynced mark in the previous segment's header records this, so the new
+//! segment cannot go missing unnoticed. All groups of an older segment were durable before the next one
+//! began, so anything invalid there is corruption. The only undetectable case is simultaneous damage to the
+//! last synced group and everything after it.
 //!
-//! **Why what was recovered is durable.** A killed process leaves its writes in the page cache, and after a failed
-//! sync the cache may hold what the disk does not, marked as clean. So opening writes whatever is not proved
-//! durable again, and syncs.
+//! **Stale bytes past the tail are never accepted.** In a recycled segment, their checksums cover a different
+//! segment id. Groups that survived a crash behind one that did not belong to an earlier *generation*: every
+//! open first writes a group with the next generation number, and generations never decrease along the log.
 //!
-//! **Why segments go oldest first.** Replaying the log from any segment on gives the right state only if no record
-//! is missing in between. So only the oldest segment is ever freed, once nothing in it is live and what took its
-//! place is durable; if few live records (of partitions that seldom write) hold it back, they are written again at
-//! the head (`rewrite`).
+//! **Recovered data is durable.** A killed process leaves its writes in the page cache, and after a failed
+//! sync the cache may hold clean pages that differ from the disk. Opening therefore rewrites and syncs
+//! everything not proven durable.
 //!
-//! Where to read next: `format` (the bytes), `segments` (the files), `index` (what is live), `recovery`,
-//! `rewrite`, `read`.
+//! **Segments are freed oldest first.** Replay gives the right state only if no records are missing in the
+//! middle. Only the oldest segment is freed, once it has no live records and their replacements are durable.
+//! If a few live records from rarely written partitions pin it, they are rewritten at the head (`rewrite`).
+//!
+//! See also `format` (encoding), `segments` (files), `index` (live records), `recovery`, `rewrite` and
+//! `read`.
 
 mod format;
 mod index;
@@ -46,7 +46,7 @@ use std::io;
 use bytes::Bytes;
 use consort_core::Payloads;
 pub use format::{Entry, Record, VERSION};
-use format::{GROUP_HEADER_BYTES, Group, GroupHeader, Kind, Location, RecordHeader};
+use format::{GROUP_HEADER_BYTES, GroupEncoder, GroupHeader, Kind, Location, RecordHeader};
 use index::Index;
 pub(crate) use segments::is_log_file;
 pub use segments::is_segment;
@@ -55,27 +55,29 @@ use segments::{Segment, Segments};
 use crate::disk::{Disk, File, read_exact_at};
 use crate::error::{AppendError, Failure};
 
-/// A group is written in parts of about so many bytes: memory for more would have to be had, cleared and given back for each.
+/// Groups are written in parts of about this size, to avoid allocating, zeroing and freeing a larger buffer
+/// each time.
 const PART_BYTES: usize = 1 << 20;
-/// A buffer that a large record has made larger than this is given back.
+/// A buffer that a large record has grown beyond this size is freed.
 const BUFFER_BYTES: usize = 4 << 20;
-/// Marks begin at multiples of this, so that no sector holds both a group and the mark that says it was durable.
+/// Marks are aligned to this, so that no sector holds both a group and the mark that proves it durable.
 const SECTOR_BYTES: u64 = 512;
-/// Where a sync makes no more than so much durable, segments are filled with zeros ahead of it: that spares each sync a change of
-/// the file system's books. Where it is more, to write everything twice costs more than that.
-const PREPARE_UP_TO_BYTES: u64 = 24 << 10;
+/// Segments are pre-zeroed while the average sync covers at most this many bytes, which saves a file system
+/// metadata update per sync. For larger syncs, writing everything twice costs more than it saves.
+const PREZERO_MAX_SYNC_BYTES: u64 = 24 << 10;
 
-/// The numbers of a log.
+/// Tuning parameters of the log.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The length of a segment. One more than needed is kept as a reserve, so a log takes at least twice this on
-    /// disk. A batch that is larger gets a segment of its own.
+    /// Length of a segment. One spare is kept in reserve, so the log takes at least twice this on disk. A
+    /// larger batch gets a segment of its own.
     pub segment_bytes: u64,
-    /// Records are moved out of the oldest segment once the log has this many segments and less than half of it is
-    /// live. So a log takes about twice its live bytes, and a byte is rewritten about once at the most.
+    /// Live records are moved out of the oldest segment once the log has this many segments and is less than
+    /// half live. The log therefore takes about twice its live size, and each byte is rewritten at most about
+    /// once.
     pub rewrite_segments: usize,
-    /// How much [`Log::maintain`] reads from old segments, and zeroes of new ones, in one call, if not more was
-    /// appended since the last.
+    /// Bytes that one [`Log::maintain`] call reads from old segments and zeroes in new ones, unless more were
+    /// appended since the last call.
     pub maintain_bytes: u64,
 }
 
@@ -85,46 +87,47 @@ impl Default for Options {
     }
 }
 
-/// What a [`Unwritten`] begins at a multiple of, and consists of.
+/// Alignment of the offset and length of a [`PreparedWrite`].
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 
-/// A piece of a segment for the caller to write and to make durable.
+/// A range of a segment that the caller must write and make durable.
 #[derive(Debug)]
-pub struct Unwritten<F> {
-    /// The segment's number, and its file.
+pub struct PreparedWrite<F> {
+    /// The segment's id.
     pub segment: u32,
-    /// The same.
+    /// The segment's file.
     pub file: F,
-    /// Where it goes.
+    /// Block-aligned offset in the file.
     pub offset: u64,
-    /// Whole blocks. What was in the first of them before is there again.
+    /// Whole blocks. The first one starts with the bytes that it already contained.
     pub bytes: Vec<u8>,
 }
 
-/// The block of the newest segment that was not written to its end, as [`Log::append_unwritten`] left it.
+/// The partially filled last block of the newest segment, as [`Log::prepare_write`] left it.
 #[derive(Debug, Default)]
 struct LastBlock {
     segment: u32,
-    /// The segment's tail then.
+    /// The segment's tail at that time.
     tail: u64,
     bytes: Vec<u8>,
 }
 
-/// A partition as found at start.
+/// A partition's recovered log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionLog<P = Bytes> {
-    /// The partition.
+    /// The partition's id.
     pub partition: u32,
     /// The latest [`Record::State`].
     pub state: Option<Bytes>,
     /// The position after which the log begins.
     pub start: u64,
-    /// The entries, from `start + 1` on. With [`Payloads`] each stands for several, and has the position of the first.
+    /// The entries from `start + 1`. With [`Payloads`], each element is a run of entries and has the position
+    /// of the first.
     pub entries: Vec<Entry<P>>,
 }
 
 impl PartitionLog<Payloads> {
-    /// The same with each entry by itself.
+    /// Expands runs into individual entries.
     pub fn unpacked(&self) -> PartitionLog {
         let entries = self.entries.iter().flat_map(|&Entry { position, epoch, kind, ref payload }| {
             payload.shared().zip(position..).map(move |(payload, position)| Entry {
@@ -153,50 +156,50 @@ pub struct Log<D: Disk> {
     sequence: u64,
     /// All groups up to and including this one are durable.
     durable: u64,
-    /// The last mark says that all up to this one are.
+    /// The durable sequence number recorded by the last mark.
     marked: u64,
-    life: u32,
-    /// A write or sync failed: nothing is known any more.
+    generation: u32,
+    /// Set after a failed write or sync, when the state of the disk is unknown.
     poisoned: bool,
-    group: Group,
-    /// What is in that group, and where.
+    group: GroupEncoder,
+    /// Headers and locations of the records in `group`.
     records: Vec<(RecordHeader, Location)>,
-    /// What is appended goes here, not to the file.
-    unwritten: Option<Vec<u8>>,
+    /// When set, appended bytes go here instead of to the file.
+    prepared: Option<Vec<u8>>,
     last_block: LastBlock,
-    /// It will be that once the caller has written it.
+    /// Becomes `last_block` once the caller has completed the write.
     next_block: LastBlock,
-    /// The newest segment when it was last asked to be cached, and up to where.
+    /// Segment id and offset up to which the page cache has been warmed.
     cached: (u32, u64),
     rewrite: rewrite::Cursor,
     /// Bytes appended since the last [`Log::maintain`].
     unmaintained_bytes: u64,
     /// Bytes appended since the last sync.
     unsynced_bytes: u64,
-    /// What a sync makes durable, on average over the last few.
-    bytes_a_sync: u64,
-    /// Partitions whose last record is a [`Record::Forget`], as found at start.
+    /// Moving average of the bytes made durable per sync.
+    bytes_per_sync: u64,
+    /// Partitions whose last record at recovery was a [`Record::Forget`].
     pub(crate) forgotten: Vec<u32>,
-    /// There was no log in the folder.
+    /// Whether the folder contained no log.
     pub(crate) is_new: bool,
 }
 
 impl<D: Disk> Log<D> {
-    /// Writes records as one group: recovery finds all of them or none. They are durable after the next
-    /// [`Log::sync`].
+    /// Appends records as one atomic group. They are durable after the next [`Log::sync`].
     ///
     /// # Errors
-    /// [`AppendError::Full`]: nothing has changed. Anything else: the process has to stop.
+    /// [`AppendError::Full`] if the disk is full, in which case nothing has changed. Any other error is
+    /// fatal.
     ///
     /// # Panics
-    /// An entry does not follow its partition's last and does not replace one either.
+    /// If an entry neither follows its partition's last entry nor replaces an existing one.
     pub fn append(&mut self, records: &[Record]) -> Result<(), AppendError> {
         self.append_slices(records)
     }
 
-    /// The same, of content that need not be the caller's own.
+    /// Like [`Log::append`], but accepts borrowed payloads.
     pub(crate) fn append_slices<P: AsRef<[u8]>>(&mut self, records: &[Record<P>]) -> Result<(), AppendError> {
-        self.check_alive()?;
+        self.check_not_poisoned()?;
         if records.is_empty() {
             return Ok(());
         }
@@ -205,16 +208,17 @@ impl<D: Disk> Log<D> {
         self.write_group(size, records.iter().map(Record::parts))
     }
 
-    /// Makes one group of records for the caller to write. They are appended once it says that this is durable ([`Log::note_written`]), and the log takes no other call
-    /// until then; if there was no room for it, nothing was appended. None: this is for [`Log::append`], since something else is not durable yet, or another segment has to
-    /// be begun.
-    pub(crate) fn append_unwritten<P: AsRef<[u8]>>(
+    /// Encodes records as one group for the caller to write. They count as appended once the caller confirms
+    /// durability with [`Log::complete_write`], and no other method may be called in between. If the write
+    /// finds the disk full, nothing was appended. Returns `None` if [`Log::append`] must be used instead,
+    /// because earlier groups are not yet durable or a new segment is needed.
+    pub(crate) fn prepare_write<P: AsRef<[u8]>>(
         &mut self,
         records: &[Record<P>],
-    ) -> Result<Option<Unwritten<D::File>>, AppendError> {
-        self.check_alive()?;
+    ) -> Result<Option<PreparedWrite<D::File>>, AppendError> {
+        self.check_not_poisoned()?;
         let size = records.iter().map(|record| format::record_bytes(record.parts().1.len())).sum();
-        let has_room = !self.is_full() && self.segments.room() >= GROUP_HEADER_BYTES as u64 + size;
+        let has_room = !self.is_full() && self.segments.remaining_bytes() >= GROUP_HEADER_BYTES as u64 + size;
         if records.is_empty() || !has_room || !self.is_durable() {
             return Ok(None);
         }
@@ -226,48 +230,50 @@ impl<D: Disk> Log<D> {
         if (last.segment, last.tail) != (segment, *tail) {
             before.resize((tail - offset) as usize, 0);
             let read = read_exact_at(&file, offset, &mut before);
-            read.map_err(|error| Failure::of("read", &segments::name(segment))(error))?;
+            read.map_err(|error| Failure::during("read", &segments::name(segment))(error))?;
         }
         before.reserve_exact(GROUP_HEADER_BYTES + (size + BLOCK_BYTES) as usize);
-        self.unwritten = Some(before);
+        self.prepared = Some(before);
         self.write_group(size, records.iter().map(Record::parts))?;
-        let mut bytes = self.unwritten.take().expect("it was put there");
+        let mut bytes = self.prepared.take().expect("it was put there");
         let whole = bytes.len() / BLOCK_BYTES as usize * BLOCK_BYTES as usize;
         self.next_block = LastBlock { segment, tail: self.group.offset, bytes: bytes[whole..].to_vec() };
         bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES as usize), 0);
-        Ok(Some(Unwritten { segment, file, offset, bytes }))
+        Ok(Some(PreparedWrite { segment, file, offset, bytes }))
     }
 
-    /// Has the system cache what it has not, since the caller wrote it past the cache: members that come back are sent it, and the next start reads all.
-    pub(crate) fn cache(&mut self) {
+    /// Loads directly written data into the page cache. It is read when replicas catch up and at the next
+    /// start.
+    pub(crate) fn warm_cache(&mut self) {
         let newest = self.segments.newest();
         let (segment, cached) = self.cached;
         let (from, to) =
             (if segment == newest.id { cached } else { 0 }, newest.tail / BLOCK_BYTES * BLOCK_BYTES);
-        newest.file.cache(from, to - from);
+        newest.file.prefetch(from, to - from);
         self.cached = (newest.id, to);
     }
 
-    /// What [`Log::append_unwritten`] gave out is written and durable.
-    pub(crate) fn note_written(&mut self) {
-        self.note_group();
+    /// Confirms that the output of [`Log::prepare_write`] is durable.
+    pub(crate) fn complete_write(&mut self) {
+        self.commit_group();
         self.last_block = std::mem::take(&mut self.next_block);
         self.durable = self.sequence - 1;
-        self.note_sync();
+        self.update_sync_average();
     }
 
-    fn note_sync(&mut self) {
-        self.bytes_a_sync = (self.bytes_a_sync * 7 + std::mem::take(&mut self.unsynced_bytes)) / 8;
+    fn update_sync_average(&mut self) {
+        self.bytes_per_sync = (self.bytes_per_sync * 7 + std::mem::take(&mut self.unsynced_bytes)) / 8;
     }
 
-    /// Writes a group whose records take `size` bytes, then takes them in, unless it is for the caller to write.
+    /// Writes and indexes a group whose records take `size` bytes. If the caller is to write it, only encodes
+    /// it.
     fn write_group<'a>(
         &mut self,
         size: u64,
         records: impl ExactSizeIterator<Item = (RecordHeader, &'a [u8])>,
     ) -> Result<(), AppendError> {
         let size = GROUP_HEADER_BYTES as u64 + size;
-        if self.segments.room() < size {
+        if self.segments.remaining_bytes() < size {
             self.roll(size)?;
         }
         let count = records.len() as u32;
@@ -282,16 +288,16 @@ impl<D: Disk> Log<D> {
         }
         self.write_part()?;
         assert_eq!(self.group.offset, self.segments.newest().tail + size);
-        if self.unwritten.is_none() {
-            self.note_group();
+        if self.prepared.is_none() {
+            self.commit_group();
         }
         Ok(())
     }
 
-    /// The group is written: what is in it holds.
-    fn note_group(&mut self) {
+    /// Advances the tail and updates the index after a group has been written.
+    fn commit_group(&mut self) {
         let size = self.group.offset - self.segments.newest().tail;
-        self.segments.note_group(&self.group);
+        self.segments.commit_group(&self.group);
         self.sequence += 1;
         self.unmaintained_bytes += size;
         self.unsynced_bytes += size;
@@ -299,21 +305,22 @@ impl<D: Disk> Log<D> {
             self.index.apply(header, *location);
         }
         if self.group.buffer.capacity() > BUFFER_BYTES {
-            self.group = Group::default();
+            self.group = GroupEncoder::default();
         }
     }
 
     fn begin_group(&mut self, records: u32, length: u64) {
-        let (sequence, durable, life) = (self.sequence, self.durable, self.life);
-        let header = GroupHeader { sequence, durable, life, records, length };
+        let (sequence, durable, generation) = (self.sequence, self.durable, self.generation);
+        let header = GroupHeader { sequence, durable, generation, records, length };
         let newest = self.segments.newest();
         self.group.begin(&header, newest.id, newest.tail);
     }
 
-    /// If the disk is full after all, what was written of the group is never valid: its successor starts at the same place.
+    /// Writes the buffered part of the group. If the disk fills up, the partial group never becomes valid,
+    /// because the next group starts at the same offset.
     fn write_part(&mut self) -> Result<(), AppendError> {
-        if let Some(unwritten) = &mut self.unwritten {
-            unwritten.extend_from_slice(&self.group.buffer);
+        if let Some(prepared) = &mut self.prepared {
+            prepared.extend_from_slice(&self.group.buffer);
             self.group.next_part();
             return Ok(());
         }
@@ -323,21 +330,21 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// The file that is written now, for it to be synced by whoever does not want to keep others from writing meanwhile. What that
-    /// makes durable is so for the log only after the next [`Log::sync`], which has less to do then.
+    /// The active segment file, so that it can be synced without blocking appends. The log counts the data as
+    /// durable only after the next [`Log::sync`], which then has less to do.
     pub fn newest_file(&self) -> D::File {
         self.segments.newest().file.clone()
     }
 
-    /// Bytes for which there is room before another segment has to be begun, which takes its time.
-    pub fn room(&self) -> u64 {
-        self.segments.room()
+    /// Bytes that can be appended before rolling to a new segment, which is slow.
+    pub fn remaining_bytes(&self) -> u64 {
+        self.segments.remaining_bytes()
     }
 
-    /// Makes everything appended so far durable, and frees segments that are not needed any more.
+    /// Makes everything appended so far durable and frees unneeded segments.
     ///
     /// # Errors
-    /// The process has to stop: what is durable is not known any more. The log takes no further calls.
+    /// All errors are fatal: the durable state is unknown and the log rejects further calls.
     pub fn sync(&mut self) -> Result<(), Failure> {
         self.flush()?;
         self.release()
@@ -345,11 +352,11 @@ impl<D: Disk> Log<D> {
 
     /// The first half of [`Log::sync`]: makes everything durable.
     pub(crate) fn flush(&mut self) -> Result<(), Failure> {
-        self.check_alive()?;
+        self.check_not_poisoned()?;
         if !self.is_durable() {
             self.segments.sync_newest().map_err(|failure| self.poison(failure))?;
             self.durable = self.sequence - 1;
-            self.note_sync();
+            self.update_sync_average();
         }
         if self.marked < self.durable {
             self.write_mark()?;
@@ -357,14 +364,14 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Is everything durable that was appended?
+    /// Whether everything appended is durable.
     pub(crate) fn is_durable(&self) -> bool {
         self.durable + 1 == self.sequence
     }
 
     /// The second half of [`Log::sync`]: frees old segments.
     pub(crate) fn release(&mut self) -> Result<(), Failure> {
-        self.check_alive()?;
+        self.check_not_poisoned()?;
         assert!(self.is_durable(), "what takes the place of old records is durable");
         while self.segments.list().len() > 1 && self.index.live(self.segments.list()[0].id) == 0 {
             self.segments.release_oldest().map_err(|failure| self.poison(failure))?;
@@ -373,29 +380,29 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Is the disk full: is there no spare segment and no room to make one, or was a batch refused for which there
-    /// was no room? Callers should then write only what is small and needed; for that the newest segment serves as
-    /// the reserve.
+    /// Whether the disk is full: no spare segment exists or can be created, or a batch was refused for lack
+    /// of space. Callers should then make only small, essential writes, for which the rest of the newest
+    /// segment is the reserve.
     pub fn is_full(&self) -> bool {
         self.segments.is_full()
     }
 
-    /// Looks again whether there is room. Returns whether there is.
+    /// Checks again for free space, and returns true if there is some.
     ///
     /// # Errors
-    /// The process has to stop.
+    /// All errors are fatal.
     pub fn try_reclaim(&mut self) -> Result<bool, Failure> {
-        self.check_alive()?;
+        self.check_not_poisoned()?;
         self.segments.ensure_spare().map_err(|failure| self.poison(failure))?;
         Ok(!self.is_full())
     }
 
-    /// The disk has no room for something beside the log: it gets what the log keeps for later.
-    pub(crate) fn give_spares_back(&mut self, the_last_too: bool) -> Result<(), Failure> {
-        self.segments.give_spares_back(the_last_too).map(|_| ()).map_err(|failure| self.poison(failure))
+    /// Deletes spare segments to make space for other files.
+    pub(crate) fn release_spares(&mut self, including_last: bool) -> Result<(), Failure> {
+        self.segments.release_spares(including_last).map(|_| ()).map_err(|failure| self.poison(failure))
     }
 
-    /// Bytes of all segments in use.
+    /// Total size of the segments in use.
     pub fn bytes(&self) -> u64 {
         self.segments.list().iter().map(|segment| segment.length).sum()
     }
@@ -413,8 +420,8 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Says beyond the tail what is durable, for [recovery](self). Not durable itself: a killed process leaves it
-    /// behind, and mostly also a machine that loses power some time after its last write.
+    /// Writes a mark past the tail with the durable sequence number, for [recovery](self). The mark is not
+    /// synced, but it survives a killed process, and usually a power loss some time after the last write.
     fn write_mark(&mut self) -> Result<(), Failure> {
         self.marked = self.durable;
         let newest = self.segments.newest();
@@ -425,12 +432,12 @@ impl<D: Disk> Log<D> {
         self.write_mark_at(self.segments.list().len() - 1, offset)
     }
 
-    fn write_mark_at(&mut self, place: usize, offset: u64) -> Result<(), Failure> {
-        let segment = &self.segments.list()[place];
+    fn write_mark_at(&mut self, segment_index: usize, offset: u64) -> Result<(), Failure> {
+        let segment = &self.segments.list()[segment_index];
         let header = GroupHeader {
             sequence: self.sequence,
             durable: self.durable,
-            life: self.life,
+            generation: self.generation,
             records: 0,
             length: 0,
         };
@@ -438,17 +445,17 @@ impl<D: Disk> Log<D> {
         format::encode_group_header(&mut bytes, format::MARK_MAGIC, &header, segment.id, offset);
         match segment.file.write_at(offset, &bytes) {
             Err(error) if error.kind() != io::ErrorKind::StorageFull => {
-                let failure = Failure::of("write", &segment.name())(error);
+                let failure = Failure::during("write", &segment.name())(error);
                 Err(self.poison(failure))
             }
             _ => Ok(()),
         }
     }
 
-    fn check_alive(&self) -> Result<(), Failure> {
+    fn check_not_poisoned(&self) -> Result<(), Failure> {
         if self.poisoned {
             let error = io::Error::other("an earlier write or sync failed");
-            return Err(Failure { doing: "use", file: "the log".to_owned(), error });
+            return Err(Failure { operation: "use", file: "the log".to_owned(), error });
         }
         Ok(())
     }
@@ -463,7 +470,7 @@ impl<D: Disk> Log<D> {
         error
     }
 
-    /// Positions must be right before anything is written: what is on disk cannot be taken back.
+    /// Validates positions up front, because a write cannot be taken back.
     fn assert_consecutive<P>(&self, records: &[Record<P>]) {
         let mut changed: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
         for record in records {
@@ -488,7 +495,7 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// Kinds of record that carry an entry.
+/// Whether records of this kind carry an entry.
 fn is_entry(kind: Kind) -> bool {
     matches!(kind, Kind::Append | Kind::Rewrite)
 }

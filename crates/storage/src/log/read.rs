@@ -1,4 +1,4 @@
-//! Reading entries back.
+//! Reads entries from the log.
 
 use bytes::Bytes;
 
@@ -7,10 +7,10 @@ use super::{Entry, Log, is_entry, segments};
 use crate::disk::{Disk, read_exact_at};
 use crate::error::{Damage, Failure, ReadError};
 
-/// Read at once, since what follows a record is often wanted next.
+/// Read-ahead size, since the following records are often needed next.
 const WINDOW_BYTES: u64 = 32 << 10;
 
-/// The part of a segment that was read last.
+/// The most recently read range of a segment.
 struct Window {
     segment: u32,
     offset: u64,
@@ -18,11 +18,11 @@ struct Window {
 }
 
 impl<D: Disk> Log<D> {
-    /// Entries from position `from` on, up to and including `to`, until their payloads reach `max_bytes`; at least
-    /// one. None if `from` is not in the log.
+    /// Reads the entries in `from..=to`, stopping once their payloads reach `max_bytes`. Returns at least one
+    /// entry, or none if `from` is not in the log.
     ///
     /// # Errors
-    /// A record cannot be read, or is not as it was written.
+    /// A record is unreadable or corrupt.
     pub fn read(
         &self,
         partition: u32,
@@ -30,13 +30,13 @@ impl<D: Disk> Log<D> {
         to: u64,
         max_bytes: usize,
     ) -> Result<Vec<Entry>, ReadError> {
-        self.check_alive()?;
+        self.check_not_poisoned()?;
         let mut entries = Vec::new();
-        let Some(known) = self.index.partitions.get(&partition) else { return Ok(entries) };
+        let Some(indexed) = self.index.partitions.get(&partition) else { return Ok(entries) };
         let mut window = Window { segment: 0, offset: 0, bytes: Bytes::new() };
         let mut bytes = 0;
-        for position in from..=to.min(known.last()) {
-            let Some(location) = known.entry(position) else { break };
+        for position in from..=to.min(indexed.last()) {
+            let Some(location) = indexed.entry(position) else { break };
             let entry = self.read_entry(&mut window, partition, position, location)?;
             bytes += entry.payload.len();
             entries.push(entry);
@@ -69,7 +69,7 @@ impl<D: Disk> Log<D> {
         Ok(header.entry(record.slice(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + length)))
     }
 
-    /// `length` bytes from this place on.
+    /// Returns `length` bytes starting at `at`, refilling `window` if necessary.
     fn window(&self, window: &mut Window, at: Location, length: u64) -> Result<Bytes, ReadError> {
         let offset = at.offset();
         let inside = window.segment == at.segment
@@ -79,7 +79,8 @@ impl<D: Disk> Log<D> {
             let segment = self.segments.get(at.segment);
             let size = length.max(WINDOW_BYTES).min(segment.tail - offset);
             let mut bytes = vec![0; size as usize];
-            read_exact_at(&segment.file, offset, &mut bytes).map_err(Failure::of("read", &segment.name()))?;
+            read_exact_at(&segment.file, offset, &mut bytes)
+                .map_err(Failure::during("read", &segment.name()))?;
             *window = Window { segment: at.segment, offset, bytes: bytes.into() };
         }
         let start = (offset - window.offset) as usize;

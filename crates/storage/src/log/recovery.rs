@@ -1,5 +1,5 @@
-//! Opening a log: finding its end, replaying it, making what was found durable. [The log's page](super) has the
-//! reasons.
+//! Opens a log: finds its end, replays it and makes the result durable. The [module documentation](super)
+//! gives the rationale.
 
 use std::collections::VecDeque;
 
@@ -14,14 +14,15 @@ use super::index::Index;
 use super::replay::Replay;
 use super::rewrite::Cursor;
 use super::segments::{self, Segment, Segments};
-use super::{Group, Log, Options, PartitionLog};
+use super::{GroupEncoder, Log, Options, PartitionLog};
 use crate::disk::{Disk, File, read_exact_at};
 use crate::error::{Damage, Failure, OpenError};
 
-/// Read at once. Long entries keep what was read with them alive, so it should not be much more than they are.
+/// Read size. A long entry keeps its whole chunk alive, so chunks should not be much larger than such
+/// entries.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// Reads a file from front to back in large pieces.
+/// Reads a file sequentially in large chunks.
 struct Reader<'a, F> {
     file: &'a F,
     name: String,
@@ -41,7 +42,7 @@ impl<'a, F: File> Reader<'a, F> {
         }
     }
 
-    /// `length` bytes at `offset`; `None` if the file ends before.
+    /// Returns `length` bytes at `offset`, or `None` if the file is too short.
     fn get(&mut self, offset: u64, length: u64) -> Result<Option<Bytes>, Failure> {
         if length > self.length.saturating_sub(offset) {
             return Ok(None);
@@ -49,7 +50,7 @@ impl<'a, F: File> Reader<'a, F> {
         if offset < self.chunk_offset || offset + length > self.chunk_offset + self.chunk.len() as u64 {
             let size = length.max(CHUNK_BYTES).min(self.length - offset);
             let mut chunk = vec![0; size as usize];
-            read_exact_at(self.file, offset, &mut chunk).map_err(Failure::of("read", &self.name))?;
+            read_exact_at(self.file, offset, &mut chunk).map_err(Failure::during("read", &self.name))?;
             (self.chunk, self.chunk_offset) = (chunk.into(), offset);
         }
         let start = (offset - self.chunk_offset) as usize;
@@ -57,40 +58,41 @@ impl<'a, F: File> Reader<'a, F> {
     }
 }
 
-/// The state of the walk through all groups.
+/// State of the pass over all groups.
 struct Walk {
     replay: Replay,
-    /// What the next group's number has to be.
+    /// Expected sequence number of the next group.
     sequence: u64,
-    life: u32,
-    /// The highest number that any header says was durable.
+    generation: u32,
+    /// Highest sequence number that any header records as durable.
     durable: u64,
-    /// Where the newest segment's first group begins that is not proved to be durable.
+    /// Sequence number and offset of each group in the current segment, used to find the first one not proven
+    /// durable.
     groups: Vec<(u64, u64)>,
 }
 
-/// Why the walk through a segment ended.
+/// Where and why replay of a segment stopped.
 struct Stop {
     offset: u64,
     reason: &'static str,
 }
 
 impl Walk {
-    /// Replays the groups of a segment until one is not valid or `until` is reached.
-    fn segment<F: File>(
+    /// Replays a segment's groups up to the first invalid one or sequence number `until`.
+    fn replay_segment<F: File>(
         &mut self,
-        segment: &mut Segment<F>,
+        replay_segment: &mut Segment<F>,
         until: Option<u64>,
     ) -> Result<Option<Stop>, Failure> {
         self.groups.clear();
         let mut offset = FIRST_GROUP;
         let mut stop = None;
-        let mut reader = Reader::new(segment);
+        let mut reader = Reader::new(replay_segment);
         while until.is_none_or(|until| self.sequence < until) {
-            match self.group(&mut reader, segment.id, offset)? {
-                Ok(group) => {
-                    self.groups.push((group.sequence, offset));
-                    offset += GROUP_HEADER_BYTES as u64 + group.length;
+            match self.replay_group(&mut reader, replay_segment.id, offset)? {
+                Ok(replay_group) => {
+                    self.groups.push((replay_group.sequence, offset));
+                    offset += GROUP_HEADER_BYTES as u64 + replay_group.length;
                 }
                 Err(at) => {
                     stop = Some(at);
@@ -98,34 +100,41 @@ impl Walk {
                 }
             }
         }
-        segment.tail = offset;
+        replay_segment.tail = offset;
         Ok(stop)
     }
 
-    /// Replays the group that should begin at `offset`, if it is valid as a whole.
-    fn group<F: File>(
+    /// Replays the group at `offset` if all of it is valid.
+    fn replay_group<F: File>(
         &mut self,
         reader: &mut Reader<F>,
-        segment: u32,
+        replay_segment: u32,
         offset: u64,
     ) -> Result<Result<GroupHeader, Stop>, Failure> {
         let stop = |reason| Ok(Err(Stop { offset, reason }));
         let head_bytes = GROUP_HEADER_BYTES as u64;
         let Some(head) = reader.get(offset, head_bytes)? else { return stop("the segment ends here") };
-        let Some(group) = format::decode_group_header(&head, GROUP_MAGIC, segment, offset) else {
+        let Some(replay_group) = format::decode_group_header(&head, GROUP_MAGIC, replay_segment, offset)
+        else {
             return stop("the group's header is not valid");
         };
-        if group.sequence != self.sequence || group.life < self.life {
+        if replay_group.sequence != self.sequence || replay_group.generation < self.generation {
             return stop("this is not the group that should follow");
         }
-        self.durable = self.durable.max(group.durable);
-        let Some(body) = reader.get(offset + head_bytes, group.length)? else {
+        self.durable = self.durable.max(replay_group.durable);
+        let Some(body) = reader.get(offset + head_bytes, replay_group.length)? else {
             return stop("the group is longer than its segment");
         };
-        let mut records = Vec::with_capacity(group.records as usize);
-        let decoded = format::decode_group(&group, &body, segment, offset, |header, location, payload| {
-            records.push((header, location, payload));
-        });
+        let mut records = Vec::with_capacity(replay_group.records as usize);
+        let decoded = format::decode_group(
+            &replay_group,
+            &body,
+            replay_segment,
+            offset,
+            |header, location, payload| {
+                records.push((header, location, payload));
+            },
+        );
         if let Err((offset, reason)) = decoded {
             return Ok(Err(Stop { offset, reason }));
         }
@@ -133,23 +142,25 @@ impl Walk {
             self.replay.apply(&header, location, &body, payload);
         }
         self.sequence += 1;
-        self.life = group.life;
-        Ok(Ok(group))
+        self.generation = replay_group.generation;
+        Ok(Ok(replay_group))
     }
 
-    /// Looks for any header or mark in the rest of a segment and notes what it says was durable.
-    fn scan<F: File>(&mut self, segment: &Segment<F>) -> Result<(), Failure> {
-        let mut reader = Reader::new(segment);
-        let mut offset = segment.tail;
+    /// Scans the rest of a segment for headers and marks, and raises `durable` accordingly.
+    fn scan<F: File>(&mut self, replay_segment: &Segment<F>) -> Result<(), Failure> {
+        let mut reader = Reader::new(replay_segment);
+        let mut offset = replay_segment.tail;
         let head_bytes = GROUP_HEADER_BYTES as u64;
-        while offset + head_bytes <= segment.length {
-            let size = CHUNK_BYTES.min(segment.length - offset);
+        while offset + head_bytes <= replay_segment.length {
+            let size = CHUNK_BYTES.min(replay_segment.length - offset);
             let Some(chunk) = reader.get(offset, size)? else { break };
             let mut at = 0;
             while at + head_bytes <= size {
                 let head = &chunk[at as usize..];
                 for magic in [GROUP_MAGIC, MARK_MAGIC] {
-                    if let Some(header) = format::decode_group_header(head, magic, segment.id, offset + at) {
+                    if let Some(header) =
+                        format::decode_group_header(head, magic, replay_segment.id, offset + at)
+                    {
                         self.durable = self.durable.max(header.durable);
                     }
                 }
@@ -162,23 +173,23 @@ impl Walk {
 }
 
 impl<D: Disk> Log<D> {
-    /// Opens the log in this folder, or makes one. Returns what it holds, by partition.
+    /// Opens or creates the log in this folder, and returns its contents by partition.
     ///
     /// # Errors
-    /// The folder is damaged, of another version, or the disk refused.
+    /// The folder is damaged or has an unsupported version, or an I/O operation failed.
     pub fn open(disk: D, options: Options) -> Result<(Log<D>, Vec<PartitionLog<Payloads>>), OpenError> {
         assert!(
             options.segment_bytes >= 4096 && options.segment_bytes.is_multiple_of(4096),
             "segments are a multiple of 4096 bytes"
         );
-        // A process that was killed between a rename and its sync may have left names that are not durable.
-        disk.sync_folder().map_err(Failure::of("sync", "folder"))?;
-        let names = disk.list().map_err(Failure::of("list", "folder"))?;
-        let (mut found, firsts) = open_segments(&disk, &names)?;
+        // A process killed between a rename and its sync may have left names that are not durable.
+        disk.sync_folder().map_err(Failure::during("sync", "folder"))?;
+        let names = disk.list().map_err(Failure::during("list", "folder"))?;
+        let (mut found, first_sequences) = open_segments(&disk, &names)?;
         let first_id = found.front().map_or(1, |segment| segment.id);
         let is_new = found.is_empty();
-        let mut walk = walk_segments(&mut found, &firsts)?;
-        rewrite_unproved(&found, &walk)?;
+        let mut walk = walk_segments(&mut found, &first_sequences)?;
+        rewrite_unsynced_tail(&found, &walk)?;
         let mut index = Index::new(first_id);
         found.iter().for_each(|_| index.add_segment());
         let replay = std::mem::take(&mut walk.replay);
@@ -193,31 +204,31 @@ impl<D: Disk> Log<D> {
             sequence: walk.sequence,
             durable: walk.durable,
             marked: 0,
-            life: walk.life + 1,
+            generation: walk.generation + 1,
             poisoned: false,
-            group: Group::default(),
+            group: GroupEncoder::default(),
             records: Vec::new(),
-            unwritten: None,
+            prepared: None,
             last_block: Default::default(),
             next_block: Default::default(),
             cached: (0, 0),
             rewrite: Cursor::default(),
             unmaintained_bytes: 0,
             unsynced_bytes: 0,
-            bytes_a_sync: 0,
+            bytes_per_sync: 0,
             forgotten,
             is_new,
         };
-        log.begin_life()?;
+        log.begin_generation()?;
         Ok((log, partitions))
     }
 
-    /// Writes the group that tells this life from earlier ones, and makes it and all before it durable. In a
-    /// segment without room for it nothing more can be written anyway.
-    fn begin_life(&mut self) -> Result<(), OpenError> {
+    /// Writes the first group of the new generation and syncs it along with everything before it. If the
+    /// segment has no space for that group, nothing else can be written to it either.
+    fn begin_generation(&mut self) -> Result<(), OpenError> {
         if self.segments.list().is_empty() {
             let full = || Failure {
-                doing: "allocate",
+                operation: "allocate",
                 file: "the first segment".to_owned(),
                 error: std::io::ErrorKind::StorageFull.into(),
             };
@@ -226,10 +237,10 @@ impl<D: Disk> Log<D> {
                 _ => full(),
             })?;
         }
-        if self.segments.room() >= GROUP_HEADER_BYTES as u64 {
+        if self.segments.remaining_bytes() >= GROUP_HEADER_BYTES as u64 {
             self.begin_group(0, 0);
             self.segments.write_part(&mut self.group)?;
-            self.segments.note_group(&self.group);
+            self.segments.commit_group(&self.group);
             self.sequence += 1;
         }
         self.segments.sync_newest()?;
@@ -241,16 +252,15 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// Opens all segments and reads their headers. Returns them, oldest first, with the number of each one's first
-/// group.
+/// Opens all segments and reads their headers. Returns them oldest first, with their first sequence numbers.
 fn open_segments<D: Disk>(
     disk: &D,
     names: &[String],
 ) -> Result<(VecDeque<Segment<D::File>>, Vec<u64>), OpenError> {
-    let mut ids: Vec<u32> = names.iter().filter_map(|name| segments::id_of(name)).collect();
+    let mut ids: Vec<u32> = names.iter().filter_map(|name| segments::parse_id(name)).collect();
     ids.sort_unstable();
     let mut found = VecDeque::new();
-    let mut firsts = Vec::new();
+    let mut first_sequences = Vec::new();
     for id in ids {
         let name = segments::name(id);
         if let Some(last) = found.back().map(|segment: &Segment<D::File>| segment.id)
@@ -258,37 +268,40 @@ fn open_segments<D: Disk>(
         {
             return Err(Damage::new(segments::name(last + 1), 0, "the file is missing").into());
         }
-        let file = disk.open(&name, false).map_err(Failure::of("open", &name))?;
-        let length = file.length().map_err(Failure::of("measure", &name))?;
+        let file = disk.open(&name, false).map_err(Failure::during("open", &name))?;
+        let length = file.length().map_err(Failure::during("measure", &name))?;
         if length < FIRST_GROUP {
             return Err(Damage::new(name, length, "the file is too short for a segment").into());
         }
         let mut head = [0; SEGMENT_HEADER_BYTES];
-        read_exact_at(&file, 0, &mut head).map_err(Failure::of("read", &name))?;
-        let (first, least) = format::decode_segment_header(&head, id).map_err(|error| match error {
+        read_exact_at(&file, 0, &mut head).map_err(Failure::during("read", &name))?;
+        let (first, min_length) = format::decode_segment_header(&head, id).map_err(|error| match error {
             HeaderError::Version(found) => {
-                OpenError::Version { file: name.clone(), found, reads: format::VERSION }
+                OpenError::Version { file: name.clone(), found, supported: format::VERSION }
             }
             HeaderError::Damaged(reason) => Damage::new(name.clone(), 0, reason).into(),
         })?;
-        if length < least {
+        if length < min_length {
             return Err(Damage::new(name, length, "the file is shorter than it was made").into());
         }
-        firsts.push(first);
-        found.push_back(Segment { id, file, length, tail: FIRST_GROUP, prepared: 0 });
+        first_sequences.push(first);
+        found.push_back(Segment { id, file, length, tail: FIRST_GROUP, prezeroed: 0 });
     }
-    Ok((found, firsts))
+    Ok((found, first_sequences))
 }
 
-/// Replays all segments; what does not belong is damage, except at the end of the newest.
-fn walk_segments<F: File>(found: &mut VecDeque<Segment<F>>, firsts: &[u64]) -> Result<Walk, OpenError> {
-    let sequence = firsts.first().copied().unwrap_or(1);
+/// Replays all segments. Invalid data is corruption, except at the end of the newest segment.
+fn walk_segments<F: File>(
+    found: &mut VecDeque<Segment<F>>,
+    first_sequences: &[u64],
+) -> Result<Walk, OpenError> {
+    let sequence = first_sequences.first().copied().unwrap_or(1);
     // All groups before a segment's first were durable when it began.
-    let durable = firsts.last().map_or(0, |first| first - 1);
-    let mut walk = Walk { replay: Replay::default(), sequence, life: 0, durable, groups: Vec::new() };
-    for (place, segment) in found.iter_mut().enumerate() {
-        let until = firsts.get(place + 1).copied();
-        if walk.sequence != firsts[place] {
+    let durable = first_sequences.last().map_or(0, |first| first - 1);
+    let mut walk = Walk { replay: Replay::default(), sequence, generation: 0, durable, groups: Vec::new() };
+    for (index, segment) in found.iter_mut().enumerate() {
+        let until = first_sequences.get(index + 1).copied();
+        if walk.sequence != first_sequences[index] {
             return Err(Damage::new(
                 segment.name(),
                 0,
@@ -296,7 +309,7 @@ fn walk_segments<F: File>(found: &mut VecDeque<Segment<F>>, firsts: &[u64]) -> R
             )
             .into());
         }
-        let Some(stop) = walk.segment(segment, until)? else { continue };
+        let Some(stop) = walk.replay_segment(segment, until)? else { continue };
         if until.is_none() {
             walk.scan(segment)?;
             if is_closed(segment)? {
@@ -310,16 +323,16 @@ fn walk_segments<F: File>(found: &mut VecDeque<Segment<F>>, firsts: &[u64]) -> R
     Ok(walk)
 }
 
-/// Does a mark in its head say that there is a segment after this one?
+/// Whether the segment has a closing mark, which means that a next segment exists.
 fn is_closed<F: File>(segment: &Segment<F>) -> Result<bool, Failure> {
     let mut bytes = [0; GROUP_HEADER_BYTES];
     read_exact_at(&segment.file, format::CLOSING_MARK, &mut bytes)
-        .map_err(Failure::of("read", &segment.name()))?;
+        .map_err(Failure::during("read", &segment.name()))?;
     Ok(format::decode_group_header(&bytes, MARK_MAGIC, segment.id, format::CLOSING_MARK).is_some())
 }
 
-/// Writes the groups at the end of the newest segment again that may be in the page cache alone.
-fn rewrite_unproved<F: File>(found: &VecDeque<Segment<F>>, walk: &Walk) -> Result<(), Failure> {
+/// Rewrites the trailing groups of the newest segment that may exist only in the page cache.
+fn rewrite_unsynced_tail<F: File>(found: &VecDeque<Segment<F>>, walk: &Walk) -> Result<(), Failure> {
     let Some(newest) = found.back() else { return Ok(()) };
     let Some((_, from)) = walk.groups.iter().find(|(sequence, _)| *sequence > walk.durable) else {
         return Ok(());
@@ -329,7 +342,7 @@ fn rewrite_unproved<F: File>(found: &VecDeque<Segment<F>>, walk: &Walk) -> Resul
     while offset < newest.tail {
         let size = CHUNK_BYTES.min(newest.tail - offset);
         let Some(bytes) = reader.get(offset, size)? else { break };
-        newest.file.write_at(offset, &bytes).map_err(Failure::of("write", &newest.name()))?;
+        newest.file.write_at(offset, &bytes).map_err(Failure::during("write", &newest.name()))?;
         offset += size;
     }
     Ok(())

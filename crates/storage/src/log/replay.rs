@@ -1,7 +1,7 @@
-//! What the records of a log add up to, read from the oldest to the newest.
+//! Rebuilds partition logs by replaying records from oldest to newest.
 //!
-//! The oldest records may be gone, because everything live in them was moved towards the head. So an entry may be
-//! met before those that precede it; at the end, though, none may be missing.
+//! The oldest segments may be gone, with their live records rewritten nearer the head. An entry may therefore
+//! be read before its predecessors, but none may be missing at the end.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -13,39 +13,44 @@ use super::PartitionLog;
 use super::format::{Entry, Kind, Location, RecordHeader};
 use super::index::{Index, Partition};
 
-/// Short payloads of a partition share pieces of memory of this size. Tables are made of such pieces, too, so the allocator gives them the ones that are
-/// free again; memory of another size would be left unused, and fresh memory costs a page fault for each piece.
-const ROOM_BYTES: usize = consort_core::CHUNK_BYTES;
-/// The longest payload that does, and the longest that is copied at all.
-const SHORT_BYTES: usize = ROOM_BYTES / 4;
-const COPIED_BYTES: usize = 64 << 10;
+/// Size of the buffers into which a partition's short payloads are packed. Tables allocate chunks of the same
+/// size, so they can reuse these buffers once freed. Buffers of another size would stay unused, and fresh
+/// memory costs a page fault per chunk.
+const PACK_BUFFER_BYTES: usize = consort_core::CHUNK_BYTES;
+/// The longest payload that is packed. `MAX_COPIED_BYTES` is the longest that is copied at all.
+const MAX_PACKED_BYTES: usize = PACK_BUFFER_BYTES / 4;
+const MAX_COPIED_BYTES: usize = 64 << 10;
 
-/// The entries of a partition, in memory of its own. Where they were read they stand among those of all others, and none of that could be given back before
-/// the last of them has applied its entries: a start would need room for the whole log beside all tables.
+/// A partition's entries, copied into its own buffers. In the read buffers they are interleaved with other
+/// partitions' entries, so nothing could be freed until every partition had applied its log. Startup would
+/// then need memory for the whole log on top of all tables.
 #[derive(Debug, Default)]
 struct Runs {
-    /// By the position of their first entry. They do not overlap.
+    /// Finished runs by the position of their first entry. They do not overlap.
     closed: BTreeMap<u64, Entry<Payloads>>,
-    /// One more that may grow, and the position, epoch and kind of an entry that it would take.
+    /// The run being built. `next` is the position, epoch and kind that an entry needs to extend it.
     open: Packer,
     next: (u64, u64, u8),
 }
 
 impl Runs {
-    /// Adds the entry that is this part of what was read. There is none at its position.
-    fn put(&mut self, header: &RecordHeader, read: &Bytes, payload: Range<usize>) {
-        let (this, bytes) = ((header.position, header.epoch, header.entry_kind), &read[payload.clone()]);
-        if this != self.next || bytes.len() > SHORT_BYTES {
+    /// Adds the entry whose payload is `read[payload]`. Its position must be vacant.
+    fn put(&mut self, header: &RecordHeader, buffer: &Bytes, payload: Range<usize>) {
+        let (this, bytes) = ((header.position, header.epoch, header.entry_kind), &buffer[payload.clone()]);
+        if this != self.next || bytes.len() > MAX_PACKED_BYTES {
             self.close();
         }
-        if bytes.len() > SHORT_BYTES {
-            let own =
-                if bytes.len() > COPIED_BYTES { read.slice(payload) } else { Bytes::copy_from_slice(bytes) };
+        if bytes.len() > MAX_PACKED_BYTES {
+            let own = if bytes.len() > MAX_COPIED_BYTES {
+                buffer.slice(payload)
+            } else {
+                Bytes::copy_from_slice(bytes)
+            };
             return self.insert(this, own.into());
         }
         while !self.open.try_push(bytes) {
             self.close();
-            self.open = Packer::with_capacity(ROOM_BYTES);
+            self.open = Packer::with_capacity(PACK_BUFFER_BYTES);
         }
         self.next = (header.position + 1, header.epoch, header.entry_kind);
     }
@@ -61,7 +66,7 @@ impl Runs {
         self.closed.insert(position, Entry { position, epoch, kind, payload });
     }
 
-    /// Keeps the entries before `position` and returns the others.
+    /// Keeps the entries before `position` and returns the rest.
     fn split_off(&mut self, position: u64) -> BTreeMap<u64, Entry<Payloads>> {
         self.close();
         if let Some((&first, run)) = self.closed.range_mut(..position).next_back()
@@ -75,18 +80,18 @@ impl Runs {
 }
 
 #[derive(Debug, Default)]
-struct Found {
+struct ReplayedPartition {
     start: u64,
     start_at: Option<Location>,
     state: Option<(Location, Bytes)>,
-    /// The position of the first of `locations`.
+    /// Position of the first element of `locations`.
     first: u64,
-    /// Where each entry stands; `None` for one that was not met yet.
+    /// Location of each entry, or `None` if it has not been read yet.
     locations: VecDeque<Option<Location>>,
     runs: Runs,
 }
 
-impl Found {
+impl ReplayedPartition {
     fn truncate(&mut self, position: u64) {
         let kept = usize::try_from(position.saturating_sub(self.first)).unwrap_or(usize::MAX);
         if kept < self.locations.len() {
@@ -102,7 +107,7 @@ impl Found {
         self.runs.closed = self.runs.split_off(position.saturating_add(1));
     }
 
-    fn put(&mut self, header: &RecordHeader, at: Location, read: &Bytes, payload: Range<usize>) {
+    fn put(&mut self, header: &RecordHeader, at: Location, buffer: &Bytes, payload: Range<usize>) {
         let position = header.position;
         if self.locations.is_empty() {
             self.first = position;
@@ -114,23 +119,24 @@ impl Found {
         while position >= self.first + self.locations.len() as u64 {
             self.locations.push_back(None);
         }
-        // One that is here already was only moved: whatever took it away or its place since would have been read, too.
+        // An entry that is already present was only moved, since any record that removed or replaced it would
+        // have been replayed too.
         if self.locations[(position - self.first) as usize].replace(at).is_none() {
-            self.runs.put(header, read, payload);
+            self.runs.put(header, buffer, payload);
         }
     }
 }
 
-/// The partitions as far as the records were read.
+/// The state of all partitions after the records replayed so far.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
-    partitions: BTreeMap<u32, Found>,
+    partitions: BTreeMap<u32, ReplayedPartition>,
     forgotten: BTreeSet<u32>,
 }
 
 impl Replay {
-    /// Takes in the next record, whose payload is this part of what was read.
-    pub fn apply(&mut self, header: &RecordHeader, at: Location, read: &Bytes, payload: Range<usize>) {
+    /// Replays the next record, whose payload is `read[payload]`.
+    pub fn apply(&mut self, header: &RecordHeader, at: Location, buffer: &Bytes, payload: Range<usize>) {
         if header.kind == Kind::Forget {
             self.partitions.remove(&header.partition);
             self.forgotten.insert(header.partition);
@@ -146,10 +152,10 @@ impl Replay {
         match header.kind {
             Kind::Append => {
                 found.truncate(header.position);
-                found.put(header, at, read, payload);
+                found.put(header, at, buffer, payload);
             }
-            Kind::Rewrite => found.put(header, at, read, payload),
-            Kind::State => found.state = Some((at, Bytes::copy_from_slice(&read[payload]))),
+            Kind::Rewrite => found.put(header, at, buffer, payload),
+            Kind::State => found.state = Some((at, Bytes::copy_from_slice(&buffer[payload]))),
             Kind::Reset => {
                 found.truncate(0);
                 (found.start, found.start_at) = (header.position, Some(at));
@@ -164,38 +170,38 @@ impl Replay {
         }
     }
 
-    /// The partitions of which nothing is left because they were forgotten.
+    /// Partitions whose last record is a `Forget`.
     pub fn forgotten(&self) -> Vec<u32> {
         self.forgotten.iter().copied().collect()
     }
 
-    /// Fills the index and gives out what was found.
+    /// Fills the index and returns the recovered partitions.
     ///
     /// # Errors
-    /// An entry is missing; the text says which.
+    /// Returns a message that names a missing entry.
     pub fn finish(self, index: &mut Index) -> Result<Vec<PartitionLog<Payloads>>, String> {
         self.partitions.into_iter().map(|(partition, found)| found.finish(partition, index)).collect()
     }
 }
 
-impl Found {
+impl ReplayedPartition {
     fn finish(mut self, partition: u32, index: &mut Index) -> Result<PartitionLog<Payloads>, String> {
         let missing = |position| format!("entry {position} of partition {partition} is missing");
         if !self.locations.is_empty() && self.first != self.start + 1 {
             return Err(missing(self.start + 1));
         }
-        let mut known = Partition { start: self.start, start_at: self.start_at, ..Partition::default() };
-        known.entries.reserve_exact(self.locations.len());
+        let mut indexed = Partition { start: self.start, start_at: self.start_at, ..Partition::default() };
+        indexed.entries.reserve_exact(self.locations.len());
         for (position, at) in (self.first..).zip(self.locations) {
-            known.entries.push_back(at.ok_or_else(|| missing(position))?);
+            indexed.entries.push_back(at.ok_or_else(|| missing(position))?);
         }
         self.runs.close();
         let entries = self.runs.closed.into_values().collect();
         let state = self.state.map(|(at, bytes)| {
-            known.state_at = Some(at);
+            indexed.state_at = Some(at);
             bytes
         });
-        index.insert(partition, known);
+        index.insert(partition, indexed);
         Ok(PartitionLog { partition, state, start: self.start, entries })
     }
 }

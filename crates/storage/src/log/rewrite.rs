@@ -1,23 +1,23 @@
-//! Moving live records out of the oldest segment, so that it can be freed.
+//! Moves live records out of the oldest segment, so that it can be freed.
 //!
-//! The log is a ring that is cleaned from its tail. Cleaning starts once less than half of the log is live; going
-//! once around then frees at least as much as it writes, so the log stays below about twice its live bytes and
-//! each byte is written about once more at the most.
+//! The log is a ring that is cleaned from its tail. Cleaning starts once less than half of the log is live,
+//! so one full pass frees at least as much as it writes. The log stays below about twice its live size, and
+//! each byte is rewritten at most about once.
 //!
-//! An entry moves as a `Rewrite` record, which at replay takes its place without dropping those after it. A state
-//! moves as it is; what says where a partition's log begins moves as a trim to there. At replay these come later
-//! than what they stand for, which does no harm: they are decided and written in one step, so they are true at
-//! their place in the log.
+//! An entry moves as a `Rewrite` record, which does not truncate later entries on replay. A state record
+//! moves unchanged, and the record that sets a partition's start moves as a `Trim`. Replaying these later
+//! than the originals is harmless: they are selected and written in one step, so they are accurate at their
+//! new position.
 
 use std::ops::Range;
 
 use super::format::{self, FIRST_GROUP, GROUP_HEADER_BYTES, GROUP_MAGIC, Kind, RecordHeader};
-use super::{Log, PREPARE_UP_TO_BYTES};
+use super::{Log, PREZERO_MAX_SYNC_BYTES};
 use crate::disk::{Disk, read_exact_at};
 use crate::error::{AppendError, Damage, Failure, ReadError};
 
-/// Live records are gathered up to so much before they are written again.
-const TOGETHER_BYTES: u64 = 64 << 10;
+/// Live records are batched up to this size before they are rewritten.
+const BATCH_BYTES: u64 = 64 << 10;
 
 /// How far the oldest segment has been cleaned.
 #[derive(Debug, Default)]
@@ -33,24 +33,23 @@ struct LiveGroup {
 }
 
 impl<D: Disk> Log<D> {
-    /// A bit of housekeeping, to be called after appends and before the sync that makes both durable: moves live
-    /// records out of the oldest segment if that is worth it, and prepares the next segment. Returns how many
-    /// bytes of records it wrote.
+    /// Incremental housekeeping: moves live records out of the oldest segment if worthwhile, and prepares the
+    /// next segment. Call it between appends and their sync. Returns the bytes of records written.
     ///
     /// # Errors
-    /// As for [`Log::append`]. A full disk is no error here.
+    /// As for [`Log::append`], except that a full disk is not an error.
     pub fn maintain(&mut self) -> Result<u64, AppendError> {
-        self.check_alive()?;
+        self.check_not_poisoned()?;
         let budget = self.options.maintain_bytes.max(2 * std::mem::take(&mut self.unmaintained_bytes));
-        if self.bytes_a_sync <= PREPARE_UP_TO_BYTES {
-            self.segments.prepare(budget).map_err(|failure| AppendError::Failed(self.poison(failure)))?;
+        if self.bytes_per_sync <= PREZERO_MAX_SYNC_BYTES {
+            self.segments.prezero(budget).map_err(|failure| AppendError::Failed(self.poison(failure)))?;
         }
         let mut written = 0;
         let mut read = 0;
-        while read < budget && self.is_rewrite_worth_it() {
-            // Small groups become one: the heads of many would take as much as what is in them.
+        while read < budget && self.should_rewrite() {
+            // Coalesce small groups, whose headers could otherwise take as much space as their contents.
             let (mut groups, mut size) = (Vec::new(), 0);
-            while read < budget && size < TOGETHER_BYTES {
+            while read < budget && size < BATCH_BYTES {
                 let Some(group) = self.next_live_group(&mut read)? else { break };
                 let lengths = group.records.iter().map(|(_, payload)| format::record_bytes(payload.len()));
                 size += lengths.sum::<u64>();
@@ -69,30 +68,30 @@ impl<D: Disk> Log<D> {
             match self.write_group(size, records.iter().copied()) {
                 Ok(()) => written += size,
                 Err(AppendError::Full) => {
-                    // These are still where they were: begin again with this segment.
+                    // These records were not moved, so restart from the beginning of the segment.
                     self.rewrite = Cursor::default();
-                    self.segments.overlook_refusal();
+                    self.segments.clear_refusal();
                     break;
                 }
                 Err(error) => return Err(error),
             }
         }
-        // Its own writes are no reason to do more the next time.
+        // Rewritten bytes must not increase the next call's budget.
         self.unmaintained_bytes = 0;
         Ok(written)
     }
 
-    fn is_rewrite_worth_it(&self) -> bool {
+    fn should_rewrite(&self) -> bool {
         let list = self.segments.list();
         let oldest = &list[0];
         if list.len() < 2 || self.index.live(oldest.id) == 0 {
             return false;
         }
         if self.is_full() {
-            // What is left belongs to control records; use it only for what soon gives back more.
-            return self.index.live_bytes(oldest.id) < self.segments.room() / 2;
+            // The remaining space is reserved for control records. Use it only if that soon frees more.
+            return self.index.live_bytes(oldest.id) < self.segments.remaining_bytes() / 2;
         }
-        // The newest is left out: it is not written to its end.
+        // Exclude the newest segment, which is only partly written.
         let old = list.iter().take(list.len() - 1);
         let (live, length) = old.fold((0, 0), |(live, length), segment| {
             (live + self.index.live_bytes(segment.id), length + segment.length)
@@ -100,7 +99,7 @@ impl<D: Disk> Log<D> {
         list.len() >= self.options.rewrite_segments && live < length / 2
     }
 
-    /// Reads the next group of the oldest segment; `None` at the segment's end.
+    /// Reads the next group of the oldest segment, or returns `None` at its end.
     fn next_live_group(&mut self, read: &mut u64) -> Result<Option<LiveGroup>, ReadError> {
         let segment = &self.segments.list()[0];
         if self.rewrite.segment != segment.id {
@@ -112,7 +111,7 @@ impl<D: Disk> Log<D> {
         }
         let damage = |offset, reason: &str| Damage::new(segment.name(), offset, reason);
         let fetch = |offset, buffer: &mut [u8]| {
-            read_exact_at(&segment.file, offset, buffer).map_err(Failure::of("read", &segment.name()))
+            read_exact_at(&segment.file, offset, buffer).map_err(Failure::during("read", &segment.name()))
         };
         let mut head = [0; GROUP_HEADER_BYTES];
         fetch(offset, &mut head)?;

@@ -1,14 +1,14 @@
-//! The bytes of a snapshot file, version 1. All numbers are little endian.
+//! On-disk format of a snapshot, version 1. Integers are little-endian.
 //!
 //! ```text
-//! header  magic 8, version 4, partition 4, snapshot 8, zeros, crc 4 (at 60, in every version)
+//! header  magic 8, version 4, partition 4, snapshot 8, zeros, crc 4 (at offset 60 in every version)
 //! frame   crc 4, kind 4, length 8, sequence 8; then `length` bytes
-//! file    header, frames of kind 1 (chunks), one frame of kind 2 (footer), nothing more
-//! footer  order 8, total crc 4, zeros 4; then the meta
+//! file    header, frames of kind 1 (chunks), one frame of kind 2 (footer), end of file
+//! footer  order 8, total crc 4, zeros 4; then the metadata
 //! ```
 //!
-//! A frame's checksum covers everything after it and begins from the header's, so that frames of another file do
-//! not pass for this one's. The total is the checksum of all frames' checksums; the order is the one in the file's
+//! A frame's checksum covers the rest of the frame and is seeded with the header's checksum, so frames from
+//! another file do not validate. The total is a checksum over all frame checksums. The order matches the file
 //! name.
 
 pub(super) const HEADER_BYTES: usize = 64;
@@ -20,7 +20,6 @@ pub const VERSION: u32 = 1;
 
 const MAGIC: [u8; 8] = *b"CONSNAP\n";
 
-/// Kinds of frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub(super) enum Kind {
@@ -28,7 +27,7 @@ pub(super) enum Kind {
     Footer = 2,
 }
 
-/// The head of a frame.
+/// A frame header.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Frame {
     pub crc: u32,
@@ -37,7 +36,6 @@ pub(super) struct Frame {
     pub sequence: u64,
 }
 
-/// What is wrong with a header.
 pub(super) enum HeaderError {
     Version(u32),
     Damaged(&'static str),
@@ -51,7 +49,7 @@ pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from(u32_at(bytes, at)) | u64::from(u32_at(bytes, at + 4)) << 32
 }
 
-/// A file's header, and the number from which its frames' checksums begin.
+/// Returns the file header and the seed for frame checksums.
 pub(super) fn encode_header(partition: u32, snapshot: u64) -> ([u8; HEADER_BYTES], u32) {
     let mut bytes = [0; HEADER_BYTES];
     bytes[..8].copy_from_slice(&MAGIC);
@@ -63,8 +61,8 @@ pub(super) fn encode_header(partition: u32, snapshot: u64) -> ([u8; HEADER_BYTES
     (bytes, crc)
 }
 
-/// The number of the snapshot, and that from which the frames' checksums begin, if this is the header of one of
-/// `partition`.
+/// Validates the header against `partition`, and returns the snapshot number and the seed for frame
+/// checksums.
 pub(super) fn decode_header(bytes: &[u8; HEADER_BYTES], partition: u32) -> Result<(u64, u32), HeaderError> {
     let crc = crc32fast::hash(&bytes[..60]);
     if crc != u32_at(bytes, 60) {
@@ -83,7 +81,7 @@ pub(super) fn decode_header(bytes: &[u8; HEADER_BYTES], partition: u32) -> Resul
     Ok((u64_at(bytes, 16), crc))
 }
 
-/// A frame's checksum: of its head after the checksum, and of its content.
+/// Computes a frame's checksum over the rest of its header and its content.
 fn checksum(seed: u32, head: &[u8], content: &[&[u8]]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(seed);
     hasher.update(head);
@@ -91,7 +89,7 @@ fn checksum(seed: u32, head: &[u8], content: &[&[u8]]) -> u32 {
     hasher.finalize()
 }
 
-/// The head of a frame with this content, and its checksum.
+/// Returns the header and checksum of a frame with this content.
 pub(super) fn encode_frame(
     seed: u32,
     kind: Kind,
@@ -108,17 +106,17 @@ pub(super) fn encode_frame(
     (head, crc)
 }
 
-/// The head of a frame, unchecked.
+/// Decodes a frame header without validating it.
 pub(super) fn decode_frame(head: &[u8; FRAME_BYTES]) -> Frame {
     Frame { crc: u32_at(head, 0), kind: u32_at(head, 4), length: u64_at(head, 8), sequence: u64_at(head, 16) }
 }
 
-/// Are head and content of a frame as they were written?
+/// Whether the frame's checksum matches.
 pub(super) fn is_intact(seed: u32, head: &[u8; FRAME_BYTES], content: &[u8]) -> bool {
     checksum(seed, &head[4..], &[content]) == u32_at(head, 0)
 }
 
-/// The content of a footer before the meta.
+/// Encodes the part of the footer that precedes the metadata.
 pub(super) fn encode_footer(order: u64, total: u32) -> [u8; FOOTER_BYTES] {
     let mut bytes = [0; FOOTER_BYTES];
     bytes[..8].copy_from_slice(&order.to_le_bytes());

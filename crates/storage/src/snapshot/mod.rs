@@ -1,14 +1,15 @@
-//! Snapshot files: one finished file per partition holds its table as it was at some time.
+//! Snapshot files. Each partition has at most one finished file, which holds a copy of its table.
 //!
-//! **What it promises.** Once [`Snapshots::finish`] has returned, the snapshot is durable and has taken the place
-//! of the partition's older one; before that it does not count, and the older one stays. A finished file that is
-//! not as it was written is reported with name and offset, never loaded in part without saying so.
+//! **Guarantees.** Once [`Snapshots::finish`] returns, the snapshot is durable and has replaced the
+//! partition's previous one. Until then the previous one stays in effect. Corruption in a finished file is
+//! reported with name and offset, and a file is never silently loaded in part.
 //!
-//! A file is written as `snap-<partition>-<snapshot>.tmp`, synced, and renamed to `snap-<partition>-<order>`; the
-//! rename is made durable before older files are removed. `order` rises with each finished file of a partition, so
-//! the newest is told if a crash comes before the removal. Unfinished files are removed at the next start.
+//! A file is written as `snap-<partition>-<snapshot>.tmp`, synced, and renamed to `snap-<partition>-<order>`.
+//! The rename is made durable before older files are removed. `order` increases with each finished file of a
+//! partition, which identifies the newest after a crash before the removal. Unfinished files are removed at
+//! the next start.
 //!
-//! Where to read next: `format` (the bytes), `read`.
+//! See also `format` (encoding) and `read`.
 
 mod format;
 mod read;
@@ -24,26 +25,26 @@ use crate::disk::{Disk, File};
 use crate::error::Failure;
 
 const PREFIX: &str = "snap-";
-const UNFINISHED: &str = ".tmp";
-/// A file is synced each time that so much has been written, so that no sync has to wait for all of it: clients' writes wait meanwhile, 20 to 45 ms where it
-/// was 8 MiB.
+const TEMP_SUFFIX: &str = ".tmp";
+/// A file is synced after this many bytes, to keep each sync short. Client writes stall during a sync: for 20
+/// to 45 ms when the interval was 8 MiB.
 const SYNC_BYTES: u64 = 1 << 20;
 
 /// A finished snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Finished {
-    /// The partition.
+    /// The partition's id.
     pub partition: u32,
-    /// Rises with each finished snapshot of the partition.
+    /// Increases with each finished snapshot of the partition.
     pub order: u64,
 }
 
-/// Why a snapshot was not written.
+/// Error writing a snapshot.
 #[derive(Debug)]
 pub enum SnapshotError {
-    /// The disk is full. The unfinished file is removed; the older snapshot is still there.
+    /// The disk is full. The unfinished file has been removed and the previous snapshot remains.
     Full,
-    /// The disk refused: the process has to stop.
+    /// An I/O operation failed. The process must stop.
     Failed(Failure),
 }
 
@@ -73,7 +74,7 @@ fn finished_name(finished: Finished) -> String {
 }
 
 fn unfinished_name(partition: u32, snapshot: u64) -> String {
-    format!("{PREFIX}{partition:08x}-{snapshot:016x}{UNFINISHED}")
+    format!("{PREFIX}{partition:08x}-{snapshot:016x}{TEMP_SUFFIX}")
 }
 
 fn parse_name(name: &str) -> Option<Finished> {
@@ -86,9 +87,9 @@ fn parse_name(name: &str) -> Option<Finished> {
     Some(Finished { partition, order })
 }
 
-/// Is a file of this name a snapshot, finished or not?
+/// Whether `name` is a snapshot file, finished or not.
 pub(crate) fn is_snapshot_file(name: &str) -> bool {
-    parse_name(name.strip_suffix(UNFINISHED).unwrap_or(name)).is_some()
+    parse_name(name.strip_suffix(TEMP_SUFFIX).unwrap_or(name)).is_some()
 }
 
 /// A file that is being written.
@@ -105,7 +106,7 @@ struct Unfinished<F> {
 
 impl<F: File> Unfinished<F> {
     fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        self.file.write_at(self.length, bytes).map_err(Failure::of("write", &self.name))?;
+        self.file.write_at(self.length, bytes).map_err(Failure::during("write", &self.name))?;
         self.length += bytes.len() as u64;
         self.unsynced_bytes += bytes.len() as u64;
         if self.unsynced_bytes >= SYNC_BYTES { self.sync() } else { Ok(()) }
@@ -113,7 +114,7 @@ impl<F: File> Unfinished<F> {
 
     fn sync(&mut self) -> Result<(), Failure> {
         self.unsynced_bytes = 0;
-        self.file.sync().map_err(Failure::of("sync", &self.name))
+        self.file.sync().map_err(Failure::during("sync", &self.name))
     }
 
     fn frame(&mut self, kind: Kind, content: &[&[u8]]) -> Result<(), Failure> {
@@ -138,14 +139,15 @@ pub struct Snapshots<D: Disk> {
 }
 
 impl<D: Disk> Snapshots<D> {
-    /// Looks which snapshots there are; removes unfinished and older ones.
+    /// Lists the folder's snapshots and removes unfinished and superseded ones.
     ///
     /// # Errors
-    /// The disk refused.
+    /// An I/O operation failed.
     pub fn open(disk: D) -> Result<Snapshots<D>, Failure> {
-        // A process that was killed may have left a rename that is not durable; older files go only after it is.
-        disk.sync_folder().map_err(Failure::of("sync", "folder"))?;
-        let names = disk.list().map_err(Failure::of("list", "folder"))?;
+        // A killed process may have left an unsynced rename, which must be durable before older files are
+        // removed.
+        disk.sync_folder().map_err(Failure::during("sync", "folder"))?;
+        let names = disk.list().map_err(Failure::during("list", "folder"))?;
         let mut finished: BTreeMap<u32, u64> = BTreeMap::new();
         for found in names.iter().filter_map(|name| parse_name(name)) {
             let newest = finished.entry(found.partition).or_insert(found.order);
@@ -153,14 +155,14 @@ impl<D: Disk> Snapshots<D> {
         }
         let mut newest_unfinished = BTreeMap::new();
         for name in names {
-            let unfinished = name.strip_suffix(UNFINISHED).and_then(parse_name);
+            let unfinished = name.strip_suffix(TEMP_SUFFIX).and_then(parse_name);
             if let Some(Finished { partition, order: number }) = unfinished {
                 let newest = newest_unfinished.entry(partition).or_insert(number);
                 *newest = number.max(*newest);
             }
             let outdated = parse_name(&name).is_some_and(|found| finished[&found.partition] != found.order);
             if outdated || unfinished.is_some() {
-                disk.remove(&name).map_err(Failure::of("remove", &name))?;
+                disk.remove(&name).map_err(Failure::during("remove", &name))?;
             }
         }
         Ok(Snapshots { disk, finished, unfinished: BTreeMap::new(), newest_unfinished })
@@ -171,20 +173,20 @@ impl<D: Disk> Snapshots<D> {
         self.finished.iter().map(|(partition, order)| Finished { partition: *partition, order: *order })
     }
 
-    /// The highest number of an unfinished snapshot of a partition that was found (and removed) at start; 0 if
-    /// there was none.
+    /// The highest number among the partition's unfinished snapshots that were removed at startup, or 0 if
+    /// there were none.
     pub fn newest_unfinished(&self, partition: u32) -> u64 {
         self.newest_unfinished.get(&partition).copied().unwrap_or(0)
     }
 
-    /// Writes the next chunk of a snapshot. Sequence 0 begins a file. Returns `false` if there is no such file any
-    /// more, since the disk was full or it was given up.
+    /// Writes the next chunk of a snapshot. Sequence 0 starts a new file. Returns `false` if the file no
+    /// longer exists, because the disk was full or the snapshot was aborted.
     ///
     /// # Errors
     /// See [`SnapshotError`].
     ///
     /// # Panics
-    /// A chunk was left out.
+    /// If a chunk was skipped.
     pub fn chunk(
         &mut self,
         partition: u32,
@@ -192,17 +194,17 @@ impl<D: Disk> Snapshots<D> {
         sequence: u64,
         bytes: &[u8],
     ) -> Result<bool, SnapshotError> {
-        self.with(partition, snapshot, sequence, |file| file.frame(Kind::Chunk, &[bytes]))
+        self.with_file(partition, snapshot, sequence, |file| file.frame(Kind::Chunk, &[bytes]))
     }
 
-    /// Completes a snapshot and makes it durable; older ones of the partition are removed. Returns `false` as
-    /// [`Snapshots::chunk`] does.
+    /// Completes a snapshot, makes it durable and removes the partition's previous one. Returns `false` in
+    /// the same cases as [`Snapshots::chunk`].
     ///
     /// # Errors
     /// See [`SnapshotError`].
     ///
     /// # Panics
-    /// A chunk was left out.
+    /// If a chunk was skipped.
     pub fn finish(
         &mut self,
         partition: u32,
@@ -211,7 +213,7 @@ impl<D: Disk> Snapshots<D> {
         meta: &[u8],
     ) -> Result<bool, SnapshotError> {
         let order = self.finished.get(&partition).map_or(1, |order| order + 1);
-        let written = self.with(partition, snapshot, sequence, |file| {
+        let written = self.with_file(partition, snapshot, sequence, |file| {
             let footer = format::encode_footer(order, file.total.clone().finalize());
             file.frame(Kind::Footer, &[&footer, meta])?;
             file.sync()
@@ -223,51 +225,54 @@ impl<D: Disk> Snapshots<D> {
         let to = finished_name(Finished { partition, order });
         if let Err(error) = self.disk.rename(&from, &to) {
             self.abort(partition, snapshot);
-            return Err(Failure::of("rename", &from)(error).into());
+            return Err(Failure::during("rename", &from)(error).into());
         }
         self.unfinished.remove(&(partition, snapshot));
         self.sync_folder().map_err(SnapshotError::Failed)?;
         if let Some(older) = self.finished.insert(partition, order) {
             let name = finished_name(Finished { partition, order: older });
-            self.disk.remove(&name).map_err(Failure::of("remove", &name)).map_err(SnapshotError::Failed)?;
+            self.disk
+                .remove(&name)
+                .map_err(Failure::during("remove", &name))
+                .map_err(SnapshotError::Failed)?;
         }
         Ok(true)
     }
 
-    /// Gives up a snapshot that is not finished.
+    /// Discards an unfinished snapshot.
     pub fn abort(&mut self, partition: u32, snapshot: u64) {
         if let Some(file) = self.unfinished.remove(&(partition, snapshot)) {
-            // If it cannot be removed now it is at the next start.
+            // If removal fails now, the next start removes the file.
             let _ = self.disk.remove(&file.name);
         }
     }
 
-    /// Gives up all unfinished snapshots of a partition.
+    /// Discards all unfinished snapshots of a partition.
     pub fn abort_all(&mut self, partition: u32) {
         let range = (partition, 0)..=(partition, u64::MAX);
         let numbers: Vec<u64> = self.unfinished.range(range).map(|((_, snapshot), _)| *snapshot).collect();
         numbers.into_iter().for_each(|snapshot| self.abort(partition, snapshot));
     }
 
-    /// Removes a partition's finished snapshot, durably.
+    /// Durably removes a partition's finished snapshot.
     ///
     /// # Errors
-    /// The disk refused.
+    /// An I/O operation failed.
     pub fn remove(&mut self, partition: u32) -> Result<(), Failure> {
         if let Some(order) = self.finished.remove(&partition) {
             let name = finished_name(Finished { partition, order });
-            self.disk.remove(&name).map_err(Failure::of("remove", &name))?;
+            self.disk.remove(&name).map_err(Failure::during("remove", &name))?;
             self.sync_folder()?;
         }
         Ok(())
     }
 
     fn sync_folder(&self) -> Result<(), Failure> {
-        self.disk.sync_folder().map_err(Failure::of("sync", "folder"))
+        self.disk.sync_folder().map_err(Failure::during("sync", "folder"))
     }
 
-    /// Does something with an unfinished file, which is given up if that fails.
-    fn with(
+    /// Runs `action` on an unfinished file, and aborts the snapshot if it fails.
+    fn with_file(
         &mut self,
         partition: u32,
         snapshot: u64,
@@ -275,8 +280,8 @@ impl<D: Disk> Snapshots<D> {
         action: impl FnOnce(&mut Unfinished<D::File>) -> Result<(), Failure>,
     ) -> Result<bool, SnapshotError> {
         if sequence == 0 {
-            let begun = self.begin(partition, snapshot)?;
-            self.unfinished.insert((partition, snapshot), begun);
+            let created = self.begin(partition, snapshot)?;
+            self.unfinished.insert((partition, snapshot), created);
         }
         let Some(file) = self.unfinished.get_mut(&(partition, snapshot)) else { return Ok(false) };
         assert_eq!(
@@ -296,11 +301,11 @@ impl<D: Disk> Snapshots<D> {
         self.abort(partition, snapshot);
         let name = unfinished_name(partition, snapshot);
         let (header, seed) = format::encode_header(partition, snapshot);
-        let file = self.disk.open(&name, true).map_err(Failure::of("open", &name))?;
+        let file = self.disk.open(&name, true).map_err(Failure::during("open", &name))?;
         let written = file.set_length(0).and_then(|()| file.write_at(0, &header));
         if let Err(error) = written {
             let _ = self.disk.remove(&name);
-            return Err(Failure { doing: "write", file: name, error });
+            return Err(Failure { operation: "write", file: name, error });
         }
         let length = HEADER_BYTES as u64;
         let total = crc32fast::Hasher::new();

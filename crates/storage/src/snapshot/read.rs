@@ -1,4 +1,4 @@
-//! Reading a finished snapshot file, frame by frame.
+//! Reads a finished snapshot file frame by frame.
 
 use bytes::Bytes;
 
@@ -7,22 +7,24 @@ use super::{Finished, finished_name};
 use crate::disk::{Disk, File, read_exact_at};
 use crate::error::{Damage, Failure, OpenError};
 
-/// Calls `load` for every chunk of a snapshot, in order, and returns its number and meta. Every chunk is checked
-/// before it is loaded; only if this returns without an error was it the whole.
+/// Calls `load` for each chunk in order, and returns the snapshot's number and metadata. Each chunk is
+/// validated before it is loaded, but the snapshot is known to be complete only if this returns `Ok`.
 ///
 /// # Errors
-/// The file is damaged (also if `load` says that a chunk makes no sense), of another version, or cannot be read.
+/// The file is corrupt (including when `load` rejects a chunk), has an unsupported version, or cannot be
+/// read.
 pub fn read<D: Disk>(
     disk: &D,
     finished: Finished,
     mut load: impl FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<(u64, Bytes), OpenError> {
     let name = finished_name(finished);
-    let file = disk.open(&name, false).map_err(Failure::of("open", &name))?;
-    let length = file.length().map_err(Failure::of("measure", &name))?;
+    let file = disk.open(&name, false).map_err(Failure::during("open", &name))?;
+    let length = file.length().map_err(Failure::during("measure", &name))?;
     let damage = |offset: u64, reason: &str| OpenError::Corrupt(Damage::new(&name, offset, reason));
-    let fetch =
-        |offset, buffer: &mut [u8]| read_exact_at(&file, offset, buffer).map_err(Failure::of("read", &name));
+    let fetch = |offset, buffer: &mut [u8]| {
+        read_exact_at(&file, offset, buffer).map_err(Failure::during("read", &name))
+    };
     let mut head = [0; HEADER_BYTES];
     if length < HEADER_BYTES as u64 {
         return Err(damage(length, "the file is too short for a snapshot"));
@@ -30,7 +32,7 @@ pub fn read<D: Disk>(
     fetch(0, &mut head)?;
     let (snapshot, seed) = format::decode_header(&head, finished.partition).map_err(|error| match error {
         HeaderError::Version(found) => {
-            OpenError::Version { file: name.clone(), found, reads: format::VERSION }
+            OpenError::Version { file: name.clone(), found, supported: format::VERSION }
         }
         HeaderError::Damaged(reason) => damage(0, reason),
     })?;

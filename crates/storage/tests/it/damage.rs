@@ -1,5 +1,5 @@
-//! Damage to what was synced is reported with file and offset, or was of no consequence; it never changes what is
-//! found.
+//! Tests that corruption of synced data is either harmless or reported with file and offset. It never
+//! silently changes the recovered state.
 
 use bytes::Bytes;
 use consort_core::Random;
@@ -16,7 +16,7 @@ fn append(partition: u32, position: u64, length: usize) -> Record {
     Record::Append { partition, entry: Entry { position, epoch: position / 7, kind: 1, payload } }
 }
 
-/// A log of several segments, some of them recycled, all of it synced.
+/// A fully synced log of several segments, some of them recycled.
 fn synced_log() -> (MemoryDisk, Vec<PartitionLog>) {
     let disk = MemoryDisk::new();
     let mut random = Random::new(5);
@@ -43,25 +43,26 @@ fn found_in(disk: &MemoryDisk) -> Vec<PartitionLog> {
     Log::open(disk.copy(), options()).unwrap().1.iter().map(PartitionLog::unpacked).collect()
 }
 
-/// Opens a damaged copy. Returns where the damage was reported, if it was; otherwise nothing must have changed.
-fn reported(disk: &MemoryDisk, found: &[PartitionLog], story: &str) -> Option<Damage> {
+/// Opens a corrupted copy and returns the reported damage. If there is none, asserts that the recovered state
+/// is unchanged.
+fn reported(disk: &MemoryDisk, found: &[PartitionLog], label: &str) -> Option<Damage> {
     match Log::open(disk.clone(), options()) {
         Ok((_, now)) => {
-            assert!(now.iter().map(PartitionLog::unpacked).eq(found.iter().cloned()), "{story}: not noticed");
+            assert!(now.iter().map(PartitionLog::unpacked).eq(found.iter().cloned()), "{label}: not noticed");
             None
         }
         Err(OpenError::Corrupt(damage)) => Some(damage),
-        Err(error) => panic!("{story}: {error}"),
+        Err(error) => panic!("{label}: {error}"),
     }
 }
 
 #[test]
-fn a_flipped_bit_or_a_lost_sector_in_the_log_is_reported_where_it_is() {
+fn bit_flip_or_lost_sector_is_reported_at_its_offset() {
     let (disk, found) = synced_log();
     let files = log_files(&disk);
     assert!(files.len() > 5);
     let mut random = Random::new(1);
-    let (mut noticed, mut dead) = (0, 0);
+    let (mut detected, mut harmless) = (0, 0);
     for _ in 0..3000 {
         let copy = disk.copy();
         let file = &files[random.below(files.len() as u64) as usize];
@@ -86,16 +87,16 @@ fn a_flipped_bit_or_a_lost_sector_in_the_log_is_reported_where_it_is() {
                     offset - damage.offset < 512 + 32 + 700 + 40,
                     "{damage} for {offset}: the record begins close before"
                 );
-                noticed += 1;
+                detected += 1;
             }
-            None => dead += 1,
+            None => harmless += 1,
         }
     }
-    assert!(noticed > 1500 && dead > 50, "{noticed} {dead}");
+    assert!(detected > 1500 && harmless > 50, "{detected} {harmless}");
 }
 
 #[test]
-fn every_bit_of_the_last_record_counts() {
+fn corruption_anywhere_in_the_last_group_is_detected() {
     let (disk, found) = synced_log();
     let file = log_files(&disk).pop().unwrap();
     let bytes = disk.content(&file).unwrap();
@@ -104,14 +105,14 @@ fn every_bit_of_the_last_record_counts() {
     let end = last_group
         + 40
         + u64::from_le_bytes(bytes[last_group + 32..last_group + 40].try_into().unwrap()) as usize;
-    let mut dead = 0;
+    let mut harmless = 0;
     for offset in last_group..end {
         let copy = disk.copy();
         copy.damage(&file, |bytes| bytes[offset] ^= 0x10).unwrap();
-        dead += usize::from(reported(&copy, &found, &format!("{offset}")).is_none());
+        harmless += usize::from(reported(&copy, &found, &format!("{offset}")).is_none());
     }
-    assert!(dead < 16, "only the padding after payloads may change: {dead}");
-    // The last sector as a whole: the mark that tells is in another.
+    assert!(harmless < 16, "only the padding after payloads may change: {harmless}");
+    // Lose the whole last sector. The mark that reveals this is in another sector.
     let copy = disk.copy();
     copy.damage(&file, |bytes| bytes[last_group / 512 * 512..end.next_multiple_of(512)].fill(0)).unwrap();
     assert!(reported(&copy, &found, "the end").is_some());
@@ -157,10 +158,10 @@ fn groups(bytes: &[u8]) -> Vec<(usize, usize)> {
 }
 
 #[test]
-fn pieces_of_the_log_in_each_others_place_are_reported() {
+fn misplaced_groups_are_reported() {
     let (disk, found) = synced_log();
     let files = log_files(&disk);
-    // Groups with the same records: only their payloads and numbers differ, so all are of one length.
+    // Some groups have equal lengths and differ only in payloads and sequence numbers.
     let mut same_length = 0;
     for file in &files[..files.len() - 1] {
         let bytes = disk.content(file).unwrap();
@@ -180,8 +181,8 @@ fn pieces_of_the_log_in_each_others_place_are_reported() {
                         content[other..other + shorter].copy_from_slice(&moved);
                     })
                     .unwrap();
-                    let story = format!("{file}: {one} and {other}, swapped: {swap}");
-                    assert_eq!(reported(&copy, &found, &story).expect(&story).file, *file);
+                    let label = format!("{file}: {one} and {other}, swapped: {swap}");
+                    assert_eq!(reported(&copy, &found, &label).expect(&label).file, *file);
                 }
             }
         }
@@ -190,23 +191,23 @@ fn pieces_of_the_log_in_each_others_place_are_reported() {
 }
 
 #[test]
-fn a_log_that_is_cut_anywhere_is_reported() {
+fn truncated_segment_is_reported() {
     let (disk, found) = synced_log();
     let files = log_files(&disk);
     for file in &files {
         for length in (0..disk.content(file).unwrap().len()).step_by(3) {
             let copy = disk.copy();
             copy.damage(file, |bytes| bytes.truncate(length)).unwrap();
-            let story = format!("{file} cut to {length}");
-            let damage = reported(&copy, &found, &story);
-            assert!(damage.is_some_and(|damage| damage.file == *file), "{story}");
+            let label = format!("{file} cut to {length}");
+            let damage = reported(&copy, &found, &label);
+            assert!(damage.is_some_and(|damage| damage.file == *file), "{label}");
         }
     }
 }
 
-/// Every segment as it was at every earlier time, while the others are as they are now.
+/// Rolls each segment back to every earlier state while the others stay current.
 #[test]
-fn a_segment_from_an_earlier_time_is_reported_unless_it_is_the_newest() {
+fn stale_segment_is_reported_unless_newest() {
     let disk = MemoryDisk::new();
     let (mut log, _) = Log::open(disk.clone(), options()).unwrap();
     let mut earlier: Vec<MemoryDisk> = Vec::new();
@@ -224,14 +225,15 @@ fn a_segment_from_an_earlier_time_is_reported_unless_it_is_the_newest() {
     for old in &earlier {
         for file in &files {
             let Ok(content) = old.content(file) else { continue };
-            // But for its head, into which a mark is written later.
+            // Ignore the header sector, which gets a closing mark later.
             if content[512..] == disk.content(file).unwrap()[512..] {
                 continue;
             }
             let copy = disk.copy();
             copy.put(file, &content);
             if Some(file) == files.last() {
-                // Nothing beside it can tell: this is a disk that lied, see docs/operations.md.
+                // Undetectable from the other files: this is a disk that lied about a sync. See
+                // docs/operations.md.
                 newest += 1;
                 continue;
             }
@@ -243,7 +245,7 @@ fn a_segment_from_an_earlier_time_is_reported_unless_it_is_the_newest() {
 }
 
 #[test]
-fn reading_back_notices_damage() {
+fn read_detects_corruption() {
     let (disk, found) = synced_log();
     let (log, _) = Log::open(disk.clone(), options()).unwrap();
     let file = log_files(&disk)[2].clone();
@@ -263,7 +265,7 @@ fn reading_back_notices_damage() {
 }
 
 #[test]
-fn moving_old_records_notices_damage() {
+fn rewrite_detects_corruption() {
     let (disk, _) = synced_log();
     let (mut log, _) = Log::open(disk.clone(), Options { rewrite_segments: 2, ..options() }).unwrap();
     log.append(&[Record::Trim { partition: 1, position: 150 }]).unwrap();
@@ -283,7 +285,7 @@ fn read_chunks(disk: &MemoryDisk, finished: Finished) -> Result<(Vec<Vec<u8>>, B
 }
 
 #[test]
-fn damage_to_a_snapshot_is_reported_wherever_it_is() {
+fn snapshot_corruption_is_reported_at_any_offset() {
     let disk = MemoryDisk::new();
     let mut snapshots = Snapshots::open(disk.clone()).unwrap();
     let chunks: Vec<Vec<u8>> = (0..5u8).map(|n| vec![n; 300 * usize::from(n)]).collect();
@@ -317,7 +319,7 @@ fn damage_to_a_snapshot_is_reported_wherever_it_is() {
     assert_eq!(refused.to_string(), format!("{name} is damaged at offset 64: no"));
 }
 
-/// Two snapshots of one partition, one after the other, with chunks of one length each.
+/// Writes two successive snapshots of one partition, with equally long chunks.
 fn two_snapshots() -> (MemoryDisk, Vec<u8>, Finished, &'static str) {
     let disk = MemoryDisk::new();
     let mut snapshots = Snapshots::open(disk.clone()).unwrap();
@@ -338,11 +340,11 @@ fn two_snapshots() -> (MemoryDisk, Vec<u8>, Finished, &'static str) {
 }
 
 #[test]
-fn pieces_of_a_snapshot_in_each_others_place_are_reported() {
+fn misplaced_snapshot_data_is_reported() {
     let (disk, old, finished, name) = two_snapshots();
     let length = disk.content(name).unwrap().len();
     assert_eq!(old.len(), length);
-    let corrupt = |story: &str, change: &dyn Fn(&mut Vec<u8>)| {
+    let corrupt = |label: &str, change: &dyn Fn(&mut Vec<u8>)| {
         let copy = disk.copy();
         copy.damage(name, |bytes| change(bytes)).unwrap();
         if copy.content(name).unwrap() == disk.content(name).unwrap() {
@@ -351,12 +353,12 @@ fn pieces_of_a_snapshot_in_each_others_place_are_reported() {
         let read = read_chunks(&copy, finished);
         assert!(
             matches!(read, Err(OpenError::Corrupt(ref damage)) if damage.file == name),
-            "{story}: {read:?}"
+            "{label}: {read:?}"
         );
         true
     };
     assert!(corrupt("the one before", &|bytes| bytes.clone_from(&old)));
-    // Any two pieces at any two places that a chunk may begin at, and the same piece of the one before.
+    // At every possible chunk offset, swap two ranges or substitute the same range of the previous snapshot.
     let mut tried = 0;
     for one in (0..length).step_by(4) {
         for size in [64, 512] {

@@ -1,8 +1,9 @@
-//! Files that earlier versions wrote are kept, and read for ever: `tests/fixtures/version-1` is a folder as the first build
-//! left it; `version-1.1` is of those that also write the length of a segment into its header, which was zeros before.
+//! Tests that files written by earlier versions stay readable. `tests/fixtures/version-1` is a folder written
+//! by the first build. `version-1.1` is from builds that also store the segment length in the header, where
+//! there used to be zeros.
 //!
-//! When a format changes so that older builds cannot read it its version rises. In either case a new folder is added beside
-//! the old ones, and the old ones stay.
+//! Any format change adds a new fixture folder and keeps the old ones. If older builds cannot read the new
+//! format, its version number increases too.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use consort_storage::log::{Entry, Options, PartitionLog};
 use consort_storage::{Disk, Log, MemoryDisk, Record, Snapshots, log, snapshot};
 
-/// What this build writes.
+/// The fixture that matches this build's output.
 const NEWEST: &str = "version-1.1";
 
 fn folder(version: &str) -> PathBuf {
@@ -32,7 +33,7 @@ fn append(partition: u32, position: u64, epoch: u64) -> Record {
     Record::Append { partition, entry: entry(position, epoch) }
 }
 
-/// Every kind of record, over several segments, with one that was moved.
+/// Writes every kind of record across several segments, including a rewritten one.
 fn write_all() -> MemoryDisk {
     let disk = MemoryDisk::new();
     let (mut log, _) = Log::open(disk.clone(), options()).unwrap();
@@ -72,8 +73,8 @@ fn files(disk: &MemoryDisk) -> Vec<(String, Vec<u8>)> {
     names.map(|name| (name.clone(), disk.content(&name).unwrap())).collect()
 }
 
-/// Run this (and look at the difference) only for a new version: `cargo test -p storage --test fixtures --
-/// --ignored`.
+/// Run this only for a new version, and review the diff: `cargo test -p storage --test
+/// fixtures -- --ignored`.
 #[test]
 #[ignore = "writes the fixtures"]
 fn write_fixtures() {
@@ -93,13 +94,13 @@ fn fixture(version: &str) -> MemoryDisk {
 }
 
 #[test]
-fn all_versions_are_read() {
+fn all_versions_are_readable() {
     for version in ["version-1", "version-1.1"] {
-        assert_is_read(&fixture(version));
+        assert_readable(&fixture(version));
     }
 }
 
-fn assert_is_read(disk: &MemoryDisk) {
+fn assert_readable(disk: &MemoryDisk) {
     let (log, found) = Log::open(disk.clone(), options()).unwrap();
     let partition = |partition, state: Option<&'static [u8]>, start, entries| {
         let state = state.map(Bytes::from_static);
@@ -126,8 +127,8 @@ fn assert_is_read(disk: &MemoryDisk) {
     assert_eq!(chunks, [&b"first chunk"[..], b"", b"third chunk"]);
 }
 
-/// A log segment up to its last group. What lies beyond depends on which file was recycled and is no part of the
-/// format.
+/// Returns a segment up to its last group. The remaining bytes depend on which file was recycled and are not
+/// part of the format.
 fn groups(bytes: &[u8]) -> &[u8] {
     let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
     let (mut end, mut sequence) = (512, number(16));
@@ -139,7 +140,7 @@ fn groups(bytes: &[u8]) -> &[u8] {
 }
 
 #[test]
-fn what_is_written_today_is_what_the_newest_version_wrote() {
+fn current_output_matches_newest_fixture() {
     assert_eq!((log::VERSION, snapshot::VERSION), (1, 1));
     let (then, now) = (files(&fixture(NEWEST)), files(&write_all()));
     assert_eq!(then.len(), now.len());

@@ -1,10 +1,10 @@
-//! The journal: batches and snapshots together.
+//! Tests of the journal, which combines batches and snapshots.
 
 use bytes::{Bytes, BytesMut};
 use consort_core::{Batch, Entry, EntryKind, PartitionId, SnapshotWrite, Write};
 use consort_data::{Cursor, MutationBuilder, Operation, Table};
 use consort_replication::contract::Input;
-use consort_replication::contract::recovered::Content;
+use consort_replication::contract::recovered::SnapshotContent;
 use consort_replication::shard::Recovered;
 use consort_storage::journal::{Options, destroy};
 use consort_storage::{AppendError, Disk, Journal, MemoryDisk, OpenError, SnapshotError};
@@ -16,7 +16,7 @@ fn options() -> Options {
 }
 
 fn try_open(disk: &MemoryDisk) -> Result<(Journal<MemoryDisk>, Vec<Recovered>), OpenError> {
-    Journal::open(disk.clone(), options(), |_| Content::Table(Table::new()))
+    Journal::open(disk.clone(), options(), |_| SnapshotContent::Table(Table::new()))
 }
 
 fn open(disk: &MemoryDisk) -> (Journal<MemoryDisk>, Vec<Recovered>) {
@@ -61,14 +61,14 @@ fn meta(found: &Recovered) -> Option<&[u8]> {
 }
 
 #[test]
-fn a_journal_can_live_on_a_thread_of_its_own() {
+fn journal_is_send() {
     fn is_send<T: Send>() {}
     is_send::<Journal<consort_storage::RealDisk>>();
     is_send::<Journal<MemoryDisk>>();
 }
 
 #[test]
-fn batches_and_snapshots_are_found_again() {
+fn batches_and_snapshots_are_recovered() {
     let disk = MemoryDisk::new();
     let (mut journal, found) = open(&disk);
     assert!(found.is_empty());
@@ -113,12 +113,12 @@ fn a_table_is_loaded_from_its_slices() {
     disk.crash(1);
     let (_, found) = open(&disk);
     let (_, loaded) = found[0].snapshot.as_ref().unwrap();
-    let consort_replication::shard::Content::Table(loaded) = loaded else { panic!("it is a table") };
+    let consort_replication::shard::SnapshotContent::Table(loaded) = loaded else { panic!("it is a table") };
     assert_eq!((loaded.len(), loaded.digest()), (500, table.digest()));
 }
 
 #[test]
-fn a_chunk_that_is_no_slice_is_reported() {
+fn malformed_chunk_is_reported() {
     let disk = MemoryDisk::new();
     let (mut journal, _) = open(&disk);
     let bytes = Bytes::from_static(&[0xff; 30]);
@@ -132,7 +132,7 @@ fn a_chunk_that_is_no_slice_is_reported() {
 }
 
 #[test]
-fn a_snapshot_counts_from_its_finish_on() {
+fn snapshot_takes_effect_when_finished() {
     let disk = MemoryDisk::new();
     let (mut journal, _) = open(&disk);
     finish(&mut journal, 1, b"first");
@@ -159,7 +159,7 @@ fn a_snapshot_counts_from_its_finish_on() {
 }
 
 #[test]
-fn a_reset_takes_the_log_to_the_snapshot() {
+fn reset_moves_the_log_start_to_the_snapshot() {
     let disk = MemoryDisk::new();
     let (mut journal, _) = open(&disk);
     write(&mut journal, 1, vec![append(1), append(2)]);
@@ -173,7 +173,7 @@ fn a_reset_takes_the_log_to_the_snapshot() {
 }
 
 #[test]
-fn a_forgotten_partition_loses_its_snapshot_only_after_the_log_says_so() {
+fn snapshot_is_removed_only_after_forget_is_durable() {
     let disk = MemoryDisk::new();
     let (mut journal, _) = open(&disk);
     finish(&mut journal, 1, b"old");
@@ -192,22 +192,21 @@ fn a_forgotten_partition_loses_its_snapshot_only_after_the_log_says_so() {
     assert!(outcomes.iter().all(|count| *count > 0), "{outcomes:?}");
     journal.sync().unwrap();
     assert!(!disk.list().unwrap().iter().any(|name| name.starts_with("snap-")));
-    // A new life: its snapshot stays, although nothing else was written about it.
+    // A new incarnation keeps its snapshot, although nothing else was written for it.
     finish(&mut journal, 2, b"new");
     disk.crash(1);
     let (_, found) = open(&disk);
     assert_eq!((found[0].log_start, meta(&found[0])), (0, Some(&b"new"[..])));
-    // And one that begins in the batch that ends the other.
+    // A new incarnation that starts in the batch that forgets the previous one.
     let (mut journal, _) = reopen(&disk);
     write(&mut journal, 1, vec![state(b"a"), Write::Forget { partition: P }, state(b"b"), append(1)]);
     let (_, found) = reopen(&disk);
     assert_eq!((meta(&found[0]), found[0].state.as_deref()), (None, Some(&b"b"[..])));
 }
 
-/// The segment with the Forget may be freed by the sync that makes it durable; by then the snapshot has to be
-/// gone.
+/// The sync that makes a `Forget` durable may also free its segment, so the snapshot must be removed first.
 #[test]
-fn a_snapshot_does_not_outlive_the_record_that_forgets_it() {
+fn snapshot_does_not_outlive_its_forget_record() {
     let mut gone = 0;
     for changes in 0..12 {
         let disk = MemoryDisk::new();
@@ -238,7 +237,7 @@ fn a_snapshot_does_not_outlive_the_record_that_forgets_it() {
 }
 
 #[test]
-fn nothing_goes_missing_unnoticed() {
+fn missing_log_or_snapshot_is_detected() {
     let disk = MemoryDisk::new();
     let (mut journal, _) = open(&disk);
     write(&mut journal, 1, vec![append(1), append(2)]);
@@ -258,7 +257,7 @@ fn nothing_goes_missing_unnoticed() {
 }
 
 #[test]
-fn destroying_leaves_nothing_and_cannot_be_done_by_half() {
+fn destroy_is_complete_or_detected_as_interrupted() {
     let disk = MemoryDisk::new();
     let (mut journal, _) = open(&disk);
     write(&mut journal, 1, vec![append(1)]);
@@ -291,11 +290,11 @@ fn destroying_leaves_nothing_and_cannot_be_done_by_half() {
 }
 
 #[test]
-fn a_full_disk_gives_up_the_snapshot_and_keeps_the_older_one() {
+fn full_disk_aborts_snapshot_and_keeps_the_previous_one() {
     let disk = MemoryDisk::new();
     let (mut journal, _) = open(&disk);
     finish(&mut journal, 1, b"first");
-    disk.limit_room(Some(1000));
+    disk.limit_space(Some(1000));
     let chunk = |sequence| {
         let bytes = Bytes::from_static(&[7; 400]);
         SnapshotWrite::Chunk { partition: P, snapshot: 2, sequence, bytes }
@@ -309,7 +308,7 @@ fn a_full_disk_gives_up_the_snapshot_and_keeps_the_older_one() {
 }
 
 #[test]
-fn a_snapshot_finds_the_room_that_the_log_kept_for_later() {
+fn snapshot_reclaims_space_from_spare_segments() {
     let disk = MemoryDisk::new();
     let (mut journal, _) = open(&disk);
     let entry = |index| {
@@ -322,7 +321,7 @@ fn a_snapshot_finds_the_room_that_the_log_kept_for_later() {
     }
     write(&mut journal, 11, vec![Write::Trim { partition: P, index: 100 }]);
     journal.sync().unwrap();
-    disk.limit_room(Some(0));
+    disk.limit_space(Some(0));
     let chunk = || {
         let bytes = Bytes::from_static(&[7; 40_000]);
         SnapshotWrite::Chunk { partition: P, snapshot: 1, sequence: 0, bytes }
@@ -332,13 +331,13 @@ fn a_snapshot_finds_the_room_that_the_log_kept_for_later() {
 }
 
 #[test]
-fn a_batch_that_does_not_fit_changes_nothing() {
+fn batch_that_does_not_fit_changes_nothing() {
     let disk = MemoryDisk::new();
     let (mut journal, _) = open(&disk);
     write(&mut journal, 1, vec![append(1), state(b"s")]);
     finish(&mut journal, 1, b"snapshot");
     journal.sync().unwrap();
-    disk.limit_room(Some(0));
+    disk.limit_space(Some(0));
     let large = Entry { index: 2, term: 1, kind: EntryKind::Normal, payload: Bytes::from(vec![1; 100_000]) };
     let writes =
         vec![Write::Forget { partition: PartitionId(9) }, Write::Append { partition: P, entry: large }];
@@ -353,20 +352,20 @@ fn a_batch_that_does_not_fit_changes_nothing() {
     assert_eq!((found[0].entries.count(), meta(&found[0])), (2, Some(&b"snapshot"[..])));
 }
 
-/// What forgets a partition and goes on about it is written in two parts.
+/// A batch that forgets a partition and then writes to it is written in two parts.
 #[test]
-fn a_batch_of_which_only_the_first_part_fits_is_gone_on_with() {
+fn partially_written_batch_is_resumed() {
     let disk = MemoryDisk::new();
     let (mut journal, _) = open(&disk);
     write(&mut journal, 1, vec![append(1)]);
     disk.copy_on_write(true);
-    disk.limit_room(Some(1000));
+    disk.limit_space(Some(1000));
     let writes = vec![append(2), Write::Forget { partition: P }, state(&[7; 2000]), append(1)];
     let batch = Batch { number: 2, writes, ..Batch::default() };
     for _ in 0..2 {
         assert!(matches!(journal.append(&batch), Err(AppendError::Full)));
     }
-    disk.limit_room(None);
+    disk.limit_space(None);
     journal.append(&batch).unwrap();
     assert_eq!(journal.sync().unwrap(), 2);
     let (_, found) = reopen(&disk);

@@ -1,4 +1,4 @@
-//! The log's behaviour, one story at a time. What crashes and damage do to it is in `crash.rs` and `damage.rs`.
+//! Scenario tests of the log. Crashes and corruption are covered by the `crash` and `damage` tests.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -28,7 +28,7 @@ fn state(partition: u32, bytes: &'static [u8]) -> Record {
     Record::State { partition, bytes: Bytes::from_static(bytes) }
 }
 
-/// Kills the process, opens again.
+/// Kills the process and reopens the log.
 fn reopen(disk: &MemoryDisk) -> (Log<MemoryDisk>, Vec<PartitionLog>) {
     disk.kill();
     open(disk)
@@ -39,7 +39,7 @@ fn positions(found: &PartitionLog) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn what_was_written_is_found_again() {
+fn written_records_are_recovered() {
     let disk = MemoryDisk::new();
     let (mut log, found) = open(&disk);
     assert!(found.is_empty());
@@ -66,7 +66,7 @@ fn what_was_written_is_found_again() {
 }
 
 #[test]
-fn an_append_at_or_below_the_last_replaces_it_and_what_follows() {
+fn append_at_existing_position_truncates_the_suffix() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk);
     log.append(&[append(1, 1, 1, b"a"), append(1, 2, 1, b"b"), append(1, 3, 1, b"c")]).unwrap();
@@ -103,13 +103,13 @@ fn trim_reset_and_forget() {
 
 #[test]
 #[should_panic(expected = "an entry at 3 where the log goes from 0 to 1")]
-fn a_gap_is_a_bug() {
+fn position_gap_panics() {
     let (mut log, _) = open(&MemoryDisk::new());
     log.append(&[append(1, 1, 1, b""), append(1, 3, 1, b"")]).unwrap();
 }
 
 #[test]
-fn segments_are_recycled_once_nothing_in_them_is_needed() {
+fn segments_without_live_records_are_recycled() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk);
     for position in 1..=1000u64 {
@@ -130,7 +130,7 @@ fn segments_are_recycled_once_nothing_in_them_is_needed() {
 }
 
 #[test]
-fn a_slow_partition_does_not_hold_the_log_back() {
+fn slow_partition_does_not_pin_old_segments() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk);
     log.append(&[state(9, b"slow"), Record::Reset { partition: 9, position: 40 }]).unwrap();
@@ -159,9 +159,10 @@ fn a_slow_partition_does_not_hold_the_log_back() {
     assert_eq!(found.iter().find(|found| found.partition == 8).unwrap().entries, [entry(1, 1, b"only")]);
 }
 
-/// Many small records that stay, few large ones that do not: what counts is what they take.
+/// Liveness is measured in bytes, not in records: here many small records are live and a few large ones are
+/// dead.
 #[test]
-fn small_records_that_live_do_not_keep_large_ones_that_are_dead() {
+fn small_live_records_do_not_pin_large_dead_ones() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk);
     for number in 1..=300 {
@@ -173,14 +174,14 @@ fn small_records_that_live_do_not_keep_large_ones_that_are_dead() {
         log.maintain().unwrap();
         log.sync().unwrap();
     }
-    // Of the small ones there are 48 kB, and another 48 kB in the log is what is not yet worth moving.
+    // The small records take 48 kB, and another 48 kB of garbage is below the rewrite threshold.
     assert!(log.bytes() <= 10 * (16 << 10), "{} bytes", log.bytes());
     let (_, found) = reopen(&disk);
     assert_eq!(found.iter().find(|found| found.partition == 2).unwrap().entries.len(), 1200);
 }
 
 #[test]
-fn a_batch_larger_than_a_segment_gets_its_own() {
+fn oversized_batch_gets_its_own_segment() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk);
     let large = vec![5; 100_000];
@@ -197,11 +198,11 @@ fn a_batch_larger_than_a_segment_gets_its_own() {
     assert!(log.bytes() < 100_000, "a large segment is not kept: {:?}", disk.list());
 }
 
-/// A large group is written in parts. Whatever happens between them, it is there whole or not at all.
+/// A large group is written in parts, and must stay atomic wherever the process stops.
 #[test]
-fn a_group_in_several_parts_is_there_whole_or_not_at_all() {
+fn multipart_group_is_atomic() {
     let batch: Vec<Record> = (2..=26).map(|at| append(1, at, 1, &[at as u8; 100 << 10])).collect();
-    let mut left = [0; 2];
+    let mut outcomes = [0; 2];
     for (changes, seed) in (0..30).flat_map(|changes| (0..3).map(move |seed| (changes, seed))) {
         let disk = MemoryDisk::new();
         let (mut log, _) = open(&disk);
@@ -214,21 +215,21 @@ fn a_group_in_several_parts_is_there_whole_or_not_at_all() {
             _ => disk.crash(seed),
         }
         let (_, found) = open(&disk);
-        let is_there = found[0].entries.len() > 1;
-        assert!(is_there || !is_durable, "{changes}, {seed}");
-        let entries = if is_there { batch.len() + 1 } else { 1 };
+        let is_recovered = found[0].entries.len() > 1;
+        assert!(is_recovered || !is_durable, "{changes}, {seed}");
+        let entries = if is_recovered { batch.len() + 1 } else { 1 };
         assert_eq!(found[0].entries.len(), entries, "{changes}, {seed}");
         assert!(found[0].entries[1..].iter().all(|one| *one.payload == vec![one.position as u8; 100 << 10]));
-        left[usize::from(is_there)] += 1;
+        outcomes[usize::from(is_recovered)] += 1;
     }
-    assert!(left.iter().all(|runs| *runs > 10), "both happen: {left:?}");
+    assert!(outcomes.iter().all(|runs| *runs > 10), "both happen: {outcomes:?}");
 }
 
 #[test]
-fn a_full_disk_takes_small_records_and_recovers() {
+fn full_disk_accepts_small_records_and_recovers() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk);
-    disk.limit_room(Some(5 * (16 << 10)));
+    disk.limit_space(Some(5 * (16 << 10)));
     assert!(!log.is_full());
     let mut position = 0;
     while !log.is_full() {
@@ -255,7 +256,7 @@ fn a_full_disk_takes_small_records_and_recovers() {
     disk.kill();
     let (mut log, _) = open(&disk);
     assert!(log.is_full());
-    disk.limit_room(Some(1 << 20));
+    disk.limit_space(Some(1 << 20));
     assert!(log.try_reclaim().unwrap() && !log.is_full());
     log.append(&[append(1, last + 1, 1, &[1; 1000])]).unwrap();
     log.sync().unwrap();
@@ -263,9 +264,10 @@ fn a_full_disk_takes_small_records_and_recovers() {
     assert_eq!(open(&disk).1[0].entries.len() as u64, last + 1);
 }
 
-/// Many copies are sparse (`cp --sparse=always`, `rsync -S`): on a full disk they could not be written.
+/// Copies are often sparse (`cp --sparse=always`, `rsync -S`), and their holes could not be written on a full
+/// disk.
 #[test]
-fn a_copied_log_gets_room_for_its_empty_blocks_again() {
+fn sparse_copy_is_reallocated_on_open() {
     let folder = std::env::temp_dir().join(format!("consort-storage-sparse-{}", std::process::id()));
     let options = Options { segment_bytes: 256 << 10, ..options() };
     let open = || drop(Log::open(RealDisk::open(&folder).unwrap(), options.clone()).unwrap());
@@ -286,38 +288,38 @@ fn a_copied_log_gets_room_for_its_empty_blocks_again() {
 }
 
 #[test]
-fn for_want_of_room_alone_nothing_is_called_damaged() {
+fn full_disk_is_not_reported_as_corruption() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk);
     log.append(&[append(1, 1, 1, b"kept")]).unwrap();
     disk.kill();
-    disk.limit_room(Some(0));
+    disk.limit_space(Some(0));
     disk.copy_on_write(true);
     let error = Log::open(disk.clone(), options()).unwrap_err();
     assert!(error.is_full(), "{error}");
-    disk.limit_room(None);
+    disk.limit_space(None);
     assert_eq!(reopen(&disk).1[0].entries, [entry(1, 1, b"kept")]);
 }
 
 #[test]
-fn a_large_batch_waits_for_room_of_its_size() {
+fn large_batch_waits_for_enough_space() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk);
-    disk.limit_room(Some(60_000));
+    disk.limit_space(Some(60_000));
     let large = append(1, 1, 1, &[1; 100_000]);
     assert!(matches!(log.append(std::slice::from_ref(&large)), Err(AppendError::Full)));
     assert!(log.is_full(), "although there is a spare for small batches");
     assert!(!log.try_reclaim().unwrap());
     log.append(&[state(1, b"small")]).unwrap();
-    disk.limit_room(Some(110_000));
+    disk.limit_space(Some(110_000));
     assert!(log.try_reclaim().unwrap() && !log.is_full());
-    disk.limit_room(Some(0));
+    disk.limit_space(Some(0));
     log.append(std::slice::from_ref(&large)).unwrap();
     assert_eq!(reopen(&disk).1[0].entries.len(), 1);
 }
 
 #[test]
-fn what_is_kept_for_later_makes_room_on_a_full_disk() {
+fn spares_are_released_on_a_full_disk() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk);
     for position in 1..=100 {
@@ -327,7 +329,7 @@ fn what_is_kept_for_later_makes_room_on_a_full_disk() {
     log.sync().unwrap();
     let spares = || disk.list().unwrap().iter().filter(|name| name.starts_with("free-")).count();
     assert!(spares() > 5, "{} segments are kept", spares());
-    disk.limit_room(Some(0));
+    disk.limit_space(Some(0));
     log.append(&[append(1, 101, 1, &[1; 50_000])]).unwrap();
     assert!(spares() <= 1);
     log.sync().unwrap();
@@ -335,11 +337,11 @@ fn what_is_kept_for_later_makes_room_on_a_full_disk() {
 }
 
 #[test]
-fn trimming_makes_room_on_a_full_disk() {
+fn trimming_frees_space_on_a_full_disk() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk);
     log.append(&[append(2, 1, 1, b"slow")]).unwrap();
-    disk.limit_room(Some(5 * (16 << 10)));
+    disk.limit_space(Some(5 * (16 << 10)));
     let mut position = 0;
     while !log.is_full() {
         position += 1;
@@ -353,7 +355,7 @@ fn trimming_makes_room_on_a_full_disk() {
 }
 
 #[test]
-fn nothing_goes_on_after_a_failed_sync_or_write() {
+fn failed_sync_or_write_poisons_the_log() {
     for fail in [MemoryDisk::fail_syncs, MemoryDisk::fail_writes] {
         let disk = MemoryDisk::new();
         let (mut log, _) = open(&disk);
@@ -365,7 +367,8 @@ fn nothing_goes_on_after_a_failed_sync_or_write() {
         fail(&disk, false);
         assert!(matches!(log.append(&[append(1, 2, 1, b"x")]), Err(AppendError::Failed(_))));
         assert!(log.sync().is_err() && log.maintain().is_err() && log.read(1, 1, 1, 9).is_err());
-        // The cache holds what the disk does not; what recovery reports must survive a crash right after it.
+        // The cache holds data that the disk lacks. The recovered state must still survive an immediate
+        // crash.
         let (_, found) = reopen(&disk);
         assert!(!found[0].entries.is_empty());
         disk.crash(11);
@@ -374,7 +377,7 @@ fn nothing_goes_on_after_a_failed_sync_or_write() {
 }
 
 #[test]
-fn a_second_opening_finds_what_the_first_found() {
+fn recovered_state_is_durable() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk);
     log.append(&[append(1, 1, 1, b"unsynced")]).unwrap();
@@ -386,11 +389,11 @@ fn a_second_opening_finds_what_the_first_found() {
     }
 }
 
-/// Three batches, of which a crash loses the first two and keeps the third: the third must not come back when
-/// others are written in the place of the first two.
+/// A crash loses the first two of three batches and keeps the third. The third must not reappear when new
+/// batches overwrite the first two.
 #[test]
-fn what_a_crash_left_behind_the_end_stays_dead() {
-    const HEADS: usize = 40 + 32;
+fn stale_group_past_the_tail_is_not_resurrected() {
+    const HEADER_BYTES: usize = 40 + 32;
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk);
     log.append(&[append(1, 1, 1, b"kept")]).unwrap();
@@ -401,14 +404,14 @@ fn what_a_crash_left_behind_the_end_stays_dead() {
     }
     let after = disk.content("wal-00000001").unwrap();
     let first = before.iter().zip(&after).position(|(before, after)| before != after).unwrap() / 8 * 8;
-    let third = first + 2 * (HEADS + 1000);
+    let third = first + 2 * (HEADER_BYTES + 1000);
     assert_eq!(after[third..third + 3], *b"GRP");
     disk.kill();
     disk.damage("wal-00000001", |bytes| bytes[..third].copy_from_slice(&before[..third])).unwrap();
     let (mut log, found) = open(&disk);
     assert_eq!(found[0].entries, [entry(1, 1, b"kept")]);
-    // Opening wrote a group without records (40 bytes); this one ends where the third begins.
-    log.append(&[append(1, 2, 2, &[9; 2 * (HEADS + 1000) - 40 - HEADS])]).unwrap();
+    // Opening wrote an empty group (40 bytes). This group ends exactly where the third begins.
+    log.append(&[append(1, 2, 2, &[9; 2 * (HEADER_BYTES + 1000) - 40 - HEADER_BYTES])]).unwrap();
     assert_eq!(
         &disk.content("wal-00000001").unwrap()[third..third + 4],
         b"GRP\x9c",
@@ -419,7 +422,7 @@ fn what_a_crash_left_behind_the_end_stays_dead() {
 }
 
 #[test]
-fn another_version_is_named() {
+fn unsupported_version_is_reported() {
     let disk = MemoryDisk::new();
     drop(open(&disk));
     disk.damage("wal-00000001", |bytes| {
@@ -429,14 +432,14 @@ fn another_version_is_named() {
     })
     .unwrap();
     let error = Log::open(disk, options()).unwrap_err();
-    assert!(matches!(error, OpenError::Version { found: 2, reads: 1, .. }));
+    assert!(matches!(error, OpenError::Version { found: 2, supported: 1, .. }));
     assert_eq!(error.to_string(), "wal-00000001 has format version 2; this build reads version 1");
 }
 
-/// What is written ahead of many small batches spares each sync something; ahead of large ones it would cost as much as they do.
+/// Pre-zeroing speeds up the syncs of small batches. For large batches it would double the cost.
 #[test]
-fn segments_are_prepared_for_small_batches_only() {
-    let written_a_byte = |bytes: usize, batches: u64| {
+fn segments_are_prezeroed_only_for_small_batches() {
+    let write_amplification = |bytes: usize, batches: u64| {
         let disk = MemoryDisk::new();
         let options = Options { segment_bytes: 8 << 20, maintain_bytes: 256 << 10, ..options() };
         let (mut log, _) = Log::open(disk.clone(), options).unwrap();
@@ -448,7 +451,7 @@ fn segments_are_prepared_for_small_batches_only() {
         }
         (disk.counts().written_bytes - before) as f64 / (bytes as u64 * batches) as f64
     };
-    assert!(written_a_byte(1000, 100) > 50.0, "all of the segment and of a spare");
-    // The first few, until it is seen how large they are.
-    assert!(written_a_byte(60_000, 100) < 1.5);
+    assert!(write_amplification(1000, 100) > 50.0, "all of the segment and of a spare");
+    // Zeroing stops after the first few batches reveal their size.
+    assert!(write_amplification(60_000, 100) < 1.5);
 }

@@ -1,6 +1,4 @@
-//! Was the promise kept? Every keyspace is judged for what it promises (`docs/guarantees.md`), from what its clients saw.
-//!
-//! Where to read next: `leeway` (keys that expire while clocks are wrong).
+//! Checks each keyspace's recorded histories against its guarantees (`docs/guarantees.md`).
 
 #[cfg(test)]
 mod tests;
@@ -11,7 +9,7 @@ use std::time::Instant;
 
 use consort_check::causal::{Guarantee, Level, causal, session};
 use consort_check::convergent::{ReplicaState, convergent};
-use consort_check::durable::{Ended, Report, durable};
+use consort_check::durable::{Report, WriteOutcome, durable};
 use consort_check::expiry::{ExpiringInput, expiring};
 use consort_check::fenced::fenced;
 use consort_check::freshness::{Staleness, bounded};
@@ -19,136 +17,141 @@ use consort_check::model::{Counter, Model, Register, RegisterInput, RegisterOutp
 use consort_check::picture::{Bar, Shade, timeline};
 use consort_check::{Budget, Counterexample, Finding, History, Operation, Outcome, check, counters, fenced};
 
-use crate::faults::Happened;
+use crate::faults::FaultRecord;
 use crate::keyspaces::{Freshness, Keyspace, Loss, LostWrite};
 use crate::record::{Recorder, Samples};
 use crate::staleness::Point;
-use crate::workload::{Blind, Histories, Settled, Shared, braced};
+use crate::workload::{FinalState, Histories, SharedHistories, UniqueWrite, split_hash_tag};
 use crate::{prediction, record};
 
-/// What one check of one workload found.
+/// The result of one check on one workload.
 #[derive(Clone, Debug)]
 pub struct Verdict {
-    /// What was asked.
+    /// The name of the property checked.
     pub check: String,
-    /// What it was asked of.
     pub workload: &'static str,
-    /// What was found.
     pub finding: Finding,
-    /// How many operations it is about.
+    /// The number of operations checked.
     pub operations: usize,
-    /// How many were left out, since the promise does not cover them.
+    /// The number of operations skipped because the guarantee does not cover them.
     pub exempt: usize,
     /// How long the check took.
     pub milliseconds: u64,
-    /// The counterexample as a picture.
+    /// The counterexample, drawn as a timeline.
     pub picture: Option<String>,
-    /// More to tell.
     pub note: Option<String>,
 }
 
-/// A keyspace, what happened to it, and the verdicts.
-pub struct Judged {
-    /// The keyspace.
+/// A keyspace with its recorded data and verdicts.
+pub struct CheckedKeyspace {
     pub keyspace: Keyspace,
-    /// What was sampled.
     pub recorder: Recorder,
-    /// What was done.
-    pub histories: Shared,
-    /// The verdicts.
+    pub histories: SharedHistories,
     pub verdicts: Vec<Verdict>,
-    /// How old the values were that were read.
+    /// The ages of the values read.
     pub staleness: Staleness,
-    /// How stale reads are by chance: what was measured while nothing was broken, and what latencies predict.
+    /// The probability of a stale read: measured while no fault was active, and predicted from latencies.
     pub curve: Vec<Point>,
-    /// What was there in the end: keys and values of single writes.
-    pub held: Vec<(String, String)>,
-    /// What the keyspace lists as lost.
+    /// The final keys and values of the `writes` workload.
+    pub final_values: Vec<(String, String)>,
+    /// The writes that `KEYSPACE LOST` lists.
     pub lost: Vec<LostWrite>,
-    /// How many acknowledged single writes are listed as lost.
-    pub listed: usize,
-    /// How many went with a disk, which an asynchronous keyspace allows.
-    pub with_disks: usize,
-    /// What the promise does not cover.
+    /// The number of acknowledged writes of the `writes` workload that are listed as lost.
+    pub listed_lost: usize,
+    /// The number of writes lost with a disk, which an asynchronous keyspace permits.
+    pub lost_with_disks: usize,
+    /// The operations that the guarantee does not cover.
     pub exemption: Exemption,
 }
 
-/// What is known besides the histories.
+/// The inputs to the checks, other than the histories.
 pub struct Evidence<'a> {
-    /// What happened to the cluster.
-    pub happened: &'a [Happened],
-    /// What was read when all was quiet, or why it could not be.
-    pub settled: &'a Result<Settled, String>,
-    /// What the keyspace lists as lost.
+    /// The injected faults.
+    pub fault_records: &'a [FaultRecord],
+    /// The final state, or the error from reading it.
+    pub settled: &'a Result<FinalState, String>,
+    /// The writes that `KEYSPACE LOST` lists.
     pub lost: &'a [LostWrite],
 }
 
-/// What each search may cost.
+/// The budget of each search.
 const BUDGET: Budget = Budget { steps: 20_000_000, memory_bytes: 512 << 20 };
-/// What a relaxed keyspace acknowledged so long ago is on disks (a second, and what cutting all machines takes).
-const RELAXED: u64 = 2_000_000;
-/// Keys expire by a clock in milliseconds, and a batch of commands goes by one reading of it. On a busy machine who has read it may have to wait for a processor before it goes on: 90 ms
-/// were seen beside a compiler.
-pub const CLOCK_READING: u64 = 150_000;
+/// Microseconds after which a write with relaxed durability must be on disk: one second, plus the time it
+/// takes to cut the power of all machines.
+const RELAXED_SYNC_US: u64 = 2_000_000;
+/// The tolerance for expiry, in microseconds. The expiry clock has millisecond resolution and is read once
+/// per batch, and on a busy machine the thread may be descheduled after reading it. Delays of 90 ms were
+/// observed next to a running compiler.
+pub const CLOCK_TOLERANCE_US: u64 = 150_000;
 
-/// Judges one keyspace.
-pub fn judge(keyspace: Keyspace, recorder: Recorder, histories: Shared, evidence: &Evidence<'_>) -> Judged {
-    tolerance::give(&mut histories.lock().expiring, evidence.happened);
-    let mut judge = Judge {
+/// Runs all checks on one keyspace.
+pub fn check_keyspace(
+    keyspace: Keyspace,
+    recorder: Recorder,
+    histories: SharedHistories,
+    evidence: &Evidence<'_>,
+) -> CheckedKeyspace {
+    tolerance::assign(&mut histories.lock().expiring, evidence.fault_records);
+    let mut checker = Checker {
         shades: evidence
-            .happened
+            .fault_records
             .iter()
             .map(|fault| Shade { label: fault.what.clone(), from: fault.from, to: fault.to })
             .collect(),
         verdicts: Vec::new(),
         exemption: Exemption::new(&keyspace, &histories.lock(), evidence),
     };
-    let all = histories.lock();
-    let staleness = judge.values(&keyspace, &all);
-    let (listed, with_disks) = judge.accounts(&keyspace, &all, evidence);
-    judge.impossible(&all, evidence);
-    judge.verdicts.extend(prediction::judge(&keyspace.prefix, evidence.happened, &recorder.lock().all));
-    let Judge { mut verdicts, exemption, .. } = judge;
-    if let Some(vain) = in_vain(&recorder.lock()) {
+    let locked = histories.lock();
+    let staleness = checker.check_replies(&keyspace, &locked);
+    let (listed, lost_with_disks) = checker.check_final_state(&keyspace, &locked, evidence);
+    checker.check_sanity(&locked, evidence);
+    checker.verdicts.extend(prediction::check(
+        &keyspace.prefix,
+        evidence.fault_records,
+        &recorder.lock().all,
+    ));
+    let Checker { mut verdicts, exemption, .. } = checker;
+    if let Some(vain) = vacuous_verdict(&recorder.lock()) {
         verdicts.retain(|verdict| !verdict.finding.is_valid());
         verdicts.push(vain);
     }
-    let curve = all.staleness.while_quiet(evidence.happened).curve(keyspace.replicas);
-    drop(all);
-    let held = evidence.settled.iter().flat_map(|settled| settled.held.clone()).collect();
+    let curve = locked.staleness.without_faults(evidence.fault_records).curve(keyspace.replicas);
+    drop(locked);
+    let held = evidence.settled.iter().flat_map(|settled| settled.values.clone()).collect();
     let lost = evidence.lost.to_vec();
-    Judged {
+    CheckedKeyspace {
         keyspace,
         recorder,
         histories,
         verdicts,
         staleness,
         curve,
-        held,
+        final_values: held,
         lost,
-        listed,
-        with_disks,
+        listed_lost: listed,
+        lost_with_disks,
         exemption,
     }
 }
 
-/// Where nothing was written nothing can be wrong, and nothing is right.
-fn in_vain(samples: &Samples) -> Option<Verdict> {
-    let writes = samples.all.iter().filter(|sample| sample.writes).count();
-    let done = samples.all.iter().any(|sample| sample.writes && sample.ended == record::Ended::Done);
+/// Returns an unknown verdict if no write was acknowledged, since all checks would pass vacuously.
+fn vacuous_verdict(samples: &Samples) -> Option<Verdict> {
+    let writes = samples.all.iter().filter(|sample| sample.is_write).count();
+    let done =
+        samples.all.iter().any(|sample| sample.is_write && sample.outcome == record::SampleOutcome::Done);
     if writes == 0 || done {
         return None;
     }
     let reasons: Vec<String> =
         samples.refusals.iter().map(|(reason, times)| format!("{reason} {times} times")).collect();
     let text = format!("none of {writes} writes was acknowledged (refused: {})", reasons.join(", "));
-    Some(plain("something can be judged", "all", Finding::Unknown(text), writes))
+    Some(simple_verdict("something can be judged", "all", Finding::Unknown(text), writes))
 }
 
-/// Keys of which writes were lost as the promise allows: it ends there.
+/// Keys that may have lost writes in a way that the guarantee permits. They are excluded from the checks.
 pub struct Exemption {
     keys: BTreeSet<String>,
-    /// Moments within which what was acknowledged may have gone with a disk.
+    /// Time windows in which acknowledged writes may have been lost with a disk.
     windows: Vec<(u64, u64)>,
 }
 
@@ -159,52 +162,52 @@ impl Exemption {
             return exemption;
         }
         let before = |kind: &str, microseconds: u64| {
-            let of_kind = evidence.happened.iter().filter(move |fault| fault.kind == kind);
+            let of_kind = evidence.fault_records.iter().filter(move |fault| fault.kind == kind);
             of_kind
                 .map(move |fault| (fault.from.saturating_sub(microseconds), fault.from))
                 .collect::<Vec<_>>()
         };
         if keyspace.loss != Loss::None {
-            exemption.keys.extend(evidence.lost.iter().map(|write| unbraced(&write.key)));
+            exemption.keys.extend(evidence.lost.iter().map(|write| history_key(&write.key)));
             for kind in ["wipe", "wipe overlap"] {
                 exemption.windows.extend(before(kind, keyspace.max_lag_ms * 1000));
             }
         }
         if keyspace.relaxed {
-            exemption.windows.extend(before("power cut all", RELAXED));
+            exemption.windows.extend(before("power cut all", RELAXED_SYNC_US));
         }
         let windows = exemption.windows.clone();
         let within = |at: u64| windows.iter().any(|(from, to)| (*from..=*to).contains(&at));
-        exemption.keys.extend(written_at(&histories.registers, &within));
-        exemption.keys.extend(written_at(&histories.sessions, &within));
-        exemption.keys.extend(written_at(&histories.lists, &within));
-        exemption.keys.extend(written_at(&histories.counters, &within));
-        exemption.keys.extend(written_at(&histories.transactions, &within));
-        exemption.keys.extend(written_at(&histories.expiring, &within));
+        exemption.keys.extend(keys_active_during(&histories.registers, &within));
+        exemption.keys.extend(keys_active_during(&histories.sessions, &within));
+        exemption.keys.extend(keys_active_during(&histories.lists, &within));
+        exemption.keys.extend(keys_active_during(&histories.counters, &within));
+        exemption.keys.extend(keys_active_during(&histories.transactions, &within));
+        exemption.keys.extend(keys_active_during(&histories.expiring, &within));
         exemption
     }
 
-    /// May what was acknowledged then have gone with a disk?
-    pub fn went_with_a_disk(&self, at: u64) -> bool {
+    /// Whether a write acknowledged at `at` may have been lost with a disk.
+    pub fn may_be_lost_with_disk(&self, at: u64) -> bool {
         self.windows.iter().any(|(from, to)| (*from..=*to).contains(&at))
     }
 
-    /// A history without those keys, and how many operations on them there were.
+    /// Returns the history without the exempt keys, and the number of operations removed.
     pub fn without<I: Clone, O: Clone>(&self, history: &History<I, O>) -> (History<I, O>, usize) {
         let mut kept = History::new();
-        let mut left_out = 0;
+        let mut removed = 0;
         for operation in history.operations() {
             match self.keys.contains(&operation.key) {
-                true => left_out += 1,
+                true => removed += 1,
                 false => drop(kept.push(operation.clone())),
             }
         }
-        (kept, left_out)
+        (kept, removed)
     }
 }
 
-/// Keys that had operations under way then.
-fn written_at<'a, I, O>(
+/// The keys of operations that started or ended at a time accepted by `within`.
+fn keys_active_during<'a, I, O>(
     history: &'a History<I, O>,
     within: &'a impl Fn(u64) -> bool,
 ) -> impl Iterator<Item = String> + 'a {
@@ -214,71 +217,71 @@ fn written_at<'a, I, O>(
     history.operations().iter().filter(touched).map(|operation| operation.key.clone())
 }
 
-/// What stands before and in braces is the key of a transaction's slot.
-fn unbraced(key: &str) -> String {
-    match braced(key) {
+/// Maps a key with a hash tag to its history key: the prefix followed by the tag.
+fn history_key(key: &str) -> String {
+    match split_hash_tag(key) {
         Some((prefix, slot)) => format!("{prefix}{slot}"),
         None => key.to_owned(),
     }
 }
 
-struct Judge {
+struct Checker {
     shades: Vec<Shade>,
     verdicts: Vec<Verdict>,
     exemption: Exemption,
 }
 
-impl Judge {
-    /// Everything whose answers are checked one by one.
-    fn values(&mut self, keyspace: &Keyspace, all: &Histories) -> Staleness {
+impl Checker {
+    /// Runs the checks that examine individual replies.
+    fn check_replies(&mut self, keyspace: &Keyspace, histories: &Histories) -> Staleness {
         if let Some(freshness) = keyspace.freshness {
-            return self.fresh(freshness, all);
+            return self.check_freshness(freshness, histories);
         }
         if keyspace.regular {
-            return self.regular(all);
+            return self.check_regular(histories);
         }
-        if keyspace.merges {
+        if keyspace.is_merged {
             match keyspace.leaderless {
-                true => self.sessions_at_their_nodes(all),
-                false => self.sessions(all),
+                true => self.check_sessions_per_key(histories),
+                false => self.check_sessions(histories),
             }
             return Staleness::default();
         }
-        let (registers, exempt) = self.exemption.without(&all.registers);
-        self.linearizable::<Register>("registers", &registers, exempt);
-        let (sessions, exempt) = self.exemption.without(&all.sessions);
-        self.linearizable::<Register>("sessions", &sessions, exempt);
-        self.sessions(all);
+        let (check_registers, exempt) = self.exemption.without(&histories.registers);
+        self.linearizable::<Register>("registers", &check_registers, exempt);
+        let (check_sessions, exempt) = self.exemption.without(&histories.sessions);
+        self.linearizable::<Register>("sessions", &check_sessions, exempt);
+        self.check_sessions(histories);
         let mut staleness = Staleness::default();
-        self.registers("no stale read (bound 0)", "sessions", &sessions, exempt, |history| {
+        self.check_registers("no stale read (bound 0)", "sessions", &check_sessions, exempt, |history| {
             let (finding, ages) = bounded(history, 0);
             staleness = ages;
             finding
         });
-        let (lists, exempt) = self.exemption.without(&all.lists);
+        let (lists, exempt) = self.exemption.without(&histories.lists);
         self.linearizable::<Strings>("lists", &lists, exempt);
-        let (sums, exempt) = self.exemption.without(&all.counters);
+        let (sums, exempt) = self.exemption.without(&histories.counters);
         self.linearizable::<Counter>("counters", &sums, exempt);
-        self.judged("sums only grow", "counters", &sums, exempt, Counter::describe, counters::monotonic);
-        let (transactions, exempt) = self.exemption.without(&all.transactions);
+        self.run_check("sums only grow", "counters", &sums, exempt, Counter::describe, counters::monotonic);
+        let (transactions, exempt) = self.exemption.without(&histories.transactions);
         self.linearizable::<Transactions>("transactions", &transactions, exempt);
-        let (keys, exempt) = self.exemption.without(&all.expiring);
-        let asked = "keys live as long as they should";
-        self.judged(asked, "expiry", &keys, exempt, describe_expiring, |history| {
-            expiring(history, CLOCK_READING)
+        let (keys, exempt) = self.exemption.without(&histories.expiring);
+        let name = "keys live as long as they should";
+        self.run_check(name, "expiry", &keys, exempt, describe_expiring, |history| {
+            expiring(history, CLOCK_TOLERANCE_US)
         });
         staleness
     }
 
-    /// What sessions see that any replica answers which is fresh enough.
-    fn fresh(&mut self, freshness: Freshness, all: &Histories) -> Staleness {
-        let (sessions, exempt) = self.exemption.without(&all.sessions);
+    /// Checks weak reads, which any sufficiently fresh replica may serve.
+    fn check_freshness(&mut self, freshness: Freshness, histories: &Histories) -> Staleness {
+        let (check_sessions, exempt) = self.exemption.without(&histories.sessions);
         let mut staleness = Staleness::default();
-        let asked = match freshness {
+        let name = match freshness {
             Freshness::Eventual | Freshness::Session => "reads are of what was written",
             Freshness::Bounded(_) => "no read is older than the bound",
         };
-        self.registers(asked, "sessions", &sessions, exempt, |history| {
+        self.check_registers(name, "sessions", &check_sessions, exempt, |history| {
             let (finding, ages) = bounded(history, freshness.bound());
             staleness = ages;
             finding
@@ -287,49 +290,51 @@ impl Judge {
             return staleness;
         }
         for guarantee in [Guarantee::ReadYourWrites, Guarantee::MonotonicReads] {
-            self.registers(guarantee.name(), "sessions", &sessions, exempt, |history| {
+            self.check_registers(guarantee.name(), "sessions", &check_sessions, exempt, |history| {
                 session(history, guarantee)
             });
         }
         staleness
     }
 
-    /// What a read sees that asks enough replicas; whatever key it is of, nothing is said about two of them.
-    fn regular(&mut self, all: &Histories) -> Staleness {
-        let (registers, exempt) = self.exemption.without(&all.registers);
+    /// Checks that each key is a regular register under quorum reads. Nothing is guaranteed across keys.
+    fn check_regular(&mut self, histories: &Histories) -> Staleness {
+        let (check_registers, exempt) = self.exemption.without(&histories.registers);
         let mut staleness = Staleness::default();
-        self.registers("regular", "registers", &registers, exempt, |history| {
+        self.check_registers("regular", "registers", &check_registers, exempt, |history| {
             let (finding, ages) = bounded(history, 0);
             staleness = ages;
             finding
         });
-        let (sessions, exempt) = self.exemption.without(&all.sessions);
-        self.registers("regular", "sessions", &sessions, exempt, |history| bounded(history, 0).0);
-        self.sessions_at_their_nodes(all);
+        let (check_sessions, exempt) = self.exemption.without(&histories.sessions);
+        self.check_registers("regular", "sessions", &check_sessions, exempt, |history| bounded(history, 0).0);
+        self.check_sessions_per_key(histories);
         staleness
     }
 
-    /// What every session has seen of each key, where nothing is said about two of them. A node without a replica passes on with a request what its
-    /// connection has seen, so it does not matter which replica answers.
-    fn sessions_at_their_nodes(&mut self, all: &Histories) {
-        let (sessions, exempt) = self.exemption.without(&all.sessions);
+    /// Checks the per-key session guarantees only. A node without a replica forwards the session position
+    /// with each request, so they hold whichever replica replies.
+    fn check_sessions_per_key(&mut self, histories: &Histories) {
+        let (check_sessions, exempt) = self.exemption.without(&histories.sessions);
         for guarantee in [Guarantee::ReadYourWrites, Guarantee::MonotonicReads] {
-            self.registers(guarantee.name(), "sessions", &sessions, exempt, |history| {
+            self.check_registers(guarantee.name(), "sessions", &check_sessions, exempt, |history| {
                 session(history, guarantee)
             });
         }
     }
 
-    /// What every session has seen.
-    fn sessions(&mut self, all: &Histories) {
-        let (sessions, exempt) = self.exemption.without(&all.sessions);
+    /// Checks all session guarantees and causal convergence.
+    fn check_sessions(&mut self, histories: &Histories) {
+        let (check_sessions, exempt) = self.exemption.without(&histories.sessions);
         for guarantee in Guarantee::ALL {
-            self.registers(guarantee.name(), "sessions", &sessions, exempt, |history| {
+            self.check_registers(guarantee.name(), "sessions", &check_sessions, exempt, |history| {
                 session(history, guarantee)
             });
         }
         let level = Level::Convergent;
-        self.registers("causal, convergent", "sessions", &sessions, exempt, |history| causal(history, level));
+        self.check_registers("causal, convergent", "sessions", &check_sessions, exempt, |history| {
+            causal(history, level)
+        });
     }
 
     fn linearizable<M: Model>(
@@ -338,25 +343,25 @@ impl Judge {
         history: &History<M::Input, M::Output>,
         exempt: usize,
     ) {
-        self.judged("linearizable", workload, history, exempt, M::describe, |history| {
+        self.run_check("linearizable", workload, history, exempt, M::describe, |history| {
             check::<M>(history, BUDGET).into()
         });
     }
 
-    fn registers(
+    fn check_registers(
         &mut self,
-        asked: &str,
+        name: &str,
         workload: &'static str,
         history: &History<RegisterInput, RegisterOutput>,
         exempt: usize,
         run: impl FnOnce(&History<RegisterInput, RegisterOutput>) -> Finding,
     ) {
-        self.judged(asked, workload, history, exempt, Register::describe, run);
+        self.run_check(name, workload, history, exempt, Register::describe, run);
     }
 
-    fn judged<I, O>(
+    fn run_check<I, O>(
         &mut self,
-        asked: &str,
+        name: &str,
         workload: &'static str,
         history: &History<I, O>,
         exempt: usize,
@@ -367,7 +372,7 @@ impl Judge {
         if operations.is_empty() && exempt == 0 {
             return;
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let finding = run(history);
         let picture = match &finding {
             Finding::Invalid(example) if !example.operations.is_empty() => {
@@ -376,12 +381,12 @@ impl Judge {
             _ => None,
         };
         self.verdicts.push(Verdict {
-            check: asked.to_owned(),
+            check: name.to_owned(),
             workload,
             finding,
             operations: operations.len(),
             exempt,
-            milliseconds: began.elapsed().as_millis() as u64,
+            milliseconds: started.elapsed().as_millis() as u64,
             picture,
             note: None,
         });
@@ -412,24 +417,34 @@ impl Judge {
         timeline(&bars, &self.shades, 1_000_000)
     }
 
-    /// What is judged by what is there in the end. Returns how many acknowledged writes are listed as lost, and how many
-    /// went with disks.
-    fn accounts(&mut self, keyspace: &Keyspace, all: &Histories, evidence: &Evidence<'_>) -> (usize, usize) {
+    /// Runs the checks that use the final state. Returns how many acknowledged writes are listed as lost, and
+    /// how many were lost with disks.
+    fn check_final_state(
+        &mut self,
+        keyspace: &Keyspace,
+        histories: &Histories,
+        evidence: &Evidence<'_>,
+    ) -> (usize, usize) {
         let Ok(settled) = evidence.settled else { return (0, 0) };
-        let began = Instant::now();
+        let started = Instant::now();
         let mut report = durable(
-            all.blind.iter().map(|write| (write.key.as_str(), write.value.as_str(), write.ended)),
-            settled.held.iter().map(|(key, value)| (key.as_str(), value.as_str())),
+            histories
+                .unique_writes
+                .iter()
+                .map(|write| (write.key.as_str(), write.value.as_str(), write.durable_outcome)),
+            settled.values.iter().map(|(key, value)| (key.as_str(), value.as_str())),
             evidence.lost.iter().map(|write| (write.key.as_str(), write.value.as_str())),
         );
-        let moments: BTreeMap<&str, u64> =
-            all.blind.iter().map(|write| (write.key.as_str(), write.at)).collect();
-        let when = |key: &str| moments.get(key).copied();
+        let ack_times: BTreeMap<&str, u64> =
+            histories.unique_writes.iter().map(|write| (write.key.as_str(), write.at)).collect();
+        let when = |key: &str| ack_times.get(key).copied();
         let missing = report.missing.len();
-        report.missing.retain(|(key, _)| !when(key).is_some_and(|at| self.exemption.went_with_a_disk(at)));
-        let with_disks = missing - report.missing.len();
-        let picture = self.losses(all, &report);
-        let note = match (keyspace.loss, report.listed.len(), with_disks) {
+        report
+            .missing
+            .retain(|(key, _)| !when(key).is_some_and(|at| self.exemption.may_be_lost_with_disk(at)));
+        let lost_with_disks = missing - report.missing.len();
+        let picture = self.loss_timeline(histories, &report);
+        let note = match (keyspace.loss, report.listed.len(), lost_with_disks) {
             (_, 0, 0) => None,
             (Loss::WithDisk, _, disks) => Some(format!("{disks} lost with the disk of a node that lost it")),
             (Loss::None, _, disks) => Some(format!("{disks} lost with the power of all machines")),
@@ -438,10 +453,11 @@ impl Judge {
                 Some(format!("{listed} lost and listed, {disks} with the disk of a node that lost it"))
             }
         };
-        if !all.blind.is_empty() {
-            let finding = found(&report);
+        if !histories.unique_writes.is_empty() {
+            let finding = durability_finding(&report);
             let picture = finding.is_invalid().then_some(picture).flatten();
-            let (operations, milliseconds) = (all.blind.len(), began.elapsed().as_millis() as u64);
+            let (operations, milliseconds) =
+                (histories.unique_writes.len(), started.elapsed().as_millis() as u64);
             self.verdicts.push(Verdict {
                 check: match keyspace.loss {
                     Loss::None | Loss::WithDisk => "nothing acknowledged is lost".into(),
@@ -457,42 +473,46 @@ impl Judge {
             });
         }
         if keyspace.loss == Loss::Listed {
-            self.fencing(all, settled, evidence);
-            self.held_by_all(all, settled);
+            self.check_fencing(histories, settled, evidence);
+            self.check_fully_replicated(histories, settled);
         }
-        self.sets(all, settled, evidence);
-        let (sums, exempt) = self.exemption.without(&all.counters);
-        self.judged(
+        self.check_sets(histories, settled, evidence);
+        let (sums, exempt) = self.exemption.without(&histories.counters);
+        self.run_check(
             "everything acknowledged is counted once",
             "counters",
             &sums,
             exempt,
             Counter::describe,
-            |history| counters::settled(history, &settled.sums),
+            |history| counters::final_sums(history, &settled.sums),
         );
         if keyspace.bounded {
             let name = "no counter is ever below zero";
-            self.judged(name, "counters", &all.counters, 0, Counter::describe, |history| {
+            self.run_check(name, "counters", &histories.counters, 0, Counter::describe, |history| {
                 counters::never_negative(history, &settled.sums)
             });
         }
-        (report.listed.len(), with_disks)
+        (report.listed.len(), lost_with_disks)
     }
 
-    /// What may be lost and is listed must not have been acknowledged beside a successor.
-    fn fencing(&mut self, all: &Histories, settled: &Settled, evidence: &Evidence<'_>) {
-        let began = Instant::now();
-        let held: BTreeSet<&str> = settled.held.keys().map(String::as_str).collect();
+    /// Checks that no lost write was acknowledged by a primary whose successor was already acknowledging
+    /// writes.
+    fn check_fencing(&mut self, histories: &Histories, settled: &FinalState, evidence: &Evidence<'_>) {
+        let started = Instant::now();
+        let held: BTreeSet<&str> = settled.values.keys().map(String::as_str).collect();
         let lost: BTreeMap<&str, &str> =
-            evidence.lost.iter().map(|write| (write.key.as_str(), write.reign.as_str())).collect();
-        let acknowledged = all.blind.iter().filter(|write| write.ended == Ended::Acknowledged);
+            evidence.lost.iter().map(|write| (write.key.as_str(), write.group_term.as_str())).collect();
+        let acknowledged = histories
+            .unique_writes
+            .iter()
+            .filter(|write| write.durable_outcome == WriteOutcome::Acknowledged);
         let writes: Vec<fenced::Write<'_>> = acknowledged
             .filter(|write| held.contains(write.key.as_str()) || lost.contains_key(write.key.as_str()))
             .map(|write| fenced::Write {
-                log: braced(&write.key).map_or(&*write.key, |(_, tag)| tag),
+                log: split_hash_tag(&write.key).map_or(&*write.key, |(_, tag)| tag),
                 key: &write.key,
-                from: write.from,
-                to: write.at,
+                sent_at: write.from,
+                acknowledged_at: write.at,
                 lost: lost.get(write.key.as_str()).copied().filter(|_| !held.contains(write.key.as_str())),
             })
             .collect();
@@ -502,16 +522,16 @@ impl Judge {
         let finding = fenced(&writes);
         let picture = match &finding {
             Finding::Invalid(example) => {
-                let bar = |place: &usize| {
-                    let write = &writes[*place];
+                let bar = |index: &usize| {
+                    let write = &writes[*index];
                     let row =
                         if write.lost.is_some() { "acknowledged, lost" } else { "acknowledged and there" };
                     Bar {
                         row: row.into(),
                         label: write.key.to_owned(),
-                        from: write.from,
-                        to: Some(write.to),
-                        blamed: example.operations.last() == Some(place),
+                        from: write.sent_at,
+                        to: Some(write.acknowledged_at),
+                        blamed: example.operations.last() == Some(index),
                     }
                 };
                 let bars: Vec<Bar> = example.operations.iter().map(bar).collect();
@@ -525,23 +545,23 @@ impl Judge {
             finding,
             operations: writes.len(),
             exempt: 0,
-            milliseconds: began.elapsed().as_millis() as u64,
+            milliseconds: started.elapsed().as_millis() as u64,
             picture,
             note: None,
         });
     }
 
-    /// Of what is on every replica there is no failover that could lose it, listed or not.
-    fn held_by_all(&mut self, all: &Histories, settled: &Settled) {
-        let gone = |write: &&Blind| self.exemption.went_with_a_disk(write.at);
-        let (exempt, asked): (Vec<&Blind>, Vec<&Blind>) =
-            all.blind.iter().filter(|write| write.is_everywhere).partition(gone);
-        if asked.is_empty() {
+    /// Checks that no write held by every replica is lost, whether listed or not: no failover can lose it.
+    fn check_fully_replicated(&mut self, histories: &Histories, settled: &FinalState) {
+        let gone = |write: &&UniqueWrite| self.exemption.may_be_lost_with_disk(write.at);
+        let (exempt, checked): (Vec<&UniqueWrite>, Vec<&UniqueWrite>) =
+            histories.unique_writes.iter().filter(|write| write.on_all_replicas).partition(gone);
+        if checked.is_empty() {
             return;
         }
-        let lost: Vec<&str> = asked
+        let lost: Vec<&str> = checked
             .iter()
-            .filter(|write| settled.held.get(&write.key) != Some(&write.value))
+            .filter(|write| settled.values.get(&write.key) != Some(&write.value))
             .map(|write| write.key.as_str())
             .collect();
         let finding = match lost.as_slice() {
@@ -554,24 +574,25 @@ impl Judge {
                 invalid("lost with a failover", text)
             }
         };
-        let verdict = plain("what all replicas hold is not lost", "writes", finding, asked.len());
+        let verdict = simple_verdict("what all replicas hold is not lost", "writes", finding, checked.len());
         self.verdicts.push(Verdict { exempt: exempt.len(), ..verdict });
     }
 
-    /// Sets whose writes may have been lost and listed are left out: the list tells of bytes, not of members. Of what may have gone with a disk nothing is asked.
-    fn sets(&mut self, all: &Histories, settled: &Settled, evidence: &Evidence<'_>) {
-        let began = Instant::now();
+    /// Checks that added set members are present. Skips sets with listed lost writes, because the list holds
+    /// raw bytes rather than members, and additions that may have been lost with a disk.
+    fn check_sets(&mut self, histories: &Histories, settled: &FinalState, evidence: &Evidence<'_>) {
+        let started = Instant::now();
         let excluded = |set: &str| {
             self.exemption.keys.contains(set) || evidence.lost.iter().any(|write| write.key == set)
         };
         let names: Vec<String> = (0..1 << 16).map(|member: u32| member.to_string()).collect();
-        let counted: Vec<_> = all.members.iter().filter(|(set, ..)| !excluded(set)).collect();
-        let gone = |at: u64| self.exemption.went_with_a_disk(at);
+        let counted: Vec<_> = histories.members.iter().filter(|(set, ..)| !excluded(set)).collect();
+        let gone = |at: u64| self.exemption.may_be_lost_with_disk(at);
         let name = |member: u32| names.get(member as usize).map_or("?", String::as_str);
         let report = durable(
             counted.iter().map(|(set, member, ended, at)| {
-                let may_be_gone = *ended == Ended::Acknowledged && gone(*at);
-                (set.as_str(), name(*member), if may_be_gone { Ended::Unknown } else { *ended })
+                let may_be_gone = *ended == WriteOutcome::Acknowledged && gone(*at);
+                (set.as_str(), name(*member), if may_be_gone { WriteOutcome::Unknown } else { *ended })
             }),
             settled
                 .members
@@ -580,25 +601,25 @@ impl Judge {
                 .flat_map(|(set, members)| members.iter().map(|member| (set.as_str(), name(*member)))),
             [],
         );
-        if !all.members.is_empty() {
+        if !histories.members.is_empty() {
             self.verdicts.push(Verdict {
                 check: "every member that was added is there".into(),
                 workload: "sets",
-                finding: found(&report),
+                finding: durability_finding(&report),
                 operations: counted.iter().filter(|(.., at)| !gone(*at)).count(),
-                exempt: all.members.len() - counted.iter().filter(|(.., at)| !gone(*at)).count(),
-                milliseconds: began.elapsed().as_millis() as u64,
+                exempt: histories.members.len() - counted.iter().filter(|(.., at)| !gone(*at)).count(),
+                milliseconds: started.elapsed().as_millis() as u64,
                 picture: None,
                 note: None,
             });
         }
     }
 
-    /// The missing writes on the time line: when they were acknowledged, and what happened then.
-    fn losses(&self, all: &Histories, report: &Report) -> Option<String> {
+    /// Draws a timeline of when the missing writes were acknowledged, with the faults active at the time.
+    fn loss_timeline(&self, histories: &Histories, report: &Report) -> Option<String> {
         let missing: BTreeSet<&str> = report.missing.iter().map(|(key, _)| key.as_str()).collect();
-        let mut lost: Vec<u64> = all
-            .blind
+        let mut lost: Vec<u64> = histories
+            .unique_writes
             .iter()
             .filter(|write| missing.contains(write.key.as_str()))
             .map(|write| write.at)
@@ -607,45 +628,61 @@ impl Judge {
         let (first, last) = (*lost.first()?, *lost.last()?);
         let margin = (last - first) / 2 + 500_000;
         let shown = first.saturating_sub(margin)..=last + margin;
-        // Forty groups of writes by their time; a group is one bar.
+        // Group the writes into forty time buckets, one bar each.
         let width = (shown.end() - shown.start()) / 40 + 1;
         let mut bars = Vec::new();
-        for (row, of) in [("acknowledged and there", false), ("acknowledged, lost", true)] {
+        for (row, is_lost) in [("acknowledged and there", false), ("acknowledged, lost", true)] {
             for step in 0..=40 {
                 let (from, to) = (shown.start() + step * width, shown.start() + (step + 1) * width);
-                let count = all
-                    .blind
+                let count = histories
+                    .unique_writes
                     .iter()
-                    .filter(|write| write.ended == Ended::Acknowledged && (from..to).contains(&write.at))
-                    .filter(|write| missing.contains(write.key.as_str()) == of)
+                    .filter(|write| {
+                        write.durable_outcome == WriteOutcome::Acknowledged && (from..to).contains(&write.at)
+                    })
+                    .filter(|write| missing.contains(write.key.as_str()) == is_lost)
                     .count();
                 if count > 0 {
                     let label = count.to_string();
-                    bars.push(Bar { row: row.into(), label, from, to: Some(to - width / 10), blamed: of });
+                    bars.push(Bar {
+                        row: row.into(),
+                        label,
+                        from,
+                        to: Some(to - width / 10),
+                        blamed: is_lost,
+                    });
                 }
             }
         }
         Some(timeline(&bars, &self.shades, 1_000_000))
     }
 
-    fn impossible(&mut self, all: &Histories, evidence: &Evidence<'_>) {
-        if let Some(first) = all.absurd.first() {
-            let text = format!("{} answers of a kind that cannot be; the first: {first}", all.absurd.len());
-            self.verdicts.push(plain(
+    fn check_sanity(&mut self, histories: &Histories, evidence: &Evidence<'_>) {
+        if let Some(first) = histories.impossible_replies.first() {
+            let text = format!(
+                "{} answers of a kind that cannot be; the first: {first}",
+                histories.impossible_replies.len()
+            );
+            self.verdicts.push(simple_verdict(
                 "answers make sense",
                 "all",
                 invalid("impossible answer", text),
-                all.absurd.len(),
+                histories.impossible_replies.len(),
             ));
         }
         if let Err(reason) = evidence.settled {
             let finding = invalid("no progress", reason.clone());
-            self.verdicts.push(plain("what was written can be read when all is quiet", "all", finding, 0));
+            self.verdicts.push(simple_verdict(
+                "what was written can be read when all is quiet",
+                "all",
+                finding,
+                0,
+            ));
         }
     }
 }
 
-fn found(report: &Report) -> Finding {
+fn durability_finding(report: &Report) -> Finding {
     match report.is_valid() {
         true => Finding::Valid,
         false => invalid("acknowledged writes", report.to_string()),
@@ -656,50 +693,60 @@ pub(super) fn invalid(pattern: &'static str, text: String) -> Finding {
     Finding::Invalid(Box::new(Counterexample { pattern, operations: Vec::new(), text }))
 }
 
-/// A verdict on something that is no history.
-pub fn plain(check: &str, workload: &'static str, finding: Finding, operations: usize) -> Verdict {
+/// A verdict that is not based on a history.
+pub fn simple_verdict(check: &str, workload: &'static str, finding: Finding, operations: usize) -> Verdict {
     let (check, exempt, milliseconds) = (check.to_owned(), 0, 0);
     Verdict { check, workload, finding, operations, exempt, milliseconds, picture: None, note: None }
 }
 
-/// Keyspaces that came and went, at so many times, and what was wrong with them.
-pub fn passing(wrong: &[String], times: usize) -> Verdict {
-    let finding = match wrong {
+/// The verdict on transient keyspaces, given their violations and how often the fault ran.
+pub fn transient_verdict(violations: &[String], times: usize) -> Verdict {
+    let finding = match violations {
         [] => Finding::Valid,
-        _ => invalid("a keyspace that came or went", wrong.join("\n")),
+        _ => invalid("a keyspace that came or went", violations.join("\n")),
     };
-    plain("keyspaces come with what is written, and go with it", "keyspaces", finding, times)
+    simple_verdict("keyspaces come with what is written, and go with it", "keyspaces", finding, times)
 }
 
-/// What can be said of the cluster as a whole once it is quiet.
+/// The verdicts on the whole cluster after healing.
 pub fn cluster(
-    whole: &Result<Vec<ReplicaState>, String>,
+    recovered: &Result<Vec<ReplicaState>, String>,
     mismatches: u64,
     panics: &[String],
 ) -> Vec<Verdict> {
     let mut verdicts = Vec::new();
     if !panics.is_empty() {
         let finding = invalid("broken invariant", panics.join("\n"));
-        verdicts.push(plain("no node panics", "processes", finding, 0));
+        verdicts.push(simple_verdict("no node panics", "processes", finding, 0));
     }
-    match whole {
+    match recovered {
         Ok(states) => {
-            verdicts.push(plain(
+            verdicts.push(simple_verdict(
                 "healed, the cluster is whole again",
                 "replicas",
                 Finding::Valid,
                 states.len(),
             ));
-            verdicts.push(plain("replicas hold the same", "replicas", convergent(states), states.len()));
+            verdicts.push(simple_verdict(
+                "replicas hold the same",
+                "replicas",
+                convergent(states),
+                states.len(),
+            ));
         }
         Err(reason) => {
             let finding = invalid("no progress", reason.clone());
-            verdicts.push(plain("healed, the cluster is whole again", "replicas", finding, 0));
+            verdicts.push(simple_verdict("healed, the cluster is whole again", "replicas", finding, 0));
         }
     }
     if mismatches > 0 {
         let text = format!("the nodes themselves found {mismatches} differences between replicas");
-        verdicts.push(plain("replicas hold the same", "replicas", invalid("replicas differ", text), 0));
+        verdicts.push(simple_verdict(
+            "replicas hold the same",
+            "replicas",
+            invalid("replicas differ", text),
+            0,
+        ));
     }
     verdicts
 }

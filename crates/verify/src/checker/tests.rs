@@ -1,14 +1,14 @@
-//! Verdicts on made-up runs.
+//! Tests of the verdicts on synthetic runs.
 
 use std::collections::BTreeMap;
 
-use consort_check::durable::Ended;
+use consort_check::durable::WriteOutcome;
 use consort_resp::Value;
 
 use super::*;
-use crate::client::Answer;
+use crate::client::CommandOutcome;
 
-/// A keyspace that may lose what a failover loses, if it says so.
+/// A keyspace that may lose writes in a failover, provided that it lists them.
 fn asynchronous() -> Keyspace {
     Keyspace {
         loss: Loss::Listed,
@@ -19,56 +19,68 @@ fn asynchronous() -> Keyspace {
     }
 }
 
-fn write(key: &str, at: u64, is_everywhere: bool) -> Blind {
+fn write(key: &str, at: u64, is_everywhere: bool) -> UniqueWrite {
     let (key, value) = (key.to_owned(), "1".to_owned());
-    Blind { key, value, from: at - 1, at, ended: Ended::Acknowledged, is_everywhere }
+    UniqueWrite {
+        key,
+        value,
+        from: at - 1,
+        at,
+        durable_outcome: WriteOutcome::Acknowledged,
+        on_all_replicas: is_everywhere,
+    }
 }
 
 fn listed(key: &str) -> LostWrite {
-    LostWrite { key: key.into(), value: "1".into(), reign: "g/1".into() }
+    LostWrite { key: key.into(), value: "1".into(), group_term: "g/1".into() }
 }
 
-/// What is judged of writes of which these are there in the end and these are listed.
-fn judged(writes: &[Blind], held: &[&str], lost: &[&str], happened: &[Happened]) -> Judged {
-    let (recorder, histories) = (Recorder::default(), Shared::default());
-    recorder.sample((0, 1), 0, true, &Answer::Done(Value::Null));
-    histories.lock().blind = writes.to_vec();
+/// Checks `writes`, given the keys in the final state and the keys listed as lost.
+fn checked(writes: &[UniqueWrite], held: &[&str], lost: &[&str], faults: &[FaultRecord]) -> CheckedKeyspace {
+    let (recorder, histories) = (Recorder::default(), SharedHistories::default());
+    recorder.sample((0, 1), 0, true, &CommandOutcome::Done(Value::Null));
+    histories.lock().unique_writes = writes.to_vec();
     let held: BTreeMap<String, String> = held.iter().map(|key| ((*key).into(), "1".into())).collect();
-    let settled = Ok(Settled { held, ..Settled::default() });
+    let settled = Ok(FinalState { values: held, ..FinalState::default() });
     let lost: Vec<LostWrite> = lost.iter().map(|key| listed(key)).collect();
-    judge(asynchronous(), recorder, histories, &Evidence { happened, settled: &settled, lost: &lost })
+    check_keyspace(
+        asynchronous(),
+        recorder,
+        histories,
+        &Evidence { fault_records: faults, settled: &settled, lost: &lost },
+    )
 }
 
-fn verdict<'a>(judged: &'a Judged, check: &str) -> Option<&'a Finding> {
-    judged.verdicts.iter().find(|verdict| verdict.check == check).map(|verdict| &verdict.finding)
+fn verdict<'a>(checked: &'a CheckedKeyspace, check: &str) -> Option<&'a Finding> {
+    checked.verdicts.iter().find(|verdict| verdict.check == check).map(|verdict| &verdict.finding)
 }
 
 #[test]
-fn what_all_replicas_hold_must_be_there_though_it_is_listed_as_lost() {
+fn fully_replicated_write_must_survive_even_if_listed() {
     let check = "what all replicas hold is not lost";
     let writes = [write("a", 10, true), write("b", 20, false)];
-    let sound = judged(&writes, &["a"], &["b"], &[]);
+    let sound = checked(&writes, &["a"], &["b"], &[]);
     assert!(verdict(&sound, check).is_some_and(Finding::is_valid));
-    let broken = judged(&writes, &["b"], &["a"], &[]);
+    let broken = checked(&writes, &["b"], &["a"], &[]);
     assert!(verdict(&broken, "what was lost is listed").is_some_and(Finding::is_valid));
     assert!(verdict(&broken, check).is_some_and(Finding::is_invalid));
-    // What may have gone with a disk is not asked for.
-    let wiped = Happened { from: 15, to: 30, kind: "wipe".into(), ..Happened::default() };
-    assert!(verdict(&judged(&writes, &["b"], &["a"], &[wiped]), check).is_none());
-    assert!(verdict(&judged(&writes[1..], &[], &["b"], &[]), check).is_none());
+    // Writes that may have been lost with a disk are exempt.
+    let wiped = FaultRecord { from: 15, to: 30, kind: "wipe".into(), ..FaultRecord::default() };
+    assert!(verdict(&checked(&writes, &["b"], &["a"], &[wiped]), check).is_none());
+    assert!(verdict(&checked(&writes[1..], &[], &["b"], &[]), check).is_none());
 }
 
 #[test]
-fn where_nothing_was_written_nothing_is_said() {
-    let (recorder, histories) = (Recorder::default(), Shared::default());
-    recorder.sample((0, 1), 0, true, &Answer::Refused("NOPERM no rights".into()));
-    recorder.sample((0, 1), 0, false, &Answer::Done(Value::Null));
-    let refused = Blind { ended: Ended::Refused, ..write("a", 10, false) };
-    histories.lock().blind = vec![refused];
-    let settled = Ok(Settled::default());
-    let evidence = Evidence { happened: &[], settled: &settled, lost: &[] };
-    let judged = judge(Keyspace::foreign(), recorder, histories, &evidence);
-    let [only] = judged.verdicts.as_slice() else { panic!("{:?}", judged.verdicts) };
+fn verdict_is_unknown_without_acknowledged_writes() {
+    let (recorder, histories) = (Recorder::default(), SharedHistories::default());
+    recorder.sample((0, 1), 0, true, &CommandOutcome::Refused("NOPERM no rights".into()));
+    recorder.sample((0, 1), 0, false, &CommandOutcome::Done(Value::Null));
+    let refused = UniqueWrite { durable_outcome: WriteOutcome::Refused, ..write("a", 10, false) };
+    histories.lock().unique_writes = vec![refused];
+    let settled = Ok(FinalState::default());
+    let evidence = Evidence { fault_records: &[], settled: &settled, lost: &[] };
+    let checked = check_keyspace(Keyspace::foreign(), recorder, histories, &evidence);
+    let [only] = checked.verdicts.as_slice() else { panic!("{:?}", checked.verdicts) };
     let Finding::Unknown(reason) = &only.finding else { panic!("{only:?}") };
     assert_eq!(reason, "none of 1 writes was acknowledged (refused: NOPERM 1 times)");
 }

@@ -1,4 +1,4 @@
-//! Carries out a plan: each fault begins when it is due, and is undone when its time is over.
+//! Executes a fault plan: starts each fault when it is due and undoes it when its time is up.
 
 mod targeted;
 mod transient;
@@ -11,171 +11,170 @@ use consort_client::connection::{Connection, Login};
 use consort_resp::Value;
 use serde::Serialize;
 use tokio::time::Instant;
-use transient::Passing;
+use transient::TransientKeyspaces;
 
-use crate::cluster::{Begin, Cluster};
-use crate::faultfile::Wrong;
+use crate::cluster::{Cluster, StartMode};
+use crate::faultfile::HostFault;
 use crate::keyspaces::LostWrite;
 use crate::plan::{Fault, Planned};
 use crate::prediction;
-use crate::prediction::Foretold;
+use crate::prediction::Prediction;
 use crate::proxy::LinkFault;
 
-/// A fault as it was.
+/// The record of an injected fault.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Happened {
-    /// When it began, in microseconds since the beginning.
+pub struct FaultRecord {
+    /// When the fault began, in microseconds since the start of the run.
     pub from: u64,
-    /// When it was undone.
+    /// When the fault was fully undone.
     pub to: u64,
-    /// Its kind.
     pub kind: String,
-    /// What it was, for people.
+    /// A human-readable description.
     pub what: String,
-    /// What else is to be told.
+    /// Additional information, such as an error.
     pub note: Option<String>,
-    /// By how much a wall clock was wrong during it.
+    /// The wall clock's offset during the fault.
     pub jumped_us: u64,
-    /// By how much clocks have come apart by it. That stays, until the node is started again.
+    /// The clock drift that the fault accumulated. It persists until the node restarts.
     pub drifted_us: u64,
-    /// When it began to be undone.
+    /// When undoing the fault began.
     pub until: u64,
-    /// What had been said of it before it came.
-    pub foretold: Vec<Foretold>,
+    /// The predictions of `KEYSPACE EXPLAIN`, made before the fault.
+    pub foretold: Vec<Prediction>,
 }
 
-/// How long a node may take to come back, a member to be out.
-const LIMIT: Duration = Duration::from_secs(60);
-/// How long an order may take, and several of them.
-const ORDER: Duration = Duration::from_secs(8);
-const ORDERS: Duration = Duration::from_secs(3);
+/// How long a node may take to recover, or a member to be removed.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeouts of one admin command and of a batch of failover commands.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(8);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// For how long a node is not heard by another one before it is killed: too short to be missed.
-const AHEAD: Duration = Duration::from_millis(200);
+/// How long a link is cut before the node is killed. Too short to trigger failure detection.
+const KILL_AHEAD_WINDOW: Duration = Duration::from_millis(200);
 
-/// What is wrong at the moment.
-pub struct Director<'a> {
-    /// The cluster; `None` if it is not ours.
+/// Injects faults and tracks the active ones.
+pub struct FaultInjector<'a> {
+    /// `None` for an external cluster.
     pub cluster: Option<&'a mut Cluster>,
-    begin: std::time::Instant,
-    active: Vec<Active>,
-    /// What happened, in the order of the ends.
-    pub happened: Vec<Happened>,
-    /// Prefixes of keyspaces of primary-replica.
-    keyspaces: Vec<String>,
-    /// Prefixes of all, and whether sessions are carried from node to node there.
-    all: Vec<(String, bool)>,
-    /// A keyspace that may be altered, as it is and as it becomes.
+    started: std::time::Instant,
+    active: Vec<ActiveFault>,
+    /// Finished faults, in the order in which they ended.
+    pub records: Vec<FaultRecord>,
+    /// The prefixes of the `primary-replica` keyspaces.
+    primary_keyspaces: Vec<String>,
+    /// The prefix of every keyspace, and whether its sessions move between nodes.
+    all_keyspaces: Vec<(String, bool)>,
+    /// The keyspace that may be altered, with the options that alter and restore it.
     alter: Option<(String, [Vec<String>; 2])>,
     joined: usize,
-    /// What was listed as lost before disks were, by keyspace.
-    pub listed: BTreeSet<(String, LostWrite)>,
-    /// Pieces that were damaged by faults that are over.
-    damaged: u64,
-    /// Who is cut off while others agree ([`Fault::Overlap`]), and how many rounds there have been.
-    away: Option<(usize, u64)>,
-    /// Who is cut off since when, until it is handed over what it missed ([`Fault::KillGiver`]).
-    misses: Option<(usize, u64)>,
-    /// Since when these are cut off from the others while a partition moves.
-    parted: Option<(u64, Vec<usize>)>,
-    /// Keyspaces that come and go.
-    passing: Option<Passing>,
-    /// What was wrong with those.
-    pub misplaced: Vec<String>,
+    /// Lost writes that were listed before a disk was wiped, with their keyspace.
+    pub saved_lost_writes: BTreeSet<(String, LostWrite)>,
+    /// The number of chunks corrupted by finished faults.
+    corrupted: u64,
+    /// The isolated node and the number of rounds so far, for [`Fault::Overlap`].
+    isolated: Option<(usize, u64)>,
+    /// The node that is isolated until it gets its catch-up transfer, and since when, for
+    /// [`Fault::KillGiver`].
+    lagging: Option<(usize, u64)>,
+    /// The start time and the isolated nodes of a network partition during a move.
+    partitioned: Option<(u64, Vec<usize>)>,
+    transient: Option<TransientKeyspaces>,
+    /// Violations observed in transient keyspaces.
+    pub transient_violations: Vec<String>,
 }
 
-struct Active {
-    /// With the moment at which it really began.
+struct ActiveFault {
+    /// The planned fault, with `at_ms` set to its actual start.
     planned: Planned,
-    /// When it was to end.
+    /// The originally planned end.
     due_ms: u64,
     from: u64,
     note: Option<String>,
-    foretold: Vec<Foretold>,
+    predictions: Vec<Prediction>,
 }
 
-impl<'a> Director<'a> {
-    /// Nothing is wrong yet.
+impl<'a> FaultInjector<'a> {
     pub fn new(
         cluster: Option<&'a mut Cluster>,
-        begin: std::time::Instant,
-        keyspaces: Vec<String>,
-        all: Vec<(String, bool)>,
+        started: std::time::Instant,
+        primary_keyspaces: Vec<String>,
+        all_keyspaces: Vec<(String, bool)>,
         alter: Option<(String, [Vec<String>; 2])>,
-    ) -> Director<'a> {
-        Director {
+    ) -> FaultInjector<'a> {
+        FaultInjector {
             cluster,
-            begin,
+            started,
             active: Vec::new(),
-            happened: Vec::new(),
-            keyspaces,
-            all,
+            records: Vec::new(),
+            primary_keyspaces,
+            all_keyspaces,
             alter,
             joined: 0,
-            listed: BTreeSet::new(),
-            damaged: 0,
-            away: None,
-            misses: None,
-            parted: None,
-            passing: None,
-            misplaced: Vec::new(),
+            saved_lost_writes: BTreeSet::new(),
+            corrupted: 0,
+            isolated: None,
+            lagging: None,
+            partitioned: None,
+            transient: None,
+            transient_violations: Vec::new(),
         }
     }
 
     fn now(&self) -> u64 {
-        self.begin.elapsed().as_micros() as u64
+        self.started.elapsed().as_micros() as u64
     }
 
-    /// What is wrong now, for the screen.
-    pub fn wrong(&self) -> String {
+    /// Describes the active faults for the progress line.
+    pub fn describe_active(&self) -> String {
         let texts: Vec<String> = self.active.iter().map(|active| active.planned.fault.to_string()).collect();
         texts.join("; ")
     }
 
-    /// Looks whether something is to begin or to end; `tell` hears of it.
-    pub async fn step(&mut self, plan: &mut Vec<Planned>, tell: &mut dyn FnMut(String)) {
+    /// Starts and ends the faults that are due, and reports each through `log`.
+    pub async fn step(&mut self, plan: &mut Vec<Planned>, log: &mut dyn FnMut(String)) {
         let now = self.now() / 1000;
-        // Keyspaces that come and go need a cluster that can be asked to end with.
-        let is_over = |active: &Active, all: usize| {
-            active.planned.end_ms() <= now && (active.planned.fault != Fault::Keyspaces || all == 1)
+        // Transient keyspaces need a responsive cluster to finish, so they end last.
+        let is_over = |active: &ActiveFault, active_count: usize| {
+            active.planned.end_ms() <= now && (active.planned.fault != Fault::Keyspaces || active_count == 1)
         };
-        while let Some(place) = self.active.iter().position(|active| is_over(active, self.active.len())) {
-            let active = self.active.remove(place);
-            self.end(active, tell).await;
+        while let Some(index) = self.active.iter().position(|active| is_over(active, self.active.len())) {
+            let active = self.active.remove(index);
+            self.end(active, log).await;
         }
-        // What was not to overlap waits for what took longer to undo, and then has its whole length.
-        let may_begin = |active: &[Active], planned: &Planned, now: u64| {
+        // A fault that was planned not to overlap waits for slow undos, and then runs for its full length.
+        let may_begin = |active: &[ActiveFault], planned: &Planned, now: u64| {
             planned.at_ms <= now && active.iter().all(|active| active.due_ms > planned.at_ms)
         };
         while plan.first().is_some_and(|planned| may_begin(&self.active, planned, self.now() / 1000)) {
             let mut planned = plan.remove(0);
             let due_ms = planned.end_ms();
             planned.at_ms = self.now() / 1000;
-            tell(format!("{:>7.1} s  {}", self.now() as f64 / 1e6, planned.fault));
-            let foretold = self.foretell(&planned.fault).await;
+            log(format!("{:>7.1} s  {}", self.now() as f64 / 1e6, planned.fault));
+            let predictions = self.predict(&planned.fault).await;
             let before = self.now();
             let note = self.begin_fault(&planned.fault).await.err();
-            // A disk is gone from when its node was killed; the cluster was waited for before that.
+            // These faults take effect only at the end of their setup: a wipe first waits for the cluster to
+            // recover.
             let ends_late =
                 matches!(planned.fault, Fault::Wipe { .. } | Fault::WipeOverlap { .. } | Fault::PowerCutAll);
             let from = if ends_late { self.now() } else { before };
             if let Some(note) = &note {
-                tell(format!("           {note}"));
+                log(format!("           {note}"));
             }
-            // What is last here is healed first.
-            let place = if planned.fault == Fault::Keyspaces { 0 } else { self.active.len() };
-            self.active.insert(place, Active { planned, due_ms, from, note, foretold });
+            // Faults are healed in reverse order.
+            let index = if planned.fault == Fault::Keyspaces { 0 } else { self.active.len() };
+            self.active.insert(index, ActiveFault { planned, due_ms, from, note, predictions });
         }
         self.stutter().await;
         self.overlap().await;
-        self.kill_giver().await;
+        self.kill_sender().await;
         self.kill_slow().await;
-        self.late_ears();
+        self.delay_inbound();
         self.cut_move().await;
-        self.revive(tell).await;
+        self.restart_exited(log).await;
     }
 
-    /// Freezes nodes that stutter, or lets them go on.
+    /// Pauses or resumes the nodes affected by [`Fault::Stutter`].
     async fn stutter(&mut self) {
         let now = self.now() / 1000;
         let Some(cluster) = &mut self.cluster else { return };
@@ -189,51 +188,51 @@ impl<'a> Director<'a> {
         }
     }
 
-    /// Undoes everything.
-    pub async fn heal(&mut self, tell: &mut dyn FnMut(String)) {
+    /// Undoes all faults.
+    pub async fn heal(&mut self, log: &mut dyn FnMut(String)) {
         while let Some(active) = self.active.pop() {
-            self.end(active, tell).await;
+            self.end(active, log).await;
         }
         if let Some(cluster) = &mut self.cluster {
             cluster.proxies.heal();
             for node in &mut cluster.nodes {
                 node.resume().await;
-                for wrong in [
-                    Wrong::WallClock(0),
-                    Wrong::Drift(0),
-                    Wrong::SyncFails(false),
-                    Wrong::SyncSlow(0),
-                    Wrong::Full(false),
+                for fault in [
+                    HostFault::WallClock(0),
+                    HostFault::Drift(0),
+                    HostFault::SyncFails(false),
+                    HostFault::SyncSlow(0),
+                    HostFault::Full(false),
                 ] {
-                    node.set(wrong);
+                    node.set_fault(fault);
                 }
             }
         }
-        self.revive(tell).await;
+        self.restart_exited(log).await;
     }
 
-    async fn end(&mut self, active: Active, tell: &mut dyn FnMut(String)) {
-        let Active { planned, from, mut note, foretold, .. } = active;
+    async fn end(&mut self, active: ActiveFault, log: &mut dyn FnMut(String)) {
+        let ActiveFault { planned, from, mut note, predictions: foretold, .. } = active;
         let until = self.now();
         if let (Fault::Overlap { .. } | Fault::KillSlow { .. }, Some((_, rounds))) =
-            (&planned.fault, self.away)
+            (&planned.fault, self.isolated)
         {
             note = Some(format!("{rounds} rounds"));
         }
-        if let (Fault::Keyspaces, Some(passing)) = (&planned.fault, self.passing.take()) {
-            let told = passing.end().await;
-            note = Some(format!("{} keyspaces came and went", told.rounds));
-            told.wrong.iter().for_each(|wrong| tell(format!("           {wrong}")));
-            self.misplaced.extend(told.wrong);
+        if let (Fault::Keyspaces, Some(transient)) = (&planned.fault, self.transient.take()) {
+            let result = transient.end().await;
+            note = Some(format!("{} keyspaces came and went", result.rounds));
+            result.violations.iter().for_each(|violation| log(format!("           {violation}")));
+            self.transient_violations.extend(result.violations);
         }
         if let Err(reason) = self.undo(&planned.fault).await {
-            tell(format!("           {reason}"));
+            log(format!("           {reason}"));
             note.get_or_insert(reason);
         }
         if let (Fault::Corrupt { .. }, Some(cluster)) = (&planned.fault, &self.cluster) {
-            let damaged = cluster.proxies.damaged();
-            note = Some(format!("{} pieces were damaged", damaged - self.damaged));
-            self.damaged = damaged;
+            let corrupted = cluster.proxies.corrupted();
+            note = Some(format!("{} pieces were damaged", corrupted - self.corrupted));
+            self.corrupted = corrupted;
         }
         let (kind, what) = (planned.fault.kind().to_owned(), planned.fault.to_string());
         let to = self.now();
@@ -246,35 +245,36 @@ impl<'a> Director<'a> {
             Fault::Drift { millionths, .. } => millionths.unsigned_abs() * (to - from) / 1_000_000,
             _ => 0,
         };
-        self.happened.push(Happened { from, to, kind, what, note, jumped_us, drifted_us, until, foretold });
+        self.records.push(FaultRecord { from, to, kind, what, note, jumped_us, drifted_us, until, foretold });
     }
 
-    /// What a node says of a fault that is to come, for each keyspace.
-    async fn foretell(&self, fault: &Fault) -> Vec<Foretold> {
+    /// Fetches the `KEYSPACE EXPLAIN` prediction of an upcoming fault for each keyspace.
+    async fn predict(&self, fault: &Fault) -> Vec<Prediction> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
         let names: Vec<String> = cluster.nodes.iter().map(|node| node.name.clone()).collect();
         let (Some(words), Some(node)) =
-            (prediction::question(fault, &names), cluster.nodes.iter().find(|node| node.is_running()))
+            (prediction::explain_args(fault, &names), cluster.nodes.iter().find(|node| node.is_running()))
         else {
             return Vec::new();
         };
         let login = Login::default();
-        let Ok(mut connection) = Connection::open(&node.client, &login, prediction::ORDER).await else {
+        let Ok(mut connection) = Connection::open(&node.client, &login, prediction::EXPLAIN_TIMEOUT).await
+        else {
             return Vec::new();
         };
-        let mut all = Vec::new();
-        for (prefix, carries) in &self.all {
+        let mut predictions = Vec::new();
+        for (prefix, sessions_move) in &self.all_keyspaces {
             let mut command = vec!["KEYSPACE", "EXPLAIN", prefix];
             command.extend(words.iter().map(String::as_str));
-            let Ok(reply) = connection.ask(&command, prediction::ORDER).await else { break };
-            all.extend(prediction::parse(prefix, *carries, &reply, &names));
+            let Ok(reply) = connection.request(&command, prediction::EXPLAIN_TIMEOUT).await else { break };
+            predictions.extend(prediction::parse(prefix, *sessions_move, &reply, &names));
         }
-        all
+        predictions
     }
 
-    /// Starts nodes again that ended though no fault that is in force keeps them down: their disk failed, or they have
-    /// a bug.
-    async fn revive(&mut self, tell: &mut dyn FnMut(String)) {
+    /// Restarts nodes that exited although no active fault keeps them down: their disk failed, or they hit a
+    /// bug.
+    async fn restart_exited(&mut self, log: &mut dyn FnMut(String)) {
         let down: BTreeSet<usize> = self
             .active
             .iter()
@@ -289,30 +289,38 @@ impl<'a> Director<'a> {
         let now = self.now();
         let Some(cluster) = &mut self.cluster else { return };
         for index in 0..cluster.nodes.len() {
-            if down.contains(&index) || cluster.nodes[index].ended().is_none() {
+            if down.contains(&index) || cluster.nodes[index].exit_status().is_none() {
                 continue;
             }
             let node = &cluster.nodes[index];
             let last = node.log_tail();
             let last = last.lines().last().unwrap_or_default().to_owned();
-            tell(format!("{:>7.1} s  {} ended by itself: {last}", now as f64 / 1e6, node.name));
+            log(format!("{:>7.1} s  {} ended by itself: {last}", now as f64 / 1e6, node.name));
             let what = format!("{} ended by itself", node.name);
-            let _ = cluster.begin(index, Begin::Normal);
+            let _ = cluster.spawn(index, StartMode::Normal);
             let kind = "ended by itself".to_owned();
             let (from, to, note) = (now, now, Some(last));
-            self.happened.push(Happened { from, to, kind, what, note, until: to, ..Happened::default() });
+            self.records.push(FaultRecord {
+                from,
+                to,
+                kind,
+                what,
+                note,
+                until: to,
+                ..FaultRecord::default()
+            });
         }
     }
 
-    /// Changes the links of a node, to or from it.
-    fn links(&mut self, node: usize, says: bool, hears: bool, change: &dyn Fn(&mut LinkFault)) {
+    /// Changes a node's outbound links, inbound links, or both.
+    fn change_links(&mut self, node: usize, outbound: bool, inbound: bool, change: &dyn Fn(&mut LinkFault)) {
         let Some(cluster) = &mut self.cluster else { return };
         let name = cluster.nodes[node].name.clone();
         for other in cluster.nodes.iter().filter(|other| other.name != name) {
-            if says {
+            if outbound {
                 cluster.proxies.change(&name, &other.name, change);
             }
-            if hears {
+            if inbound {
                 cluster.proxies.change(&other.name, &name, change);
             }
         }
@@ -324,7 +332,7 @@ impl<'a> Director<'a> {
             for (b, to) in cluster.nodes.iter().enumerate().filter(|(b, _)| *b != a) {
                 if groups(a, b) {
                     cluster.proxies.change(&from.name, &to.name, |link| link.cut = cut);
-                    // Half of the connections come back as they were, with all that was on its way; the others are new.
+                    // Half of the connections resume with their buffered data; the others are reset.
                     if !cut && (a + b) % 2 == 0 {
                         cluster.proxies.drop_connections(&from.name, &to.name);
                     }
@@ -333,15 +341,15 @@ impl<'a> Director<'a> {
         }
     }
 
-    fn set(&mut self, node: usize, wrong: Wrong) {
+    fn set_host_fault(&mut self, node: usize, fault: HostFault) {
         if let Some(cluster) = &self.cluster {
-            cluster.nodes[node].set(wrong);
+            cluster.nodes[node].set_fault(fault);
         }
     }
 
     fn slow_all(&mut self, microseconds: i64) {
         for node in self.cluster.iter().flat_map(|cluster| &cluster.nodes) {
-            node.set(Wrong::SyncSlow(microseconds));
+            node.set_fault(HostFault::SyncSlow(microseconds));
         }
     }
 
@@ -358,14 +366,14 @@ impl<'a> Director<'a> {
                 Ok(())
             }
             Fault::Wipe { node } => {
-                let listed = self.save_lists().await;
+                let saved_lost_writes = self.save_lost_writes().await;
                 if let Some(cluster) = &mut self.cluster {
                     cluster.nodes[node].kill().await;
                 }
-                listed
+                saved_lost_writes
             }
             Fault::WipeOverlap { away_ms } => {
-                self.save_lists().await?;
+                self.save_lost_writes().await?;
                 self.wipe_overlap(Duration::from_millis(away_ms)).await
             }
             Fault::PowerCut { node } => match &mut self.cluster {
@@ -374,7 +382,7 @@ impl<'a> Director<'a> {
             },
             Fault::PowerCutAll => {
                 let mut result = Ok(());
-                // At once: nobody may sync what another one has lost.
+                // Pause all nodes first, so that none can sync data that another has already lost.
                 for node in self.cluster.iter_mut().flat_map(|cluster| &mut cluster.nodes) {
                     node.pause().await;
                 }
@@ -395,30 +403,30 @@ impl<'a> Director<'a> {
                 }
                 Ok(())
             }
-            // From step to step.
+            // Driven by `step`.
             Fault::Stutter { .. } | Fault::LateEars { .. } => Ok(()),
             Fault::Overlap { node, late_ms, .. } => {
                 self.delay_all(late_ms);
                 self.cut(&|a, b| a == node || b == node, true);
-                self.away = Some((node, 0));
+                self.isolated = Some((node, 0));
                 Ok(())
             }
             Fault::KillGiver { node, .. } => {
-                self.miss(node);
+                self.start_lagging(node);
                 Ok(())
             }
             Fault::KillSlow { node, milliseconds, .. } => {
-                self.set(node, Wrong::SyncSlow(milliseconds as i64 * 1000));
-                self.away = Some((node, 0));
+                self.set_host_fault(node, HostFault::SyncSlow(milliseconds as i64 * 1000));
+                self.isolated = Some((node, 0));
                 Ok(())
             }
             Fault::LateFailover { node, other, late_ms } => {
-                // Not at once, or it would hear nothing for as long.
+                // Raise the delay gradually; otherwise the node would receive nothing for the whole delay.
                 for late in [late_ms / 2, late_ms].map(Duration::from_millis) {
-                    self.links(other, false, true, &|link| link.delay = late);
+                    self.change_links(other, false, true, &|link| link.delay = late);
                     tokio::time::sleep(2 * late).await;
                 }
-                self.hand_all_to(node).await
+                self.failover_with_timeout(node).await
             }
             Fault::Stop { node } => {
                 if let Some(cluster) = &mut self.cluster {
@@ -427,43 +435,45 @@ impl<'a> Director<'a> {
                 Ok(())
             }
             Fault::Drop { node } => {
-                self.drop_of(node);
+                self.drop_connections(node);
                 Ok(())
             }
             Fault::Jump { node, milliseconds } => {
-                self.set(node, Wrong::WallClock(milliseconds));
+                self.set_host_fault(node, HostFault::WallClock(milliseconds));
                 Ok(())
             }
             Fault::ClocksApart { node, apart_ms, late_ms } => {
                 self.delay_all(late_ms);
-                self.set_clocks_apart(node, apart_ms);
+                self.skew_clocks(node, apart_ms);
                 Ok(())
             }
             Fault::Drift { node, millionths } => {
-                self.set(node, Wrong::Drift(millionths));
+                self.set_host_fault(node, HostFault::Drift(millionths));
                 Ok(())
             }
             Fault::DiskFull { node } => {
-                self.set(node, Wrong::Full(true));
+                self.set_host_fault(node, HostFault::Full(true));
                 Ok(())
             }
             Fault::SyncFails { node } => {
-                self.set(node, Wrong::SyncFails(true));
+                self.set_host_fault(node, HostFault::SyncFails(true));
                 Ok(())
             }
             Fault::SyncSlow { node, milliseconds } => {
-                self.set(node, Wrong::SyncSlow(milliseconds as i64 * 1000));
+                self.set_host_fault(node, HostFault::SyncSlow(milliseconds as i64 * 1000));
                 Ok(())
             }
             Fault::SyncSlowAll { milliseconds } => {
                 self.slow_all(milliseconds as i64 * 1000);
                 Ok(())
             }
-            Fault::Failover { node } => self.hand_all_to(node).await,
-            Fault::Split { partition } => self.order(&["NODE", "SPLIT", &partition.to_string()]).await,
-            Fault::Member => self.member_joins().await,
+            Fault::Failover { node } => self.failover_with_timeout(node).await,
+            Fault::Split { partition } => {
+                self.send_admin_to_any(&["NODE", "SPLIT", &partition.to_string()]).await
+            }
+            Fault::Member => self.add_member().await,
             Fault::CutMove { late_ms } => {
-                let joined = self.member_joins().await;
+                let joined = self.add_member().await;
                 self.delay_all(late_ms);
                 joined
             }
@@ -474,10 +484,10 @@ impl<'a> Director<'a> {
             Fault::Finalize => self.finalize().await,
             Fault::Keyspaces => {
                 let nodes = self.cluster.as_ref().map(|cluster| cluster.clients());
-                self.passing = nodes.map(|nodes| Passing::begin(&nodes, self.happened.len()));
+                self.transient = nodes.map(|nodes| TransientKeyspaces::start(&nodes, self.records.len()));
                 Ok(())
             }
-            Fault::User { ref begin, .. } => shell(begin).await,
+            Fault::User { begin: ref started, .. } => shell(started).await,
             _ => {
                 self.change_network(fault, true);
                 Ok(())
@@ -490,22 +500,22 @@ impl<'a> Director<'a> {
             Fault::Kill { node }
             | Fault::KillAhead { node, .. }
             | Fault::Stop { node }
-            | Fault::PowerCut { node } => self.start(node, Begin::Normal).await,
+            | Fault::PowerCut { node } => self.start(node, StartMode::Normal).await,
             Fault::Wipe { node } => {
                 if let Some(cluster) = &self.cluster {
                     cluster.nodes[node].wipe();
                 }
-                self.start(node, Begin::Rebuild).await?;
-                self.whole().await
+                self.start(node, StartMode::Rebuild).await?;
+                self.wait_recovered().await
             }
             Fault::WipeOverlap { .. } => {
                 self.end_rounds();
-                self.whole().await
+                self.wait_recovered().await
             }
             Fault::KillAll | Fault::PowerCutAll => {
                 let nodes = self.cluster.as_ref().map_or(0, |cluster| cluster.nodes.len());
                 for node in 0..nodes {
-                    self.start(node, Begin::Normal).await?;
+                    self.start(node, StartMode::Normal).await?;
                 }
                 Ok(())
             }
@@ -516,41 +526,41 @@ impl<'a> Director<'a> {
                 Ok(())
             }
             Fault::Drop { node } => {
-                self.drop_of(node);
+                self.drop_connections(node);
                 Ok(())
             }
             Fault::Jump { node, .. } => {
-                self.set(node, Wrong::WallClock(0));
+                self.set_host_fault(node, HostFault::WallClock(0));
                 Ok(())
             }
             Fault::ClocksApart { node, .. } => {
                 self.delay_all(0);
-                self.set_clocks_apart(node, 0);
+                self.skew_clocks(node, 0);
                 Ok(())
             }
             Fault::Drift { node, .. } => {
-                self.set(node, Wrong::Drift(0));
+                self.set_host_fault(node, HostFault::Drift(0));
                 Ok(())
             }
             Fault::DiskFull { node } => {
-                self.set(node, Wrong::Full(false));
+                self.set_host_fault(node, HostFault::Full(false));
                 Ok(())
             }
             Fault::SyncFails { node } => {
-                self.set(node, Wrong::SyncFails(false));
+                self.set_host_fault(node, HostFault::SyncFails(false));
                 let Some(cluster) = &mut self.cluster else { return Ok(()) };
-                if cluster.nodes[node].ended().is_some() {
-                    return self.start(node, Begin::Normal).await;
+                if cluster.nodes[node].exit_status().is_some() {
+                    return self.start(node, StartMode::Normal).await;
                 }
                 Err("no fsync was tried meanwhile".into())
             }
             Fault::KillSlow { node, .. } => {
-                self.set(node, Wrong::SyncSlow(0));
-                self.away = None;
+                self.set_host_fault(node, HostFault::SyncSlow(0));
+                self.isolated = None;
                 Ok(())
             }
             Fault::SyncSlow { node, .. } => {
-                self.set(node, Wrong::SyncSlow(0));
+                self.set_host_fault(node, HostFault::SyncSlow(0));
                 Ok(())
             }
             Fault::SyncSlowAll { .. } => {
@@ -559,7 +569,7 @@ impl<'a> Director<'a> {
             }
             Fault::Failover { .. } | Fault::Split { .. } => Ok(()),
             Fault::LateFailover { other, .. } => {
-                self.links(other, false, true, &|link| link.delay = Duration::ZERO);
+                self.change_links(other, false, true, &|link| link.delay = Duration::ZERO);
                 Ok(())
             }
             Fault::Overlap { .. } => {
@@ -567,7 +577,7 @@ impl<'a> Director<'a> {
                 Ok(())
             }
             Fault::KillGiver { .. } => {
-                self.end_missing();
+                self.end_lagging();
                 Ok(())
             }
             Fault::LateEars { .. } => {
@@ -575,27 +585,27 @@ impl<'a> Director<'a> {
                 self.cut(&|_, _| true, false);
                 Ok(())
             }
-            Fault::Member => self.member_leaves().await,
+            Fault::Member => self.remove_member().await,
             Fault::CutMove { .. } => {
-                self.end_parted();
+                self.end_network_partition();
                 self.delay_all(0);
-                self.member_leaves().await
+                self.remove_member().await
             }
             Fault::Drain { node, other } => {
-                self.take_back(node).await?;
-                self.take_back(other).await?;
-                self.whole().await
+                self.reactivate(node).await?;
+                self.reactivate(other).await?;
+                self.wait_recovered().await
             }
             Fault::MoveBack { node, .. } => {
                 self.delay_all(0);
                 self.cut(&|_, _| true, false);
-                self.take_back(node).await?;
-                self.whole().await
+                self.reactivate(node).await?;
+                self.wait_recovered().await
             }
             Fault::Alter => self.alter(1).await,
             Fault::Swap { .. } => self.after_swap().await,
-            Fault::Finalize => self.whole().await,
-            // Waited for when it ends.
+            Fault::Finalize => self.wait_recovered().await,
+            // Awaited in `end`.
             Fault::Keyspaces => Ok(()),
             Fault::User { ref end, .. } => match end {
                 Some(end) => shell(end).await,
@@ -628,30 +638,32 @@ impl<'a> Director<'a> {
                 };
                 self.cut(&apart, on);
             }
-            Fault::Delay { node, milliseconds, jitter } => self.links(node, true, true, &|link| {
+            Fault::Delay { node, milliseconds, jitter } => self.change_links(node, true, true, &|link| {
                 (link.delay, link.jitter) = match on {
                     true => (Duration::from_millis(milliseconds), Duration::from_millis(jitter)),
                     false => (Duration::ZERO, Duration::ZERO),
                 };
             }),
-            Fault::Throttle { node, kilobytes } => self.links(node, true, true, &|link| {
+            Fault::Throttle { node, kilobytes } => self.change_links(node, true, true, &|link| {
                 link.bytes_per_second = if on { kilobytes * 1000 } else { 0 };
             }),
             Fault::Mix { node, one_of } => {
-                self.links(node, true, true, &|link| link.mix_one_of = if on { one_of } else { 0 });
+                self.change_links(node, true, true, &|link| link.mix_one_of = if on { one_of } else { 0 });
             }
             Fault::Corrupt { node, one_of } => {
-                self.links(node, true, true, &|link| link.corrupt_one_of = if on { one_of } else { 0 });
+                self.change_links(node, true, true, &|link| {
+                    link.corrupt_one_of = if on { one_of } else { 0 }
+                });
             }
             _ => {}
         }
     }
 
-    /// The other one lacks what came last: whatever is on its way to it when the node is killed is lost.
+    /// Kills `node` while it is ahead of `other`: its most recent messages to `other` are lost.
     async fn kill_ahead(&mut self, node: usize, other: usize) {
         let pair = Fault::CutPair { node, other };
         self.change_network(&pair, true);
-        tokio::time::sleep(AHEAD).await;
+        tokio::time::sleep(KILL_AHEAD_WINDOW).await;
         let Some(cluster) = &mut self.cluster else { return };
         cluster.nodes[node].kill().await;
         let names = [node, other].map(|node| cluster.nodes[node].name.clone());
@@ -660,7 +672,7 @@ impl<'a> Director<'a> {
         self.change_network(&pair, false);
     }
 
-    fn drop_of(&mut self, node: usize) {
+    fn drop_connections(&mut self, node: usize) {
         let Some(cluster) = &self.cluster else { return };
         let name = &cluster.nodes[node].name;
         for other in cluster.nodes.iter().filter(|other| other.name != *name) {
@@ -669,18 +681,18 @@ impl<'a> Director<'a> {
         }
     }
 
-    async fn start(&mut self, node: usize, begin: Begin) -> Result<(), String> {
+    async fn start(&mut self, node: usize, mode: StartMode) -> Result<(), String> {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         cluster.nodes[node].kill().await;
-        cluster.begin(node, begin)
+        cluster.spawn(node, mode)
     }
 
-    /// Gives an order to some node that takes it.
-    async fn order(&self, command: &[&str]) -> Result<(), String> {
+    /// Sends an admin command to each running node until one accepts it.
+    async fn send_admin_to_any(&self, command: &[&str]) -> Result<(), String> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         let mut last = "no node is there".to_owned();
         for node in cluster.nodes.iter().filter(|node| node.is_running()) {
-            last = match order(&node.client, command).await {
+            last = match send_admin(&node.client, command).await {
                 Ok(_) => return Ok(()),
                 Err(reason) => reason,
             };
@@ -688,14 +700,14 @@ impl<'a> Director<'a> {
         Err(format!("{}: {last}", command.join(" ")))
     }
 
-    async fn hand_all_to(&self, node: usize) -> Result<(), String> {
-        match tokio::time::timeout(ORDERS, self.failover(node)).await {
+    async fn failover_with_timeout(&self, node: usize) -> Result<(), String> {
+        match tokio::time::timeout(FAILOVER_TIMEOUT, self.failover(node)).await {
             Ok(result) => result,
-            Err(_) => Err(format!("not all orders were taken within {ORDERS:?}")),
+            Err(_) => Err(format!("not all orders were taken within {FAILOVER_TIMEOUT:?}")),
         }
     }
 
-    /// Hands everything that can be handed to a node.
+    /// Transfers all possible leaderships and primary roles to `node`.
     async fn failover(&self, node: usize) -> Result<(), String> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         let name = cluster.nodes[node].name.clone();
@@ -704,13 +716,15 @@ impl<'a> Director<'a> {
             None => return Err(format!("{name} does not answer")),
         };
         let mut result = Ok(());
-        for keyspace in &self.keyspaces {
-            result = result.and(self.order(&["KEYSPACE", "FAILOVER", keyspace, "TO", &name]).await);
+        for keyspace in &self.primary_keyspaces {
+            result =
+                result.and(self.send_admin_to_any(&["KEYSPACE", "FAILOVER", keyspace, "TO", &name]).await);
         }
         for partition in 0..partitions {
-            // Only the leader takes it: all are asked.
+            // Only the leader accepts a transfer, so send it to every node.
             for other in cluster.nodes.iter().filter(|other| other.is_running()) {
-                let _ = order(&other.client, &["CONSORT", "TRANSFER", &partition.to_string(), &name]).await;
+                let _ =
+                    send_admin(&other.client, &["CONSORT", "TRANSFER", &partition.to_string(), &name]).await;
             }
         }
         result
@@ -720,9 +734,9 @@ impl<'a> Director<'a> {
         let Some((prefix, settings)) = &self.alter else { return Ok(()) };
         let mut command = vec!["KEYSPACE", "ALTER", prefix];
         command.extend(settings[which].iter().map(String::as_str));
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
-            match self.order(&command).await {
+            match self.send_admin_to_any(&command).await {
                 Err(_) if which == 1 && Instant::now() < deadline => {
                     tokio::time::sleep(Duration::from_millis(500)).await;
                 }
@@ -731,18 +745,18 @@ impl<'a> Director<'a> {
         }
     }
 
-    async fn member_joins(&mut self) -> Result<(), String> {
+    async fn add_member(&mut self) -> Result<(), String> {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         self.joined += 1;
         cluster.join(format!("x{}", self.joined)).map(|_| ())
     }
 
-    /// Removes the node that joined last; it ends by itself when nobody needs it any more.
-    async fn member_leaves(&mut self) -> Result<(), String> {
+    /// Removes the node that joined last. It exits on its own once it is no longer needed.
+    async fn remove_member(&mut self) -> Result<(), String> {
         let name = format!("x{}", self.joined);
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
-            match self.order(&["NODE", "REMOVE", &name]).await {
+            match self.send_admin_to_any(&["NODE", "REMOVE", &name]).await {
                 Ok(()) => break,
                 Err(reason) if Instant::now() > deadline => return Err(reason),
                 Err(_) => tokio::time::sleep(Duration::from_millis(300)).await,
@@ -750,42 +764,42 @@ impl<'a> Director<'a> {
         }
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         let Some(index) = cluster.index_of(&name) else { return Ok(()) };
-        let ended = cluster.nodes[index].wait(LIMIT).await;
-        cluster.forget_last().await;
+        let ended = cluster.nodes[index].wait(RECOVERY_TIMEOUT).await;
+        cluster.remove_last().await;
         match ended {
             Some(_) => Ok(()),
-            None => Err(format!("{name} was removed, and did not end within {LIMIT:?}")),
+            None => Err(format!("{name} was removed, and did not end within {RECOVERY_TIMEOUT:?}")),
         }
     }
 
-    /// What a node keeps as lost goes with its disk, so it is asked for before, as an operator does.
-    async fn save_lists(&mut self) -> Result<(), String> {
-        self.whole().await?;
+    /// A node's list of lost writes is stored on its disk, so save it before a wipe, as an operator would.
+    async fn save_lost_writes(&mut self) -> Result<(), String> {
+        self.wait_recovered().await?;
         let Some(cluster) = &self.cluster else { return Ok(()) };
-        for prefix in &self.keyspaces {
+        for prefix in &self.primary_keyspaces {
             let lost = crate::keyspaces::lost(&cluster.nodes[0].client, &Login::default(), prefix).await?;
-            self.listed.extend(lost.into_iter().map(|write| (prefix.clone(), write)));
+            self.saved_lost_writes.extend(lost.into_iter().map(|write| (prefix.clone(), write)));
         }
         Ok(())
     }
 
-    /// Waits as the manual tells an operator to: a second disk may be lost only when `NODE MOVES` is empty.
-    async fn whole(&self) -> Result<(), String> {
+    /// Waits until `NODE MOVES` is empty, which the manual requires before another disk may be lost.
+    async fn wait_recovered(&self) -> Result<(), String> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         crate::convergence::wait_for_moves(cluster.nodes.len(), || cluster.statuses()).await.map(|_| ())
     }
 }
 
-async fn order(address: &str, command: &[&str]) -> Result<Value, String> {
+async fn send_admin(address: &str, command: &[&str]) -> Result<Value, String> {
     let mut connection = Connection::open(address, &Login::default(), Duration::from_secs(1)).await?;
-    match connection.ask(command, ORDER).await? {
+    match connection.request(command, ADMIN_TIMEOUT).await? {
         Value::Error(text) => Err(text.to_string()),
         value => Ok(value),
     }
 }
 
 async fn shell(command: &str) -> Result<(), String> {
-    // In a group of its own: Ctrl-C is for the run, which then undoes what it did.
+    // Use a separate process group: Ctrl-C must reach only the run, which then undoes its faults.
     let ran = tokio::process::Command::new("sh").args(["-c", command]).process_group(0).output();
     let output = ran.await.map_err(|error| format!("cannot run it: {error}"))?;
     match output.status.success() {

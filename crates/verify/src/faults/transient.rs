@@ -1,5 +1,6 @@
-//! Keyspaces that come and go while everything else goes on ([`Fault::Keyspaces`](super::Fault::Keyspaces)): each is made, written to,
-//! read and dropped, at one node after the other, with each strategy in turn. Nobody else writes to them.
+//! Transient keyspaces ([`Fault::Keyspaces`](super::Fault::Keyspaces)). While the rest of the run continues,
+//! each one is created, written, read and dropped, rotating through the nodes and strategies. No other client
+//! writes to them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,67 +11,67 @@ use consort_resp::Value;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// So many at a time: orders that change the catalogue come at the same moment.
-const AT_ONCE: usize = 2;
-/// How many keys each has.
+/// The number of concurrent keyspaces, so that catalogue changes race.
+const CONCURRENCY: usize = 2;
+/// Keys per keyspace.
 const KEYS: usize = 6;
-/// How long an answer may take, and how long an order may be given again.
-const ANSWER: Duration = Duration::from_secs(8);
-const LIMIT: Duration = Duration::from_secs(60);
-/// How long keys may be seen after their keyspace was dropped: a node may be cut off, and know it only when it is back.
-const GONE: Duration = Duration::from_secs(10);
+/// The timeout of one request, and how long an admin command is retried.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long keys may stay visible after their keyspace is dropped. An isolated node learns of the drop only
+/// when it reconnects.
+const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Each promises that whoever reads a key at the node where it was written finds it.
+/// Each of these guarantees that a write is visible on the node that took it.
 const STRATEGIES: [&[&str]; 4] =
     [&["raft"], &["primary-replica", "ACK", "sync"], &["multi-primary"], &["leaderless"]];
 
-/// What came of it.
 #[derive(Debug, Default)]
-pub(super) struct Told {
-    /// How many have come and gone.
+pub(super) struct TransientResult {
+    /// The number of keyspaces created and dropped.
     pub rounds: u64,
-    /// What should not be.
-    pub wrong: Vec<String>,
+    pub violations: Vec<String>,
 }
 
-/// Keyspaces that come and go until this is ended.
-pub(super) struct Passing {
-    over: Arc<AtomicBool>,
-    tasks: Vec<JoinHandle<Told>>,
+/// Background tasks that create and drop keyspaces until they are stopped.
+pub(super) struct TransientKeyspaces {
+    stop: Arc<AtomicBool>,
+    tasks: Vec<JoinHandle<TransientResult>>,
 }
 
-impl Passing {
-    /// Begins. `nodes` is where they take clients; `number` tells these keyspaces from those of other times.
-    pub fn begin(nodes: &[String], number: usize) -> Passing {
-        let over = Arc::new(AtomicBool::new(false));
-        let task = |place: usize| {
-            let (over, nodes) = (over.clone(), nodes.to_vec());
+impl TransientKeyspaces {
+    /// Starts the tasks. `nodes` holds the client addresses; `number` makes the prefixes unique within the
+    /// run.
+    pub fn start(nodes: &[String], number: usize) -> TransientKeyspaces {
+        let stop = Arc::new(AtomicBool::new(false));
+        let task = |index: usize| {
+            let (stop, nodes) = (stop.clone(), nodes.to_vec());
             tokio::spawn(async move {
-                let mut told = Told::default();
-                while !over.load(Ordering::Relaxed) && told.wrong.is_empty() {
-                    let prefix = format!("passing-{number}-{place}-{}:", told.rounds);
-                    let round = place + told.rounds as usize;
+                let mut result = TransientResult::default();
+                while !stop.load(Ordering::Relaxed) && result.violations.is_empty() {
+                    let prefix = format!("passing-{number}-{index}-{}:", result.rounds);
+                    let round = index + result.rounds as usize;
                     let keyspace = Keyspace { prefix, nodes: &nodes, round };
-                    match keyspace.comes_and_goes().await {
-                        Ok(()) => told.rounds += 1,
-                        Err(reason) => told.wrong.push(reason),
+                    match keyspace.run_lifecycle().await {
+                        Ok(()) => result.rounds += 1,
+                        Err(reason) => result.violations.push(reason),
                     }
                 }
-                told
+                result
             })
         };
-        let tasks = (0..AT_ONCE).map(task).collect();
-        Passing { over, tasks }
+        let tasks = (0..CONCURRENCY).map(task).collect();
+        TransientKeyspaces { stop, tasks }
     }
 
-    /// Waits until the last ones are gone.
-    pub async fn end(self) -> Told {
-        self.over.store(true, Ordering::Relaxed);
-        let mut all = Told::default();
+    /// Stops the tasks and waits until their last keyspaces are dropped.
+    pub async fn end(self) -> TransientResult {
+        self.stop.store(true, Ordering::Relaxed);
+        let mut all = TransientResult::default();
         for task in self.tasks {
-            let told = task.await.unwrap_or_default();
-            all.rounds += told.rounds;
-            all.wrong.extend(told.wrong);
+            let result = task.await.unwrap_or_default();
+            all.rounds += result.rounds;
+            all.violations.extend(result.violations);
         }
         all
     }
@@ -83,49 +84,52 @@ struct Keyspace<'a> {
 }
 
 impl Keyspace<'_> {
-    async fn comes_and_goes(&self) -> Result<(), String> {
+    async fn run_lifecycle(&self) -> Result<(), String> {
         let prefix = self.prefix.as_str();
         let strategy = STRATEGIES[self.round % STRATEGIES.len()];
         let create: Vec<&str> = [&["KEYSPACE", "CREATE", prefix, "STRATEGY"], strategy].concat();
-        // Given once more after its answer was lost.
-        self.insist(&create, "already").await?;
-        let mut all_told = true;
+        // The command may be retried after a lost reply.
+        self.retry_admin(&create, "already").await?;
+        let mut all_acknowledged = true;
         for number in 0..KEYS {
-            all_told &= self.write_and_read(number, strategy[0]).await?;
+            all_acknowledged &= self.write_and_read(number, strategy[0]).await?;
         }
-        self.insist(&["KEYSPACE", "DROP", prefix, prefix], "no keyspace").await?;
-        // Of what was not answered something may still come, as a key of the keyspace around this one.
-        if all_told { self.is_gone().await } else { Ok(()) }
+        self.retry_admin(&["KEYSPACE", "DROP", prefix, prefix], "no keyspace").await?;
+        // An unacknowledged write may still land later, in the enclosing keyspace.
+        if all_acknowledged { self.check_dropped().await } else { Ok(()) }
     }
 
-    /// Gives an order to one node after the other until one says that it is done, or was.
-    async fn insist(&self, command: &[&str], done: &str) -> Result<(), String> {
-        let deadline = Instant::now() + LIMIT;
+    /// Sends an admin command to one node after another until it succeeds. On a retry, an error that contains
+    /// `already_done` means that an earlier attempt succeeded.
+    async fn retry_admin(&self, command: &[&str], already_done: &str) -> Result<(), String> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         for attempt in 0.. {
-            let last = match self.ask(self.round + attempt, command).await {
-                Ok(Value::Error(text)) if attempt > 0 && text.to_string().contains(done) => return Ok(()),
+            let last = match self.request(self.round + attempt, command).await {
+                Ok(Value::Error(text)) if attempt > 0 && text.to_string().contains(already_done) => {
+                    return Ok(());
+                }
                 Ok(Value::Error(text)) => text.to_string(),
                 Ok(_) => return Ok(()),
                 Err(reason) => reason,
             };
             if Instant::now() > deadline {
-                return Err(format!("{} was not done within {LIMIT:?}: {last}", command.join(" ")));
+                return Err(format!("{} was not done within {RETRY_TIMEOUT:?}: {last}", command.join(" ")));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         Ok(())
     }
 
-    /// Was the write answered? It is an error if it was acknowledged and something else is read.
+    /// Returns whether the write was acknowledged. Fails if it was, and a later read returns something else.
     async fn write_and_read(&self, number: usize, strategy: &str) -> Result<bool, String> {
         let (key, value) = (format!("{}{number}", self.prefix), number.to_string());
-        match self.ask(number, &["SET", &key, &value]).await {
+        match self.request(number, &["SET", &key, &value]).await {
             Ok(Value::Error(_)) | Err(_) => return Ok(false),
             Ok(_) => {}
         }
-        // Where all take writes, another node may hear of it later.
+        // With multi-primary, other nodes may receive the write later.
         let reader = if strategy == "multi-primary" { number } else { number + 1 };
-        match self.ask(reader, &["GET", &key]).await {
+        match self.request(reader, &["GET", &key]).await {
             Ok(Value::Error(_)) | Err(_) => Ok(true),
             Ok(read) if consort_client::status::text(&read).as_ref() == Some(&value) => Ok(true),
             Ok(read) => Err(format!(
@@ -136,12 +140,12 @@ impl Keyspace<'_> {
         }
     }
 
-    /// Nothing is left of a keyspace that was dropped.
-    async fn is_gone(&self) -> Result<(), String> {
+    /// Checks that no key of the dropped keyspace remains.
+    async fn check_dropped(&self) -> Result<(), String> {
         for number in 0..KEYS {
             let key = format!("{}{number}", self.prefix);
-            let deadline = Instant::now() + GONE;
-            while let Ok(Value::Simple(_) | Value::Bulk(_)) = self.ask(number, &["GET", &key]).await {
+            let deadline = Instant::now() + DROP_TIMEOUT;
+            while let Ok(Value::Simple(_) | Value::Bulk(_)) = self.request(number, &["GET", &key]).await {
                 if Instant::now() > deadline {
                     return Err(format!(
                         "{} was dropped, and {key} is still there at {}",
@@ -155,13 +159,13 @@ impl Keyspace<'_> {
         Ok(())
     }
 
-    fn node(&self, place: usize) -> &str {
-        &self.nodes[place % self.nodes.len()]
+    fn node(&self, index: usize) -> &str {
+        &self.nodes[index % self.nodes.len()]
     }
 
-    async fn ask(&self, place: usize, command: &[&str]) -> Result<Value, String> {
+    async fn request(&self, index: usize, command: &[&str]) -> Result<Value, String> {
         let mut connection =
-            Connection::open(self.node(place), &Login::default(), Duration::from_secs(1)).await?;
-        connection.ask(command, ANSWER).await
+            Connection::open(self.node(index), &Login::default(), Duration::from_secs(1)).await?;
+        connection.request(command, REQUEST_TIMEOUT).await
     }
 }

@@ -1,46 +1,48 @@
-//! Numbers of the report: availability over time, and latency.
+//! Availability and latency figures for the report.
 
 use serde::Serialize;
 
-use crate::record::{Ended, Sample};
+use crate::record::{Sample, SampleOutcome};
 
-/// Steps of the picture over time, in microseconds.
-pub const STEP: u64 = 500_000;
+/// The bucket width of the availability chart, in microseconds.
+pub const BUCKET_US: u64 = 500_000;
 
-/// What clients saw over time.
+/// Request outcomes over time.
 #[derive(Clone, Debug)]
 pub struct Availability {
-    /// In each step: answered, refused, unknown.
-    pub steps: Vec<[u32; 3]>,
-    /// When writes were acknowledged, sorted.
+    /// Per bucket: the numbers of done, refused and unknown operations.
+    pub buckets: Vec<[u32; 3]>,
+    /// The times at which writes were acknowledged, sorted.
     writes: Vec<u64>,
-    samples: Vec<(u64, Ended)>,
+    samples: Vec<(u64, SampleOutcome)>,
 }
 
 impl Availability {
-    /// From the samples of a run of this length.
+    /// `length` is the duration of the run, in microseconds.
     pub fn new(samples: &[Sample], length: u64) -> Availability {
-        let mut steps = vec![[0; 3]; (length / STEP + 1) as usize];
+        let mut buckets = vec![[0; 3]; (length / BUCKET_US + 1) as usize];
         for sample in samples {
-            if let Some(step) = steps.get_mut((sample.to / STEP) as usize) {
-                step[sample.ended as usize] += 1;
+            if let Some(bucket) = buckets.get_mut((sample.to / BUCKET_US) as usize) {
+                bucket[sample.outcome as usize] += 1;
             }
         }
-        let acknowledged = samples.iter().filter(|sample| sample.writes && sample.ended == Ended::Done);
+        let acknowledged =
+            samples.iter().filter(|sample| sample.is_write && sample.outcome == SampleOutcome::Done);
         let mut writes: Vec<u64> = acknowledged.map(|sample| sample.to).collect();
         writes.sort_unstable();
-        let mut samples: Vec<(u64, Ended)> = samples.iter().map(|sample| (sample.to, sample.ended)).collect();
+        let mut samples: Vec<(u64, SampleOutcome)> =
+            samples.iter().map(|sample| (sample.to, sample.outcome)).collect();
         samples.sort_unstable_by_key(|(at, _)| *at);
-        Availability { steps, writes, samples }
+        Availability { buckets, writes, samples }
     }
 
-    /// Which share of all operations was answered.
-    pub fn share(&self) -> f64 {
+    /// The fraction of all operations that succeeded.
+    pub fn success_rate(&self) -> f64 {
         share(&self.samples)
     }
 
-    /// Which share of those that ended within a time was answered, and the longest time without an acknowledged write that
-    /// began in it.
+    /// Returns the success rate of the operations that ended in `from..=to`, and the longest gap between
+    /// acknowledged writes that began in that window.
     pub fn during(&self, from: u64, to: u64) -> (f64, u64) {
         let begin = self.samples.partition_point(|(at, _)| *at < from);
         let end = self.samples.partition_point(|(at, _)| *at <= to);
@@ -58,33 +60,31 @@ impl Availability {
     }
 }
 
-fn share(samples: &[(u64, Ended)]) -> f64 {
-    let done = samples.iter().filter(|(_, ended)| *ended == Ended::Done).count();
+fn share(samples: &[(u64, SampleOutcome)]) -> f64 {
+    let done = samples.iter().filter(|(_, ended)| *ended == SampleOutcome::Done).count();
     if samples.is_empty() { 1.0 } else { done as f64 / samples.len() as f64 }
 }
 
-/// How long answered operations took, in microseconds.
+/// The latency of successful operations, in microseconds.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Latency {
-    /// How many they were.
     pub count: usize,
-    /// Half of them took less.
     pub p50: u64,
-    /// Of a hundred, all but one took less.
     pub p99: u64,
-    /// The longest.
     pub max: u64,
 }
 
 impl Latency {
-    /// Of the answered reads or writes.
+    /// Computes the latency of the successful writes, or of the reads if `writes` is false.
     pub fn new(samples: &[Sample], writes: bool) -> Latency {
-        let chosen = samples.iter().filter(|sample| sample.writes == writes && sample.ended == Ended::Done);
+        let chosen = samples
+            .iter()
+            .filter(|sample| sample.is_write == writes && sample.outcome == SampleOutcome::Done);
         let mut all: Vec<u64> = chosen.map(|sample| sample.to - sample.from).collect();
         all.sort_unstable();
         let at = |share: f64| {
-            let place = (all.len().saturating_sub(1) as f64 * share).round() as usize;
-            all.get(place).copied().unwrap_or(0)
+            let index = (all.len().saturating_sub(1) as f64 * share).round() as usize;
+            all.get(index).copied().unwrap_or(0)
         };
         Latency { count: all.len(), p50: at(0.5), p99: at(0.99), max: at(1.0) }
     }
@@ -95,19 +95,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_and_gaps() {
-        let sample =
-            |to: u64, writes: bool, ended: Ended| Sample { from: to - 10, to, node: 0, writes, ended };
+    fn success_rates_and_write_gaps() {
+        let sample = |to: u64, writes: bool, ended: SampleOutcome| Sample {
+            from: to - 10,
+            to,
+            node: 0,
+            is_write: writes,
+            outcome: ended,
+        };
         let samples = [
-            sample(100, true, Ended::Done),
-            sample(300_000, true, Ended::Refused),
-            sample(600_000, false, Ended::Done),
-            sample(900_000, true, Ended::Done),
-            sample(950_000, true, Ended::Unknown),
+            sample(100, true, SampleOutcome::Done),
+            sample(300_000, true, SampleOutcome::Refused),
+            sample(600_000, false, SampleOutcome::Done),
+            sample(900_000, true, SampleOutcome::Done),
+            sample(950_000, true, SampleOutcome::Unknown),
         ];
         let availability = Availability::new(&samples, 1_000_000);
-        assert_eq!(availability.steps, [[1, 1, 0], [2, 0, 1], [0, 0, 0]]);
-        assert_eq!(availability.share(), 0.6);
+        assert_eq!(availability.buckets, [[1, 1, 0], [2, 0, 1], [0, 0, 0]]);
+        assert_eq!(availability.success_rate(), 0.6);
         assert_eq!(availability.during(200_000, 700_000), (0.5, 700_000));
         assert_eq!(availability.during(0, 150), (1.0, 899_900));
         assert_eq!(Latency::new(&samples, true).count, 2);

@@ -1,4 +1,4 @@
-//! The page.
+//! Renders the report as HTML.
 
 use std::fmt::Write;
 
@@ -6,10 +6,10 @@ use consort_check::Finding;
 use consort_check::picture::escape;
 
 use super::Run;
-use super::figures::{Availability, Latency, STEP};
-use crate::checker::{Judged, Verdict};
-use crate::faults::Happened;
-use crate::staleness::picture;
+use super::figures::{Availability, BUCKET_US, Latency};
+use crate::checker::{CheckedKeyspace, Verdict};
+use crate::faults::FaultRecord;
+use crate::staleness::to_svg;
 
 const STYLE: &str = "\
 :root{color-scheme:light}body{font:15px/1.5 system-ui,sans-serif;margin:0;color:#1d2733;background:#f6f7f9}\
@@ -22,48 +22,47 @@ pre{background:#f3f5f7;padding:12px;border-radius:6px;white-space:pre-wrap;overf
 .big{font-size:20px;font-weight:700}.muted{color:#5b6875}code{background:#eef1f4;padding:1px 5px;border-radius:4px}\
 svg{max-width:100%;height:auto}.key span{display:inline-block;width:11px;height:11px;border-radius:2px;margin:0 4px 0 14px}";
 
-/// The whole page.
 pub fn page(run: &Run) -> String {
-    let says = run.says();
+    let headline = run.summary();
     let class = match run.count() {
         (_, 1.., _) => "invalid",
-        _ if run.held() => "valid",
+        _ if run.passed() => "valid",
         _ => "unknown",
     };
     let mut page = format!(
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\
-         <title>consort verify: {says}</title><style>{STYLE}</style></head><body><main>\
-         <h1>consort verify</h1><p class=\"big {class}\">{says}</p>\n"
+         <title>consort verify: {headline}</title><style>{STYLE}</style></head><body><main>\
+         <h1>consort verify</h1><p class=\"big {class}\">{headline}</p>\n"
     );
     summary(&mut page, run);
     verdicts(&mut page, run);
     counterexamples(&mut page, run);
     availability(&mut page, run);
     stale(&mut page, run);
-    numbers(&mut page, run);
+    statistics(&mut page, run);
     faults(&mut page, run);
     page.push_str("</main></body></html>\n");
     page
 }
 
 fn summary(page: &mut String, run: &Run) {
-    let kinds = run.kinds();
+    let kinds = run.fault_kinds();
     let _ = write!(
         page,
         "<div class=\"card\"><b>{}</b> operations in {:.0} s, <b>{}</b> faults of <b>{}</b> kinds, checked in {:.1} s; \
          healed, the cluster was whole again after {:.1} s. Seed <b>{}</b>, version {}.<br>\
          <span class=\"muted\">Again: <code>{}</code> (the same plan; how operations interleave is the machine's)</span>",
-        grouped(run.operations() as u64),
-        run.length as f64 / 1e6,
-        run.happened.len(),
+        format_count(run.operations() as u64),
+        run.length_us as f64 / 1e6,
+        run.faults.len(),
         kinds.len(),
-        run.judged_in as f64 / 1e3,
-        run.healed_in as f64 / 1e3,
+        run.check_time_ms as f64 / 1e3,
+        run.recovery_time_ms as f64 / 1e3,
         run.seed,
         escape(&run.version),
         escape(&run.command),
     );
-    for text in &run.left_out {
+    for text in &run.skipped {
         let _ = write!(page, "<br><span class=\"unknown\">Left out:</span> {}", escape(text));
     }
     page.push_str("</div>");
@@ -71,15 +70,15 @@ fn summary(page: &mut String, run: &Run) {
 
 fn verdicts(page: &mut String, run: &Run) {
     page.push_str("<h2>Promises</h2>");
-    for judged in &run.keyspaces {
+    for checked in &run.keyspaces {
         let _ = write!(
             page,
             "<div class=\"card\"><b>{}</b> <span class=\"muted\">{}</span><br>Promise: {}<table>{HEAD}",
-            escape(&judged.name()),
-            escape(&judged.keyspace.kind),
-            escape(&judged.keyspace.promise)
+            escape(&checked.name()),
+            escape(&checked.keyspace.kind),
+            escape(&checked.keyspace.guarantee)
         );
-        judged.verdicts.iter().for_each(|verdict| row(page, verdict));
+        checked.verdicts.iter().for_each(|verdict| row(page, verdict));
         page.push_str("</table></div>");
     }
     let _ = write!(page, "<div class=\"card\"><b>The cluster as a whole</b><table>{HEAD}");
@@ -91,30 +90,34 @@ const HEAD: &str = "<tr><th>workload<th>check<th>verdict<th class=\"n\">operatio
 
 fn row(page: &mut String, verdict: &Verdict) {
     let name = verdict.finding.name();
-    let mut more = verdict.note.clone().unwrap_or_default();
+    let mut details = verdict.note.clone().unwrap_or_default();
     if verdict.exempt > 0 {
-        let text = format!("{} left out: on keys of which writes were lost", grouped(verdict.exempt as u64));
-        more = if more.is_empty() { text } else { format!("{more}; {text}") };
+        let text =
+            format!("{} left out: on keys of which writes were lost", format_count(verdict.exempt as u64));
+        details = if details.is_empty() { text } else { format!("{details}; {text}") };
     }
-    let more =
-        if more.is_empty() { more } else { format!(" <span class=\"muted\">({})</span>", escape(&more)) };
+    let details = if details.is_empty() {
+        details
+    } else {
+        format!(" <span class=\"muted\">({})</span>", escape(&details))
+    };
     let _ = write!(
         page,
-        "<tr><td>{}<td>{}<td class=\"{name}\">{name}{more}<td class=\"n\">{}<td class=\"n\">{} ms</tr>",
+        "<tr><td>{}<td>{}<td class=\"{name}\">{name}{details}<td class=\"n\">{}<td class=\"n\">{} ms</tr>",
         escape(verdict.workload),
         escape(&verdict.check),
-        grouped(verdict.operations as u64),
+        format_count(verdict.operations as u64),
         verdict.milliseconds
     );
 }
 
 fn counterexamples(page: &mut String, run: &Run) {
-    let wrong: Vec<_> = run.verdicts().filter(|(_, verdict)| !verdict.finding.is_valid()).collect();
-    if wrong.is_empty() {
+    let failed: Vec<_> = run.verdicts().filter(|(_, verdict)| !verdict.finding.is_valid()).collect();
+    if failed.is_empty() {
         return;
     }
     page.push_str("<h2>What was broken</h2>");
-    for (keyspace, verdict) in wrong {
+    for (keyspace, verdict) in failed {
         let (pattern, text) = match &verdict.finding {
             Finding::Invalid(example) => (example.pattern, example.text.as_str()),
             Finding::Unknown(reason) => ("not decided", reason.as_str()),
@@ -146,50 +149,50 @@ fn availability(page: &mut String, run: &Run) {
          <span style=\"background:#2a9d8f\"></span>answered<span style=\"background:#e9c46a\"></span>refused\
          <span style=\"background:#d62828\"></span>unknown<span style=\"background:#f4a261;opacity:.4\"></span>a fault is in force</p>",
     );
-    for judged in &run.keyspaces {
-        let samples = judged.recorder.lock();
-        let availability = Availability::new(&samples.all, run.length);
+    for checked in &run.keyspaces {
+        let samples = checked.recorder.lock();
+        let availability = Availability::new(&samples.all, run.length_us);
         let _ = write!(
             page,
             "<div class=\"card\"><b>{}</b> <span class=\"muted\">{}; {:.2} % answered</span>{}</div>",
-            escape(&judged.name()),
-            escape(&judged.keyspace.kind),
-            100.0 * availability.share(),
-            chart(&availability, &run.happened, run.length)
+            escape(&checked.name()),
+            escape(&checked.keyspace.kind),
+            100.0 * availability.success_rate(),
+            chart(&availability, &run.faults, run.length_us)
         );
     }
 }
 
-/// Bars over time, faults shaded.
-fn chart(availability: &Availability, happened: &[Happened], length: u64) -> String {
+/// A bar chart of outcomes over time, with faults shaded.
+fn chart(availability: &Availability, faults: &[FaultRecord], length: u64) -> String {
     let (width, height, bottom) = (1100.0, 120.0, 18.0);
-    let steps = &availability.steps;
-    let most = steps.iter().map(|step| step.iter().sum::<u32>()).max().unwrap_or(1).max(1);
+    let steps = &availability.buckets;
+    let max_count = steps.iter().map(|step| step.iter().sum::<u32>()).max().unwrap_or(1).max(1);
     let x = |time: u64| time as f64 / length.max(1) as f64 * width;
     let mut svg = format!(
         "<svg viewBox=\"0 0 {width} {}\" font-size=\"10\" font-family=\"system-ui,sans-serif\" role=\"img\">",
         height + bottom
     );
-    for fault in happened {
-        let wide = (x(fault.to) - x(fault.from)).max(2.0);
+    for fault in faults {
+        let bar_width = (x(fault.to) - x(fault.from)).max(2.0);
         let _ = write!(
             svg,
-            "<rect x=\"{:.1}\" y=\"0\" width=\"{wide:.1}\" height=\"{height}\" fill=\"#f4a261\" fill-opacity=\".3\"><title>{}</title></rect>",
+            "<rect x=\"{:.1}\" y=\"0\" width=\"{bar_width:.1}\" height=\"{height}\" fill=\"#f4a261\" fill-opacity=\".3\"><title>{}</title></rect>",
             x(fault.from),
             escape(&fault.what)
         );
     }
-    let wide = (x(STEP) - 0.4).max(0.6);
+    let bar_width = (x(BUCKET_US) - 0.4).max(0.6);
     for (number, step) in steps.iter().enumerate() {
         let mut base = height;
         for (count, colour) in step.iter().zip(["#2a9d8f", "#e9c46a", "#d62828"]) {
-            let tall = f64::from(*count) / f64::from(most) * (height - 6.0);
-            base -= tall;
+            let bar_height = f64::from(*count) / f64::from(max_count) * (height - 6.0);
+            base -= bar_height;
             if *count > 0 {
                 let _ = write!(
                     svg,
-                    "<rect x=\"{:.1}\" y=\"{base:.1}\" width=\"{wide:.1}\" height=\"{tall:.1}\" fill=\"{colour}\"/>",
-                    x(number as u64 * STEP)
+                    "<rect x=\"{:.1}\" y=\"{base:.1}\" width=\"{bar_width:.1}\" height=\"{bar_height:.1}\" fill=\"{colour}\"/>",
+                    x(number as u64 * BUCKET_US)
                 );
             }
         }
@@ -215,9 +218,10 @@ fn chart(availability: &Availability, happened: &[Happened], length: u64) -> Str
     svg
 }
 
-/// The curves, where reads may be stale by chance.
+/// Renders the staleness curves of the keyspaces that have one.
 fn stale(page: &mut String, run: &Run) {
-    let curves: Vec<&Judged> = run.keyspaces.iter().filter(|judged| !judged.curve.is_empty()).collect();
+    let curves: Vec<&CheckedKeyspace> =
+        run.keyspaces.iter().filter(|checked| !checked.curve.is_empty()).collect();
     if curves.is_empty() {
         return;
     }
@@ -226,44 +230,47 @@ fn stale(page: &mut String, run: &Run) {
          <span style=\"background:#d62828\"></span>measured, with the bounds of 95 %<span style=\"background:#1d5fa8\"></span>predicted from latencies of R and W alone \
          (Bailis et al., probabilistically bounded staleness, 2012)</p>",
     );
-    for judged in curves {
+    for checked in curves {
         let _ = write!(
             page,
             "<div class=\"card\"><b>{}</b> <span class=\"muted\">{}; {} reads</span><br>{}</div>",
-            escape(&judged.name()),
-            escape(&judged.keyspace.kind),
-            grouped(judged.curve.iter().map(|point| point.reads as u64).sum()),
-            picture(&judged.curve)
+            escape(&checked.name()),
+            escape(&checked.keyspace.kind),
+            format_count(checked.curve.iter().map(|point| point.reads as u64).sum()),
+            to_svg(&checked.curve)
         );
     }
 }
 
-fn numbers(page: &mut String, run: &Run) {
+fn statistics(page: &mut String, run: &Run) {
     page.push_str(
         "<h2>Numbers</h2><div class=\"card\"><table><tr><th>keyspace<th class=\"n\">reads<th class=\"n\">p50<th class=\"n\">p99\
          <th class=\"n\">writes<th class=\"n\">p50<th class=\"n\">p99<th class=\"n\">stale reads<th class=\"n\">oldest value read\
          <th class=\"n\">lost, listed<th>refused for</tr>",
     );
-    for judged in &run.keyspaces {
-        let samples = judged.recorder.lock();
+    for checked in &run.keyspaces {
+        let samples = checked.recorder.lock();
         let (reads, writes) = (Latency::new(&samples.all, false), Latency::new(&samples.all, true));
-        let refusals: Vec<String> =
-            samples.refusals.iter().map(|(reason, count)| format!("{reason} {}", grouped(*count))).collect();
+        let refusals: Vec<String> = samples
+            .refusals
+            .iter()
+            .map(|(reason, count)| format!("{reason} {}", format_count(*count)))
+            .collect();
         let _ = write!(
             page,
             "<tr><td>{}<td class=\"n\">{}<td class=\"n\">{}<td class=\"n\">{}<td class=\"n\">{}<td class=\"n\">{}<td class=\"n\">{}\
              <td class=\"n\">{} of {}<td class=\"n\">{}<td class=\"n\">{}<td>{}</tr>",
-            escape(&judged.name()),
-            grouped(reads.count as u64),
-            spell(reads.p50),
-            spell(reads.p99),
-            grouped(writes.count as u64),
-            spell(writes.p50),
-            spell(writes.p99),
-            judged.staleness.stale(),
-            grouped(judged.staleness.ages.len() as u64),
-            spell(judged.staleness.quantile(1.0)),
-            judged.listed,
+            escape(&checked.name()),
+            format_count(reads.count as u64),
+            format_micros(reads.p50),
+            format_micros(reads.p99),
+            format_count(writes.count as u64),
+            format_micros(writes.p50),
+            format_micros(writes.p99),
+            checked.staleness.stale(),
+            format_count(checked.staleness.ages.len() as u64),
+            format_micros(checked.staleness.quantile(1.0)),
+            checked.listed_lost,
             escape(&refusals.join(", "))
         );
     }
@@ -274,20 +281,20 @@ fn faults(page: &mut String, run: &Run) {
     page.push_str(
         "<h2>Faults</h2><div class=\"card\"><table><tr><th class=\"n\">at<th class=\"n\">for<th>what",
     );
-    let figures: Vec<(&Judged, Availability)> = run
+    let figures: Vec<(&CheckedKeyspace, Availability)> = run
         .keyspaces
         .iter()
-        .map(|judged| (judged, Availability::new(&judged.recorder.lock().all, run.length)))
+        .map(|checked| (checked, Availability::new(&checked.recorder.lock().all, run.length_us)))
         .collect();
-    for (judged, _) in &figures {
+    for (checked, _) in &figures {
         let _ = write!(
             page,
             "<th class=\"n\">{}<br>answered, longest<br>without a write",
-            escape(&judged.name())
+            escape(&checked.name())
         );
     }
     page.push_str("</tr>");
-    for fault in &run.happened {
+    for fault in &run.faults {
         let note =
             fault.note.as_ref().map(|note| format!("<br><span class=\"muted\">{}</span>", escape(note)));
         let _ = write!(
@@ -300,15 +307,15 @@ fn faults(page: &mut String, run: &Run) {
         );
         for (_, availability) in &figures {
             let (share, longest) = availability.during(fault.from, fault.to);
-            let _ = write!(page, "<td class=\"n\">{:.0} %, {}", 100.0 * share, spell(longest));
+            let _ = write!(page, "<td class=\"n\">{:.0} %, {}", 100.0 * share, format_micros(longest));
         }
         page.push_str("</tr>");
     }
     page.push_str("</table></div>");
 }
 
-/// A time in microseconds, for people.
-fn spell(microseconds: u64) -> String {
+/// Formats a duration for display.
+fn format_micros(microseconds: u64) -> String {
     match microseconds {
         0 => "0".into(),
         1..10_000 => format!("{:.1} ms", microseconds as f64 / 1e3),
@@ -317,12 +324,12 @@ fn spell(microseconds: u64) -> String {
     }
 }
 
-/// A number with its thousands apart.
-fn grouped(number: u64) -> String {
+/// Formats a number with thousands separators.
+fn format_count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(' ');
         }
         text.push(digit);

@@ -1,4 +1,4 @@
-//! The report of a run: one page of HTML that needs nothing else, the same as JSON, and the histories as files.
+//! Writes a run's report: a self-contained HTML page, the same data as JSON, and the histories.
 
 mod figures;
 mod html;
@@ -7,70 +7,69 @@ use std::fs;
 use std::path::Path;
 
 use consort_check::Finding;
-use consort_check::durable::Ended;
+use consort_check::durable::WriteOutcome;
 use consort_check::format::file::{Check, EXPIRING, WriteLine, write_replicas, write_writes};
 use consort_check::format::{edn, json_lines};
 use consort_check::model::{Counter, Model, Register, Strings, Transactions};
 pub use figures::{Availability, Latency};
 use serde_json::{Value as Json, json};
 
-use crate::checker::{CLOCK_READING, Judged, Verdict};
-use crate::faults::Happened;
+use crate::checker::{CLOCK_TOLERANCE_US, CheckedKeyspace, Verdict};
+use crate::faults::FaultRecord;
 use crate::keyspaces::Freshness;
 use crate::plan::Planned;
 use crate::staleness;
 
-/// A whole run.
+/// The results of a run.
 pub struct Run {
-    /// What the command line was, to do it again.
+    /// The command line that reproduces the run.
     pub command: String,
-    /// The seed of the plan and the load.
+    /// The seed of the fault plan and the workload.
     pub seed: u64,
-    /// The version of the program that was tested.
+    /// The version of the binary under test.
     pub version: String,
-    /// How long the load lasted, in microseconds.
-    pub length: u64,
-    /// What had been planned.
+    /// The duration of the workload, in microseconds.
+    pub length_us: u64,
     pub plan: Vec<Planned>,
-    /// What happened.
-    pub happened: Vec<Happened>,
-    /// What could not be tested, and why.
-    pub left_out: Vec<String>,
-    /// Each keyspace.
-    pub keyspaces: Vec<Judged>,
+    /// The faults that were injected.
+    pub faults: Vec<FaultRecord>,
+    /// The tests that were skipped, with reasons.
+    pub skipped: Vec<String>,
+    pub keyspaces: Vec<CheckedKeyspace>,
     /// Verdicts on the cluster as a whole.
     pub cluster: Vec<Verdict>,
     /// How long the checks took, in milliseconds.
-    pub judged_in: u64,
-    /// How long the cluster took to be whole again after everything was undone, in milliseconds.
-    pub healed_in: u64,
-    /// What the replicas held in the end.
+    pub check_time_ms: u64,
+    /// How long the cluster took to recover after all faults were undone, in milliseconds.
+    pub recovery_time_ms: u64,
+    /// The replicas' final states.
     pub replicas: Vec<consort_check::convergent::ReplicaState>,
 }
 
 impl Run {
-    /// All verdicts, with the keyspace they are about.
+    /// All verdicts, each with its keyspace's name.
     pub fn verdicts(&self) -> impl Iterator<Item = (String, &Verdict)> {
-        let of_keyspaces = self
+        let keyspace_verdicts = self
             .keyspaces
             .iter()
-            .flat_map(|judged| judged.verdicts.iter().map(|verdict| (judged.name(), verdict)));
-        of_keyspaces.chain(self.cluster.iter().map(|verdict| ("cluster".to_owned(), verdict)))
+            .flat_map(|checked| checked.verdicts.iter().map(|verdict| (checked.name(), verdict)));
+        keyspace_verdicts.chain(self.cluster.iter().map(|verdict| ("cluster".to_owned(), verdict)))
     }
 
-    /// How many verdicts are of each kind: valid, invalid, unknown.
+    /// The numbers of valid, invalid and unknown verdicts.
     pub fn count(&self) -> (usize, usize, usize) {
-        let of = |name: &str| self.verdicts().filter(|(_, verdict)| verdict.finding.name() == name).count();
-        (of("valid"), of("invalid"), of("unknown"))
+        let count_of =
+            |name: &str| self.verdicts().filter(|(_, verdict)| verdict.finding.name() == name).count();
+        (count_of("valid"), count_of("invalid"), count_of("unknown"))
     }
 
-    /// Did every promise hold? Where nothing could be judged nobody knows.
-    pub fn held(&self) -> bool {
+    /// Whether every guarantee held. False if nothing was checked or any verdict is unknown.
+    pub fn passed(&self) -> bool {
         matches!(self.count(), (1.., 0, 0))
     }
 
-    /// What came of it, in a few words.
-    pub fn says(&self) -> String {
+    /// A short summary of the outcome.
+    pub fn summary(&self) -> String {
         match self.count() {
             (0, 0, 0) => "nothing could be judged".to_owned(),
             (_, 0, 0) => "every promise held".to_owned(),
@@ -81,28 +80,28 @@ impl Run {
         }
     }
 
-    /// How many operations were checked; those that several checks were about count once.
+    /// The number of operations, counting each once even if several checks covered it.
     pub fn operations(&self) -> usize {
-        self.keyspaces.iter().map(|judged| judged.recorder.lock().all.len()).sum()
+        self.keyspaces.iter().map(|checked| checked.recorder.lock().all.len()).sum()
     }
 
-    /// The kinds of faults that happened.
-    pub fn kinds(&self) -> std::collections::BTreeMap<&str, usize> {
-        let mut kinds = std::collections::BTreeMap::new();
-        for fault in &self.happened {
-            *kinds.entry(fault.kind.as_str()).or_default() += 1;
+    /// The number of injected faults of each kind.
+    pub fn fault_kinds(&self) -> std::collections::BTreeMap<&str, usize> {
+        let mut fault_kinds = std::collections::BTreeMap::new();
+        for fault in &self.faults {
+            *fault_kinds.entry(fault.kind.as_str()).or_default() += 1;
         }
-        kinds
+        fault_kinds
     }
 }
 
-impl Judged {
-    /// The keyspace, for people.
+impl CheckedKeyspace {
+    /// The keyspace's display name.
     pub fn name(&self) -> String {
         self.keyspace.name()
     }
 
-    /// The keyspace, for a file.
+    /// The keyspace's name, made safe for use as a file name.
     fn file_name(&self) -> String {
         let letters = |letter: char| if letter.is_ascii_alphanumeric() { letter } else { '_' };
         match self.keyspace.prefix.as_str() {
@@ -112,13 +111,14 @@ impl Judged {
     }
 }
 
-/// Writes `report.html`, `report.json`, `plan.json` and the histories into a folder.
+/// Writes `report.html`, `report.json`, `plan.json` and the histories into `folder`.
 ///
 /// # Errors
-/// They cannot be written.
+/// A file cannot be written.
 pub fn write(run: &Run, folder: &Path) -> Result<(), String> {
     let put = |name: &str, text: &str| {
-        // A header alone means that the workload did not run, which `consort check` calls unknown.
+        // Skip a history with only a header: the workload did not run, and `consort check` would report it as
+        // unknown.
         if name.ends_with(".jsonl") && text.lines().nth(1).is_none() {
             return Ok(());
         }
@@ -132,9 +132,9 @@ pub fn write(run: &Run, folder: &Path) -> Result<(), String> {
     put("report.json", &(serde_json::to_string_pretty(&as_json(run)).unwrap_or_default() + "\n"))?;
     put("plan.json", &(serde_json::to_string_pretty(&run.plan).unwrap_or_default() + "\n"))?;
     put("histories/replicas.jsonl", &write_replicas(&run.replicas))?;
-    for judged in &run.keyspaces {
-        let all = judged.histories.lock();
-        let place = |file: &str| format!("histories/{}/{file}", judged.file_name());
+    for checked in &run.keyspaces {
+        let histories = checked.histories.lock();
+        let path_of = |file: &str| format!("histories/{}/{file}", checked.file_name());
         let sessions = [
             Check::Linearizable,
             Check::ReadYourWrites,
@@ -144,67 +144,69 @@ pub fn write(run: &Run, folder: &Path) -> Result<(), String> {
             Check::CausalConvergent,
             Check::Bounded(0),
         ];
-        // Where replicas take writes at the same time there is no one order of all operations, and sessions alone have seen something.
-        let merges = judged.keyspace.merges;
+        // A merged keyspace has no total order of operations, so only the session checks apply.
+        let merges = checked.keyspace.is_merged;
         let regular = [Check::Bounded(0), Check::ReadYourWrites, Check::MonotonicReads];
-        let fresh = judged.keyspace.freshness.map(|freshness| {
+        let fresh = checked.keyspace.freshness.map(|freshness| {
             [Check::Bounded(freshness.bound()), Check::ReadYourWrites, Check::MonotonicReads]
         });
-        let of_sessions = match (&fresh, judged.keyspace.regular, merges) {
-            (Some(checks), ..) if judged.keyspace.freshness == Some(Freshness::Eventual) => &checks[..1],
+        let session_checks = match (&fresh, checked.keyspace.regular, merges) {
+            (Some(checks), ..) if checked.keyspace.freshness == Some(Freshness::Eventual) => &checks[..1],
             (Some(checks), ..) => &checks[..],
             (None, true, _) => &regular[..],
-            (None, false, true) if judged.keyspace.leaderless => &regular[1..],
+            (None, false, true) if checked.keyspace.leaderless => &regular[1..],
             (None, false, true) => &sessions[1..sessions.len() - 1],
             (None, false, false) => &sessions[..],
         };
-        // What the promise does not cover was not judged here either.
-        let exemption = &judged.exemption;
-        let sessions = exemption.without(&all.sessions).0;
-        put(&place("sessions.jsonl"), &json_lines::write_as(Register::NAME, of_sessions, &sessions))?;
-        let registers = exemption.without(&all.registers).0;
-        if judged.keyspace.regular {
+        // Omit exempt keys, as the checks did.
+        let exemption = &checked.exemption;
+        let sessions = exemption.without(&histories.sessions).0;
+        put(&path_of("sessions.jsonl"), &json_lines::write_as(Register::NAME, session_checks, &sessions))?;
+        let registers = exemption.without(&histories.registers).0;
+        if checked.keyspace.regular {
             let checks = [Check::Bounded(0)];
             let lines = json_lines::write_as(Register::NAME, &checks, &registers);
-            put(&place("registers.jsonl"), &lines)?;
+            put(&path_of("registers.jsonl"), &lines)?;
         }
         if !merges && fresh.is_none() {
-            let lists = exemption.without(&all.lists).0;
-            put(&place("registers.jsonl"), &json_lines::write::<Register>(&registers))?;
-            put(&place("registers.edn"), &edn::registers(&registers))?;
-            put(&place("lists.jsonl"), &json_lines::write::<Strings>(&lists))?;
-            put(&place("lists.edn"), &edn::lists(&lists))?;
+            let lists = exemption.without(&histories.lists).0;
+            put(&path_of("registers.jsonl"), &json_lines::write::<Register>(&registers))?;
+            put(&path_of("registers.edn"), &edn::registers(&registers))?;
+            put(&path_of("lists.jsonl"), &json_lines::write::<Strings>(&lists))?;
+            put(&path_of("lists.edn"), &edn::lists(&lists))?;
             let checks = [Check::Linearizable, Check::Monotonic];
-            let counters = exemption.without(&all.counters).0;
-            put(&place("counters.jsonl"), &json_lines::write_as(Counter::NAME, &checks, &counters))?;
-            let transactions = exemption.without(&all.transactions).0;
-            put(&place("transactions.jsonl"), &json_lines::write::<Transactions>(&transactions))?;
-            let (checks, keys) = ([Check::Expiring(CLOCK_READING)], exemption.without(&all.expiring).0);
-            put(&place("expiry.jsonl"), &json_lines::write_as(EXPIRING, &checks, &keys))?;
+            let counters = exemption.without(&histories.counters).0;
+            put(&path_of("counters.jsonl"), &json_lines::write_as(Counter::NAME, &checks, &counters))?;
+            let transactions = exemption.without(&histories.transactions).0;
+            put(&path_of("transactions.jsonl"), &json_lines::write::<Transactions>(&transactions))?;
+            let (checks, keys) =
+                ([Check::Expiring(CLOCK_TOLERANCE_US)], exemption.without(&histories.expiring).0);
+            put(&path_of("expiry.jsonl"), &json_lines::write_as(EXPIRING, &checks, &keys))?;
         }
-        let lines: Vec<WriteLine> = all
-            .blind
+        let lines: Vec<WriteLine> = histories
+            .unique_writes
             .iter()
             .map(|write| {
                 let (key, value) = (write.key.clone(), write.value.clone());
-                let may_be_gone = write.ended == Ended::Acknowledged && exemption.went_with_a_disk(write.at);
-                let ended = if may_be_gone { Ended::Unknown } else { write.ended };
+                let may_be_lost = write.durable_outcome == WriteOutcome::Acknowledged
+                    && exemption.may_be_lost_with_disk(write.at);
+                let ended = if may_be_lost { WriteOutcome::Unknown } else { write.durable_outcome };
                 WriteLine::Write { key, value, ended }
             })
             .chain(
-                judged
-                    .held
+                checked
+                    .final_values
                     .iter()
                     .map(|(key, value)| WriteLine::Held { key: key.clone(), value: value.clone() }),
             )
             .chain(
-                judged
+                checked
                     .lost
                     .iter()
                     .map(|write| WriteLine::Listed { key: write.key.clone(), value: write.value.clone() }),
             )
             .collect();
-        put(&place("writes.jsonl"), &write_writes(&lines))?;
+        put(&path_of("writes.jsonl"), &write_writes(&lines))?;
     }
     Ok(())
 }
@@ -212,29 +214,29 @@ pub fn write(run: &Run, folder: &Path) -> Result<(), String> {
 fn as_json(run: &Run) -> Json {
     let (valid, invalid, unknown) = run.count();
     json!({
-        "held": run.held(),
+        "held": run.passed(),
         "command": run.command,
         "seed": run.seed,
         "version": run.version,
-        "seconds": run.length as f64 / 1e6,
+        "seconds": run.length_us as f64 / 1e6,
         "operations": run.operations(),
         "verdicts": { "valid": valid, "invalid": invalid, "unknown": unknown },
-        "checked_in_ms": run.judged_in,
-        "healed_in_ms": run.healed_in,
-        "faults": run.happened,
-        "fault_kinds": run.kinds(),
-        "left_out": run.left_out,
+        "checked_in_ms": run.check_time_ms,
+        "healed_in_ms": run.recovery_time_ms,
+        "faults": run.faults,
+        "fault_kinds": run.fault_kinds(),
+        "left_out": run.skipped,
         "cluster": run.cluster.iter().map(verdict).collect::<Vec<_>>(),
-        "keyspaces": run.keyspaces.iter().map(|judged| keyspace(judged, run)).collect::<Vec<_>>(),
+        "keyspaces": run.keyspaces.iter().map(|checked| keyspace(checked, run)).collect::<Vec<_>>(),
     })
 }
 
-fn keyspace(judged: &Judged, run: &Run) -> Json {
-    let samples = judged.recorder.lock();
-    let availability = Availability::new(&samples.all, run.length);
-    let staleness = &judged.staleness;
+fn keyspace(checked: &CheckedKeyspace, run: &Run) -> Json {
+    let samples = checked.recorder.lock();
+    let availability = Availability::new(&samples.all, run.length_us);
+    let staleness = &checked.staleness;
     let during: Vec<Json> = run
-        .happened
+        .faults
         .iter()
         .map(|fault| {
             let (share, longest) = availability.during(fault.from, fault.to);
@@ -242,11 +244,11 @@ fn keyspace(judged: &Judged, run: &Run) -> Json {
         })
         .collect();
     json!({
-        "prefix": judged.keyspace.prefix,
-        "kind": judged.keyspace.kind,
-        "promise": judged.keyspace.promise,
+        "prefix": checked.keyspace.prefix,
+        "kind": checked.keyspace.kind,
+        "promise": checked.keyspace.guarantee,
         "operations": samples.all.len(),
-        "answered": availability.share(),
+        "answered": availability.success_rate(),
         "refused_for": samples.refusals,
         "read_latency_us": Latency::new(&samples.all, false),
         "write_latency_us": Latency::new(&samples.all, true),
@@ -256,11 +258,11 @@ fn keyspace(judged: &Judged, run: &Run) -> Json {
             "p99_us": staleness.quantile(0.99),
             "max_us": staleness.quantile(1.0),
         },
-        "stale_by_time": staleness::as_json(&judged.curve),
-        "listed_as_lost": judged.listed,
-        "lost_with_disks": judged.with_disks,
+        "stale_by_time": staleness::as_json(&checked.curve),
+        "listed_as_lost": checked.listed_lost,
+        "lost_with_disks": checked.lost_with_disks,
         "during_faults": during,
-        "verdicts": judged.verdicts.iter().map(verdict).collect::<Vec<_>>(),
+        "verdicts": checked.verdicts.iter().map(verdict).collect::<Vec<_>>(),
     })
 }
 

@@ -1,7 +1,7 @@
-//! What clients do to a keyspace, through ordinary connections, and the history of it.
+//! The workloads that clients run on a keyspace over ordinary connections, and their histories.
 //!
-//! Each workload has a few processes. Keys are used for some hundred operations and then left for others: what a check costs
-//! grows faster than linearly with the operations on one key, and more so with those of unknown outcome.
+//! Each workload has a few processes. A key is retired after a few hundred operations, because the cost of a
+//! check grows superlinearly with the operations on one key, especially those with an unknown outcome.
 
 mod stale;
 #[cfg(test)]
@@ -21,228 +21,215 @@ use consort_check::model::{
 use consort_check::{History, Operation, Outcome};
 use consort_resp::Value;
 
-use crate::client::{Answer, Asked, Client, Process, Target};
+use crate::client::{Client, CommandOutcome, Process, Target, TimedOutcome};
 use crate::keyspaces::Keyspace;
-use crate::plan::Draw;
+use crate::plan::Rng;
 use crate::record::Recorder;
-use crate::staleness::Measured;
+use crate::staleness::Measurements;
 
 /// All histories of a keyspace.
 #[derive(Debug, Default)]
 pub struct Histories {
     /// Registers: read, write, compare-and-set.
     pub registers: History<RegisterInput, RegisterOutput>,
-    /// Registers of sessions that go from node to node: read and write.
+    /// Register reads and writes by sessions that move between nodes.
     pub sessions: History<RegisterInput, RegisterOutput>,
-    /// Lists that are appended to.
+    /// Append-only lists.
     pub lists: History<StringsInput, StringsOutput>,
-    /// Counters, half of them with retries of what ended unknown.
+    /// Counters. Half of them retry operations with an unknown outcome.
     pub counters: History<CounterInput, CounterOutput>,
     /// Transactions over a few strings in one slot.
     pub transactions: History<Vec<Step>, Vec<StringsOutput>>,
-    /// Keys that expire.
     pub expiring: History<ExpiringInput, RegisterOutput>,
-    /// Writes of a key each: key, value, when it ended, how.
-    pub blind: Vec<Blind>,
-    /// Members added to sets: set, member, how it ended, and when.
-    pub members: Vec<(String, u32, consort_check::durable::Ended, u64)>,
-    /// How stale reads were.
-    pub staleness: Measured,
-    /// What could not be what it seems: an answer of a kind that the command does not have.
-    pub absurd: Vec<String>,
+    pub unique_writes: Vec<UniqueWrite>,
+    /// Additions to sets: set, member, outcome and completion time.
+    pub members: Vec<(String, u32, consort_check::durable::WriteOutcome, u64)>,
+    pub staleness: Measurements,
+    /// Replies of a type that the command cannot return.
+    pub impossible_replies: Vec<String>,
 }
 
-/// A write of a value of its own to a key of its own.
+/// A write of a unique value to a unique key.
 #[derive(Clone, Debug)]
-pub struct Blind {
-    /// The key.
+pub struct UniqueWrite {
     pub key: String,
-    /// The value.
     pub value: String,
-    /// When it was sent.
+    /// When the write was sent.
     pub from: u64,
-    /// When it was answered.
+    /// When its outcome arrived.
     pub at: u64,
-    /// How it ended.
-    pub ended: consort_check::durable::Ended,
-    /// Did `WAIT` say that all replicas hold it?
-    pub is_everywhere: bool,
+    pub durable_outcome: consort_check::durable::WriteOutcome,
+    /// Whether `WAIT` confirmed the write on all replicas.
+    pub on_all_replicas: bool,
 }
 
-/// The histories of a keyspace, as its processes write them.
+/// The histories of a keyspace, shared by its processes.
 #[derive(Clone, Debug, Default)]
-pub struct Shared(Arc<Mutex<Histories>>);
+pub struct SharedHistories(Arc<Mutex<Histories>>);
 
-impl Shared {
-    /// For reading or writing.
+impl SharedHistories {
     pub fn lock(&self) -> MutexGuard<'_, Histories> {
         self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 }
 
-/// Which workloads there are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Read, write and compare-and-set of registers.
+pub enum WorkloadKind {
+    /// Reads, writes and compare-and-set on registers.
     Registers,
-    /// Sessions that go from node to node.
+    /// Sessions that move between nodes.
     Sessions,
-    /// Lists.
     Lists,
-    /// Counters.
     Counters,
-    /// Transactions.
     Transactions,
-    /// Expiry.
     Expiring,
-    /// A key and a value of its own for each write.
-    Blind,
-    /// Sets.
-    Members,
-    /// Reads elsewhere, a moment after a write.
-    Stale,
+    /// A unique key and value for each write.
+    UniqueWrites,
+    /// Additions to sets.
+    Sets,
+    /// Reads on another node shortly after a write.
+    Staleness,
 }
 
-impl Kind {
-    /// All of them.
-    pub const ALL: [Kind; 9] = [
-        Kind::Registers,
-        Kind::Sessions,
-        Kind::Lists,
-        Kind::Counters,
-        Kind::Transactions,
-        Kind::Expiring,
-        Kind::Blind,
-        Kind::Members,
-        Kind::Stale,
+impl WorkloadKind {
+    pub const ALL: [WorkloadKind; 9] = [
+        WorkloadKind::Registers,
+        WorkloadKind::Sessions,
+        WorkloadKind::Lists,
+        WorkloadKind::Counters,
+        WorkloadKind::Transactions,
+        WorkloadKind::Expiring,
+        WorkloadKind::UniqueWrites,
+        WorkloadKind::Sets,
+        WorkloadKind::Staleness,
     ];
 
-    /// Its name on the command line and in the report.
+    /// The name used on the command line and in the report.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::Registers => "registers",
-            Kind::Sessions => "sessions",
-            Kind::Lists => "lists",
-            Kind::Counters => "counters",
-            Kind::Transactions => "transactions",
-            Kind::Expiring => "expiry",
-            Kind::Blind => "writes",
-            Kind::Members => "sets",
-            Kind::Stale => "staleness",
+            WorkloadKind::Registers => "registers",
+            WorkloadKind::Sessions => "sessions",
+            WorkloadKind::Lists => "lists",
+            WorkloadKind::Counters => "counters",
+            WorkloadKind::Transactions => "transactions",
+            WorkloadKind::Expiring => "expiry",
+            WorkloadKind::UniqueWrites => "writes",
+            WorkloadKind::Sets => "sets",
+            WorkloadKind::Staleness => "staleness",
         }
     }
 
-    /// The one of that name.
-    pub fn parse(name: &str) -> Result<Kind, String> {
-        let names = Kind::ALL.map(Kind::name).join(", ");
-        let found = Kind::ALL.into_iter().find(|kind| kind.name() == name);
+    pub fn parse(name: &str) -> Result<WorkloadKind, String> {
+        let names = WorkloadKind::ALL.map(WorkloadKind::name).join(", ");
+        let found = WorkloadKind::ALL.into_iter().find(|kind| kind.name() == name);
         found.ok_or_else(|| format!("accepted: {names}"))
     }
 
-    /// Does it make sense there?
-    pub fn fits(self, keyspace: &Keyspace) -> bool {
-        // Where reads may miss something, that leaves what a session sees, and what is there in the end.
-        let is_left = matches!(self, Kind::Sessions | Kind::Blind | Kind::Counters | Kind::Members);
-        if keyspace.freshness.is_some() && !is_left {
+    /// Whether this workload can be checked on `keyspace`.
+    pub fn applies_to(self, keyspace: &Keyspace) -> bool {
+        // With weak reads, only session guarantees and the final state can be checked.
+        let allows_weak_reads = matches!(
+            self,
+            WorkloadKind::Sessions | WorkloadKind::UniqueWrites | WorkloadKind::Counters | WorkloadKind::Sets
+        );
+        if keyspace.freshness.is_some() && !allows_weak_reads {
             return false;
         }
         match self {
-            Kind::Stale => keyspace.leaderless && !keyspace.regular,
-            Kind::Registers => !keyspace.merges || keyspace.regular,
-            // Where replicas take writes at the same time there is no one order of all operations.
-            Kind::Lists | Kind::Transactions | Kind::Expiring => !keyspace.merges,
-            // Strings are not set where they may be counters with a bound.
-            Kind::Sessions | Kind::Blind => !keyspace.bounded,
-            Kind::Counters | Kind::Members => true,
+            WorkloadKind::Staleness => keyspace.leaderless && !keyspace.regular,
+            WorkloadKind::Registers => !keyspace.is_merged || keyspace.regular,
+            // A merged keyspace has no total order of operations.
+            WorkloadKind::Lists | WorkloadKind::Transactions | WorkloadKind::Expiring => !keyspace.is_merged,
+            // Strings cannot be set in a keyspace of bounded counters.
+            WorkloadKind::Sessions | WorkloadKind::UniqueWrites => !keyspace.bounded,
+            WorkloadKind::Counters | WorkloadKind::Sets => true,
         }
     }
 
-    /// How many processes it has in a cluster of so many nodes.
+    /// The number of processes in a cluster of `nodes` nodes.
     fn processes(self, nodes: u64) -> u64 {
         match self {
-            // And a reader at each node, which stays with it: who was cut off must not answer with what was.
-            Kind::Registers => WRITERS + nodes,
-            Kind::Sessions => 4,
-            Kind::Lists | Kind::Counters | Kind::Transactions => 3,
-            // And one at each node, which stays with it: who was cut off must not go on as if it were not.
-            Kind::Blind => BLIND_WRITERS + nodes,
-            Kind::Expiring | Kind::Members | Kind::Stale => 2,
+            // Plus a reader pinned to each node, to catch stale reads on an isolated node.
+            WorkloadKind::Registers => WRITERS + nodes,
+            WorkloadKind::Sessions => 4,
+            WorkloadKind::Lists | WorkloadKind::Counters | WorkloadKind::Transactions => 3,
+            // Plus a writer pinned to each node, to catch an isolated node that keeps acknowledging writes.
+            WorkloadKind::UniqueWrites => UNIQUE_WRITERS + nodes,
+            WorkloadKind::Expiring | WorkloadKind::Sets | WorkloadKind::Staleness => 2,
         }
     }
 }
 
-/// Processes that write registers.
+/// The number of processes that write registers.
 const WRITERS: u64 = 4;
-/// Processes that write keys of their own and go to another node when theirs fails.
-const BLIND_WRITERS: u64 = 2;
-/// Connections of each that only reads them. When its node is frozen it asks on one after the other, and what it asked last is
-/// answered when others have written meanwhile.
-const CONNECTIONS: usize = 12;
+/// The number of processes that write unique keys and fail over between nodes.
+const UNIQUE_WRITERS: u64 = 2;
+/// Connections per pinned reader. While its node is paused, the reader uses one after another, so that its
+/// last requests are served after other nodes have accepted newer writes.
+const READER_CONNECTIONS: usize = 12;
 
-/// What the processes of a keyspace have in common.
+/// The configuration shared by a keyspace's processes.
 #[derive(Clone)]
 pub struct Load {
-    /// Where the cluster is.
     pub target: Arc<Target>,
-    /// What all keys begin with.
+    /// The prefix of all keys.
     pub prefix: String,
-    /// Where histories go.
-    pub histories: Shared,
-    /// Where samples go.
+    pub histories: SharedHistories,
     pub recorder: Recorder,
-    /// What to do.
-    pub kinds: Vec<Kind>,
-    /// A session stays at its node: what it has seen there, others may not have yet.
-    pub stays: bool,
-    /// All nodes have a replica. Another one remembers what a session has seen only as long as its connection is there.
-    pub everywhere: bool,
-    /// A session takes along what it has seen.
-    pub carries: bool,
-    /// Counters are taken from as well, and never fall below zero.
+    pub kinds: Vec<WorkloadKind>,
+    /// Whether a session stays on its node, because other nodes may not have the writes it has seen yet.
+    pub sticky_sessions: bool,
+    /// Whether every node has a replica. A node without one keeps a session's position only while the
+    /// connection lasts.
+    pub on_every_node: bool,
+    /// Whether a session carries its position from node to node.
+    pub carry_sessions: bool,
+    /// Whether counters are also decremented, and bounded at zero.
     pub bounded: bool,
-    /// The pause between two operations of a process.
+    /// The interval between a process's operations.
     pub pace: Duration,
-    /// How many replicas have to hold a write that no failover may lose, beside the primary, as far as `WAIT` is asked for that.
-    pub others: Option<usize>,
-    /// Does the server know `IDEMPOTENT`?
+    /// The number of replicas that `WAIT` must confirm for a write to survive any failover, or `None` if
+    /// `WAIT` is not used.
+    pub wait_replicas: Option<usize>,
+    /// Whether the server supports `IDEMPOTENT`.
     pub idempotent: bool,
-    /// Is what it was told of a token to be told for good? Where writes may be lost, tokens are, too.
-    pub repeats: bool,
-    /// The seed of the run.
+    /// Whether a repeated idempotency token must always return its first reply. If writes can be lost, so can
+    /// tokens.
+    pub durable_tokens: bool,
     pub seed: u64,
 }
 
 impl Load {
-    /// How many processes there will be.
-    pub fn processes(kinds: &[Kind], nodes: usize) -> u64 {
+    /// The total number of processes for these workloads.
+    pub fn processes(kinds: &[WorkloadKind], nodes: usize) -> u64 {
         kinds.iter().map(|kind| kind.processes(nodes as u64)).sum()
     }
 
-    /// Starts all processes, numbered from `first` on.
+    /// Starts all processes, numbered from `first`.
     pub fn start(&self, first: u64) -> Vec<tokio::task::JoinHandle<()>> {
         let mut number = first;
         let mut tasks = Vec::new();
         for &kind in &self.kinds {
             let operations = Arc::new(AtomicU64::new(0));
-            for place in 0..kind.processes(self.target.addresses.len() as u64) {
-                tasks.push(tokio::spawn(self.worker(number, place, operations.clone()).run(kind)));
+            for index in 0..kind.processes(self.target.addresses.len() as u64) {
+                tasks.push(tokio::spawn(self.worker(number, index, operations.clone()).run(kind)));
                 number += 1;
             }
         }
         tasks
     }
 
-    fn worker(&self, number: u64, place: u64, operations: Arc<AtomicU64>) -> Worker {
+    fn worker(&self, number: u64, index: u64, operations: Arc<AtomicU64>) -> Worker {
         let client = Client::new(&self.target, number as usize);
         Worker {
             load: self.clone(),
             process: Process::new(number, client, self.recorder.clone(), &self.target),
-            place,
-            draw: Draw::new(self.seed ^ number.wrapping_mul(0x5851_f42d_4c95_7f2d)),
-            turn: 0,
-            led: Vec::new(),
+            index,
+            rng: Rng::new(self.seed ^ number.wrapping_mul(0x5851_f42d_4c95_7f2d)),
+            iteration: 0,
+            led_slots: Vec::new(),
             token: String::new(),
-            again: VecDeque::new(),
+            replays: VecDeque::new(),
             operations,
         }
     }
@@ -252,115 +239,122 @@ impl Load {
 struct Worker {
     load: Load,
     process: Process,
-    /// Its number within its workload.
-    place: u64,
-    draw: Draw,
-    /// How many operations it has done.
-    turn: u64,
-    /// The slots of which its node took the last write, where it stays with one.
-    led: Vec<u64>,
-    /// What its session has seen, where it takes that along (`CLIENT SESSION`).
+    /// The index within its workload.
+    index: u64,
+    rng: Rng,
+    /// The number of operations that this process has run.
+    iteration: u64,
+    /// For a pinned process, the slots whose last write its node accepted.
+    led_slots: Vec<u64>,
+    /// The session position, if the session carries it (`CLIENT SESSION`).
     token: String,
-    /// What was done with a token and is to be sent once more.
-    again: VecDeque<values::Again>,
-    /// How many its workload has done.
+    /// Completed idempotent commands that will be sent again.
+    replays: VecDeque<values::Replay>,
+    /// The number of operations that the whole workload has run.
     operations: Arc<AtomicU64>,
 }
 
 impl Worker {
-    async fn run(mut self, kind: Kind) {
-        // Not all at the same time.
-        tokio::time::sleep(self.load.pace.mul_f64(self.draw.below(1000) as f64 / 1000.0)).await;
-        let mut hops: Vec<Client> = match kind {
-            Kind::Registers if self.place >= WRITERS => {
-                let node = (self.place - WRITERS) as usize;
-                (0..CONNECTIONS).map(|_| Client::hasty(&self.load.target, node)).collect()
+    async fn run(mut self, kind: WorkloadKind) {
+        // Stagger the processes.
+        tokio::time::sleep(self.load.pace.mul_f64(self.rng.below(1000) as f64 / 1000.0)).await;
+        let mut node_clients: Vec<Client> = match kind {
+            WorkloadKind::Registers if self.index >= WRITERS => {
+                let node = (self.index - WRITERS) as usize;
+                (0..READER_CONNECTIONS).map(|_| Client::with_short_timeout(&self.load.target, node)).collect()
             }
-            Kind::Blind if self.place >= BLIND_WRITERS => {
-                vec![Client::hasty(&self.load.target, (self.place - BLIND_WRITERS) as usize)]
+            WorkloadKind::UniqueWrites if self.index >= UNIQUE_WRITERS => {
+                vec![Client::with_short_timeout(&self.load.target, (self.index - UNIQUE_WRITERS) as usize)]
             }
-            Kind::Sessions | Kind::Expiring => (0..self.load.target.addresses.len())
-                .map(|at| Client::of_one(&self.load.target, at))
+            WorkloadKind::Sessions | WorkloadKind::Expiring => (0..self.load.target.addresses.len())
+                .map(|at| Client::pinned_readonly(&self.load.target, at))
                 .collect(),
-            Kind::Stale => (0..self.load.target.addresses.len())
-                .map(|at| Client::through_one(&self.load.target, at))
+            WorkloadKind::Staleness => (0..self.load.target.addresses.len())
+                .map(|at| Client::pinned_forwarding(&self.load.target, at))
                 .collect(),
             _ => Vec::new(),
         };
-        // A curve takes many points.
-        let pace = if kind == Kind::Stale { self.load.pace / 8 } else { self.load.pace };
-        // Whoever says READONLY is told who leads when it writes.
-        let mut writing: Vec<Client> = match kind {
-            Kind::Sessions => (0..hops.len()).map(|at| Client::through_one(&self.load.target, at)).collect(),
+        // The staleness curve needs many samples.
+        let pace = if kind == WorkloadKind::Staleness { self.load.pace / 8 } else { self.load.pace };
+        // A READONLY connection is redirected on writes, so writes need separate connections.
+        let mut write_clients: Vec<Client> = match kind {
+            WorkloadKind::Sessions => {
+                (0..node_clients.len()).map(|at| Client::pinned_forwarding(&self.load.target, at)).collect()
+            }
             _ => Vec::new(),
         };
         while !self.load.target.is_over() {
-            let began = tokio::time::Instant::now();
+            let started = tokio::time::Instant::now();
             match kind {
-                Kind::Registers => self.registers(&mut hops).await,
-                Kind::Sessions if self.load.carries => self.carried(&mut writing).await,
-                Kind::Sessions if self.load.stays => self.staying(&mut writing).await,
-                Kind::Sessions => self.sessions(&mut hops, &mut writing).await,
-                Kind::Lists => self.lists().await,
-                Kind::Counters => self.counters().await,
-                Kind::Transactions => self.transactions().await,
-                Kind::Expiring => self.expiring(&mut hops).await,
-                Kind::Blind => self.blind(hops.first_mut()).await,
-                Kind::Members => self.members().await,
-                Kind::Stale => self.stale(&mut hops).await,
+                WorkloadKind::Registers => self.registers(&mut node_clients).await,
+                WorkloadKind::Sessions if self.load.carry_sessions => {
+                    self.carried_session(&mut write_clients).await
+                }
+                WorkloadKind::Sessions if self.load.sticky_sessions => {
+                    self.sticky_session(&mut write_clients).await
+                }
+                WorkloadKind::Sessions => self.sessions(&mut node_clients, &mut write_clients).await,
+                WorkloadKind::Lists => self.lists().await,
+                WorkloadKind::Counters => self.counters().await,
+                WorkloadKind::Transactions => self.transactions().await,
+                WorkloadKind::Expiring => self.expiring(&mut node_clients).await,
+                WorkloadKind::UniqueWrites => self.unique_writes(node_clients.first_mut()).await,
+                WorkloadKind::Sets => self.sets().await,
+                WorkloadKind::Staleness => self.staleness(&mut node_clients).await,
             }
-            self.turn += 1;
-            tokio::time::sleep_until(began + pace).await;
+            self.iteration += 1;
+            tokio::time::sleep_until(started + pace).await;
         }
     }
 
-    /// A key for now: a few are in use at a time, and others after so many operations of the whole workload, about.
-    fn key(&mut self, kind: &str, at_once: u64, operations: u64) -> String {
+    /// Picks one of `active_keys` current keys. They are replaced after about `operations` operations of the
+    /// whole workload.
+    fn key(&mut self, kind: &str, active_keys: u64, operations: u64) -> String {
         let generation = self.operations.fetch_add(1, Ordering::Relaxed) / operations;
-        format!("{}{kind}:{generation}:{}", self.load.prefix, self.draw.below(at_once))
+        format!("{}{kind}:{generation}:{}", self.load.prefix, self.rng.below(active_keys))
     }
 
-    /// A value that nobody else writes.
+    /// A value that no other operation writes.
     fn unique(&self) -> String {
-        format!("{}.{}", self.process.number, self.turn)
+        format!("{}.{}", self.process.number, self.iteration)
     }
 
     /// Adds an operation to a history.
-    fn note<I, O>(
+    fn record<I, O>(
         &self,
         history: impl FnOnce(&mut Histories) -> &mut History<I, O>,
         key: String,
         input: I,
-        asked: Asked,
-        understood: impl FnOnce(Value) -> Result<O, Value>,
+        timed: TimedOutcome,
+        parse: impl FnOnce(Value) -> Result<O, Value>,
     ) {
-        let outcome = match asked.answer {
-            Answer::Refused(_) => Outcome::Refused,
-            Answer::Unknown => Outcome::Unknown,
-            Answer::Done(value) => match understood(value) {
-                Ok(output) => Outcome::Done { at: asked.to, output },
+        let outcome = match timed.outcome {
+            CommandOutcome::Refused(_) => Outcome::Refused,
+            CommandOutcome::Unknown => Outcome::Unknown,
+            CommandOutcome::Done(value) => match parse(value) {
+                Ok(output) => Outcome::Done { at: timed.to, output },
                 Err(value) => {
-                    self.load.histories.lock().absurd.push(format!("key {key:?}: {value:?}"));
+                    self.load.histories.lock().impossible_replies.push(format!("key {key:?}: {value:?}"));
                     return;
                 }
             },
         };
         let operation =
-            Operation { process: self.process.number, key, input, invoked_at: asked.from, outcome };
+            Operation { process: self.process.number, key, input, invoked_at: timed.from, outcome };
         history(&mut self.load.histories.lock()).push(operation);
     }
 }
 
-/// How a write ended, for the accounts.
-fn ended(answer: &Answer) -> consort_check::durable::Ended {
-    match answer {
-        Answer::Done(_) => consort_check::durable::Ended::Acknowledged,
-        Answer::Refused(_) => consort_check::durable::Ended::Refused,
-        Answer::Unknown => consort_check::durable::Ended::Unknown,
+/// Converts an outcome for the durability check.
+fn durable_outcome(outcome: &CommandOutcome) -> consort_check::durable::WriteOutcome {
+    match outcome {
+        CommandOutcome::Done(_) => consort_check::durable::WriteOutcome::Acknowledged,
+        CommandOutcome::Refused(_) => consort_check::durable::WriteOutcome::Refused,
+        CommandOutcome::Unknown => consort_check::durable::WriteOutcome::Unknown,
     }
 }
 
-/// A bulk or nothing.
+/// Parses a bulk string or nil.
 fn optional(value: Value) -> Result<Option<String>, Value> {
     match value {
         Value::Null | Value::NullArray => Ok(None),
@@ -376,45 +370,47 @@ fn integer(value: Value) -> Result<i64, Value> {
     }
 }
 
-/// What is read when all is quiet.
+/// The final state, read after healing.
 #[derive(Debug, Default)]
-pub struct Settled {
-    /// Values of the blind keys that are there.
-    pub held: BTreeMap<String, String>,
-    /// Members of the sets.
+pub struct FinalState {
+    /// The values of the unique keys that exist.
+    pub values: BTreeMap<String, String>,
     pub members: BTreeMap<String, Vec<u32>>,
-    /// Sums of the counters.
     pub sums: BTreeMap<String, i64>,
 }
 
-/// Reads what the workloads left behind.
+/// Reads the final state of the workloads' keys.
 ///
 /// # Errors
-/// It cannot be read though all is quiet.
-pub async fn settle(target: &Arc<Target>, prefix: &str, histories: &Shared) -> Result<Settled, String> {
-    written::settle(target, prefix, histories).await
+/// It cannot be read although all faults are healed.
+pub async fn read_final_state(
+    target: &Arc<Target>,
+    prefix: &str,
+    histories: &SharedHistories,
+) -> Result<FinalState, String> {
+    written::read_final_state(target, prefix, histories).await
 }
 
 /// All keys that were written.
-pub fn keys(prefix: &str, histories: &Shared) -> Vec<String> {
+pub fn keys(prefix: &str, histories: &SharedHistories) -> Vec<String> {
     written::keys(prefix, &histories.lock())
 }
 
 /// Deletes keys.
 ///
 /// # Errors
-/// The cluster does not let us; the rest stays.
+/// The cluster refuses; the remaining keys are left in place.
 pub async fn delete(target: &Arc<Target>, keys: &[String]) -> Result<(), String> {
     written::delete(target, keys).await
 }
 
-/// The key of a string of a transaction: what stands in braces decides its slot, what stands before them its keyspace.
+/// The key of a transaction's string. The hash tag determines its slot, and the prefix its keyspace.
 fn in_slot(prefix: &str, slot: &str, name: &str) -> String {
     format!("{prefix}{{{}}}{name}", slot.strip_prefix(prefix).unwrap_or(slot))
 }
 
-/// What stands before the braces of a key, and in them.
-pub fn braced(key: &str) -> Option<(&str, &str)> {
+/// Splits a key into its prefix and its hash tag.
+pub fn split_hash_tag(key: &str) -> Option<(&str, &str)> {
     let (prefix, rest) = key.split_once('{')?;
     Some((prefix, rest.split_once('}')?.0))
 }

@@ -1,4 +1,4 @@
-//! What clients make of connections that break, and of servers that want each command to be of one slot.
+//! Tests of the workloads against broken connections, and against servers that reject cross-slot commands.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -8,7 +8,7 @@ use consort_client::connection::Login;
 
 use super::*;
 
-/// A server that answers each request so, or breaks off. Returns its address.
+/// Starts a mock server that replies with `answer`, or disconnects on `None`. Returns its address.
 fn server(answer: impl Fn(&str) -> Option<&'static str> + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
@@ -24,8 +24,8 @@ fn server(answer: impl Fn(&str) -> Option<&'static str> + Send + 'static) -> Str
     address
 }
 
-/// A node that knows what a session has seen, and breaks off when it is asked for a key.
-fn unsteady(request: &str) -> Option<&'static str> {
+/// A node that supports session tokens but disconnects on any key access.
+fn flaky(request: &str) -> Option<&'static str> {
     match request.contains("TOKEN") {
         true => Some("$4\r\nseen\r\n"),
         false => (request.contains("HELLO") || request.contains("RESUME")).then_some("+OK\r\n"),
@@ -33,36 +33,36 @@ fn unsteady(request: &str) -> Option<&'static str> {
 }
 
 #[test]
-fn a_session_whose_connection_broke_is_not_carried_on() {
+fn session_restarts_after_a_broken_connection() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let target = Arc::new(Target::new(vec![server(unsteady)], Login::default(), 1_000_000));
+    let target = Arc::new(Target::new(vec![server(flaky)], Login::default(), 1_000_000));
     let load = Load {
         target: target.clone(),
         prefix: String::new(),
-        histories: Shared::default(),
+        histories: SharedHistories::default(),
         recorder: Recorder::default(),
-        kinds: vec![Kind::Sessions],
-        stays: false,
-        everywhere: true,
-        carries: true,
+        kinds: vec![WorkloadKind::Sessions],
+        sticky_sessions: false,
+        on_every_node: true,
+        carry_sessions: true,
         bounded: false,
         pace: Duration::ZERO,
-        others: None,
+        wait_replicas: None,
         idempotent: false,
-        repeats: false,
+        durable_tokens: false,
         seed: 1,
     };
     let mut worker = load.worker(1, 0, Arc::default());
     worker.token = "seen before".into();
-    runtime.block_on(worker.carried(&mut [Client::through_one(&target, 0)]));
+    runtime.block_on(worker.carried_session(&mut [Client::pinned_forwarding(&target, 0)]));
     assert_eq!(load.histories.lock().sessions.operations().len(), 1);
     assert!(worker.process.number != 1 && worker.token.is_empty(), "another session begins");
 }
 
-/// A server that deletes keys of one slot alone, as a Redis Cluster does.
+/// A server that rejects cross-slot commands, like Redis Cluster.
 fn strict(request: &str) -> Option<&'static str> {
     let keys = request.split("\r\n").filter(|word| word.contains("k:"));
-    let slots: BTreeSet<&str> = keys.map(|key| braced(key).map_or(key, |(_, tag)| tag)).collect();
+    let slots: BTreeSet<&str> = keys.map(|key| split_hash_tag(key).map_or(key, |(_, tag)| tag)).collect();
     Some(match slots.len() {
         0 => "+OK\r\n",
         1 => ":1\r\n",
@@ -71,7 +71,7 @@ fn strict(request: &str) -> Option<&'static str> {
 }
 
 #[test]
-fn keys_of_many_slots_are_deleted_where_each_command_is_of_one() {
+fn delete_avoids_cross_slot_commands() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let target = Arc::new(Target::new(vec![server(strict)], Login::default(), 1_000_000));
     let keys = ["k:{1}a", "k:{1}b", "k:{2}a", "k:c"].map(str::to_owned);

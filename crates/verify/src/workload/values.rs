@@ -1,8 +1,9 @@
-//! Workloads whose answers are checked one by one: registers, sessions, lists, counters, transactions, expiry.
+//! Workloads whose replies are checked individually: registers, sessions, lists, counters, transactions and
+//! expiry.
 
 use std::time::Duration;
 
-use consort_check::expiry::{ExpiringInput, Leeway};
+use consort_check::expiry::{ExpiringInput, Tolerance};
 use consort_check::model::{
     CounterInput, CounterOutput, RegisterInput, RegisterOutput, StringsInput, StringsOutput,
 };
@@ -10,49 +11,49 @@ use consort_check::{Operation, Outcome, Text};
 use consort_resp::Value;
 
 use super::{Worker, integer, optional};
-use crate::client::{Answer, Asked, Client};
+use crate::client::{Client, CommandOutcome, TimedOutcome};
 
-/// So many more is the number of the session that goes on where nobody can say what the one before had seen.
-const ANOTHER: u64 = 1_000_000;
-/// How long a write with a token is tried again.
-const RETRIES: Duration = Duration::from_secs(20);
+/// Added to the process number to start a new session when the old session's position is lost.
+const NEW_SESSION_OFFSET: u64 = 1_000_000;
+/// How long a write with an idempotency token is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What was done with a token is sent once more after so long: leaders that did it may be gone by then.
-const REPEATED_AFTER: Duration = Duration::from_secs(8);
-/// So much is waiting for that at the most.
-const MOST_REPEATED: usize = 64;
+/// The delay before a completed idempotent write is replayed. Its leader may have changed by then.
+const REPLAY_DELAY: Duration = Duration::from_secs(8);
+/// The maximum number of pending replays.
+const MAX_REPLAYS: usize = 64;
 
-/// A write that was done with a token, and what it was answered.
-pub(super) struct Again {
+/// A completed idempotent write and its reply, scheduled for replay.
+pub(super) struct Replay {
     due: tokio::time::Instant,
     words: Vec<String>,
     reply: Value,
 }
 
-fn read(value: Value) -> Result<RegisterOutput, Value> {
+fn parse_read(value: Value) -> Result<RegisterOutput, Value> {
     optional(value).map(|value| RegisterOutput::Value(value.map(Text::from)))
 }
 
-fn written(value: Value) -> Result<RegisterOutput, Value> {
+fn parse_written(value: Value) -> Result<RegisterOutput, Value> {
     match value {
         Value::Simple(_) => Ok(RegisterOutput::Written),
         other => Err(other),
     }
 }
 
-fn string(value: Value) -> Result<StringsOutput, Value> {
+fn parse_string(value: Value) -> Result<StringsOutput, Value> {
     match value {
         Value::Integer(length) => Ok(StringsOutput::Length(u64::try_from(length).unwrap_or_default())),
         other => optional(other).map(|value| StringsOutput::Value(value.map(Text::from))),
     }
 }
 
-/// The bytes of each piece of a list.
-const PIECE_BYTES: usize = 14;
-/// The field of a hash that is a counter.
+/// The size of each list element.
+const ELEMENT_BYTES: usize = 14;
+/// The hash field that holds a counter.
 const FIELD: &str = "n";
 
-/// Is the list a list, the counter a field of a hash? Others are strings. The key says it.
+/// Whether the key holds a real list or a hash, rather than a string. The key's name decides.
 fn is_collection(key: &str) -> bool {
     key.ends_with('1')
 }
@@ -65,61 +66,80 @@ pub(super) fn read_counter(key: &str) -> Vec<&str> {
     if is_collection(key) { vec!["HGET", key, FIELD] } else { vec!["GET", key] }
 }
 
-/// A list as one string; none if it is empty.
-pub(super) fn one_string(value: Value) -> Result<Value, Value> {
+/// Concatenates a list reply into one string, or nil if it is empty.
+pub(super) fn concat_list(value: Value) -> Result<Value, Value> {
     let Value::Array(elements) = value else { return Ok(value) };
-    let mut whole = Vec::new();
+    let mut joined = Vec::new();
     for element in elements {
         let Value::Bulk(bytes) = element else { return Err(element) };
-        whole.extend_from_slice(&bytes);
+        joined.extend_from_slice(&bytes);
     }
-    Ok(if whole.is_empty() { Value::Null } else { Value::bulk(whole) })
+    Ok(if joined.is_empty() { Value::Null } else { Value::bulk(joined) })
 }
 
 impl Worker {
-    pub(super) async fn registers(&mut self, hops: &mut [Client]) {
+    pub(super) async fn registers(&mut self, node_clients: &mut [Client]) {
         let key = self.key("r", 4, 900);
         let value = self.unique();
-        match self.draw.below(10) {
-            _ if !hops.is_empty() => {
-                let hop = self.turn as usize % hops.len();
-                let asked = self.process.ask_by(&mut hops[hop], &["GET", &key], false).await;
-                self.note(|all| &mut all.registers, key, RegisterInput::Read, asked, read);
+        match self.rng.below(10) {
+            _ if !node_clients.is_empty() => {
+                let node = self.iteration as usize % node_clients.len();
+                let timed = self.process.request_via(&mut node_clients[node], &["GET", &key], false).await;
+                self.record(
+                    |histories| &mut histories.registers,
+                    key,
+                    RegisterInput::Read,
+                    timed,
+                    parse_read,
+                );
             }
             0..5 => {
-                let asked = self.process.ask(&["GET", &key], false).await;
-                self.note(|all| &mut all.registers, key, RegisterInput::Read, asked, read);
+                let timed = self.process.request(&["GET", &key], false).await;
+                self.record(
+                    |histories| &mut histories.registers,
+                    key,
+                    RegisterInput::Read,
+                    timed,
+                    parse_read,
+                );
             }
             5..8 => {
-                let asked = self.process.ask(&["SET", &key, &value], true).await;
+                let timed = self.process.request(&["SET", &key, &value], true).await;
                 let input = RegisterInput::Write(Some(value.into()));
-                self.note(|all| &mut all.registers, key, input, asked, written);
+                self.record(|histories| &mut histories.registers, key, input, timed, parse_written);
             }
             _ => self.compare_and_set(key, value).await,
         }
     }
 
-    /// With `WATCH`, as Redis' users do it. Values are unique, so the transaction goes ahead only if the key still has the
-    /// value that was read. Where it does not, there is nothing to record: it may have changed before it was read.
+    /// Compare-and-set with `WATCH`. Values are unique, so the transaction commits only if the key still
+    /// holds the value read. An aborted transaction is not recorded, because the key may have changed before
+    /// the read.
     async fn compare_and_set(&mut self, key: String, value: String) {
-        if !matches!(self.process.client.ask(&["WATCH", &key]).await, Answer::Done(_)) {
+        if !matches!(self.process.client.request(&["WATCH", &key]).await, CommandOutcome::Done(_)) {
             return;
         }
-        let asked = self.process.ask(&["GET", &key], false).await;
-        let Answer::Done(seen) = asked.answer.clone() else { return };
-        self.note(|all| &mut all.registers, key.clone(), RegisterInput::Read, asked, read);
+        let timed = self.process.request(&["GET", &key], false).await;
+        let CommandOutcome::Done(seen) = timed.outcome.clone() else { return };
+        self.record(
+            |histories| &mut histories.registers,
+            key.clone(),
+            RegisterInput::Read,
+            timed,
+            parse_read,
+        );
         let Ok(expected) = optional(seen) else { return };
-        let asked = self.process.transaction(&[vec!["SET", &key, &value]], true).await;
-        if matches!(asked.answer, Answer::Done(Value::Null | Value::NullArray)) {
+        let timed = self.process.transaction(&[vec!["SET", &key, &value]], true).await;
+        if matches!(timed.outcome, CommandOutcome::Done(Value::Null | Value::NullArray)) {
             return;
         }
         let input =
             RegisterInput::CompareAndSet { expected: expected.map(Text::from), new: Some(value.into()) };
-        self.note(
-            |all| &mut all.registers,
+        self.record(
+            |histories| &mut histories.registers,
             key,
             input,
-            asked,
+            timed,
             |value| match value {
                 Value::Array(_) => Ok(RegisterOutput::Swapped(true)),
                 other => Err(other),
@@ -127,67 +147,70 @@ impl Worker {
         );
     }
 
-    /// Each operation at another node: what the session has seen or done must be known there.
-    pub(super) async fn sessions(&mut self, hops: &mut [Client], writing: &mut [Client]) {
+    /// Sends each operation to a random node, which must reflect the session's earlier reads and writes.
+    pub(super) async fn sessions(&mut self, node_clients: &mut [Client], write_clients: &mut [Client]) {
         let key = self.key("s", 3, 600);
-        let hop = self.draw.below(hops.len() as u64) as usize;
-        match self.draw.one_in(2) {
-            true => self.read_in_session(&mut hops[hop], key).await,
-            false => self.write_in_session(&mut writing[hop], key).await,
+        let node = self.rng.below(node_clients.len() as u64) as usize;
+        match self.rng.one_in(2) {
+            true => self.read_in_session(&mut node_clients[node], key).await,
+            false => self.write_in_session(&mut write_clients[node], key).await,
         }
     }
 
-    /// All operations through one node, and one connection: to a node that has no replica that is the session.
-    pub(super) async fn staying(&mut self, nodes: &mut [Client]) {
+    /// Sends all operations over one connection to one node. On a node without a replica, the connection is
+    /// the session.
+    pub(super) async fn sticky_session(&mut self, nodes: &mut [Client]) {
         let key = self.key("s", 3, 600);
-        let node = &mut nodes[self.place as usize % self.load.target.addresses.len()];
-        match self.draw.one_in(2) {
+        let node = &mut nodes[self.index as usize % self.load.target.addresses.len()];
+        match self.rng.one_in(2) {
             true => self.read_in_session(node, key).await,
             false => self.write_in_session(node, key).await,
         }
-        if !node.is_connected() && !self.load.everywhere {
-            self.process.number += ANOTHER;
+        if !node.is_connected() && !self.load.on_every_node {
+            self.process.number += NEW_SESSION_OFFSET;
         }
     }
 
     async fn read_in_session(&mut self, client: &mut Client, key: String) {
-        let asked = self.process.ask_by(client, &["GET", &key], false).await;
-        self.note(|all| &mut all.sessions, key, RegisterInput::Read, asked, read);
+        let timed = self.process.request_via(client, &["GET", &key], false).await;
+        self.record(|histories| &mut histories.sessions, key, RegisterInput::Read, timed, parse_read);
     }
 
     async fn write_in_session(&mut self, client: &mut Client, key: String) {
         let value = self.unique();
-        let asked = self.process.ask_by(client, &["SET", &key, &value], true).await;
+        let timed = self.process.request_via(client, &["SET", &key, &value], true).await;
         let input = RegisterInput::Write(Some(value.into()));
-        self.note(|all| &mut all.sessions, key, input, asked, written);
+        self.record(|histories| &mut histories.sessions, key, input, timed, parse_written);
     }
 
-    /// A session that goes from node to node with what it has seen.
-    pub(super) async fn carried(&mut self, hops: &mut [Client]) {
+    /// A session that carries its position from node to node.
+    pub(super) async fn carried_session(&mut self, node_clients: &mut [Client]) {
         let key = self.key("s", 3, 600);
-        let hop = &mut hops[self.draw.below(hops.len() as u64) as usize];
+        let node = &mut node_clients[self.rng.below(node_clients.len() as u64) as usize];
         if !self.token.is_empty()
             && !matches!(
-                hop.ask(&["CLIENT", "SESSION", "RESUME", &self.token]).await,
-                Answer::Done(Value::Simple(_))
+                node.request(&["CLIENT", "SESSION", "RESUME", &self.token]).await,
+                CommandOutcome::Done(Value::Simple(_))
             )
         {
             return;
         }
-        match self.draw.one_in(2) {
-            true => self.read_in_session(hop, key).await,
-            false => self.write_in_session(hop, key).await,
+        match self.rng.one_in(2) {
+            true => self.read_in_session(node, key).await,
+            false => self.write_in_session(node, key).await,
         }
-        // A new connection has seen nothing, and would say so.
-        let token = match hop.is_connected() {
-            true => hop.ask(&["CLIENT", "SESSION", "TOKEN"]).await,
-            false => Answer::Unknown,
+        // A new connection would return an empty token.
+        let token = match node.is_connected() {
+            true => node.request(&["CLIENT", "SESSION", "TOKEN"]).await,
+            false => CommandOutcome::Unknown,
         };
         match token {
-            Answer::Done(Value::Bulk(token)) => self.token = String::from_utf8_lossy(&token).into_owned(),
-            // Nobody can say what it has seen: another one begins.
+            CommandOutcome::Done(Value::Bulk(token)) => {
+                self.token = String::from_utf8_lossy(&token).into_owned()
+            }
+            // The session's position is lost, so start a new session.
             _ => {
-                self.process.number += ANOTHER;
+                self.process.number += NEW_SESSION_OFFSET;
                 self.token.clear();
             }
         }
@@ -195,132 +218,132 @@ impl Worker {
 
     pub(super) async fn lists(&mut self) {
         let key = self.key("l", 3, 300);
-        if self.draw.one_in(2) {
-            let asked = self.process.ask(&read_list(&key), false).await;
-            self.note(
-                |all| &mut all.lists,
+        if self.rng.one_in(2) {
+            let timed = self.process.request(&read_list(&key), false).await;
+            self.record(
+                |histories| &mut histories.lists,
                 key,
                 StringsInput::Get,
-                asked,
-                |value| string(one_string(value)?),
+                timed,
+                |value| parse_string(concat_list(value)?),
             );
         } else {
-            let number = self.process.number * 1_000_000 + self.turn;
-            let piece = format!("{number:0width$} ", width = PIECE_BYTES - 1);
+            let number = self.process.number * 1_000_000 + self.iteration;
+            let piece = format!("{number:0width$} ", width = ELEMENT_BYTES - 1);
             let name = if is_collection(&key) { "RPUSH" } else { "APPEND" };
-            let asked = self.process.ask(&[name, &key, &piece], true).await;
-            // All pieces have one length, so the number of elements is one of bytes.
-            let unit = if name == "RPUSH" { PIECE_BYTES as i64 } else { 1 };
-            self.note(
-                |all| &mut all.lists,
+            let timed = self.process.request(&[name, &key, &piece], true).await;
+            // All elements have the same size, so the element count converts to a byte length.
+            let unit = if name == "RPUSH" { ELEMENT_BYTES as i64 } else { 1 };
+            self.record(
+                |histories| &mut histories.lists,
                 key,
                 StringsInput::Append(piece.into()),
-                asked,
+                timed,
                 |value| match value {
-                    Value::Integer(number) => string(Value::Integer(number * unit)),
-                    other => string(other),
+                    Value::Integer(number) => parse_string(Value::Integer(number * unit)),
+                    other => parse_string(other),
                 },
             );
         }
     }
 
-    /// Half of the additions carry a token and are sent again until their outcome is known; of those that were done, half are sent
-    /// once more much later.
+    /// Half of the increments carry an idempotency token and are retried until their outcome is known. Half
+    /// of those that succeed are replayed much later.
     pub(super) async fn counters(&mut self) {
-        if self.again.front().is_some_and(|again| again.due <= tokio::time::Instant::now())
-            && let Some(again) = self.again.pop_front()
+        if self.replays.front().is_some_and(|replay| replay.due <= tokio::time::Instant::now())
+            && let Some(replay) = self.replays.pop_front()
         {
-            return self.repeat(again).await;
+            return self.replay(replay).await;
         }
         let key = self.key("c", 3, 300);
-        // Fields of hashes have no bound.
+        // Hash fields cannot be bounded.
         let key = if self.load.bounded { format!("{key}b") } else { key };
         let sum = |value: Value| integer(value).map(CounterOutput);
-        if self.draw.one_in(3) {
-            let asked = self.process.ask(&read_counter(&key), false).await;
-            return self.note(
-                |all| &mut all.counters,
+        if self.rng.one_in(3) {
+            let timed = self.process.request(&read_counter(&key), false).await;
+            return self.record(
+                |histories| &mut histories.counters,
                 key,
                 CounterInput::Get,
-                asked,
+                timed,
                 |value| {
                     let text = optional(value.clone())?;
                     text.map_or(Ok(0), |text| text.parse()).map(CounterOutput).map_err(|_| value)
                 },
             );
         }
-        // As often as it is added to: then it is at its bound now and again.
-        let takes = self.load.bounded && self.draw.one_in(2);
-        let amount = self.draw.between(1, 9) as i64 * if takes { -1 } else { 1 };
+        // Decrement as often as increment, so that the counter sometimes reaches its bound.
+        let decrements = self.load.bounded && self.rng.one_in(2);
+        let amount = self.rng.between(1, 9) as i64 * if decrements { -1 } else { 1 };
         let text = amount.to_string();
         let add: &[&str] =
             if is_collection(&key) { &["HINCRBY", &key, FIELD, &text] } else { &["INCRBY", &key, &text] };
-        let asked = match self.load.idempotent && self.draw.one_in(2) {
-            false => self.process.ask(add, true).await,
+        let timed = match self.load.idempotent && self.rng.one_in(2) {
+            false => self.process.request(add, true).await,
             true => {
                 let token = format!("{:x}.{}", self.load.seed, self.unique());
                 let words = [&["IDEMPOTENT", &token], add].concat();
-                let asked = self.insist(&words).await;
-                if let Answer::Done(reply) = &asked.answer
-                    && self.load.repeats
-                    && self.again.len() < MOST_REPEATED
-                    && self.draw.one_in(2)
+                let timed = self.retry_until_known(&words).await;
+                if let CommandOutcome::Done(reply) = &timed.outcome
+                    && self.load.durable_tokens
+                    && self.replays.len() < MAX_REPLAYS
+                    && self.rng.one_in(2)
                 {
-                    let due = tokio::time::Instant::now() + REPEATED_AFTER;
+                    let due = tokio::time::Instant::now() + REPLAY_DELAY;
                     let words = words.iter().map(|word| (*word).to_owned()).collect();
-                    self.again.push_back(Again { due, words, reply: reply.clone() });
+                    self.replays.push_back(Replay { due, words, reply: reply.clone() });
                 }
-                asked
+                timed
             }
         };
-        self.note(|all| &mut all.counters, key, CounterInput::Add(amount), asked, sum);
+        self.record(|histories| &mut histories.counters, key, CounterInput::Add(amount), timed, sum);
     }
 
-    /// What was done with this token is not done again: its answer is that of the first time, and sums and histories know nothing of
-    /// it.
-    async fn repeat(&mut self, again: Again) {
-        let words: Vec<&str> = again.words.iter().map(String::as_str).collect();
-        if let Answer::Done(reply) = self.process.ask(&words, true).await.answer
-            && reply != again.reply
+    /// Replays a completed idempotent write. It must return the original reply and have no effect, so it is
+    /// not recorded in the history.
+    async fn replay(&mut self, replay: Replay) {
+        let words: Vec<&str> = replay.words.iter().map(String::as_str).collect();
+        if let CommandOutcome::Done(reply) = self.process.request(&words, true).await.outcome
+            && reply != replay.reply
         {
             let text = format!(
                 "{words:?}, done with the answer {:?}, was sent again {} s later and answered {reply:?}",
-                again.reply,
-                REPEATED_AFTER.as_secs()
+                replay.reply,
+                REPLAY_DELAY.as_secs()
             );
-            self.load.histories.lock().absurd.push(text);
+            self.load.histories.lock().impossible_replies.push(text);
         }
     }
 
-    /// Sends a command that may be sent twice until its outcome is known.
-    async fn insist(&mut self, command: &[&str]) -> Asked {
-        let mut asked = self.process.ask(command, true).await;
-        let deadline = tokio::time::Instant::now() + RETRIES;
-        let mut open = asked.answer == Answer::Unknown;
-        while open && tokio::time::Instant::now() < deadline {
-            let again = self.process.ask(command, true).await;
-            asked.to = again.to;
-            if let Answer::Done(_) = again.answer {
-                open = false;
-                asked.answer = again.answer;
+    /// Retries an idempotent command until its outcome is known.
+    async fn retry_until_known(&mut self, command: &[&str]) -> TimedOutcome {
+        let mut timed = self.process.request(command, true).await;
+        let deadline = tokio::time::Instant::now() + RETRY_TIMEOUT;
+        let mut unknown = timed.outcome == CommandOutcome::Unknown;
+        while unknown && tokio::time::Instant::now() < deadline {
+            let retry = self.process.request(command, true).await;
+            timed.to = retry.to;
+            if let CommandOutcome::Done(_) = retry.outcome {
+                unknown = false;
+                timed.outcome = retry.outcome;
             }
         }
-        asked
+        timed
     }
 
-    /// A few strings of one slot in one transaction.
+    /// Runs a transaction over a few strings in one slot.
     pub(super) async fn transactions(&mut self) {
         let slot = self.key("t", 2, 160);
-        let count = self.draw.between(1, 3) as usize;
+        let count = self.rng.between(1, 3) as usize;
         let mut names = super::written::NAMES;
-        names.rotate_left(self.draw.below(3) as usize);
-        let piece = format!("{} ", self.process.number * 1_000_000 + self.turn);
-        let reads_alone = self.draw.one_in(3);
+        names.rotate_left(self.rng.below(3) as usize);
+        let piece = format!("{} ", self.process.number * 1_000_000 + self.iteration);
+        let read_only = self.rng.one_in(3);
         let mut steps = Vec::new();
         let mut commands: Vec<[String; 3]> = Vec::new();
         for name in &names[..count] {
             let key = super::in_slot(&self.load.prefix, &slot, name);
-            if reads_alone || self.draw.one_in(3) {
+            if read_only || self.rng.one_in(3) {
                 steps.push((Text::from(*name), StringsInput::Get));
                 commands.push(["GET".into(), key, String::new()]);
             } else {
@@ -333,46 +356,52 @@ impl Worker {
             .map(|command| command.iter().map(String::as_str).filter(|word| !word.is_empty()).collect())
             .collect();
         let writes = steps.iter().any(|(_, step)| *step != StringsInput::Get);
-        let asked = self.process.transaction(&words, writes).await;
-        self.note(
-            |all| &mut all.transactions,
+        let timed = self.process.transaction(&words, writes).await;
+        self.record(
+            |histories| &mut histories.transactions,
             slot,
             steps,
-            asked,
+            timed,
             |value| match value {
-                Value::Array(answers) => answers.into_iter().map(string).collect(),
+                Value::Array(replies) => replies.into_iter().map(parse_string).collect(),
                 other => Err(other),
             },
         );
     }
 
-    /// A key that is to live for a while, read from all sides until it is gone and a little longer.
-    pub(super) async fn expiring(&mut self, hops: &mut [Client]) {
-        let lives = self.draw.between(200, 1_500);
+    /// Sets a key with a TTL, and reads it from random nodes until shortly after it expires.
+    pub(super) async fn expiring(&mut self, node_clients: &mut [Client]) {
+        let ttl_ms = self.rng.between(200, 1_500);
         let (key, value) = (format!("{}e:{}", self.load.prefix, self.unique()), self.unique());
-        let milliseconds = lives.to_string();
-        let asked = self.process.ask(&["SET", &key, &value, "PX", &milliseconds], true).await;
-        let (value, leeway) = (value.into(), Leeway::default());
-        let input = ExpiringInput::Set { value, lives: lives * 1_000, leeway };
-        self.note(|all| &mut all.expiring, key.clone(), input, asked, written);
-        let end = tokio::time::Instant::now() + Duration::from_millis(lives + 300);
+        let milliseconds = ttl_ms.to_string();
+        let timed = self.process.request(&["SET", &key, &value, "PX", &milliseconds], true).await;
+        let (value, leeway) = (value.into(), Tolerance::default());
+        let input = ExpiringInput::Set { value, lives: ttl_ms * 1_000, leeway };
+        self.record(|histories| &mut histories.expiring, key.clone(), input, timed, parse_written);
+        let end = tokio::time::Instant::now() + Duration::from_millis(ttl_ms + 300);
         while tokio::time::Instant::now() < end {
-            let hop = self.draw.below(hops.len() as u64) as usize;
-            let asked = self.process.ask_by(&mut hops[hop], &["GET", &key], false).await;
-            self.note(|all| &mut all.expiring, key.clone(), ExpiringInput::Get, asked, read);
-            let pause = Duration::from_millis(self.draw.between(20, 120)).max(self.load.pace);
+            let node = self.rng.below(node_clients.len() as u64) as usize;
+            let timed = self.process.request_via(&mut node_clients[node], &["GET", &key], false).await;
+            self.record(
+                |histories| &mut histories.expiring,
+                key.clone(),
+                ExpiringInput::Get,
+                timed,
+                parse_read,
+            );
+            let pause = Duration::from_millis(self.rng.between(20, 120)).max(self.load.pace);
             tokio::time::sleep(pause).await;
         }
     }
 }
 
-/// An answer that was heard, as an operation that is done; for those that read what others left.
+/// Builds a completed operation, for the final reads.
 pub(super) fn done<I, O>(
     key: String,
     process: u64,
     input: I,
-    asked: (u64, u64),
+    times: (u64, u64),
     output: O,
 ) -> Operation<I, O> {
-    Operation { process, key, input, invoked_at: asked.0, outcome: Outcome::Done { at: asked.1, output } }
+    Operation { process, key, input, invoked_at: times.0, outcome: Outcome::Done { at: times.1, output } }
 }

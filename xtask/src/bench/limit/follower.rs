@@ -1,11 +1,11 @@
-//! A follower: syncs each batch that the leader sends, and says so with one byte.
+//! A follower: syncs each batch from the leader and acknowledges it with one byte.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener};
 
 use super::Log;
 
-/// Serves one leader after the other.
+/// Serves one leader connection at a time.
 pub fn run(port: u16, mut log: Log) -> io::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
     loop {

@@ -1,4 +1,4 @@
-//! The leader: one thread for all sockets, one for its log.
+//! The leader: one thread for all sockets, and one for the log.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -21,7 +21,6 @@ const OWN_LOG: Token = Token(1);
 const FIRST_FOLLOWER: usize = 2;
 const READ_BYTES: usize = 64 << 10;
 
-/// Runs the leader.
 pub fn run(port: u16, followers: &[u16], log: Log) -> io::Result<()> {
     let mut poll = Poll::new()?;
     let waker = Arc::new(Waker::new(poll.registry(), OWN_LOG)?);
@@ -33,22 +32,22 @@ pub fn run(port: u16, followers: &[u16], log: Log) -> io::Result<()> {
     let mut peers = Vec::new();
     for (index, port) in followers.iter().enumerate() {
         let mut peer = connect(*port)?;
-        poll.registry().register(&mut peer.stream, Token(FIRST_FOLLOWER + index), both())?;
+        poll.registry().register(&mut peer.stream, Token(FIRST_FOLLOWER + index), read_write())?;
         peers.push(peer);
     }
     let first_client = FIRST_FOLLOWER + peers.len();
     let mut leader = Leader {
-        // The log's own acknowledgements come last.
+        // The last entry is for the local log.
         synced: vec![0; peers.len() + 1],
         peers,
         clients: Vec::new(),
         free: Vec::new(),
         to_log,
         table: HashMap::default(),
-        gathering: Batch::default(),
-        flying: None,
-        begun: 0,
-        piece: vec![0; READ_BYTES],
+        next_batch: Batch::default(),
+        in_flight: None,
+        sent: 0,
+        buffer: vec![0; READ_BYTES],
     };
     let mut events = Events::with_capacity(1024);
     loop {
@@ -68,7 +67,7 @@ pub fn run(port: u16, followers: &[u16], log: Log) -> io::Result<()> {
     }
 }
 
-fn both() -> Interest {
+fn read_write() -> Interest {
     Interest::READABLE | Interest::WRITABLE
 }
 
@@ -85,7 +84,7 @@ fn sync_batches(mut log: Log, batches: &Receiver<Arc<[u8]>>, synced: &Sender<()>
     }
 }
 
-/// Followers are started just before the leader, so they may not listen yet.
+/// Retries, because the followers start just before the leader and may not be listening yet.
 fn connect(port: u16) -> io::Result<Socket> {
     for _ in 0..500 {
         if let Ok(stream) = std::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port)) {
@@ -101,7 +100,7 @@ fn connect(port: u16) -> io::Result<Socket> {
 #[derive(Default)]
 struct Batch {
     bytes: Vec<u8>,
-    /// Clients with the number of writes they have in the batch.
+    /// Each client's index and its number of writes in the batch.
     writers: Vec<(usize, usize)>,
 }
 
@@ -115,25 +114,25 @@ struct Client {
     socket: Socket,
     decoder: RequestDecoder,
     input: BytesMut,
-    /// Writes in a batch, unanswered.
+    /// The number of unanswered writes.
     pending: usize,
-    /// A read that must not overtake them.
-    held: Option<Vec<Bytes>>,
+    /// A read that must wait for the pending writes.
+    blocked_read: Option<Vec<Bytes>>,
 }
 
 struct Leader {
     peers: Vec<Socket>,
-    /// How many batches each follower, and at last the own log, has synced.
+    /// The number of batches synced by each follower, then by the local log.
     synced: Vec<u64>,
     clients: Vec<Option<Client>>,
     free: Vec<usize>,
     to_log: Sender<Arc<[u8]>>,
     table: HashMap<Bytes, Bytes, Xxh3DefaultBuilder>,
-    gathering: Batch,
-    flying: Option<Batch>,
-    /// Batches sent so far.
-    begun: u64,
-    piece: Vec<u8>,
+    next_batch: Batch,
+    in_flight: Option<Batch>,
+    /// The number of batches sent.
+    sent: u64,
+    buffer: Vec<u8>,
 }
 
 impl Leader {
@@ -145,19 +144,19 @@ impl Leader {
                 Err(error) => return Err(error),
             };
             stream.set_nodelay(true)?;
-            let place = self.free.pop().unwrap_or(self.clients.len());
-            registry.register(&mut stream, Token(first + place), both())?;
+            let index = self.free.pop().unwrap_or(self.clients.len());
+            registry.register(&mut stream, Token(first + index), read_write())?;
             let client = Client {
                 socket: Socket { stream, out: Vec::new(), written: 0 },
                 decoder: RequestDecoder::new(Limits::default()),
                 input: BytesMut::new(),
                 pending: 0,
-                held: None,
+                blocked_read: None,
             };
-            if place == self.clients.len() {
+            if index == self.clients.len() {
                 self.clients.push(Some(client));
             } else {
-                self.clients[place] = Some(client);
+                self.clients[index] = Some(client);
             }
         }
     }
@@ -165,26 +164,27 @@ impl Leader {
     fn on_follower(&mut self, index: usize) -> io::Result<()> {
         self.peers[index].flush()?;
         let mut acknowledged = 0;
-        let open = self.peers[index].read_all(&mut self.piece, |bytes| acknowledged += bytes.len() as u64)?;
+        let open =
+            self.peers[index].read_all(&mut self.buffer, |bytes| acknowledged += bytes.len() as u64)?;
         self.synced[index] += acknowledged;
         if open { Ok(()) } else { Err(io::Error::other("a follower is gone")) }
     }
 
-    fn on_client(&mut self, place: usize) {
-        let Some(client) = self.clients.get_mut(place).and_then(Option::as_mut) else { return };
+    fn on_client(&mut self, index: usize) {
+        let Some(client) = self.clients.get_mut(index).and_then(Option::as_mut) else { return };
         let input = &mut client.input;
-        let open = client.socket.read_all(&mut self.piece, |bytes| input.extend_from_slice(bytes));
-        if !open.unwrap_or(false) || self.serve(place).is_err() {
-            self.drop_client(place);
+        let open = client.socket.read_all(&mut self.buffer, |bytes| input.extend_from_slice(bytes));
+        if !open.unwrap_or(false) || self.serve(index).is_err() {
+            self.drop_client(index);
         }
     }
 
-    /// Takes a client's requests up to a read that has to wait for its writes.
-    fn serve(&mut self, place: usize) -> Result<(), String> {
-        let Some(client) = self.clients[place].as_mut() else { return Ok(()) };
+    /// Processes a client's requests until one is a read that must wait for its writes.
+    fn serve(&mut self, index: usize) -> Result<(), String> {
+        let Some(client) = self.clients[index].as_mut() else { return Ok(()) };
         let mut writes = 0;
         loop {
-            let request = match client.held.take() {
+            let request = match client.blocked_read.take() {
                 Some(request) => request,
                 None => match client.decoder.decode(&mut client.input).map_err(|error| error.to_string())? {
                     Some(request) => request,
@@ -194,14 +194,14 @@ impl Leader {
             match request.as_slice() {
                 [name, key, value] if name.eq_ignore_ascii_case(b"SET") => {
                     for part in [key, value] {
-                        self.gathering.bytes.extend_from_slice(&(part.len() as u32).to_be_bytes());
-                        self.gathering.bytes.extend_from_slice(part);
+                        self.next_batch.bytes.extend_from_slice(&(part.len() as u32).to_be_bytes());
+                        self.next_batch.bytes.extend_from_slice(part);
                     }
                     self.table.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
                     writes += 1;
                 }
                 _ if client.pending + writes > 0 => {
-                    client.held = Some(request);
+                    client.blocked_read = Some(request);
                     break;
                 }
                 [name, key] if name.eq_ignore_ascii_case(b"GET") => match self.table.get(key) {
@@ -217,27 +217,27 @@ impl Leader {
         }
         if writes > 0 {
             client.pending += writes;
-            self.gathering.writers.push((place, writes));
+            self.next_batch.writers.push((index, writes));
         }
         client.socket.flush().map_err(|error| error.to_string())
     }
 
-    /// Answers the batch that a majority has, and sends the next.
+    /// Replies to the batch in flight once a majority has it, and sends the next.
     fn advance(&mut self) -> io::Result<()> {
         loop {
             let mut synced = self.synced.clone();
             synced.sort_unstable();
             let committed = synced[synced.len() / 2];
-            if self.flying.is_some() && committed < self.begun {
+            if self.in_flight.is_some() && committed < self.sent {
                 return Ok(());
             }
-            if let Some(batch) = self.flying.take() {
-                self.answer(&batch);
+            if let Some(batch) = self.in_flight.take() {
+                self.reply(&batch);
             }
-            if self.gathering.writers.is_empty() {
+            if self.next_batch.writers.is_empty() {
                 return Ok(());
             }
-            let batch = std::mem::take(&mut self.gathering);
+            let batch = std::mem::take(&mut self.next_batch);
             for peer in &mut self.peers {
                 peer.out.extend_from_slice(&(batch.bytes.len() as u32).to_be_bytes());
                 peer.out.extend_from_slice(&batch.bytes);
@@ -246,28 +246,28 @@ impl Leader {
             if self.to_log.send(batch.bytes.as_slice().into()).is_err() {
                 return Err(io::Error::other("the log thread ended"));
             }
-            self.begun += 1;
-            self.flying = Some(batch);
+            self.sent += 1;
+            self.in_flight = Some(batch);
         }
     }
 
-    fn answer(&mut self, batch: &Batch) {
-        for (place, writes) in &batch.writers {
-            let Some(client) = self.clients[*place].as_mut() else { continue };
+    fn reply(&mut self, batch: &Batch) {
+        for (index, writes) in &batch.writers {
+            let Some(client) = self.clients[*index].as_mut() else { continue };
             client.pending = client.pending.saturating_sub(*writes);
             client.socket.out.extend(std::iter::repeat_n(b"+OK\r\n", *writes).flatten());
-            if self.serve(*place).is_err() {
-                self.drop_client(*place);
+            if self.serve(*index).is_err() {
+                self.drop_client(*index);
             }
         }
     }
 
-    /// A client is forgotten only once no batch names it, so that its place is not given away before.
-    fn drop_client(&mut self, place: usize) {
-        let named = |batch: &Batch| batch.writers.iter().any(|(writer, _)| *writer == place);
-        let waited_for = named(&self.gathering) || self.flying.as_ref().is_some_and(named);
-        if self.clients[place].take().is_some() && !waited_for {
-            self.free.push(place);
+    /// A client's index is reused only if no batch refers to it.
+    fn drop_client(&mut self, index: usize) {
+        let named = |batch: &Batch| batch.writers.iter().any(|(writer, _)| *writer == index);
+        let waited_for = named(&self.next_batch) || self.in_flight.as_ref().is_some_and(named);
+        if self.clients[index].take().is_some() && !waited_for {
+            self.free.push(index);
         }
     }
 }
@@ -286,12 +286,12 @@ impl Socket {
         Ok(())
     }
 
-    /// Hands on everything there is; false once the other side closed.
-    fn read_all(&mut self, piece: &mut [u8], mut take: impl FnMut(&[u8])) -> io::Result<bool> {
+    /// Passes all available input to `take`. Returns false once the peer has closed the connection.
+    fn read_all(&mut self, buffer: &mut [u8], mut take: impl FnMut(&[u8])) -> io::Result<bool> {
         loop {
-            match self.stream.read(piece) {
+            match self.stream.read(buffer) {
                 Ok(0) => return Ok(false),
-                Ok(length) => take(&piece[..length]),
+                Ok(length) => take(&buffer[..length]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(true),
                 Err(error) => return Err(error),
             }

@@ -1,10 +1,10 @@
-//! The machine's limit: a bare server that makes every batch of writes durable on a majority of three, and does nothing
-//! else - no terms, no log index, no recovery, no forwarding. What a real system reaches beside it on the same machine
-//! says how much of the machine it uses; the absolute number says how fast the disk and the loopback are.
+//! The hardware limit: a bare server that makes each batch of writes durable on a majority of three and does
+//! nothing else (no terms, log indexes, recovery or forwarding). Its throughput shows the speed of the disk
+//! and loopback, and a real system's fraction of it shows how well that system uses the machine.
 //!
-//! A leader takes `SET` and `GET` in RESP, gathers writes while the batch before is under way, sends the batch to two
-//! followers and its own log thread, and answers once two of the three have synced it. The log is one preallocated file
-//! that is written round and round, since a synced write into allocated blocks is the cheapest there is.
+//! The leader accepts `SET` and `GET` in RESP and collects writes while the previous batch is in flight. It
+//! sends each batch to two followers and its own log thread, and replies once two of the three have synced
+//! it. The log is a preallocated circular file, since syncing a write to allocated blocks is cheapest.
 
 mod follower;
 mod leader;
@@ -16,16 +16,16 @@ use std::path::{Path, PathBuf};
 
 const LOG_BYTES: u64 = 64 << 20;
 
-/// What a process of the limit server is told.
+/// The arguments of a limit server process.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Where it listens on loopback.
+    /// The loopback port to listen on.
     #[arg(long)]
     port: u16,
-    /// Its log file.
+    /// The log file.
     #[arg(long)]
     log: PathBuf,
-    /// Ports of the followers; a process without any is a follower.
+    /// The followers' ports. Without any, this process is a follower.
     #[arg(long, value_delimiter = ',')]
     followers: Vec<u16>,
 }
@@ -43,7 +43,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     outcome.map_err(|error| format!("limit server: {error}"))
 }
 
-/// A preallocated file that is written round and round.
+/// A preallocated circular log file.
 struct Log {
     file: File,
     position: u64,

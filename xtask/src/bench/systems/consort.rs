@@ -1,4 +1,5 @@
-//! Consort: three nodes with default settings, started as an operator would: a configuration file each, `--bootstrap`.
+//! Consort: three nodes with default settings, started as an operator would, with a configuration file each
+//! and `--bootstrap`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,16 +11,16 @@ use std::{env, fs};
 use consort_data::slot::SLOTS;
 use consort_resp::Value;
 
-use super::super::children::{Nursery, Server, free_ports, wait_until};
+use super::super::children::{Server, Supervisor, free_ports, wait_until};
 use super::super::keys::keys_of;
 use super::super::wire::resp::Client;
 use super::{Route, System, Target, loopback, start_all};
 
 const NODES: usize = 3;
 
-/// Starts a cluster from the binary at `program`, with these lines in the configuration of each node.
+/// Starts a cluster from the binary at `program`, with `settings` added to each node's configuration.
 pub fn start(
-    nursery: &Nursery,
+    supervisor: &Supervisor,
     name: &'static str,
     program: &Path,
     route: Route,
@@ -38,7 +39,7 @@ pub fn start(
         .collect();
     let (mut commands, mut rebuild) = (Vec::new(), None);
     for index in 0..NODES {
-        let folder = nursery.folder(&format!("{name}-{index}"))?;
+        let folder = supervisor.folder(&format!("{name}-{index}"))?;
         let file = folder.join("consort.toml");
         let data = folder.join("data");
         let text = format!(
@@ -48,56 +49,56 @@ pub fn start(
         commands.push(server(program, &file, "--bootstrap"));
         rebuild = Some(server(program, &file, "--rebuild"));
     }
-    let mut servers = start_all(nursery, name, &mut commands)?;
+    let mut servers = start_all(supervisor, name, &mut commands)?;
     let addresses: Vec<_> = clients.iter().map(|port| loopback(*port)).collect();
-    let mut known = (owners(&addresses).unwrap_or_default(), Instant::now());
-    let owners = wait_until(name, &mut servers, || settled(&addresses, &mut known))?;
+    let mut last_seen = (owners(&addresses).unwrap_or_default(), Instant::now());
+    let owners = wait_until(name, &mut servers, || stable_owners(&addresses, &mut last_seen))?;
     Ok(System {
         name,
-        promise: "majority of 3 on disk, linearizable",
+        guarantee: "majority of 3 on disk, linearizable",
         servers,
         commands,
         rebuild,
         targets: targets(&addresses, &owners, route, keys),
         peer: Some(loopback(peers[0])),
         etcd: false,
-        waits_for: 0,
+        wait_replicas: 0,
     })
 }
 
-/// Puts all keys of the loads into a `primary-replica` keyspace, and waits until every group of it takes writes.
-pub fn make_keyspace(addresses: &[SocketAddr], options: &[&str]) -> Result<(), String> {
+/// Creates a keyspace for all benchmark keys, and waits until each of its groups accepts writes.
+pub fn create_keyspace(addresses: &[SocketAddr], options: &[&str]) -> Result<(), String> {
     let mut client = Client::connect(addresses[0])?;
     let mut command = vec!["KEYSPACE", "CREATE", "bench:", "STRATEGY"];
     command.extend_from_slice(options);
     client.call(&command)?;
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let keys = (0..300).map(|number| format!("bench:probe{number}"));
         let commands: Vec<Vec<String>> =
             keys.map(|key| vec!["SET".to_owned(), key, "1".to_owned()]).collect();
         if client.pipeline(&commands)?.iter().all(|reply| *reply == Value::OK) {
-            // The nodes that are meant to lead have taken over by then.
+            // Give the preferred nodes time to take over.
             std::thread::sleep(Duration::from_secs(3));
             return Ok(());
         }
-        if begun.elapsed() > Duration::from_secs(30) {
+        if started.elapsed() > Duration::from_secs(30) {
             return Err("the keyspace takes no writes".into());
         }
         std::thread::sleep(Duration::from_millis(200));
     }
 }
 
-/// Starts a node that joins through the one at `peer`.
+/// Starts a node that joins through `peer`.
 pub fn join(
-    nursery: &Nursery,
+    supervisor: &Supervisor,
     name: &str,
     program: &Path,
     index: usize,
     peer: SocketAddr,
 ) -> Result<Server, String> {
     let name = format!("{name}-new-{index}");
-    let (ports, folder) = (free_ports(2)?, nursery.folder(&name)?);
+    let (ports, folder) = (free_ports(2)?, supervisor.folder(&name)?);
     let (client, own_peer, data) = (ports[0], ports[1], folder.join("data"));
     let file = folder.join("consort.toml");
     let text = format!(
@@ -107,12 +108,12 @@ pub fn join(
     fs::write(&file, text).map_err(|error| format!("{}: {error}", file.display()))?;
     let mut command = server(program, &file, "--join");
     command.arg(peer.to_string());
-    nursery.start(&name, &mut command)
+    supervisor.start(&name, &mut command)
 }
 
 fn server(program: &Path, file: &Path, start: &str) -> Command {
     let mut command = Command::new(program);
-    // What is measured is the default: settings of the shell that runs the measurement stay out of it.
+    // Measure the defaults: do not inherit settings from the shell.
     for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CONSORT_")) {
         command.env_remove(name);
     }
@@ -138,31 +139,31 @@ fn targets(
         .collect()
 }
 
-/// Who leads each slot, once that has not changed for a while. Whoever was up first leads at the beginning; the nodes that
-/// are meant to lead get their partitions some seconds later, and until then half of all requests would be forwarded.
-fn settled(
+/// Each slot's leader, once leadership has been stable for a while. The first node to start leads initially,
+/// and the preferred nodes take over some seconds later; until then, half of all requests would be forwarded.
+fn stable_owners(
     addresses: &[SocketAddr],
-    known: &mut (BTreeMap<u16, SocketAddr>, Instant),
+    last_seen: &mut (BTreeMap<u16, SocketAddr>, Instant),
 ) -> Result<BTreeMap<u16, SocketAddr>, String> {
-    const STILL: Duration = Duration::from_secs(6);
+    const STABLE_FOR: Duration = Duration::from_secs(6);
     let now = owners(addresses)?;
-    if now != known.0 {
-        *known = (now, Instant::now());
+    if now != last_seen.0 {
+        *last_seen = (now, Instant::now());
     }
-    if known.1.elapsed() < STILL {
+    if last_seen.1.elapsed() < STABLE_FOR {
         return Err("leadership is still moving to where it belongs".into());
     }
-    Ok(known.0.clone())
+    Ok(last_seen.0.clone())
 }
 
-/// Who leads the keys by now, also on nodes that were not there when the cluster was started.
+/// Targets for the current leaders, including nodes that joined later.
 pub fn follow_leaders(addresses: &[SocketAddr], keys: u32) -> Result<Vec<Target>, String> {
     let owners = slots(&Client::connect(addresses[0])?.call(&["CLUSTER", "SLOTS"])?)?;
     let leaders: BTreeSet<SocketAddr> = owners.values().copied().collect();
     Ok(targets(&leaders.into_iter().collect::<Vec<_>>(), &owners, Route::Leader, keys))
 }
 
-/// Who leads each slot, once all nodes say the same and every slot takes a write.
+/// Each slot's leader. Fails until all nodes agree and report the cluster as healthy.
 fn owners(addresses: &[SocketAddr]) -> Result<BTreeMap<u16, SocketAddr>, String> {
     let mut views = Vec::new();
     for address in addresses {
@@ -180,7 +181,8 @@ fn owners(addresses: &[SocketAddr]) -> Result<BTreeMap<u16, SocketAddr>, String>
     Ok(view)
 }
 
-/// `CLUSTER SLOTS`: a list of first slot, last slot, the leader's host and port and id, then the replicas.
+/// Parses `CLUSTER SLOTS`. Each entry has the first and last slot, the leader's host, port and id, then the
+/// replicas.
 fn slots(reply: &Value) -> Result<BTreeMap<u16, SocketAddr>, String> {
     let range = |value: &Value| {
         let Value::Array(fields) = value else { return None };

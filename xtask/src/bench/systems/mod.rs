@@ -1,4 +1,4 @@
-//! The systems that are measured: how each is started, where its connections go, and what its processes cost.
+//! The systems under test: how each is started, where its connections go, and its resource use.
 
 mod consort;
 mod etcd;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-use super::children::{Nursery, Server};
+use super::children::{Server, Supervisor};
 use super::keys::Key;
 use super::load::Plan;
 use super::process;
@@ -20,77 +20,76 @@ use super::wire::etcd::Etcd;
 use super::wire::resp::{Client, Resp};
 use super::wire::{Operation, Wire};
 
-/// The settings with which nodes of Consort can be [cut off](System::cut_off_last).
-pub const FAULTS: &str = "[development]\nfaults = \"yes\"\n";
+/// The settings that allow Consort nodes to be [isolated](System::isolate_last).
+pub const FAULT_SETTINGS: &str = "[development]\nfaults = \"yes\"\n";
 
-/// A system beside which Consort is measured.
+/// A system that Consort is compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Peer {
-    /// Three nodes of etcd: a majority holds each write on disk, reads are linearizable.
+    /// Three etcd nodes: each write is on disk on a majority, and reads are linearizable.
     Etcd,
-    /// One Redis that syncs its file before it answers: one copy, so it survives no loss of a machine.
+    /// One Redis with `appendfsync always`. With a single copy, it does not survive the loss of its machine.
     Redis,
-    /// The same Redis with two replicas, which follow without being waited for.
+    /// Redis with `appendfsync always` and two asynchronous replicas.
     RedisReplicas,
-    /// The same with two replicas, and all three sync each second, as is Redis' default.
+    /// Redis with two replicas, all with the default `appendfsync everysec`.
     RedisEverysec,
-    /// The same with two replicas that sync at once, and after each write a `WAIT` for both.
+    /// Redis with two replicas, all with `appendfsync always`, and a `WAIT` for both after each write.
     RedisWait,
-    /// What this machine allows at best: a bare server of our own that does nothing but make batches durable on a
-    /// majority.
+    /// The hardware limit: a bare server that only makes batches durable on a majority.
     Limit,
 }
 
-/// Where the connections of a system with several nodes go.
+/// Which nodes of a cluster the clients connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Route {
-    /// Straight to whoever leads, as cluster clients do.
+    /// Directly to each key's leader, as cluster clients do.
     Leader,
-    /// Evenly to all nodes, whatever the key; the nodes forward.
+    /// Evenly to all nodes regardless of the key; the nodes forward requests.
     Any,
 }
 
 /// A running system.
 pub struct System {
-    /// Its name in tables.
+    /// The name shown in tables.
     pub name: &'static str,
-    /// What it promises, in a few words.
-    pub promise: &'static str,
+    /// A short description of its guarantees.
+    pub guarantee: &'static str,
     servers: Vec<Server>,
-    /// How its servers are started again, in the order of `servers`; empty for those that never are.
+    /// The commands that restart the servers, in the order of `servers`. Empty if they are never restarted.
     commands: Vec<Command>,
-    /// How its last server is started with nothing, to get everything from the others.
+    /// The command that rebuilds the last server from the others.
     rebuild: Option<Command>,
     targets: Vec<Target>,
-    /// Where a new node may ask to be let in.
+    /// A peer address through which new nodes can join.
     peer: Option<SocketAddr>,
     etcd: bool,
-    /// After each write clients wait for so many replicas.
-    waits_for: usize,
+    /// The number of replicas that clients `WAIT` for after each write.
+    wait_replicas: usize,
 }
 
-/// How the keys of Consort are replicated.
+/// The replication strategy of Consort's keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Keyspace {
-    /// Consensus.
+    /// `raft`.
     Raft,
-    /// `primary-replica`, a write is acknowledged by the primary alone.
+    /// `primary-replica`; the primary alone acknowledges a write.
     Async,
-    /// The same, and what is acknowledged is on the disk within a second.
+    /// Like `async`, with relaxed durability: a write is on disk within a second.
     Relaxed,
-    /// `primary-replica`, a write is acknowledged by the primary and one replica.
+    /// `primary-replica`; the primary and one replica acknowledge a write.
     SemiSync,
-    /// `primary-replica`, a write is acknowledged by all three.
+    /// `primary-replica`; all three nodes acknowledge a write.
     Sync,
-    /// `multi-primary`: a write is acknowledged by the replica that took it, and all of them take writes.
+    /// `multi-primary`; every replica accepts writes and acknowledges them on its own.
     Multi,
-    /// `leaderless`: two of three are asked by a read, and two hold a write.
+    /// `leaderless`, with read and write quorums of two out of three.
     Leaderless,
 }
 
 impl Keyspace {
-    /// The name in tables, the promise, and the strategy and options of `KEYSPACE CREATE`.
-    pub fn described(self) -> (&'static str, &'static str, &'static [&'static str]) {
+    /// The display name, the guarantee, and the strategy and options for `KEYSPACE CREATE`.
+    pub fn describe(self) -> (&'static str, &'static str, &'static [&'static str]) {
         match self {
             Keyspace::Raft => ("consort", "majority of 3 on disk, linearizable", &[]),
             Keyspace::Async => {
@@ -119,20 +118,20 @@ impl Keyspace {
     }
 }
 
-/// A place for connections, and the keys that they use there.
+/// An address to connect to, and the keys to use there.
 struct Target {
     address: SocketAddr,
     keys: Vec<Key>,
 }
 
 impl System {
-    /// Starts Consort from the binary at `program`, under a name for the tables, and waits until it serves. Each node has these lines in its
-    /// configuration.
+    /// Starts Consort from the binary at `program`, with `settings` added to each node's configuration, and
+    /// waits until it serves.
     ///
     /// # Errors
-    /// It could not be started; with what it printed.
+    /// The cluster cannot be started. The message includes its logs.
     pub fn consort(
-        nursery: &Nursery,
+        supervisor: &Supervisor,
         name: &'static str,
         program: &Path,
         route: Route,
@@ -140,38 +139,38 @@ impl System {
         keyspace: Keyspace,
         settings: &str,
     ) -> Result<Self, String> {
-        let system = consort::start(nursery, name, program, route, keys, settings)?;
-        let (_, promise, options) = keyspace.described();
+        let system = consort::start(supervisor, name, program, route, keys, settings)?;
+        let (_, guarantee, options) = keyspace.describe();
         if !options.is_empty() {
-            consort::make_keyspace(&system.addresses(), options)?;
+            consort::create_keyspace(&system.addresses(), options)?;
         }
-        Ok(System { promise, ..system })
+        Ok(System { guarantee, ..system })
     }
 
-    /// Starts a peer and waits until it serves.
+    /// Starts a comparison system and waits until it serves.
     ///
     /// # Errors
-    /// It is not installed or could not be started; with what it printed.
-    pub fn peer(nursery: &Nursery, peer: Peer, route: Route, keys: u32) -> Result<Self, String> {
+    /// It is not installed or cannot be started. The message includes its logs.
+    pub fn peer(supervisor: &Supervisor, peer: Peer, route: Route, keys: u32) -> Result<Self, String> {
         match peer {
-            Peer::Etcd => etcd::start(nursery, route, keys),
-            Peer::Redis => redis::start(nursery, "redis", keys, 0, "always"),
-            Peer::RedisReplicas => redis::start(nursery, "redis-replicas", keys, 2, "always"),
+            Peer::Etcd => etcd::start(supervisor, route, keys),
+            Peer::Redis => redis::start(supervisor, "redis", keys, 0, "always"),
+            Peer::RedisReplicas => redis::start(supervisor, "redis-replicas", keys, 2, "always"),
             Peer::RedisEverysec => {
-                let promise = "one copy, on disk within seconds";
-                let system = redis::start(nursery, "redis-everysec", keys, 2, "everysec")?;
-                Ok(System { promise, ..system })
+                let guarantee = "one copy, on disk within seconds";
+                let system = redis::start(supervisor, "redis-everysec", keys, 2, "everysec")?;
+                Ok(System { guarantee, ..system })
             }
             Peer::RedisWait => {
-                let promise = "one copy on disk, two more told before the answer";
-                let system = redis::start(nursery, "redis-wait", keys, 2, "always")?;
-                Ok(System { promise, waits_for: 2, ..system })
+                let guarantee = "one copy on disk, two more told before the answer";
+                let system = redis::start(supervisor, "redis-wait", keys, 2, "always")?;
+                Ok(System { guarantee, wait_replicas: 2, ..system })
             }
-            Peer::Limit => limit::start(nursery, keys),
+            Peer::Limit => limit::start(supervisor, keys),
         }
     }
 
-    /// `connections` connections for `operation` on all keys, spread evenly over the places that take them.
+    /// Plans `connections` connections that run `operation`, spread evenly over the targets.
     pub fn plans(&self, operation: Operation, connections: usize) -> Vec<Plan<'_>> {
         (0..connections)
             .map(|index| {
@@ -181,7 +180,7 @@ impl System {
             .collect()
     }
 
-    /// A connection to each place, each for all keys of that place.
+    /// Plans one connection per target, to write all of that target's keys.
     pub fn filling_plans(&self) -> Vec<Plan<'_>> {
         self.targets.iter().map(|target| self.plan(Operation::Set, target, &target.keys)).collect()
     }
@@ -189,123 +188,124 @@ impl System {
     fn plan<'a>(&self, operation: Operation, target: &Target, keys: &'a [Key]) -> Plan<'a> {
         let wire: Box<dyn Wire> = match self.etcd {
             true => Box::new(Etcd::new(target.address, operation)),
-            false => Box::new(Resp::new(operation, self.waits_for)),
+            false => Box::new(Resp::new(operation, self.wait_replicas)),
         };
         Plan { address: target.address, wire, keys }
     }
 
-    /// The ids of its processes.
+    /// The ids of the system's processes.
     pub fn processes(&self) -> Vec<u32> {
         self.servers.iter().map(Server::id).collect()
     }
 
-    /// Time that all its processes took from the processors so far.
+    /// The total CPU time of all processes so far.
     ///
     /// # Errors
-    /// One of them ended.
+    /// A process has exited.
     pub fn cpu_time(&self) -> Result<Duration, String> {
         self.servers.iter().map(|server| process::cpu_time(server.id())).sum()
     }
 
-    /// Resident memory of each of its processes, in bytes.
+    /// The resident memory of each process, in bytes.
     ///
     /// # Errors
-    /// One of them ended.
+    /// A process has exited.
     pub fn resident_bytes(&self) -> Result<Vec<u64>, String> {
         self.servers.iter().map(|server| process::resident_bytes(server.id())).collect()
     }
 
-    /// Fails if one of its processes ended.
+    /// Checks that all processes are still running.
     ///
     /// # Errors
-    /// With what it printed last.
+    /// A process has exited. The message includes the end of its log.
     pub fn check(&mut self) -> Result<(), String> {
         self.servers.iter_mut().try_for_each(Server::check)
     }
 
-    /// Looks anew who leads what, as cluster clients do all the time; for whoever goes to [`Route::Leader`].
+    /// Refreshes the slot map for [`Route::Leader`], as cluster clients do.
     ///
     /// # Errors
-    /// Its first place could not be asked; then all is as it was.
+    /// The first target cannot be queried. The targets are then unchanged.
     pub fn follow_leaders(&mut self, keys: u32) -> Result<(), String> {
         let targets = consort::follow_leaders(&self.addresses(), keys)?;
         self.targets = targets;
         Ok(())
     }
 
-    /// Where its nodes take connections.
+    /// The targets' client addresses.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.targets.iter().map(|target| target.address).collect()
     }
 
-    /// Can a node of it come back without its disk?
+    /// Whether a node can be rebuilt from an empty disk.
     pub fn can_rebuild(&self) -> bool {
         self.rebuild.is_some()
     }
 
-    /// Cuts the last node of Consort off from the others; clients still reach it.
+    /// Isolates the last Consort node from its peers. Clients can still reach it.
     ///
     /// # Errors
-    /// It was started without [`FAULTS`].
-    pub fn cut_off_last(&self) -> Result<(), String> {
-        (0..self.servers.len() - 1).try_for_each(|other| self.fault_of_last(&["CUT", &format!("n{other}")]))
+    /// The system was started without [`FAULT_SETTINGS`].
+    pub fn isolate_last(&self) -> Result<(), String> {
+        (0..self.servers.len() - 1)
+            .try_for_each(|other| self.send_fault_to_last(&["CUT", &format!("n{other}")]))
     }
 
-    /// Takes that back.
+    /// Ends the isolation of the last node.
     ///
     /// # Errors
-    /// It was started without [`FAULTS`].
+    /// The system was started without [`FAULT_SETTINGS`].
     pub fn heal_last(&self) -> Result<(), String> {
-        self.fault_of_last(&["HEAL"])
+        self.send_fault_to_last(&["HEAL"])
     }
 
-    fn fault_of_last(&self, words: &[&str]) -> Result<(), String> {
+    fn send_fault_to_last(&self, words: &[&str]) -> Result<(), String> {
         let last = self.targets.last().ok_or("no address")?;
         Client::connect(last.address)?.call(&[&["CONSORT", "FAULT"], words].concat()).map(drop)
     }
 
-    /// Kills its last process (`SIGKILL`), and waits until that is gone.
+    /// Kills the last process with `SIGKILL` and waits for it to exit.
     pub fn kill_last(&mut self) {
         drop(self.servers.pop());
     }
 
-    /// Kills its last process and starts it again with nothing.
+    /// Kills the last process and restarts it with an empty disk.
     ///
     /// # Errors
-    /// It cannot be done with this system, or could not be started.
-    pub fn rebuild_last(&mut self, nursery: &Nursery) -> Result<(), String> {
+    /// The system does not support this, or the process cannot be started.
+    pub fn rebuild_last(&mut self, supervisor: &Supervisor) -> Result<(), String> {
         let command = self.rebuild.as_mut().ok_or("no node of it can be rebuilt")?;
         drop(self.servers.pop());
-        self.servers.push(nursery.start(&format!("{}-rebuilt", self.name), command)?);
+        self.servers.push(supervisor.start(&format!("{}-rebuilt", self.name), command)?);
         Ok(())
     }
 
-    /// Starts one more node, the `index`th, which joins.
+    /// Starts the `index`th additional node, which joins the cluster.
     ///
     /// # Errors
-    /// It cannot be done with this system, or it could not be started.
-    pub fn join(&mut self, nursery: &Nursery, program: &Path, index: usize) -> Result<(), String> {
+    /// The system does not support this, or the node cannot be started.
+    pub fn join(&mut self, supervisor: &Supervisor, program: &Path, index: usize) -> Result<(), String> {
         let peer = self.peer.ok_or("no node can join it")?;
-        self.servers.push(consort::join(nursery, self.name, program, index, peer)?);
+        self.servers.push(consort::join(supervisor, self.name, program, index, peer)?);
         Ok(())
     }
 
-    /// Ends all its processes in good order, one after the other.
+    /// Stops all processes gracefully, one after another.
     ///
     /// # Errors
-    /// One did not end, or failed.
+    /// A process fails or does not exit.
     pub fn stop(&mut self) -> Result<(), String> {
         self.servers.drain(..).try_for_each(Server::stop)
     }
 
-    /// Kills all its processes at once and starts them again.
+    /// Kills all processes and restarts them.
     ///
     /// # Errors
-    /// One could not be started.
-    pub fn restart(&mut self, nursery: &Nursery) -> Result<(), String> {
+    /// A process cannot be started.
+    pub fn restart(&mut self, supervisor: &Supervisor) -> Result<(), String> {
         self.servers.clear();
         for (index, command) in self.commands.iter_mut().enumerate() {
-            self.servers.push(nursery.start(&format!("{}-again-{index}", self.name), command)?);
+            self.servers.push(supervisor.start(&format!("{}-again-{index}", self.name), command)?);
         }
         Ok(())
     }
@@ -316,10 +316,10 @@ fn loopback(port: u16) -> SocketAddr {
 }
 
 /// Starts all `commands` under names that begin with `name`.
-fn start_all(nursery: &Nursery, name: &str, commands: &mut [Command]) -> Result<Vec<Server>, String> {
+fn start_all(supervisor: &Supervisor, name: &str, commands: &mut [Command]) -> Result<Vec<Server>, String> {
     commands
         .iter_mut()
         .enumerate()
-        .map(|(index, command)| nursery.start(&format!("{name}-{index}"), command))
+        .map(|(index, command)| supervisor.start(&format!("{name}-{index}"), command))
         .collect()
 }

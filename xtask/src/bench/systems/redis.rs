@@ -1,15 +1,15 @@
-//! Redis with its append-only file, synced before it answers or each second, with or without replicas.
+//! Redis with an append-only file that is synced on every write or every second, with or without replicas.
 
 use std::process::Command;
 
-use super::super::children::{Nursery, free_ports, wait_until};
+use super::super::children::{Supervisor, free_ports, wait_until};
 use super::super::keys::keys_of;
 use super::super::wire::resp::Client;
 use super::{System, Target, loopback, start_all};
 
-/// Starts a primary with that many replicas, all of which sync their files so (`appendfsync`).
+/// Starts a primary and `replicas` replicas, all with `appendfsync` set to `sync`.
 pub fn start(
-    nursery: &Nursery,
+    supervisor: &Supervisor,
     name: &'static str,
     keys: u32,
     replicas: usize,
@@ -18,7 +18,7 @@ pub fn start(
     let ports = free_ports(replicas + 1)?;
     let mut commands = Vec::new();
     for port in &ports {
-        let folder = nursery.folder(&format!("{name}-{port}"))?;
+        let folder = supervisor.folder(&format!("{name}-{port}"))?;
         let mut command = Command::new("redis-server");
         command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""]);
         command.args(["--appendonly", "yes", "--appendfsync", sync, "--auto-aof-rewrite-percentage", "0"]);
@@ -28,7 +28,7 @@ pub fn start(
         }
         commands.push(command);
     }
-    let mut servers = start_all(nursery, name, &mut commands)?;
+    let mut servers = start_all(supervisor, name, &mut commands)?;
     let primary = loopback(ports[0]);
     wait_until(name, &mut servers, || {
         let reply = Client::connect(primary)?.call(&["WAIT", &replicas.to_string(), "100"])?;
@@ -37,13 +37,13 @@ pub fn start(
     })?;
     Ok(System {
         name,
-        promise: "one copy on disk",
+        guarantee: "one copy on disk",
         servers,
         commands,
         rebuild: None,
         targets: vec![Target { address: primary, keys: keys_of(keys, 1, |_| true) }],
         peer: None,
         etcd: false,
-        waits_for: 0,
+        wait_replicas: 0,
     })
 }

@@ -1,5 +1,5 @@
-//! etcd's gRPC calls, with their few protocol-buffer fields laid by hand: `Put`, `Range` (linearizable unless one asks
-//! otherwise) and `Status`. Source: the public API description of etcd 3.4.
+//! etcd's gRPC calls `Put`, `Range` (linearizable by default) and `Status`, with their few protobuf fields
+//! encoded by hand. Source: the public API description of etcd 3.4.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -8,15 +8,15 @@ use std::time::Duration;
 use bytes::BytesMut;
 
 use super::http2::{Http2, grpc_headers};
-use super::{Answer, Operation, Wire};
+use super::{OpResult, Operation, Wire};
 use crate::bench::keys::Key;
 
-/// A gRPC message begins with a byte of flags and its length.
+/// A gRPC message begins with a flags byte and its length.
 const MESSAGE_HEADER_BYTES: usize = 5;
-/// Wire type 2 of protocol buffers: a length, then bytes.
+/// Protobuf wire type 2: a length followed by bytes.
 const LENGTH_DELIMITED: u8 = 2;
 
-/// `PutRequest` and `RangeRequest` both have the key here.
+/// The key's field number in both `PutRequest` and `RangeRequest`.
 const KEY: u8 = 1;
 const PUT_VALUE: u8 = 2;
 const RANGE_RESPONSE_KVS: u64 = 2;
@@ -24,7 +24,7 @@ const STATUS_HEADER: u64 = 1;
 const STATUS_LEADER: u64 = 4;
 const HEADER_MEMBER: u64 = 2;
 
-/// A connection; a pipeline is that many streams at once.
+/// An etcd connection. Pipelined requests use concurrent streams.
 pub struct Etcd {
     operation: Operation,
     http: Http2,
@@ -34,7 +34,6 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// A new connection to `address`.
     pub fn new(address: SocketAddr, operation: Operation) -> Self {
         let path = match operation {
             Operation::Set => "/etcdserverpb.KV/Put",
@@ -66,11 +65,11 @@ impl Wire for Etcd {
         &mut self,
         input: &mut BytesMut,
         out: &mut Vec<u8>,
-        answers: &mut Vec<Answer>,
+        results: &mut Vec<OpResult>,
     ) -> Result<(), String> {
         self.http.receive(input, out, &mut self.closed)?;
         for body in self.closed.drain(..) {
-            answers.push(match (message(&body), self.operation) {
+            results.push(match (message(&body), self.operation) {
                 (Ok(message), Operation::Get) if field(message, RANGE_RESPONSE_KVS).is_none() => {
                     Err("the key is not there".into())
                 }
@@ -81,7 +80,7 @@ impl Wire for Etcd {
     }
 }
 
-/// The message in the body of a response.
+/// Extracts the gRPC message from a response body.
 fn message(body: &[u8]) -> Result<&[u8], String> {
     if body.is_empty() {
         return Err("the call failed".into());
@@ -96,20 +95,19 @@ fn message(body: &[u8]) -> Result<&[u8], String> {
     }
 }
 
-/// Appends a field of bytes; its number and length must be below 16 and 128.
+/// Appends a bytes field. Its number must be below 16 and its length below 128.
 fn put_field(number: u8, bytes: &[u8], out: &mut Vec<u8>) {
     debug_assert!(number < 16 && bytes.len() < 128);
     out.extend_from_slice(&[number << 3 | LENGTH_DELIMITED, bytes.len() as u8]);
     out.extend_from_slice(bytes);
 }
 
-/// A field's content.
 enum Field<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-/// The first field of that number.
+/// Finds the first field with number `wanted`.
 fn field(mut message: &[u8], wanted: u64) -> Option<Field<'_>> {
     while !message.is_empty() {
         let tag = varint(&mut message)?;
@@ -143,11 +141,11 @@ fn varint(message: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Whether the member at `address` leads.
+/// Whether the member at `address` is the leader.
 ///
 /// # Errors
-/// It does not answer, or knows no leader.
-pub fn leads(address: SocketAddr) -> Result<bool, String> {
+/// The member does not reply, or has no leader.
+pub fn is_leader(address: SocketAddr) -> Result<bool, String> {
     let body = call(address, "/etcdserverpb.Maintenance/Status")?;
     let message = message(&body)?;
     let member = match field(message, STATUS_HEADER) {
@@ -160,26 +158,26 @@ pub fn leads(address: SocketAddr) -> Result<bool, String> {
     }
 }
 
-/// Calls a method with an empty message and returns the body of the response.
+/// Calls a method with an empty message and returns the response body.
 fn call(address: SocketAddr, path: &str) -> Result<Vec<u8>, String> {
-    let fault = |error: std::io::Error| format!("{address}: {error}");
-    let mut stream = TcpStream::connect(address).map_err(fault)?;
-    stream.set_read_timeout(Some(Duration::from_secs(10))).map_err(fault)?;
+    let io_error = |error: std::io::Error| format!("{address}: {error}");
+    let mut stream = TcpStream::connect(address).map_err(io_error)?;
+    stream.set_read_timeout(Some(Duration::from_secs(10))).map_err(io_error)?;
     let (mut http, mut out) = (Http2::new(), Vec::new());
-    let (mut input, mut closed, mut piece) = (BytesMut::new(), Vec::new(), [0; 4096]);
+    let (mut input, mut closed, mut buffer) = (BytesMut::new(), Vec::new(), [0; 4096]);
     http.open(&mut out);
     http.request(&grpc_headers(&address.to_string(), path), &[0; MESSAGE_HEADER_BYTES], &mut out)?;
     loop {
-        stream.write_all(&out).map_err(fault)?;
+        stream.write_all(&out).map_err(io_error)?;
         out.clear();
         if let Some(body) = closed.pop() {
             return Ok(body);
         }
-        let length = stream.read(&mut piece).map_err(fault)?;
+        let length = stream.read(&mut buffer).map_err(io_error)?;
         if length == 0 {
             return Err(format!("{address} closed the connection"));
         }
-        input.extend_from_slice(&piece[..length]);
+        input.extend_from_slice(&buffer[..length]);
         http.receive(&mut input, &mut out, &mut closed)?;
     }
 }
@@ -189,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_found_among_others() {
+    fn finds_fields_by_number() {
         let mut bytes = vec![0x18, 0xac, 0x02];
         put_field(2, b"value", &mut bytes);
         assert!(matches!(field(&bytes, 3), Some(Field::Number(300))));
@@ -199,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_without_a_message_failed() {
+    fn empty_or_truncated_response_is_an_error() {
         assert!(message(b"").is_err());
         assert!(message(b"\0\0\0\0\x02a").is_err());
         assert_eq!(message(b"\0\0\0\0\x02ab").unwrap(), b"ab");

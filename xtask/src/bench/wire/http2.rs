@@ -1,9 +1,9 @@
-//! As much of HTTP/2 (RFC 9113) as a gRPC client needs on a connection to one known server, without I/O.
+//! The subset of HTTP/2 (RFC 9113) that a gRPC client needs for one known server, without I/O.
 //!
-//! Written here rather than taken from a library since the load generator shares the machine with the servers that it
-//! measures: every microsecond it saves is theirs, and a slow client would flatter nobody but ourselves. It sends
-//! requests as one HEADERS and one DATA frame, with header fields that need no compression state, and reads bodies.
-//! Header blocks of responses are not decoded: a call that succeeded has a body, one that failed has none.
+//! It is written here rather than taken from a library because the load generator shares the machine with the
+//! servers: its CPU use comes out of theirs, and a slow etcd client would bias the comparison in Consort's
+//! favour. Each request is one HEADERS and one DATA frame, with header fields that need no compression state.
+//! Response headers are not decoded: a successful call has a body, and a failed one does not.
 
 use std::collections::VecDeque;
 
@@ -27,34 +27,34 @@ const SETTING_HEADER_TABLE_SIZE: u16 = 1;
 const SETTING_ENABLE_PUSH: u16 = 2;
 const SETTING_INITIAL_WINDOW_SIZE: u16 = 4;
 
-const LARGEST_WINDOW: u32 = (1 << 31) - 1;
-const FIRST_WINDOW: u32 = 65_535;
+const MAX_WINDOW: u32 = (1 << 31) - 1;
+const INITIAL_WINDOW: u32 = 65_535;
 
-/// A connection with the streams that are open on it.
+/// A connection and its open streams.
 pub struct Http2 {
-    /// Requests begun; the next stream is twice this, plus one.
-    begun: u64,
-    /// Bytes of bodies that the server takes now.
+    /// The number of requests sent. The next stream id is twice this, plus one.
+    sent: u64,
+    /// The connection's send window, in bytes.
     window: i64,
-    /// Bytes of bodies received since the server was last told that it may send more.
+    /// The body bytes received since the last `WINDOW_UPDATE`.
     unreported: u32,
-    /// Bodies of the streams that are open, oldest first; closed ones stay until all before them are closed.
+    /// The bodies of the open streams, oldest first. A closed stream's slot stays until all older streams are
+    /// closed.
     open: VecDeque<Option<Vec<u8>>>,
 }
 
 impl Http2 {
-    /// A connection on which nothing was said.
     pub fn new() -> Self {
-        Http2 { begun: 0, window: i64::from(FIRST_WINDOW), unreported: 0, open: VecDeque::new() }
+        Http2 { sent: 0, window: i64::from(INITIAL_WINDOW), unreported: 0, open: VecDeque::new() }
     }
 
-    /// The preface: the server may send as much as it likes, and keeps no state about header fields.
+    /// Writes the preface, with the largest receive window and no dynamic header table.
     pub fn open(&mut self, out: &mut Vec<u8>) {
         out.extend_from_slice(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
         let settings = [
             (SETTING_HEADER_TABLE_SIZE, 0),
             (SETTING_ENABLE_PUSH, 0),
-            (SETTING_INITIAL_WINDOW_SIZE, LARGEST_WINDOW),
+            (SETTING_INITIAL_WINDOW_SIZE, MAX_WINDOW),
         ];
         let settings: Vec<u8> = settings
             .iter()
@@ -63,31 +63,31 @@ impl Http2 {
             })
             .collect();
         frame(SETTINGS, 0, 0, &settings, out);
-        frame(WINDOW_UPDATE, 0, 0, &(LARGEST_WINDOW - FIRST_WINDOW).to_be_bytes(), out);
+        frame(WINDOW_UPDATE, 0, 0, &(MAX_WINDOW - INITIAL_WINDOW).to_be_bytes(), out);
     }
 
-    /// Adds a request with a body.
+    /// Encodes a request with a body.
     ///
     /// # Errors
-    /// The server takes no more bytes now, or the connection ran out of streams.
+    /// The send window or the stream ids are exhausted.
     pub fn request(&mut self, headers: &[u8], body: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
-        let stream = u32::try_from(self.begun * 2 + 1).map_err(|_| "no streams left".to_string())?;
+        let stream = u32::try_from(self.sent * 2 + 1).map_err(|_| "no streams left".to_string())?;
         self.window -= body.len() as i64;
         if self.window < 0 {
             return Err("the server's flow control holds the load back".into());
         }
-        self.begun += 1;
+        self.sent += 1;
         self.open.push_back(Some(Vec::new()));
         frame(HEADERS, END_HEADERS, stream, headers, out);
         frame(DATA, END_STREAM, stream, body, out);
         Ok(())
     }
 
-    /// Takes all complete frames from `input`. The body of each stream that the server closes goes to `closed`, empty if
-    /// the call failed.
+    /// Consumes all complete frames from `input`. When the server closes a stream, its body is appended to
+    /// `closed`; it is empty if the call failed.
     ///
     /// # Errors
-    /// The server broke the protocol or closes the connection.
+    /// The server violated the protocol or is closing the connection.
     pub fn receive(
         &mut self,
         input: &mut BytesMut,
@@ -121,10 +121,11 @@ impl Http2 {
             DATA if flags & PADDED != 0 => return Err("the server pads its data".into()),
             DATA => {
                 self.body(stream)?.extend_from_slice(payload);
-                self.report(payload.len() as u32, out);
+                self.update_window(payload.len() as u32, out);
             }
-            // A server that was done before it saw the end of the request closes a second time, which means nothing.
-            RST_STREAM if self.body(stream).is_err() && u64::from(stream) < self.begun * 2 => return Ok(()),
+            // A server that finished before seeing the end of the request also resets the stream. Ignore
+            // that.
+            RST_STREAM if self.body(stream).is_err() && u64::from(stream) < self.sent * 2 => return Ok(()),
             RST_STREAM => self.body(stream)?.clear(),
             SETTINGS if flags & ACK == 0 => frame(SETTINGS, ACK, 0, &[], out),
             PING if flags & ACK == 0 => frame(PING, ACK, 0, payload, out),
@@ -142,15 +143,15 @@ impl Http2 {
     }
 
     fn body(&mut self, stream: u32) -> Result<&mut Vec<u8>, String> {
-        let first = self.begun - self.open.len() as u64;
-        let place = (u64::from(stream) / 2).checked_sub(first);
-        let body = place.and_then(|place| self.open.get_mut(place as usize)).and_then(Option::as_mut);
+        let first = self.sent - self.open.len() as u64;
+        let index = (u64::from(stream) / 2).checked_sub(first);
+        let body = index.and_then(|index| self.open.get_mut(index as usize)).and_then(Option::as_mut);
         body.ok_or_else(|| format!("the server answers on stream {stream}, which is not open"))
     }
 
     fn close(&mut self, stream: u32, closed: &mut Vec<Vec<u8>>) -> Result<(), String> {
         let body = std::mem::take(self.body(stream)?);
-        let first = self.begun - self.open.len() as u64;
+        let first = self.sent - self.open.len() as u64;
         self.open[(u64::from(stream) / 2 - first) as usize] = None;
         while let Some(None) = self.open.front() {
             self.open.pop_front();
@@ -159,10 +160,10 @@ impl Http2 {
         Ok(())
     }
 
-    /// Lets the server go on sending once it has used half of what it was allowed.
-    fn report(&mut self, received: u32, out: &mut Vec<u8>) {
+    /// Replenishes the server's send window once half of it is used.
+    fn update_window(&mut self, received: u32, out: &mut Vec<u8>) {
         self.unreported += received;
-        if self.unreported > LARGEST_WINDOW / 2 {
+        if self.unreported > MAX_WINDOW / 2 {
             frame(WINDOW_UPDATE, 0, 0, &self.unreported.to_be_bytes(), out);
             self.unreported = 0;
         }
@@ -176,14 +177,15 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(payload);
 }
 
-/// The header block of a gRPC call, in literal fields and the static table of HPACK (RFC 7541, appendix A) alone.
+/// The header block of a gRPC call, using only literal fields and HPACK's static table (RFC 7541, appendix
+/// A).
 pub fn grpc_headers(authority: &str, path: &str) -> Vec<u8> {
     const METHOD_POST: u8 = 0x83;
     const SCHEME_HTTP: u8 = 0x86;
     let mut block = vec![METHOD_POST, SCHEME_HTTP];
     let mut text = |prefix: &[u8], text: &str| {
         block.extend_from_slice(prefix);
-        // Below 127 a length is one byte; paths and addresses are.
+        // A length below 127 takes one byte, and all paths and addresses are that short.
         block.push(u8::try_from(text.len()).unwrap_or(126).min(126));
         block.extend_from_slice(&text.as_bytes()[..text.len().min(126)]);
     };
@@ -199,21 +201,21 @@ pub fn grpc_headers(authority: &str, path: &str) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn answer(stream: u32, body: &[u8], out: &mut Vec<u8>) {
+    fn response(stream: u32, body: &[u8], out: &mut Vec<u8>) {
         frame(HEADERS, END_HEADERS, stream, b"h", out);
         frame(DATA, 0, stream, body, out);
         frame(HEADERS, END_HEADERS | END_STREAM, stream, b"t", out);
     }
 
     #[test]
-    fn answers_come_in_any_order_and_in_pieces() {
+    fn responses_may_be_reordered_and_fragmented() {
         let (mut http, mut out) = (Http2::new(), Vec::new());
         for _ in 0..3 {
             http.request(b"h", b"body", &mut out).unwrap();
         }
         let mut bytes = Vec::new();
-        answer(5, b"third", &mut bytes);
-        answer(1, b"first", &mut bytes);
+        response(5, b"third", &mut bytes);
+        response(1, b"first", &mut bytes);
         frame(HEADERS, END_HEADERS | END_STREAM, 3, b"failed", &mut bytes);
         let (mut input, mut closed) = (BytesMut::new(), Vec::new());
         for byte in bytes {
@@ -225,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn pings_are_answered_and_the_window_is_kept() {
+    fn pings_are_acknowledged_and_the_window_is_respected() {
         let (mut http, mut out, mut closed) = (Http2::new(), Vec::new(), Vec::new());
         assert!(http.request(b"h", &[0; 70_000], &mut out).is_err());
         let mut http = Http2::new();
@@ -243,7 +245,7 @@ mod tests {
         let (mut http, mut bytes) = (Http2::new(), Vec::new());
         let (mut out, mut closed) = (Vec::new(), Vec::new());
         http.request(b"h", b"body", &mut out).unwrap();
-        answer(1, b"done", &mut bytes);
+        response(1, b"done", &mut bytes);
         frame(RST_STREAM, 0, 1, &[0; 4], &mut bytes);
         http.receive(&mut BytesMut::from(&bytes[..]), &mut out, &mut closed).unwrap();
         assert_eq!(closed, [b"done"]);
@@ -253,9 +255,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_open_is_not_answered() {
+    fn response_on_an_unopened_stream_is_an_error() {
         let (mut http, mut bytes) = (Http2::new(), Vec::new());
-        answer(7, b"?", &mut bytes);
+        response(7, b"?", &mut bytes);
         assert!(http.receive(&mut BytesMut::from(&bytes[..]), &mut Vec::new(), &mut Vec::new()).is_err());
     }
 }

@@ -1,6 +1,6 @@
-//! What the load generator says to a server: one request per operation, and which operations a piece of input answers.
+//! The load generator's protocols. Each encodes one request per operation and matches replies to operations.
 //!
-//! Two protocols: [`resp`] (Consort, Redis, the limit) and [`etcd`] (gRPC over [`http2`]).
+//! [`resp`] is for Consort, Redis and the limit server; [`etcd`] is gRPC over [`http2`].
 
 pub mod etcd;
 pub mod http2;
@@ -11,7 +11,7 @@ use clap::ValueEnum;
 
 use super::keys::Key;
 
-/// What is measured.
+/// The operation to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Operation {
     /// Write a value.
@@ -21,7 +21,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// Its name in tables.
+    /// The name shown in tables.
     pub fn name(self) -> &'static str {
         match self {
             Operation::Set => "SET",
@@ -30,29 +30,30 @@ impl Operation {
     }
 }
 
-/// An operation that was answered; an error says why it did not do what it should.
-pub type Answer = Result<(), String>;
+/// The result of one operation.
+pub type OpResult = Result<(), String>;
 
-/// One connection's side of a protocol, for one kind of operation. It does no I/O: bytes to send go to `out`, bytes received come in `input`.
+/// The client side of a protocol, for one connection and one kind of operation. It does no I/O: it appends
+/// bytes to send to `out`, and consumes received bytes from `input`.
 pub trait Wire {
-    /// What is said first.
+    /// Writes the connection preface.
     fn open(&mut self, out: &mut Vec<u8>);
 
-    /// Adds a request.
+    /// Encodes a request.
     ///
     /// # Errors
     /// The protocol does not allow another request now.
     fn request(&mut self, key: &Key, value: &[u8], out: &mut Vec<u8>) -> Result<(), String>;
 
-    /// Takes everything that is complete from `input`; what has to be said in return without being a request goes to
+    /// Consumes all complete replies from `input`. Protocol-level responses, such as acknowledgements, go to
     /// `out`.
     ///
     /// # Errors
-    /// The server broke the protocol or closes the connection.
+    /// The server violated the protocol or is closing the connection.
     fn receive(
         &mut self,
         input: &mut BytesMut,
         out: &mut Vec<u8>,
-        answers: &mut Vec<Answer>,
+        results: &mut Vec<OpResult>,
     ) -> Result<(), String>;
 }

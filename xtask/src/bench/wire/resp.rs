@@ -1,4 +1,4 @@
-//! RESP: Consort, Redis and the limit server.
+//! RESP, for Consort, Redis and the limit server.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -7,24 +7,23 @@ use std::time::Duration;
 use bytes::BytesMut;
 use consort_resp::{Limits, Value, ValueDecoder, encode_request};
 
-use super::{Answer, Operation, Wire};
+use super::{OpResult, Operation, Wire};
 use crate::bench::keys::{Key, VALUE_BYTES};
 
-/// A connection that speaks RESP2; replies come in the order of the requests.
+/// A RESP2 connection. Replies arrive in request order.
 pub struct Resp {
     operation: Operation,
-    /// After each write so many replicas are waited for (`WAIT`).
-    waits_for: usize,
-    /// The reply to a `WAIT` comes next.
+    /// The number of replicas to `WAIT` for after each write.
+    wait_replicas: usize,
+    /// Whether the next reply belongs to a `WAIT`.
     waiting: bool,
     decoder: ValueDecoder,
 }
 
 impl Resp {
-    /// A new connection.
-    pub fn new(operation: Operation, waits_for: usize) -> Self {
-        let waits_for = if operation == Operation::Set { waits_for } else { 0 };
-        Resp { operation, waits_for, waiting: false, decoder: ValueDecoder::new(Limits::default()) }
+    pub fn new(operation: Operation, wait_replicas: usize) -> Self {
+        let wait_replicas = if operation == Operation::Set { wait_replicas } else { 0 };
+        Resp { operation, wait_replicas, waiting: false, decoder: ValueDecoder::new(Limits::default()) }
     }
 }
 
@@ -45,8 +44,8 @@ impl Wire for Resp {
             }
         }
         out.extend_from_slice(b"\r\n");
-        if self.waits_for > 0 {
-            let wait = format!("*3\r\n$4\r\nWAIT\r\n$1\r\n{}\r\n$1\r\n0\r\n", self.waits_for);
+        if self.wait_replicas > 0 {
+            let wait = format!("*3\r\n$4\r\nWAIT\r\n$1\r\n{}\r\n$1\r\n0\r\n", self.wait_replicas);
             out.extend_from_slice(wait.as_bytes());
         }
         Ok(())
@@ -56,22 +55,22 @@ impl Wire for Resp {
         &mut self,
         input: &mut BytesMut,
         _out: &mut Vec<u8>,
-        answers: &mut Vec<Answer>,
+        results: &mut Vec<OpResult>,
     ) -> Result<(), String> {
         while let Some(value) = self.decoder.decode(input).map_err(|error| error.to_string())? {
             if self.waiting {
                 self.waiting = false;
-                answers.push(match value {
-                    Value::Integer(held) if held >= self.waits_for as i64 => Ok(()),
+                results.push(match value {
+                    Value::Integer(held) if held >= self.wait_replicas as i64 => Ok(()),
                     other => Err(format!("WAIT said {other:?}")),
                 });
                 continue;
             }
-            if self.waits_for > 0 && !value.is_error() {
+            if self.wait_replicas > 0 && !value.is_error() {
                 self.waiting = true;
                 continue;
             }
-            answers.push(match value {
+            results.push(match value {
                 Value::Simple(_) => Ok(()),
                 Value::Bulk(bytes) if bytes.len() == VALUE_BYTES => Ok(()),
                 Value::Error(text) => Err(text.into_owned()),
@@ -82,7 +81,7 @@ impl Wire for Resp {
     }
 }
 
-/// A blocking connection, for what is not measured.
+/// A blocking connection, for commands that are not measured.
 pub struct Client {
     stream: TcpStream,
     decoder: ValueDecoder,
@@ -90,14 +89,14 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects.
+    /// Connects to `address`.
     ///
     /// # Errors
-    /// Nobody listens there.
+    /// The connection fails.
     pub fn connect(address: SocketAddr) -> Result<Self, String> {
         let stream = TcpStream::connect(address).map_err(|error| format!("{address}: {error}"))?;
-        let patience = Some(Duration::from_secs(30));
-        stream.set_read_timeout(patience).map_err(|error| error.to_string())?;
+        let timeout = Some(Duration::from_secs(30));
+        stream.set_read_timeout(timeout).map_err(|error| error.to_string())?;
         stream.set_nodelay(true).map_err(|error| error.to_string())?;
         Ok(Client { stream, decoder: ValueDecoder::new(Limits::default()), input: BytesMut::new() })
     }
@@ -105,7 +104,7 @@ impl Client {
     /// Sends commands in one pipeline and returns their replies.
     ///
     /// # Errors
-    /// The connection broke.
+    /// The connection failed.
     pub fn pipeline<A: AsRef<[u8]>>(&mut self, commands: &[Vec<A>]) -> Result<Vec<Value>, String> {
         let mut out = BytesMut::new();
         for command in commands {
@@ -118,7 +117,7 @@ impl Client {
     /// Sends a command and returns its reply.
     ///
     /// # Errors
-    /// The connection broke, or the reply is an error.
+    /// The connection failed, or the reply is an error.
     pub fn call(&mut self, command: &[&str]) -> Result<Value, String> {
         match self.pipeline(&[command.to_vec()])?.pop() {
             Some(Value::Error(text)) => Err(format!("{}: {text}", command.join(" "))),
@@ -127,10 +126,10 @@ impl Client {
         }
     }
 
-    /// What `INFO` says.
+    /// Returns the text of `INFO`.
     ///
     /// # Errors
-    /// The connection broke, or the reply is no text.
+    /// The connection failed, or the reply is not a string.
     pub fn info(&mut self) -> Result<String, String> {
         match self.call(&["INFO"])? {
             Value::Bulk(info) | Value::Verbatim(_, info) => Ok(String::from_utf8_lossy(&info).into_owned()),
@@ -139,21 +138,21 @@ impl Client {
     }
 
     fn reply(&mut self) -> Result<Value, String> {
-        let mut piece = [0; 65536];
+        let mut buffer = [0; 65536];
         loop {
             if let Some(value) = self.decoder.decode(&mut self.input).map_err(|error| error.to_string())? {
                 return Ok(value);
             }
-            match self.stream.read(&mut piece) {
+            match self.stream.read(&mut buffer) {
                 Ok(0) => return Err("the connection was closed".into()),
-                Ok(length) => self.input.extend_from_slice(&piece[..length]),
+                Ok(length) => self.input.extend_from_slice(&buffer[..length]),
                 Err(error) => return Err(error.to_string()),
             }
         }
     }
 }
 
-/// A field of a row of `INFO`, such as `partition0:role=leader,keys=7`.
+/// Looks up a field in an `INFO` row such as `partition0:role=leader,keys=7`.
 pub fn field<'a>(row: &'a str, name: &str) -> Option<&'a str> {
     row.split([',', ':']).find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
 }
@@ -164,15 +163,15 @@ mod tests {
     use crate::bench::keys;
 
     #[test]
-    fn replies_are_matched_in_order_and_errors_are_told() {
-        let (mut wire, mut out, mut answers) = (Resp::new(Operation::Get, 0), Vec::new(), Vec::new());
+    fn replies_match_in_order_and_errors_are_reported() {
+        let (mut wire, mut out, mut results) = (Resp::new(Operation::Get, 0), Vec::new(), Vec::new());
         wire.request(&keys::key(1), b"", &mut out).unwrap();
         assert_eq!(out, b"*2\r\n$3\r\nGET\r\n$16\r\nbench:0000000001\r\n");
         let mut input = BytesMut::from(&b"+OK\r\n-MOVED 1 a:1\r\n$-1\r\n+O"[..]);
-        wire.receive(&mut input, &mut out, &mut answers).unwrap();
-        assert_eq!(answers.len(), 3);
-        assert_eq!(answers[0], Ok(()));
-        assert_eq!(answers[1], Err("MOVED 1 a:1".to_string()));
-        assert!(answers[2].is_err(), "a value that is not there is not what was asked for");
+        wire.receive(&mut input, &mut out, &mut results).unwrap();
+        assert_eq!(results.len(), 3);
+        assert_eq!(results[0], Ok(()));
+        assert_eq!(results[1], Err("MOVED 1 a:1".to_string()));
+        assert!(results[2].is_err(), "a value that is not there is not what was asked for");
     }
 }

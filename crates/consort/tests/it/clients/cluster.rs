@@ -1,4 +1,4 @@
-//! A cluster of three nodes for one test.
+//! A three-node cluster for one test.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpListener};
@@ -9,36 +9,35 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 const NODES: u16 = 3;
-const PATIENCE: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// `consort dev` with its nodes; stopped and removed when dropped. After a failed test its folder stays, for its logs.
+/// A running `consort dev`, stopped and removed on drop. If the test fails, its folder is kept for the logs.
 pub struct Cluster {
     dev: Child,
     folder: PathBuf,
     nodes: Vec<Node>,
 }
 
-/// A node, as `nodes.json` lists it.
+/// A node from `nodes.json`.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// Where it takes clients.
     pub client: SocketAddr,
 }
 
 impl Cluster {
-    /// Starts a cluster in which nothing is to fail, and waits until it is ready. Its leaders may be silent for long: on a machine with much else
-    /// to do there would be elections, and commands that are rightly refused in them.
+    /// Starts a cluster for tests without faults, and waits until it is ready. The election timeout is long,
+    /// because a busy machine would otherwise cause elections and legitimate refusals.
     ///
     /// # Panics
-    /// It does not get ready; with its logs.
+    /// The cluster does not become ready. The message includes its logs.
     pub fn start(test: &str) -> Self {
         Self::start_with(test, &["--set", "timing.election_timeout=2s"])
     }
 
-    /// The same with default settings, for tests that expect failovers.
+    /// Starts a cluster with default settings, for tests that expect failovers.
     ///
     /// # Panics
-    /// It does not get ready; with its logs.
+    /// The cluster does not become ready. The message includes its logs.
     pub fn start_for_faults(test: &str) -> Self {
         Self::start_with(test, &[])
     }
@@ -49,7 +48,7 @@ impl Cluster {
         fs::create_dir_all(&folder).unwrap();
         let output = File::create(folder.join("dev.log")).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
-        // Settings of the shell that runs the tests stay out of them.
+        // Do not inherit settings from the shell that runs the tests.
         for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CONSORT_")) {
             command.env_remove(name);
         }
@@ -58,52 +57,50 @@ impl Cluster {
         command.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
         let dev = command.spawn().unwrap();
         let mut cluster = Cluster { dev, folder, nodes: Vec::new() };
-        let begin = Instant::now();
+        let started = Instant::now();
         while cluster.nodes.is_empty() {
             let ended = cluster.dev.try_wait().unwrap();
             assert!(
-                ended.is_none() && begin.elapsed() < PATIENCE,
+                ended.is_none() && started.elapsed() < READY_TIMEOUT,
                 "the cluster is not ready ({ended:?})\n{}",
                 cluster.logs()
             );
             thread::sleep(Duration::from_millis(20));
-            cluster.nodes = listed(&cluster.folder);
+            cluster.nodes = read_nodes(&cluster.folder);
         }
         cluster
     }
 
-    /// Its nodes.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// The addresses of its nodes, separated by commas.
+    /// The nodes' client addresses, separated by commas.
     pub fn addresses(&self) -> String {
         let addresses: Vec<String> = self.nodes.iter().map(|node| node.client.to_string()).collect();
         addresses.join(",")
     }
 
-    /// The pages of its nodes, separated by commas.
-    pub fn pages(&self) -> String {
+    /// The nodes' dashboard URLs, separated by commas.
+    pub fn dashboard_urls(&self) -> String {
         let page = |node: &Node| format!("http://127.0.0.1:{}/", node.client.port() + 2000);
         self.nodes.iter().map(page).collect::<Vec<String>>().join(",")
     }
 
-    /// Its folder.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Kills a node by `kill -9`.
+    /// Kills a node with `SIGKILL`.
     pub fn kill(&self, node: usize) {
         signal("KILL", &[process_ids(&self.folder)[node]]);
     }
 
-    /// The end of every log.
+    /// The last lines of every log.
     pub fn logs(&self) -> String {
         let node_logs = (1..=NODES).map(|number| self.folder.join(format!("n{number}")).join("log"));
         let logs = std::iter::once(self.folder.join("dev.log")).chain(node_logs);
-        logs.map(|path| format!("--- {}\n{}\n", path.display(), end_of(&path))).collect()
+        logs.map(|path| format!("--- {}\n{}\n", path.display(), tail(&path))).collect()
     }
 }
 
@@ -111,14 +108,14 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         let nodes = process_ids(&self.folder);
         signal("TERM", &[self.dev.id()]);
-        let begin = Instant::now();
-        while matches!(self.dev.try_wait(), Ok(None)) && begin.elapsed() < Duration::from_secs(20) {
+        let started = Instant::now();
+        while matches!(self.dev.try_wait(), Ok(None)) && started.elapsed() < Duration::from_secs(20) {
             thread::sleep(Duration::from_millis(10));
         }
         let _ = self.dev.kill();
         let _ = self.dev.wait();
-        // Nodes that a test started again itself are not children of `dev`.
-        let left: Vec<u32> = nodes.into_iter().filter(|id| belongs(*id, &self.folder)).collect();
+        // Nodes that a test restarted itself are not children of `dev`.
+        let left: Vec<u32> = nodes.into_iter().filter(|id| is_node_of(*id, &self.folder)).collect();
         signal("KILL", &left);
         if thread::panicking() {
             eprintln!("{}", self.logs());
@@ -128,7 +125,7 @@ impl Drop for Cluster {
     }
 }
 
-/// A port below the range that systems give to outgoing connections, with free ones after it for clients, peers and browsers.
+/// Finds a base port below the ephemeral range whose client, peer and HTTP ports are free.
 fn base_port() -> u16 {
     static TRIES: AtomicU32 = AtomicU32::new(0);
     loop {
@@ -141,22 +138,22 @@ fn base_port() -> u16 {
     }
 }
 
-fn list(folder: &Path) -> Vec<serde_json::Value> {
+fn read_nodes_json(folder: &Path) -> Vec<serde_json::Value> {
     let text = fs::read_to_string(folder.join("nodes.json")).unwrap_or_default();
     serde_json::from_str(&text).unwrap_or_default()
 }
 
-fn listed(folder: &Path) -> Vec<Node> {
+fn read_nodes(folder: &Path) -> Vec<Node> {
     let address = |entry: &serde_json::Value| entry["client"].as_str()?.parse().ok();
-    list(folder).iter().filter_map(|entry| Some(Node { client: address(entry)? })).collect()
+    read_nodes_json(folder).iter().filter_map(|entry| Some(Node { client: address(entry)? })).collect()
 }
 
 fn process_ids(folder: &Path) -> Vec<u32> {
-    list(folder).iter().filter_map(|entry| u32::try_from(entry["pid"].as_u64()?).ok()).collect()
+    read_nodes_json(folder).iter().filter_map(|entry| u32::try_from(entry["pid"].as_u64()?).ok()).collect()
 }
 
-/// Whether a process is (still) a node of the cluster in that folder.
-fn belongs(id: u32, folder: &Path) -> bool {
+/// Whether process `id` is still a node of the cluster in `folder`.
+fn is_node_of(id: u32, folder: &Path) -> bool {
     let command = fs::read(format!("/proc/{id}/cmdline")).unwrap_or_default();
     String::from_utf8_lossy(&command).contains(&*folder.to_string_lossy())
 }
@@ -167,7 +164,7 @@ fn signal(name: &str, ids: &[u32]) {
     }
 }
 
-fn end_of(path: &Path) -> String {
+fn tail(path: &Path) -> String {
     let text = String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(30)..].join("\n")

@@ -1,11 +1,9 @@
-//! Real Redis clients, unmodified, against a cluster of three nodes made by `consort dev`: redis-py, ioredis, the Rust
-//! crate `redis`, redis-cli and redis-benchmark.
+//! Runs real, unmodified Redis clients against a three-node `consort dev` cluster: redis-py, ioredis, the
+//! `redis` crate, redis-cli and redis-benchmark.
 //!
-//! The scripts are in the folder `clients/` of the repository. Their clients are installed with pip and npm into the
-//! target folder, once for each list of versions. Where a tool is missing or nothing can be installed, a test says so and
-//! passes; with `CONSORT_REQUIRE_CLIENTS=1` it fails instead (`.ci/run` sets that).
-//!
-//! Where to read next: [`cluster`] (how one is started and never left behind), [`tools`] (what is installed and run).
+//! The scripts are in the repository's `clients/` folder. Their libraries are installed with pip and npm into
+//! the target folder, once per set of versions. If a tool is missing or installation fails, the test prints a
+//! notice and passes; with `CONSORT_REQUIRE_CLIENTS=1`, which `.ci/run` sets, it fails instead.
 #![allow(clippy::disallowed_methods)]
 
 mod cluster;

@@ -1,5 +1,5 @@
-//! Cluster clients, each unmodified, through the two things that a cluster does to them: partitions move to a node that
-//! joined and away from one that is drained, during which nothing may fail; and a node that leads is killed.
+//! Runs unmodified cluster clients through two topology changes. First, partitions move to a new node and
+//! away from a drained one, and no request may fail. Then a node that leads partitions is killed.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,12 +17,12 @@ use redis::{Client, Commands, Value};
 use crate::clients::cluster::Cluster;
 use crate::clients::tools;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let begin = Instant::now();
-    while !holds() {
-        assert!(begin.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+pub fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "{description}: not within {TIMEOUT:?}");
         thread::sleep(Duration::from_millis(50));
     }
 }
@@ -42,7 +42,7 @@ impl Drop for Joined {
 
 fn join(cluster: &Cluster) -> Joined {
     let founder = cluster.nodes()[0].client;
-    // The ports of `consort dev` are free up to the tenth.
+    // Base ports are multiples of ten, so there is room for a fourth node.
     let client = SocketAddr::new(founder.ip(), founder.port() + 3);
     let peer = SocketAddr::new(founder.ip(), client.port() + 1000);
     let log = File::create(cluster.folder().join("n4.log")).unwrap();
@@ -59,7 +59,7 @@ fn join(cluster: &Cluster) -> Joined {
     Joined { process, client }
 }
 
-fn ask(address: SocketAddr, words: &[&str]) -> redis::RedisResult<Value> {
+fn request(address: SocketAddr, words: &[&str]) -> redis::RedisResult<Value> {
     let mut connection = Client::open(format!("redis://{address}"))?.get_connection()?;
     words[1..]
         .iter()
@@ -73,9 +73,9 @@ fn cluster_name(cluster: &Cluster) -> String {
     line.trim_end_matches('"').to_string()
 }
 
-/// What `NODE LIST` says of each node: partitions held, led, arriving and leaving, by name.
+/// By node name: the partitions held, led, arriving and leaving, from `NODE LIST`.
 fn shares(address: SocketAddr) -> BTreeMap<String, [i64; 4]> {
-    let rows: Vec<BTreeMap<String, Value>> = ask(address, &["NODE", "LIST"])
+    let rows: Vec<BTreeMap<String, Value>> = request(address, &["NODE", "LIST"])
         .and_then(|reply| Ok(redis::from_redis_value(reply)?))
         .unwrap_or_default();
     let number = |row: &BTreeMap<String, Value>, name: &str| -> i64 {
@@ -84,14 +84,14 @@ fn shares(address: SocketAddr) -> BTreeMap<String, [i64; 4]> {
     rows.iter()
         .map(|row| {
             let name = redis::from_redis_value(row["name"].clone()).unwrap();
-            (name, ["partitions", "leads", "arriving", "leaving"].map(|what| number(row, what)))
+            (name, ["partitions", "leads", "arriving", "leaving"].map(|column| number(row, column)))
         })
         .collect()
 }
 
-/// The ports of the nodes that lead slots, as `CLUSTER SLOTS` says.
+/// The ports of the slot leaders, from `CLUSTER SLOTS`.
 fn leaders(address: SocketAddr) -> Vec<u16> {
-    let rows: Vec<Vec<Value>> = ask(address, &["CLUSTER", "SLOTS"])
+    let rows: Vec<Vec<Value>> = request(address, &["CLUSTER", "SLOTS"])
         .and_then(|reply| Ok(redis::from_redis_value(reply)?))
         .expect("an answer");
     let port = |row: &Vec<Value>| {
@@ -101,8 +101,8 @@ fn leaders(address: SocketAddr) -> Vec<u16> {
     rows.iter().map(port).collect()
 }
 
-/// Takes a cluster through moves and a failover while a client is `going`; `failover` is told before the first thing that
-/// may disturb it.
+/// Takes a cluster through moves and then a failover while a client is running. Calls `failover` just before
+/// requests are allowed to fail.
 fn disturb(cluster: &Cluster, joined: &Joined, failover: impl FnOnce()) {
     let [n1, _, n3] = [0, 1, 2].map(|node| cluster.nodes()[node].client);
     let settled = |row: &[i64; 4]| row[2] == 0 && row[3] == 0;
@@ -110,18 +110,18 @@ fn disturb(cluster: &Cluster, joined: &Joined, failover: impl FnOnce()) {
         let shares = shares(n1);
         shares.values().all(settled) && shares.get("n4").is_some_and(|row| row[0] >= 8 && row[1] >= 2)
     });
-    ask(n1, &["NODE", "SETTING", "partitions", "24"]).unwrap();
+    request(n1, &["NODE", "SETTING", "partitions", "24"]).unwrap();
     eventually("every partition is split, and n4 holds its share of them", || {
         let shares = shares(n1);
         let held: i64 = shares.values().map(|row| row[0]).sum();
         held == 72 && shares.values().all(settled) && shares["n4"][0] >= 17
     });
-    ask(n1, &["NODE", "DRAIN", "n1"]).unwrap();
+    request(n1, &["NODE", "DRAIN", "n1"]).unwrap();
     eventually("n1 holds nothing", || {
         let shares = shares(joined.client);
         shares.values().all(settled) && shares.get("n1").is_some_and(|row| row[..2] == [0, 0])
     });
-    // The client goes on for a moment with the map that it has.
+    // Let the client run briefly with its cached slot map.
     thread::sleep(Duration::from_millis(500));
     failover();
     cluster.kill(1);
@@ -130,12 +130,13 @@ fn disturb(cluster: &Cluster, joined: &Joined, failover: impl FnOnce()) {
     thread::sleep(Duration::from_secs(1));
 }
 
-/// Runs a script that prints `going` once it is and ends when its standard input does. A cluster that is `strict` redirects
-/// every connection, as Redis Cluster does; another one serves all that do not ask for slots on the same connection.
+/// Runs a script that prints `client_thread` once it has started, and exits when its stdin closes. A `strict`
+/// cluster redirects every connection, like Redis Cluster; otherwise only connections that have requested the
+/// slot map are redirected.
 fn with_script(test: &str, strict: bool, mut command: Command) {
     let cluster = Cluster::start_for_faults(test);
     for node in cluster.nodes().iter().filter(|_| strict) {
-        ask(node.client, &["CONFIG", "SET", "cluster-redirect", "always"]).unwrap();
+        request(node.client, &["CONFIG", "SET", "cluster-redirect", "always"]).unwrap();
     }
     let address = cluster.nodes()[0].client;
     let new = SocketAddr::new(address.ip(), address.port() + 3);
@@ -176,14 +177,14 @@ fn ioredis_cluster_through_moves_and_a_failover() {
         Ok(modules) => {
             let mut command = Command::new("node");
             command.env("NODE_PATH", modules).arg(tools::scripts("node").join("moves.js"));
-            // This client asks who leads only when it is redirected.
+            // This client refreshes its slot map only when it is redirected.
             with_script(test, true, command);
         }
         Err(missing) => tools::skip(test, &missing),
     }
 }
 
-/// Writes a key and reads it back; whether both worked. `possible` is what the key may hold.
+/// Writes a key and reads it back. `possible` holds the values that the key may have.
 fn step(
     client: &mut ClusterConnection,
     key: &str,
@@ -198,17 +199,17 @@ fn step(
     Ok(())
 }
 
-/// Ends the client, also where the test fails.
-struct Ends<'a>(&'a AtomicBool);
+/// Stops the client on drop, even if the test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, SeqCst);
     }
 }
 
-/// This client asks who leads only when it is redirected, never when a node is gone (version 1.8), so an application makes
-/// its connection anew after an error, as this one does.
+/// This client (version 1.8) refreshes its slot map only on a redirect, never when a node is down. The test
+/// therefore reconnects after an error, as an application would.
 #[test]
 fn redis_crate_cluster_through_moves_and_a_failover() {
     let cluster = Cluster::start_for_faults("redis_crate_cluster_through_moves_and_a_failover");
@@ -217,7 +218,7 @@ fn redis_crate_cluster_through_moves_and_a_failover() {
     let (failover, ended) = (AtomicBool::new(false), AtomicBool::new(false));
     let keys: Vec<String> = (0..64).map(|number| format!("move:{number}")).collect();
     thread::scope(|scope| {
-        let going = scope.spawn(|| {
+        let client_thread = scope.spawn(|| {
             let client = ClusterClient::new(addresses).unwrap();
             let mut connection = client.get_connection().unwrap();
             let mut possible = vec![vec![None]; keys.len()];
@@ -226,8 +227,8 @@ fn redis_crate_cluster_through_moves_and_a_failover() {
                 number += 1;
                 let which = number as usize % keys.len();
                 if let Err(error) = step(&mut connection, &keys[which], &mut possible[which], number) {
-                    let told = failover.load(SeqCst);
-                    assert!(told, "{} failed while partitions moved: {error}", keys[which]);
+                    let may_fail = failover.load(SeqCst);
+                    assert!(may_fail, "{} failed while partitions moved: {error}", keys[which]);
                     failed += 1;
                     connection = client.get_connection().unwrap_or(connection);
                 }
@@ -238,10 +239,10 @@ fn redis_crate_cluster_through_moves_and_a_failover() {
             }
             println!("{number} written and read, {failed} failed");
         });
-        let ends = Ends(&ended);
+        let stop = StopOnDrop(&ended);
         let joined = join(&cluster);
         disturb(&cluster, &joined, || failover.store(true, SeqCst));
-        drop(ends);
-        going.join().expect("the client went on");
+        drop(stop);
+        client_thread.join().expect("the client went on");
     });
 }

@@ -1,4 +1,4 @@
-//! ioredis: a plain connection and the cluster client; BullMQ, which uses it.
+//! ioredis (plain and cluster clients), and BullMQ, which is built on it.
 
 use std::process::Command;
 

@@ -1,9 +1,10 @@
-//! redis-py: plain connections, the cluster client, users, and leaders that are killed under load; RQ and Celery, which use it; and the page in a browser.
+//! redis-py (plain and cluster clients, users, leader kills under load), RQ and Celery, which are built on
+//! it, and the dashboard in a browser.
 
 use std::fs;
 use std::process::Command;
 
-use consort_check::format::file::judge;
+use consort_check::format::file::run_checks;
 use consort_check::linearizable::Budget;
 
 use crate::clients::cluster::Cluster;
@@ -78,7 +79,7 @@ fn the_page_in_a_browser() {
         Err(missing) => return tools::skip(test, &missing),
     };
     with_python(test, "page.py", Cluster::start_for_faults, |command, cluster| {
-        command.env("CLIENT_TEST_BROWSER", browser).env("CLIENT_TEST_PAGES", cluster.pages());
+        command.env("CLIENT_TEST_BROWSER", browser).env("CLIENT_TEST_PAGES", cluster.dashboard_urls());
     });
 }
 
@@ -91,7 +92,7 @@ fn leaders_killed_under_load_lose_nothing() {
     });
     let Some(cluster) = cluster else { return };
     let text = fs::read_to_string(history(&cluster)).unwrap();
-    for (check, finding) in judge(&text, Budget::default()).unwrap() {
+    for (check, finding) in run_checks(&text, Budget::default()).unwrap() {
         assert!(finding.is_valid(), "{check}: {finding}");
     }
 }

@@ -1,4 +1,4 @@
-//! The Rust crate `redis`: a plain connection in both versions of the protocol, and the cluster client.
+//! The `redis` crate: a plain connection with RESP2 and RESP3, and the cluster client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
@@ -21,7 +21,7 @@ fn connect(cluster: &Cluster, node: usize, protocol: u8) -> Connection {
     client.get_connection_with_timeout(Duration::from_secs(30)).unwrap()
 }
 
-/// Every family of commands. Keys that one command names together share a hash tag.
+/// Exercises each command family. The keys of a multi-key command share a hash tag.
 fn families(r: &mut impl ConnectionLike) {
     strings(r);
     bits(r);
@@ -117,7 +117,7 @@ fn transactions(r: &mut Connection, other: &mut Connection) {
         redis::pipe().atomic().set("{t}a", 1).incr("{t}a", 1).query(r).unwrap();
     assert_eq!((first.as_str(), second), ("OK", 2));
     let mut tries = 0;
-    // Another client writes between WATCH and EXEC the first time, so the crate has to run the closure again.
+    // On the first attempt another client writes between WATCH and EXEC, so the crate must rerun the closure.
     let (sum,): (i64,) = redis::transaction(r, &["{t}a"], |r, pipe| {
         tries += 1;
         let value: i64 = Commands::get(r, "{t}a")?;
@@ -136,7 +136,7 @@ fn pipeline(r: &mut Connection) {
         pipe.set(format!("p:{number}"), number).ignore().incr(format!("p:{number}"), 1);
     }
     let query = |r: &mut Connection| match pipe.query::<Vec<i64>>(r) {
-        // An election on a machine with much else to do: what was refused was not done.
+        // A busy machine can cause an election. Refused commands had no effect, so retry.
         Err(error) if error.to_string().contains("TryAgain") => None,
         numbers => Some(numbers.unwrap()),
     };
@@ -165,22 +165,25 @@ fn redis_crate() {
     }
 }
 
-/// Do the three nodes lead the partitions in turn, as they do once every leader is the preferred one? Equal shares
-/// alone can come about by chance, before leaders move.
-fn leads_in_turn(r: &mut Connection) -> bool {
+/// Whether leadership rotates through the three nodes, as it does once every partition has its preferred
+/// leader. Equal shares alone can occur by chance before leaders have moved.
+fn leaders_are_balanced(r: &mut Connection) -> bool {
     let rows: Vec<Vec<Value>> = redis::cmd("CLUSTER").arg("SLOTS").query(r).unwrap();
     let number = |value: &Value| -> i64 { redis::from_redis_value(value.clone()).unwrap() };
     let port = |row: &[Value]| number(&row[2].as_sequence().unwrap()[1]);
     let by_slot: BTreeMap<i64, i64> = rows.iter().map(|row| (number(&row[0]), port(row))).collect();
     let ports: Vec<i64> = by_slot.into_values().collect();
-    ports.len() == 12 && ports.windows(3).all(|of| of[0] != of[1] && of[1] != of[2] && of[0] != of[2])
+    ports.len() == 12
+        && ports
+            .windows(3)
+            .all(|window| window[0] != window[1] && window[1] != window[2] && window[0] != window[2])
 }
 
 #[test]
 fn redis_crate_cluster() {
     let cluster = Cluster::start("redis_crate_cluster");
-    // A pipeline of this client does not follow a leader that has moved since, as many do when a cluster is new.
-    eventually("the preferred leaders", || leads_in_turn(&mut connect(&cluster, 0, 2)));
+    // This client's pipelines do not follow redirects, and many leaders move just after a cluster starts.
+    eventually("the preferred leaders", || leaders_are_balanced(&mut connect(&cluster, 0, 2)));
     let addresses = cluster.nodes().iter().map(|node| format!("redis://{}", node.client));
     let client = ClusterClient::new(addresses).unwrap();
     let mut r = client.get_connection().unwrap();

@@ -1,4 +1,4 @@
-//! The tools that clients need, and the folders that they are installed into.
+//! Finds and installs the tools that the client tests need.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -7,28 +7,28 @@ use std::{env, thread};
 
 use crate::clients::cluster::Cluster;
 
-/// Why a test does not run here.
+/// The reason why a test cannot run here.
 pub struct Missing(String);
 
-/// Says that a test is skipped.
+/// Reports a test as skipped.
 ///
 /// # Panics
-/// Where `CONSORT_REQUIRE_CLIENTS` is set.
+/// If `CONSORT_REQUIRE_CLIENTS` is set.
 pub fn skip(test: &str, missing: &Missing) {
     let required = env::var_os("CONSORT_REQUIRE_CLIENTS").is_some_and(|value| !value.is_empty());
     assert!(!required, "{test} cannot run: {}", missing.0);
     eprintln!("skipped: {test}: {}", missing.0);
 }
 
-/// The repository's folder of scripts.
+/// The repository's folder of client scripts for `language`.
 pub fn scripts(language: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../clients").join(language)
 }
 
-/// Checks that a program is here.
+/// Checks that a program is installed.
 ///
 /// # Errors
-/// It is not.
+/// It cannot be run.
 pub fn need(program: &str) -> Result<(), Missing> {
     match Command::new(program).arg("--version").output() {
         Ok(_) => Ok(()),
@@ -36,24 +36,24 @@ pub fn need(program: &str) -> Result<(), Missing> {
     }
 }
 
-/// A Chromium.
+/// The name of an installed Chromium.
 ///
 /// # Errors
-/// There is none.
+/// None is installed.
 pub fn browser() -> Result<String, Missing> {
     let names = ["chromium", "chromium-browser", "google-chrome"];
     let found = names.iter().find(|name| need(name).is_ok());
     found.map(|name| (*name).to_owned()).ok_or_else(|| Missing("no Chromium".into()))
 }
 
-/// A Python with redis-py and Playwright, and nothing else.
+/// The interpreter of a virtual environment with only the required Python packages.
 ///
 /// # Errors
-/// There is no Python, or redis-py cannot be installed.
+/// Python is missing, or the packages cannot be installed.
 pub fn python() -> Result<PathBuf, Missing> {
     need("python3")?;
-    let wanted = fs::read_to_string(scripts("python").join("requirements.txt")).unwrap();
-    installed("python", &wanted, |folder| {
+    let requirements = fs::read_to_string(scripts("python").join("requirements.txt")).unwrap();
+    ensure_installed("python", &requirements, |folder| {
         run_installer(Command::new("python3").args(["-m", "venv"]).arg(folder))?;
         let mut install = Command::new(folder.join("bin/pip"));
         install.args(["install", "--quiet", "--disable-pip-version-check", "--requirement"]);
@@ -62,15 +62,15 @@ pub fn python() -> Result<PathBuf, Missing> {
     .map(|folder| folder.join("bin/python"))
 }
 
-/// A folder with ioredis in its `node_modules`.
+/// A `node_modules` folder with ioredis.
 ///
 /// # Errors
-/// There is no npm, or ioredis cannot be installed.
+/// npm is missing, or ioredis cannot be installed.
 pub fn node_modules() -> Result<PathBuf, Missing> {
     need("node")?;
     need("npm")?;
-    let wanted = fs::read_to_string(scripts("node").join("package-lock.json")).unwrap();
-    installed("node", &wanted, |folder| {
+    let requirements = fs::read_to_string(scripts("node").join("package-lock.json")).unwrap();
+    ensure_installed("node", &requirements, |folder| {
         fs::create_dir_all(folder).map_err(|error| Missing(error.to_string()))?;
         for file in ["package.json", "package-lock.json", ".npmrc"] {
             fs::copy(scripts("node").join(file), folder.join(file)).unwrap();
@@ -80,11 +80,11 @@ pub fn node_modules() -> Result<PathBuf, Missing> {
     .map(|folder| folder.join("node_modules"))
 }
 
-/// Installs into a folder of the target folder unless what is wanted was installed there before. Test processes that
-/// want the same wait for one another.
-fn installed(
+/// Installs into a subfolder of the target folder, unless the same requirements are already installed there.
+/// A file lock serializes concurrent test processes.
+fn ensure_installed(
     name: &str,
-    wanted: &str,
+    requirements: &str,
     install: impl FnOnce(&Path) -> Result<(), Missing>,
 ) -> Result<PathBuf, Missing> {
     let parent = Path::new(env!("CARGO_TARGET_TMPDIR")).join("clients");
@@ -92,10 +92,10 @@ fn installed(
     let lock = File::create(parent.join(format!("{name}.lock"))).unwrap();
     lock.lock().unwrap();
     let (folder, mark) = (parent.join(name), parent.join(format!("{name}.installed")));
-    if fs::read_to_string(&mark).ok().as_deref() != Some(wanted) {
+    if fs::read_to_string(&mark).ok().as_deref() != Some(requirements) {
         let _ = fs::remove_dir_all(&folder);
         install(&folder)?;
-        fs::write(&mark, wanted).unwrap();
+        fs::write(&mark, requirements).unwrap();
     }
     Ok(folder)
 }
@@ -106,15 +106,15 @@ fn run_installer(command: &mut Command) -> Result<(), Missing> {
     if output.status.success() { Ok(()) } else { Err(Missing(format!("{name}: {}", text(&output)))) }
 }
 
-/// Everything that a program printed.
+/// A program's stdout followed by its stderr.
 pub fn text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
-/// Runs a script against a cluster and prints what it printed.
+/// Runs a script against a cluster, and prints and returns its output.
 ///
 /// # Panics
-/// The script failed.
+/// If the script fails.
 pub fn run(command: &mut Command, cluster: &Cluster) -> String {
     let output = command
         .env("CLIENT_TEST_NODES", cluster.addresses())

@@ -1,4 +1,4 @@
-//! Names of any bytes stay text in every output, and secrets stay out of error messages.
+//! Tests that binary names are escaped in every output, and that secrets stay out of error messages.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,12 +6,12 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
-use super::harness::{Dev, Folder, ask, eventually, free_base_port, signal};
+use super::harness::{Dev, Folder, eventually, free_base_port, send, signal};
 
 const HOSTILE: &str = "a\nforged\x1b[2J\u{9b},ack=none\"<b>";
 const SHOWN: &str = r"a\nforged\x1b[2J\u009b";
 
-/// Standard output and standard error.
+/// Runs the binary and returns its stdout and stderr.
 fn consort(arguments: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_consort")).args(arguments).output().expect("it starts");
     String::from_utf8([output.stdout, output.stderr].concat()).expect("it is UTF-8")
@@ -35,7 +35,7 @@ fn assert_escaped(output: &str, shown: &str) {
 }
 
 #[test]
-fn a_prefix_cannot_forge_a_line_or_steer_a_terminal() {
+fn prefix_cannot_forge_lines_or_inject_escapes() {
     let (folder, base) = (Folder::new("escaping"), free_base_port(3));
     let mut command = Dev::command(&folder, base, 3);
     command.args(["--set", "partitions=1", "--set", "storage.segment_bytes=1MiB"]);
@@ -43,7 +43,8 @@ fn a_prefix_cannot_forge_a_line_or_steer_a_terminal() {
     let nodes = dev.wait_until_ready();
     let (port, address) = (base + 1, nodes[0].client.as_str());
     eventually("the keyspace is created", || {
-        let reply = ask(port, &["KEYSPACE", "CREATE", HOSTILE, "STRATEGY", "primary-replica", "ACK", "sync"]);
+        let reply =
+            send(port, &["KEYSPACE", "CREATE", HOSTILE, "STRATEGY", "primary-replica", "ACK", "sync"]);
         reply.is_some_and(|reply| reply == "+OK" || reply.contains("already"))
     });
     for prefix in [r"\xfe", r"\xff"] {
@@ -53,11 +54,11 @@ fn a_prefix_cannot_forge_a_line_or_steer_a_terminal() {
             reply.starts_with("+OK") || reply.contains("already")
         });
     }
-    eventually("the keyspace serves", || ask(port, &["DEL", HOSTILE]).is_some_and(|reply| reply == ":0"));
+    eventually("the keyspace serves", || send(port, &["DEL", HOSTILE]).is_some_and(|reply| reply == ":0"));
 
-    assert_escaped(&ask(port, &[HOSTILE]).unwrap(), r"a forged\x1b");
-    assert_escaped(&ask(port, &["KEYSPACE", "EXPLAIN", &format!("{HOSTILE}?")]).unwrap(), SHOWN);
-    let info: String = (1..=3).filter_map(|node| ask(base + node, &["INFO", "everything"])).collect();
+    assert_escaped(&send(port, &[HOSTILE]).unwrap(), r"a forged\x1b");
+    assert_escaped(&send(port, &["KEYSPACE", "EXPLAIN", &format!("{HOSTILE}?")]).unwrap(), SHOWN);
+    let info: String = (1..=3).filter_map(|node| send(base + node, &["INFO", "everything"])).collect();
     assert_escaped(&info, &format!(r"prefix={SHOWN}\x2cack\x3dnone"));
     let catalogue = consort(&["ctl", "--addr", address, "catalogue"]);
     assert_escaped(&catalogue, SHOWN);
@@ -101,7 +102,7 @@ fn names_in_a_history_are_escaped() {
 }
 
 #[test]
-fn a_wrong_command_line_shows_no_secret() {
+fn command_line_errors_hide_secrets() {
     let folder = Folder::new("secrets");
     let file = folder.path().join("consort.toml");
     fs::write(&file, "password = hunter2\n").unwrap();

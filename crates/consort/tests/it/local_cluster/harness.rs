@@ -1,4 +1,4 @@
-//! Running `consort dev` and asking its nodes.
+//! Helpers that run `consort dev` and send commands to its nodes.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -8,14 +8,13 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 
-/// Waiting ends here with a failure; a healthy run needs a small part of it, however busy the machine.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// The timeout of all waits. A healthy run needs a small fraction of it, even on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A temporary folder, removed at the end.
+/// A temporary folder, removed on drop.
 pub struct Folder(PathBuf);
 
 impl Folder {
-    /// A new one.
     pub fn new(name: &str) -> Folder {
         let path = std::env::temp_dir().join(format!("consort-{name}-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&path);
@@ -23,7 +22,6 @@ impl Folder {
         Folder(path)
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.0
     }
@@ -37,16 +35,16 @@ impl Drop for Folder {
 
 /// An entry of `nodes.json`.
 #[derive(Deserialize)]
-pub struct Listed {
+pub struct NodeEntry {
     pub name: String,
     pub client: String,
-    /// `None` while it is down.
+    /// `None` while the node is down.
     pub pid: Option<u32>,
     restart: String,
 }
 
-impl Listed {
-    /// Starts it again with the command that was printed for that.
+impl NodeEntry {
+    /// Restarts the node with its printed restart command.
     pub fn restart(&self) -> Restarted {
         let mut command = Command::new("sh");
         command.args(["-c", &format!("exec {}", self.restart)]);
@@ -59,12 +57,12 @@ impl Listed {
 pub struct Restarted(Child);
 
 impl Restarted {
-    /// Its process.
+    /// The process id.
     pub fn id(&self) -> u32 {
         self.0.id()
     }
 
-    /// Asks it to stop; the exit code.
+    /// Sends `SIGTERM` and returns the exit code.
     pub fn stop(mut self) -> Option<i32> {
         signal("-TERM", self.id());
         self.0.wait().expect("can be waited for").code()
@@ -78,14 +76,13 @@ impl Drop for Restarted {
     }
 }
 
-/// A running `consort dev`; killed when dropped, which its nodes do not survive.
+/// A running `consort dev`. It is killed on drop, which also stops its nodes.
 pub struct Dev {
     child: Child,
-    list: PathBuf,
+    nodes_json: PathBuf,
 }
 
 impl Dev {
-    /// The command that starts one.
     pub fn command(folder: &Folder, base_port: u16, nodes: u16) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
         command.args(["dev", "--base-port", &base_port.to_string(), "--nodes", &nodes.to_string()]);
@@ -93,36 +90,35 @@ impl Dev {
         command
     }
 
-    /// Starts one.
     pub fn start(folder: &Folder, base_port: u16, nodes: u16) -> Dev {
         Dev::run(&mut Dev::command(folder, base_port, nodes), folder)
     }
 
-    /// Starts the one of this command.
+    /// Spawns a prepared command.
     pub fn run(command: &mut Command, folder: &Folder) -> Dev {
         let child = command.stdout(Stdio::null()).spawn().expect("starts");
-        Dev { child, list: folder.path().join("nodes.json") }
+        Dev { child, nodes_json: folder.path().join("nodes.json") }
     }
 
-    /// What `nodes.json` says, if it is there.
-    pub fn nodes(&self) -> Option<Vec<Listed>> {
-        let text = std::fs::read_to_string(&self.list).ok()?;
+    /// The contents of `nodes.json`, if it exists.
+    pub fn nodes(&self) -> Option<Vec<NodeEntry>> {
+        let text = std::fs::read_to_string(&self.nodes_json).ok()?;
         Some(serde_json::from_str(&text).expect("nodes.json is whole whenever it is there"))
     }
 
     /// Waits for `nodes.json`.
-    pub fn wait_until_ready(&self) -> Vec<Listed> {
-        eventually("nodes.json is written", || self.list.exists());
+    pub fn wait_until_ready(&self) -> Vec<NodeEntry> {
+        eventually("nodes.json is written", || self.nodes_json.exists());
         self.nodes().expect("is there")
     }
 
-    /// Presses Ctrl-C; the exit code.
+    /// Sends `SIGINT` and returns the exit code.
     pub fn stop(mut self) -> Option<i32> {
         signal("-INT", self.child.id());
         self.child.wait().expect("can be waited for").code()
     }
 
-    /// Dies without a chance to do anything about its children.
+    /// Sends `SIGKILL`, so that the process cannot stop its children.
     pub fn kill(mut self) {
         self.child.kill().expect("runs");
         self.child.wait().expect("can be waited for");
@@ -142,20 +138,21 @@ pub fn signal(name: &str, pid: u32) {
     assert!(status.success());
 }
 
-/// Waits until something is so.
+/// Waits until a condition holds.
 ///
 /// # Panics
-/// It is not so after a long time.
-pub fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < PATIENCE, "waited in vain: {what}");
+/// On timeout.
+pub fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "waited in vain: {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Asks a node on this machine: a status line as it stands, of a bulk string `$` and its content. `None`: no answer.
-pub fn ask(port: u16, command: &[&str]) -> Option<String> {
+/// Sends a command to a local node. Returns a one-line reply verbatim, a bulk string as `$` followed by its
+/// content, or `None` if there is no reply.
+pub fn send(port: u16, command: &[&str]) -> Option<String> {
     let stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(10))).ok()?;
     let mut request = format!("*{}\r\n", command.len());
@@ -175,14 +172,14 @@ pub fn ask(port: u16, command: &[&str]) -> Option<String> {
     }
 }
 
-/// A base port such that the ports of that many nodes are free, below those that systems give to outgoing connections.
+/// Finds a base port below the ephemeral range with enough free ports for `nodes` nodes.
 pub fn free_base_port(nodes: u16) -> u16 {
     let begin = std::process::id() as u16 % 900;
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    // Of clients and peers, of pages, and that of their buttons.
+    // Check the control port, and each node's client, peer and HTTP ports.
     let all_free = |base: &u16| {
         is_free(base + 2000)
-            && (1..=nodes).all(|i| [0, 1000, 2000].iter().all(|more| is_free(base + more + i)))
+            && (1..=nodes).all(|i| [0, 1000, 2000].iter().all(|offset| is_free(base + offset + i)))
     };
     (0..900).map(|i| 12_000 + (begin + i) % 900 * 20).find(all_free).expect("some ports are free")
 }

@@ -1,4 +1,4 @@
-//! `consort dev` as a user meets it: real processes, real sockets, kill -9.
+//! End-to-end tests of `consort dev`, with real processes, real sockets and `kill -9`.
 #![allow(clippy::disallowed_methods)]
 
 mod escaping;
@@ -6,17 +6,17 @@ mod harness;
 mod signals;
 mod verify;
 
-use harness::{Dev, Folder, Listed, ask, eventually, free_base_port, signal};
+use harness::{Dev, Folder, NodeEntry, eventually, free_base_port, send, signal};
 
-/// The reply to a write or read that must succeed in the end, elections included.
-fn insist(port: u16, command: &[&str], expected: &str) {
+/// Retries a command, through any elections, until it gets the expected reply.
+fn retry_until(port: u16, command: &[&str], expected: &str) {
     eventually(&format!("{command:?} at {port} is answered with {expected}"), || {
-        ask(port, command).is_some_and(|reply| reply == expected)
+        send(port, command).is_some_and(|reply| reply == expected)
     });
 }
 
 #[test]
-fn kill_a_node_restart_it_stop_all_and_go_on_with_the_data() {
+fn data_survives_node_kill_and_cluster_restart() {
     let folder = Folder::new("dev");
     let base = free_base_port(3);
     let ports = [base + 1, base + 2, base + 3];
@@ -26,51 +26,51 @@ fn kill_a_node_restart_it_stop_all_and_go_on_with_the_data() {
     assert_eq!(nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>(), ["n1", "n2", "n3"]);
     for (node, port) in nodes.iter().zip(ports) {
         assert_eq!(node.client, format!("127.0.0.1:{port}"));
-        insist(port, &["SET", &format!("from-{port}"), "1"], "+OK");
+        retry_until(port, &["SET", &format!("from-{port}"), "1"], "+OK");
     }
     for port in ports {
         for writer in ports {
-            insist(port, &["GET", &format!("from-{writer}")], "$1");
+            retry_until(port, &["GET", &format!("from-{writer}")], "$1");
         }
-        assert!(ask(port, &["INFO", "cluster"]).is_some_and(|info| info.contains("cluster_enabled:1")));
+        assert!(send(port, &["INFO", "cluster"]).is_some_and(|info| info.contains("cluster_enabled:1")));
     }
 
     signal("-KILL", nodes[1].pid.expect("it runs"));
-    eventually("the killed node is gone", || ask(ports[1], &["PING"]).is_none());
+    eventually("the killed node is gone", || send(ports[1], &["PING"]).is_none());
     for number in 0..20 {
-        insist(ports[0], &["SET", &format!("while-down-{number}"), "2"], "+OK");
+        retry_until(ports[0], &["SET", &format!("while-down-{number}"), "2"], "+OK");
     }
 
-    let restarted = Listed::restart(&nodes[1]);
+    let restarted = NodeEntry::restart(&nodes[1]);
     eventually("nodes.json names the new process", || {
         dev.nodes().is_some_and(|nodes| nodes[1].pid == Some(restarted.id()))
     });
     for number in 0..20 {
-        insist(ports[1], &["GET", &format!("while-down-{number}")], "$2");
+        retry_until(ports[1], &["GET", &format!("while-down-{number}")], "$2");
     }
 
     assert_eq!(dev.stop(), Some(0), "Ctrl-C ends with 0");
     for port in [ports[0], ports[2]] {
-        assert_eq!(ask(port, &["PING"]), None, "children are gone");
+        assert_eq!(send(port, &["PING"]), None, "children are gone");
     }
-    assert_eq!(ask(ports[1], &["PING"]).as_deref(), Some("+PONG"), "what is no child goes on");
+    assert_eq!(send(ports[1], &["PING"]).as_deref(), Some("+PONG"), "what is no child goes on");
     assert_eq!(restarted.stop(), Some(0));
 
     let dev = Dev::start(&folder, base, 3);
     dev.wait_until_ready();
-    insist(ports[2], &["GET", "while-down-0"], "$2");
+    retry_until(ports[2], &["GET", "while-down-0"], "$2");
     dev.kill();
-    eventually("no child survives its parent", || ports.iter().all(|port| ask(*port, &["PING"]).is_none()));
+    eventually("no child survives its parent", || ports.iter().all(|port| send(*port, &["PING"]).is_none()));
 }
 
 #[test]
-fn a_cluster_of_one_and_ctl() {
+fn ctl_works_on_a_single_node_cluster() {
     let folder = Folder::new("one");
     let base = free_base_port(1);
     let dev = Dev::start(&folder, base, 1);
     let nodes = dev.wait_until_ready();
-    insist(base + 1, &["SET", "a", "1", "EX", "1000"], "+OK");
-    let keyspace = ask(base + 1, &["INFO", "keyspace"]).expect("answers");
+    retry_until(base + 1, &["SET", "a", "1", "EX", "1000"], "+OK");
+    let keyspace = send(base + 1, &["INFO", "keyspace"]).expect("answers");
     assert!(keyspace.contains("db0:keys=1,expires=1,"), "INFO is no older than the last write: {keyspace}");
 
     let ctl = |arguments: &[&str]| {
@@ -102,7 +102,7 @@ fn taken_ports_are_named() {
 }
 
 #[test]
-fn another_number_of_nodes_is_refused() {
+fn different_node_count_is_refused() {
     let folder = Folder::new("count");
     for name in ["n1", "n2", "n3"] {
         std::fs::create_dir_all(folder.path().join(name).join("data")).expect("can be made");
@@ -114,7 +114,7 @@ fn another_number_of_nodes_is_refused() {
 }
 
 #[test]
-fn wrong_settings_are_told_before_anything_starts() {
+fn invalid_settings_are_reported_before_startup() {
     let folder = Folder::new("settings");
     let output = Dev::command(&folder, free_base_port(3), 3).args(["--set", "timing.heartbeat=1s"]).output();
     let output = output.expect("starts");
@@ -124,7 +124,7 @@ fn wrong_settings_are_told_before_anything_starts() {
 }
 
 #[test]
-fn the_effective_configuration_is_printed_and_wrong_ones_are_told_apart() {
+fn config_is_printed_and_unknown_fields_are_reported() {
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_consort"))
         .args(["config", "--set", "timing.heartbeat=20ms"])
         .env_clear()

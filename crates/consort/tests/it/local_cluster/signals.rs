@@ -1,14 +1,14 @@
-//! `consort server` under stray signals, and with a log that nobody reads.
+//! Tests `consort server` with stray signals, and with a closed or unread log.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 
-use crate::local_cluster::harness::{Folder, ask, eventually, signal};
-use crate::local_cluster::insist;
+use crate::local_cluster::harness::{Folder, eventually, send, signal};
+use crate::local_cluster::retry_until;
 
-/// A cluster of one node; killed when dropped.
+/// A single-node cluster; killed when dropped.
 struct Server {
     child: Child,
     port: u16,
@@ -25,13 +25,13 @@ impl Server {
         command.args(["server", "--bootstrap", "--config"]).arg(config);
         command.arg("--data").arg(folder.path().join("data")).stdin(Stdio::null()).stderr(stderr);
         let server = Server { child: command.spawn().expect("it starts"), port: client.port() };
-        insist(server.port, &["SET", "k", "v"], "+OK");
+        retry_until(server.port, &["SET", "k", "v"], "+OK");
         server
     }
 
     /// Makes a worker thread log a line.
     fn create_keyspace(&self, prefix: &str) {
-        let reply = ask(self.port, &["KEYSPACE", "CREATE", prefix, "STRATEGY", "raft"]);
+        let reply = send(self.port, &["KEYSPACE", "CREATE", prefix, "STRATEGY", "raft"]);
         assert_eq!(reply.as_deref(), Some("+OK"));
     }
 
@@ -58,7 +58,7 @@ fn stray_signals_are_logged_and_ignored() {
     for name in ["HUP", "USR1", "USR2", "ALRM", "IO", "XCPU", "XFSZ"] {
         signal(&format!("-{name}"), server.child.id());
         eventually(&format!("SIG{name} is logged"), || {
-            assert_eq!(ask(server.port, &["GET", "k"]).as_deref(), Some("$v"), "after SIG{name}");
+            assert_eq!(send(server.port, &["GET", "k"]).as_deref(), Some("$v"), "after SIG{name}");
             has_logged(&format!("SIG{name}"))
         });
     }
@@ -67,17 +67,17 @@ fn stray_signals_are_logged_and_ignored() {
 }
 
 #[test]
-fn a_closed_log_does_not_end_the_node() {
+fn closed_log_does_not_stop_the_node() {
     let folder = Folder::new("closed-log");
     let mut server = Server::start(&folder, Stdio::piped());
     drop(server.child.stderr.take());
     server.create_keyspace("a:");
-    insist(server.port, &["SET", "a:k", "v"], "+OK");
+    retry_until(server.port, &["SET", "a:k", "v"], "+OK");
     assert_eq!(server.stop("-TERM"), Some(0));
 }
 
 #[test]
-fn a_log_that_is_not_read_does_not_stall_the_node() {
+fn unread_log_does_not_stall_the_node() {
     let folder = Folder::new("full-log");
     let (reader, writer) = std::io::pipe().expect("a pipe");
     let mut filler = writer.try_clone().expect("a descriptor is free");

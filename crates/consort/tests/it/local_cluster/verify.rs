@@ -1,4 +1,4 @@
-//! `consort verify --cluster`: what it says of a sound cluster, and what it leaves behind.
+//! Tests that `consort verify --cluster` passes on a healthy cluster and leaves nothing behind.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::harness::{Dev, Folder, ask, eventually, free_base_port, signal};
+use super::harness::{Dev, Folder, eventually, free_base_port, send, signal};
 
 fn verify(node: &str, out: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
@@ -15,28 +15,28 @@ fn verify(node: &str, out: &Path) -> Command {
     command
 }
 
-/// Writes at a node what that leads, one key after the other until it is over, and removes it.
+/// Writes keys through `node` until `is_over` is set, then deletes them.
 fn write_until(is_over: &AtomicBool, node: &str) {
     let mut stream = BufReader::new(TcpStream::connect(node).expect("it listens"));
-    let mut ask = |command: String| {
+    let mut send_line = |command: String| {
         stream.get_mut().write_all(command.as_bytes()).expect("it listens");
         assert!(stream.read_line(&mut String::new()).expect("it answers") > 0);
     };
     let keys = 0..100;
     for key in keys.clone().cycle().take_while(|_| !is_over.load(Ordering::Relaxed)) {
-        ask(format!("SET others-{key} 1\r\n"));
+        send_line(format!("SET others-{key} 1\r\n"));
     }
-    keys.for_each(|key| ask(format!("DEL others-{key}\r\n")));
+    keys.for_each(|key| send_line(format!("DEL others-{key}\r\n")));
 }
 
 #[test]
-fn a_cluster_of_others_is_judged_whole_and_left_as_it_was() {
+fn external_cluster_is_checked_and_left_unchanged() {
     let (folder, out) = (Folder::new("verified"), Folder::new("verified-report"));
     let base = free_base_port(3);
     let mut dev = Dev::command(&folder, base, 3);
     let dev = Dev::run(dev.args(["--set", "redirect=always"]), &folder);
     let nodes = dev.wait_until_ready();
-    let keys = || ask(base + 1, &["DBSIZE"]);
+    let keys = || send(base + 1, &["DBSIZE"]);
     let evidence = out.path().join("nodes").join("evidence");
     fs::create_dir_all(&evidence).expect("a folder");
 
@@ -47,10 +47,10 @@ fn a_cluster_of_others_is_judged_whole_and_left_as_it_was() {
     ];
     for keyspace in weaker {
         let create = [&["KEYSPACE", "CREATE"], keyspace, &["READ", "eventual"]].concat();
-        assert_eq!(ask(base + 1, &create).as_deref(), Some("+OK"));
+        assert_eq!(send(base + 1, &create).as_deref(), Some("+OK"));
     }
 
-    // One of its nodes is named, clients are sent from node to node, and others write to all partitions all the time.
+    // Only one node is named, clients are redirected, and other clients keep writing to all partitions.
     let is_over = AtomicBool::new(false);
     let output = std::thread::scope(|scope| {
         for node in &nodes {
@@ -65,7 +65,7 @@ fn a_cluster_of_others_is_judged_whole_and_left_as_it_was() {
     assert!(evidence.exists(), "what is not of this run stays");
     assert_eq!(keys().as_deref(), Some(":0"));
 
-    // Interrupted in the middle of a fault.
+    // Interrupt the run during a fault.
     let fault = out.path().join("in-force");
     let file = fault.to_str().expect("a path");
     let (begin, end) = (format!("x=touch {file}"), format!("x=rm {file}"));

@@ -1,4 +1,4 @@
-//! Five nodes of a given binary, on fresh or unpacked data folders.
+//! A five-node cluster of a given binary, on fresh or unpacked data folders.
 
 use std::fs;
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ use redis::Value;
 
 pub const NODES: usize = 5;
 
-/// Two workers, and logs so small that the fixture has snapshots as well as a log tail.
+/// Two workers, and logs small enough that the fixture has snapshots as well as a log tail.
 const SETTINGS: &str = r#"
 cluster = "release"
 partitions = 2
@@ -26,18 +26,18 @@ membership.replace_after = "0"
 pub struct Cluster {
     pub binary: PathBuf,
     pub folder: PathBuf,
-    /// A loopback address of its own, so that fixed ports collide with no other test.
+    /// A unique loopback address, so that the fixed ports do not collide with other tests.
     host: String,
     children: [Option<Child>; NODES],
 }
 
-/// Retries until `attempt` succeeds; fails with its last error.
-pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
+/// Retries until `attempt` succeeds. On timeout, panics with its last error.
+pub fn eventually<T>(description: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + Duration::from_secs(90);
     loop {
         match attempt() {
             Ok(value) => return value,
-            Err(reason) => assert!(Instant::now() < deadline, "waited in vain for {what}: {reason}"),
+            Err(reason) => assert!(Instant::now() < deadline, "waited in vain for {description}: {reason}"),
         }
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -52,7 +52,7 @@ pub fn node_named(wanted: &str) -> usize {
 }
 
 impl Cluster {
-    /// Empty folders; nothing runs yet.
+    /// Creates a cluster with empty folders, without starting it.
     pub fn new(binary: &Path) -> Cluster {
         static COUNT: AtomicU32 = AtomicU32::new(1);
         let (process, number) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
@@ -71,7 +71,7 @@ impl Cluster {
         cluster
     }
 
-    /// The folders of an archive; nothing runs yet.
+    /// Creates a cluster from an archive of folders, without starting it.
     pub fn unpack(binary: &Path, archive: &Path) -> Cluster {
         let cluster = Cluster::new(binary);
         let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(&cluster.folder).status();
@@ -119,7 +119,7 @@ impl Cluster {
         self.children[node].is_some()
     }
 
-    /// `kill -9`.
+    /// Sends `SIGKILL`.
     pub fn kill(&mut self, node: usize) {
         if let Some(mut child) = self.children[node].take() {
             let _ = child.kill();
@@ -140,20 +140,20 @@ impl Cluster {
     }
 
     /// Sends one command on a new connection.
-    pub fn ask(&self, node: usize, command: &str) -> Result<Value, String> {
-        ask(&mut self.connect(node)?, command)
+    pub fn request(&self, node: usize, command: &str) -> Result<Value, String> {
+        request(&mut self.connect(node)?, command)
     }
 }
 
-/// Sends a command whose words are separated by spaces. An error reply is `Err`, beginning with its prefix.
-pub fn ask(connection: &mut redis::Connection, command: &str) -> Result<Value, String> {
+/// Sends a space-separated command. An error reply becomes an `Err` that begins with its error code.
+pub fn request(connection: &mut redis::Connection, command: &str) -> Result<Value, String> {
     let mut words = command.split(' ').map(|word| if word == "\"\"" { "" } else { word });
-    let mut request = redis::cmd(words.next().unwrap());
-    request.arg(words.collect::<Vec<_>>());
-    request.query(connection).map_err(|error| format!("{} {command}: {error}", error.code().unwrap_or("-")))
+    let mut cmd = redis::cmd(words.next().unwrap());
+    cmd.arg(words.collect::<Vec<_>>());
+    cmd.query(connection).map_err(|error| format!("{} {command}: {error}", error.code().unwrap_or("-")))
 }
 
-/// A reply as one line.
+/// Formats a reply as one line.
 pub fn text(value: &Value) -> String {
     let list = |items: Vec<String>| format!("[{}]", items.join(" "));
     match value {
@@ -167,7 +167,7 @@ pub fn text(value: &Value) -> String {
         Value::Array(items) => list(items.iter().map(text).collect()),
         Value::Set(items) => list(sorted(items.iter().map(text))),
         Value::Map(pairs) => {
-            list(sorted(pairs.iter().map(|(key, of)| format!("{}={}", text(key), text(of)))))
+            list(sorted(pairs.iter().map(|(key, value)| format!("{}={}", text(key), text(value)))))
         }
         other => panic!("unexpected reply {other:?}"),
     }

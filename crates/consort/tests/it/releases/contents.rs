@@ -1,15 +1,15 @@
-//! Compares what a cluster holds with a recording: lines of `COMMAND => reply`.
+//! Compares a cluster's contents with a recording made of `COMMAND => reply` lines.
 
 use redis::Value;
 
-use crate::releases::cluster::{Cluster, NODES, ask, eventually, field, name, node_named, text};
+use crate::releases::cluster::{Cluster, NODES, eventually, field, name, node_named, request, text};
 
-/// The key that, in the fixture, only its writer and a hint hold.
+/// In the fixture, this key exists only on the node that wrote it and in a hint.
 pub const HINTED_KEY: &str = "sloppy:hinted";
-/// The file in the archive that names the node which took that write.
+/// The file in the archive that names the node that accepted the hinted write.
 pub const HINT_WRITER_FILE: &str = "hint-writer";
 
-/// The prefixes of the fixture's keyspaces, and how each is created.
+/// The fixture's keyspaces: prefix, and strategy with options.
 pub const KEYSPACES: [(&str, &str); 11] = [
     ("raft:", "raft READ session"),
     ("sync:", "primary-replica ACK sync"),
@@ -26,9 +26,9 @@ pub const KEYSPACES: [(&str, &str); 11] = [
 
 /// Runs a command and returns its line of the recording.
 pub fn line(connection: &mut redis::Connection, command: &str) -> Result<String, String> {
-    let reply = match ask(connection, command)? {
+    let reply = match request(connection, command)? {
         Value::Array(keys) if command.starts_with("KEYS ") => Value::Set(keys),
-        // Later releases may add fields to our own replies, so only the stored data is compared.
+        // Later releases may add fields to Consort's own replies, so compare only the stored data.
         Value::Array(writes) if command.starts_with("KEYSPACE LOST ") => {
             Value::Array(writes.iter().map(|write| field(write, "commands").clone()).collect())
         }
@@ -37,19 +37,19 @@ pub fn line(connection: &mut redis::Connection, command: &str) -> Result<String,
     Ok(format!("{command} => {}", text(&reply)))
 }
 
-/// Starts the cluster, and shows on the way that stored hints are delivered: the writer stays down until
-/// the other replicas have the key.
+/// Starts the cluster and checks that stored hints are delivered: the writer stays down until the other
+/// replicas have the key.
 pub fn start_and_expect_hints(cluster: &mut Cluster) {
     let writer = node_named(&std::fs::read_to_string(cluster.folder.join(HINT_WRITER_FILE)).unwrap());
     (0..NODES).filter(|node| *node != writer).for_each(|node| cluster.start(node, &[]));
     eventually("the hinted write", || {
-        let reply = text(&cluster.ask((writer + 1) % NODES, &format!("GET {HINTED_KEY}"))?);
+        let reply = text(&cluster.request((writer + 1) % NODES, &format!("GET {HINTED_KEY}"))?);
         if reply == "delivered" { Ok(()) } else { Err(reply) }
     });
     cluster.start_all();
 }
 
-/// Expects the recorded reply to every command, through every node.
+/// Asserts that every command returns its recorded reply on every node.
 pub fn expect(cluster: &Cluster, recording: &[String]) {
     for node in 0..NODES {
         let mut connection = eventually("a connection", || cluster.connect(node));
@@ -64,21 +64,21 @@ pub fn expect(cluster: &Cluster, recording: &[String]) {
     }
 }
 
-/// Every keyspace takes a write on top of its stored data.
+/// Asserts that every keyspace accepts a write on top of its stored data.
 pub fn expect_writable(cluster: &Cluster) {
     for (prefix, _) in KEYSPACES {
-        let counter = eventually("a write", || cluster.ask(0, &format!("INCRBY {prefix}counter 1")));
+        let counter = eventually("a write", || cluster.request(0, &format!("INCRBY {prefix}counter 1")));
         assert_eq!(counter, Value::Int(43), "{prefix}");
     }
 }
 
-/// The nodes that hold the group at `position` of a keyspace, its leader first.
+/// The nodes that hold a keyspace's group at `position`, leader first.
 pub fn replicas_of(cluster: &Cluster, prefix: &str, position: usize) -> Vec<usize> {
-    // Keyspaces are numbered as they are created; the first one, of raft, has no groups of its own.
+    // Keyspaces are numbered in creation order. The first one uses raft and has no groups of its own.
     let number = KEYSPACES.iter().position(|(other, _)| *other == prefix).unwrap();
     let id = format!("{number:04x}{position:04x}");
     let role = |node: usize| {
-        let status = cluster.ask(node, "CONSORT STATUS").unwrap();
+        let status = cluster.request(node, "CONSORT STATUS").unwrap();
         let mut groups = field(&status, "groups").as_sequence().unwrap().iter();
         let group = groups.find(|group| text(field(group, "group")) == id)?;
         Some((text(field(field(group, "replica"), "role")) != "leader", node))
@@ -88,13 +88,13 @@ pub fn replicas_of(cluster: &Cluster, prefix: &str, position: usize) -> Vec<usiz
     replicas.into_iter().map(|(_, node)| node).collect()
 }
 
-/// Kills two replicas of a sloppy keyspace and writes at the third.
+/// Kills two replicas of the sloppy keyspace and writes on the third.
 pub fn leave_a_hint(cluster: &mut Cluster) {
     let slot: usize =
-        text(&cluster.ask(0, &format!("CLUSTER KEYSLOT {HINTED_KEY}")).unwrap()).parse().unwrap();
+        text(&cluster.request(0, &format!("CLUSTER KEYSLOT {HINTED_KEY}")).unwrap()).parse().unwrap();
     let replicas = replicas_of(cluster, "sloppy:", slot / 8192);
     assert_eq!(replicas.len(), 3);
     replicas[1..].iter().for_each(|node| cluster.kill(*node));
-    eventually("a sloppy write", || cluster.ask(replicas[0], &format!("SET {HINTED_KEY} delivered")));
+    eventually("a sloppy write", || cluster.request(replicas[0], &format!("SET {HINTED_KEY} delivered")));
     std::fs::write(cluster.folder.join(HINT_WRITER_FILE), name(replicas[0])).unwrap();
 }

@@ -1,4 +1,4 @@
-//! Lists what a running cluster and its binary offer to programs, one name a line.
+//! Lists the programmatic interface of a running cluster and its binary, one name per line.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -7,7 +7,7 @@ use std::process::Command;
 
 use redis::Value;
 
-use crate::releases::cluster::{Cluster, NODES, ask, eventually, text};
+use crate::releases::cluster::{Cluster, NODES, eventually, request, text};
 use crate::releases::contents::{KEYSPACES, leave_a_hint};
 
 /// Commands whose replies have named fields.
@@ -38,7 +38,7 @@ const REPLIES: &[&str] = &[
     "XINFO CONSUMERS sync:tail:stream g",
 ];
 
-/// Commands that are refused; their error prefix is part of the interface.
+/// Commands that fail. Their error codes are part of the interface.
 const ERRORS: &[&str] = &[
     "AUTH shop wrong",
     "EVALSHA 0000000000000000000000000000000000000000 0",
@@ -66,7 +66,7 @@ const SUBCOMMANDS: &[&str] = &[
     "ctl moves",
 ];
 
-/// Lists the interface in several states of the cluster, and expects `released` to be part of it.
+/// Lists the interface in several cluster states, and asserts that it includes `released`.
 pub fn survey(cluster: &mut Cluster, released: &BTreeSet<String>) -> BTreeSet<String> {
     leave_a_hint(cluster);
     let mut found = eventually("the status of a hint", || {
@@ -87,19 +87,19 @@ pub fn survey(cluster: &mut Cluster, released: &BTreeSet<String>) -> BTreeSet<St
 }
 
 fn start_import_and_move(cluster: &Cluster) {
-    // The source is a port of this cluster's own address on which nothing listens.
+    // The source is an unused port on this cluster's own address.
     let import = format!("KEYSPACE IMPORT raft: FROM redis://{}", cluster.client_address(NODES));
     for command in [&import, "NODE SETTING move-bytes-per-second 1", "NODE SETTING replication-factor 4"] {
-        eventually(command, || cluster.ask(0, command));
+        eventually(command, || cluster.request(0, command));
     }
 }
 
-/// Everything that any running node offers.
+/// The union of the interfaces of all running nodes.
 fn list(cluster: &Cluster) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for node in (0..NODES).filter(|node| cluster.is_running(*node)) {
         let mut connection = eventually("a connection", || cluster.connect(node));
-        commands(&ask(&mut connection, "COMMAND").unwrap(), &mut found);
+        commands(&request(&mut connection, "COMMAND").unwrap(), &mut found);
         replies(&mut connection, &mut found);
         info(&mut connection, &mut found);
         http(&cluster.admin_address(node), &mut found);
@@ -117,22 +117,22 @@ fn commands(table: &Value, found: &mut BTreeSet<String>) {
 }
 
 fn replies(connection: &mut redis::Connection, found: &mut BTreeSet<String>) {
-    let of_keyspaces = KEYSPACES.iter().flat_map(|(prefix, _)| {
+    let keyspace_commands = KEYSPACES.iter().flat_map(|(prefix, _)| {
         ["INFO @", "OF @key", "EXPLAIN @", "EXPLAIN @ IF NODE n1 FAILS"]
             .map(|words| format!("KEYSPACE {}", words.replace('@', prefix)))
     });
-    for command in REPLIES.iter().map(|command| command.to_string()).chain(of_keyspaces) {
-        if let Ok(reply) = ask(connection, &command) {
+    for command in REPLIES.iter().map(|command| command.to_string()).chain(keyspace_commands) {
+        if let Ok(reply) = request(connection, &command) {
             fields(&format!("reply {command}:"), &reply, found);
         }
     }
     for command in ERRORS {
-        let error = ask(connection, command).err().unwrap_or_default();
+        let error = request(connection, command).err().unwrap_or_default();
         found.insert(format!("error {command}: {}", error.split(' ').next().unwrap()));
     }
 }
 
-/// The paths of the map fields in a reply.
+/// Collects the paths of the map fields in a reply.
 fn fields(path: &str, value: &Value, found: &mut BTreeSet<String>) {
     match value {
         Value::Map(pairs) => {
@@ -149,7 +149,7 @@ fn fields(path: &str, value: &Value, found: &mut BTreeSet<String>) {
 
 fn json_fields(path: &str, value: &serde_json::Value, found: &mut BTreeSet<String>) {
     for (key, value) in value.as_object().into_iter().flatten() {
-        let path = format!("{path} {}", numberless(key));
+        let path = format!("{path} {}", mask_digits(key));
         json_fields(&path, value, found);
         found.insert(path);
     }
@@ -157,7 +157,7 @@ fn json_fields(path: &str, value: &serde_json::Value, found: &mut BTreeSet<Strin
 }
 
 /// `keyspace3_group1` becomes `keyspace#_group#`.
-fn numberless(name: &str) -> String {
+fn mask_digits(name: &str) -> String {
     let mut characters: Vec<char> = name.chars().map(|c| if c.is_ascii_digit() { '#' } else { c }).collect();
     characters.dedup_by(|next, previous| *next == '#' && *previous == '#');
     characters.into_iter().collect()
@@ -165,19 +165,19 @@ fn numberless(name: &str) -> String {
 
 fn info(connection: &mut redis::Connection, found: &mut BTreeSet<String>) {
     let mut lines = |command: &str| -> Vec<String> {
-        let reply: String = redis::from_redis_value(ask(connection, command).unwrap()).unwrap();
+        let reply: String = redis::from_redis_value(request(connection, command).unwrap()).unwrap();
         reply.lines().map(str::to_owned).collect()
     };
     for command in ["INFO everything", "CLUSTER INFO"] {
         for line in lines(command) {
             let Some((name, value)) = line.split_once(':') else { continue };
-            // These count only what has happened to occur.
+            // These fields exist only for errors that happen to have occurred.
             if name.starts_with("errorstat_") {
                 continue;
             }
             let parts = value.split(',').filter_map(|part| part.split_once('='));
-            found.extend(parts.map(|(part, _)| format!("field {command}: {} {part}", numberless(name))));
-            let name = if value.contains('=') { numberless(name) } else { name.to_owned() };
+            found.extend(parts.map(|(part, _)| format!("field {command}: {} {part}", mask_digits(name))));
+            let name = if value.contains('=') { mask_digits(name) } else { name.to_owned() };
             found.insert(format!("field {command}: {name}"));
         }
     }
@@ -193,7 +193,7 @@ fn http(address: &str, found: &mut BTreeSet<String>) {
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
-        // A node that is receiving a copy is not ready.
+        // A node that is receiving a replica is not ready.
         if !matches!(head.split(' ').nth(1), Some("200" | "503")) {
             continue;
         }

@@ -1,4 +1,5 @@
-//! Compatibility with earlier releases: their data folders open whole, and their interface still exists.
+//! Compatibility with earlier releases: their data folders open without loss, and their interface still
+//! exists.
 //!
 //! Each folder under `fixtures/` was recorded with a release's own binary; see `fixtures/README.md`.
 #![allow(clippy::disallowed_methods)]
@@ -33,14 +34,14 @@ fn lines(path: &Path) -> Vec<String> {
 }
 
 #[test]
-fn released_data_opens_whole_before_and_after_finalization() {
+fn released_data_is_intact_before_and_after_finalization() {
     for release in releases() {
         let expected = lines(&release.join("contents.txt"));
         let mut cluster = Cluster::unpack(this_binary(), &release.join("data.tar.gz"));
         contents::start_and_expect_hints(&mut cluster);
         contents::expect(&cluster, &expected);
 
-        eventually("finalization", || cluster.ask(0, "NODE UPGRADE FINALIZE"));
+        eventually("finalization", || cluster.request(0, "NODE UPGRADE FINALIZE"));
         cluster.kill_all();
         cluster.start_all();
         contents::expect(&cluster, &expected);
@@ -49,7 +50,7 @@ fn released_data_opens_whole_before_and_after_finalization() {
 }
 
 #[test]
-fn the_released_interface_still_exists() {
+fn released_interface_still_exists() {
     for release in releases() {
         let released: BTreeSet<String> = lines(&release.join("interface.txt")).into_iter().collect();
         let mut cluster = Cluster::unpack(this_binary(), &release.join("data.tar.gz"));

@@ -1,15 +1,15 @@
-//! Records the fixture of a release with that release's binary; see `fixtures/README.md`.
+//! Records a release's fixture with that release's binary; see `fixtures/README.md`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::releases::cluster::{Cluster, NODES, ask, eventually, name, text};
+use crate::releases::cluster::{Cluster, NODES, eventually, name, request, text};
 use crate::releases::contents::{HINT_WRITER_FILE, HINTED_KEY, KEYSPACES, leave_a_hint, replicas_of};
 use crate::releases::{contents, interface};
 
-/// Writes of every type, and the read that shows the result. `@` stands for the prefix.
+/// Writes of every data type, each with the read that shows the result. `@` stands for the prefix.
 const VALUES: &[(&[&str], &str)] = &[
     (&["SET @string hello", "APPEND @string -world"], "GET @string"),
     (&["SET @expiring soon PXAT 32503680000000"], "PEXPIRETIME @expiring"),
@@ -42,7 +42,7 @@ fn record() {
     let archive = release.join("data.tar.gz");
     let recording = write_data(&binary, &archive);
 
-    // The release itself must pass what later binaries are tested for.
+    // The release itself must pass the checks that later binaries are held to.
     let mut cluster = Cluster::unpack(&binary, &archive);
     contents::start_and_expect_hints(&mut cluster);
     contents::expect(&cluster, &recording);
@@ -56,7 +56,7 @@ fn record() {
 fn write_data(binary: &Path, archive: &Path) -> Vec<String> {
     let mut cluster = Cluster::new(binary);
     (0..NODES).for_each(|node| cluster.start(node, &["--bootstrap"]));
-    let run = |cluster: &Cluster, command: &str| drop(eventually(command, || cluster.ask(0, command)));
+    let run = |cluster: &Cluster, command: &str| drop(eventually(command, || cluster.request(0, command)));
     for (prefix, strategy) in KEYSPACES {
         run(&cluster, &format!("KEYSPACE CREATE {prefix} STRATEGY {strategy}"));
     }
@@ -97,7 +97,8 @@ fn write_data(binary: &Path, archive: &Path) -> Vec<String> {
     recording.push(format!("GET {HINTED_KEY} => delivered"));
     cluster.kill_all();
 
-    // Tests see the folders after a reboot. Make that so on the recording machine too.
+    // Tests open the folders as if after a reboot. Clear the boot id so that this also holds on the recording
+    // machine.
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     for path in (0..NODES).map(|node| cluster.folder.join(name(node)).join("boot.toml")) {
         let text = fs::read_to_string(&path).unwrap();
@@ -118,28 +119,28 @@ fn write_values(cluster: &Cluster, part: &str, reads: &mut Vec<String>) {
         for (writes, read) in VALUES.iter().chain(streams).filter(|_| prefix != "bounded:") {
             let fill = |command: &str| command.replace('@', &format!("{prefix}{part}"));
             for write in *writes {
-                eventually(write, || ask(&mut connection, &fill(write)));
+                eventually(write, || request(&mut connection, &fill(write)));
             }
             reads.push(fill(read));
         }
     }
 }
 
-/// Cuts off the primary of the asynchronous keyspace while it takes a write, and makes a conflict.
+/// Isolates the primary of the asynchronous keyspace while it accepts a write, and creates a conflict.
 fn lose_a_write(cluster: &Cluster) {
     let primary = replicas_of(cluster, "async:", 0)[0];
     let others: Vec<String> = (0..NODES).filter(|node| *node != primary).map(name).collect();
     let mut connection = cluster.connect(primary).unwrap();
-    ask(&mut connection, "SET async:lost kept").unwrap();
+    request(&mut connection, "SET async:lost kept").unwrap();
     std::thread::sleep(Duration::from_millis(100));
-    ask(&mut connection, &format!("CONSORT FAULT CUT {}", others.join(" "))).unwrap();
-    ask(&mut connection, "SET async:lost lost").unwrap();
-    eventually("a failover", || cluster.ask((primary + 1) % NODES, "SET async:after failover"));
-    ask(&mut connection, "SET siblings:conflict left").unwrap();
-    cluster.ask((primary + 1) % NODES, "SET siblings:conflict right").unwrap();
-    ask(&mut connection, "CONSORT FAULT HEAL").unwrap();
+    request(&mut connection, &format!("CONSORT FAULT CUT {}", others.join(" "))).unwrap();
+    request(&mut connection, "SET async:lost lost").unwrap();
+    eventually("a failover", || cluster.request((primary + 1) % NODES, "SET async:after failover"));
+    request(&mut connection, "SET siblings:conflict left").unwrap();
+    cluster.request((primary + 1) % NODES, "SET siblings:conflict right").unwrap();
+    request(&mut connection, "CONSORT FAULT HEAL").unwrap();
     eventually("the lost write", || {
-        let listed = text(&cluster.ask(0, "KEYSPACE LOST async:")?);
+        let listed = text(&cluster.request(0, "KEYSPACE LOST async:")?);
         if listed.contains("async:lost") { Ok(()) } else { Err(listed) }
     });
 }

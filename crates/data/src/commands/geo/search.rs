@@ -1,14 +1,14 @@
-//! Which members lie within a circle or a box. The map is divided into cells so large that the area lies within one and those around it, and
-//! the members of each are looked at: the cells in Redis' order, since who asks for `ANY` gets the first that are found.
+//! Finds the members within a circle or a box. The grid is chosen so that one cell and its neighbours cover
+//! the area. Cells are scanned in the same order as in Redis, because `ANY` returns the first matches.
 
 use super::point::{BITS, Cell, Point};
 use crate::collection::score;
 use crate::view::{FoundCollection, Scored};
 
-/// Half the equator.
-const HALF_WAY_M: f64 = 20_037_726.37;
+/// Half the length of the equator.
+const HALF_EQUATOR_M: f64 = 20_037_726.37;
 
-/// What is searched.
+/// The shape of a search area.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Shape {
     /// The radius.
@@ -17,14 +17,14 @@ pub(super) enum Shape {
     Box(f64, f64),
 }
 
-/// A shape around a place, in metres.
+/// A shape, in metres, around a centre.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Area {
-    pub middle: Point,
+    pub center: Point,
     pub shape: Shape,
 }
 
-/// A member that lies within.
+/// A member within the area.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hit<'a> {
     pub scored: Scored<'a>,
@@ -32,35 +32,35 @@ pub(super) struct Hit<'a> {
 }
 
 impl Area {
-    /// The first `most` members that lie within.
-    pub fn search<'a>(&self, found: &FoundCollection<'a>, most: usize) -> Vec<Hit<'a>> {
+    /// Returns the first `limit` members within the area.
+    pub fn search<'a>(&self, found: &FoundCollection<'a>, limit: usize) -> Vec<Hit<'a>> {
         let members = self.cells().into_iter().flat_map(|cell| {
             let [low, high] = cell.scores();
             found.scored_at(&score::encode(low), false).take_while(move |scored| scored.score < high)
         });
         let hits = members.filter_map(|scored| {
-            let distance_m = self.distance_m(Point::of_score(scored.score))?;
+            let distance_m = self.distance_m(Point::from_score(scored.score))?;
             Some(Hit { scored, distance_m })
         });
-        hits.take(most).collect()
+        hits.take(limit).collect()
     }
 
-    /// How far a place is from the middle, if it lies within.
+    /// The distance of a point from the centre, or `None` if it is outside the area.
     fn distance_m(&self, point: Point) -> Option<f64> {
         match self.shape {
             Shape::Circle(radius) => {
-                Some(self.middle.distance_m(point)).filter(|distance| *distance <= radius)
+                Some(self.center.distance_m(point)).filter(|distance| *distance <= radius)
             }
             Shape::Box(width, height) => {
                 let along = |longitude, latitude| Point { longitude, latitude };
-                let up = self.middle.distance_m(along(self.middle.longitude, point.latitude));
-                let across = along(self.middle.longitude, point.latitude).distance_m(point);
-                (up <= height / 2.0 && across <= width / 2.0).then(|| self.middle.distance_m(point))
+                let up = self.center.distance_m(along(self.center.longitude, point.latitude));
+                let across = along(self.center.longitude, point.latitude).distance_m(point);
+                (up <= height / 2.0 && across <= width / 2.0).then(|| self.center.distance_m(point))
             }
         }
     }
 
-    /// The distance within which all of it lies.
+    /// The radius of the bounding circle.
     fn radius_m(&self) -> f64 {
         match self.shape {
             Shape::Circle(radius) => radius,
@@ -68,15 +68,15 @@ impl Area {
         }
     }
 
-    /// That in which the middle lies, and those around it that may have members, each once.
+    /// The centre's cell and the neighbours that may overlap the area, without duplicates.
     fn cells(&self) -> Vec<Cell> {
         let radius = self.radius_m();
-        let (across, up) = self.middle.reach(radius);
-        let Point { longitude, latitude } = self.middle;
-        // Does a cell, or those beside it, end before the area does?
-        let is_short = |cell: Cell, beside: f64| {
+        let (across, up) = self.center.reach(radius);
+        let Point { longitude, latitude } = self.center;
+        // For each direction: whether the area extends beyond the cell widened by `beside` cells.
+        let overhangs = |cell: Cell, margin: f64| {
             let ([west, east], [south, north]) = (cell.longitudes(), cell.latitudes());
-            let (wide, high) = ((east - west) * beside, (north - south) * beside);
+            let (wide, high) = ((east - west) * margin, (north - south) * margin);
             [
                 north + high < latitude + up,
                 south - high > latitude - up,
@@ -85,11 +85,11 @@ impl Area {
             ]
         };
         let mut bits = bits_for(radius, latitude);
-        while bits > 1 && is_short(self.middle.cell(bits), 1.0).contains(&true) {
+        while bits > 1 && overhangs(self.center.cell(bits), 1.0).contains(&true) {
             bits -= 1;
         }
-        let cell = self.middle.cell(bits);
-        let [north, south, east, west] = is_short(cell, 0.0);
+        let cell = self.center.cell(bits);
+        let [north, south, east, west] = overhangs(cell, 0.0);
         let around = [
             (0, 0, true),
             (0, 1, north),
@@ -103,22 +103,23 @@ impl Area {
         ];
         let mut cells = Vec::with_capacity(around.len());
         for (to_east, to_north, is_reached) in around {
-            // Where there are few they meet on the other side of the earth.
-            cells.extend(cell.beside(to_east, to_north).filter(|cell| is_reached && !cells.contains(cell)));
+            // In a coarse grid, neighbours wrap around the earth and coincide.
+            cells.extend(cell.neighbor(to_east, to_north).filter(|cell| is_reached && !cells.contains(cell)));
         }
         cells
     }
 }
 
-/// So many bits that half a cell at the equator is at least as wide as the radius; fewer where degrees of longitude are short.
+/// The precision at which half a cell at the equator is at least as wide as the radius; lower at high
+/// latitudes, where degrees of longitude are shorter.
 fn bits_for(radius_m: f64, latitude: f64) -> u32 {
-    let doublings = (HALF_WAY_M / radius_m).log2().ceil();
+    let doublings = (HALF_EQUATOR_M / radius_m).log2().ceil();
     let fewer = match latitude.abs() {
         80.0.. => 3.0,
         66.0.. => 2.0,
         _ => 1.0,
     };
-    // Without a radius that is infinite.
+    // `doublings` is infinite for a zero radius.
     (doublings - fewer).clamp(1.0, f64::from(BITS)) as u32
 }
 
@@ -135,17 +136,17 @@ mod tests {
         };
         let mut inside = 0;
         for _ in 0..200_000 {
-            let middle = Point { longitude: draw(-180.0, 180.0), latitude: draw(-85.0, 85.0) };
+            let center = Point { longitude: draw(-180.0, 180.0), latitude: draw(-85.0, 85.0) };
             let size = 10f64.powf(draw(0.0, 7.3));
             let shape = if draw(0.0, 1.0) < 0.5 {
                 Shape::Circle(size)
             } else {
                 Shape::Box(size, size * draw(0.1, 3.0))
             };
-            let area = Area { middle, shape };
-            let (across, up) = middle.reach(area.radius_m());
-            let longitude = (middle.longitude + draw(-across, across) + 540.0).rem_euclid(360.0) - 180.0;
-            let Some(point) = Point::new(longitude, middle.latitude + draw(-up, up)) else { continue };
+            let area = Area { center, shape };
+            let (across, up) = center.reach(area.radius_m());
+            let longitude = (center.longitude + draw(-across, across) + 540.0).rem_euclid(360.0) - 180.0;
+            let Some(point) = Point::new(longitude, center.latitude + draw(-up, up)) else { continue };
             if area.distance_m(point).is_none() {
                 continue;
             }

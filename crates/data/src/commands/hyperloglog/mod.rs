@@ -1,30 +1,30 @@
-//! How many different elements there were, in 12 KB at the most: `PFADD`, `PFCOUNT`, `PFMERGE`.
+//! HyperLogLog commands: `PFADD`, `PFCOUNT` and `PFMERGE` estimate cardinality in at most 12 KB.
 //!
-//! Where changes merge strings that were written at the same time stand beside one another. Here all of them count, since joining two loses nothing: whoever
-//! adds something writes them as one.
+//! In a merged keyspace, concurrently written strings become siblings. Merging sketches is lossless, so all
+//! siblings are counted, and the next write replaces them with their union.
 //!
-//! Where to read next: `sketch` (the string, and how it is counted).
+//! `sketch` holds the string format and the estimator.
 
 mod sketch;
 
 use bytes::Bytes;
 use consort_resp::Value;
 
-use self::sketch::{COUNT_IS_OLD, HEAD_BYTES, Mark, Sketch};
+use self::sketch::{COUNT_IS_STALE, HEADER_BYTES, Observation, Sketch};
 use crate::context::Context;
 use crate::view::{Found, FoundString};
 
-/// More places than this are not written one by one.
-const FEW: usize = 64;
+/// Above this many changed ranges, the whole string is rewritten.
+const MAX_PATCHES: usize = 64;
 
-/// Does a string look like a HyperLogLog?
-pub(crate) fn is_one(value: &[u8]) -> bool {
+/// Whether a string looks like a HyperLogLog.
+pub(crate) fn is_hyperloglog(value: &[u8]) -> bool {
     sketch::is_dense(value).is_ok()
 }
 
 pub(crate) fn pfadd(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let key = &arguments[1];
-    let marks = arguments[2..].iter().map(|element| Mark::of(element));
+    let marks = arguments[2..].iter().map(|element| Observation::from_element(element));
     let Some(found) = context.string(key)? else {
         let mut sketch = Sketch::new();
         for mark in marks {
@@ -45,26 +45,26 @@ pub(crate) fn pfadd(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Va
     Ok(Value::Integer(is_changed.into()))
 }
 
-/// Adds to a dense one by writing the few bytes that change: all of it would be 12 KB in the log for each element.
+/// Updates a dense sketch by writing only the changed bytes, to avoid logging 12 KB per element.
 fn add_in_place(
     context: &mut Context<'_>,
     key: &Bytes,
     mut bytes: Vec<u8>,
     found: &FoundString<'_>,
-    marks: impl Iterator<Item = Mark>,
+    marks: impl Iterator<Item = Observation>,
 ) -> bool {
     let mut changed: Vec<_> = marks.filter_map(|mark| mark.raise_in_dense(&mut bytes)).collect();
     if changed.is_empty() {
         return false;
     }
-    if bytes[HEAD_BYTES - 1] & COUNT_IS_OLD == 0 {
-        bytes[HEAD_BYTES - 1] |= COUNT_IS_OLD;
-        changed.push(HEAD_BYTES - 1..HEAD_BYTES);
+    if bytes[HEADER_BYTES - 1] & COUNT_IS_STALE == 0 {
+        bytes[HEADER_BYTES - 1] |= COUNT_IS_STALE;
+        changed.push(HEADER_BYTES - 1..HEADER_BYTES);
     }
-    match changed.len() > FEW {
+    match changed.len() > MAX_PATCHES {
         true => context.set(key, &bytes, found.expire_at_ms),
         false => {
-            changed.into_iter().for_each(|place| context.set_range(key, place.start as u64, &bytes[place]))
+            changed.into_iter().for_each(|range| context.set_range(key, range.start as u64, &bytes[range]))
         }
     }
     true
@@ -82,7 +82,7 @@ pub(crate) fn pfmerge(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
     Ok(Value::OK)
 }
 
-/// What was added to any of the keys.
+/// The union of the sketches in `keys`.
 fn join(context: &mut Context<'_>, keys: &[Bytes]) -> Result<Sketch, Value> {
     let mut joined = Sketch::new();
     for key in super::repeated_keys::distinct(keys) {
@@ -93,7 +93,7 @@ fn join(context: &mut Context<'_>, keys: &[Bytes]) -> Result<Sketch, Value> {
     Ok(joined)
 }
 
-/// What a key is to be copied as, if it is one to which several replicas have added at the same time.
+/// The union of the key's siblings, for copying, if several replicas wrote it concurrently.
 pub(crate) fn joined(context: &Context<'_>, key: &Bytes, found: &Found<'_>) -> Option<Vec<u8>> {
     match found {
         Found::String(found) if context.siblings(key).len() > 1 => {
@@ -103,12 +103,12 @@ pub(crate) fn joined(context: &Context<'_>, key: &Bytes, found: &Found<'_>) -> O
     }
 }
 
-/// What was added to a key.
+/// Reads a key's sketch, merged with its siblings.
 fn read(context: &Context<'_>, key: &Bytes, found: &FoundString<'_>) -> Result<Sketch, Value> {
     let mut sketch = Sketch::read(&found.bytes())?;
-    for beside in context.siblings(key) {
-        if let Ok(beside) = Sketch::read(&beside) {
-            sketch.join(&beside);
+    for sibling in context.siblings(key) {
+        if let Ok(sibling) = Sketch::read(&sibling) {
+            sketch.join(&sibling);
         }
     }
     Ok(sketch)

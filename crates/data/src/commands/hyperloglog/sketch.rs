@@ -1,12 +1,14 @@
-//! A HyperLogLog (Flajolet et al. 2007) as the string in which Redis keeps it, so that values go from one to the other and count on.
+//! A HyperLogLog (Flajolet et al. 2007) in the string format of Redis, so that values can be exchanged with
+//! it.
 //!
-//! The hash of an element chooses one of 16384 registers, and says how long its run of zeros is; each register keeps the longest one. Two are joined by
-//! the higher of each pair of registers. The string is a head of 16 bytes and the registers:
+//! An element's hash selects one of 16384 registers and yields the length of a run of zeros; each register
+//! stores the longest run. Sketches merge by taking the maximum of each register. The string is a 16-byte
+//! header followed by the registers:
 //!
 //! ```text
-//! HYLL, encoding (0 dense, 1 sparse), three zeros, the count as of the last time it was computed (8 bytes, the lowest first; the highest
-//!       bit of the last one says that it does not hold any more, which is all that is said here)
-//! dense:   six bits for each register, the lowest first
+//! HYLL, encoding (0 dense, 1 sparse), three zeros, cached count (8 bytes, little-endian; the top bit
+//!       marks the cache as stale, which is all that Consort writes)
+//! dense:   six bits per register, least significant first
 //! sparse:  00nnnnnn           n + 1 registers that are 0
 //!          01nnnnnn nnnnnnnn  the same
 //!          1vvvvvnn           n + 1 registers that are v + 1
@@ -18,46 +20,47 @@ use crate::errors;
 
 const REGISTERS: usize = 1 << INDEX_BITS;
 const INDEX_BITS: u32 = 14;
-/// The longest run that a hash can have: what is left of it, and one more.
+/// The longest possible run: the hash bits left after the index, plus one.
 const LONGEST_RUN: usize = 64 - INDEX_BITS as usize + 1;
 const REGISTER_BITS: usize = 6;
 const MAGIC: &[u8] = b"HYLL";
-pub(super) const HEAD_BYTES: usize = 16;
-const DENSE_BYTES: usize = HEAD_BYTES + REGISTERS * REGISTER_BITS / 8;
-/// Redis' default of `hll-sparse-max-bytes`: above it the dense form is written, which is changed faster.
-const MOST_SPARSE_BYTES: usize = 3000;
-/// The highest register that the sparse form can say.
-const MOST_SPARSE_RUN: u8 = 32;
+pub(super) const HEADER_BYTES: usize = 16;
+const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
+/// The Redis default for `hll-sparse-max-bytes`. Larger sketches use the dense form, which is faster to
+/// update.
+const MAX_SPARSE_BYTES: usize = 3000;
+/// The largest register value that the sparse form can encode.
+const MAX_SPARSE_RUN: u8 = 32;
 const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
-/// Of the last byte of the head.
-pub(super) const COUNT_IS_OLD: u8 = 0x80;
+/// A flag in the last byte of the header.
+pub(super) const COUNT_IS_STALE: u8 = 0x80;
 
-/// The register of an element, and what that is at least.
+/// An element's register and run length.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Mark {
+pub(super) struct Observation {
     register: usize,
     run: u8,
 }
 
-impl Mark {
-    /// What the element leaves behind.
-    pub fn of(element: &[u8]) -> Mark {
+impl Observation {
+    /// Hashes an element.
+    pub fn from_element(element: &[u8]) -> Observation {
         const SEED: u64 = 0xadc8_3b19;
         let hash = murmur(element, SEED);
         let run = (hash >> INDEX_BITS | 1 << (64 - INDEX_BITS)).trailing_zeros() + 1;
-        Mark { register: hash as usize % REGISTERS, run: run as u8 }
+        Observation { register: hash as usize % REGISTERS, run: run as u8 }
     }
 
-    /// Where its register begins in a dense string, and which bits of two bytes it has.
-    fn place(self) -> (usize, usize) {
+    /// The byte offset and bit shift of the register in a dense string.
+    fn offset(self) -> (usize, usize) {
         let bit = self.register * REGISTER_BITS;
-        (HEAD_BYTES + bit / 8, bit % 8)
+        (HEADER_BYTES + bit / 8, bit % 8)
     }
 
-    /// Raises its register in a dense string, if that is lower. Says which bytes that changed.
+    /// Raises the register in a dense string if it is lower. Returns the changed byte range.
     pub fn raise_in_dense(self, bytes: &mut [u8]) -> Option<std::ops::Range<usize>> {
-        let (start, shift) = self.place();
+        let (start, shift) = self.offset();
         let end = if shift + REGISTER_BITS > 8 { start + 2 } else { start + 1 };
         let mut pair = [0; 2];
         pair[..end - start].copy_from_slice(&bytes[start..end]);
@@ -71,19 +74,19 @@ impl Mark {
     }
 }
 
-/// The registers, one a byte.
+/// Decoded registers, one per byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Sketch {
     registers: Vec<u8>,
     is_dense: bool,
 }
 
-/// Is it one in the dense form?
+/// Whether the string uses the dense encoding.
 ///
 /// # Errors
-/// It is none.
+/// The string is not a HyperLogLog.
 pub(super) fn is_dense(bytes: &[u8]) -> Result<bool, Value> {
-    match bytes.get(..HEAD_BYTES) {
+    match bytes.get(..HEADER_BYTES) {
         Some([b'H', b'Y', b'L', b'L', SPARSE, ..]) => Ok(false),
         Some([b'H', b'Y', b'L', b'L', DENSE, ..]) if bytes.len() == DENSE_BYTES => Ok(true),
         _ => Err(errors::NOT_A_HYPERLOGLOG),
@@ -91,34 +94,34 @@ pub(super) fn is_dense(bytes: &[u8]) -> Result<bool, Value> {
 }
 
 impl Sketch {
-    /// Of nothing.
+    /// An empty sketch.
     pub fn new() -> Sketch {
         Sketch { registers: vec![0; REGISTERS], is_dense: false }
     }
 
-    /// Reads a string.
+    /// Decodes a string.
     ///
     /// # Errors
-    /// It is none.
+    /// The string is not a valid HyperLogLog.
     pub fn read(bytes: &[u8]) -> Result<Sketch, Value> {
         let is_dense = is_dense(bytes)?;
-        let written = &bytes[HEAD_BYTES..];
+        let written = &bytes[HEADER_BYTES..];
         let registers = match is_dense {
             true => written.chunks_exact(3).flat_map(four_registers).collect(),
-            false => read_sparse(written).ok_or(errors::DAMAGED_HYPERLOGLOG)?,
+            false => read_sparse(written).ok_or(errors::CORRUPT_HYPERLOGLOG)?,
         };
         Ok(Sketch { registers, is_dense })
     }
 
-    /// Adds what an element left. Says whether that changed anything.
-    pub fn raise(&mut self, mark: Mark) -> bool {
-        let register = &mut self.registers[mark.register];
-        let is_higher = mark.run > *register;
-        *register = mark.run.max(*register);
+    /// Adds a hashed element. Returns true if a register changed.
+    pub fn raise(&mut self, observation: Observation) -> bool {
+        let register = &mut self.registers[observation.register];
+        let is_higher = observation.run > *register;
+        *register = observation.run.max(*register);
         is_higher
     }
 
-    /// Adds all that was added to `other`.
+    /// Merges `other` into this sketch.
     pub fn join(&mut self, other: &Sketch) {
         for (register, other) in self.registers.iter_mut().zip(&other.registers) {
             *register = (*register).max(*other);
@@ -126,54 +129,54 @@ impl Sketch {
         self.is_dense |= other.is_dense;
     }
 
-    /// How many different elements were added, by the improved estimator of Ertl ("New cardinality estimation algorithms for HyperLogLog sketches",
-    /// 2017), as Redis does it: the same registers give the same number.
+    /// Estimates the cardinality with Ertl's improved estimator ("New cardinality estimation algorithms for
+    /// HyperLogLog sketches", 2017). The result is identical to that of Redis.
     pub fn count(&self) -> u64 {
-        let mut of_run = [0u32; 1 << REGISTER_BITS];
-        self.registers.iter().for_each(|&run| of_run[usize::from(run & 0x3f)] += 1);
+        let mut histogram = [0u32; 1 << REGISTER_BITS];
+        self.registers.iter().for_each(|&run| histogram[usize::from(run & 0x3f)] += 1);
         let all = REGISTERS as f64;
-        let mut sum = all * tau((all - f64::from(of_run[LONGEST_RUN])) / all);
-        for &count in of_run[1..LONGEST_RUN].iter().rev() {
+        let mut sum = all * tau((all - f64::from(histogram[LONGEST_RUN])) / all);
+        for &count in histogram[1..LONGEST_RUN].iter().rev() {
             sum = (sum + f64::from(count)) * 0.5;
         }
-        sum += all * sigma(f64::from(of_run[0]) / all);
+        sum += all * sigma(f64::from(histogram[0]) / all);
         // 1 / (2 ln 2)
         const ALPHA: f64 = 0.721_347_520_444_481_7;
         (ALPHA * all * all / sum).round() as u64
     }
 
-    /// The string.
+    /// Encodes the sketch as a string.
     pub fn write(&self) -> Vec<u8> {
         let sparse = if self.is_dense { None } else { self.write_sparse() };
         let mut bytes = Vec::with_capacity(DENSE_BYTES);
         bytes.extend_from_slice(MAGIC);
         bytes.extend_from_slice(&[if sparse.is_some() { SPARSE } else { DENSE }, 0, 0, 0]);
-        bytes.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, COUNT_IS_OLD]);
+        bytes.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, COUNT_IS_STALE]);
         match sparse {
             Some(sparse) => bytes.extend_from_slice(&sparse),
             None => bytes.extend(self.registers.chunks_exact(4).flat_map(|four| {
-                let together =
+                let packed =
                     four.iter().rev().fold(0u32, |bits, &run| bits << REGISTER_BITS | u32::from(run));
-                together.to_le_bytes().into_iter().take(3)
+                packed.to_le_bytes().into_iter().take(3)
             })),
         }
         bytes
     }
 
-    /// `None`: that would be too long, or cannot be said.
+    /// Returns `None` if the sparse form would be too long or cannot encode a register.
     fn write_sparse(&self) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         for same in self.registers.chunk_by(|one, next| one == next) {
             match same[0] {
                 0 if same.len() <= 64 => bytes.push((same.len() - 1) as u8),
                 0 => bytes.extend_from_slice(&(0x4000 | (same.len() - 1) as u16).to_be_bytes()),
-                run if run > MOST_SPARSE_RUN => return None,
+                run if run > MAX_SPARSE_RUN => return None,
                 run => {
                     let pieces = same.chunks(4);
                     bytes.extend(pieces.map(|piece| 0x80 | (run - 1) << 2 | (piece.len() - 1) as u8));
                 }
             }
-            if bytes.len() > MOST_SPARSE_BYTES {
+            if bytes.len() > MAX_SPARSE_BYTES {
                 return None;
             }
         }
@@ -181,13 +184,13 @@ impl Sketch {
     }
 }
 
-/// Those in three bytes of the dense form.
+/// Unpacks three bytes of the dense form.
 fn four_registers(bytes: &[u8]) -> [u8; 4] {
-    let together = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]);
-    [0, 1, 2, 3].map(|nth| (together >> (REGISTER_BITS * nth) & 0x3f) as u8)
+    let packed = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]);
+    [0, 1, 2, 3].map(|nth| (packed >> (REGISTER_BITS * nth) & 0x3f) as u8)
 }
 
-/// The registers of the sparse form, if it has them all and no more.
+/// Decodes the sparse form, which must cover exactly all registers.
 fn read_sparse(mut bytes: &[u8]) -> Option<Vec<u8>> {
     let mut registers = Vec::with_capacity(REGISTERS);
     while let Some((&first, rest)) = bytes.split_first() {
@@ -209,7 +212,7 @@ fn read_sparse(mut bytes: &[u8]) -> Option<Vec<u8>> {
     (registers.len() == REGISTERS).then_some(registers)
 }
 
-/// What registers that are full add: a series of that paper, as far as it changes anything.
+/// Ertl's correction for saturated registers; the series is summed until it converges.
 fn tau(mut share: f64) -> f64 {
     if share == 0.0 || share == 1.0 {
         return 0.0;
@@ -226,7 +229,7 @@ fn tau(mut share: f64) -> f64 {
     }
 }
 
-/// What registers that are empty add. If all are, that is infinite, and the count 0.
+/// Ertl's correction for empty registers. It is infinite if all are empty, which gives a count of 0.
 fn sigma(mut share: f64) -> f64 {
     if share == 1.0 {
         return f64::INFINITY;
@@ -243,7 +246,7 @@ fn sigma(mut share: f64) -> f64 {
     }
 }
 
-/// MurmurHash2 for 64 bits (by Austin Appleby, who gave it to everybody).
+/// 64-bit MurmurHash2 (Austin Appleby, public domain).
 fn murmur(bytes: &[u8], seed: u64) -> u64 {
     const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
     const SHIFT: u32 = 47;
@@ -266,62 +269,64 @@ fn murmur(bytes: &[u8], seed: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn of(elements: std::ops::Range<u32>) -> Sketch {
+    fn sketch_of(elements: std::ops::Range<u32>) -> Sketch {
         let mut sketch = Sketch::new();
         for element in elements {
-            sketch.raise(Mark::of(element.to_string().as_bytes()));
+            sketch.raise(Observation::from_element(element.to_string().as_bytes()));
         }
         sketch
     }
 
     #[test]
-    fn a_string_of_redis_is_written_byte_by_byte() {
+    fn encoding_matches_redis() {
         // PFADD a x y in Redis 7.0.
         let redis = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80\x7a\x53\x88\x45\xa0\x84\x08";
         let mut sketch = Sketch::new();
-        assert!(sketch.raise(Mark::of(b"x")) && sketch.raise(Mark::of(b"y")));
-        assert!(!sketch.raise(Mark::of(b"x")), "it is there already");
+        assert!(
+            sketch.raise(Observation::from_element(b"x")) && sketch.raise(Observation::from_element(b"y"))
+        );
+        assert!(!sketch.raise(Observation::from_element(b"x")), "it is there already");
         assert_eq!(sketch.write(), redis);
         assert_eq!(Sketch::read(redis), Ok(sketch));
     }
 
     #[test]
-    fn both_forms_say_the_same() {
-        for most in [0, 1, 100, 1000, 3000, 100_000] {
-            let sketch = of(0..most);
+    fn sparse_and_dense_forms_agree() {
+        for cardinality in [0, 1, 100, 1000, 3000, 100_000] {
+            let sketch = sketch_of(0..cardinality);
             let written = sketch.write();
             let read = Sketch::read(&written).expect("it was written just now");
             assert_eq!(read.registers, sketch.registers);
-            assert_eq!(is_dense(&written), Ok(most > 2000), "{most}");
+            assert_eq!(is_dense(&written), Ok(cardinality > 2000), "{cardinality}");
             let mut dense = Sketch { is_dense: true, ..sketch.clone() }.write();
             assert_eq!(Sketch::read(&dense).expect("a dense one").registers, sketch.registers);
-            // The same element by element, where it stands.
+            // In-place updates give the same registers.
             let mut changed = sketch.clone();
             for element in 200_000..200_100u32 {
-                let mark = Mark::of(&element.to_le_bytes());
-                assert_eq!(changed.raise(mark), mark.raise_in_dense(&mut dense).is_some());
+                let observation = Observation::from_element(&element.to_le_bytes());
+                assert_eq!(changed.raise(observation), observation.raise_in_dense(&mut dense).is_some());
             }
             assert_eq!(Sketch::read(&dense).expect("a dense one").registers, changed.registers);
         }
     }
 
     #[test]
-    fn counts_are_near() {
+    fn estimates_are_within_three_percent() {
         assert_eq!(Sketch::new().count(), 0);
-        for most in [1, 10, 100, 1000, 10_000, 1_000_000] {
-            let count = of(0..most).count() as f64;
-            assert!((count / f64::from(most) - 1.0).abs() < 0.03, "{count} of {most}");
+        for cardinality in [1, 10, 100, 1000, 10_000, 1_000_000] {
+            let count = sketch_of(0..cardinality).count() as f64;
+            assert!((count / f64::from(cardinality) - 1.0).abs() < 0.03, "{count} of {cardinality}");
         }
-        let mut joined = of(0..6000);
-        joined.join(&of(4000..10_000));
-        assert_eq!(joined.registers, of(0..10_000).registers);
+        let mut joined = sketch_of(0..6000);
+        joined.join(&sketch_of(4000..10_000));
+        assert_eq!(joined.registers, sketch_of(0..10_000).registers);
     }
 
     #[test]
-    fn damage_is_told() {
+    fn corrupt_strings_are_rejected() {
         let head = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80";
         for runs in [&b""[..], b"\x7f\xfe", b"\x7f", b"\x7f\xff\x00", b"\x80\x7f\xff"] {
-            assert_eq!(Sketch::read(&[head, runs].concat()), Err(errors::DAMAGED_HYPERLOGLOG), "{runs:?}");
+            assert_eq!(Sketch::read(&[head, runs].concat()), Err(errors::CORRUPT_HYPERLOGLOG), "{runs:?}");
         }
         for other in [
             &b""[..],

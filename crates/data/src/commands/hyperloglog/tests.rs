@@ -1,7 +1,7 @@
-//! HyperLogLogs in keys, also where changes merge.
+//! Tests of the HyperLogLog commands, including merged keyspaces.
 
 use super::*;
-use crate::crdt::{Dot, HybridTime, Merge, MergedTable};
+use crate::crdt::{CrdtMutation, Dot, HybridTime, MergedTable};
 use crate::{Command, Pending, Stamp, Table, View, answer, prepare, prepare_merged};
 
 fn words(line: &str) -> Vec<Bytes> {
@@ -9,7 +9,7 @@ fn words(line: &str) -> Vec<Bytes> {
 }
 
 #[test]
-fn one_that_is_long_is_changed_where_it_stands() {
+fn dense_sketch_is_updated_in_place() {
     let (mut table, pending) = (Table::new(), Pending::default());
     let mut run = |line: &str| {
         let (arguments, view) = (words(line), View::new(&table, Some(&pending), 0));
@@ -34,40 +34,44 @@ fn one_that_is_long_is_changed_where_it_stands() {
     assert_eq!(run("PFMERGE other k k"), run("PFMERGE other k"));
 }
 
-/// A replica that takes writes, as others do.
+/// A replica of a merged keyspace.
 struct Replica {
     origin: u64,
     table: MergedTable,
-    /// What it has applied of itself and of the other.
+    /// The version vector over both replicas.
     seen: [u64; 2],
 }
 
 impl Replica {
-    fn run(&mut self, line: &str) -> (Value, Option<Merge>) {
+    fn run(&mut self, line: &str) -> (Value, Option<CrdtMutation>) {
         let arguments = words(line);
         let command = Command::lookup(&arguments[0]).expect("a command");
         let counter = self.seen[self.origin as usize - 1] + 1;
         let dot = Dot { origin: self.origin, counter };
         if command.is_read() {
-            return (answer(command, &arguments, &View::of_merged(&self.table, dot, 0), 0).reply, None);
+            return (answer(command, &arguments, &View::from_merged(&self.table, dot, 0), 0).reply, None);
         }
         let prepared = prepare_merged(command, &arguments, &self.table, dot, &Stamp::default());
         let vector =
             [(1, self.seen[0]), (2, self.seen[1])].into_iter().filter(|(_, seen)| *seen > 0).collect();
-        let merge =
-            Merge { dot, time: HybridTime { ms: counter, logical: 0 }, vector, changes: prepared.changes };
+        let merge = CrdtMutation {
+            dot,
+            time: HybridTime { ms: counter, logical: 0 },
+            vector,
+            changes: prepared.changes,
+        };
         self.apply(&merge);
         (prepared.reply, Some(merge))
     }
 
-    fn apply(&mut self, merge: &Merge) {
+    fn apply(&mut self, merge: &CrdtMutation) {
         self.table.apply(merge);
         self.seen[merge.dot.origin as usize - 1] = merge.dot.counter;
     }
 }
 
 #[test]
-fn what_two_replicas_add_at_the_same_time_is_counted() {
+fn concurrent_additions_are_all_counted() {
     let replica = |origin| Replica { origin, table: MergedTable::new(), seen: [0, 0] };
     let (mut one, mut other) = (replica(1), replica(2));
     let (_, first) = one.run("PFADD k a b");
@@ -87,6 +91,10 @@ fn what_two_replicas_add_at_the_same_time_is_counted() {
     assert_eq!(reply, Value::Integer(1));
     other.apply(&third.expect("a change"));
     assert_eq!(other.run("PFCOUNT k").0, Value::Integer(4));
-    assert_eq!(other.table.element(b"k", crate::crdt::Facet::String, b"").versions().len(), 1, "one again");
+    assert_eq!(
+        other.table.element(b"k", crate::crdt::CrdtKind::String, b"").versions().len(),
+        1,
+        "one again"
+    );
     assert_eq!(other.table.digest(), one.table.digest());
 }

@@ -1,4 +1,4 @@
-//! What is made of several sorted sets (or sets, whose members have the score 1): `ZUNION`, `ZINTER`, `ZDIFF`.
+//! `ZUNION`, `ZINTER` and `ZDIFF` over sorted sets and plain sets, whose members have score 1.
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -14,13 +14,13 @@ use crate::errors;
 use crate::view::{Found, FoundCollection, Scored};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Algebra {
+enum SetOp {
     Union,
     Intersection,
     Difference,
 }
 
-/// What becomes of the scores of a member that several have.
+/// Combines the scores of a member that occurs in several sets.
 #[derive(Clone, Copy, Debug)]
 enum Aggregate {
     Sum,
@@ -29,22 +29,22 @@ enum Aggregate {
 }
 
 impl Aggregate {
-    fn of(self, one: f64, other: f64) -> f64 {
+    fn combine(self, one: f64, other: f64) -> f64 {
         match self {
-            // The sum of both infinities is 0, as in Redis.
-            Aggregate::Sum => number(one + other),
+            // The sum of opposite infinities is 0, as in Redis.
+            Aggregate::Sum => nan_to_zero(one + other),
             Aggregate::Min => one.min(other),
             Aggregate::Max => one.max(other),
         }
     }
 }
 
-fn number(score: f64) -> f64 {
+fn nan_to_zero(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
-/// The sets that a command names, and its options.
-struct Given<'a> {
+/// A command's input sets and options.
+struct Operands<'a> {
     sets: Vec<Option<FoundCollection<'a>>>,
     weights: Vec<f64>,
     aggregate: Aggregate,
@@ -52,22 +52,22 @@ struct Given<'a> {
     limit: usize,
 }
 
-/// What a command does with the result.
+/// The use that a command makes of the result.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Use {
-    Give,
+enum Purpose {
+    Reply,
     Store,
     Count,
 }
 
-impl<'a> Given<'a> {
+impl<'a> Operands<'a> {
     /// `numkeys key ... [WEIGHTS ...] [AGGREGATE ...] [WITHSCORES] [LIMIT n]`.
     fn parse(
         context: &mut Context<'a>,
         arguments: &[Bytes],
-        algebra: Algebra,
-        purpose: Use,
-    ) -> Result<Given<'a>> {
+        op: SetOp,
+        purpose: Purpose,
+    ) -> Result<Operands<'a>> {
         let count = integer(&arguments[0])?;
         let Some(count) = usize::try_from(count).ok().filter(|&count| count > 0) else {
             return Err(Value::error(format!(
@@ -77,7 +77,7 @@ impl<'a> Given<'a> {
         };
         let (mut keys, mut rest) = arguments[1..].split_at_checked(count).ok_or(errors::SYNTAX)?;
         let deduplicated: Vec<Bytes>;
-        if algebra == Algebra::Difference {
+        if op == SetOp::Difference {
             deduplicated = keys[..1].iter().chain(repeated_keys::distinct(&keys[1..])).cloned().collect();
             keys = &deduplicated;
         }
@@ -93,9 +93,9 @@ impl<'a> Given<'a> {
         }
         repeated_keys::check(keys, sets.iter().map(|set| set.as_ref().map_or(0, FoundCollection::len)))?;
         let weights = vec![1.0; count];
-        let mut given =
-            Given { sets, weights, aggregate: Aggregate::Sum, with_scores: false, limit: usize::MAX };
-        let may_weigh = algebra != Algebra::Difference && purpose != Use::Count;
+        let mut operands =
+            Operands { sets, weights, aggregate: Aggregate::Sum, with_scores: false, limit: usize::MAX };
+        let may_weigh = op != SetOp::Difference && purpose != Purpose::Count;
         while let Some((word, after)) = rest.split_first() {
             rest = after;
             match () {
@@ -103,11 +103,11 @@ impl<'a> Given<'a> {
                     let weights = rest[..count]
                         .iter()
                         .map(|weight| parse_score(weight).map_err(|_| errors::WEIGHT_NOT_FLOAT));
-                    given.weights = weights.collect::<Result<_>>()?;
+                    operands.weights = weights.collect::<Result<_>>()?;
                     rest = &rest[count..];
                 }
                 () if may_weigh && is_word(word, "AGGREGATE") && !rest.is_empty() => {
-                    given.aggregate = match &rest[0] {
+                    operands.aggregate = match &rest[0] {
                         word if is_word(word, "SUM") => Aggregate::Sum,
                         word if is_word(word, "MIN") => Aggregate::Min,
                         word if is_word(word, "MAX") => Aggregate::Max,
@@ -115,10 +115,10 @@ impl<'a> Given<'a> {
                     };
                     rest = &rest[1..];
                 }
-                () if purpose == Use::Give && is_word(word, "WITHSCORES") => given.with_scores = true,
-                () if purpose == Use::Count && is_word(word, "LIMIT") && !rest.is_empty() => {
+                () if purpose == Purpose::Reply && is_word(word, "WITHSCORES") => operands.with_scores = true,
+                () if purpose == Purpose::Count && is_word(word, "LIMIT") && !rest.is_empty() => {
                     let limit = integer(&rest[0]).ok().and_then(|limit| usize::try_from(limit).ok());
-                    given.limit = match limit.ok_or(errors::LIMIT_NEGATIVE)? {
+                    operands.limit = match limit.ok_or(errors::LIMIT_NEGATIVE)? {
                         0 => usize::MAX,
                         limit => limit,
                     };
@@ -127,48 +127,48 @@ impl<'a> Given<'a> {
                 () => return Err(errors::SYNTAX),
             }
         }
-        Ok(given)
+        Ok(operands)
     }
 
-    /// The members of the result in the order of their scores.
-    fn result(&self, algebra: Algebra) -> Vec<Scored<'a>> {
+    /// The members of the result, ordered by score.
+    fn result(&self, op: SetOp) -> Vec<Scored<'a>> {
         let mut result: Vec<Scored<'a>> = Vec::new();
-        // Sums depend on the order in the last digits, and where they are infinite: as in Redis it is the smallest set first.
+        // Rounding and infinities make sums depend on order, so start with the smallest set, as Redis does.
         let mut sets: Vec<_> = self.sets.iter().zip(&self.weights).collect();
         sets.sort_by_key(|(set, _)| set.as_ref().map_or(0, FoundCollection::len));
-        match algebra {
-            Algebra::Union => {
-                // Where each member stands in the result, with the hash of its name.
-                let mut places: HashTable<(u64, usize)> = HashTable::new();
+        match op {
+            SetOp::Union => {
+                // The hash of each member and its index in the result.
+                let mut indexes: HashTable<(u64, usize)> = HashTable::new();
                 for (set, weight) in sets {
                     for (member, score) in scored(set) {
-                        let (score, hash) = (number(score * weight), xxh3_64(member));
-                        let is_it =
-                            |&(other, place): &(u64, usize)| other == hash && result[place].member == member;
-                        match places.find(hash, is_it) {
-                            Some(&(_, place)) => {
-                                result[place].score = self.aggregate.of(result[place].score, score);
+                        let (score, hash) = (nan_to_zero(score * weight), xxh3_64(member));
+                        let is_match =
+                            |&(other, index): &(u64, usize)| other == hash && result[index].member == member;
+                        match indexes.find(hash, is_match) {
+                            Some(&(_, index)) => {
+                                result[index].score = self.aggregate.combine(result[index].score, score);
                             }
                             None => {
-                                places.insert_unique(hash, (hash, result.len()), |&(hash, _)| hash);
+                                indexes.insert_unique(hash, (hash, result.len()), |&(hash, _)| hash);
                                 result.push(Scored { member, score });
                             }
                         }
                     }
                 }
             }
-            Algebra::Intersection => {
+            SetOp::Intersection => {
                 for (member, _) in sets.first().into_iter().flat_map(|(set, _)| scored(set)) {
                     let all: Option<Vec<f64>> =
                         sets.iter().map(|(set, weight)| Some(score_in(set, member)? * **weight)).collect();
-                    // What is no number makes the whole sum 0, as in Redis.
-                    let whole = all.and_then(|all| {
-                        all.into_iter().reduce(|one, other| self.aggregate.of(number(one), other))
+                    // A NaN makes the whole sum 0, as in Redis.
+                    let total = all.and_then(|all| {
+                        all.into_iter().reduce(|one, other| self.aggregate.combine(nan_to_zero(one), other))
                     });
-                    result.extend(whole.map(|score| Scored { member, score: number(score) }));
+                    result.extend(total.map(|score| Scored { member, score: nan_to_zero(score) }));
                 }
             }
-            Algebra::Difference => {
+            SetOp::Difference => {
                 let others: Vec<_> = self.sets[1..].iter().filter(|set| set.is_some()).collect();
                 for (member, score) in scored(&self.sets[0]) {
                     if !others.iter().any(|set| score_in(set, member).is_some()) {
@@ -198,42 +198,42 @@ fn score_in(set: &Option<FoundCollection<'_>>, member: &[u8]) -> Option<f64> {
 }
 
 pub(crate) fn zunion(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    give(context, arguments, Algebra::Union)
+    reply(context, arguments, SetOp::Union)
 }
 
 pub(crate) fn zinter(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    give(context, arguments, Algebra::Intersection)
+    reply(context, arguments, SetOp::Intersection)
 }
 
 pub(crate) fn zdiff(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    give(context, arguments, Algebra::Difference)
+    reply(context, arguments, SetOp::Difference)
 }
 
-fn give(context: &mut Context<'_>, arguments: &[Bytes], algebra: Algebra) -> Result {
-    let given = Given::parse(context, &arguments[1..], algebra, Use::Give)?;
-    Ok(members(&given.result(algebra), given.with_scores))
+fn reply(context: &mut Context<'_>, arguments: &[Bytes], op: SetOp) -> Result {
+    let operands = Operands::parse(context, &arguments[1..], op, Purpose::Reply)?;
+    Ok(members(&operands.result(op), operands.with_scores))
 }
 
 pub(crate) fn zintercard(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let given = Given::parse(context, &arguments[1..], Algebra::Intersection, Use::Count)?;
-    Ok(Value::Integer(given.result(Algebra::Intersection).len().min(given.limit) as i64))
+    let operands = Operands::parse(context, &arguments[1..], SetOp::Intersection, Purpose::Count)?;
+    Ok(Value::Integer(operands.result(SetOp::Intersection).len().min(operands.limit) as i64))
 }
 
 pub(crate) fn zunionstore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    store_result(context, arguments, Algebra::Union)
+    store_result(context, arguments, SetOp::Union)
 }
 
 pub(crate) fn zinterstore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    store_result(context, arguments, Algebra::Intersection)
+    store_result(context, arguments, SetOp::Intersection)
 }
 
 pub(crate) fn zdiffstore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    store_result(context, arguments, Algebra::Difference)
+    store_result(context, arguments, SetOp::Difference)
 }
 
-fn store_result(context: &mut Context<'_>, arguments: &[Bytes], algebra: Algebra) -> Result {
-    let given = Given::parse(context, &arguments[2..], algebra, Use::Store)?;
-    let result = given.result(algebra);
+fn store_result(context: &mut Context<'_>, arguments: &[Bytes], op: SetOp) -> Result {
+    let operands = Operands::parse(context, &arguments[2..], op, Purpose::Store)?;
+    let result = operands.result(op);
     store_members(context, &arguments[1], &result)?;
     Ok(Value::Integer(result.len() as i64))
 }

@@ -1,6 +1,6 @@
-//! Sorted sets: `ZADD` and its family.
+//! Sorted set commands.
 //!
-//! Where to read next: `range` (parts of a sorted set), `algebra` (unions, intersections, differences).
+//! `range` implements range queries; `algebra` implements unions, intersections and differences.
 
 mod algebra;
 mod range;
@@ -14,8 +14,8 @@ pub(crate) use range::{
     zremrangebyscore, zrevrange, zrevrangebylex, zrevrangebyscore,
 };
 
-use super::edit::{Edit, keep};
-use super::random::{Draws, draws_for_reply};
+use super::edit::{Edit, try_rewrite};
+use super::random::{SampleSize, sample_for_reply};
 use super::scan::element_scan;
 use super::{blocking, counted_keys, is_word, pop_count};
 use crate::collection::{Element, End, Kind, score};
@@ -26,7 +26,7 @@ use crate::view::Scored;
 
 type Result<T = Value> = std::result::Result<T, Value>;
 
-/// When `ZADD` does what.
+/// The options of `ZADD`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Conditions {
     only_absent: bool,
@@ -38,7 +38,7 @@ struct Conditions {
 }
 
 impl Conditions {
-    /// The options at the front of `arguments`, and the pairs of score and member that follow.
+    /// Parses the leading options and returns them with the remaining score-member pairs.
     fn parse(arguments: &[Bytes]) -> Result<(Conditions, &[Bytes])> {
         let mut conditions = Conditions::default();
         let mut rest = arguments;
@@ -92,7 +92,7 @@ fn add(context: &mut Context<'_>, key: &Bytes, conditions: Conditions, pairs: &[
         if after.is_nan() {
             return Err(errors::SCORE_NAN);
         }
-        let is_wanted = match before {
+        let condition_holds = match before {
             None => !conditions.only_present,
             Some(before) => {
                 !conditions.only_absent
@@ -100,7 +100,7 @@ fn add(context: &mut Context<'_>, key: &Bytes, conditions: Conditions, pairs: &[
                     && (!conditions.only_less || after < before)
             }
         };
-        if !is_wanted {
+        if !condition_holds {
             continue;
         }
         let value = Bytes::copy_from_slice(&score::encode(after));
@@ -198,7 +198,7 @@ fn pop_members(context: &mut Context<'_>, arguments: &[Bytes], from_highest: boo
     })
 }
 
-/// Takes members out at one end.
+/// Pops members from one end.
 fn take(
     context: &mut Context<'_>,
     key: &Bytes,
@@ -213,7 +213,7 @@ fn take(
     Ok(taken.iter().map(|scored| (Bytes::copy_from_slice(scored.member), scored.score)).collect())
 }
 
-/// Removes members that were found. `at_end`: they are all that there are from one end on, in that order.
+/// Removes existing members. `at_end` is set if they form a contiguous run from that end, in order.
 fn remove_members<'a>(
     context: &mut Context<'_>,
     mut set: Edit<'a, '_>,
@@ -226,14 +226,15 @@ fn remove_members<'a>(
         let rest = found.scored(at_end == Some(End::First)).take(left);
         let rest: Vec<_> = rest.map(|scored| (scored.member, score::encode(scored.score))).collect();
         let rest = rest.iter().map(|(name, value)| Element { name, value });
-        if keep(context, set.key(), found, members.len(), rest) {
+        if try_rewrite(context, set.key(), found, members.len(), rest) {
             return Ok(());
         }
     }
-    // That the last one is at an end once the others are gone says it of all.
+    // Marking only the last member is enough: if it is at the end once the others are removed, all of them
+    // were.
     let value = found.get(last.member).unwrap_or_default();
-    others.iter().for_each(|scored| set.remove_found(scored.member, &[], None));
-    set.remove_found(last.member, value, at_end);
+    others.iter().for_each(|scored| set.remove_existing(scored.member, &[], None));
+    set.remove_existing(last.member, value, at_end);
     set.finish(context)
 }
 
@@ -290,37 +291,36 @@ pub(crate) fn bzmpop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
 }
 
 pub(crate) fn zrandmember(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let (count, with_scores) = Draws::parse(&arguments[2..], Some("WITHSCORES"))?;
+    let (count, with_scores) = SampleSize::parse(&arguments[2..], Some("WITHSCORES"))?;
     let Some(found) = context.collection(&arguments[1], Kind::SortedSet)? else {
-        return Ok(count.of_nothing());
+        return Ok(count.empty_reply());
     };
-    let drawn = draws_for_reply(context, &found, count, |element| element.name.len())?;
-    let drawn: Vec<_> = drawn.iter().map(Scored::of).collect();
+    let drawn = sample_for_reply(context, &found, count, |element| element.name.len())?;
+    let drawn: Vec<_> = drawn.iter().map(Scored::from_element).collect();
     Ok(match count {
-        Draws::One => drawn.first().map_or(Value::Null, member),
+        SampleSize::One => drawn.first().map_or(Value::Null, member),
         _ => members(&drawn, with_scores),
     })
 }
 
 pub(crate) fn zscan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     element_scan(context, arguments, Kind::SortedSet, |element, out| {
-        let scored = Scored::of(&element);
+        let scored = Scored::from_element(&element);
         let mut text = [0; consort_resp::DOUBLE_BYTES];
         out.push(member(&scored));
         out.push(Value::bulk(consort_resp::format_double(scored.score, &mut text).to_owned()));
     })
 }
 
-/// A score as clients write it.
 fn parse_score(argument: &Bytes) -> Result<f64> {
-    Decimal::parse(argument).map(Decimal::near).ok_or(errors::NOT_FLOAT)
+    Decimal::parse(argument).map(Decimal::to_f64).ok_or(errors::NOT_FLOAT)
 }
 
 fn member(scored: &Scored<'_>) -> Value {
     Value::Bulk(Bytes::copy_from_slice(scored.member))
 }
 
-/// Members as a reply, with their scores or without.
+/// Builds a reply from members, optionally with scores.
 fn members(found: &[Scored<'_>], with_scores: bool) -> Value {
     match with_scores {
         false => Value::Array(found.iter().map(member).collect()),

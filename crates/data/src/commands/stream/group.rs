@@ -1,82 +1,83 @@
-//! Groups of consumers: `XGROUP` and `XACK`, and what the commands have in common that give entries to consumers.
+//! Consumer groups: `XGROUP`, `XACK`, and the code shared by commands that deliver entries.
 
 use bytes::Bytes;
 use consort_resp::Value;
 
 use super::{Result, Stream, id};
 use crate::collection::Kind;
-use crate::collection::stream::{self, Consumer, Delivery, Facts, Group, Id, Numbers};
+use crate::collection::stream::{self, Consumer, Delivery, Group, Id, StreamMetadata, VarintFields};
 use crate::commands::edit::Edit;
 use crate::commands::inspect::help;
 use crate::commands::{integer, is_word};
 use crate::context::Context;
 use crate::errors;
 
-/// A consumer that finds nothing is noted as seen no more often than this.
-const SEEN_STEP_MS: u64 = 10_000;
+/// The minimum interval between updates of the seen time of a consumer that finds nothing.
+const SEEN_INTERVAL_MS: u64 = 10_000;
 
-/// A group that a command reads for, or whose deliveries it changes.
-pub(super) struct Reading<'a, 'k> {
+/// A consumer group opened for reading or for changing its pending entries.
+pub(super) struct GroupEdit<'a, 'k> {
     edit: Edit<'a, 'k>,
-    /// As it was before the command.
+    /// The stream before the command.
     pub stream: Stream<'a>,
     name: &'k Bytes,
     pub group: Group,
 }
 
-impl<'a, 'k> Reading<'a, 'k> {
-    /// None: there is no such stream, or it has no such group.
+impl<'a, 'k> GroupEdit<'a, 'k> {
+    /// Returns `None` if the stream or the group does not exist.
     pub fn open(context: &mut Context<'a>, key: &'k Bytes, name: &'k Bytes) -> Result<Option<Self>> {
         let edit = Edit::open(context, key, Kind::Stream)?;
-        let Some(stream) = edit.found().map(Stream::of) else { return Ok(None) };
-        Ok(stream.group(name).map(|group| Reading { edit, stream, name, group }))
+        let Some(stream) = edit.found().map(Stream::new) else { return Ok(None) };
+        Ok(stream.group(name).map(|group| GroupEdit { edit, stream, name, group }))
     }
 
     pub fn key(&self) -> &'k Bytes {
         self.edit.key()
     }
 
-    /// The consumer of this name, which is made if there is none. It is here now, and `takes` something or finds nothing.
-    pub fn consumer(&mut self, name: &[u8], now_ms: u64, takes: bool) -> Consumer {
+    /// Returns the named consumer, creating it if needed, and updates its seen time. `is_active` is set if it
+    /// receives entries.
+    pub fn consumer(&mut self, name: &[u8], now_ms: u64, is_active: bool) -> Consumer {
         let element = Bytes::from(stream::consumer(self.group.number, name));
         let before = self.edit.get(&element).map(Consumer::unpack);
         let mut consumer =
             before.unwrap_or_else(|| Consumer { number: new_number(&mut self.edit), ..Consumer::default() });
-        if takes || before.is_none() || now_ms.saturating_sub(consumer.seen_ms) >= SEEN_STEP_MS {
+        if is_active || before.is_none() || now_ms.saturating_sub(consumer.seen_ms) >= SEEN_INTERVAL_MS {
             consumer.seen_ms = now_ms;
-            consumer.active_ms = if takes { now_ms } else { consumer.active_ms };
+            consumer.active_ms = if is_active { now_ms } else { consumer.active_ms };
             self.edit.set(element, consumer.pack());
         }
         consumer
     }
 
-    /// Who has an entry, as the command has left it so far.
+    /// The delivery of a pending entry, including this command's changes.
     pub fn delivery(&self, id: Id) -> Option<Delivery> {
         self.edit.get(&stream::pending(self.group.number, id)).map(Delivery::unpack)
     }
 
-    /// A consumer has the entry, and nobody else.
+    /// Assigns a pending entry to a consumer, removing it from any previous owner.
     pub fn deliver(&mut self, id: Id, delivery: Delivery) {
-        let former = self.delivery(id).map(|former| former.consumer);
-        if former != Some(delivery.consumer) {
-            if let Some(former) = former {
-                self.edit.remove(stream::held(former, id).into());
+        let previous = self.delivery(id).map(|previous| previous.consumer);
+        if previous != Some(delivery.consumer) {
+            if let Some(previous) = previous {
+                self.edit.remove(stream::consumer_pending(previous, id).into());
             }
-            self.edit.set(stream::held(delivery.consumer, id).into(), Bytes::new());
+            self.edit.set(stream::consumer_pending(delivery.consumer, id).into(), Bytes::new());
         }
         self.edit.set(stream::pending(self.group.number, id).into(), delivery.pack());
     }
 
-    /// Nobody has the entry any more. Says whether somebody had it.
+    /// Removes an entry from the pending list. Returns true if it was pending.
     pub fn release(&mut self, id: Id) -> bool {
         release(&mut self.edit, self.group.number, id)
     }
 
-    /// The next entry was delivered.
-    pub fn has_read(&mut self, id: Id) {
+    /// Advances the group past a newly delivered entry.
+    pub fn advance(&mut self, id: Id) {
         self.group.read = match self.group.read {
-            Some(read) if !self.stream.may_lack_from(id) => Some(read.saturating_add(1)),
-            _ => self.stream.place_of(id),
+            Some(read) if !self.stream.may_have_gaps_from(id) => Some(read.saturating_add(1)),
+            _ => self.stream.ordinal_of(id),
         };
         self.group.last = id;
     }
@@ -87,25 +88,26 @@ impl<'a, 'k> Reading<'a, 'k> {
     }
 }
 
-/// Nobody of a group has the entry any more. Says whether somebody had it.
+/// Removes an entry from a group's pending list. Returns true if it was pending.
 pub(super) fn release(edit: &mut Edit<'_, '_>, group: u64, id: Id) -> bool {
     let name = stream::pending(group, id);
     let Some(delivery) = edit.get(&name).map(Delivery::unpack) else { return false };
-    edit.remove(stream::held(delivery.consumer, id).into());
+    edit.remove(stream::consumer_pending(delivery.consumer, id).into());
     edit.remove(name.into())
 }
 
-/// A number for a group or a consumer, which no other ever has.
+/// Allocates a group or consumer number. Numbers are never reused.
 fn new_number(edit: &mut Edit<'_, '_>) -> u64 {
-    let mut facts = edit.get(stream::FACTS).map_or_else(Facts::default, Facts::unpack);
-    let number = facts.next_number;
-    facts.next_number = number.saturating_add(1);
-    edit.set(Bytes::from_static(stream::FACTS), facts.pack());
+    let mut metadata =
+        edit.get(stream::METADATA).map_or_else(StreamMetadata::default, StreamMetadata::unpack);
+    let number = metadata.next_number;
+    metadata.next_number = number.saturating_add(1);
+    edit.set(Bytes::from_static(stream::METADATA), metadata.pack());
     number
 }
 
 pub(crate) fn xack(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let Some(mut group) = Reading::open(context, &arguments[1], &arguments[2])? else {
+    let Some(mut group) = GroupEdit::open(context, &arguments[1], &arguments[2])? else {
         return Ok(Value::Integer(0));
     };
     let ids: Vec<Id> = arguments[3..].iter().map(|id| id::parse(id, 0)).collect::<Result<_>>()?;
@@ -142,10 +144,10 @@ pub(crate) fn xgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let (key, name) = (&arguments[2], &arguments[3]);
     let has_start = is_word(subcommand, "CREATE") || is_word(subcommand, "SETID");
     let start = if has_start { Some(Start::parse(subcommand, &arguments[4..])?) } else { None };
-    let makes_stream = start.as_ref().is_some_and(|start| start.makes_stream);
+    let mkstream = start.as_ref().is_some_and(|start| start.mkstream);
     let mut edit = Edit::open(context, key, Kind::Stream)?;
-    let stream = match edit.found().map(Stream::of) {
-        None if !makes_stream => return Err(errors::GROUP_NEEDS_KEY),
+    let stream = match edit.found().map(Stream::new) {
+        None if !mkstream => return Err(errors::GROUP_NEEDS_KEY),
         stream => stream,
     };
     let group = stream.as_ref().and_then(|stream| stream.group(name));
@@ -158,11 +160,11 @@ pub(crate) fn xgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     }
     if let Some(start) = start {
         let number = group.map_or_else(|| new_number(&mut edit), |group| group.number);
-        let begun = start.of(number, stream.as_ref(), is_new)?;
+        let new_group = start.to_group(number, stream.as_ref(), is_new)?;
         if is_new && group.is_some() {
             return Err(errors::BUSY_GROUP);
         }
-        edit.set(stream::group(name).into(), begun.pack());
+        edit.set(stream::group(name).into(), new_group.pack());
         edit.finish(context)?;
         return Ok(Value::OK);
     }
@@ -197,35 +199,35 @@ pub(crate) fn xgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     }
 }
 
-/// What a consumer has not acknowledged is nobody's any more. Returns how much that was.
+/// Removes all of a consumer's pending entries and returns their number.
 fn release_all(edit: &mut Edit<'_, '_>, stream: &Stream<'_>, group: &Group, consumer: &Consumer) -> i64 {
     let mut released = 0;
-    for id in stream.held(consumer, Id::FIRST, Id::LAST) {
-        edit.remove(stream::held(consumer.number, id).into());
+    for id in stream.pending_of(consumer, Id::FIRST, Id::LAST) {
+        edit.remove(stream::consumer_pending(consumer.number, id).into());
         edit.remove(stream::pending(group.number, id).into());
         released += 1;
     }
     released
 }
 
-/// Where a group is to begin.
+/// The starting position of a group.
 struct Start<'k> {
-    /// After this id.
+    /// The last delivered id.
     after: &'k Bytes,
     read: Option<u64>,
-    makes_stream: bool,
+    mkstream: bool,
 }
 
 impl<'k> Start<'k> {
-    /// `id|$ [MKSTREAM] [ENTRIESREAD count]`, behind the name of the subcommand.
+    /// Parses `id|$ [MKSTREAM] [ENTRIESREAD count]`.
     fn parse(subcommand: &Bytes, arguments: &'k [Bytes]) -> Result<Start<'k>> {
-        let mut start = Start { after: &arguments[0], read: None, makes_stream: false };
+        let mut start = Start { after: &arguments[0], read: None, mkstream: false };
         let mut options = &arguments[1..];
         loop {
             options = match options {
                 [] => return Ok(start),
                 [option, rest @ ..] if is_word(option, "MKSTREAM") && is_word(subcommand, "CREATE") => {
-                    start.makes_stream = true;
+                    start.mkstream = true;
                     rest
                 }
                 [option, read, rest @ ..] if is_word(option, "ENTRIESREAD") => {
@@ -241,13 +243,13 @@ impl<'k> Start<'k> {
         }
     }
 
-    /// The group with this number that begins there.
-    fn of(&self, number: u64, stream: Option<&Stream<'_>>, is_new: bool) -> Result<Group> {
+    /// Builds the group record with this starting position.
+    fn to_group(&self, number: u64, stream: Option<&Stream<'_>>, is_new: bool) -> Result<Group> {
         let last = match &self.after[..] {
-            // Only `SETID` takes these, as in Redis.
+            // As in Redis, only `SETID` accepts these.
             b"-" if !is_new => Id::FIRST,
             b"+" if !is_new => Id::LAST,
-            b"$" => stream.map_or(Id::FIRST, |stream| stream.facts.last),
+            b"$" => stream.map_or(Id::FIRST, |stream| stream.metadata.last),
             id => id::parse(id, 0)?,
         };
         Ok(Group { number, last, read: self.read })

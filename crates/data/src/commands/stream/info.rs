@@ -5,17 +5,17 @@ use consort_resp::Value;
 
 use super::pending::names;
 use super::{Result, Stream, bulk, entry_value, entry_values, id_value};
-use crate::collection::stream::{Consumer, Facts, Group, Id};
+use crate::collection::stream::{Consumer, Group, Id, StreamMetadata};
 use crate::commands::inspect::help;
 use crate::commands::{integer, is_word};
 use crate::context::Context;
 use crate::errors;
 
-/// Redis keeps so many entries in a node of its tree, of which it tells.
-const PER_NODE: u64 = 100;
+/// The entries per radix tree node in Redis, used to emulate its node counts.
+const ENTRIES_PER_NODE: u64 = 100;
 
-/// `XINFO STREAM key FULL` tells so many of each, unless it is asked for more.
-const TOLD: usize = 10;
+/// The default `COUNT` of `XINFO STREAM key FULL`.
+const DEFAULT_FULL_COUNT: usize = 10;
 
 type Fields = Vec<(&'static str, Value)>;
 
@@ -50,13 +50,15 @@ pub(crate) fn xinfo(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
             let group = stream.group(name).ok_or_else(|| errors::no_group(key, name))?;
             let now_ms = context.wall_clock_ms();
             let consumers = stream.consumers(&group);
-            Ok(Value::Array(consumers.map(|(name, it)| consumer_value(&stream, name, &it, now_ms)).collect()))
+            Ok(Value::Array(
+                consumers.map(|(name, consumer)| consumer_value(&stream, name, &consumer, now_ms)).collect(),
+            ))
         }
         () => Ok(map(match &arguments[3..] {
-            [] => short(&stream),
-            [word] if is_word(word, "FULL") => full(context, &stream, TOLD)?,
+            [] => summary(&stream),
+            [word] if is_word(word, "FULL") => full(context, &stream, DEFAULT_FULL_COUNT)?,
             [word, option, count] if is_word(word, "FULL") && is_word(option, "COUNT") => {
-                let count = usize::try_from(integer(count)?).unwrap_or(TOLD);
+                let count = usize::try_from(integer(count)?).unwrap_or(DEFAULT_FULL_COUNT);
                 full(context, &stream, if count == 0 { usize::MAX } else { count })?
             }
             _ => return Err(errors::wrong_options(subcommand, "XINFO")),
@@ -64,11 +66,11 @@ pub(crate) fn xinfo(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     }
 }
 
-/// What all answers about a stream have first.
+/// The leading fields of both forms of `XINFO STREAM`.
 fn stream_fields(stream: &Stream<'_>) -> Fields {
-    let Facts { last, deleted, length, added, .. } = stream.facts;
+    let StreamMetadata { last, deleted, length, added, .. } = stream.metadata;
     let first = stream.entries(Id::FIRST, Id::LAST).next().map_or(Id::FIRST, |(id, _)| id);
-    let nodes = length.div_ceil(PER_NODE);
+    let nodes = length.div_ceil(ENTRIES_PER_NODE);
     vec![
         ("length", number(length)),
         ("radix-tree-keys", number(nodes)),
@@ -80,7 +82,7 @@ fn stream_fields(stream: &Stream<'_>) -> Fields {
     ]
 }
 
-fn short(stream: &Stream<'_>) -> Fields {
+fn summary(stream: &Stream<'_>) -> Fields {
     let entry = |entry: Option<_>| entry.map_or(Value::Null, entry_value);
     let mut fields = stream_fields(stream);
     fields.push(("groups", number(stream.groups().count())));
@@ -89,27 +91,27 @@ fn short(stream: &Stream<'_>) -> Fields {
     fields
 }
 
-fn full(context: &Context<'_>, stream: &Stream<'_>, most: usize) -> Result<Fields> {
-    // One long name may stand in every row of the pending entries.
+fn full(context: &Context<'_>, stream: &Stream<'_>, limit: usize) -> Result<Fields> {
+    // A long consumer name may be repeated in every pending entry.
     for (_, group) in stream.groups() {
         let names = names(stream, &group);
-        let pending = stream.pending(&group, Id::FIRST, Id::LAST).take(most);
+        let pending = stream.pending(&group, Id::FIRST, Id::LAST).take(limit);
         context.reserve(pending.filter_map(|(_, delivery)| Some(names.get(&delivery.consumer)?.len())))?;
     }
     let mut fields = stream_fields(stream);
-    let entries = stream.entries(Id::FIRST, Id::LAST).take(most);
+    let entries = stream.entries(Id::FIRST, Id::LAST).take(limit);
     fields.push(("entries", Value::Array(entry_values(context, entries))));
     let group = |(name, group): (&[u8], Group)| {
         let names = names(stream, &group);
-        let pending = stream.pending(&group, Id::FIRST, Id::LAST).take(most).map(|(id, delivery)| {
+        let pending = stream.pending(&group, Id::FIRST, Id::LAST).take(limit).map(|(id, delivery)| {
             let name = names.get(&delivery.consumer).copied().unwrap_or_default();
-            Value::Array(vec![id_value(id), bulk(name), number(delivery.at_ms), number(delivery.times)])
+            Value::Array(vec![id_value(id), bulk(name), number(delivery.at_ms), number(delivery.count)])
         });
         let consumer = |(name, consumer): (&[u8], Consumer)| {
-            let held = stream.held(&consumer, Id::FIRST, Id::LAST).take(most);
-            let held = held.filter_map(|id| Some((id, stream.delivery(&group, id)?)));
-            let held = held.map(|(id, delivery)| {
-                Value::Array(vec![id_value(id), number(delivery.at_ms), number(delivery.times)])
+            let owned = stream.pending_of(&consumer, Id::FIRST, Id::LAST).take(limit);
+            let owned = owned.filter_map(|id| Some((id, stream.delivery(&group, id)?)));
+            let owned = owned.map(|(id, delivery)| {
+                Value::Array(vec![id_value(id), number(delivery.at_ms), number(delivery.count)])
             });
             map(vec![
                 ("name", bulk(name)),
@@ -118,12 +120,12 @@ fn full(context: &Context<'_>, stream: &Stream<'_>, most: usize) -> Result<Field
                     "active-time",
                     if consumer.active_ms == 0 { Value::Integer(-1) } else { number(consumer.active_ms) },
                 ),
-                ("pel-count", number(stream.count_held(&consumer))),
-                ("pending", Value::Array(held.collect())),
+                ("pel-count", number(stream.count_pending_of(&consumer))),
+                ("pending", Value::Array(owned.collect())),
             ])
         };
         let mut fields = group_fields(stream, name, &group);
-        // These are told of in full below.
+        // These are replaced by full lists below.
         fields.retain(|(name, _)| !matches!(*name, "consumers" | "pending"));
         fields.push(("pel-count", number(stream.count_pending(&group))));
         fields.push(("pending", Value::Array(pending.collect())));
@@ -149,7 +151,7 @@ fn consumer_value(stream: &Stream<'_>, name: &[u8], consumer: &Consumer, now_ms:
     let since = |at_ms: u64| number(now_ms.saturating_sub(at_ms));
     map(vec![
         ("name", bulk(name)),
-        ("pending", number(stream.count_held(consumer))),
+        ("pending", number(stream.count_pending_of(consumer))),
         ("idle", since(consumer.seen_ms)),
         ("inactive", if consumer.active_ms == 0 { Value::Integer(-1) } else { since(consumer.active_ms) }),
     ])

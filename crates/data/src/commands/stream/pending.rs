@@ -1,20 +1,20 @@
-//! What consumers have and have not acknowledged: `XPENDING`, `XCLAIM` and `XAUTOCLAIM`.
+//! Pending entries: `XPENDING`, `XCLAIM` and `XAUTOCLAIM`.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use consort_resp::Value;
 
-use super::group::Reading;
-use super::{Entry, MOST_AT_ONCE, Result, Stream, bulk, entry_values, id, id_value};
+use super::group::GroupEdit;
+use super::{Entry, MAX_DELIVERIES, Result, Stream, bulk, entry_values, id, id_value};
 use crate::collection::stream::{Delivery, Group, Id};
 use crate::commands::{integer, is_word};
 use crate::context::Context;
 use crate::errors;
 use crate::number::parse_integer;
 
-/// `XAUTOCLAIM` looks at no more deliveries for each that it may take.
-const LOOKS: usize = 10;
+/// `XAUTOCLAIM` scans at most this many pending entries per unit of `COUNT`.
+const SCAN_FACTOR: usize = 10;
 
 /// The names of a group's consumers, by number.
 pub(super) fn names<'a>(stream: &Stream<'a>, group: &Group) -> BTreeMap<u64, &'a [u8]> {
@@ -22,28 +22,29 @@ pub(super) fn names<'a>(stream: &Stream<'a>, group: &Group) -> BTreeMap<u64, &'a
 }
 
 pub(crate) fn xpending(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    let which = match arguments.len() {
+    let filter = match arguments.len() {
         3 => None,
-        6.. => Some(Which::parse(&arguments[3..])?),
+        6.. => Some(PendingFilter::parse(&arguments[3..])?),
         _ => return Err(errors::SYNTAX),
     };
     let (key, name) = (&arguments[1], &arguments[2]);
     let found = Stream::find(context, key)?.and_then(|stream| Some((stream.group(name)?, stream)));
     let (group, stream) = found.ok_or_else(|| errors::no_key_or_group(key, name, ""))?;
-    match which {
+    match filter {
         None => Ok(summary(&stream, &group)),
-        Some(which) => which.of(context, &stream, &group),
+        Some(filter) => filter.reply(context, &stream, &group),
     }
 }
 
-/// How many there are, from where to where, and whose.
+/// The summary form of `XPENDING`: the count, the id range and the count per consumer.
 fn summary(stream: &Stream<'_>, group: &Group) -> Value {
     let count = stream.count_pending(group);
     let Some((first, _)) = stream.pending(group, Id::FIRST, Id::LAST).next() else {
         return Value::Array(vec![Value::Integer(0), Value::Null, Value::Null, Value::NullArray]);
     };
     let last = stream.last_pending(group).unwrap_or(first);
-    let consumers = stream.consumers(group).map(|(name, consumer)| (name, stream.count_held(&consumer)));
+    let consumers =
+        stream.consumers(group).map(|(name, consumer)| (name, stream.count_pending_of(&consumer)));
     let consumers = consumers
         .filter(|(_, count)| *count > 0)
         .map(|(name, count)| Value::Array(vec![bulk(name), Value::bulk(count.to_string())]));
@@ -52,7 +53,7 @@ fn summary(stream: &Stream<'_>, group: &Group) -> Value {
 }
 
 /// `[IDLE min-idle-time] start end count [consumer]`
-struct Which<'k> {
+struct PendingFilter<'k> {
     idle_ms: u64,
     start: Id,
     end: Id,
@@ -60,8 +61,8 @@ struct Which<'k> {
     consumer: Option<&'k Bytes>,
 }
 
-impl<'k> Which<'k> {
-    fn parse(mut arguments: &'k [Bytes]) -> Result<Which<'k>> {
+impl<'k> PendingFilter<'k> {
+    fn parse(mut arguments: &'k [Bytes]) -> Result<PendingFilter<'k>> {
         let mut idle = None;
         if is_word(&arguments[0], "IDLE") {
             idle = Some(&arguments[1]);
@@ -74,51 +75,52 @@ impl<'k> Which<'k> {
         };
         let idle_ms = idle.map_or(Ok(0), |idle| integer(idle))?.max(0) as u64;
         let count = integer(count)?.max(0) as usize;
-        Ok(Which { idle_ms, start: id::start(start)?, end: id::end(end)?, count, consumer })
+        Ok(PendingFilter { idle_ms, start: id::start(start)?, end: id::end(end)?, count, consumer })
     }
 
-    fn of(&self, context: &Context<'_>, stream: &Stream<'_>, group: &Group) -> Result {
+    fn reply(&self, context: &Context<'_>, stream: &Stream<'_>, group: &Group) -> Result {
         let now_ms = context.wall_clock_ms();
         let is_idle = |(_, delivery): &(Id, Delivery)| now_ms.saturating_sub(delivery.at_ms) >= self.idle_ms;
         let found: Vec<(Id, Delivery)> = match self.consumer {
             None => stream.pending(group, self.start, self.end).filter(is_idle).take(self.count).collect(),
             Some(name) => {
-                let held =
-                    stream.consumer(group, name).map(|consumer| stream.held(&consumer, self.start, self.end));
+                let owned = stream
+                    .consumer(group, name)
+                    .map(|consumer| stream.pending_of(&consumer, self.start, self.end));
                 let deliveries =
-                    held.into_iter().flatten().filter_map(|id| Some((id, stream.delivery(group, id)?)));
+                    owned.into_iter().flatten().filter_map(|id| Some((id, stream.delivery(group, id)?)));
                 deliveries.filter(is_idle).take(self.count).collect()
             }
         };
         let names = if found.is_empty() { BTreeMap::new() } else { names(stream, group) };
         let name = |delivery: &Delivery| names.get(&delivery.consumer).copied().unwrap_or_default();
-        // One long name may stand in every row.
+        // A long consumer name may be repeated in every row.
         context.reserve(found.iter().map(|(_, delivery)| name(delivery).len()))?;
-        let shown = |(id, delivery): (Id, Delivery)| {
+        let row = |(id, delivery): (Id, Delivery)| {
             Value::Array(vec![
                 id_value(id),
                 bulk(name(&delivery)),
                 Value::Integer(now_ms.saturating_sub(delivery.at_ms) as i64),
-                Value::Integer(delivery.times as i64),
+                Value::Integer(delivery.count as i64),
             ])
         };
-        Ok(Value::Array(found.into_iter().map(shown).collect()))
+        Ok(Value::Array(found.into_iter().map(row).collect()))
     }
 }
 
-/// What `XCLAIM` is told behind the ids.
+/// The options of `XCLAIM`.
 #[derive(Default)]
-struct Claim {
+struct ClaimOptions {
     at_ms: Option<u64>,
-    times: Option<u64>,
+    retry_count: Option<u64>,
     last: Option<Id>,
-    forces: bool,
+    force: bool,
     only_ids: bool,
 }
 
-impl Claim {
-    fn parse(arguments: &[Bytes], now_ms: u64) -> Result<Claim> {
-        let mut claim = Claim::default();
+impl ClaimOptions {
+    fn parse(arguments: &[Bytes], now_ms: u64) -> Result<ClaimOptions> {
+        let mut claim = ClaimOptions::default();
         let mut options = arguments.iter();
         while let Some(option) = options.next() {
             let has_value = ["IDLE", "TIME", "RETRYCOUNT", "LASTID"].iter().any(|word| is_word(option, word));
@@ -130,7 +132,7 @@ impl Claim {
                 number.ok_or_else(|| errors::invalid_claim(&format!("{name} option"), "xclaim"))
             };
             match () {
-                () if is_word(option, "FORCE") => claim.forces = true,
+                () if is_word(option, "FORCE") => claim.force = true,
                 () if is_word(option, "JUSTID") => claim.only_ids = true,
                 // A delivery time in the future or before 1970 becomes now.
                 () if is_word(option, "IDLE") => {
@@ -143,7 +145,7 @@ impl Claim {
                         Some(u64::try_from(next("TIME")?).map_or(now_ms, |at_ms| at_ms.min(now_ms)));
                 }
                 () if is_word(option, "RETRYCOUNT") => {
-                    claim.times = u64::try_from(next("RETRYCOUNT")?).ok();
+                    claim.retry_count = u64::try_from(next("RETRYCOUNT")?).ok();
                 }
                 () if is_word(option, "LASTID") => {
                     claim.last = Some(id::parse(options.next().ok_or(errors::SYNTAX)?, 0)?);
@@ -155,61 +157,63 @@ impl Claim {
     }
 }
 
-/// A group and a consumer of it that takes over what others have.
-struct Claiming<'a, 'k> {
-    group: Reading<'a, 'k>,
+/// A claim in progress by one consumer.
+struct Claimer<'a, 'k> {
+    group: GroupEdit<'a, 'k>,
     consumer: u64,
     now_ms: u64,
     idle_ms: u64,
-    claim: Claim,
-    /// It takes so many.
-    taken: Vec<Entry<'a>>,
+    claim: ClaimOptions,
+    /// The entries claimed so far.
+    claimed: Vec<Entry<'a>>,
 }
 
-/// What became of a delivery.
+/// The result of trying to claim an entry.
 #[derive(PartialEq)]
 enum Outcome {
-    Taken,
-    /// It stays, or there is none.
-    Left,
-    /// The stream has no such entry any more, so nobody has it.
+    Claimed,
+    /// Not pending, or not idle for long enough.
+    Skipped,
+    /// The entry no longer exists and was removed from the pending list.
     Deleted,
 }
 
-impl<'a> Claiming<'a, '_> {
-    fn take(&mut self, id: Id) -> Outcome {
+impl<'a> Claimer<'a, '_> {
+    fn try_claim(&mut self, id: Id) -> Outcome {
         let former = self.group.delivery(id);
         let Some(packed) = self.group.stream.entry(id) else {
-            return if self.group.release(id) { Outcome::Deleted } else { Outcome::Left };
+            return if self.group.release(id) { Outcome::Deleted } else { Outcome::Skipped };
         };
         let times = match former {
-            None if !self.claim.forces => return Outcome::Left,
+            None if !self.claim.force => return Outcome::Skipped,
             None => 1,
-            Some(former) if self.now_ms.saturating_sub(former.at_ms) < self.idle_ms => return Outcome::Left,
-            Some(former) => former.times,
+            Some(former) if self.now_ms.saturating_sub(former.at_ms) < self.idle_ms => {
+                return Outcome::Skipped;
+            }
+            Some(former) => former.count,
         };
-        let times = self.claim.times.unwrap_or(times.saturating_add((!self.claim.only_ids).into()));
+        let times = self.claim.retry_count.unwrap_or(times.saturating_add((!self.claim.only_ids).into()));
         let at_ms = self.claim.at_ms.unwrap_or(self.now_ms);
-        self.group.deliver(id, Delivery { consumer: self.consumer, at_ms, times });
-        self.taken.push((id, packed));
-        Outcome::Taken
+        self.group.deliver(id, Delivery { consumer: self.consumer, at_ms, count: times });
+        self.claimed.push((id, packed));
+        Outcome::Claimed
     }
 
-    /// Notes what was done. Returns what was taken, as the client gets it.
+    /// Records the changes and returns the claimed entries as a reply.
     fn finish(mut self, context: &mut Context<'a>, name: &Bytes) -> Result {
-        if !self.taken.is_empty() {
+        if !self.claimed.is_empty() {
             self.group.consumer(name, self.now_ms, true);
         }
         self.group.finish(context)?;
-        let taken = self.taken.into_iter();
+        let claimed = self.claimed.into_iter();
         Ok(Value::Array(match self.claim.only_ids {
-            true => taken.map(|(id, _)| id_value(id)).collect(),
-            false => entry_values(context, taken),
+            true => claimed.map(|(id, _)| id_value(id)).collect(),
+            false => entry_values(context, claimed),
         }))
     }
 }
 
-/// The idle time that a delivery is to have before it is taken over.
+/// Parses `min-idle-time`.
 fn idle_ms(context: &Context<'_>, argument: &Bytes) -> Result<u64> {
     let idle_ms =
         parse_integer(argument).ok_or_else(|| errors::invalid_claim("min-idle-time", context.name))?;
@@ -218,25 +222,25 @@ fn idle_ms(context: &Context<'_>, argument: &Bytes) -> Result<u64> {
 
 pub(crate) fn xclaim(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let (key, name, consumer) = (&arguments[1], &arguments[2], &arguments[3]);
-    let group = Reading::open(context, key, name)?;
+    let group = GroupEdit::open(context, key, name)?;
     let mut group = group.ok_or_else(|| errors::no_key_or_group(key, name, ""))?;
     let (idle_ms, now_ms) = (idle_ms(context, &arguments[4])?, context.wall_clock_ms());
     let ids: Vec<Id> = arguments[5..].iter().map_while(|id| id::parse(id, 0).ok()).collect();
-    let claim = Claim::parse(&arguments[5 + ids.len()..], now_ms)?;
+    let claim = ClaimOptions::parse(&arguments[5 + ids.len()..], now_ms)?;
     group.group.last = group.group.last.max(claim.last.unwrap_or_default());
     let number = group.consumer(consumer, now_ms, false).number;
-    let mut claiming = Claiming { group, consumer: number, now_ms, idle_ms, claim, taken: Vec::new() };
+    let mut claimer = Claimer { group, consumer: number, now_ms, idle_ms, claim, claimed: Vec::new() };
     for id in ids {
-        claiming.take(id);
+        claimer.try_claim(id);
     }
-    claiming.finish(context, consumer)
+    claimer.finish(context, consumer)
 }
 
 pub(crate) fn xautoclaim(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let (key, name, consumer) = (&arguments[1], &arguments[2], &arguments[3]);
     let (idle_ms, now_ms) = (idle_ms(context, &arguments[4])?, context.wall_clock_ms());
     let start = id::start(&arguments[5])?;
-    let (mut count, mut claim) = (100, Claim::default());
+    let (mut count, mut claim) = (100, ClaimOptions::default());
     let mut options = arguments[6..].iter();
     while let Some(option) = options.next() {
         match () {
@@ -244,27 +248,27 @@ pub(crate) fn xautoclaim(context: &mut Context<'_>, arguments: &[Bytes]) -> Resu
                 let number = options.next().ok_or(errors::SYNTAX)?;
                 let number = parse_integer(number).and_then(|number| usize::try_from(number).ok());
                 count =
-                    number.filter(|&number| number > 0).ok_or(errors::COUNT_ABOVE_ZERO)?.min(MOST_AT_ONCE);
+                    number.filter(|&number| number > 0).ok_or(errors::COUNT_ABOVE_ZERO)?.min(MAX_DELIVERIES);
             }
             () if is_word(option, "JUSTID") => claim.only_ids = true,
             () => return Err(errors::SYNTAX),
         }
     }
-    let group = Reading::open(context, key, name)?;
+    let group = GroupEdit::open(context, key, name)?;
     let mut group = group.ok_or_else(|| errors::no_key_or_group(key, name, ""))?;
     let number = group.consumer(consumer, now_ms, false).number;
     let pending = group.stream.pending(&group.group, start, Id::LAST);
-    let mut claiming = Claiming { group, consumer: number, now_ms, idle_ms, claim, taken: Vec::new() };
+    let mut claimer = Claimer { group, consumer: number, now_ms, idle_ms, claim, claimed: Vec::new() };
     let (mut deleted, mut next) = (Vec::new(), Id::FIRST);
-    for (looked_at, (id, _)) in pending.enumerate() {
-        if claiming.taken.len() + deleted.len() == count || looked_at == count * LOOKS {
+    for (scanned, (id, _)) in pending.enumerate() {
+        if claimer.claimed.len() + deleted.len() == count || scanned == count * SCAN_FACTOR {
             next = id;
             break;
         }
-        if claiming.take(id) == Outcome::Deleted {
+        if claimer.try_claim(id) == Outcome::Deleted {
             deleted.push(id_value(id));
         }
     }
-    let taken = claiming.finish(context, consumer)?;
-    Ok(Value::Array(vec![id_value(next), taken, Value::Array(deleted)]))
+    let claimed = claimer.finish(context, consumer)?;
+    Ok(Value::Array(vec![id_value(next), claimed, Value::Array(deleted)]))
 }

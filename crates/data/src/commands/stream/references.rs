@@ -1,4 +1,4 @@
-//! Entries that are deleted with regard to who has them: `XDELEX` and `XACKDEL`.
+//! `XDELEX` and `XACKDEL`: deletion with a policy for consumer group references.
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -6,33 +6,33 @@ use consort_resp::Value;
 use super::group::release;
 use super::{Result, Stream, id};
 use crate::collection::Kind;
-use crate::collection::stream::{self, Facts, Id, Numbers};
+use crate::collection::stream::{self, Id, StreamMetadata, VarintFields};
 use crate::commands::edit::Edit;
 use crate::commands::is_word;
 use crate::context::Context;
 use crate::errors;
 use crate::number::parse_integer;
 
-/// What is done about consumers that have an entry.
+/// The handling of pending references to a deleted entry.
 #[derive(Clone, Copy, PartialEq)]
 enum Policy {
-    /// Nothing: they are told that it was deleted.
-    Keep,
-    /// They have it no longer.
-    Drop,
-    /// It is deleted only if every group is done with it.
-    WhenDone,
+    /// `KEEPREF`: references remain and are reported as deleted.
+    KeepRef,
+    /// `DELREF`: references are removed.
+    DelRef,
+    /// `ACKED`: delete only if every group has acknowledged the entry.
+    Acked,
 }
 
 /// `[KEEPREF|DELREF|ACKED] IDS numids id ...`, in either order.
 fn parse(mut rest: &[Bytes]) -> Result<(Policy, Vec<Id>)> {
-    let (mut policy, mut ids) = (Policy::Keep, &rest[..0]);
+    let (mut policy, mut ids) = (Policy::KeepRef, &rest[..0]);
     while let [word, after @ ..] = rest {
         rest = after;
         match () {
-            () if is_word(word, "KEEPREF") => policy = Policy::Keep,
-            () if is_word(word, "DELREF") => policy = Policy::Drop,
-            () if is_word(word, "ACKED") => policy = Policy::WhenDone,
+            () if is_word(word, "KEEPREF") => policy = Policy::KeepRef,
+            () if is_word(word, "DELREF") => policy = Policy::DelRef,
+            () if is_word(word, "ACKED") => policy = Policy::Acked,
             () if is_word(word, "IDS") && !rest.is_empty() => {
                 let count = parse_integer(&rest[0]).and_then(|count| usize::try_from(count).ok());
                 let count = count.filter(|count| *count > 0).ok_or(errors::NUMIDS_POSITIVE)?;
@@ -47,10 +47,10 @@ fn parse(mut rest: &[Bytes]) -> Result<(Policy, Vec<Id>)> {
     Ok((policy, ids.iter().map(|id| id::parse(id, 0)).collect::<Result<_>>()?))
 }
 
-/// What became of an entry.
-const NONE: Value = Value::Integer(-1);
+/// Per-id result codes.
+const NOT_FOUND: Value = Value::Integer(-1);
 const DELETED: Value = Value::Integer(1);
-const STAYS: Value = Value::Integer(2);
+const STILL_REFERENCED: Value = Value::Integer(2);
 
 pub(crate) fn xdelex(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let (policy, ids) = parse(&arguments[2..])?;
@@ -62,41 +62,51 @@ pub(crate) fn xackdel(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
     delete(context, &arguments[1], Some(&arguments[2]), policy, &ids)
 }
 
-/// Deletes entries. If a group is named, only those that its consumers have, who are done with them.
-fn delete(context: &mut Context<'_>, key: &Bytes, of: Option<&Bytes>, policy: Policy, ids: &[Id]) -> Result {
+/// Deletes entries. If a group is named, only its pending entries are considered, and they are acknowledged.
+fn delete(
+    context: &mut Context<'_>,
+    key: &Bytes,
+    ack_group: Option<&Bytes>,
+    policy: Policy,
+    ids: &[Id],
+) -> Result {
     let mut edit = Edit::open(context, key, Kind::Stream)?;
-    let none = || Ok(Value::Array(ids.iter().map(|_| NONE).collect()));
-    let Some(stream) = edit.found().map(Stream::of) else { return none() };
-    let of = match of.map(|name| stream.group(name)) {
+    let none = || Ok(Value::Array(ids.iter().map(|_| NOT_FOUND).collect()));
+    let Some(stream) = edit.found().map(Stream::new) else { return none() };
+    let ack_group = match ack_group.map(|name| stream.group(name)) {
         Some(None) => return none(),
         group => group.flatten(),
     };
     let groups: Vec<_> = stream.groups().map(|(_, group)| group).collect();
-    let mut facts = stream.facts;
+    let mut metadata = stream.metadata;
     let mut delete = |&id: &Id| {
-        if of.is_some_and(|group| !release(&mut edit, group.number, id)) {
-            return NONE;
+        if ack_group.is_some_and(|group| !release(&mut edit, group.number, id)) {
+            return NOT_FOUND;
         }
-        if policy == Policy::Drop {
+        if policy == Policy::DelRef {
             for group in &groups {
                 release(&mut edit, group.number, id);
             }
         }
-        let is_done = |group: &stream::Group| {
+        let is_acked = |group: &stream::Group| {
             group.last >= id && edit.get(&stream::pending(group.number, id)).is_none()
         };
         if edit.get(&stream::entry(id)).is_none() {
-            return NONE;
+            return NOT_FOUND;
         }
-        if policy == Policy::WhenDone && !groups.iter().all(is_done) {
-            return STAYS;
+        if policy == Policy::Acked && !groups.iter().all(is_acked) {
+            return STILL_REFERENCED;
         }
         edit.remove(stream::entry(id).into());
-        facts = Facts { length: facts.length.saturating_sub(1), deleted: facts.deleted.max(id), ..facts };
+        metadata = StreamMetadata {
+            length: metadata.length.saturating_sub(1),
+            deleted: metadata.deleted.max(id),
+            ..metadata
+        };
         DELETED
     };
-    let became = ids.iter().map(&mut delete).collect();
-    edit.set(Bytes::from_static(stream::FACTS), facts.pack());
+    let results = ids.iter().map(&mut delete).collect();
+    edit.set(Bytes::from_static(stream::METADATA), metadata.pack());
     edit.finish(context)?;
-    Ok(Value::Array(became))
+    Ok(Value::Array(results))
 }

@@ -1,4 +1,5 @@
-//! What streams do that a comparison with Redis does not show, or not where there is none.
+//! Stream behaviour that the comparison with Redis does not cover, or that must be tested without a Redis
+//! server.
 
 use std::collections::VecDeque;
 
@@ -6,14 +7,14 @@ use super::*;
 use crate::crdt::{Dot, MergedTable};
 use crate::{Command, Mutation, Pending, Stamp, Table, View, answer, errors, prepare, prepare_merged};
 
-/// A table, and writes that are under way to it.
+/// A table with pending writes.
 #[derive(Default)]
-struct Bench {
+struct Fixture {
     table: Table,
     pending: Pending,
     log: VecDeque<(u64, Mutation)>,
     position: u64,
-    /// So many writes are not applied yet.
+    /// The number of writes left unapplied.
     lag: usize,
     now_ms: u64,
 }
@@ -22,12 +23,12 @@ fn words(line: &str) -> Vec<Bytes> {
     line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
 }
 
-impl Bench {
-    fn new(lag: usize) -> Bench {
-        Bench { lag, now_ms: 1000, ..Bench::default() }
+impl Fixture {
+    fn new(lag: usize) -> Fixture {
+        Fixture { lag, now_ms: 1000, ..Fixture::default() }
     }
 
-    fn say(&mut self, line: &str) -> Value {
+    fn run(&mut self, line: &str) -> Value {
         let arguments = words(line);
         let command = Command::lookup(&arguments[0]).expect("a command");
         if let Err(error) = command.check_arity(&arguments) {
@@ -40,11 +41,11 @@ impl Bench {
             self.pending.record(self.position, &mutation);
             self.log.push_back((self.position, mutation));
         }
-        self.apply_but(self.lag);
+        self.apply_all_but(self.lag);
         prepared.reply
     }
 
-    fn apply_but(&mut self, left: usize) {
+    fn apply_all_but(&mut self, left: usize) {
         while self.log.len() > left {
             let (position, mutation) = self.log.pop_front().expect("there are more");
             self.table.apply(&mutation).expect("our own mutations are well formed");
@@ -52,8 +53,8 @@ impl Bench {
         }
     }
 
-    /// What it says in RESP2, in a line.
-    fn told(&mut self, line: &str) -> String {
+    /// Runs a command and formats its RESP2 reply on one line.
+    fn run_to_text(&mut self, line: &str) -> String {
         fn text(value: &Value) -> String {
             let list = |values: &mut dyn Iterator<Item = String>| {
                 format!("[{}]", values.collect::<Vec<_>>().join(" "))
@@ -73,22 +74,26 @@ impl Bench {
                 other => format!("{other:?}"),
             }
         }
-        text(&self.say(line))
+        text(&self.run(line))
     }
 
     fn expect(&mut self, lines: &[(&str, &str)]) {
         for (line, expected) in lines {
-            assert_eq!(self.told(line), *expected, "{line}");
+            assert_eq!(self.run_to_text(line), *expected, "{line}");
         }
     }
 }
 
 #[test]
-fn an_entry_comes_after_the_last_whatever_the_clock_says() {
-    let mut bench = Bench::new(3);
-    bench.expect(&[("XADD s * f v", "1000-0"), ("XADD s * f v", "1000-1"), ("XADD s 5000-7 f v", "5000-7")]);
-    bench.now_ms = 10;
-    bench.expect(&[
+fn ids_increase_when_the_clock_goes_back() {
+    let mut fixture = Fixture::new(3);
+    fixture.expect(&[
+        ("XADD s * f v", "1000-0"),
+        ("XADD s * f v", "1000-1"),
+        ("XADD s 5000-7 f v", "5000-7"),
+    ]);
+    fixture.now_ms = 10;
+    fixture.expect(&[
         ("XADD s * f v", "5000-8"),
         ("XADD s 5000-* f v", "5000-9"),
         ("XDEL s 5000-9", "1"),
@@ -100,9 +105,9 @@ fn an_entry_comes_after_the_last_whatever_the_clock_says() {
 }
 
 #[test]
-fn a_stream_stays_when_its_entries_are_gone() {
-    let mut bench = Bench::new(0);
-    bench.expect(&[
+fn empty_stream_still_exists() {
+    let mut fixture = Fixture::new(0);
+    fixture.expect(&[
         ("XADD s 1-1 f v", "1-1"),
         ("XDEL s 1-1", "1"),
         ("EXISTS s", "1"),
@@ -121,12 +126,12 @@ fn a_stream_stays_when_its_entries_are_gone() {
     ]);
 }
 
-/// As a worker does it that dies, and one that takes over.
+/// Models a crashed worker and its replacement.
 #[test]
-fn what_a_consumer_had_is_taken_over_by_another() {
+fn pending_entries_can_be_claimed() {
     for lag in [0, 5, 100] {
-        let mut bench = Bench::new(lag);
-        bench.expect(&[
+        let mut fixture = Fixture::new(lag);
+        fixture.expect(&[
             ("XGROUP CREATE s g 0 MKSTREAM", "OK"),
             ("XADD s 1-1 f a", "1-1"),
             ("XADD s 1-2 f b", "1-2"),
@@ -137,8 +142,8 @@ fn what_a_consumer_had_is_taken_over_by_another() {
             ("XPENDING s g", "[3 1-1 1-3 [[one 2] [two 1]]]"),
             ("XACK s g 1-1 1-1 9-9", "1"),
         ]);
-        bench.now_ms = 70_000;
-        bench.expect(&[
+        fixture.now_ms = 70_000;
+        fixture.expect(&[
             ("XPENDING s g IDLE 60000 - + 10", "[[1-2 one 69000 1] [1-3 two 69000 1]]"),
             ("XPENDING s g - + 10 two", "[[1-3 two 69000 1]]"),
             ("XDEL s 1-3", "1"),
@@ -156,9 +161,9 @@ fn what_a_consumer_had_is_taken_over_by_another() {
                 "NOGROUP No such key 's' or consumer group 'g' in XREADGROUP with GROUP option",
             ),
         ]);
-        // Nothing is left of groups and consumers.
-        bench.apply_but(0);
-        let view = View::new(&bench.table, None, 0);
+        // No group or consumer elements remain.
+        fixture.apply_all_but(0);
+        let view = View::new(&fixture.table, None, 0);
         let Some(crate::view::Found::Collection(found)) = view.find(None, b"s") else {
             panic!("it is there")
         };
@@ -167,19 +172,19 @@ fn what_a_consumer_had_is_taken_over_by_another() {
 }
 
 #[test]
-fn entries_are_deleted_with_regard_to_who_has_them() {
-    let mut bench = Bench::new(2);
-    bench.expect(&[
+fn deletion_follows_the_reference_policy() {
+    let mut fixture = Fixture::new(2);
+    fixture.expect(&[
         ("XDELEX s IDS 2 1 2", "[-1 -1]"),
         ("XGROUP CREATE s g 0 MKSTREAM", "OK"),
         ("XGROUP CREATE s h 0", "OK"),
     ]);
     for id in 1..=5 {
-        bench.say(&format!("XADD s {id} f v"));
+        fixture.run(&format!("XADD s {id} f v"));
     }
-    bench.say("XREADGROUP GROUP g c COUNT 4 STREAMS s >");
-    bench.say("XREADGROUP GROUP h c COUNT 3 STREAMS s >");
-    bench.expect(&[
+    fixture.run("XREADGROUP GROUP g c COUNT 4 STREAMS s >");
+    fixture.run("XREADGROUP GROUP h c COUNT 3 STREAMS s >");
+    fixture.expect(&[
         ("XACKDEL s g ACKED IDS 1 1", "[2]"),
         ("XACKDEL s h IDS 2 1 9 ACKED", "[1 -1]"),
         ("XDELEX s KEEPREF IDS 1 2", "[1]"),
@@ -197,29 +202,29 @@ fn entries_are_deleted_with_regard_to_who_has_them() {
     ]);
 }
 
-/// Whoever finds nothing writes nothing, or hundreds that wait would fill the log.
+/// Otherwise hundreds of blocked consumers would fill the log.
 #[test]
-fn a_read_that_finds_nothing_is_no_write_but_once_in_a_while() {
-    let mut bench = Bench::new(0);
-    bench.expect(&[("XGROUP CREATE s g $ MKSTREAM", "OK"), ("XREADGROUP GROUP g c STREAMS s >", "nil")]);
-    let before = bench.position;
+fn empty_group_reads_rarely_write() {
+    let mut fixture = Fixture::new(0);
+    fixture.expect(&[("XGROUP CREATE s g $ MKSTREAM", "OK"), ("XREADGROUP GROUP g c STREAMS s >", "nil")]);
+    let before = fixture.position;
     for _ in 0..5 {
-        bench.expect(&[("XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "nil")]);
-        bench.now_ms += 1000;
+        fixture.expect(&[("XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "nil")]);
+        fixture.now_ms += 1000;
     }
-    assert_eq!(bench.position, before);
-    bench.now_ms += 10_000;
-    bench.expect(&[
+    assert_eq!(fixture.position, before);
+    fixture.now_ms += 10_000;
+    fixture.expect(&[
         ("XREADGROUP GROUP g c STREAMS s >", "nil"),
         ("XINFO CONSUMERS s g", "[[name=c pending=0 idle=0 inactive=-1]]"),
     ]);
-    assert_eq!(bench.position, before + 1);
+    assert_eq!(fixture.position, before + 1);
 }
 
-/// The same commands with more and with less of them under way come to the same.
+/// Results do not depend on how many writes are still pending.
 #[test]
-fn what_is_under_way_counts_for_the_next_command() {
-    let mut benches = [0, 7, 1000].map(Bench::new);
+fn pending_writes_are_visible_to_later_commands() {
+    let mut fixtures = [0, 7, 1000].map(Fixture::new);
     let mut random = 1u64;
     let mut below = |end: u64| {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -244,43 +249,43 @@ fn what_is_under_way_counts_for_the_next_command() {
             18 => format!("XREVRANGE s + {id} COUNT 7"),
             _ => "XINFO STREAM s FULL COUNT 0".to_owned(),
         };
-        let told = benches.each_mut().map(|bench| bench.told(&line));
-        assert_eq!(told[0], told[1], "step {step}: {line}");
-        assert_eq!(told[0], told[2], "step {step}: {line}");
+        let results = fixtures.each_mut().map(|fixture| fixture.run_to_text(&line));
+        assert_eq!(results[0], results[1], "step {step}: {line}");
+        assert_eq!(results[0], results[2], "step {step}: {line}");
     }
-    benches.iter_mut().for_each(|bench| bench.apply_but(0));
-    for bench in &benches {
-        assert_eq!(bench.table.digest(), benches[0].table.digest());
-        assert_eq!(bench.table.digest(), bench.table.recompute_digest());
+    fixtures.iter_mut().for_each(|fixture| fixture.apply_all_but(0));
+    for fixture in &fixtures {
+        assert_eq!(fixture.table.digest(), fixtures[0].table.digest());
+        assert_eq!(fixture.table.digest(), fixture.table.recompute_digest());
     }
 }
 
 #[test]
-fn a_long_stream_is_trimmed_by_what_stays_where_more_goes() {
-    let mut bench = Bench::new(0);
+fn large_trim_logs_only_the_remaining_entries() {
+    let mut fixture = Fixture::new(0);
     for number in 1..=2000 {
-        bench.say(&format!("XADD s {number} f v"));
+        fixture.run(&format!("XADD s {number} f v"));
     }
-    bench.expect(&[("XGROUP CREATE s g 1990", "OK"), ("XTRIM s MAXLEN ~ 1995", "0")]);
-    let before = bench.position;
-    bench.lag = 1;
-    bench.expect(&[("XTRIM s MAXLEN 10", "1990")]);
-    assert_eq!(bench.position, before + 1);
-    let (_, mutation) = bench.log.front().expect("it is under way");
+    fixture.expect(&[("XGROUP CREATE s g 1990", "OK"), ("XTRIM s MAXLEN ~ 1995", "0")]);
+    let before = fixture.position;
+    fixture.lag = 1;
+    fixture.expect(&[("XTRIM s MAXLEN 10", "1990")]);
+    assert_eq!(fixture.position, before + 1);
+    let (_, mutation) = fixture.log.front().expect("it is under way");
     assert!(mutation.0.len() < 1000, "{} bytes", mutation.0.len());
-    bench.lag = 0;
-    bench.expect(&[("XREADGROUP GROUP g c COUNT 1 STREAMS s >", "[s:[[1991-0 [f v]]]]"), ("XLEN s", "10")]);
+    fixture.lag = 0;
+    fixture.expect(&[("XREADGROUP GROUP g c COUNT 1 STREAMS s >", "[s:[[1991-0 [f v]]]]"), ("XLEN s", "10")]);
 }
 
 #[test]
-fn one_read_of_a_group_is_given_no_more_than_a_write_can_hold() {
-    let mut bench = Bench::new(0);
-    for number in 1..=MOST_AT_ONCE + 5 {
-        bench.say(&format!("XADD s {number} f v"));
+fn group_read_size_is_capped() {
+    let mut fixture = Fixture::new(0);
+    for number in 1..=MAX_DELIVERIES + 5 {
+        fixture.run(&format!("XADD s {number} f v"));
     }
-    bench.expect(&[("XGROUP CREATE s g 0", "OK")]);
-    for expected in [MOST_AT_ONCE, 5] {
-        let Value::Keyed(found) = bench.say("XREADGROUP GROUP g c STREAMS s >") else {
+    fixture.expect(&[("XGROUP CREATE s g 0", "OK")]);
+    for expected in [MAX_DELIVERIES, 5] {
+        let Value::Keyed(found) = fixture.run("XREADGROUP GROUP g c STREAMS s >") else {
             panic!("there are some")
         };
         assert!(matches!(&found[0].1, Value::Array(entries) if entries.len() == expected));
@@ -288,7 +293,7 @@ fn one_read_of_a_group_is_given_no_more_than_a_write_can_hold() {
 }
 
 #[test]
-fn there_are_no_streams_where_changes_merge() {
+fn merged_keyspaces_refuse_streams() {
     let table = MergedTable::new();
     let stamp = Stamp { time_ms: 5, ..Stamp::default() };
     for line in [
@@ -302,14 +307,14 @@ fn there_are_no_streams_where_changes_merge() {
         let prepared = prepare_merged(command, &arguments, &table, Dot { origin: 1, counter: 1 }, &stamp);
         assert_eq!((prepared.reply, prepared.changes.len()), (errors::NO_MERGED_STREAMS, 0), "{line}");
     }
-    let view = View::of_merged(&table, Dot::default(), 5);
+    let view = View::from_merged(&table, Dot::default(), 5);
     let read = Command::lookup(b"xlen").expect("a command");
     assert_eq!(answer(read, &words("XLEN s"), &view, 0).reply, errors::NO_MERGED_STREAMS);
 }
 
 #[test]
-fn who_waits_is_told_of_what_is_new_to_it() {
-    let mut bench = Bench::new(0);
+fn waiters_wake_only_for_new_entries() {
+    let mut fixture = Fixture::new(0);
     let waits = |line: &str| {
         let arguments = words(line);
         crate::blocking(Command::lookup(&arguments[0]).expect("a command"), &arguments)
@@ -319,19 +324,19 @@ fn who_waits_is_told_of_what_is_new_to_it() {
     let [of_two, of_group] = ["XREAD BLOCK 5 STREAMS s t 1-1 0", "XREADGROUP GROUP g c BLOCK 0 STREAMS s >"]
         .map(|line| waits(line).expect("it waits"));
     assert_eq!((of_two.timeout_ms, of_group.timeout_ms, of_two.keys.len()), (Some(5), None, 2));
-    let told = |bench: &Bench| {
-        [(b"s", &of_two.known[0]), (b"t", &of_two.known[1]), (b"s", &of_group.known[0])]
-            .map(|(key, known)| news(&bench.table, key, known, 9))
+    let results = |fixture: &Fixture| {
+        [(b"s", &of_two.positions[0]), (b"t", &of_two.positions[1]), (b"s", &of_group.positions[0])]
+            .map(|(key, known)| ready_waiters(&fixture.table, key, known, 9))
     };
-    assert_eq!(told(&bench), [0, 0, 9], "there is no such group");
-    bench.expect(&[("XADD s 1-1 f v", "1-1"), ("XGROUP CREATE s g $", "OK")]);
-    assert_eq!(told(&bench), [0, 0, 0]);
-    bench.expect(&[("XADD s 1-2 f v", "1-2"), ("XADD s 1-3 f v", "1-3"), ("SET t x", "OK")]);
-    assert_eq!(told(&bench), [9, 0, 2], "one takes what it reads for a group away from others");
+    assert_eq!(results(&fixture), [0, 0, 9], "there is no such group");
+    fixture.expect(&[("XADD s 1-1 f v", "1-1"), ("XGROUP CREATE s g $", "OK")]);
+    assert_eq!(results(&fixture), [0, 0, 0]);
+    fixture.expect(&[("XADD s 1-2 f v", "1-2"), ("XADD s 1-3 f v", "1-3"), ("SET t x", "OK")]);
+    assert_eq!(results(&fixture), [9, 0, 2], "one takes what it reads for a group away from others");
 }
 
 #[test]
-fn what_follows_the_word_streams_are_keys_and_ids() {
+fn keys_and_ids_follow_the_streams_keyword() {
     let keys = |line: &str| {
         let arguments = words(line);
         let command = Command::lookup(&arguments[0]).expect("a command");
@@ -341,7 +346,7 @@ fn what_follows_the_word_streams_are_keys_and_ids() {
     assert_eq!(keys("XREADGROUP GROUP STREAMS streams STREAMS a >"), [5]);
     assert!(keys("XREAD STREAMS a b 0").is_empty(), "the command says what is wrong");
     let arguments = words("XREAD BLOCK 0 STREAMS a b 5 $");
-    let (question, places) =
-        settled(Command::lookup(b"xread").expect("a command"), &arguments).expect("it has one");
-    assert_eq!((question, places), (words("XLAST a b"), 6..8));
+    let (query, indexes) =
+        last_ids_query(Command::lookup(b"xread").expect("a command"), &arguments).expect("it has one");
+    assert_eq!((query, indexes), (words("XLAST a b"), 6..8));
 }

@@ -1,4 +1,4 @@
-//! Strings as arrays of bits.
+//! Bitmap commands.
 
 use crate::commands::{bit, bitfield};
 use crate::registry::argument::*;

@@ -1,4 +1,4 @@
-//! Values that were written at the same time (`multi-primary` keyspaces).
+//! Commands for concurrent values and bounded counters in `multi-primary` keyspaces.
 
 use crate::commands::conflict;
 use crate::registry::argument::*;

@@ -1,15 +1,15 @@
-//! The connection. The server answers these.
+//! Connection commands, which the server answers itself.
 
 use crate::registry::{Argument as A, ArgumentKind, Command};
 
-const EARLY: &str = "noscript loading stale fast no_auth allow_busy";
-const ASKED: &str = "noscript loading stale";
-const ORDERED: &str = "admin noscript loading stale";
+const PRE_AUTH_FLAGS: &str = "noscript loading stale fast no_auth allow_busy";
+const CLIENT_FLAGS: &str = "noscript loading stale";
+const ADMIN_FLAGS: &str = "admin noscript loading stale";
 const STRING: ArgumentKind = ArgumentKind::String;
 
 pub(crate) const ROWS: &[Command] = &[
     Command::server("hello", -1)
-        .flags(EARLY, "connection")
+        .flags(PRE_AUTH_FLAGS, "connection")
         .docs("connection", "6.0.0", "O(1)", "Agrees on the protocol; may log in and name the connection.")
         .arguments(&[
             A::new("protover", ArgumentKind::Integer).optional(),
@@ -19,7 +19,7 @@ pub(crate) const ROWS: &[Command] = &[
             A::new("clientname", STRING).token("SETNAME").optional(),
         ]),
     Command::server("auth", -2)
-        .flags(EARLY, "connection")
+        .flags(PRE_AUTH_FLAGS, "connection")
         .docs("connection", "1.0.0", "O(1)", "Logs in.")
         .arguments(&[A::new("username", STRING).optional(), A::new("password", STRING)]),
     Command::server("ping", -1)
@@ -30,13 +30,13 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("loading stale fast", "connection")
         .docs("connection", "1.0.0", "O(1)", "Answers the message.")
         .arguments(&[A::new("message", STRING)]),
-    Command::server("quit", -1).flags(EARLY, "connection").docs(
+    Command::server("quit", -1).flags(PRE_AUTH_FLAGS, "connection").docs(
         "connection",
         "1.0.0",
         "O(1)",
         "Ends the connection.",
     ),
-    Command::server("reset", 1).flags(EARLY, "connection").docs(
+    Command::server("reset", 1).flags(PRE_AUTH_FLAGS, "connection").docs(
         "connection",
         "6.2.0",
         "O(1)",
@@ -70,50 +70,62 @@ pub(crate) const ROWS: &[Command] = &[
 ];
 
 const CLIENT: &[Command] = &[
-    client_row("client|ack", -3, ASKED, "0.1.0", "Says when writes of the connection are acknowledged."),
+    client_row(
+        "client|ack",
+        -3,
+        CLIENT_FLAGS,
+        "0.1.0",
+        "Says when writes of the connection are acknowledged.",
+    ),
     client_row(
         "client|quorum",
         -3,
-        ASKED,
+        CLIENT_FLAGS,
         "0.1.0",
         "Says how many replicas of leaderless keyspaces are asked.",
     ),
-    client_row("client|consistency", -2, ASKED, "0.1.0", "Says how fresh reads are to be."),
-    client_row("client|caching", 3, ASKED, "6.0.0", "Says whether what the next command reads is tracked."),
-    client_row("client|session", -3, ASKED, "0.1.0", "Gives or takes what a session has seen."),
-    client_row("client|getname", 2, ASKED, "2.6.9", "Gives the name of the connection."),
+    client_row("client|consistency", -2, CLIENT_FLAGS, "0.1.0", "Says how fresh reads are to be."),
+    client_row(
+        "client|caching",
+        3,
+        CLIENT_FLAGS,
+        "6.0.0",
+        "Says whether what the next command reads is tracked.",
+    ),
+    client_row("client|session", -3, CLIENT_FLAGS, "0.1.0", "Gives or takes what a session has seen."),
+    client_row("client|getname", 2, CLIENT_FLAGS, "2.6.9", "Gives the name of the connection."),
     client_row(
         "client|getredir",
         2,
-        ASKED,
+        CLIENT_FLAGS,
         "6.0.0",
         "Gives the connection that is told of changes in place of this one.",
     ),
     client_row("client|help", 2, "loading stale", "5.0.0", "Lists the subcommands."),
-    client_row("client|id", 2, ASKED, "5.0.0", "Gives the number of the connection."),
-    client_row("client|info", 2, ASKED, "6.2.0", "Describes the connection."),
-    client_row("client|kill", -3, ORDERED, "2.4.0", "Ends connections."),
-    client_row("client|list", -2, ORDERED, "2.4.0", "Describes the connections."),
-    client_row("client|no-evict", 3, ORDERED, "7.0.0", "Keeps the connection when memory runs short."),
+    client_row("client|id", 2, CLIENT_FLAGS, "5.0.0", "Gives the number of the connection."),
+    client_row("client|info", 2, CLIENT_FLAGS, "6.2.0", "Describes the connection."),
+    client_row("client|kill", -3, ADMIN_FLAGS, "2.4.0", "Ends connections."),
+    client_row("client|list", -2, ADMIN_FLAGS, "2.4.0", "Describes the connections."),
+    client_row("client|no-evict", 3, ADMIN_FLAGS, "7.0.0", "Keeps the connection when memory runs short."),
     client_row(
         "client|no-touch",
         3,
-        ASKED,
+        CLIENT_FLAGS,
         "7.2.0",
         "Accepted for clients' sake: times of access are not kept.",
     ),
-    client_row("client|reply", 3, ASKED, "3.2.0", "Turns replies on or off."),
-    client_row("client|setinfo", 4, ASKED, "7.2.0", "Notes the client library."),
-    client_row("client|setname", 3, ASKED, "2.6.9", "Names the connection."),
+    client_row("client|reply", 3, CLIENT_FLAGS, "3.2.0", "Turns replies on or off."),
+    client_row("client|setinfo", 4, CLIENT_FLAGS, "7.2.0", "Notes the client library."),
+    client_row("client|setname", 3, CLIENT_FLAGS, "2.6.9", "Names the connection."),
     client_row(
         "client|tracking",
         -3,
-        ASKED,
+        CLIENT_FLAGS,
         "6.0.0",
         "Has the connection told of changes of what it has read.",
     ),
-    client_row("client|trackinginfo", 2, ASKED, "6.2.0", "Says of which keys the connection is told."),
-    client_row("client|unblock", -3, ORDERED, "5.0.0", "Ends the wait of a connection."),
+    client_row("client|trackinginfo", 2, CLIENT_FLAGS, "6.2.0", "Says of which keys the connection is told."),
+    client_row("client|unblock", -3, ADMIN_FLAGS, "5.0.0", "Ends the wait of a connection."),
 ];
 
 const fn client_row(

@@ -1,4 +1,4 @@
-//! Keys of whatever type.
+//! Commands for keys of any type.
 
 use crate::commands::{dump, expire, inspect, keyspace, scan, sort};
 use crate::registry::argument::*;
@@ -22,7 +22,7 @@ const SORT: &[A] = &[
     A::word("sorting", "ALPHA").optional(),
     A::new("destination", ArgumentKind::Key).token("STORE").optional(),
 ];
-const SORT_READS: &[A] = SORT.split_at(SORT.len() - 1).0;
+const SORT_RO: &[A] = SORT.split_at(SORT.len() - 1).0;
 const SORT_COST: &str = "O(N+M*log(M)) with N elements and M given";
 
 const NEW_KEY: A = A::new("newkey", ArgumentKind::Key);
@@ -181,7 +181,7 @@ pub(crate) const ROWS: &[Command] = &[
             SORT_COST,
             "Gives the elements of a list, a set or a sorted set in an order.",
         )
-        .arguments(SORT_READS),
+        .arguments(SORT_RO),
     Command::read("randomkey", 1, scan::randomkey)
         .flags("readonly", "keyspace")
         .spread(Spread::Everywhere(Join::PickOne))

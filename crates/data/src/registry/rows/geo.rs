@@ -1,4 +1,4 @@
-//! Places on earth.
+//! Geospatial commands.
 
 use crate::commands::geo;
 use crate::registry::argument::*;

@@ -1,4 +1,4 @@
-//! Hashes.
+//! Hash commands.
 
 use crate::commands::hash;
 use crate::registry::argument::*;

@@ -1,4 +1,4 @@
-//! Counts of different elements.
+//! HyperLogLog commands.
 
 use crate::commands::hyperloglog;
 use crate::registry::argument::*;

@@ -1,4 +1,4 @@
-//! Lists.
+//! List commands.
 
 use crate::commands::list;
 use crate::registry::argument::*;

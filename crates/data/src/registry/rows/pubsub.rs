@@ -1,4 +1,4 @@
-//! Publish and subscribe, which touches no key.
+//! Pub/sub commands, which access no keys.
 
 use crate::registry::{Argument as A, ArgumentKind, Command};
 
@@ -6,8 +6,8 @@ const CHANNEL: A = A::new("channel", ArgumentKind::String);
 const PATTERN: A = A::new("pattern", ArgumentKind::Pattern);
 const SHARD_CHANNEL: A = A::new("shardchannel", ArgumentKind::String);
 const MESSAGE: A = A::new("message", ArgumentKind::String);
-const LISTENS: &str = "pubsub noscript loading stale";
-const SAYS: &str = "pubsub loading stale fast";
+const SUBSCRIBE_FLAGS: &str = "pubsub noscript loading stale";
+const PUBLISH_FLAGS: &str = "pubsub loading stale fast";
 
 const fn row(
     name: &'static str,
@@ -21,12 +21,12 @@ const fn row(
 }
 
 pub(crate) const ROWS: &[Command] = &[
-    row("subscribe", -2, LISTENS, "2.0.0", "O(N) with N channels", "Listens to channels.")
+    row("subscribe", -2, SUBSCRIBE_FLAGS, "2.0.0", "O(N) with N channels", "Listens to channels.")
         .arguments(&[CHANNEL.multiple()]),
     row(
         "unsubscribe",
         -1,
-        LISTENS,
+        SUBSCRIBE_FLAGS,
         "2.0.0",
         "O(N) with N channels",
         "Listens to channels no more, or to none.",
@@ -35,7 +35,7 @@ pub(crate) const ROWS: &[Command] = &[
     row(
         "psubscribe",
         -2,
-        LISTENS,
+        SUBSCRIBE_FLAGS,
         "2.0.0",
         "O(N) with N patterns",
         "Listens to all channels that fit a pattern.",
@@ -44,19 +44,19 @@ pub(crate) const ROWS: &[Command] = &[
     row(
         "punsubscribe",
         -1,
-        LISTENS,
+        SUBSCRIBE_FLAGS,
         "2.0.0",
         "O(N) with N patterns",
         "Listens to patterns no more, or to none.",
     )
     .arguments(&[PATTERN.optional().multiple()]),
-    row("ssubscribe", -2, LISTENS, "7.0.0", "O(N) with N channels", "Listens to shard channels.")
+    row("ssubscribe", -2, SUBSCRIBE_FLAGS, "7.0.0", "O(N) with N channels", "Listens to shard channels.")
         .keys(1, -1, 1)
         .arguments(&[SHARD_CHANNEL.multiple()]),
     row(
         "sunsubscribe",
         -1,
-        LISTENS,
+        SUBSCRIBE_FLAGS,
         "7.0.0",
         "O(N) with N channels",
         "Listens to shard channels no more, or to none.",
@@ -66,7 +66,7 @@ pub(crate) const ROWS: &[Command] = &[
     row(
         "publish",
         3,
-        SAYS,
+        PUBLISH_FLAGS,
         "2.0.0",
         "O(N+M) with N subscribers and M patterns",
         "Says something to all who listen to a channel.",
@@ -75,7 +75,7 @@ pub(crate) const ROWS: &[Command] = &[
     row(
         "spublish",
         3,
-        SAYS,
+        PUBLISH_FLAGS,
         "7.0.0",
         "O(N) with N subscribers",
         "Says something to all who listen to a shard channel.",
@@ -87,30 +87,44 @@ pub(crate) const ROWS: &[Command] = &[
         .subcommands(PUBSUB),
 ];
 
-const ASKS: &str = "pubsub loading stale";
-const CHANNELS: &str = "O(N) with N channels";
+const QUERY_FLAGS: &str = "pubsub loading stale";
+const PER_CHANNEL: &str = "O(N) with N channels";
 
 const PUBSUB: &[Command] = &[
-    row("pubsub|channels", -2, ASKS, "2.8.0", CHANNELS, "Lists the channels that somebody listens to.")
-        .arguments(&[PATTERN.optional()]),
+    row(
+        "pubsub|channels",
+        -2,
+        QUERY_FLAGS,
+        "2.8.0",
+        PER_CHANNEL,
+        "Lists the channels that somebody listens to.",
+    )
+    .arguments(&[PATTERN.optional()]),
     Command::server("pubsub|help", 2).flags("loading stale", "").docs(
         "pubsub",
         "6.2.0",
         "O(1)",
         "Lists the subcommands.",
     ),
-    row("pubsub|numpat", 2, ASKS, "2.8.0", "O(1)", "Gives the number of patterns."),
-    row("pubsub|numsub", -2, ASKS, "2.8.0", CHANNELS, "Says how many listen to each channel.")
+    row("pubsub|numpat", 2, QUERY_FLAGS, "2.8.0", "O(1)", "Gives the number of patterns."),
+    row("pubsub|numsub", -2, QUERY_FLAGS, "2.8.0", PER_CHANNEL, "Says how many listen to each channel.")
         .arguments(&[CHANNEL.optional().multiple()]),
     row(
         "pubsub|shardchannels",
         -2,
-        ASKS,
+        QUERY_FLAGS,
         "7.0.0",
-        CHANNELS,
+        PER_CHANNEL,
         "Lists the shard channels that somebody listens to.",
     )
     .arguments(&[PATTERN.optional()]),
-    row("pubsub|shardnumsub", -2, ASKS, "7.0.0", CHANNELS, "Says how many listen to each shard channel.")
-        .arguments(&[SHARD_CHANNEL.optional().multiple()]),
+    row(
+        "pubsub|shardnumsub",
+        -2,
+        QUERY_FLAGS,
+        "7.0.0",
+        PER_CHANNEL,
+        "Says how many listen to each shard channel.",
+    )
+    .arguments(&[SHARD_CHANNEL.optional().multiple()]),
 ];

@@ -1,4 +1,5 @@
-//! Scripts. `EVALSHA` and `FCALL` are ways to say `EVAL`: the node that is asked knows the text.
+//! Scripting commands. The receiving node resolves `EVALSHA` and `FCALL` to their source and runs them like
+//! `EVAL`.
 
 use crate::registry::argument::KEY;
 use crate::registry::{Argument as A, ArgumentKind, Command, Kind};
@@ -11,7 +12,7 @@ const KEYS: A = KEY.optional().multiple();
 const ARGUMENTS: A = A::new("arg", ArgumentKind::String).optional().multiple();
 const COST: &str = "Depends on the script that is executed.";
 
-const fn evaluates(
+const fn eval_row(
     name: &'static str,
     since: &'static str,
     flags: &'static str,
@@ -25,29 +26,29 @@ const fn evaluates(
     )
 }
 
-const CHANGES: &str = "noscript stale skip_monitor no_mandatory_keys movablekeys";
-const READS: &str = "readonly noscript stale skip_monitor no_mandatory_keys movablekeys";
+const EVAL_FLAGS: &str = "noscript stale skip_monitor no_mandatory_keys movablekeys";
+const EVAL_RO_FLAGS: &str = "readonly noscript stale skip_monitor no_mandatory_keys movablekeys";
 
 pub(crate) const ROWS: &[Command] = &[
-    evaluates("eval", "2.6.0", CHANGES, "Runs a Lua script: all of it, or nothing.").arguments(&[
+    eval_row("eval", "2.6.0", EVAL_FLAGS, "Runs a Lua script: all of it, or nothing.").arguments(&[
         SCRIPT_TEXT,
         NUMKEYS,
         KEYS,
         ARGUMENTS,
     ]),
-    evaluates("eval_ro", "7.0.0", READS, "Runs a Lua script that only reads.").arguments(&[
+    eval_row("eval_ro", "7.0.0", EVAL_RO_FLAGS, "Runs a Lua script that only reads.").arguments(&[
         SCRIPT_TEXT,
         NUMKEYS,
         KEYS,
         ARGUMENTS,
     ]),
-    evaluates("evalsha", "2.6.0", CHANGES, "Runs a Lua script that this node knows, by its SHA1.")
+    eval_row("evalsha", "2.6.0", EVAL_FLAGS, "Runs a Lua script that this node knows, by its SHA1.")
         .arguments(&[SHA1, NUMKEYS, KEYS, ARGUMENTS]),
-    evaluates("evalsha_ro", "7.0.0", READS, "Runs a Lua script that only reads, by its SHA1.")
+    eval_row("evalsha_ro", "7.0.0", EVAL_RO_FLAGS, "Runs a Lua script that only reads, by its SHA1.")
         .arguments(&[SHA1, NUMKEYS, KEYS, ARGUMENTS]),
-    evaluates("fcall", "7.0.0", CHANGES, "Calls a function of a library.")
+    eval_row("fcall", "7.0.0", EVAL_FLAGS, "Calls a function of a library.")
         .arguments(&[FUNCTION, NUMKEYS, KEYS, ARGUMENTS]),
-    evaluates("fcall_ro", "7.0.0", READS, "Calls a function of a library that only reads.")
+    eval_row("fcall_ro", "7.0.0", EVAL_RO_FLAGS, "Calls a function of a library that only reads.")
         .arguments(&[FUNCTION, NUMKEYS, KEYS, ARGUMENTS]),
     Command::server("function", -2)
         .docs(
@@ -95,7 +96,7 @@ const POLICY: A = A::one_of(
     &[A::word("flush", "FLUSH"), A::word("append", "APPEND"), A::word("replace", "REPLACE")],
 )
 .optional();
-const LISTED: &[A] = &[
+const LIST_ARGUMENTS: &[A] = &[
     A::new("library-name-pattern", ArgumentKind::String).token("LIBRARYNAME").optional(),
     A::word("withcode", "WITHCODE").optional(),
 ];
@@ -107,7 +108,7 @@ const LIBRARIES: &[Command] = &[
     row("function|help", 2, "loading stale", "7.0.0", "Lists the subcommands."),
     row("function|kill", 2, "noscript allow_busy", "7.0.0", "Says that none is busy: each ends by itself."),
     row("function|list", -2, "noscript", "7.0.0", "Lists the libraries and their functions.")
-        .arguments(LISTED),
+        .arguments(LIST_ARGUMENTS),
     row("function|load", -3, "write denyoom noscript", "7.0.0", "Makes a library.").arguments(&[
         A::word("replace", "REPLACE").optional(),
         A::new("function-code", ArgumentKind::String),

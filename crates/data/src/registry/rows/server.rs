@@ -1,4 +1,4 @@
-//! The server, the cluster, and all keys at once.
+//! Server, cluster and whole-database commands.
 
 use crate::commands::{inspect, keyspace};
 use crate::registry::{Argument as A, ArgumentKind, Command, Join, Spread};
@@ -6,7 +6,7 @@ use crate::registry::{Argument as A, ArgumentKind, Command, Join, Spread};
 const FLUSH_MODE: &[A] =
     &[A::one_of("flush-type", &[A::word("async", "ASYNC"), A::word("sync", "SYNC")]).optional()];
 const ALWAYS: &str = "loading stale";
-const ORDERED: &str = "admin noscript loading stale";
+const ADMIN: &str = "admin noscript loading stale";
 const STRING: ArgumentKind = ArgumentKind::String;
 
 pub(crate) const ROWS: &[Command] = &[
@@ -145,15 +145,15 @@ const ACL: &[Command] = &[
         "6.0.0",
         "Lists categories of commands, or the commands of one.",
     ),
-    row("acl|deluser", -3, ORDERED, "", "6.0.0", "Deletes users."),
-    row("acl|dryrun", -4, ORDERED, "", "7.0.0", "Says whether a user may run a command."),
+    row("acl|deluser", -3, ADMIN, "", "6.0.0", "Deletes users."),
+    row("acl|dryrun", -4, ADMIN, "", "7.0.0", "Says whether a user may run a command."),
     row("acl|genpass", -2, "noscript loading stale", "", "6.0.0", "Generates a password."),
-    row("acl|getuser", 3, ORDERED, "", "6.0.0", "Gives the rules of a user."),
+    row("acl|getuser", 3, ADMIN, "", "6.0.0", "Gives the rules of a user."),
     row("acl|help", 2, ALWAYS, "", "6.0.0", "Lists the subcommands."),
-    row("acl|list", 2, ORDERED, "", "6.0.0", "Gives users with their rules."),
-    row("acl|log", -2, ORDERED, "", "6.0.0", "Gives what was refused."),
-    row("acl|setuser", -3, ORDERED, "", "6.0.0", "Makes or changes a user."),
-    row("acl|users", 2, ORDERED, "", "6.0.0", "Gives the names of users."),
+    row("acl|list", 2, ADMIN, "", "6.0.0", "Gives users with their rules."),
+    row("acl|log", -2, ADMIN, "", "6.0.0", "Gives what was refused."),
+    row("acl|setuser", -3, ADMIN, "", "6.0.0", "Makes or changes a user."),
+    row("acl|users", 2, ADMIN, "", "6.0.0", "Gives the names of users."),
     row("acl|whoami", 2, "noscript loading stale", "", "6.0.0", "Gives the name of the connection's user."),
 ];
 
@@ -182,10 +182,10 @@ const COMMAND: &[Command] = &[
 ];
 
 const CONFIG: &[Command] = &[
-    row("config|get", -3, ORDERED, "", "2.0.0", "Reads settings."),
+    row("config|get", -3, ADMIN, "", "2.0.0", "Reads settings."),
     row("config|help", 2, ALWAYS, "", "5.0.0", "Lists the subcommands."),
-    row("config|resetstat", 2, ORDERED, "", "2.0.0", "Sets the counters of INFO to zero."),
-    row("config|set", -4, ORDERED, "", "2.0.0", "Changes settings."),
+    row("config|resetstat", 2, ADMIN, "", "2.0.0", "Sets the counters of INFO to zero."),
+    row("config|set", -4, ADMIN, "", "2.0.0", "Changes settings."),
 ];
 
 const CLUSTER: &[Command] = &[
@@ -207,8 +207,8 @@ const CLUSTER: &[Command] = &[
 
 const LATENCY: &[Command] = &[
     row("latency|help", 2, ALWAYS, "", "2.8.13", "Lists the subcommands."),
-    row("latency|latest", 2, ORDERED, "", "2.8.13", "Gives the latest delays, of which none are kept."),
-    row("latency|reset", -2, ORDERED, "", "2.8.13", "Forgets delays, of which none are kept."),
+    row("latency|latest", 2, ADMIN, "", "2.8.13", "Gives the latest delays, of which none are kept."),
+    row("latency|reset", -2, ADMIN, "", "2.8.13", "Forgets delays, of which none are kept."),
 ];
 
 const SLOWLOG: &[Command] = &[
@@ -240,38 +240,38 @@ const SLOWLOG: &[Command] = &[
 ];
 
 const CONSORT: &[Command] = &[
-    row("consort|catalogue", 2, ORDERED, "", "0.1.0", "Gives the catalogue as this node knows it."),
-    row("consort|fault", -2, ORDERED, "", "0.1.0", "Cuts this node off from others, in clusters to try out."),
+    row("consort|catalogue", 2, ADMIN, "", "0.1.0", "Gives the catalogue as this node knows it."),
+    row("consort|fault", -2, ADMIN, "", "0.1.0", "Cuts this node off from others, in clusters to try out."),
     row("consort|help", 2, ALWAYS, "", "0.1.0", "Lists the subcommands."),
-    row("consort|status", 2, ORDERED, "", "0.1.0", "Gives nodes, partitions and counters."),
-    row("consort|transfer", 4, ORDERED, "", "0.1.0", "Hands a partition's leadership to a node."),
+    row("consort|status", 2, ADMIN, "", "0.1.0", "Gives nodes, partitions and counters."),
+    row("consort|transfer", 4, ADMIN, "", "0.1.0", "Hands a partition's leadership to a node."),
 ];
 
 const KEYSPACE: &[Command] = &[
-    row("keyspace|alter", -4, ORDERED, "", "0.1.0", "Changes the options of a keyspace."),
-    row("keyspace|create", -5, ORDERED, "", "0.1.0", "Makes a keyspace of all keys with a prefix."),
-    row("keyspace|drop", 4, ORDERED, "", "0.1.0", "Drops a keyspace and the keys in it."),
-    row("keyspace|explain", -3, ORDERED, "", "0.1.0", "Says what a fault does to a keyspace."),
-    row("keyspace|failover", -3, ORDERED, "", "0.1.0", "Hands a keyspace over to other primaries."),
+    row("keyspace|alter", -4, ADMIN, "", "0.1.0", "Changes the options of a keyspace."),
+    row("keyspace|create", -5, ADMIN, "", "0.1.0", "Makes a keyspace of all keys with a prefix."),
+    row("keyspace|drop", 4, ADMIN, "", "0.1.0", "Drops a keyspace and the keys in it."),
+    row("keyspace|explain", -3, ADMIN, "", "0.1.0", "Says what a fault does to a keyspace."),
+    row("keyspace|failover", -3, ADMIN, "", "0.1.0", "Hands a keyspace over to other primaries."),
     row("keyspace|help", 2, ALWAYS, "", "0.1.0", "Lists the subcommands."),
-    row("keyspace|import", -3, ORDERED, "", "0.1.0", "Follows a Redis and takes its keys of a prefix over."),
-    row("keyspace|info", 3, ORDERED, "", "0.1.0", "Gives the policy of a keyspace."),
-    row("keyspace|list", 2, ORDERED, "", "0.1.0", "Gives all keyspaces."),
-    row("keyspace|lost", -3, ORDERED, "", "0.1.0", "Gives, does again or drops writes that failovers lost."),
-    row("keyspace|of", 3, ORDERED, "", "0.1.0", "Gives the keyspace of a key."),
+    row("keyspace|import", -3, ADMIN, "", "0.1.0", "Follows a Redis and takes its keys of a prefix over."),
+    row("keyspace|info", 3, ADMIN, "", "0.1.0", "Gives the policy of a keyspace."),
+    row("keyspace|list", 2, ADMIN, "", "0.1.0", "Gives all keyspaces."),
+    row("keyspace|lost", -3, ADMIN, "", "0.1.0", "Gives, does again or drops writes that failovers lost."),
+    row("keyspace|of", 3, ADMIN, "", "0.1.0", "Gives the keyspace of a key."),
 ];
 
 const NODE: &[Command] = &[
-    row("node|activate", 3, ORDERED, "", "0.1.0", "Lets a node take part again."),
-    row("node|drain", 3, ORDERED, "", "0.1.0", "Moves all partitions of a node to others."),
+    row("node|activate", 3, ADMIN, "", "0.1.0", "Lets a node take part again."),
+    row("node|drain", 3, ADMIN, "", "0.1.0", "Moves all partitions of a node to others."),
     row("node|help", 2, ALWAYS, "", "0.1.0", "Lists the subcommands."),
-    row("node|list", 2, ORDERED, "", "0.1.0", "Gives the members of the cluster."),
-    row("node|moves", 2, ORDERED, "", "0.1.0", "Gives the partitions that are being moved."),
-    row("node|remove", -3, ORDERED, "", "0.1.0", "Takes a node out of the cluster."),
-    row("node|setting", -2, ORDERED, "", "0.1.0", "Gives or changes what holds for the whole cluster."),
-    row("node|split", -3, ORDERED, "", "0.1.0", "Makes two partitions of one."),
-    row("node|upgrade", 3, ORDERED, "", "0.1.0", "Shows or finalizes a rolling upgrade."),
-    row("node|weight", 4, ORDERED, "", "0.1.0", "Changes a node's share."),
+    row("node|list", 2, ADMIN, "", "0.1.0", "Gives the members of the cluster."),
+    row("node|moves", 2, ADMIN, "", "0.1.0", "Gives the partitions that are being moved."),
+    row("node|remove", -3, ADMIN, "", "0.1.0", "Takes a node out of the cluster."),
+    row("node|setting", -2, ADMIN, "", "0.1.0", "Gives or changes what holds for the whole cluster."),
+    row("node|split", -3, ADMIN, "", "0.1.0", "Makes two partitions of one."),
+    row("node|upgrade", 3, ADMIN, "", "0.1.0", "Shows or finalizes a rolling upgrade."),
+    row("node|weight", 4, ADMIN, "", "0.1.0", "Changes a node's share."),
 ];
 
 const fn row(

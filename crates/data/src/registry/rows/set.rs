@@ -1,4 +1,4 @@
-//! Sets.
+//! Set commands.
 
 use crate::commands::set;
 use crate::registry::argument::*;

@@ -1,4 +1,4 @@
-//! Sorted sets.
+//! Sorted set commands.
 
 use crate::commands::sorted_set;
 use crate::registry::argument::*;

@@ -1,4 +1,4 @@
-//! Streams.
+//! Stream commands.
 
 use crate::commands::stream;
 use crate::registry::argument::*;
@@ -12,7 +12,7 @@ const START_ID: A = A::new("start", ArgumentKind::String);
 const END_ID: A = A::new("end", ArgumentKind::String);
 const COUNT: A = A::new("count", ArgumentKind::Integer);
 const COUNT_OPTION: A = COUNT.token("COUNT").optional();
-const LEAST_IDLE: A = A::new("min-idle-time", ArgumentKind::String);
+const MIN_IDLE: A = A::new("min-idle-time", ArgumentKind::String);
 const JUSTID: A = A::word("justid", "JUSTID").optional();
 const NEW_ID: A = A::one_of("id-selector", &[ID, A::word("new-id", "$")]);
 const ENTRIESREAD: A = A::new("entries-read", ArgumentKind::Integer).token("ENTRIESREAD").optional();
@@ -171,7 +171,7 @@ pub(crate) const ROWS: &[Command] = &[
             GROUP,
             A::block(
                 "filters",
-                &[LEAST_IDLE.token("IDLE").optional(), START_ID, END_ID, COUNT, CONSUMER.optional()],
+                &[MIN_IDLE.token("IDLE").optional(), START_ID, END_ID, COUNT, CONSUMER.optional()],
             )
             .optional(),
         ]),
@@ -183,7 +183,7 @@ pub(crate) const ROWS: &[Command] = &[
             KEY,
             GROUP,
             CONSUMER,
-            LEAST_IDLE,
+            MIN_IDLE,
             IDS,
             A::new("ms", ArgumentKind::Integer).token("IDLE").optional(),
             AT_MILLISECONDS.token("TIME").optional(),
@@ -201,7 +201,7 @@ pub(crate) const ROWS: &[Command] = &[
             "O(1) with a small COUNT",
             "Has a consumer take over what others have had for too long.",
         )
-        .arguments(&[KEY, GROUP, CONSUMER, LEAST_IDLE, START_ID, COUNT_OPTION, JUSTID]),
+        .arguments(&[KEY, GROUP, CONSUMER, MIN_IDLE, START_ID, COUNT_OPTION, JUSTID]),
     Command::write("xgroup", -2, stream::xgroup)
         .docs("stream", "5.0.0", "Depends on subcommand.", "The groups of a stream.")
         .subcommands(XGROUP),
@@ -235,37 +235,36 @@ pub(crate) const ROWS: &[Command] = &[
         .arguments(&[KEY, A::new("element", ArgumentKind::String).multiple()]),
 ];
 
-const XGROUP: &[Command] =
-    &[
-        of_group("xgroup|create", -5, "write denyoom", "5.0.0", "Makes a group.").arguments(&[
-            KEY,
-            GROUP,
-            NEW_ID,
-            A::word("mkstream", "MKSTREAM").optional(),
-            ENTRIESREAD,
-        ]),
-        of_group("xgroup|createconsumer", 5, "write denyoom", "6.2.0", "Makes a consumer.")
-            .arguments(&[KEY, GROUP, CONSUMER]),
-        of_group(
-            "xgroup|delconsumer",
-            5,
-            "write",
-            "5.0.0",
-            "Removes a consumer with what it has; gives how much that was.",
-        )
+const XGROUP: &[Command] = &[
+    xgroup_row("xgroup|create", -5, "write denyoom", "5.0.0", "Makes a group.").arguments(&[
+        KEY,
+        GROUP,
+        NEW_ID,
+        A::word("mkstream", "MKSTREAM").optional(),
+        ENTRIESREAD,
+    ]),
+    xgroup_row("xgroup|createconsumer", 5, "write denyoom", "6.2.0", "Makes a consumer.")
         .arguments(&[KEY, GROUP, CONSUMER]),
-        of_group("xgroup|destroy", 4, "write", "5.0.0", "Removes a group.").arguments(&[KEY, GROUP]),
-        Command::read("xgroup|help", 2, stream::xgroup).flags("loading stale", "stream").docs(
-            "stream",
-            "5.0.0",
-            "O(1)",
-            "Lists the subcommands.",
-        ),
-        of_group("xgroup|setid", -5, "write", "5.0.0", "Sets the id after which a group reads on.")
-            .arguments(&[KEY, GROUP, NEW_ID, ENTRIESREAD]),
-    ];
+    xgroup_row(
+        "xgroup|delconsumer",
+        5,
+        "write",
+        "5.0.0",
+        "Removes a consumer with what it has; gives how much that was.",
+    )
+    .arguments(&[KEY, GROUP, CONSUMER]),
+    xgroup_row("xgroup|destroy", 4, "write", "5.0.0", "Removes a group.").arguments(&[KEY, GROUP]),
+    Command::read("xgroup|help", 2, stream::xgroup).flags("loading stale", "stream").docs(
+        "stream",
+        "5.0.0",
+        "O(1)",
+        "Lists the subcommands.",
+    ),
+    xgroup_row("xgroup|setid", -5, "write", "5.0.0", "Sets the id after which a group reads on.")
+        .arguments(&[KEY, GROUP, NEW_ID, ENTRIESREAD]),
+];
 
-const fn of_group(
+const fn xgroup_row(
     name: &'static str,
     arity: i32,
     flags: &'static str,
@@ -277,20 +276,25 @@ const fn of_group(
 }
 
 const XINFO: &[Command] = &[
-    about("xinfo|consumers", 4, "O(N) with N consumers", "Tells of the consumers of a group.")
+    xinfo_row("xinfo|consumers", 4, "O(N) with N consumers", "Tells of the consumers of a group.")
         .arguments(&[KEY, GROUP]),
-    about("xinfo|groups", 3, "O(N) with N groups", "Tells of the groups of a stream.").arguments(&[KEY]),
+    xinfo_row("xinfo|groups", 3, "O(N) with N groups", "Tells of the groups of a stream.").arguments(&[KEY]),
     Command::read("xinfo|help", 2, stream::xinfo).flags("loading stale", "stream").docs(
         "stream",
         "5.0.0",
         "O(1)",
         "Lists the subcommands.",
     ),
-    about("xinfo|stream", -3, "O(1), or O(N) with FULL", "Tells of a stream.")
+    xinfo_row("xinfo|stream", -3, "O(1), or O(N) with FULL", "Tells of a stream.")
         .arguments(&[KEY, A::block("full-block", &[A::word("full", "FULL"), COUNT_OPTION]).optional()]),
 ];
 
-const fn about(name: &'static str, arity: i32, complexity: &'static str, summary: &'static str) -> Command {
+const fn xinfo_row(
+    name: &'static str,
+    arity: i32,
+    complexity: &'static str,
+    summary: &'static str,
+) -> Command {
     let row = Command::read(name, arity, stream::xinfo).flags("readonly", "stream").keys(2, 2, 1);
     row.docs("stream", "5.0.0", complexity, summary)
 }

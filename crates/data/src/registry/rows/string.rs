@@ -1,4 +1,4 @@
-//! Strings and numbers.
+//! String and counter commands.
 
 use crate::commands::{compare, counter, expiring, increx, lcs, multi_key, string};
 use crate::registry::argument::*;

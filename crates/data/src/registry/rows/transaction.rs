@@ -1,12 +1,12 @@
-//! Several commands as one, and commands that run once.
+//! Transaction commands and `IDEMPOTENT`.
 
 use crate::registry::argument::KEY;
 use crate::registry::{Argument as A, ArgumentKind, Command};
 
-const FREE: &str = "noscript loading stale fast allow_busy";
+const FLAGS: &str = "noscript loading stale fast allow_busy";
 
 pub(crate) const ROWS: &[Command] = &[
-    Command::server("multi", 1).flags(FREE, "transaction").docs(
+    Command::server("multi", 1).flags(FLAGS, "transaction").docs(
         "transactions",
         "1.2.0",
         "O(1)",
@@ -18,14 +18,14 @@ pub(crate) const ROWS: &[Command] = &[
         "What the queued commands cost",
         "Runs the queued commands as one.",
     ),
-    Command::server("discard", 1).flags(FREE, "transaction").docs(
+    Command::server("discard", 1).flags(FLAGS, "transaction").docs(
         "transactions",
         "2.0.0",
         "O(N) with N commands",
         "Drops the queued commands.",
     ),
     Command::server("watch", -2)
-        .flags(FREE, "transaction")
+        .flags(FLAGS, "transaction")
         .keys(1, -1, 1)
         .docs(
             "transactions",
@@ -34,7 +34,7 @@ pub(crate) const ROWS: &[Command] = &[
             "Makes the next EXEC depend on these keys being unchanged.",
         )
         .arguments(&[KEY.multiple()]),
-    Command::server("unwatch", 1).flags(FREE, "transaction").docs(
+    Command::server("unwatch", 1).flags(FLAGS, "transaction").docs(
         "transactions",
         "2.2.0",
         "O(1)",

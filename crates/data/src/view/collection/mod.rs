@@ -1,11 +1,11 @@
-//! Values made of elements with writes under way over them.
+//! Collections overlaid with pending writes.
 //!
-//! [`Changes`] is what a layer of pending writes knows about the elements of one key; [`FoundCollection`] is a collection and up to
-//! two of them. An element is looked up from the top down. Going through all takes those of each layer that no layer above it
-//! names, and merges them where there is an order. Counting adds what each change adds, as the mutation says, so it does not look
-//! at the layers below.
+//! [`Changes`] holds one layer's pending writes to the elements of one key. [`FoundCollection`] is a base
+//! collection with up to two such layers. Lookups go from the top layer down. Iteration yields each layer's
+//! elements that no higher layer shadows, merged in order if the type is ordered. The length is computed from
+//! the deltas recorded in the mutations, without reading lower layers.
 //!
-//! Where to read next: `ranks` (how many stand before an element), `lots` (elements by chance).
+//! See also `ranks` (rank queries) and `sampling` (random elements).
 
 mod ranks;
 mod sampling;
@@ -20,11 +20,11 @@ use hashbrown::hash_table::Entry;
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::ranks::Ranks;
-pub(crate) use self::sampling::Lots;
+pub(crate) use self::sampling::Sampler;
 use super::found::LAYERS;
 use crate::collection::{CollectionRef, Content, Element, End, Kind, Order, Tree, block, score};
-use crate::crdt::Facet;
-use crate::crdt::view::{Scratch, shown};
+use crate::crdt::CrdtKind;
+use crate::crdt::view::{Scratch, visible_value};
 
 /// A member of a sorted set.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -34,22 +34,22 @@ pub(crate) struct Scored<'a> {
 }
 
 impl<'a> Scored<'a> {
-    /// Of an element of a sorted set.
-    pub fn of(element: &Element<'a>) -> Self {
+    /// Decodes a sorted-set element.
+    pub fn from_element(element: &Element<'a>) -> Self {
         Scored { member: element.name, score: score::decode(element.value) }
     }
 
-    /// Does it stand before `other`?
+    /// Whether this member sorts before `other`.
     fn is_before(&self, other: &Self) -> bool {
         (score::encode(self.score), self.member) < (score::encode(other.score), other.member)
     }
 
-    /// Does it stand before these bytes of score and member?
+    /// Whether this member sorts before the encoded score and member in `rank_name`.
     fn is_before_name(&self, rank_name: &[u8]) -> bool {
         (&score::encode(self.score)[..], self.member) < rank_name.split_at(score::SCORE_BYTES)
     }
 
-    /// The name under which it stands in the order of scores.
+    /// The member's key in the score index.
     pub fn rank_name(&self) -> Vec<u8> {
         score::rank_name(&score::encode(self.score), self.member)
     }
@@ -59,30 +59,30 @@ impl<'a> Scored<'a> {
 #[derive(Debug)]
 pub(super) struct Changes {
     pub kind: Kind,
-    /// What each element became last.
-    elements: HashTable<Written>,
-    /// How many of them are there.
+    /// Latest write to each element.
+    elements: HashTable<ElementWrite>,
+    /// Number of written elements that are not deletions.
     present: usize,
-    /// Those that are there by their names in the order of a list or a stream, or of scores; of other kinds none.
+    /// Sort keys of the present elements of a list, stream or sorted set. Empty for other types.
     in_order: BTreeSet<Bytes>,
-    /// Each write: where, of which element, and how much it adds to the number of elements.
-    written: VecDeque<(u64, Bytes, i8)>,
-    /// The sum of what they add.
-    added: i64,
-    /// What was taken from the ends: below this layer nothing is there any more that stands before the first name, or at or behind
-    /// the second one, but for what it names itself. In the order of a list, or of scores.
-    taken: [Option<Bytes>; 2],
+    /// Every write, as log position, element name and change in length.
+    writes: VecDeque<(u64, Bytes, i8)>,
+    /// Net change in length.
+    len_delta: i64,
+    /// Bounds left by pops, in list or score order. Lower layers have no remaining elements before the first
+    /// key, or at or after the second, except those that this layer writes itself.
+    popped: [Option<Bytes>; 2],
 }
 
-/// What an element became.
+/// The latest write to an element.
 #[derive(Debug)]
-struct Written {
-    /// Of the name.
+struct ElementWrite {
+    /// Hash of `name`.
     hash: u64,
     name: Bytes,
-    /// Where.
+    /// Log position of the write.
     position: u64,
-    /// None: it is gone.
+    /// `None` if the element was removed.
     value: Option<Bytes>,
 }
 
@@ -93,24 +93,25 @@ impl Changes {
             elements: HashTable::new(),
             present: 0,
             in_order: BTreeSet::new(),
-            written: VecDeque::new(),
-            added: 0,
-            taken: [None, None],
+            writes: VecDeque::new(),
+            len_delta: 0,
+            popped: [None, None],
         }
     }
 
     pub fn set(&mut self, position: u64, name: Bytes, value: Bytes, is_new: bool) {
-        let ordered_name = ordered_name(self.kind, &name, &value);
-        // Where something is put there is something, also when the layers below hold it.
-        let is_before = |taken: &&mut Bytes| ordered_name < **taken && self.kind.has_ends_at(&ordered_name);
-        if let Some(taken) = self.taken[0].as_mut().filter(is_before) {
-            *taken = ordered_name.clone();
+        let ordered_name = sort_key(self.kind, &name, &value);
+        // Widen the bounds to include the new element, so that it stays visible once it moves to a lower
+        // layer.
+        let is_before = |popped: &&mut Bytes| ordered_name < **popped && self.kind.can_be_end(&ordered_name);
+        if let Some(popped) = self.popped[0].as_mut().filter(is_before) {
+            *popped = ordered_name.clone();
         }
-        if let Some(taken) = self.taken[1].as_mut().filter(|taken| ordered_name >= **taken) {
-            // Nothing stands between a name and itself with a zero after it.
-            *taken = [&ordered_name, &[0][..]].concat().into();
+        if let Some(popped) = self.popped[1].as_mut().filter(|popped| ordered_name >= **popped) {
+            // Appending a zero byte gives the immediate successor of a key.
+            *popped = [&ordered_name, &[0][..]].concat().into();
         }
-        self.note(position, name, Some(value), i8::from(is_new));
+        self.record(position, name, Some(value), i8::from(is_new));
         if self.has_order() {
             self.in_order.insert(ordered_name);
         }
@@ -118,72 +119,72 @@ impl Changes {
 
     pub fn remove(&mut self, position: u64, name: Bytes, at_end: Option<End>, score: &[u8]) {
         if let Some(end) = at_end {
-            self.taken[end as usize] = Some(ordered_name(self.kind, &name, score));
+            self.popped[end as usize] = Some(sort_key(self.kind, &name, score));
         }
-        self.note(position, name, None, -1);
+        self.record(position, name, None, -1);
     }
 
-    /// The layers below hold everything up to `position`.
+    /// Discards writes up to `position`, which the lower layers now contain.
     pub fn forget(&mut self, position: u64) {
-        while let Some((_, name, adds)) = self.written.pop_front_if(|(at, ..)| *at <= position) {
-            self.added -= i64::from(adds);
-            let is_held = |written: &Written| written.name == name && written.position <= position;
-            if let Ok(found) = self.elements.find_entry(xxh3_64(&name), is_held) {
-                let (written, _) = found.remove();
-                self.drop_former(&written);
+        while let Some((_, name, delta)) = self.writes.pop_front_if(|(at, ..)| *at <= position) {
+            self.len_delta -= i64::from(delta);
+            let is_applied = |writes: &ElementWrite| writes.name == name && writes.position <= position;
+            if let Ok(found) = self.elements.find_entry(xxh3_64(&name), is_applied) {
+                let (writes, _) = found.remove();
+                self.unindex(&writes);
             }
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.written.is_empty()
+        self.writes.is_empty()
     }
 
     fn has_order(&self) -> bool {
         matches!(self.kind, Kind::List | Kind::SortedSet | Kind::Stream)
     }
 
-    fn note(&mut self, position: u64, name: Bytes, value: Option<Bytes>, adds: i8) {
-        self.added += i64::from(adds);
-        self.written.push_back((position, name.clone(), adds));
+    fn record(&mut self, position: u64, name: Bytes, value: Option<Bytes>, delta: i8) {
+        self.len_delta += i64::from(delta);
+        self.writes.push_back((position, name.clone(), delta));
         self.present += usize::from(value.is_some());
-        let written = Written { hash: xxh3_64(&name), name, position, value };
-        let is_same = |other: &Written| other.name == written.name;
-        match self.elements.entry(written.hash, is_same, |other| other.hash) {
+        let writes = ElementWrite { hash: xxh3_64(&name), name, position, value };
+        let is_same = |other: &ElementWrite| other.name == writes.name;
+        match self.elements.entry(writes.hash, is_same, |other| other.hash) {
             Entry::Occupied(mut found) => {
-                let former = std::mem::replace(found.get_mut(), written);
-                self.drop_former(&former);
+                let previous = std::mem::replace(found.get_mut(), writes);
+                self.unindex(&previous);
             }
-            Entry::Vacant(place) => drop(place.insert(written)),
+            Entry::Vacant(place) => drop(place.insert(writes)),
         }
     }
 
-    /// What an element was does not count any more.
-    fn drop_former(&mut self, former: &Written) {
-        let Some(value) = &former.value else { return };
+    /// Removes a superseded write from the count and the ordered index.
+    fn unindex(&mut self, previous: &ElementWrite) {
+        let Some(value) = &previous.value else { return };
         self.present -= 1;
         if self.has_order() {
-            self.in_order.remove(&ordered_name(self.kind, &former.name, value));
+            self.in_order.remove(&sort_key(self.kind, &previous.name, value));
         }
     }
 
-    fn find(&self, name: &[u8]) -> Option<&Written> {
+    fn find(&self, name: &[u8]) -> Option<&ElementWrite> {
         let hash = xxh3_64(name);
-        self.elements.find(hash, |written| written.hash == hash && written.name == name)
+        self.elements.find(hash, |writes| writes.hash == hash && writes.name == name)
     }
 
-    /// The elements that are there, in any order.
+    /// Iterates over the present elements in arbitrary order.
     fn present(&self) -> impl Iterator<Item = Element<'_>> {
         let present = (self.present > 0).then(|| self.elements.iter());
-        present.into_iter().flatten().filter_map(|Written { name, value, .. }| {
+        present.into_iter().flatten().filter_map(|ElementWrite { name, value, .. }| {
             #[cfg(test)]
-            crate::collection::looked_at::note();
+            crate::collection::looked_at::record();
             Some(Element { name, value: value.as_deref()? })
         })
     }
 
-    /// Those of a list or a stream that stand between these names, in order.
-    fn listed<'c>(
+    /// Iterates in order over the list or stream elements within `names`.
+    fn range<'c>(
         &'c self,
         names: (Bound<&[u8]>, Bound<&[u8]>),
     ) -> impl DoubleEndedIterator<Item = Element<'c>> + use<'c> {
@@ -193,21 +194,21 @@ impl Changes {
     }
 
     fn scored(&self) -> impl DoubleEndedIterator<Item = Scored<'_>> {
-        self.in_order.iter().map(|name| ranked(name))
+        self.in_order.iter().map(|name| decode_rank_name(name))
     }
 }
 
-/// A collection as a command finds it.
+/// A collection as seen by a command, including pending writes.
 #[derive(Clone, Debug)]
 pub struct FoundCollection<'a> {
-    /// Of which type.
+    /// The collection's type.
     pub kind: Kind,
     base: CollectionRef<'a>,
-    /// The values of the base are the bytes of elements that merge: of which facet, and where to keep what is made of them.
-    merging: Option<(Facet, &'a Scratch)>,
-    /// From the lowest to the topmost.
+    /// Set if the base values are encoded CRDT elements: their kind, and scratch space for rendered values.
+    crdt: Option<(CrdtKind, &'a Scratch)>,
+    /// Ordered from lowest to topmost.
     layers: [Option<&'a Changes>; LAYERS],
-    /// When the key ends, in wall clock milliseconds.
+    /// Expiry time in wall-clock milliseconds.
     pub expire_at_ms: Option<u64>,
 }
 
@@ -218,37 +219,38 @@ impl<'a> FoundCollection<'a> {
         base: CollectionRef<'a>,
         kind: Kind,
         expire_at_ms: Option<u64>,
-        merging: Option<(Facet, &'a Scratch)>,
+        crdt: Option<(CrdtKind, &'a Scratch)>,
     ) -> Self {
-        FoundCollection { kind, base, merging, layers: [None; LAYERS], expire_at_ms }
+        FoundCollection { kind, base, crdt, layers: [None; LAYERS], expire_at_ms }
     }
 
-    /// One without elements.
     pub(super) fn empty(kind: Kind) -> Self {
         FoundCollection::new(CollectionRef::packed(kind, &[]), kind, None, None)
     }
 
-    /// An element of the base as it is shown.
-    fn shown(&self, element: Element<'a>) -> Element<'a> {
-        match self.merging {
+    /// Renders a base element as clients see it.
+    fn render(&self, element: Element<'a>) -> Element<'a> {
+        match self.crdt {
             None => element,
-            Some((facet, scratch)) => Element { value: shown(facet, element.value, scratch), ..element },
+            Some((crdt_kind, scratch)) => {
+                Element { value: visible_value(crdt_kind, element.value, scratch), ..element }
+            }
         }
     }
 
-    /// Elements of the base as they are shown.
-    fn all_shown(&self, elements: Boxed<'a, Element<'a>>) -> Boxed<'a, Element<'a>> {
-        match self.merging {
+    /// Renders base elements as clients see them.
+    fn render_all(&self, elements: Boxed<'a, Element<'a>>) -> Boxed<'a, Element<'a>> {
+        match self.crdt {
             None => elements,
-            Some((facet, scratch)) => Box::new(
-                elements
-                    .map(move |element| Element { value: shown(facet, element.value, scratch), ..element }),
-            ),
+            Some((crdt_kind, scratch)) => Box::new(elements.map(move |element| Element {
+                value: visible_value(crdt_kind, element.value, scratch),
+                ..element
+            })),
         }
     }
 
-    /// Puts the writes of a layer over what is there.
-    pub(super) fn write_over(&mut self, changes: &'a Changes) {
+    /// Adds a layer of writes on top.
+    pub(super) fn push_layer(&mut self, changes: &'a Changes) {
         if !changes.is_empty() {
             let free = self.layers.iter_mut().find(|layer| layer.is_none());
             *free.expect("there are no more layers than this") = Some(changes);
@@ -259,63 +261,61 @@ impl<'a> FoundCollection<'a> {
         self.layers.into_iter().flatten()
     }
 
-    fn is_plain(&self) -> bool {
+    fn has_no_layers(&self) -> bool {
         self.layers[0].is_none()
     }
 
     /// The number of elements.
     pub fn len(&self) -> usize {
-        let added: i64 = self.layers().map(|layer| layer.added).sum();
+        let added: i64 = self.layers().map(|layer| layer.len_delta).sum();
         (self.base.len() as i64 + added).max(0) as usize
     }
 
-    /// The bytes of its elements, without what is under way.
+    /// Size of the elements in bytes, excluding pending writes.
     pub(crate) fn bytes(&self) -> usize {
         self.base.bytes()
     }
 
-    /// Are there none?
+    /// Whether the collection has no elements.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The value of an element.
     pub(crate) fn get(&self, name: &[u8]) -> Option<&'a [u8]> {
         for layer in self.layers().rev() {
-            if let Some(written) = layer.find(name) {
-                return written.value.as_deref();
+            if let Some(written_elements) = layer.find(name) {
+                return written_elements.value.as_deref();
             }
         }
-        self.base.get(name).map(|value| self.shown(Element { name: &[], value }).value)
+        self.base.get(name).map(|value| self.render(Element { name: &[], value }).value)
     }
 
-    /// Is there an element of this name?
     pub(crate) fn contains(&self, name: &[u8]) -> bool {
         self.get(name).is_some()
     }
 
-    /// The score of a member.
     pub(crate) fn score(&self, member: &[u8]) -> Option<f64> {
         self.get(member).map(score::decode)
     }
 
-    /// All elements: those of a list or a stream in order, others in any.
+    /// Iterates over all elements: in order for lists and streams, otherwise in arbitrary order.
     pub(crate) fn elements(&self) -> Boxed<'a, Element<'a>> {
         self.elements_at(&[])
     }
 
-    /// The elements of a list or a stream from the first that stands at or after this name; with none, as `elements`.
+    /// Iterates over a list or stream from the first element at or after `position`. An empty `position` is
+    /// equivalent to `elements`.
     pub(crate) fn elements_at(&self, position: &[u8]) -> Boxed<'a, Element<'a>> {
-        let taken = self.taken(End::First).filter(|_| self.kind.has_ends_at(position));
-        let start = taken.unwrap_or_default().max(position);
+        let popped_bound = self.popped_bound(End::First).filter(|_| self.kind.can_be_end(position));
+        let start = popped_bound.unwrap_or_default().max(position);
         let base: Boxed<'a, _> = match self.name_tree() {
             Some(tree) if !start.is_empty() => Box::new(tree.iter_at(start)),
             _ => self.base.elements(),
         };
         let all = self.merged(
-            self.all_shown(base),
+            self.render_all(base),
             |layer| match layer.kind.order() {
-                Order::ByName => Box::new(layer.listed((Bound::Included(position), Bound::Unbounded))),
+                Order::ByName => Box::new(layer.range((Bound::Included(position), Bound::Unbounded))),
                 Order::ByHash => Box::new(layer.present()),
             },
             |element| element.name,
@@ -328,21 +328,21 @@ impl<'a> FoundCollection<'a> {
         Box::new(all.skip_while(move |element| *element.name < position[..]))
     }
 
-    /// All elements, packed.
+    /// Returns all elements in the packed encoding.
     pub(crate) fn content(&self) -> Vec<u8> {
         let mut content = Vec::with_capacity(self.base.bytes());
         self.elements().for_each(|element| element.write(&mut content));
         content
     }
 
-    /// All elements of a list, from the last to the first.
+    /// Iterates over a list from last to first.
     pub(crate) fn elements_reversed(&self) -> Boxed<'a, Element<'a>> {
         self.elements_back(None)
     }
 
-    /// The elements of a list or a stream that stand before a name, from the last to the first; without one, all.
+    /// Iterates backwards over the list or stream elements that precede `before`, or over all of them.
     pub(crate) fn elements_back(&self, before: Option<&[u8]>) -> Boxed<'a, Element<'a>> {
-        let end = self.taken(End::Last).into_iter().chain(before).min();
+        let end = self.popped_bound(End::Last).into_iter().chain(before).min();
         let base: Boxed<'a, Element<'a>> = match (self.base.content, end) {
             (Content::Packed(run), None) => Box::new(block::reversed(run)),
             (Content::Packed(run), Some(end)) => {
@@ -353,32 +353,32 @@ impl<'a> FoundCollection<'a> {
             (Content::Tree(collection), None) => Box::new(collection.elements().iter_back_from(usize::MAX)),
         };
         let names = (Bound::Unbounded, before.map_or(Bound::Unbounded, Bound::Excluded));
-        let of_layer = |layer: &'a Changes| -> Boxed<'a, _> { Box::new(layer.listed(names).rev()) };
+        let layer_items = |layer: &'a Changes| -> Boxed<'a, _> { Box::new(layer.range(names).rev()) };
         self.merged(
-            self.all_shown(base),
-            of_layer,
+            self.render_all(base),
+            layer_items,
             |element| element.name,
             |one, other| one.name > other.name,
         )
     }
 
-    /// How many elements of a stream stand at or after one name and before another.
+    /// Counts the stream elements with names in `from..to`.
     pub(crate) fn count_between(&self, from: &[u8], to: &[u8]) -> usize {
         match self.name_tree() {
-            Some(tree) if self.is_plain() => tree.rank_of(to).saturating_sub(tree.rank_of(from)),
+            Some(tree) if self.has_no_layers() => tree.rank_of(to).saturating_sub(tree.rank_of(from)),
             Some(tree) => {
                 let ranks = self.ranks(tree);
-                ranks.of(to).saturating_sub(ranks.of(from))
+                ranks.rank_of(to).saturating_sub(ranks.rank_of(from))
             }
             None => self.elements_at(from).take_while(|element| element.name < to).count(),
         }
     }
 
-    /// The elements of a list from the one before which so many stand.
+    /// Iterates over a list starting at `index`.
     pub(crate) fn elements_from(&self, index: usize) -> Boxed<'a, Element<'a>> {
         match self.name_tree() {
             None => Box::new(self.elements().skip(index)),
-            Some(tree) if self.is_plain() => self.all_shown(Box::new(tree.iter_from(index))),
+            Some(tree) if self.has_no_layers() => self.render_all(Box::new(tree.iter_from(index))),
             Some(tree) => match self.name_at(tree, index) {
                 Some(position) => self.elements_at(&position),
                 None => Box::new(std::iter::empty()),
@@ -386,73 +386,75 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// The element of a list before which so many stand.
+    /// Returns the list element at `index`.
     pub(crate) fn element_at(&self, index: usize) -> Option<Element<'a>> {
-        // That is mostly the last one.
-        if !self.is_plain() && index + 1 == self.len() {
+        // Fast path for the last element, which is the common case.
+        if !self.has_no_layers() && index + 1 == self.len() {
             return self.elements_reversed().next();
         }
         self.elements_from(index).next()
     }
 
-    /// What the layers have, each but for what a layer above it names.
-    fn written(&self) -> impl Iterator<Item = Element<'a>> {
+    /// Iterates over the layers' elements that no higher layer shadows.
+    fn written_elements(&self) -> impl Iterator<Item = Element<'a>> {
         self.layers().enumerate().flat_map(move |(index, layer)| {
-            layer.present().filter(move |element| !self.is_hidden(element.name, index + 1))
+            layer.present().filter(move |element| !self.is_shadowed(element.name, index + 1))
         })
     }
 
-    /// The elements at or after a cursor, and the next cursor (0: that was all). For `HSCAN`, `SSCAN` and `ZSCAN`.
+    /// Returns elements starting at `cursor`, and the next cursor (0 at the end). Used by `HSCAN`, `SSCAN`
+    /// and `ZSCAN`.
     pub(crate) fn scan(&self, cursor: u64, count: usize) -> (Vec<Element<'a>>, u64) {
         debug_assert_eq!(self.kind.order(), Order::ByHash, "a cursor is a hash");
         let Content::Tree(collection) = self.base.content else {
             return (self.elements().collect(), 0);
         };
         let tree: &'a Tree = collection.elements();
-        // Writes under way are seen in transactions only; they are given with the first part.
+        // Pending writes are visible only in transactions. They are returned with the first page.
         let mut found = Vec::new();
         if cursor == 0 {
-            found.extend(self.written());
+            found.extend(self.written_elements());
         }
         let mut rank = cursor << CURSOR_SHIFT;
         loop {
             let (run, next) = tree.run_from(rank);
-            let run = run.filter(|element| !self.is_hidden(element.name, 0));
-            found.extend(run.map(|element| self.shown(element)));
+            let run = run.filter(|element| !self.is_shadowed(element.name, 0));
+            found.extend(run.map(|element| self.render(element)));
             let Some(next) = next else { return (found, 0) };
-            // A cursor has fewer bits than a rank: runs that begin at the same cursor go together.
-            let is_at_once = next >> CURSOR_SHIFT == rank >> CURSOR_SHIFT;
-            if found.len() >= count && !is_at_once {
+            // A cursor has fewer bits than a rank, so runs that map to the same cursor must be returned
+            // together.
+            let same_cursor = next >> CURSOR_SHIFT == rank >> CURSOR_SHIFT;
+            if found.len() >= count && !same_cursor {
                 return (found, next >> CURSOR_SHIFT);
             }
             rank = next;
         }
     }
 
-    /// The members of a sorted set from the lowest, or from the highest down.
+    /// Iterates over a sorted set in ascending or descending order.
     pub(crate) fn scored(&self, backwards: bool) -> Boxed<'a, Scored<'a>> {
         self.scored_from(None, backwards)
     }
 
-    /// The same from the first that stands at or after these bytes of score and member (the last before them).
+    /// Iterates from the first member at or after `rank_name`, or backwards from the last member before it.
     pub(crate) fn scored_at(&self, rank_name: &[u8], backwards: bool) -> Boxed<'a, Scored<'a>> {
         let bound = rank_name.to_vec();
         let is_outside = move |scored: &Scored<'a>| scored.is_before_name(&bound) != backwards;
         Box::new(self.scored_from(Some(rank_name), backwards).skip_while(is_outside))
     }
 
-    /// The same from the one before which so many stand.
+    /// Iterates from the member with the given rank.
     pub(crate) fn scored_at_rank(&self, rank: usize, backwards: bool) -> Boxed<'a, Scored<'a>> {
-        let behind = || self.len().saturating_sub(rank + 1);
+        let from_end = || self.len().saturating_sub(rank + 1);
         match self.score_tree() {
-            None => Box::new(self.scored(backwards).skip(if backwards { behind() } else { rank })),
-            Some(tree) if self.is_plain() && backwards => {
-                Box::new(tree.iter_back_from(rank).map(|element| ranked(element.name)))
+            None => Box::new(self.scored(backwards).skip(if backwards { from_end() } else { rank })),
+            Some(tree) if self.has_no_layers() && backwards => {
+                Box::new(tree.iter_back_from(rank).map(|element| decode_rank_name(element.name)))
             }
-            Some(tree) if self.is_plain() => {
-                Box::new(tree.iter_from(rank).map(|element| ranked(element.name)))
+            Some(tree) if self.has_no_layers() => {
+                Box::new(tree.iter_from(rank).map(|element| decode_rank_name(element.name)))
             }
-            Some(_) if backwards && behind() == 0 => self.scored(true),
+            Some(_) if backwards && from_end() == 0 => self.scored(true),
             Some(tree) => match self.name_at(tree, rank + usize::from(backwards)) {
                 Some(rank_name) => self.scored_at(&rank_name, backwards),
                 None => Box::new(std::iter::empty()),
@@ -460,22 +462,22 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// How many members stand before these bytes of score and member.
+    /// Counts the members that sort before `rank_name`.
     pub(crate) fn rank_of(&self, rank_name: &[u8]) -> usize {
         match self.score_tree() {
             None => self.scored(false).take_while(|scored| scored.is_before_name(rank_name)).count(),
-            Some(tree) if self.is_plain() => tree.rank_of(rank_name),
-            Some(tree) => self.ranks(tree).of(rank_name),
+            Some(tree) if self.has_no_layers() => tree.rank_of(rank_name),
+            Some(tree) => self.ranks(tree).rank_of(rank_name),
         }
     }
 
-    /// The name, in the order of this tree, of the element before which so many stand.
+    /// Returns the sort key, in `tree`'s order, of the element with the given rank.
     fn name_at(&self, tree: &'a Tree, rank: usize) -> Option<Bytes> {
-        let behind = self.len().checked_sub(rank + 1)?;
-        let (backwards, steps) = if behind < rank { (true, behind) } else { (false, rank) };
-        // It is looked for from the nearer end, unless it costs less to look at all that was written.
+        let from_end = self.len().checked_sub(rank + 1)?;
+        let (backwards, steps) = if from_end < rank { (true, from_end) } else { (false, rank) };
+        // Walk from the nearer end, unless processing all pending writes is cheaper.
         if steps > self.layers().map(|layer| layer.elements.len()).sum() {
-            return self.ranks(tree).at(rank);
+            return self.ranks(tree).name_at(rank);
         }
         match self.kind {
             Kind::SortedSet => self.scored(backwards).nth(steps).map(|scored| scored.rank_name().into()),
@@ -486,22 +488,22 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// Where elements stand in the order of this tree.
+    /// Builds a rank index over `tree` and the pending writes.
     fn ranks(&self, tree: &'a Tree) -> Ranks<'a> {
-        let (mut gone, mut written) = (Vec::new(), Vec::new());
+        let (mut shadowed, mut written_elements) = (Vec::new(), Vec::new());
         for (index, layer) in self.layers().enumerate() {
-            for Written { name, value, .. } in &layer.elements {
-                if self.is_hidden(name, index + 1) {
+            for ElementWrite { name, value, .. } in &layer.elements {
+                if self.is_shadowed(name, index + 1) {
                     continue;
                 }
-                gone.extend(self.base.get(name).map(|before| ordered_name(self.kind, name, before)));
-                written.extend(value.as_ref().map(|value| ordered_name(self.kind, name, value)));
+                shadowed.extend(self.base.get(name).map(|before| sort_key(self.kind, name, before)));
+                written_elements.extend(value.as_ref().map(|value| sort_key(self.kind, name, value)));
             }
         }
-        Ranks::new(tree, gone, written)
+        Ranks::new(tree, shadowed, written_elements)
     }
 
-    /// A long list or stream, whatever lies over it.
+    /// The base tree of a long list or stream, ignoring pending writes.
     fn name_tree(&self) -> Option<&'a Tree> {
         match self.base.content {
             Content::Tree(collection) if self.kind.order() == Order::ByName => Some(collection.elements()),
@@ -509,13 +511,13 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// What of the base was taken from one end: everything up to this name, in its order.
-    fn taken(&self, end: End) -> Option<&'a [u8]> {
-        let taken = self.layers().filter_map(|layer| layer.taken[end as usize].as_deref());
-        if end == End::First { taken.max() } else { taken.min() }
+    /// The bound up to which base elements have been popped from `end`.
+    fn popped_bound(&self, end: End) -> Option<&'a [u8]> {
+        let popped_bound = self.layers().filter_map(|layer| layer.popped[end as usize].as_deref());
+        if end == End::First { popped_bound.max() } else { popped_bound.min() }
     }
 
-    /// The members of a long sorted set by score, whatever lies over it.
+    /// The base score index of a long sorted set, ignoring pending writes.
     fn score_tree(&self) -> Option<&'a Tree> {
         match self.base.content {
             Content::Tree(collection) => collection.by_score(),
@@ -523,20 +525,26 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// The members by score; what stands before `start`, or from there on backwards, may be left out.
+    /// Iterates by score. Members before `start` (or, backwards, at or after it) may be skipped.
     fn scored_from(&self, start: Option<&[u8]>, backwards: bool) -> Boxed<'a, Scored<'a>> {
         let base: Boxed<'a, Scored<'a>> = match self.score_tree() {
-            Some(tree) if backwards => match self.taken(End::Last).into_iter().chain(start).min() {
-                Some(end) => Box::new(tree.iter_back_before(end).map(|element| ranked(element.name))),
-                None => Box::new(tree.iter_back_from(usize::MAX).map(|element| ranked(element.name))),
+            Some(tree) if backwards => match self.popped_bound(End::Last).into_iter().chain(start).min() {
+                Some(end) => {
+                    Box::new(tree.iter_back_before(end).map(|element| decode_rank_name(element.name)))
+                }
+                None => {
+                    Box::new(tree.iter_back_from(usize::MAX).map(|element| decode_rank_name(element.name)))
+                }
             },
-            Some(tree) => match self.taken(End::First).into_iter().chain(start).max() {
-                Some(start) => Box::new(tree.iter_at(start).map(|element| ranked(element.name))),
-                None => Box::new(tree.iter_from(0).map(|element| ranked(element.name))),
+            Some(tree) => match self.popped_bound(End::First).into_iter().chain(start).max() {
+                Some(start) => Box::new(tree.iter_at(start).map(|element| decode_rank_name(element.name))),
+                None => Box::new(tree.iter_from(0).map(|element| decode_rank_name(element.name))),
             },
             None => {
-                let mut members: Vec<_> =
-                    self.all_shown(self.base.elements()).map(|element| Scored::of(&element)).collect();
+                let mut members: Vec<_> = self
+                    .render_all(self.base.elements())
+                    .map(|element| Scored::from_element(&element))
+                    .collect();
                 members.sort_unstable_by_key(|scored| (score::encode(scored.score), scored.member));
                 if backwards {
                     members.reverse();
@@ -556,31 +564,31 @@ impl<'a> FoundCollection<'a> {
         }
     }
 
-    /// Does a layer from this one up name the element?
-    fn is_hidden(&self, name: &[u8], from: usize) -> bool {
-        is_named(&self.layers[from..], name)
+    /// Whether layer `from` or a higher one shadows the element.
+    fn is_shadowed(&self, name: &[u8], from: usize) -> bool {
+        is_written(&self.layers[from..], name)
     }
 
-    /// What the base has, and what the layers have, each but for what a layer above it names, in order.
+    /// Merges the base and the layers in order, omitting shadowed elements.
     fn merged<T: Copy + 'a>(
         &self,
         base: Boxed<'a, T>,
-        of_layer: impl Fn(&'a Changes) -> Boxed<'a, T>,
+        layer_items: impl Fn(&'a Changes) -> Boxed<'a, T>,
         name_of: fn(&T) -> &'a [u8],
         is_before: fn(&T, &T) -> bool,
     ) -> Boxed<'a, T> {
-        if self.is_plain() {
+        if self.has_no_layers() {
             return base;
         }
         let layers = self.layers;
-        let unhidden = move |source: Boxed<'a, T>, from: usize| -> Peekable<Boxed<'a, T>> {
-            let unhidden: Boxed<'a, T> =
-                Box::new(source.filter(move |item| !is_named(&layers[from..], name_of(item))));
-            unhidden.peekable()
+        let visible = move |source: Boxed<'a, T>, from: usize| -> Peekable<Boxed<'a, T>> {
+            let visible: Boxed<'a, T> =
+                Box::new(source.filter(move |item| !is_written(&layers[from..], name_of(item))));
+            visible.peekable()
         };
-        let mut sources = vec![unhidden(base, 0)];
+        let mut sources = vec![visible(base, 0)];
         for (index, layer) in self.layers().enumerate() {
-            sources.push(unhidden(of_layer(layer), index + 1));
+            sources.push(visible(layer_items(layer), index + 1));
         }
         Box::new(std::iter::from_fn(move || {
             let mut least: Option<(usize, T)> = None;
@@ -596,23 +604,23 @@ impl<'a> FoundCollection<'a> {
     }
 }
 
-fn is_named(layers: &[Option<&Changes>], name: &[u8]) -> bool {
+fn is_written(layers: &[Option<&Changes>], name: &[u8]) -> bool {
     layers.iter().flatten().any(|layer| layer.find(name).is_some())
 }
 
-/// The name of an element in the order that its kind has: of a sorted set its score and the member, else its own.
-fn ordered_name(kind: Kind, name: &Bytes, value: &[u8]) -> Bytes {
+/// Returns an element's sort key: score and member for a sorted set, otherwise its name.
+fn sort_key(kind: Kind, name: &Bytes, value: &[u8]) -> Bytes {
     match kind {
         Kind::SortedSet => Bytes::from(score::rank_name(score::of_value(value), name)),
         _ => name.clone(),
     }
 }
 
-/// The member that stands under this name in the order of scores.
-fn ranked(name: &[u8]) -> Scored<'_> {
+/// Decodes a key of the score index.
+fn decode_rank_name(name: &[u8]) -> Scored<'_> {
     let (score, member) = name.split_at(score::SCORE_BYTES);
     Scored { member, score: score::decode(score) }
 }
 
-/// A cursor has no more bits than a floating point number takes without loss.
+/// Keeps cursors small enough to be represented exactly as floating-point numbers.
 const CURSOR_SHIFT: u32 = 12;

@@ -1,46 +1,46 @@
-//! Where elements of a long list or of a long sorted set stand when writes lie over it.
+//! Rank queries on a long list or sorted set with pending writes.
 //!
-//! Both have a tree in their order. So many stand before an element as the tree says, less those of them that the writes name, and with
-//! those that the writes put there. That costs what the writes weigh, however many elements there are.
+//! An element's rank is its rank in the base tree, minus the preceding elements that writes shadow, plus the
+//! preceding elements that writes add. The cost is proportional to the pending writes, not to the collection.
 
 use bytes::Bytes;
 
 use crate::collection::Tree;
 
-/// An order and what writes make of it. All names are those in the order of the tree.
+/// A tree adjusted for pending writes. All names are sort keys of the tree.
 pub(super) struct Ranks<'a> {
     tree: &'a Tree,
-    /// What the tree has and the writes name: it is gone, or stands among `written`.
-    gone: Vec<Bytes>,
+    /// Tree elements that were removed, or replaced by an element of `written`.
+    shadowed: Vec<Bytes>,
     written: Vec<Bytes>,
 }
 
 impl<'a> Ranks<'a> {
-    pub fn new(tree: &'a Tree, mut gone: Vec<Bytes>, mut written: Vec<Bytes>) -> Self {
-        gone.sort_unstable();
+    pub fn new(tree: &'a Tree, mut shadowed: Vec<Bytes>, mut written: Vec<Bytes>) -> Self {
+        shadowed.sort_unstable();
         written.sort_unstable();
-        Ranks { tree, gone, written }
+        Ranks { tree, shadowed, written }
     }
 
-    /// How many stand before `name`.
-    pub fn of(&self, name: &[u8]) -> usize {
-        self.of_tree(name) + count_before(&self.written, name)
+    /// Counts the elements before `name`.
+    pub fn rank_of(&self, name: &[u8]) -> usize {
+        self.base_rank_of(name) + count_before(&self.written, name)
     }
 
-    /// The name of the element before which so many stand.
-    pub fn at(&self, rank: usize) -> Option<Bytes> {
-        let written = self.written.partition_point(|name| self.of(name) < rank);
-        if let Some(name) = self.written.get(written).filter(|name| self.of(name) == rank) {
+    /// Returns the name of the element with the given rank.
+    pub fn name_at(&self, rank: usize) -> Option<Bytes> {
+        let written = self.written.partition_point(|name| self.rank_of(name) < rank);
+        if let Some(name) = self.written.get(written).filter(|name| self.rank_of(name) == rank) {
             return Some(name.clone());
         }
         let left = rank - written;
-        let gone = self.gone.partition_point(|name| self.of_tree(name) <= left);
-        self.tree.at(left + gone).map(|element| Bytes::copy_from_slice(element.name))
+        let shadowed = self.shadowed.partition_point(|name| self.base_rank_of(name) <= left);
+        self.tree.at(left + shadowed).map(|element| Bytes::copy_from_slice(element.name))
     }
 
-    /// How many of the tree that are still there stand before `name`.
-    fn of_tree(&self, name: &[u8]) -> usize {
-        self.tree.rank_of(name) - count_before(&self.gone, name)
+    /// Counts the unshadowed tree elements before `name`.
+    fn base_rank_of(&self, name: &[u8]) -> usize {
+        self.tree.rank_of(name) - count_before(&self.shadowed, name)
     }
 }
 

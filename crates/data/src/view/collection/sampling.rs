@@ -1,57 +1,59 @@
-//! Elements by chance.
+//! Random sampling of collection elements.
 
 use std::cell::OnceCell;
 
 use super::FoundCollection;
 use crate::collection::{Content, Element};
-use crate::commands::scan::spread;
+use crate::commands::scan::splitmix64;
 
-/// To draw an element from a tree costs as much as going through so many.
-const PER_DRAW: usize = 8;
+/// Cost of one random draw from a tree, measured in elements iterated.
+const DRAW_COST: usize = 8;
 
-/// What a command draws from. The writes that lie over a collection are gone through once, however often it draws.
-pub(crate) struct Lots<'a, 'f> {
+/// Draws random elements from a collection. Pending writes are traversed at most once, however many draws are
+/// made.
+pub(crate) struct Sampler<'a, 'f> {
     found: &'f FoundCollection<'a>,
-    /// What the writes have put there.
+    /// Cached elements from pending writes.
     written: OnceCell<Vec<Element<'a>>>,
 }
 
-impl<'a, 'f> Lots<'a, 'f> {
-    pub fn of(found: &'f FoundCollection<'a>) -> Self {
-        Lots { found, written: OnceCell::new() }
+impl<'a, 'f> Sampler<'a, 'f> {
+    pub fn new(found: &'f FoundCollection<'a>) -> Self {
+        Sampler { found, written: OnceCell::new() }
     }
 
-    /// The element that this number stands for. All are equally likely if the numbers are.
-    pub fn draw(&self, mut chance: u64) -> Option<Element<'a>> {
+    /// Maps a random number to an element. The choice is uniform if the input is.
+    pub fn draw(&self, mut random: u64) -> Option<Element<'a>> {
         let found = self.found;
-        let rank = (chance % found.len().max(1) as u64) as usize;
+        let rank = (random % found.len().max(1) as u64) as usize;
         let Content::Tree(collection) = found.base.content else { return found.elements().nth(rank) };
         let tree = collection.elements();
-        // No more than these: mostly it is none, and there is no need to look.
-        let most_written: usize = found.layers().map(|layer| layer.present).sum();
-        if rank < most_written
-            && let Some(element) = self.written.get_or_init(|| found.written().collect()).get(rank)
+        // An upper bound, usually zero, which avoids collecting the pending writes.
+        let max_written: usize = found.layers().map(|layer| layer.present).sum();
+        if rank < max_written
+            && let Some(element) = self.written.get_or_init(|| found.written_elements().collect()).get(rank)
         {
             return Some(*element);
         }
-        // What the writes name is not taken from below them: draw again, until going through all costs no more.
-        for _ in 0..=tree.len() / PER_DRAW {
-            // A fresh number each time: the one that gave `rank` would avoid the first elements of the tree.
-            chance = spread(chance);
-            let element = tree.at((chance % tree.len().max(1) as u64) as usize)?;
-            if !found.is_hidden(element.name, 0) {
-                return Some(found.shown(element));
+        // Reject shadowed elements and draw again, until a full scan would be no more expensive.
+        for _ in 0..=tree.len() / DRAW_COST {
+            // Use a fresh number each time: the one that produced `rank` is biased against the tree's first
+            // elements.
+            random = splitmix64(random);
+            let element = tree.at((random % tree.len().max(1) as u64) as usize)?;
+            if !found.is_shadowed(element.name, 0) {
+                return Some(found.render(element));
             }
         }
         found.elements().nth(rank)
     }
 
-    /// Would it cost less to go through all than to draw so many?
-    pub fn costs_more_than_all(&self, count: u64) -> bool {
-        let most = match self.found.base.content {
+    /// Whether a full scan is cheaper than `count` draws.
+    pub fn is_scan_cheaper(&self, count: u64) -> bool {
+        let max_draws = match self.found.base.content {
             Content::Packed(_) => 1,
-            Content::Tree(_) => self.found.len() / PER_DRAW,
+            Content::Tree(_) => self.found.len() / DRAW_COST,
         };
-        count > most as u64
+        count > max_draws as u64
     }
 }

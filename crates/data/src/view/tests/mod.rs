@@ -1,4 +1,4 @@
-//! Views with pending writes show what the table will be once these are applied.
+//! Tests that a view with pending writes matches the table after they are applied.
 
 #[cfg(test)]
 mod cost;
@@ -10,18 +10,18 @@ use consort_resp::Value;
 use proptest::prelude::*;
 
 use super::*;
-use crate::collection::stream::{self, Numbers};
+use crate::collection::stream::{self, VarintFields};
 use crate::collection::{Element, End, Kind, Order, score};
 use crate::mutation::{Mutation, MutationBuilder, Operation};
 use crate::{Command, Prepared, Stamp, answer, fingerprint, prepare, prepare_transaction};
 
 const KEYS: [&str; 4] = ["a", "b", "{a}", "long"];
 
-/// What a key holds as a command finds it.
+/// A key's value as seen by a command.
 #[derive(Debug, PartialEq)]
 enum State {
     String(Bytes, Option<u64>),
-    /// All elements, in order where there is one; of a sorted set by score.
+    /// All elements, in order if the type is ordered. Sorted sets are ordered by score.
     Collection(Kind, Vec<(Vec<u8>, Vec<u8>)>, Option<u64>),
 }
 
@@ -49,7 +49,7 @@ fn state(found: Option<Found<'_>>) -> Option<State> {
             if found.kind.order() == Order::ByHash {
                 check_scan(&found, &elements);
             }
-            if let Some(drawn) = Lots::of(&found).draw(elements.len() as u64 * 7 + 3) {
+            if let Some(drawn) = Sampler::new(&found).draw(elements.len() as u64 * 7 + 3) {
                 assert_eq!(found.get(drawn.name), Some(drawn.value));
             }
             Some(State::Collection(found.kind, elements, found.expire_at_ms))
@@ -57,7 +57,7 @@ fn state(found: Option<Found<'_>>) -> Option<State> {
     }
 }
 
-/// A scan in the smallest parts gives every element once.
+/// Checks that a scan with the smallest page size returns every element once.
 fn check_scan(found: &FoundCollection<'_>, elements: &[(Vec<u8>, Vec<u8>)]) {
     let (mut scanned, mut cursor) = found.scan(0, 1);
     while cursor != 0 {
@@ -87,17 +87,17 @@ fn check_list(found: &FoundCollection<'_>, elements: &[(Vec<u8>, Vec<u8>)]) {
 
 fn check_stream(found: &FoundCollection<'_>, elements: &[(Vec<u8>, Vec<u8>)]) {
     assert!(elements.is_sorted());
-    let names = |of: &mut dyn Iterator<Item = Element<'_>>| -> Vec<Vec<u8>> {
-        of.map(|element| element.name.to_vec()).collect()
+    let names = |iter: &mut dyn Iterator<Item = Element<'_>>| -> Vec<Vec<u8>> {
+        iter.map(|element| element.name.to_vec()).collect()
     };
     let all: Vec<_> = elements.iter().map(|(name, _)| name.clone()).collect();
-    for place in (0..all.len()).step_by(7) {
-        let name = &all[place];
-        assert_eq!(names(&mut found.elements_at(name)), all[place..]);
+    for index in (0..all.len()).step_by(7) {
+        let name = &all[index];
+        assert_eq!(names(&mut found.elements_at(name)), all[index..]);
         let mut before = names(&mut found.elements_back(Some(name)));
         before.reverse();
-        assert_eq!(before, all[..place]);
-        assert_eq!(found.count_between(name, &[u8::MAX]), all.len() - place);
+        assert_eq!(before, all[..index]);
+        assert_eq!(found.count_between(name, &[u8::MAX]), all.len() - index);
     }
 }
 
@@ -122,10 +122,10 @@ fn check_scores(found: &FoundCollection<'_>, elements: &mut Vec<(Vec<u8>, Vec<u8
     *elements = by_score.into_iter().map(|(score, member)| (member, score)).collect();
 }
 
-/// An operation on one of the few keys: what it is, the key, a number, some bytes.
-type Drawn = (u8, u8, u64, Vec<u8>);
+/// A random operation: selector, key index, a number and some bytes.
+type RandomOperation = (u8, u8, u64, Vec<u8>);
 
-fn operations() -> impl Strategy<Value = Vec<Drawn>> {
+fn operations() -> impl Strategy<Value = Vec<RandomOperation>> {
     let value = prop_oneof![
         3 => proptest::collection::vec(any::<u8>(), 0..8),
         1 => (any::<u8>(), 4000..9000usize).prop_map(|(byte, length)| vec![byte; length]),
@@ -133,12 +133,12 @@ fn operations() -> impl Strategy<Value = Vec<Drawn>> {
     proptest::collection::vec((0..60u8, 0..KEYS.len() as u8, 0..5000u64, value), 1..60)
 }
 
-/// What a command makes of it when the key holds what `full` says: expiries only for keys that are there, elements only in
-/// collections of their kind, and a key that loses its last element is deleted.
-fn mutation((what, key, number, bytes): &Drawn, full: &Table) -> Option<Mutation> {
+/// Builds a mutation that a command could produce against `full`: expiries only for existing keys, elements
+/// only in collections of their type, and a delete when the last element is removed.
+fn mutation((selector, key, number, bytes): &RandomOperation, full: &Table) -> Option<Mutation> {
     let key = KEYS[usize::from(*key)].as_bytes();
     let expire_at_ms = (number % 3 != 0).then_some(*number);
-    let held = full.get(key).map(|entry| entry.value);
+    let current = full.get(key).map(|entry| entry.value);
     let kind = [Kind::Hash, Kind::Set, Kind::List, Kind::SortedSet, Kind::Stream][*number as usize % 5];
     let element = |number: u64| match kind {
         Kind::List => (position_name(number), bytes.clone()),
@@ -157,13 +157,13 @@ fn mutation((what, key, number, bytes): &Drawn, full: &Table) -> Option<Mutation
         }
     };
     let mut builder = MutationBuilder::new();
-    match what {
+    match selector {
         0..3 => builder.push(&Operation::Set { key, value: bytes, expire_at_ms }),
-        3..8 if held.is_none_or(|held| held.as_string().is_some()) => {
+        3..8 if current.is_none_or(|current| current.as_string().is_some()) => {
             builder.push(&Operation::SetRange { key, offset: *number, bytes });
         }
         8..10 => builder.push(&Operation::Delete { key }),
-        10..14 if held.is_some() => builder.push(&Operation::Expire { key, expire_at_ms }),
+        10..14 if current.is_some() => builder.push(&Operation::Expire { key, expire_at_ms }),
         14 => builder.push(&Operation::Flush),
         15..18 => {
             let elements: BTreeMap<_, _> = (0..number % 70).map(|more| element(number / 70 + more)).collect();
@@ -174,7 +174,7 @@ fn mutation((what, key, number, bytes): &Drawn, full: &Table) -> Option<Mutation
             }
         }
         18..60 => {
-            let found = match held {
+            let found = match current {
                 None => None,
                 Some(ValueRef::Collection(found)) => Some(found),
                 Some(ValueRef::String(_)) => return None,
@@ -185,7 +185,7 @@ fn mutation((what, key, number, bytes): &Drawn, full: &Table) -> Option<Mutation
             }
             let (name, value) = element(number / 4);
             let before = found.and_then(|found| found.get(&name));
-            match (what, before) {
+            match (selector, before) {
                 (18..40, _) => {
                     let is_new = before.is_none();
                     builder.push(&Operation::SetElement { key, kind, name: &name, value: &value, is_new });
@@ -193,11 +193,12 @@ fn mutation((what, key, number, bytes): &Drawn, full: &Table) -> Option<Mutation
                 (_, Some(_)) if found.is_some_and(|found| found.len() == 1) => {
                     builder.push(&Operation::Delete { key });
                 }
-                // From an end, where there is one.
+                // Pop from an end of an ordered collection.
                 (52..60, _) if matches!(kind, Kind::List | Kind::SortedSet) => {
                     let found = found.filter(|found| found.len() > 1)?;
                     let found = FoundCollection::new(found, found.kind, None, None);
-                    let (end, backwards) = if *what < 56 { (End::First, false) } else { (End::Last, true) };
+                    let (end, backwards) =
+                        if *selector < 56 { (End::First, false) } else { (End::Last, true) };
                     let name = match kind {
                         Kind::List if backwards => {
                             found.elements_reversed().next().map(|element| element.name)
@@ -210,7 +211,7 @@ fn mutation((what, key, number, bytes): &Drawn, full: &Table) -> Option<Mutation
                         if kind == Kind::List { &[][..] } else { found.get(name).expect("it is there") };
                     builder.push(&Operation::RemoveElement { key, kind, name, at_end: Some(end), score });
                 }
-                // Of a stream the first entry.
+                // Remove a stream's first entry.
                 (52..60, _) if kind == Kind::Stream => {
                     let found = found.filter(|found| found.len() > 1)?;
                     let name = found.elements().find(|element| stream::is_entry(element.name))?.name;
@@ -235,9 +236,9 @@ fn position_name(number: u64) -> Vec<u8> {
 }
 
 proptest! {
-    /// Two layers over a table that lags behind, at every lag, against a table to which all is applied.
+    /// Compares two layers over a lagging table, at every lag, with a fully applied table.
     #[test]
-    fn layers_show_the_state_to_come(operations in operations(), applied in 0..60usize, own_from in 0..60usize, asked_at in 0..120usize, looked_from in 0..30usize) {
+    fn layers_match_the_applied_state(operations in operations(), applied in 0..60usize, own_from in 0..60usize, lookup_at in 0..120usize, check_from in 0..30usize) {
         let (mut full, mut lagging) = (Table::new(), Table::new());
         let (mut pending, mut own) = (Pending::default(), Pending::default());
         let mut log = Vec::new();
@@ -249,8 +250,9 @@ proptest! {
         for (index, mutation) in log.iter().enumerate() {
             let layer = if index < own_from { &mut pending } else { &mut own };
             layer.record(index as u64 + 1, mutation);
-            // Mutations are taken apart when a key is first asked for: in the middle, or only after some are applied.
-            if index == asked_at {
+            // The key index is built on the first lookup: either midway, or only after some mutations are
+            // applied.
+            if index == lookup_at {
                 layer.position_of(b"any");
             }
         }
@@ -260,7 +262,7 @@ proptest! {
                 lagging.apply(&log[index]).expect("well formed");
                 pending.applied(index as u64 + 1);
             }
-            if (step % 5 != 0 || step < looked_from) && step != applied {
+            if (step % 5 != 0 || step < check_from) && step != applied {
                 continue;
             }
             let view = View::new(&lagging, Some(&pending), 0);
@@ -276,15 +278,16 @@ proptest! {
     }
 }
 
-/// Writes to a long collection: what is done, to which element, and a number.
+/// Random writes to a long collection: selector, element and a number.
 fn writes() -> impl Strategy<Value = Vec<(u8, u32, u32)>> {
     proptest::collection::vec((0..100u8, 0..600u32, 0..40u32), 0..120)
 }
 
 proptest! {
-    /// The same of long lists and sorted sets, whose elements are found by their ranks through the layers.
+    /// Like the test above, for long lists and sorted sets, whose elements are looked up by rank through the
+    /// layers.
     #[test]
-    fn ranks_in_long_collections_are_those_to_come(
+    fn ranks_match_the_applied_state(
         first in writes(),
         then in writes(),
         applied in 0..150usize,
@@ -300,8 +303,8 @@ proptest! {
         let mut layers = [Pending::default(), Pending::default()];
         let mut logs = [Vec::new(), Vec::new()];
         for ((layer, log), writes) in layers.iter_mut().zip(&mut logs).zip([first, then]) {
-            for (position, (what, element, number)) in (1..).zip(writes) {
-                let words = match (what, is_list) {
+            for (position, (selector, element, number)) in (1..).zip(writes) {
+                let words = match (selector, is_list) {
                     (0..10, true) => "LPOP k".to_owned(),
                     (10..20, true) => "RPOP k 2".to_owned(),
                     (20..30, true) => format!("LPUSH k {element}"),
@@ -377,14 +380,14 @@ fn positions_of_pending_writes() {
 }
 
 #[test]
-fn writes_that_nobody_asked_about_are_found_and_forgotten_like_others() {
+fn unindexed_writes_are_found_and_discarded() {
     let mut pending = Pending::default();
-    // Each round ends with nothing under way, and the next one begins as if it were asked again, or not.
-    for (round, asks) in (0..).step_by(10).zip([false, true, true, false, false, true]) {
+    // Each round ends with no pending writes, so the next starts either with or without the key index.
+    for (round, looks_up) in (0..).step_by(10).zip([false, true, true, false, false, true]) {
         pending.record(round + 1, &set("a", "1"));
         pending.record(round + 2, &set("b", "1"));
         pending.applied(round + 1);
-        if asks {
+        if looks_up {
             assert_eq!([pending.position_of(b"a"), pending.position_of(b"b")], [None, Some(round + 2)]);
             pending.record(round + 3, &set("c", "1"));
             assert_eq!(pending.position_of(b"c"), Some(round + 3));
@@ -394,9 +397,9 @@ fn writes_that_nobody_asked_about_are_found_and_forgotten_like_others() {
     }
 }
 
-/// A key that is written all the time must not gather what was applied long ago.
+/// A continuously written key must not accumulate applied writes.
 #[test]
-fn a_busy_key_keeps_only_what_is_under_way() {
+fn busy_key_retains_only_pending_patches() {
     let table = Table::new();
     let mut pending = Pending::default();
     for position in 1..1000u64 {
@@ -414,11 +417,11 @@ pub(super) fn arguments(words: &str) -> Vec<Bytes> {
     words.split_ascii_whitespace().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
 }
 
-fn row(arguments: &[Bytes]) -> &'static Command {
+fn command_spec(arguments: &[Bytes]) -> &'static Command {
     Command::lookup(&arguments[0]).expect("a command")
 }
 
-/// A table whose clock stands at `now_ms`, to which commands are applied at once.
+/// A table with a manual clock, to which commands are applied immediately.
 pub(super) struct Store {
     pub table: Table,
     pub now_ms: u64,
@@ -436,7 +439,7 @@ impl Store {
     pub fn prepare(&self, words: &str) -> Prepared {
         let arguments = arguments(words);
         let stamp = Stamp { time_ms: self.now_ms, ..Stamp::default() };
-        prepare(row(&arguments), &arguments, &self.view(), &stamp)
+        prepare(command_spec(&arguments), &arguments, &self.view(), &stamp)
     }
 
     pub fn run(&mut self, words: &str) -> Value {
@@ -448,7 +451,8 @@ impl Store {
     }
 
     pub fn execute(&mut self, commands: &[&str], watches: &[consort_core::Watch]) -> Prepared {
-        let commands: Vec<_> = commands.iter().map(|words| arguments(words)).map(|a| (row(&a), a)).collect();
+        let commands: Vec<_> =
+            commands.iter().map(|words| arguments(words)).map(|a| (command_spec(&a), a)).collect();
         let stamp = Stamp { time_ms: self.now_ms, ..Stamp::default() };
         let prepared = prepare_transaction(&commands, watches, &self.view(), &stamp);
         if let Some(mutation) = &prepared.mutation {
@@ -458,7 +462,7 @@ impl Store {
     }
 }
 
-/// Commands whose outcome depends on what was there before, on one of a few keys.
+/// Commands whose outcome depends on the previous value. `@` stands for the key.
 const COMMANDS: [&str; 24] = [
     "INCR @",
     "DECRBY @ 7",
@@ -487,7 +491,8 @@ const COMMANDS: [&str; 24] = [
 ];
 
 proptest! {
-    /// With writes under way a command answers, and ends, as if each had been applied before the next was prepared.
+    /// With pending writes, replies and final state are the same as if each write had been applied before the
+    /// next was prepared.
     #[test]
     fn pending_writes_make_no_difference(
         steps in proptest::collection::vec((0..COMMANDS.len(), 0..3usize, 0..12usize, 0..9u64), 1..120),
@@ -496,7 +501,7 @@ proptest! {
         let mut pending = Pending::default();
         let mut log = std::collections::VecDeque::new();
         for (index, (command, key, left, tick)) in steps.iter().enumerate() {
-            // A flush is rare, since nothing is left to look at after it.
+            // Make flushes rare, because they leave nothing to check.
             let command = if COMMANDS[*command] == "FLUSHALL" && index % 8 != 0 { 0 } else { *command };
             let key = ["a", "b", "c"][*key];
             let words = COMMANDS[command].replace('@', key);
@@ -506,7 +511,7 @@ proptest! {
                 let arguments = arguments(&words);
                 let view = View::new(&lagging.table, Some(&pending), lagging.now_ms);
                 let stamp = Stamp { time_ms: lagging.now_ms, ..Stamp::default() };
-                let prepared = prepare(row(&arguments), &arguments, &view, &stamp);
+                let prepared = prepare(command_spec(&arguments), &arguments, &view, &stamp);
                 if let Some(mutation) = prepared.mutation {
                     pending.record(index as u64, &mutation);
                     log.push_back((index as u64, mutation));
@@ -530,7 +535,7 @@ proptest! {
 }
 
 #[test]
-fn commands_that_change_nothing_give_no_mutation() {
+fn no_op_commands_produce_no_mutation() {
     let mut store = Store::new();
     store.run("SET k 5");
     store.run("SETBIT bits 3 1");
@@ -559,7 +564,7 @@ fn commands_that_change_nothing_give_no_mutation() {
             arguments(words)
         };
         let stamp = Stamp { time_ms: store.now_ms, ..Stamp::default() };
-        let prepared = prepare(row(&words), &words, &store.view(), &stamp);
+        let prepared = prepare(command_spec(&words), &words, &store.view(), &stamp);
         assert_eq!(prepared.mutation, None, "{words:?}");
     }
     let mut empty = Store::new();
@@ -568,7 +573,7 @@ fn commands_that_change_nothing_give_no_mutation() {
 }
 
 #[test]
-fn a_write_deletes_what_it_finds_expired() {
+fn write_deletes_expired_key() {
     let mut store = Store::new();
     store.run("SET k v PX 100");
     assert_eq!(store.table.next_expiry_ms(), Some(1_000_100));
@@ -584,30 +589,30 @@ fn a_write_deletes_what_it_finds_expired() {
 }
 
 #[test]
-fn a_read_tells_what_it_found_expired() {
+fn read_reports_expired_keys() {
     let mut store = Store::new();
     store.run("MSET a 1 b 2 c 3");
     store.run("PEXPIRE a 5");
     store.now_ms += 5;
     let arguments = arguments("MGET a b a");
-    let told = answer(row(&arguments), &arguments, &store.view(), 0);
-    assert_eq!(told.reply, Value::Array(vec![Value::Null, Value::bulk("2"), Value::Null]));
-    assert_eq!(told.expired, ["a"]);
-    store.table.apply(&told.expire().expect("a mutation")).expect("well formed");
+    let answered = answer(command_spec(&arguments), &arguments, &store.view(), 0);
+    assert_eq!(answered.reply, Value::Array(vec![Value::Null, Value::bulk("2"), Value::Null]));
+    assert_eq!(answered.expired, ["a"]);
+    store.table.apply(&answered.expire().expect("a mutation")).expect("well formed");
     assert_eq!(store.table.len(), 2);
-    assert_eq!(answer(row(&arguments), &arguments, &store.view(), 0).expire(), None);
+    assert_eq!(answer(command_spec(&arguments), &arguments, &store.view(), 0).expire(), None);
 }
 
 #[test]
-fn scans_and_keys_hide_the_expired() {
+fn scans_hide_expired_keys() {
     let mut store = Store::new();
     store.run("MSET a 1 b 2");
     store.run("PEXPIRE a 5");
     store.now_ms += 5;
     for words in ["KEYS *", "SCAN 0", "RANDOMKEY"] {
         let arguments = arguments(words);
-        let told = answer(row(&arguments), &arguments, &store.view(), 3);
-        let shown = format!("{:?}", told.reply);
+        let answered = answer(command_spec(&arguments), &arguments, &store.view(), 3);
+        let shown = format!("{:?}", answered.reply);
         assert!(shown.contains("b\"b\"") && !shown.contains("b\"a\""), "{words}: {shown}");
     }
 }
@@ -625,14 +630,14 @@ fn a_scan_gives_every_key_once_across_partitions() {
     let (mut cursor, mut keys, mut calls) = ("0".to_owned(), Vec::new(), 0);
     loop {
         let arguments = arguments(&format!("SCAN {cursor} COUNT 50"));
-        let Ok(crate::Route::Home(crate::Home { slot, .. })) =
-            crate::route(row(&arguments), &arguments, &|_: u16| 0, 0)
+        let Ok(crate::Route::Location(crate::KeyLocation { slot, .. })) =
+            crate::route(command_spec(&arguments), &arguments, &|_: u16| 0, 0)
         else {
             panic!("a slot")
         };
         let index = slots.iter().position(|(first, last)| (*first..=*last).contains(&slot)).expect("covered");
         let view = View::new(&tables[index], None, 0);
-        let Value::Array(mut reply) = answer(row(&arguments), &arguments, &view, 0).reply else {
+        let Value::Array(mut reply) = answer(command_spec(&arguments), &arguments, &view, 0).reply else {
             panic!("an array")
         };
         let (Some(Value::Array(found)), Some(Value::Bulk(next))) = (reply.pop(), reply.pop()) else {
@@ -675,7 +680,7 @@ fn a_transaction_sees_its_own_writes() {
 }
 
 #[test]
-fn a_failing_command_of_a_transaction_stands_alone() {
+fn failed_command_does_not_abort_transaction() {
     let mut store = Store::new();
     let prepared = store.execute(&["SET k x", "INCR k", "DBSIZE", "SCAN 0", "PING", "APPEND k y"], &[]);
     let Value::Array(replies) = prepared.reply else { panic!("an array") };
@@ -686,7 +691,7 @@ fn a_failing_command_of_a_transaction_stands_alone() {
 }
 
 #[test]
-fn a_watched_key_that_changed_stops_the_transaction() {
+fn changed_watched_key_aborts_transaction() {
     let mut store = Store::new();
     let watch = |store: &Store| {
         let watch = |key: &'static str| consort_core::Watch {
@@ -714,7 +719,7 @@ fn a_watched_key_that_changed_stops_the_transaction() {
 }
 
 #[test]
-fn counters_keep_expiry_and_hold_the_sum() {
+fn incr_is_idempotent_and_keeps_expiry() {
     let mut store = Store::new();
     store.run("SET k 41 PXAT 5000000");
     let prepared = store.prepare("INCR k");
@@ -727,7 +732,7 @@ fn counters_keep_expiry_and_hold_the_sum() {
 }
 
 #[test]
-fn encodings_as_redis_would_choose_them() {
+fn encodings_match_redis() {
     let mut store = Store::new();
     let long = "x".repeat(45);
     for (value, encoding) in
@@ -756,7 +761,7 @@ fn encodings_as_redis_would_choose_them() {
 }
 
 #[test]
-fn collections_at_rest_are_scanned_once() {
+fn scan_of_unchanged_collection_has_no_duplicates() {
     let mut store = Store::new();
     for number in 0..3000 {
         store.run(&format!("HSET h f{number} v"));
@@ -775,20 +780,20 @@ fn collections_at_rest_are_scanned_once() {
             }
         }
         assert!(calls > 5, "it is given in parts");
-        let given = found.len();
+        let total = found.len();
         found.sort_unstable();
         found.dedup();
-        assert_eq!((given, found.len()), (3000, 3000), "{scan}");
+        assert_eq!((total, found.len()), (3000, 3000), "{scan}");
     }
 }
 
 #[test]
-fn scores_are_added_from_the_smallest_set_on() {
+fn scores_are_summed_from_the_smallest_set() {
     let mut store = Store::new();
     for words in ["ZADD a inf m 1 x 1 y", "ZADD b -inf m 1 x", "ZADD c 5 m"] {
         store.run(words);
     }
-    // The last one adds what is no number: infinity, by the weight 0.
+    // The last command multiplies infinity by weight 0, which is NaN.
     for words in
         ["ZUNION 3 a b c WITHSCORES", "ZINTER 3 a b c WITHSCORES", "ZINTER 2 a a WEIGHTS 1 0 WITHSCORES"]
     {
@@ -798,7 +803,7 @@ fn scores_are_added_from_the_smallest_set_on() {
 }
 
 #[test]
-fn how_a_range_is_meant_is_said_once() {
+fn repeated_range_options_are_rejected() {
     let mut store = Store::new();
     store.run("ZADD z 1 m");
     for words in ["BYSCORE BYSCORE", "BYLEX BYSCORE", "BYSCORE LIMIT 0 1 BYLEX", "REV REV"] {
@@ -808,7 +813,7 @@ fn how_a_range_is_meant_is_said_once() {
 }
 
 #[test]
-fn a_collection_grows_to_a_bound_and_can_be_made_smaller_there() {
+fn collection_at_size_limit_can_only_shrink() {
     let mut store = Store::new();
     let long = "x".repeat(1 << 20);
     for number in 0..3 {
@@ -825,7 +830,7 @@ fn a_collection_grows_to_a_bound_and_can_be_made_smaller_there() {
 }
 
 #[test]
-fn what_a_large_collection_holds_can_be_replaced() {
+fn elements_can_be_replaced_at_size_limit() {
     let mut store = Store::new();
     let long = "x".repeat(1 << 20);
     for number in 0..3 {
@@ -842,9 +847,9 @@ fn what_a_large_collection_holds_can_be_replaced() {
     assert_eq!(store.run(&format!("HSET h f0 {long}{long}{long}")), refused, "that is more than there was");
 }
 
-/// Few words ask for the same bytes many times: what is copied for them has a bound.
+/// A short command can request the same bytes many times, so the amount copied must be bounded.
 #[test]
-fn a_reply_that_is_too_long_is_refused() {
+fn oversized_reply_is_refused() {
     let mut store = Store::new();
     let long = "x".repeat(1 << 20);
     store.run(&format!("SET k {long}"));
@@ -873,7 +878,7 @@ fn a_reply_that_is_too_long_is_refused() {
 }
 
 #[test]
-fn a_transaction_does_not_make_copies_without_bound() {
+fn transaction_mutation_size_is_bounded() {
     let mut store = Store::new();
     store.run(&format!("SET {{a}}k {}", "x".repeat(1 << 20)));
     let prepared = store.execute(&["COPY {a}k {a}c REPLACE"; 100], &[]);

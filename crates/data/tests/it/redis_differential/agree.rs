@@ -1,25 +1,25 @@
-//! When two replies are the same.
+//! Rules for when two replies count as equal.
 
 use bytes::{Bytes, BytesMut};
 use consort_resp::{Limits, Value, ValueDecoder};
 
-use super::generator::EVEN;
+use super::generator::EQUAL_SCORES;
 use super::ours::command;
 
-/// A reply of ours as it comes from a connection that speaks RESP2, as the one to Redis does.
-pub fn as_sent(value: &Value) -> Value {
-    sent_in(value, consort_resp::Protocol::Resp2)
+/// Round-trips a reply through RESP2, which the connection to Redis uses.
+pub fn via_resp2(value: &Value) -> Value {
+    round_trip(value, consort_resp::Protocol::Resp2)
 }
 
-/// A reply as a client receives it.
-pub fn sent_in(value: &Value, protocol: consort_resp::Protocol) -> Value {
+/// Returns the reply as a client of `protocol` would decode it.
+pub fn round_trip(value: &Value, protocol: consort_resp::Protocol) -> Value {
     let mut bytes = BytesMut::new();
     consort_resp::encode(value, protocol, &mut bytes);
     let decoded = ValueDecoder::new(Limits::default()).decode(&mut bytes).expect("it was encoded just now");
     decoded.expect("it is whole")
 }
 
-/// A reply whose order means nothing in an order that does: pairs for hashes, elements for sets.
+/// Sorts an unordered reply in chunks of `step`: pairs for hashes, single elements for sets.
 pub fn sorted_reply(value: &Value, step: usize) -> Vec<String> {
     let elements = match value {
         Value::Array(elements) => match &elements[..] {
@@ -34,7 +34,7 @@ pub fn sorted_reply(value: &Value, step: usize) -> Vec<String> {
     sorted
 }
 
-/// The same but for how floating point numbers are written: with 17 digits by Redis 7.0, as short as possible by ours.
+/// Compares replies, ignoring float formatting: Redis 7.0 prints 17 digits and we print the shortest form.
 pub fn same_numbers(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Array(one), Value::Array(other)) => {
@@ -48,35 +48,36 @@ pub fn same_numbers(one: &Value, other: &Value) -> bool {
     }
 }
 
-/// The reply with each number written in one way.
-fn with_plain_numbers(value: &Value) -> Value {
+/// Normalises the formatting of every number in a reply.
+fn normalize_numbers(value: &Value) -> Value {
     match (value, number(value)) {
-        (Value::Array(values), _) => Value::Array(values.iter().map(with_plain_numbers).collect()),
+        (Value::Array(values), _) => Value::Array(values.iter().map(normalize_numbers).collect()),
         // Adding zero turns -0 into 0.
         (_, Some(number)) => Value::bulk((number + 0.0).to_string()),
         _ => value.clone(),
     }
 }
 
-/// Does it say in which order it wants what it finds?
+/// Whether the command requests a particular result order.
 fn is_ordered(arguments: &[Bytes]) -> bool {
     let orders = ["asc", "desc", "count"];
     arguments.iter().any(|word| orders.iter().any(|order| word.eq_ignore_ascii_case(order.as_bytes())))
 }
 
-/// What Redis 7.0 does not say, or says of its own memory or of the moment.
-const UNLIKE: &[&[u8]] =
+/// Fields that Redis 7.0 lacks, or that depend on its memory layout or the current time.
+const IGNORED_FIELDS: &[&[u8]] =
     &[b"radix-tree-keys", b"radix-tree-nodes", b"lag", b"idle", b"inactive", b"seen-time", b"active-time"];
 
-/// The same of a stream, but for what is [`UNLIKE`] and for times, which are those of either side.
+/// Compares stream replies, ignoring [`IGNORED_FIELDS`] fields and small time differences.
 pub fn same_streams(one: &Value, other: &Value) -> bool {
-    let told = |value: &Value| -> Option<Vec<Value>> {
+    let comparable = |value: &Value| -> Option<Vec<Value>> {
         let Value::Array(elements) = value else { return None };
-        let is_unlike =
-            |pair: &&[Value]| matches!(&pair[0], Value::Bulk(name) if UNLIKE.contains(&&name[..]));
-        Some(elements.chunks(2).filter(|pair| !is_unlike(pair)).flatten().cloned().collect())
+        let is_ignored =
+            |pair: &&[Value]| matches!(&pair[0], Value::Bulk(name) if IGNORED_FIELDS.contains(&&name[..]));
+        Some(elements.chunks(2).filter(|pair| !is_ignored(pair)).flatten().cloned().collect())
     };
-    // Entry, consumer, time and deliveries: a time that is short is a time all the same.
+    // A pending entry: id, consumer, time and delivery count. The time needs a tolerance even when it is
+    // small.
     if let (Value::Array(one), Value::Array(other)) = (one, other)
         && let [Value::Bulk(_), Value::Bulk(_), Value::Integer(ours), Value::Integer(_)] = &one[..]
         && let [_, _, Value::Integer(theirs), _] = &other[..]
@@ -84,11 +85,11 @@ pub fn same_streams(one: &Value, other: &Value) -> bool {
         return one[..2] == other[..2] && one[3] == other[3] && ours.abs_diff(*theirs) < 5000;
     }
     match (one, other) {
-        // Only a wall clock in milliseconds is so large.
+        // Only wall-clock timestamps in milliseconds are this large.
         (Value::Integer(one), Value::Integer(other)) => {
             one == other || one.abs_diff(*other) < 5000 && *one > 1 << 40
         }
-        _ => match (told(one), told(other)) {
+        _ => match (comparable(one), comparable(other)) {
             (Some(one), Some(other)) => {
                 one.len() == other.len()
                     && one.iter().zip(&other).all(|(one, other)| same_streams(one, other))
@@ -98,9 +99,9 @@ pub fn same_streams(one: &Value, other: &Value) -> bool {
     }
 }
 
-/// Are the replies the same, but for clocks that ran on between them and for what is meant to differ?
+/// Whether the replies match, allowing for elapsed time and intended differences.
 pub fn agree(arguments: &[Bytes], ours: &Value, theirs: &Value) -> bool {
-    let ours = &as_sent(ours);
+    let ours = &via_resp2(ours);
     if ours == theirs {
         return true;
     }
@@ -111,36 +112,35 @@ pub fn agree(arguments: &[Bytes], ours: &Value, theirs: &Value) -> bool {
     };
     let starts_with =
         |value: &Value, text: &str| matches!(value, Value::Error(error) if error.starts_with(text));
-    let same_in_any_order = |step| {
-        sorted_reply(&with_plain_numbers(ours), step) == sorted_reply(&with_plain_numbers(theirs), step)
-    };
+    let same_in_any_order =
+        |step| sorted_reply(&normalize_numbers(ours), step) == sorted_reply(&normalize_numbers(theirs), step);
     match command(arguments).name {
         "hgetall" | "hscan" => return sorted_reply(ours, 2) == sorted_reply(theirs, 2),
         "hkeys" | "hvals" | "smembers" | "spop" | "sunion" | "sinter" | "sdiff" | "sscan" => {
             return sorted_reply(ours, 1) == sorted_reply(theirs, 1);
         }
         "zscan" => return same_in_any_order(2),
-        // Which elements they give is compared in `distributions`.
+        // The choice of elements is compared in `distributions`.
         "hrandfield" | "srandmember" | "zrandmember" => {
             return !ours.is_error() && length(ours) == length(theirs);
         }
         "geosearch" | "georadius" | "georadius_ro" | "georadiusbymember_ro" if !is_ordered(arguments) => {
             return same_in_any_order(1);
         }
-        // Sets have an order of their own, and a key that is not one of these sorted sets may hold one.
+        // Set order differs between implementations, and any key outside `EVEN` may hold a set.
         "sort"
             if arguments.iter().any(|word| word == "nosort")
-                && !EVEN.iter().any(|key| arguments[1] == key) =>
+                && !EQUAL_SCORES.iter().any(|key| arguments[1] == key) =>
         {
             return sorted_reply(ours, 1) == sorted_reply(theirs, 1);
         }
-        // Redis 7.0 takes any number for one that is out of range if another command had one just before.
+        // Redis 7.0 treats any number as out of range if an earlier command just had a range error.
         "sort" | "sort_ro" if matches!(theirs, Value::Error(text) if text.starts_with("ERR One or more scores")) =>
         {
             return true;
         }
         name if name.starts_with('z') || name.starts_with("geo") => return same_numbers(ours, theirs),
-        // 7.2 names the command, and `+` came with 7.4.
+        // Redis 7.2 added the command name to this error, and 7.4 added `+`.
         "xread" | "xreadgroup" if starts_with(theirs, "ERR Unbalanced") => {
             return starts_with(ours, "ERR Unbalanced");
         }
@@ -150,7 +150,7 @@ pub fn agree(arguments: &[Bytes], ours: &Value, theirs: &Value) -> bool {
         name if name.starts_with('x') && !ours.is_error() => return same_streams(ours, theirs),
         _ => {}
     }
-    // Ours says only the beginning of a long option that it does not know.
+    // We truncate a long unknown option in the error message.
     if let (Value::Error(one), Value::Error(other)) = (ours, theirs)
         && one.len() > 128
         && other.starts_with(&**one)
@@ -164,10 +164,10 @@ pub fn agree(arguments: &[Bytes], ours: &Value, theirs: &Value) -> bool {
         _ => false,
     };
     match command(arguments).name {
-        // Cut short by the generator they may succeed; only their errors are compared here. Their replies
-        // are in `compare_state` and `examples`.
+        // These may succeed when the generator drops an argument. Only errors are compared here; replies are
+        // checked in `compare_state` and `examples`.
         "scan" | "memory" | "object" => !ours.is_error() && !theirs.is_error(),
-        // The databases that only Redis has.
+        // Only Redis has multiple databases.
         "copy" => matches!(ours, Value::Error(text) if text == "ERR DB index is out of range"),
         "ttl" | "expiretime" => within(2),
         "pttl" | "pexpiretime" => within(2000),

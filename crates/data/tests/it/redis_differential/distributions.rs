@@ -1,14 +1,14 @@
-//! Replies that are random: the same outcomes as in Redis, each about equally often.
+//! Tests that random replies have the same outcomes as in Redis, about uniformly distributed.
 //!
 //! Our seeds are fixed, so the tight bound on our side cannot flake. Redis samples its hash tables only
-//! roughly uniformly, and gets a loose one.
+//! roughly uniformly and gets a loose bound.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use consort_resp::Value;
 
-use crate::redis_differential::agree::as_sent;
+use crate::redis_differential::agree::via_resp2;
 use crate::redis_differential::ours::Ours;
 use crate::redis_differential::redis::Redis;
 use crate::redis_differential::words;
@@ -41,7 +41,7 @@ pub const DRAWS: &[(&str, usize, bool)] = &[
     ("EVAL return{redis.call('SRANDMEMBER','s'),redis.call('SRANDMEMBER','s')} 1 s", 36, true),
 ];
 
-/// Draws for each outcome.
+/// Expected number of draws per outcome.
 const EXPECTED: usize = 100;
 
 fn histogram(
@@ -64,30 +64,30 @@ fn histogram(
     counts
 }
 
-/// Within five standard deviations.
+/// Asserts that every count is within five standard deviations of the mean.
 fn assert_uniform(line: &str, outcomes: usize, counts: &BTreeMap<Vec<String>, usize>) {
     let is_uniform = counts.len() == outcomes && counts.values().all(|count| count.abs_diff(EXPECTED) <= 50);
     assert!(is_uniform, "{line}: {counts:?}");
 }
 
 #[test]
-fn random_replies_are_distributed_as_in_redis() {
+fn random_reply_distributions_match_redis() {
     let Some(mut redis) = Redis::start() else {
         println!("skipped: there is no redis-server on the PATH");
         return;
     };
     let mut sides = [Ours::new(false), Ours::new(true)];
     for line in SETUP {
-        redis.ask_words(line);
+        redis.request_line(line);
         sides.iter_mut().for_each(|ours| drop(ours.run(&words(line))));
     }
     for &draw @ (line, outcomes, _) in DRAWS {
-        let theirs = histogram(draw, |arguments| redis.ask(arguments));
+        let theirs = histogram(draw, |arguments| redis.request(arguments));
         assert!(theirs.values().all(|count| *count < 3 * EXPECTED), "Redis, {line}: {theirs:?}");
         for ours in &mut sides {
             let counts = histogram(draw, |arguments| {
-                ours.apply_but(0);
-                as_sent(&ours.run(arguments))
+                ours.apply_all_but(0);
+                via_resp2(&ours.run(arguments))
             });
             assert_uniform(line, outcomes, &counts);
             assert!(counts.keys().eq(theirs.keys()), "{line}\n  ours:  {counts:?}\n  Redis: {theirs:?}");
@@ -95,14 +95,14 @@ fn random_replies_are_distributed_as_in_redis() {
     }
 }
 
-/// A large collection is a tree, and writes that are not applied yet lie over it.
+/// Covers a collection stored as a tree and overlaid with pending writes.
 #[test]
 fn large_collections_are_sampled_uniformly_under_pending_writes() {
     const MEMBERS: usize = 300;
     let mut ours = Ours::new(false);
     let members: String = (0..MEMBERS).map(|number| format!(" m{number:03} 1")).collect();
     ours.run(&words(&format!("HSET h{members}")));
-    ours.apply_but(0);
+    ours.apply_all_but(0);
     for pending in ["HLEN h", "HSET h m100 2 m200 2", "HDEL h m000", "HSET h new 1"] {
         ours.run(&words(pending));
         let Value::Integer(count) = ours.run(&words("HLEN h")) else { panic!("a length") };

@@ -1,4 +1,4 @@
-//! Exact comparisons of cases that the generator misses or [`agree`](crate::agree::agree) would excuse.
+//! Exact comparisons of cases that the generator misses or [`agree`](crate::agree::agree) would tolerate.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use consort_data::Command;
 use consort_data::registry::Kind;
 use consort_resp::Value;
 
-use crate::redis_differential::agree::as_sent;
+use crate::redis_differential::agree::via_resp2;
 use crate::redis_differential::ours::{Ours, command};
 use crate::redis_differential::redis::Redis;
 use crate::redis_differential::{distributions, generator, words};
@@ -64,7 +64,7 @@ const EXAMPLES: &[&str] = &[
     "XINFO GROUPS {k}x",
     "XREADGROUP GROUP g c COUNT 1 STREAMS {k}x >",
     "XINFO GROUPS {k}x",
-    // An idle time that reaches before 1970 counts as none.
+    // An idle time that reaches back before 1970 counts as zero.
     "XCLAIM {k}x g c 0 1 IDLE 9223372036854775807",
     "XPENDING {k}x g IDLE 60000 - + 10",
     "EVAL for(x) 0",
@@ -72,11 +72,11 @@ const EXAMPLES: &[&str] = &[
     "FLUSHDB what",
 ];
 
-/// Compared with the whole state, by `compare_state`.
+/// Commands covered by `compare_state`.
 const WHOLE_STATE: [&str; 2] = ["keys", "dbsize"];
 
 #[test]
-fn examples_answer_exactly_as_redis_does() {
+fn examples_match_redis_exactly() {
     let Some(mut redis) = Redis::start() else {
         println!("skipped: there is no redis-server on the PATH");
         return;
@@ -84,10 +84,10 @@ fn examples_answer_exactly_as_redis_does() {
     let mut ours = Ours::new(false);
     let mut differences = Vec::new();
     for line in EXAMPLES {
-        redis.ask_words("MULTI");
-        redis.ask_words(line);
-        let theirs = redis.ask_words("EXEC");
-        let mine = Value::Array(vec![as_sent(&ours.run(&words(line)))]);
+        redis.request_line("MULTI");
+        redis.request_line(line);
+        let theirs = redis.request_line("EXEC");
+        let mine = Value::Array(vec![via_resp2(&ours.run(&words(line)))]);
         if mine != theirs {
             differences.push(format!("{line}: ours {mine:?}, Redis {theirs:?}"));
         }
@@ -96,7 +96,7 @@ fn examples_answer_exactly_as_redis_does() {
 }
 
 #[test]
-fn a_negative_count_of_xinfo_stream_means_ten() {
+fn negative_xinfo_stream_count_means_ten() {
     let mut ours = Ours::new(false);
     for id in 1..=12 {
         ours.run(&words(&format!("XADD x {id} f v")));
@@ -107,7 +107,7 @@ fn a_negative_count_of_xinfo_stream_means_ten() {
 }
 
 #[test]
-fn every_command_on_keys_that_redis_has_is_compared() {
+fn every_redis_key_command_is_covered() {
     let Some(mut redis) = Redis::start() else {
         println!("skipped: there is no redis-server on the PATH");
         return;
@@ -121,7 +121,7 @@ fn every_command_on_keys_that_redis_has_is_compared() {
     let missing: Vec<_> = on_keys
         .map(|command| command.name)
         .filter(|name| !compared.contains(name))
-        .filter(|name| redis.ask_words(&format!("COMMAND INFO {name}")) != Value::Array(vec![Value::Null]))
+        .filter(|name| redis.request_line(&format!("COMMAND INFO {name}")) != Value::Array(vec![Value::Null]))
         .collect();
     assert_eq!(missing, [""; 0]);
 }

@@ -1,11 +1,11 @@
-//! The commands against a real Redis: thousands of random ones, right and wrong, go to both, and every reply must be the
-//! same, error texts included. Ours run through a view with pending writes that are applied late, and some of them in
-//! transactions. Differences that are meant are listed in `docs/commands.md`; [`agree`] allows for them and
-//! for clocks that run on.
+//! Differential tests against a real Redis. Thousands of random commands, valid and invalid, go to both
+//! sides, and the replies must match, including error messages. Our side runs on a view whose pending writes
+//! are applied late, and runs some commands in transactions. [`agree`] tolerates clock skew and the intended
+//! differences listed in `docs/commands.md`.
 //!
-//! Without a `redis-server` on the PATH the test says so and passes.
+//! Without `redis-server` on the PATH, the tests print a notice and pass.
 
-// A test against a live server needs the live clock, for both sides to agree on what "now" is.
+// Both sides must agree on the current time, so these tests need the real clock.
 #![allow(clippy::disallowed_methods)]
 
 mod agree;
@@ -43,32 +43,33 @@ fn show(arguments: &[Bytes]) -> String {
     arguments.iter().map(short).collect::<Vec<_>>().join(" ")
 }
 
-/// Sums of decimals may differ in the last place: then Redis takes ours, so that what follows does not differ. A consumer is known once it has asked, to
-/// Redis 7.0 only once it has something.
-fn settle(redis: &mut Redis, arguments: &[Bytes], ours: &Value, theirs: &Value) {
+/// Brings Redis back in line after a tolerated difference. Floating-point sums may differ in the last digit,
+/// so Redis is given our value. We create a consumer on its first request, whereas Redis 7.0 waits until it
+/// receives an entry.
+fn resync(redis: &mut Redis, arguments: &[Bytes], ours: &Value, theirs: &Value) {
     if let ("incrbyfloat", Value::Bulk(sum), true) = (command(arguments).name, ours, ours != theirs) {
-        redis.ask(&[Bytes::from("SET"), arguments[1].clone(), sum.clone(), Bytes::from("KEEPTTL")]);
+        redis.request(&[Bytes::from("SET"), arguments[1].clone(), sum.clone(), Bytes::from("KEEPTTL")]);
     }
     if let ("hincrbyfloat", Value::Bulk(sum), true) = (command(arguments).name, ours, ours != theirs) {
-        redis.ask(&[Bytes::from("HSET"), arguments[1].clone(), arguments[2].clone(), sum.clone()]);
+        redis.request(&[Bytes::from("HSET"), arguments[1].clone(), arguments[2].clone(), sum.clone()]);
     }
     let row = command(arguments);
     if matches!(row.name, "xreadgroup" | "xclaim" | "xautoclaim") && !theirs.is_error() {
         let (group, consumer) = (&arguments[2], &arguments[3]);
-        for place in consort_data::route::keys_of(row, arguments).expect("it went well") {
+        for index in consort_data::route::keys_of(row, arguments).expect("it went well") {
             let [word, subcommand] = ["XGROUP", "CREATECONSUMER"].map(Bytes::from);
-            redis.ask(&[word, subcommand, arguments[place].clone(), group.clone(), consumer.clone()]);
+            redis.request(&[word, subcommand, arguments[index].clone(), group.clone(), consumer.clone()]);
         }
     }
 }
 
-/// Where changes merge there is no adding of infinities.
+/// Generates a command that `ours` supports. CRDT tables cannot add infinities.
 fn generate_for(ours: &Ours, random: &mut Random) -> Vec<Bytes> {
     let mut arguments = generate(random);
-    while ours.merges && name_of(&arguments).starts_with('x') {
-        arguments = generate(random); // there are no streams there
+    while ours.is_merged && name_of(&arguments).starts_with('x') {
+        arguments = generate(random); // CRDT tables have no streams
     }
-    for argument in arguments.iter_mut().filter(|argument| ours.merges && argument.ends_with(b"inf")) {
+    for argument in arguments.iter_mut().filter(|argument| ours.is_merged && argument.ends_with(b"inf")) {
         *argument = Bytes::from("4");
     }
     arguments
@@ -76,14 +77,14 @@ fn generate_for(ours: &Ours, random: &mut Random) -> Vec<Bytes> {
 
 fn compare_one(ours: &mut Ours, redis: &mut Redis, random: &mut Random, errors: &mut usize) {
     let arguments = generate_for(ours, random);
-    let (mine, theirs) = (ours.run(&arguments), redis.ask(&arguments));
+    let (actual, theirs) = (ours.run(&arguments), redis.request(&arguments));
     assert!(
-        agree(&arguments, &mine, &theirs),
-        "{}\n  ours:  {mine:?}\n  Redis: {theirs:?}",
+        agree(&arguments, &actual, &theirs),
+        "{}\n  ours:  {actual:?}\n  Redis: {theirs:?}",
         show(&arguments)
     );
-    *errors += usize::from(mine.is_error());
-    settle(redis, &arguments, &mine, &theirs);
+    *errors += usize::from(actual.is_error());
+    resync(redis, &arguments, &actual, &theirs);
 }
 
 fn compare_transaction(ours: &mut Ours, redis: &mut Redis, random: &mut Random) {
@@ -91,36 +92,38 @@ fn compare_transaction(ours: &mut Ours, redis: &mut Redis, random: &mut Random) 
     for _ in 0..random.below(6) + 1 {
         let arguments = generate_for(ours, random);
         let row = command(&arguments);
-        // What cannot be queued aborts the whole transaction, which is the server's part.
+        // A command that cannot be queued aborts the whole transaction, and the server crate handles that.
         let queued =
-            row.check_arity(&arguments).is_ok() && consort_data::route::one_slot(row, &arguments).is_ok();
+            row.check_arity(&arguments).is_ok() && consort_data::route::common_slot(row, &arguments).is_ok();
         if queued
             && !matches!(row.name, "incrbyfloat" | "hincrbyfloat" | "scan" | "flushall" | "xgroup" | "xinfo")
         {
             commands.push((row, arguments));
         }
     }
-    redis.ask_words("MULTI");
+    redis.request_line("MULTI");
     for (_, arguments) in &commands {
-        assert_eq!(redis.ask(arguments), Value::Simple("QUEUED".into()), "{}", show(arguments));
+        assert_eq!(redis.request(arguments), Value::Simple("QUEUED".into()), "{}", show(arguments));
     }
-    let theirs = redis.ask_words("EXEC");
-    let mine = ours.run_transaction(&commands);
-    let (Value::Array(mine), Value::Array(theirs)) = (mine, theirs) else { panic!("EXEC gives an array") };
-    assert_eq!(mine.len(), theirs.len());
-    for ((_, arguments), (mine, theirs)) in commands.iter().zip(mine.iter().zip(&theirs)) {
+    let theirs = redis.request_line("EXEC");
+    let actual = ours.run_transaction(&commands);
+    let (Value::Array(actual), Value::Array(theirs)) = (actual, theirs) else {
+        panic!("EXEC gives an array")
+    };
+    assert_eq!(actual.len(), theirs.len());
+    for ((_, arguments), (actual, theirs)) in commands.iter().zip(actual.iter().zip(&theirs)) {
         let all: Vec<_> = commands.iter().map(|(_, arguments)| show(arguments)).collect();
         let context = format!("{}\n  in {all:#?}", show(arguments));
-        assert!(agree(arguments, mine, theirs), "{context}\n  ours:  {mine:?}\n  Redis: {theirs:?}");
-        settle(redis, arguments, mine, theirs);
+        assert!(agree(arguments, actual, theirs), "{context}\n  ours:  {actual:?}\n  Redis: {theirs:?}");
+        resync(redis, arguments, actual, theirs);
     }
 }
 
-/// Both hold the same keys with the same values and expiries.
+/// Checks that both sides have the same keys, values and expiries.
 fn compare_state(ours: &mut Ours, redis: &mut Redis) {
-    ours.apply_but(0);
+    ours.apply_all_but(0);
     for key in ALL_KEYS.iter().copied().flatten() {
-        let whole = match redis.ask(&["TYPE", key].map(Bytes::from)) {
+        let whole = match redis.request(&["TYPE", key].map(Bytes::from)) {
             Value::Simple(name) if name == "hash" => vec!["HGETALL", key],
             Value::Simple(name) if name == "list" => vec!["LRANGE", key, "0", "-1"],
             Value::Simple(name) if name == "set" => vec!["SMEMBERS", key],
@@ -130,23 +133,23 @@ fn compare_state(ours: &mut Ours, redis: &mut Redis) {
         };
         let arguments: Vec<_> =
             whole.into_iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        let (mine, theirs) = (ours.run(&arguments), redis.ask(&arguments));
+        let (actual, theirs) = (ours.run(&arguments), redis.request(&arguments));
         assert!(
-            agree(&arguments, &mine, &theirs),
-            "{}\n  ours:  {mine:?}\n  Redis: {theirs:?}",
+            agree(&arguments, &actual, &theirs),
+            "{}\n  ours:  {actual:?}\n  Redis: {theirs:?}",
             show(&arguments)
         );
         for name in ["PEXPIRETIME", "EXISTS", "TYPE"] {
             let arguments = [Bytes::from(name), Bytes::from(*key)];
-            let (mine, theirs) = (ours.run(&arguments), redis.ask(&arguments));
+            let (actual, theirs) = (ours.run(&arguments), redis.request(&arguments));
             assert!(
-                agree(&arguments, &mine, &theirs),
-                "{}\n  ours:  {mine:?}\n  Redis: {theirs:?}",
+                agree(&arguments, &actual, &theirs),
+                "{}\n  ours:  {actual:?}\n  Redis: {theirs:?}",
                 show(&arguments)
             );
         }
     }
-    ours.apply_but(0);
+    ours.apply_all_but(0);
     let sorted = |value| match value {
         Value::Array(mut keys) => {
             keys.sort_by_key(|key| format!("{key:?}"));
@@ -156,24 +159,24 @@ fn compare_state(ours: &mut Ours, redis: &mut Redis) {
     };
     for pattern in ["*", "{?}*", "*[1-3]", "[^{]*", "*c*[hl]*", "\\{c}?"] {
         let arguments = words(&format!("KEYS {pattern}"));
-        assert_eq!(sorted(ours.run(&arguments)), sorted(redis.ask(&arguments)), "{pattern}");
+        assert_eq!(sorted(ours.run(&arguments)), sorted(redis.request(&arguments)), "{pattern}");
     }
     for options in ["COUNT 3", "MATCH {c}*", "TYPE zset", "TYPE string MATCH ?"] {
         assert_eq!(
             scan(options, |words| ours.run(words)),
-            scan(options, |words| redis.ask(words)),
+            scan(options, |words| redis.request(words)),
             "{options}"
         );
     }
-    // Where changes merge, a key that has expired is counted until its deletion is settled.
-    if !ours.merges {
-        assert_eq!(ours.run(&words("DBSIZE")), redis.ask_words("DBSIZE"));
+    // A CRDT table counts an expired key until its deletion has been garbage-collected.
+    if !ours.is_merged {
+        assert_eq!(ours.run(&words("DBSIZE")), redis.request_line("DBSIZE"));
     }
     assert_eq!(ours.table.digest(), ours.table.recompute_digest());
     assert_eq!(ours.merged.digest(), ours.merged.recompute_digest());
 }
 
-/// The keys of a whole `SCAN`.
+/// Returns all keys of a complete `SCAN`.
 fn scan(options: &str, mut run: impl FnMut(&[Bytes]) -> Value) -> BTreeSet<String> {
     let (mut keys, mut arguments) = (BTreeSet::new(), words(&format!("SCAN 0 {options}")));
     loop {
@@ -188,17 +191,17 @@ fn scan(options: &str, mut run: impl FnMut(&[Bytes]) -> Value) -> BTreeSet<Strin
 }
 
 #[test]
-fn commands_answer_as_redis_does() {
+fn replies_match_redis() {
     compare(false, 0..SEEDS);
 }
 
-/// The same by the only replica of a keyspace whose changes merge.
+/// Runs the comparison on the only replica of a merged keyspace.
 #[test]
-fn commands_answer_as_redis_does_where_changes_merge() {
+fn merged_replies_match_redis() {
     compare(true, 100..100 + SEEDS / 3);
 }
 
-fn compare(merges: bool, seeds: std::ops::Range<u64>) {
+fn compare(is_merged: bool, seeds: std::ops::Range<u64>) {
     let Some(mut redis) = Redis::start() else {
         println!("skipped: there is no redis-server on the PATH");
         return;
@@ -206,8 +209,8 @@ fn compare(merges: bool, seeds: std::ops::Range<u64>) {
     for seed in seeds {
         println!("seed {seed}");
         let mut random = Random::new(seed);
-        let mut ours = Ours::new(merges);
-        redis.ask_words("FLUSHALL");
+        let mut ours = Ours::new(is_merged);
+        redis.request_line("FLUSHALL");
         let mut errors = 0;
         for index in 0..COMMANDS {
             if random.below(10) == 0 {
@@ -216,7 +219,7 @@ fn compare(merges: bool, seeds: std::ops::Range<u64>) {
                 compare_one(&mut ours, &mut redis, &mut random, &mut errors);
             }
             let left = random.below(30);
-            ours.apply_but(left);
+            ours.apply_all_but(left);
             if index % 500 == 0 {
                 compare_state(&mut ours, &mut redis);
             }
@@ -226,32 +229,32 @@ fn compare(merges: bool, seeds: std::ops::Range<u64>) {
     }
 }
 
-/// Facts about commands that clients read: ours against those of Redis.
+/// Compares the command metadata that clients read.
 #[test]
-fn rows_say_what_redis_says() {
+fn command_table_matches_redis() {
     let Some(mut redis) = Redis::start() else {
         println!("skipped: there is no redis-server on the PATH");
         return;
     };
     let mut compared = 0;
     for command in Command::all() {
-        compared += usize::from(compare_row(&mut redis, command));
+        compared += usize::from(compare_spec(&mut redis, command));
         for row in command.subcommands {
-            compared += usize::from(compare_row(&mut redis, row));
+            compared += usize::from(compare_spec(&mut redis, row));
         }
     }
     assert!(compared > 100, "{compared} rows compared");
 }
 
-/// Says whether Redis has the command at all.
-fn compare_row(redis: &mut Redis, command: &Command) -> bool {
-    // Redis 7.0 asks for one argument too many here; 7.2 does not.
-    // The scores of ranks came with 7.2.
-    const OWN: &[&str] = &["command|getkeys", "command|getkeysandflags", "zrank", "zrevrank"];
-    let info = redis.ask(&["COMMAND", "INFO", command.name].map(Bytes::from));
+/// Returns false if Redis does not have the command.
+fn compare_spec(redis: &mut Redis, command: &Command) -> bool {
+    // Redis 7.0 requires one argument too many for the `COMMAND` subcommands (fixed in 7.2), and `WITHSCORE`
+    // for ranks was added in 7.2.
+    const KNOWN_DIFFERENCES: &[&str] = &["command|getkeys", "command|getkeysandflags", "zrank", "zrevrank"];
+    let info = redis.request(&["COMMAND", "INFO", command.name].map(Bytes::from));
     let Value::Array(rows) = info else { panic!("COMMAND INFO gives an array") };
     let Some(Value::Array(row)) = rows.first() else { return false };
-    if OWN.contains(&command.name) {
+    if KNOWN_DIFFERENCES.contains(&command.name) {
         return true;
     }
     let words = |value: &Value| -> Vec<String> {

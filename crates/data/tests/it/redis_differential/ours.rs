@@ -1,15 +1,15 @@
-//! Our side.
+//! The Consort side of the comparison.
 
 use std::collections::VecDeque;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use consort_data::crdt::{Dot, HybridTime, Merge, MergedTable};
-use consort_data::events::{Happened, Wanted};
+use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable};
+use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_data::{Command, Mutation, Pending, Stamp, Table, View};
 use consort_resp::Value;
 
-/// Ours: a table, and writes that are under way to it; or one whose elements merge, of which this is the only replica.
+/// Either a table with pending writes, or the only replica of a CRDT table.
 pub struct Ours {
     pub table: Table,
     pub merged: MergedTable,
@@ -18,14 +18,14 @@ pub struct Ours {
     /// The number of mutations so far.
     pub position: u64,
     seed: u64,
-    pub merges: bool,
-    /// What is to be told of changed keys, and what was.
-    pub tells: Wanted,
-    pub happened: Vec<Happened>,
+    pub is_merged: bool,
+    /// The notification filter, followed by the events emitted so far.
+    pub event_filter: NotificationFilter,
+    pub events: Vec<KeyspaceEvent>,
 }
 
 impl Ours {
-    pub fn new(merges: bool) -> Self {
+    pub fn new(is_merged: bool) -> Self {
         Ours {
             table: Table::new(),
             merged: MergedTable::new(),
@@ -33,13 +33,13 @@ impl Ours {
             log: VecDeque::new(),
             position: 0,
             seed: 0,
-            merges,
-            tells: Wanted::default(),
-            happened: Vec::new(),
+            is_merged,
+            event_filter: NotificationFilter::default(),
+            events: Vec::new(),
         }
     }
 
-    /// Runs a write where changes merge: each is applied at once, from its bytes.
+    /// Runs a write on the CRDT table and applies it immediately, after an encoding round trip.
     pub fn merge(
         &mut self,
         run: impl FnOnce(&MergedTable, Dot, &Stamp) -> consort_data::crdt::Prepared,
@@ -52,8 +52,8 @@ impl Ours {
         if !prepared.changes.is_empty() {
             let vector = [(dot.origin, self.position)].into_iter().collect();
             let time = HybridTime { ms: now_ms, logical: 0 };
-            let merge = Merge { dot, time, vector, changes: prepared.changes };
-            let merge = Merge::decode(&merge.encode()).expect("it was encoded just now");
+            let merge = CrdtMutation { dot, time, vector, changes: prepared.changes };
+            let merge = CrdtMutation::decode(&merge.encode()).expect("it was encoded just now");
             self.merged.apply(&merge);
             self.position += 1;
         }
@@ -63,10 +63,10 @@ impl Ours {
     pub fn prepare(&mut self, run: impl FnOnce(&View<'_>, &Stamp) -> consort_data::Prepared) -> Value {
         let now_ms = now_ms();
         self.seed += 1 << 16;
-        let stamp = Stamp { time_ms: now_ms, seed: self.seed, tells: self.tells, ..Stamp::default() };
+        let stamp = Stamp { time_ms: now_ms, seed: self.seed, notify: self.event_filter, ..Stamp::default() };
         let view = View::new(&self.table, Some(&self.pending), now_ms);
         let prepared = run(&view, &stamp);
-        self.happened.extend(prepared.happened);
+        self.events.extend(prepared.events);
         if let Some(mutation) = prepared.mutation {
             self.position += 1;
             self.pending.record(self.position, &mutation);
@@ -80,7 +80,7 @@ impl Ours {
         if let Err(error) = command.check_arity(arguments) {
             return error;
         }
-        if self.merges {
+        if self.is_merged {
             return self.merge(|table, dot, stamp| {
                 consort_data::prepare_merged(command, arguments, table, dot, stamp)
             });
@@ -89,7 +89,7 @@ impl Ours {
     }
 
     pub fn run_transaction(&mut self, commands: &[(&'static Command, Vec<Bytes>)]) -> Value {
-        if self.merges {
+        if self.is_merged {
             return self.merge(|table, dot, stamp| {
                 consort_data::prepare_merged_transaction(commands, &[], table, dot, stamp)
             });
@@ -98,7 +98,7 @@ impl Ours {
     }
 
     /// Applies all but the last `left` mutations.
-    pub fn apply_but(&mut self, left: usize) {
+    pub fn apply_all_but(&mut self, left: usize) {
         while self.log.len() > left {
             let Some((position, mutation)) = self.log.pop_front() else { break };
             self.table.apply(&mutation).expect("our own mutations are well formed");

@@ -1,4 +1,4 @@
-//! A real Redis.
+//! Starts and connects to a real Redis server.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -8,9 +8,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use consort_resp::{Limits, Value, ValueDecoder};
 
-/// A Redis of our own, stopped when dropped.
+/// A connection to a private Redis server, which is stopped when the first connection is dropped.
 pub struct Redis {
-    /// Of the first connection.
+    /// Set only on the first connection.
     process: Option<Child>,
     port: u16,
     stream: TcpStream,
@@ -19,7 +19,7 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// Starts it; `None` if there is no such program.
+    /// Starts a server, or returns `None` if `redis-server` is not installed.
     pub fn start() -> Option<Redis> {
         // A port that was free a moment ago.
         let port = TcpListener::bind("127.0.0.1:0")
@@ -39,7 +39,7 @@ impl Redis {
         };
         for _ in 0..200 {
             if let Ok(stream) = TcpStream::connect(("127.0.0.1", port)) {
-                let mut redis = Redis::of(stream, port);
+                let mut redis = Redis::from_stream(stream, port);
                 redis.process = Some(process);
                 return Some(redis);
             }
@@ -48,7 +48,7 @@ impl Redis {
         panic!("redis-server does not listen");
     }
 
-    fn of(stream: TcpStream, port: u16) -> Redis {
+    fn from_stream(stream: TcpStream, port: u16) -> Redis {
         stream.set_nodelay(true).expect("a socket takes options");
         Redis {
             process: None,
@@ -59,19 +59,19 @@ impl Redis {
         }
     }
 
-    /// Another connection to it.
+    /// Opens another connection to the same server.
     pub fn connect(&self) -> Redis {
-        Redis::of(TcpStream::connect(("127.0.0.1", self.port)).expect("it listens"), self.port)
+        Redis::from_stream(TcpStream::connect(("127.0.0.1", self.port)).expect("it listens"), self.port)
     }
 
-    pub fn ask(&mut self, arguments: &[Bytes]) -> Value {
-        let mut request = BytesMut::new();
-        consort_resp::encode_request(arguments, &mut request);
-        self.stream.write_all(&request).expect("Redis reads");
+    pub fn request(&mut self, arguments: &[Bytes]) -> Value {
+        let mut encoded = BytesMut::new();
+        consort_resp::encode_request(arguments, &mut encoded);
+        self.stream.write_all(&encoded).expect("Redis reads");
         self.read()
     }
 
-    /// What it says next.
+    /// Reads the next reply or message.
     pub fn read(&mut self) -> Value {
         let mut chunk = [0; 65536];
         loop {
@@ -84,10 +84,10 @@ impl Redis {
         }
     }
 
-    pub fn ask_words(&mut self, words: &str) -> Value {
+    pub fn request_line(&mut self, words: &str) -> Value {
         let words: Vec<Bytes> =
             words.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        self.ask(&words)
+        self.request(&words)
     }
 }
 

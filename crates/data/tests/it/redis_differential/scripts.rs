@@ -1,15 +1,15 @@
-//! Scripts against a real Redis: what they answer, and what they leave.
+//! Compares script replies and side effects with a real Redis.
 
 use bytes::Bytes;
 use consort_resp::{Protocol, Value};
 
-use crate::redis_differential::agree::sent_in;
+use crate::redis_differential::agree::round_trip;
 use crate::redis_differential::ours::Ours;
 use crate::redis_differential::redis::Redis;
 
-/// A script, with how many of the words behind it are keys.
+/// Each case is a script, its number of keys, and its keys and arguments.
 const SCRIPTS: &[(&str, usize, &[&str])] = &[
-    // What locks and limits of well-known clients do.
+    // Locks and rate limiters from popular client libraries.
     (
         "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end",
         1,
@@ -36,7 +36,7 @@ const SCRIPTS: &[(&str, usize, &[&str])] = &[
         1,
         &["{s}window"],
     ),
-    // What each type becomes.
+    // Conversion of Lua values to replies.
     ("return 3.99", 0, &[]),
     ("return -3.99", 0, &[]),
     ("return {1, 2, 'three', {4.5, true, 'x'}, nil, 6}", 0, &[]),
@@ -53,7 +53,7 @@ const SCRIPTS: &[(&str, usize, &[&str])] = &[
     ("return function() end", 0, &[]),
     ("return ''", 0, &[]),
     ("return {KEYS[1], KEYS[2], ARGV[1], ARGV[2], #KEYS, #ARGV}", 2, &["{s}a", "{s}b", "c", "d", "e"]),
-    // What replies become.
+    // Conversion of replies to Lua values.
     (
         "redis.call('hset', KEYS[1], 'f', 'v') local all = redis.call('hgetall', KEYS[1]) return {type(all), #all, all[1], all[2]}",
         1,
@@ -322,7 +322,7 @@ const SCRIPTS: &[(&str, usize, &[&str])] = &[
         &[],
     ),
     ("return {pcall(bit.band) and 1 or 0, pcall(bit.bnot) and 1 or 0, bit.bor(7), bit.band('7', 3)}", 0, &[]),
-    // What RESP3 alone has.
+    // RESP3-only types.
     (
         "return {{double = 1.5}, {double = 3}, {map = {a = 1}}, {set = {x = true}}, {big_number = '123'}, {verbatim_string = {format = 'txt', string = 'x'}}}",
         0,
@@ -339,7 +339,7 @@ const SCRIPTS: &[(&str, usize, &[&str])] = &[
         &["{s}set3", "{s}z3", "{s}h3"],
     ),
     ("return {pcall(redis.setresp, 4) and 1 or 0, type(redis.setresp(2))}", 0, &[]),
-    // Keys that it makes up, and none that it is given.
+    // Undeclared keys that the script constructs.
     (
         "redis.call('set', KEYS[1] .. ':1', ARGV[1]) return redis.call('get', KEYS[1] .. ':1')",
         1,
@@ -386,7 +386,7 @@ const SCRIPTS: &[(&str, usize, &[&str])] = &[
         0,
         &[],
     ),
-    // Long arguments take another path than short ones.
+    // Long arguments take a different code path from short ones.
     (
         "local s = ('ab'):rep(40000) return redis.sha1hex(string.format('%5.2f|%%|%s|%q|%-4d|%.3s|%x', \
          1.5, s, s, '7', s, 255))",
@@ -424,8 +424,8 @@ const SCRIPTS: &[(&str, usize, &[&str])] = &[
     ("#!python\nreturn 7", 0, &[]),
 ];
 
-/// Redis says behind an error where in which script it was.
-fn without_place(value: Value) -> Value {
+/// Strips the script location that Redis appends to errors.
+fn strip_location(value: Value) -> Value {
     match value {
         Value::Error(text) => {
             let end = text.find(" script: ").unwrap_or(text.len());
@@ -435,37 +435,37 @@ fn without_place(value: Value) -> Value {
     }
 }
 
-fn compare(merges: bool) {
+fn compare(is_merged: bool) {
     let Some(mut redis) = Redis::start() else {
         println!("skipped: there is no redis-server on the PATH");
         return;
     };
-    let mut ours = Ours::new(merges);
-    let mut different = 0;
+    let mut ours = Ours::new(is_merged);
+    let mut mismatches = 0;
     let calls = SCRIPTS.iter().flat_map(|script| ["EVAL", "EVAL_RO"].map(|name| (name, script)));
     let both = [("HELLO 2", Protocol::Resp2), ("HELLO 3", Protocol::Resp3)];
     for (hello, protocol) in both {
-        redis.ask_words(hello);
+        redis.request_line(hello);
         for (name, (script, keys, words)) in calls.clone() {
             let mut arguments = vec![Bytes::from(name), Bytes::from(*script), Bytes::from(keys.to_string())];
             arguments.extend(words.iter().map(|word| Bytes::from(*word)));
-            let mine = sent_in(&ours.run(&arguments), protocol);
-            let theirs = without_place(redis.ask(&arguments));
-            if mine != theirs {
-                different += 1;
-                println!("{name} {script}\n  ours:  {mine:?}\n  Redis: {theirs:?}");
+            let actual = round_trip(&ours.run(&arguments), protocol);
+            let theirs = strip_location(redis.request(&arguments));
+            if actual != theirs {
+                mismatches += 1;
+                println!("{name} {script}\n  ours:  {actual:?}\n  Redis: {theirs:?}");
             }
         }
     }
-    assert_eq!(different, 0, "of {} scripts", SCRIPTS.len());
+    assert_eq!(mismatches, 0, "of {} scripts", SCRIPTS.len());
 }
 
 #[test]
-fn scripts_answer_as_redis_does() {
+fn script_replies_match_redis() {
     compare(false);
 }
 
 #[test]
-fn scripts_answer_as_redis_does_where_changes_merge() {
+fn merged_script_replies_match_redis() {
     compare(true);
 }

@@ -1,4 +1,4 @@
-//! What clients and operators do, and what goes wrong; then the healing, and what must work after it.
+//! Client and operator actions, fault injection, and the liveness checks after healing.
 
 use std::collections::BTreeMap;
 
@@ -8,25 +8,25 @@ use super::counters::Counters;
 use super::world::{Event, MS, NODES, World};
 use crate::*;
 
-/// How wild this run is.
+/// The fault intensity of a run.
 #[derive(Debug)]
 pub struct Chaos {
-    /// Until the world is healed.
-    on: bool,
-    /// Between two things happening, at most.
+    /// Whether faults are being injected.
+    enabled: bool,
+    /// The maximum interval between two actions.
     pause_us: u64,
-    /// How often each kind of thing happens, relative to one another.
+    /// Relative weights of the kinds of action.
     crash: u64,
     cut: u64,
     change: u64,
     transfer: u64,
     compact: u64,
     pause: u64,
-    /// In a hundred.
+    /// The probability in percent that a new leader crashes.
     crash_new_leader: u64,
-    /// The last transfer that was asked for.
+    /// The target of the last requested transfer.
     transfer_to: Option<u64>,
-    /// Since when one cannot reach the other.
+    /// Since when each link has been down.
     unreachable_since: BTreeMap<(u64, u64), u64>,
 }
 
@@ -34,7 +34,7 @@ impl Chaos {
     pub fn new(random: &mut Random) -> Chaos {
         let mut pick = |from: &[u64]| from[random.below(from.len() as u64) as usize];
         Chaos {
-            on: true,
+            enabled: true,
             pause_us: pick(&[3_000, 10_000, 40_000]),
             crash: pick(&[0, 2, 6]),
             cut: pick(&[0, 3, 8]),
@@ -48,9 +48,9 @@ impl Chaos {
         }
     }
 
-    /// Does this one go down soon, and when?
+    /// The delay after which a new leader crashes, if it does.
     pub fn crashes_new_leader(&self, random: &mut Random) -> Option<u64> {
-        let doomed = self.on && random.below(100) < self.crash_new_leader;
+        let doomed = self.enabled && random.below(100) < self.crash_new_leader;
         doomed.then(|| random.below(3 * MS))
     }
 
@@ -60,36 +60,36 @@ impl Chaos {
 }
 
 impl World {
-    /// The first mood.
-    pub fn break_things(&mut self) {
+    /// The safety phase.
+    pub fn inject_faults(&mut self) {
         let end = self.real + 4_000 * MS;
         self.run_until(end, |_| false);
     }
 
     pub fn on_chaos(&mut self) {
-        if self.chaos.on {
-            self.do_something();
+        if self.chaos.enabled {
+            self.random_action();
         }
         let pause = (1 + self.random.below(self.chaos.pause_us)) * 1000;
         self.schedule(pause, Event::Chaos);
     }
 
-    fn do_something(&mut self) {
+    fn random_action(&mut self) {
         let Chaos { crash, cut, change, transfer, compact, pause, .. } = self.chaos;
         let kinds: [(u64, fn(&mut World)); 13] = [
             (40, World::propose),
             (20, World::read),
             (crash, World::crash_one),
             (crash, World::start_one),
-            (cut, World::cut_something),
-            (cut, World::mend),
+            (cut, World::cut_links),
+            (cut, World::restore_links),
             (change, World::change_membership),
             (transfer, World::transfer),
             (compact, World::snapshot_one),
             (pause, World::pause_one),
             (1, World::fill_or_clear_disk),
             (2, World::slow_or_speed_disk),
-            (2, World::rest_or_campaign),
+            (2, World::idle_or_campaign),
         ];
         let total: u64 = kinds.iter().map(|(weight, _)| weight).sum();
         let mut drawn = self.random.below(total);
@@ -101,16 +101,16 @@ impl World {
         }
     }
 
-    fn any(&mut self) -> u64 {
+    fn random_node(&mut self) -> u64 {
         1 + self.random.below(NODES)
     }
 
-    /// One that takes itself for the leader; any, if there is none.
+    /// A node that considers itself leader, or any node if there is none.
     fn leader_or_any(&mut self) -> u64 {
         let leaders: Vec<u64> =
             self.nodes.values().filter(|node| node.leads()).map(|node| node.id.0).collect();
         if leaders.is_empty() {
-            return self.any();
+            return self.random_node();
         }
         leaders[self.random.below(leaders.len() as u64) as usize]
     }
@@ -137,53 +137,53 @@ impl World {
     pub fn read_at(&mut self, id: u64) {
         let ticket = self.next_ticket;
         self.next_ticket += 1;
-        let least = self.oracle.known_commit;
+        let min_index = self.oracle.known_commit;
         let node = self.nodes.get_mut(&id).expect("a node");
         if node.is_up() && node.paused_until <= self.real {
             self.counters.reads += 1;
-            node.reads.insert(ticket, least);
+            node.reads.insert(ticket, min_index);
             self.with(id, |raft, now| raft.read(ticket, now));
         }
     }
 
     fn read(&mut self) {
-        let id = if self.random.below(3) == 0 { self.leader_or_any() } else { self.any() };
+        let id = if self.random.below(3) == 0 { self.leader_or_any() } else { self.random_node() };
         for _ in 0..=self.random.below(3) {
             self.read_at(id);
         }
     }
 
     fn crash_one(&mut self) {
-        let id = if self.random.below(2) == 0 { self.leader_or_any() } else { self.any() };
+        let id = if self.random.below(2) == 0 { self.leader_or_any() } else { self.random_node() };
         self.crash(id);
     }
 
     pub fn crash(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).expect("a node");
-        if self.chaos.on && node.is_up() {
+        if self.chaos.enabled && node.is_up() {
             self.counters.crashes += 1;
             self.counters.records_lost_in_crashes += node.crash(&mut self.random);
-            self.say(|| format!("{id} crashes"));
+            self.log(|| format!("{id} crashes"));
             if self.random.below(2) == 0 {
                 self.start(id);
             }
         }
     }
 
-    /// A machine that stands still for a while: its clock goes on, and what comes has to wait.
+    /// Pauses a machine: its clock keeps running and its events are delayed.
     fn pause_one(&mut self) {
-        let id = if self.random.below(2) == 0 { self.leader_or_any() } else { self.any() };
+        let id = if self.random.below(2) == 0 { self.leader_or_any() } else { self.random_node() };
         let pause = self.random.below(400) * MS;
         let node = self.nodes.get_mut(&id).expect("a node");
         if node.paused_until < self.real {
             self.counters.pauses += 1;
             node.paused_until = self.real + pause;
-            self.say(|| format!("{id} stands still for {} ms", pause / MS));
+            self.log(|| format!("{id} stands still for {} ms", pause / MS));
             self.schedule(pause, Event::Resume { node: id });
         }
     }
 
-    /// The first that it sees may be a client.
+    /// The first event after a pause may be a client request.
     pub fn resume(&mut self, id: u64) {
         if self.random.below(2) == 0 {
             self.read_at(id);
@@ -199,17 +199,17 @@ impl World {
         }
     }
 
-    fn cut_something(&mut self) {
+    fn cut_links(&mut self) {
         self.counters.partitions += 1;
-        let one = if self.random.below(2) == 0 { self.leader_or_any() } else { self.any() };
+        let one = if self.random.below(2) == 0 { self.leader_or_any() } else { self.random_node() };
         match self.random.below(5) {
             0 => {
-                let other = self.any();
+                let other = self.random_node();
                 self.counters.one_way_partitions += 1;
                 self.network.cut.insert((one, other));
             }
             4 => {
-                let other = self.any();
+                let other = self.random_node();
                 self.network.cut.extend([(one, other), (other, one)]);
             }
             1 => {
@@ -233,12 +233,12 @@ impl World {
                 }
             }
         }
-        self.say(|| format!("cut {:?}", self.network.cut));
+        self.log(|| format!("cut {:?}", self.network.cut));
     }
 
-    fn mend(&mut self) {
+    fn restore_links(&mut self) {
         self.network.cut.clear();
-        self.say(|| "all links are whole".to_string());
+        self.log(|| "all links are whole".to_string());
     }
 
     fn change_membership(&mut self) {
@@ -254,25 +254,25 @@ impl World {
         let text = format!("{target:?}");
         if let Some(Ok(index)) = self.with(id, |raft, now| raft.propose_membership(target, now)) {
             self.counters.membership_changes += 1;
-            self.say(|| format!("{id} changes at {index} to {text}"));
+            self.log(|| format!("{id} changes at {index} to {text}"));
         }
     }
 
     fn transfer(&mut self) {
         let id = self.leader_or_any();
-        let to = self.any();
+        let to = self.random_node();
         if let Some(Ok(())) = self.with(id, |raft, now| raft.transfer(NodeId(to), now)) {
             self.counters.transfers += 1;
             self.chaos.transfer_to = Some(to);
-            self.say(|| format!("{id} hands over to {to}"));
+            self.log(|| format!("{id} hands over to {to}"));
         }
     }
 
     fn snapshot_one(&mut self) {
-        let id = if self.random.below(2) == 0 { self.leader_or_any() } else { self.any() };
+        let id = if self.random.below(2) == 0 { self.leader_or_any() } else { self.random_node() };
         if self.random.below(3) == 0 && self.nodes[&id].leads() {
-            // One that nobody asked for, or that was asked for long ago.
-            let to = self.any();
+            // An unsolicited or long-delayed snapshot.
+            let to = self.random_node();
             if to != id {
                 self.send_snapshot(id, NodeId(to));
             }
@@ -282,41 +282,41 @@ impl World {
     }
 
     fn fill_or_clear_disk(&mut self) {
-        let id = self.any();
+        let id = self.random_node();
         let full = self.random.below(2) == 0;
         self.counters.disks_full += u64::from(full);
         self.with(id, |raft, _| raft.set_disk_full(full));
     }
 
     fn slow_or_speed_disk(&mut self) {
-        let id = self.any();
+        let id = self.random_node();
         let slow = self.random.below(2) == 0;
         self.counters.slow_disks += u64::from(slow);
         self.nodes.get_mut(&id).expect("a node").slow_disk = slow;
     }
 
-    /// Nothing for a while, so that the group falls quiet; or somebody campaigns.
-    fn rest_or_campaign(&mut self) {
+    /// Either idles so that the group quiesces, or makes a node campaign.
+    fn idle_or_campaign(&mut self) {
         if self.random.below(2) == 0 {
             let end = self.real + 600 * MS;
-            self.chaos.on = false;
+            self.chaos.enabled = false;
             let at = self.real;
-            self.say(|| format!("a rest, until {at}"));
+            self.log(|| format!("a rest, until {at}"));
             self.run_until(end, |_| false);
-            self.chaos.on = true;
+            self.chaos.enabled = true;
         } else {
-            let id = self.any();
+            let id = self.random_node();
             self.with(id, Raft::campaign);
         }
     }
 
-    /// Every replica learns of others that it cannot reach; deliveries of snapshots that fail are noticed.
+    /// Reports unreachable peers to each replica and times out snapshot transfers.
     pub fn on_liveness(&mut self) {
         for id in 1..=NODES {
             if self.nodes[&id].paused_until > self.real {
                 continue;
             }
-            self.give_up_snapshots(id);
+            self.expire_snapshots(id);
             for peer in (1..=NODES).filter(|&peer| peer != id) {
                 let paused = self.nodes[&peer].paused_until > self.real;
                 let reaches = !paused && self.nodes[&peer].is_up() && !self.network.cut.contains(&(peer, id));
@@ -337,10 +337,10 @@ impl World {
         self.schedule(20 * MS, Event::Liveness);
     }
 
-    /// The second mood: everything works from now on.
+    /// Starts the liveness phase: no more faults occur.
     pub fn heal(&mut self) {
-        self.say(|| "everything heals".to_string());
-        self.chaos.on = false;
+        self.log(|| "everything heals".to_string());
+        self.chaos.enabled = false;
         self.network.heal();
         for id in 1..=NODES {
             let node = self.nodes.get_mut(&id).expect("a node");
@@ -353,7 +353,8 @@ impl World {
         }
     }
 
-    /// A proposal commits, a follower's read is answered, and the group falls quiet with equal logs.
+    /// Requires that a proposal commits, a follower's read is answered, and the group quiesces with equal
+    /// logs.
     pub fn require_progress(&mut self) {
         let proposals = self.next_payload;
         let commit = self.oracle.committed_count();
@@ -369,15 +370,15 @@ impl World {
             self.run_until(end, |_| false);
         }
         self.require_reads();
-        // What was sent while the network was bad has come by then.
+        // Messages delayed during the faults have arrived by then.
         let arrived = self.real + 4_000 * MS;
         self.run_until(arrived, |_| false);
         let end = self.real + 20_000 * MS;
-        let quiet = self.run_until(end, World::all_quiet);
-        assert!(quiet, "the group does not fall quiet");
+        let quiesced = self.run_until(end, World::all_quiesced);
+        assert!(quiesced, "the group does not fall quiet");
         let still = self.real + 1_000 * MS;
         self.run_until(still, |_| false);
-        assert!(self.all_quiet(), "the group does not stay quiet");
+        assert!(self.all_quiesced(), "the group does not stay quiet");
         for node in self.nodes.values() {
             assert!(node.reads.is_empty(), "reads at {:?} were never answered", node.id);
         }
@@ -405,7 +406,7 @@ impl World {
         }
     }
 
-    /// By the word of the leader of the highest term.
+    /// The members according to the leader with the highest term.
     fn members(&self) -> Vec<u64> {
         let leaders =
             self.nodes.values().filter_map(|node| node.raft.as_ref()).filter(|raft| raft.is_leader());
@@ -413,14 +414,14 @@ impl World {
         latest.map_or(Vec::new(), |raft| raft.membership().members().iter().map(|node| node.0).collect())
     }
 
-    fn all_quiet(&self) -> bool {
+    fn all_quiesced(&self) -> bool {
         let members = self.members();
         let count = self.oracle.committed_count();
         !members.is_empty()
             && members.iter().all(|id| {
                 let node = &self.nodes[id];
                 node.raft.as_ref().is_some_and(|raft| {
-                    raft.is_quiet()
+                    raft.is_quiesced()
                         && raft.wake_at() == Time::NEVER
                         && raft.last_index() == count
                         && raft.commit() == count

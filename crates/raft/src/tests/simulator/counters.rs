@@ -1,4 +1,4 @@
-//! What a run exercised, so that an idle one is noticed.
+//! Coverage counters, which reveal runs that exercise nothing.
 
 macro_rules! counters {
     ($($name:ident,)*) => {
@@ -10,7 +10,7 @@ macro_rules! counters {
                 $(self.$name += other.$name;)*
             }
 
-            /// Everything was met at least once.
+            /// Asserts that every event occurred at least once.
             pub fn require_not_idle(&self) {
                 $(assert!(self.$name > 0, "{} never happened", stringify!($name));)*
             }

@@ -1,4 +1,4 @@
-//! A replica's disk: what is durable, and what waits to be.
+//! A simulated disk: durable state and queued writes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,7 +6,7 @@ use consort_core::Write;
 
 use crate::*;
 
-/// A snapshot file: what it stands for, and the state (here: a digest of everything applied).
+/// A snapshot file. Its state is a digest of all applied entries.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
     pub meta: SnapshotMeta,
@@ -20,36 +20,36 @@ pub struct Disk {
     pub snapshot: Snapshot,
 }
 
-/// What happens when a batch is durable.
+/// The action to take once a batch is durable.
 #[derive(Debug)]
-pub enum Then {
+pub enum OnDurable {
     Nothing,
-    /// Our own snapshot is: the log may be cut.
+    /// A local snapshot is durable, so the log may be trimmed.
     Compact {
         index: u64,
     },
-    /// One from the leader is.
+    /// A snapshot from the leader is durable.
     Restore {
         from: NodeId,
         snapshot: Snapshot,
     },
 }
 
-/// A batch under way.
+/// A batch that is not durable yet.
 #[derive(Debug)]
 pub struct Batch {
     pub writes: Vec<Write>,
     pub snapshot: Option<Snapshot>,
     pub token: Option<PersistToken>,
     pub messages: Vec<(NodeId, Message)>,
-    pub then: Then,
+    pub then: OnDurable,
 }
 
 #[derive(Debug, Default)]
 pub struct Queue {
     pub batches: VecDeque<Batch>,
-    /// As many of them are being written.
-    pub in_work: usize,
+    /// The number of batches being written.
+    pub in_progress: usize,
 }
 
 impl Disk {
@@ -78,12 +78,12 @@ impl Disk {
         }
     }
 
-    /// Does the durable part hold this entry, as an entry or in the snapshot?
+    /// Whether this entry is durable, in the log or in the snapshot.
     pub fn holds(&self, index: u64, term: u64) -> bool {
         index <= self.snapshot.meta.index || self.log.get(&index).is_some_and(|entry| entry.term == term)
     }
 
-    /// Entries from `from` up to `to`, some of them.
+    /// Up to `max_count` consecutive entries in `from..=to`.
     pub fn read(&self, from: u64, to: u64, max_count: usize) -> Vec<Entry> {
         let range = self.log.range(from..=to).take(max_count);
         let consecutive = (from..).zip(range).take_while(|(next, (index, _))| next == *index);

@@ -1,10 +1,12 @@
-//! A seeded world of replicas of one group, driven through the public interface alone: messages are lost, delayed,
-//! duplicated, reordered and cut off (also one way), replicas crash and lose what was not durable, clocks run at different
-//! rates, disks are slow or full, members change, leaders hand over, logs are compacted and snapshots sent.
+//! A seeded simulation of one group, driven only through the public interface. Messages are lost, delayed,
+//! duplicated, reordered and blocked (also in one direction); replicas crash and lose unsynced data; clocks
+//! drift; disks are slow or full; memberships change; leadership is transferred; logs are compacted and
+//! snapshots sent.
 //!
-//! Two moods: first break things and require safety (`oracle`, after every step); then heal and require progress: a
-//! proposal commits, a follower's read is answered, all fall quiet with equal logs. Each run counts what it exercised, and
-//! the sums are required not to be idle. `RAFT_SEEDS=from..to` runs other seeds than the usual.
+//! A run has two phases. The first injects faults and checks safety after every step (`oracle`). The second
+//! heals them and requires progress: a proposal commits, a follower's read is answered, and the group
+//! quiesces with equal logs. Runs count the events they exercise, and no total may be zero.
+//! `RAFT_SEEDS=from..to` overrides the seeds.
 
 mod chaos;
 mod counters;
@@ -20,34 +22,34 @@ use world::World;
 
 use crate::Bug;
 
-/// Runs one seed through both moods.
+/// Runs one seed through both phases.
 fn run(seed: u64, bug: Option<Bug>) -> Counters {
     let mut world = World::new(seed, bug);
-    world.break_things();
+    world.inject_faults();
     world.heal();
     world.require_progress();
     world.counters
 }
 
-fn seeds(usual: std::ops::Range<u64>) -> std::ops::Range<u64> {
-    let Ok(wanted) = std::env::var("RAFT_SEEDS") else { return usual };
+fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
+    let Ok(wanted) = std::env::var("RAFT_SEEDS") else { return default };
     let (from, to) = wanted.split_once("..").expect("RAFT_SEEDS=from..to");
     from.parse().expect("a number")..to.parse().expect("a number")
 }
 
-/// Seeds that found something, once:
-/// - 849: the only replicas with the last membership were no voters by it, and did not campaign.
+/// Seeds that once found a bug:
+/// - 849: the only replicas with the last membership were not voters in it, and did not campaign.
 const REGRESSIONS: [u64; 1] = [849];
 
 #[test]
-fn safe_while_broken_and_live_when_healed() {
+fn safe_under_faults_and_live_after_healing() {
     let mut sum = Counters::default();
     for seed in REGRESSIONS.into_iter().chain(seeds(0..300)) {
         if std::env::var_os("RAFT_TRACE").is_some() {
             println!("seed {seed}");
         }
-        let seen = std::panic::catch_unwind(|| run(seed, None));
-        match seen {
+        let outcome = std::panic::catch_unwind(|| run(seed, None));
+        match outcome {
             Ok(counters) => sum.add(&counters),
             Err(_) => panic!("seed {seed} failed; see above"),
         }
@@ -56,8 +58,8 @@ fn safe_while_broken_and_live_when_healed() {
     sum.require_not_idle();
 }
 
-/// Does any of these seeds find the fault?
-fn finds(bug: Bug, seeds: std::ops::Range<u64>) -> Option<u64> {
+/// The first of `seeds` that detects `bug`.
+fn first_detecting_seed(bug: Bug, seeds: std::ops::Range<u64>) -> Option<u64> {
     seeds.into_iter().find(|&seed| std::panic::catch_unwind(|| run(seed, Some(bug))).is_err())
 }
 
@@ -65,7 +67,7 @@ macro_rules! planted {
     ($($name:ident: $bug:ident,)*) => {$(
         #[test]
         fn $name() {
-            let found = finds(Bug::$bug, 0..1_000);
+            let found = first_detecting_seed(Bug::$bug, 0..1_000);
             println!("{:?} found by seed {found:?}", Bug::$bug);
             assert!(found.is_some(), "{:?} was not found", Bug::$bug);
         }

@@ -1,4 +1,4 @@
-//! A network that loses, delays, duplicates, reorders and cuts off.
+//! A network that loses, delays, duplicates, reorders and blocks packets.
 
 use std::collections::BTreeSet;
 
@@ -6,10 +6,9 @@ use consort_core::Random;
 
 use super::disk::Snapshot;
 
-/// What travels.
 #[derive(Clone, Debug)]
 pub enum Packet {
-    /// A message of the core, in its bytes.
+    /// An encoded Raft message.
     Raft(crate::Message),
     /// A whole snapshot.
     Snapshot {
@@ -21,7 +20,7 @@ pub enum Packet {
     },
 }
 
-/// How bad it is, in parts of a thousand.
+/// Network faults. Probabilities are per thousand.
 #[derive(Debug)]
 pub struct Network {
     pub lost: u64,
@@ -32,7 +31,7 @@ pub struct Network {
     pub cut: BTreeSet<(u64, u64)>,
 }
 
-pub enum Fate {
+pub enum Delivery {
     CutOff,
     Lost,
     Arrives(Vec<u64>),
@@ -59,20 +58,20 @@ impl Network {
         self.base_delay_us = 1_000;
     }
 
-    /// The delays in ns after which a packet arrives, once each.
-    pub fn fate(&self, from: u64, to: u64, random: &mut Random) -> Fate {
+    /// Decides whether a packet arrives, with one delay in nanoseconds per copy.
+    pub fn delivery(&self, from: u64, to: u64, random: &mut Random) -> Delivery {
         if self.cut.contains(&(from, to)) {
-            return Fate::CutOff;
+            return Delivery::CutOff;
         }
         if random.below(1000) < self.lost {
-            return Fate::Lost;
+            return Delivery::Lost;
         }
         let copies = 1 + u64::from(random.below(1000) < self.duplicated);
         let delay = |_| {
             let late = random.below(1000) < self.late;
-            let most = if late { self.late_delay_us } else { self.base_delay_us };
-            (most / 10 + random.below(most)) * 1000
+            let max_delay_us = if late { self.late_delay_us } else { self.base_delay_us };
+            (max_delay_us / 10 + random.below(max_delay_us)) * 1000
         };
-        Fate::Arrives((0..copies).map(delay).collect())
+        Delivery::Arrives((0..copies).map(delay).collect())
     }
 }

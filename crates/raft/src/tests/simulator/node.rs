@@ -1,4 +1,4 @@
-//! One replica with its clock, its disk and the state that it has applied.
+//! A simulated replica with its clock, disk and applied state.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use consort_core::Random;
 use super::disk::{Disk, Queue};
 use crate::*;
 
-/// A clock that starts anywhere and runs a little fast or slow.
+/// A clock with an arbitrary offset and a slight drift.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// Local nanoseconds per million real ones.
@@ -32,31 +32,31 @@ impl Clock {
 #[derive(Debug)]
 pub struct Node {
     pub id: NodeId,
-    /// `None` while it is down.
+    /// `None` while the node is down.
     pub raft: Option<Raft>,
-    /// Rises with each start: what was under way for an earlier life is dropped.
-    pub life: u64,
+    /// Increases on each start and crash, so that events for an earlier incarnation are dropped.
+    pub incarnation: u64,
     pub clock: Clock,
     pub disk: Disk,
     pub queue: Queue,
-    /// Memberships in the log as handed out to the disk, first that of the snapshot.
+    /// The memberships in the log as submitted to the disk, starting with the snapshot's.
     pub memberships: BTreeMap<u64, Membership>,
     pub last_written: u64,
     pub applied: u64,
     pub digest: u64,
-    /// Reads under way: the least index that each may be answered with.
+    /// Pending reads, each with its lowest valid read index.
     pub reads: BTreeMap<u64, u64>,
     pub was_leader_in: u64,
-    pub was_quiet: bool,
+    pub was_quiesced: bool,
     pub slow_disk: bool,
-    /// When a snapshot on its way is given up, by receiver.
+    /// Deadlines of outgoing snapshots, by receiver.
     pub sending: BTreeMap<NodeId, u64>,
     pub compacting: bool,
-    /// The last time that it took a message of its leader, in any life.
-    pub heard_leader_at: u64,
-    /// It stands still until then: nothing reaches it, and its clock goes on.
+    /// When the node last accepted a message from its leader, in any incarnation.
+    pub leader_contact_at: u64,
+    /// Until this time the node receives nothing, while its clock keeps running.
     pub paused_until: u64,
-    /// When it is called next.
+    /// The time of the next tick.
     pub wake_at: u64,
 }
 
@@ -67,7 +67,7 @@ impl Node {
         Node {
             id: NodeId(id),
             raft: None,
-            life: 0,
+            incarnation: 0,
             clock: Clock { rate: 1_000_000, real_base: 0, local_base: 0 },
             disk,
             queue: Queue::default(),
@@ -77,24 +77,24 @@ impl Node {
             digest: 0,
             reads: BTreeMap::new(),
             was_leader_in: 0,
-            was_quiet: false,
+            was_quiesced: false,
             slow_disk: false,
             sending: BTreeMap::new(),
             compacting: false,
-            heard_leader_at: 0,
+            leader_contact_at: 0,
             paused_until: 0,
             wake_at: u64::MAX,
         }
     }
 
-    /// Starts from what is durable. `rate` is the clock's, in local nanoseconds per million real ones.
+    /// Starts from the durable state. `rate` is the clock rate in local nanoseconds per million real ones.
     pub fn start(&mut self, real: u64, options: Options, rate: u64, random: &mut Random) {
-        self.life += 1;
+        self.incarnation += 1;
         self.clock = Clock { rate, real_base: real, local_base: random.below(1 << 40) };
         let snapshot = self.disk.snapshot.meta.clone();
         if self.disk.state == HardState::default() && self.disk.log.is_empty() && snapshot.index == 0 {
-            // It cannot have answered: that waits until the term is durable.
-            self.heard_leader_at = 0;
+            // It cannot have replied, because replies wait until the term is durable.
+            self.leader_contact_at = 0;
         }
         self.applied = snapshot.index;
         self.digest = self.disk.snapshot.digest;
@@ -108,7 +108,7 @@ impl Node {
         self.reads.clear();
         self.sending.clear();
         self.compacting = false;
-        self.was_quiet = false;
+        self.was_quiesced = false;
         self.queue = Queue::default();
         let initial = Initial {
             hard_state: self.disk.state,
@@ -123,10 +123,10 @@ impl Node {
         self.raft = Some(raft);
     }
 
-    /// Loses what is not durable; some of the records that were on their way may have made it. Says how many did not.
+    /// Loses unsynced writes, except for a random prefix. Returns the number of records lost.
     pub fn crash(&mut self, random: &mut Random) -> u64 {
         self.raft = None;
-        self.life += 1;
+        self.incarnation += 1;
         self.wake_at = u64::MAX;
         let queue = std::mem::take(&mut self.queue);
         let records: usize = queue.batches.iter().map(|batch| batch.writes.len()).sum();
@@ -140,7 +140,7 @@ impl Node {
                 survive -= 1;
                 self.disk.write(write);
             }
-            // A snapshot counts only when its end is durable: as if that were a record of its own.
+            // A snapshot counts only once its end is durable, like a record of its own.
             if let Some(snapshot) = batch.snapshot {
                 if survive == 0 && random.below(2) == 0 {
                     return lost;

@@ -1,28 +1,28 @@
-//! What must hold after every step.
+//! Safety invariants, checked after every step.
 
 use std::collections::BTreeMap;
 
 use super::node::Node;
 use crate::*;
 
-/// What is known about an entry that was ever committed.
+/// An entry that was committed at some point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Committed {
     term: u64,
-    /// Of everything applied up to here.
+    /// The digest of all entries up to this one.
     digest: u64,
 }
 
 #[derive(Debug, Default)]
 pub struct Oracle {
     leaders: BTreeMap<u64, NodeId>,
-    /// By index and term: the content and the term of the entry before.
+    /// By index and term: the entry's hash and the previous entry's term.
     entries: BTreeMap<(u64, u64), (u64, u64)>,
-    /// From index 1 on.
+    /// Starts at index 1.
     committed: Vec<Committed>,
-    /// The term in which each was: that of the leader, which is the first to apply it.
+    /// The term in which each entry was committed: that of the leader, which applies it first.
     committed_in: Vec<u64>,
-    /// The largest commit index that any replica has known.
+    /// The highest commit index that any replica has had.
     pub known_commit: u64,
 }
 
@@ -36,58 +36,58 @@ pub fn hash(seed: u64, entry: &Entry) -> u64 {
 }
 
 impl Oracle {
-    /// Log matching: one index and term, one content, and the same entry before it.
+    /// Log matching: an index and term determine the entry's content and its predecessor.
     pub fn written(&mut self, entry: &Entry, term_before: u64) {
         let content = (hash(0, entry), term_before);
         let known = *self.entries.entry((entry.index, entry.term)).or_insert(content);
         assert_eq!(known, content, "two entries at {} of term {}", entry.index, entry.term);
     }
 
-    /// Everyone applies the same, in order. Returns the digest of everything up to it.
+    /// Checks that all replicas apply the same entries in order. Returns the digest up to `entry`.
     pub fn applied(&mut self, digest_before: u64, entry: &Entry, term: u64) -> u64 {
         let digest = hash(digest_before, entry);
         let committed = Committed { term: entry.term, digest };
-        let place = entry.index as usize - 1;
-        assert!(place <= self.committed.len(), "applied {} before all before it", entry.index);
-        if place == self.committed.len() {
+        let position = entry.index as usize - 1;
+        assert!(position <= self.committed.len(), "applied {} before all before it", entry.index);
+        if position == self.committed.len() {
             self.committed.push(committed);
             self.committed_in.push(term);
         }
-        assert_eq!(self.committed[place], committed, "what is committed at {} changed", entry.index);
+        assert_eq!(self.committed[position], committed, "what is committed at {} changed", entry.index);
         digest
     }
 
     pub fn digest_at(&self, index: u64) -> u64 {
-        index.checked_sub(1).map_or(0, |place| self.committed[place as usize].digest)
+        index.checked_sub(1).map_or(0, |position| self.committed[position as usize].digest)
     }
 
     pub fn committed_count(&self) -> u64 {
         self.committed.len() as u64
     }
 
-    /// One leader a term, and it has everything that was committed in earlier terms.
-    pub fn leads(&mut self, node: NodeId, raft: &Raft) {
+    /// Checks that a term has one leader, which holds all entries committed in earlier terms.
+    pub fn check_leader(&mut self, node: NodeId, raft: &Raft) {
         let term = raft.term();
         let leader = *self.leaders.entry(term).or_insert(node);
         assert_eq!(leader, node, "two leaders in term {term}");
-        let places = 0..self.committed.len();
-        for place in places.rev().filter(|&place| self.committed_in[place] < term).take(50) {
-            let index = place as u64 + 1;
+        let positions = 0..self.committed.len();
+        for position in positions.rev().filter(|&position| self.committed_in[position] < term).take(50) {
+            let index = position as u64 + 1;
             assert!(
                 raft.last_index() >= index,
                 "leader {node:?} of term {term} lacks {index}, which is committed"
             );
             if let Some(meta) = raft.meta_at(index) {
                 assert_eq!(
-                    meta.term, self.committed[place].term,
+                    meta.term, self.committed[position].term,
                     "leader {node:?} has another entry at {index}"
                 );
             }
         }
     }
 
-    /// What a leader newly takes for committed is durable on majorities.
-    pub fn is_durable(&self, index: u64, leader: &Raft, nodes: &BTreeMap<u64, Node>) {
+    /// Checks that a newly committed entry is durable on the required majorities.
+    pub fn check_durable(&self, index: u64, leader: &Raft, nodes: &BTreeMap<u64, Node>) {
         let Some(term) = leader.meta_at(index).map(|meta| meta.term) else { return };
         let membership = leader.membership();
         for half in [&membership.voters, &membership.outgoing] {
@@ -99,8 +99,8 @@ impl Oracle {
         }
     }
 
-    /// At most one lease at any time, and its holder knows everything that is committed.
-    pub fn leases(&self, real: u64, nodes: &BTreeMap<u64, Node>) -> u64 {
+    /// Checks that there is at most one lease, and that its holder has the latest commit index.
+    pub fn check_leases(&self, real: u64, nodes: &BTreeMap<u64, Node>) -> u64 {
         let mut holders = Vec::new();
         for node in nodes.values() {
             let Some(raft) = &node.raft else { continue };

@@ -1,12 +1,12 @@
-//! Compaction, and snapshots from leader to follower, as a driver would do them.
+//! Log compaction and snapshot transfer, as a worker would perform them.
 
-use super::disk::{Batch, Snapshot, Then};
+use super::disk::{Batch, OnDurable, Snapshot};
 use super::network::Packet;
 use super::world::{MS, World};
 use crate::*;
 
 impl World {
-    /// A snapshot of a replica's own state begins; the log is cut when it is durable.
+    /// Starts a local snapshot. The log is trimmed once it is durable.
     pub fn begin_snapshot(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).expect("a node");
         let Some(raft) = &mut node.raft else { return };
@@ -18,7 +18,7 @@ impl World {
         let meta = raft.meta_at(index).expect("what was just applied is known");
         node.compacting = true;
         let snapshot = Snapshot { meta, digest: node.digest };
-        let then = Then::Compact { index };
+        let then = OnDurable::Compact { index };
         let batch =
             Batch { writes: Vec::new(), snapshot: Some(snapshot), token: None, messages: Vec::new(), then };
         self.persist(id, batch);
@@ -32,26 +32,26 @@ impl World {
 
     pub fn send_snapshot(&mut self, id: u64, to: NodeId) {
         self.counters.snapshots_sent += 1;
-        let gives_up = self.real + 300 * MS;
+        let deadline = self.real + 300 * MS;
         let node = self.nodes.get_mut(&id).expect("a node");
-        node.sending.insert(to, gives_up);
+        node.sending.insert(to, deadline);
         let raft = node.raft.as_ref().expect("it is up");
         let meta = raft.meta_at(node.applied).expect("what was just applied is known");
         let snapshot = Snapshot { meta, digest: node.digest };
         let term = raft.term();
-        self.say(|| format!("{id} sends a snapshot to {to:?} at {}", snapshot.meta.index));
+        self.log(|| format!("{id} sends a snapshot to {to:?} at {}", snapshot.meta.index));
         self.send(id, to.0, Packet::Snapshot { term, snapshot });
     }
 
     pub fn on_snapshot(&mut self, from: u64, to: u64, term: u64, snapshot: Snapshot) {
-        let follows = self.with(to, |raft, now| raft.hear_leader(NodeId(from), term, now));
+        let follows = self.with(to, |raft, now| raft.accept_leader(NodeId(from), term, now));
         if follows != Some(true) {
             return;
         }
         if self.nodes[&to].raft.as_ref().is_some_and(|raft| raft.commit() >= snapshot.meta.index) {
             self.counters.snapshots_too_old += 1;
         }
-        let then = Then::Restore { from: NodeId(from), snapshot: snapshot.clone() };
+        let then = OnDurable::Restore { from: NodeId(from), snapshot: snapshot.clone() };
         let batch =
             Batch { writes: Vec::new(), snapshot: Some(snapshot), token: None, messages: Vec::new(), then };
         self.persist(to, batch);
@@ -84,8 +84,8 @@ impl World {
         }
     }
 
-    /// Snapshots whose acknowledgement did not come are given up.
-    pub fn give_up_snapshots(&mut self, id: u64) {
+    /// Aborts snapshot transfers that were not acknowledged in time.
+    pub fn expire_snapshots(&mut self, id: u64) {
         let real = self.real;
         let node = self.nodes.get_mut(&id).expect("a node");
         let late: Vec<NodeId> =

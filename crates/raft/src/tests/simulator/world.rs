@@ -1,4 +1,4 @@
-//! The world: replicas, network and events in one queue, all from one seed.
+//! The simulated world: replicas, network and a single event queue, all derived from one seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,14 +8,14 @@ use consort_core::{Random, Write};
 
 use super::chaos::Chaos;
 use super::counters::Counters;
-use super::disk::{Batch, Then};
-use super::network::{Fate, Network, Packet};
+use super::disk::{Batch, OnDurable};
+use super::network::{Delivery, Network, Packet};
 use super::node::Node;
 use super::oracle::Oracle;
 use crate::*;
 
 pub const MS: u64 = 1_000_000;
-/// Replicas that there may ever be.
+/// The maximum number of replicas.
 pub const NODES: u64 = 6;
 
 #[derive(Debug)]
@@ -27,31 +27,31 @@ pub enum Event {
     },
     Wake {
         node: u64,
-        life: u64,
+        incarnation: u64,
         at: u64,
     },
     DiskDone {
         node: u64,
-        life: u64,
+        incarnation: u64,
     },
     ReadBack {
         node: u64,
-        life: u64,
+        incarnation: u64,
         from: u64,
         to: u64,
         entries: Option<Vec<Entry>>,
     },
-    /// The next thing that somebody does or that goes wrong.
+    /// The next random action or fault.
     Chaos,
-    /// A replica that was just elected goes down.
+    /// Crashes a newly elected leader.
     Crash {
         node: u64,
     },
-    /// A replica that stood still goes on.
+    /// Resumes a paused replica.
     Resume {
         node: u64,
     },
-    /// The node-level liveness: who cannot be reached for long is suspected.
+    /// Node-level failure detection: long-unreachable nodes are suspected.
     Liveness,
 }
 
@@ -66,7 +66,7 @@ pub struct World {
     pub counters: Counters,
     pub chaos: Chaos,
     pub options: Options,
-    /// Candidates by the will of the leader before them.
+    /// Candidacies that a leadership transfer started.
     transferred: BTreeSet<(u64, NodeId)>,
     pub next_payload: u64,
     pub next_ticket: u64,
@@ -86,7 +86,7 @@ impl World {
             memory_tail_bytes: 500,
             max_apply_entries: 3,
             early_timeouts: 10,
-            quiet_after: Duration::from_millis(200),
+            quiesce_after: Duration::from_millis(200),
             losses: 0,
             planted: bug,
         };
@@ -126,13 +126,13 @@ impl World {
         self.queue.insert((self.real + after, self.next_event), event);
     }
 
-    pub fn say(&self, what: impl FnOnce() -> String) {
+    pub fn log(&self, text: impl FnOnce() -> String) {
         if self.trace {
-            println!("{:>10.3} {}", self.real as f64 / MS as f64, what());
+            println!("{:>10.3} {}", self.real as f64 / MS as f64, text());
         }
     }
 
-    /// Works off events until that time, or until `done`.
+    /// Processes events until time `end` or until `done` returns true.
     pub fn run_until(&mut self, end: u64, mut done: impl FnMut(&World) -> bool) -> bool {
         while !done(self) {
             let Some((&key, _)) = self.queue.first_key_value() else { return false };
@@ -145,12 +145,12 @@ impl World {
             self.counters.steps += 1;
             assert!(self.counters.steps < 1_000_000, "messages breed messages");
             self.handle(event);
-            self.counters.times_with_lease += self.oracle.leases(self.real, &self.nodes);
+            self.counters.times_with_lease += self.oracle.check_leases(self.real, &self.nodes);
         }
         true
     }
 
-    /// The replica that an event is for.
+    /// The replica that an event is addressed to.
     fn receiver(event: &Event) -> Option<u64> {
         match event {
             Event::Deliver { to, .. } => Some(*to),
@@ -169,8 +169,8 @@ impl World {
         }
         match event {
             Event::Deliver { from, to, packet } => self.on_packet(from, to, packet),
-            Event::Wake { node, life, at } => {
-                let due = self.nodes[&node].life == life && self.nodes[&node].wake_at <= at;
+            Event::Wake { node, incarnation, at } => {
+                let due = self.nodes[&node].incarnation == incarnation && self.nodes[&node].wake_at <= at;
                 if due {
                     self.with(node, |raft, now| raft.tick(now));
                     let now = self.nodes[&node].clock.local(self.real);
@@ -178,8 +178,12 @@ impl World {
                     assert!(raft.wake_at() > now, "{node} wants to be called again at once");
                 }
             }
-            Event::DiskDone { node, life } if self.nodes[&node].life == life => self.on_disk_done(node),
-            Event::ReadBack { node, life, from, to, entries } if self.nodes[&node].life == life => {
+            Event::DiskDone { node, incarnation } if self.nodes[&node].incarnation == incarnation => {
+                self.on_disk_done(node)
+            }
+            Event::ReadBack { node, incarnation, from, to, entries }
+                if self.nodes[&node].incarnation == incarnation =>
+            {
                 self.on_read_back(node, from, to, entries);
             }
             Event::DiskDone { .. } | Event::ReadBack { .. } => {}
@@ -197,7 +201,7 @@ impl World {
         self.counters.messages_delivered += 1;
         match packet {
             Packet::Raft(message) => {
-                self.say(|| format!("{from} -> {to} {message:?}"));
+                self.log(|| format!("{from} -> {to} {message:?}"));
                 self.count_message(&message);
                 let leads = matches!(message, Message::Append { .. } | Message::Heartbeat { .. });
                 let term = message.term();
@@ -205,7 +209,7 @@ impl World {
                 let node = self.nodes.get_mut(&to).expect("a node");
                 let follows = |raft: &Raft| raft.term() == term && raft.leader() == Some(NodeId(from));
                 if leads && node.raft.as_ref().is_some_and(follows) {
-                    node.heard_leader_at = self.real;
+                    node.leader_contact_at = self.real;
                 }
             }
             Packet::Snapshot { term, snapshot } => self.on_snapshot(from, to, term, snapshot),
@@ -235,11 +239,11 @@ impl World {
         self.counters.starts_with_log_behind_snapshot += u64::from(behind);
         node.start(self.real, options, rate, &mut self.random);
         let term = node.raft.as_ref().map_or(0, Raft::term);
-        self.say(|| format!("{id} starts in term {term}"));
+        self.log(|| format!("{id} starts in term {term}"));
         self.with(id, |_, _| ());
     }
 
-    /// Calls the replica, then takes what it gives out and checks it.
+    /// Calls the replica, then processes and checks its effects.
     pub fn with<T>(&mut self, id: u64, call: impl FnOnce(&mut Raft, Time) -> T) -> Option<T> {
         let node = self.nodes.get_mut(&id).expect("a node");
         let now = node.clock.local(self.real);
@@ -259,14 +263,14 @@ impl World {
         if let Some(Fetch { from, to, .. }) = effects.fetch {
             self.read_back(id, from, to);
         }
-        self.plan_wake(id);
+        self.schedule_wake(id);
         if self.nodes[&id].raft.as_ref().is_some_and(Raft::has_more_to_apply) {
-            self.with_nothing(id);
+            self.poll(id);
         }
         Some(answer)
     }
 
-    fn with_nothing(&mut self, id: u64) {
+    fn poll(&mut self, id: u64) {
         self.with(id, (|_, _| ()) as fn(&mut Raft, Time));
     }
 
@@ -319,12 +323,12 @@ impl World {
         if raft.is_leader() && raft.commit() > commit_before && !effects.memberships.iter().any(|m| !m.2) {
             let newest = raft.meta_at(raft.commit()).map(|meta| meta.term);
             assert_eq!(newest, Some(raft.term()), "{id} commits an entry of an earlier term by itself");
-            self.oracle.is_durable(raft.commit(), raft, &self.nodes);
+            self.oracle.check_durable(raft.commit(), raft, &self.nodes);
         }
         self.oracle.known_commit = self.oracle.known_commit.max(raft.commit());
-        let (leads, term, quiet) = (raft.is_leader(), raft.term(), raft.is_quiet());
+        let (leads, term, quiesced) = (raft.is_leader(), raft.term(), raft.is_quiesced());
         if leads && node.was_leader_in != term {
-            self.oracle.leads(node.id, raft);
+            self.oracle.check_leader(node.id, raft);
             let voted = (node.disk.state.term, node.disk.state.vote);
             assert_eq!(voted, (term, Some(node.id)), "{id} leads and its own vote is not durable");
             self.counters.leaders += 1;
@@ -332,23 +336,23 @@ impl World {
             if let Some(after) = self.chaos.crashes_new_leader(&mut self.random) {
                 self.schedule(after, Event::Crash { node: id });
             }
-            self.say(|| format!("{id} leads in term {term}"));
+            self.log(|| format!("{id} leads in term {term}"));
         }
         let node = self.nodes.get_mut(&id).expect("a node");
         if leads {
             node.was_leader_in = term;
         }
-        self.counters.times_quiet += u64::from(quiet && !node.was_quiet);
-        node.was_quiet = quiet;
+        self.counters.times_quiet += u64::from(quiesced && !node.was_quiesced);
+        node.was_quiesced = quiesced;
     }
 
-    /// Whoever has heard of a leader votes for nobody else for an election timeout, not even for itself, and not after a
-    /// restart either; unless the leader wants it so.
+    /// Checks that a replica votes for no other, itself included, for an election timeout after contact with
+    /// a leader. This holds across restarts; only a leadership transfer is exempt.
     fn check_promise(&mut self, id: u64, messages: &[(NodeId, Message)]) {
         let fastest = 1_000_000 + u64::from(self.options.clock_drift_ppm) / 2;
         let promised = self.options.election_timeout.as_nanos() as u64 * 1_000_000 / fastest;
         let holds =
-            self.nodes[&id].heard_leader_at + promised > self.real && self.nodes[&id].heard_leader_at > 0;
+            self.nodes[&id].leader_contact_at + promised > self.real && self.nodes[&id].leader_contact_at > 0;
         for (to, message) in messages {
             match message {
                 Message::Vote { term, transfer: true, .. } => {
@@ -380,34 +384,34 @@ impl World {
             }
         } else if !(writes.is_empty() && messages.is_empty()) {
             let token = effects.persist_token;
-            self.persist(id, Batch { writes, snapshot: None, token, messages, then: Then::Nothing });
+            self.persist(id, Batch { writes, snapshot: None, token, messages, then: OnDurable::Nothing });
         }
     }
 
     pub fn persist(&mut self, id: u64, batch: Batch) {
         self.nodes.get_mut(&id).expect("a node").queue.batches.push_back(batch);
-        self.work_disk(id);
+        self.start_disk_write(id);
     }
 
-    /// Starts to write what waits, all of it or some.
-    fn work_disk(&mut self, id: u64) {
+    /// Starts writing some or all of the queued batches.
+    fn start_disk_write(&mut self, id: u64) {
         let slow = self.nodes[&id].slow_disk;
-        let most = if slow { 80_000 } else { 2_000 };
-        let latency = (100 + self.random.below(most)) * 1000;
+        let max_latency_us = if slow { 80_000 } else { 2_000 };
+        let latency = (100 + self.random.below(max_latency_us)) * 1000;
         let node = self.nodes.get_mut(&id).expect("a node");
         let waiting = node.queue.batches.len();
-        if waiting == 0 || node.queue.in_work > 0 {
+        if waiting == 0 || node.queue.in_progress > 0 {
             return;
         }
-        node.queue.in_work = 1 + self.random.below(waiting as u64) as usize;
-        let life = node.life;
-        self.schedule(latency, Event::DiskDone { node: id, life });
+        node.queue.in_progress = 1 + self.random.below(waiting as u64) as usize;
+        let incarnation = node.incarnation;
+        self.schedule(latency, Event::DiskDone { node: id, incarnation });
     }
 
     fn on_disk_done(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).expect("a node");
-        let done: Vec<Batch> = node.queue.batches.drain(..node.queue.in_work).collect();
-        node.queue.in_work = 0;
+        let done: Vec<Batch> = node.queue.batches.drain(..node.queue.in_progress).collect();
+        node.queue.in_progress = 0;
         let mut latest = None;
         for batch in done {
             let node = self.nodes.get_mut(&id).expect("a node");
@@ -422,15 +426,15 @@ impl World {
                 self.send_message(id, to.0, &message);
             }
             match batch.then {
-                Then::Nothing => {}
-                Then::Compact { index } => self.compact(id, index),
-                Then::Restore { from, snapshot } => self.restore(id, from, &snapshot),
+                OnDurable::Nothing => {}
+                OnDurable::Compact { index } => self.compact(id, index),
+                OnDurable::Restore { from, snapshot } => self.restore(id, from, &snapshot),
             }
         }
         if let Some(token) = latest {
             self.with(id, |raft, now| raft.persisted(token, now));
         }
-        self.work_disk(id);
+        self.start_disk_write(id);
     }
 
     fn apply(&mut self, id: u64, committed: &[Entry]) {
@@ -443,7 +447,7 @@ impl World {
         }
         self.counters.entries_committed = self.oracle.committed_count();
         let applied = node.applied;
-        // Now and then the table is a little late.
+        // Sometimes the state machine lags slightly.
         if !committed.is_empty() && self.random.below(4) > 0 {
             node.raft.as_mut().expect("it is up").applied(applied);
         }
@@ -452,10 +456,10 @@ impl World {
     fn take_reads(&mut self, id: u64, reads: &[(u64, Result<u64, ReadRefused>)]) {
         let node = self.nodes.get_mut(&id).expect("a node");
         for (ticket, answer) in reads {
-            let least = node.reads.remove(ticket).expect("each read is answered once");
+            let min_index = node.reads.remove(ticket).expect("each read is answered once");
             match answer {
                 Ok(index) => {
-                    assert!(*index >= least, "{id} reads at {index}, {least} was committed before");
+                    assert!(*index >= min_index, "{id} reads at {index}, {min_index} was committed before");
                     self.counters.reads_answered += 1;
                     self.counters.reads_answered_by_followers += u64::from(!node.leads());
                 }
@@ -466,12 +470,12 @@ impl World {
 
     fn read_back(&mut self, id: u64, from: u64, to: u64) {
         let node = &self.nodes[&id];
-        // The disk reads now and answers later, or reads when it answers.
+        // The disk reads either now or when it replies.
         let at_once = self.random.below(2) == 0;
         let entries = at_once.then(|| node.disk.read(from, to, 5));
-        let life = node.life;
+        let incarnation = node.incarnation;
         let after = (100 + self.random.below(20_000)) * 1000;
-        self.schedule(after, Event::ReadBack { node: id, life, from, to, entries });
+        self.schedule(after, Event::ReadBack { node: id, incarnation, from, to, entries });
     }
 
     fn on_read_back(&mut self, id: u64, from: u64, to: u64, entries: Option<Vec<Entry>>) {
@@ -487,10 +491,10 @@ impl World {
 
     pub fn send(&mut self, from: u64, to: u64, packet: Packet) {
         assert_ne!(from, to, "nobody sends to itself");
-        match self.network.fate(from, to, &mut self.random) {
-            Fate::CutOff => self.counters.messages_cut_off += 1,
-            Fate::Lost => self.counters.messages_lost += 1,
-            Fate::Arrives(delays) => {
+        match self.network.delivery(from, to, &mut self.random) {
+            Delivery::CutOff => self.counters.messages_cut_off += 1,
+            Delivery::Lost => self.counters.messages_lost += 1,
+            Delivery::Arrives(delays) => {
                 self.counters.messages_duplicated += delays.len() as u64 - 1;
                 for delay in delays {
                     self.schedule(delay, Event::Deliver { from, to, packet: packet.clone() });
@@ -499,20 +503,20 @@ impl World {
         }
     }
 
-    fn plan_wake(&mut self, id: u64) {
+    fn schedule_wake(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).expect("a node");
         let wake_at = node.raft.as_ref().map_or(Time::NEVER, Raft::wake_at);
         let at = if wake_at == Time::NEVER { u64::MAX } else { node.clock.real(wake_at).max(self.real) };
         if at != node.wake_at {
             node.wake_at = at;
-            let life = node.life;
+            let incarnation = node.incarnation;
             if at < u64::MAX {
-                self.schedule(at - self.real, Event::Wake { node: id, life, at });
+                self.schedule(at - self.real, Event::Wake { node: id, incarnation, at });
             }
         }
     }
 
-    /// A payload that no other proposal has.
+    /// A unique payload.
     pub fn payload(&mut self) -> Bytes {
         self.next_payload += 1;
         let mut payload = vec![0; 8 + self.random.below(150) as usize];

@@ -1,11 +1,11 @@
-//! Each action that discards a copy, against each strategy.
+//! Tests each action that discards a copy against each strategy.
 
 use std::time::Duration;
 
-use consort_raft::group::{Acknowledgement, Ask, PrimaryReplica, Wish};
+use consort_raft::group::{Acknowledgement, PrimaryReplica, Reconfiguration, ReconfigurationRequest};
 
 use super::*;
-use crate::catalogue::{Member, Report, Settings, Situation, next_change};
+use crate::catalogue::{ControllerInput, Member, Report, Settings, next_change};
 use crate::model::replica_set::{Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas};
 
 const GROUP: PartitionId = PartitionId(1 << 16);
@@ -37,14 +37,15 @@ fn primary_replica(acknowledgement: Acknowledgement) -> Policy {
     Policy::PrimaryReplica { number: 0, options: PrimaryReplica::new(acknowledgement) }
 }
 
-/// A catalogue and its controller. Partitions move at once; groups do what a test asks for.
+/// A catalogue and its controller. Partitions move instantly; groups change only on a test's requests.
 struct Cluster {
     catalogue: Catalogue,
     down: Vec<NodeId>,
 }
 
 impl Cluster {
-    /// Nodes from 1 on, three copies, and a keyspace whose copies are all complete.
+    /// Creates nodes numbered from 1, with replication factor 3 and one keyspace whose copies are all
+    /// complete.
     fn new(nodes: u64, policy: Policy) -> Cluster {
         let settings = Settings {
             replication_factor: 3,
@@ -55,8 +56,8 @@ impl Cluster {
         let members = (1..=nodes).map(|number| (NodeId(number), member(number))).collect();
         let mut cluster = Cluster { catalogue: Catalogue::genesis(members, 1, settings), down: Vec::new() };
         cluster.apply(Change::CreateKeyspace { prefix: "k:".into(), policy, read: None });
-        for group in cluster.catalogue.primaries.values_mut() {
-            for node in group.seats.keys().copied().collect::<Vec<_>>() {
+        for group in cluster.catalogue.replica_sets.values_mut() {
+            for node in group.members.keys().copied().collect::<Vec<_>>() {
                 group.claim(node, node.0);
                 group.join(node);
             }
@@ -69,50 +70,60 @@ impl Cluster {
         self.catalogue = change.apply(&self.catalogue).expect("the change is valid").0;
     }
 
-    /// Node `n` comes back as `10 + n`.
+    /// Node `n` rejoins as `10 + n`.
     fn rebuild(&mut self, number: u64) {
         let (node, replaces) = (NodeId(10 + number), Some(NodeId(number)));
         self.apply(Change::Join { node, member: member(10 + number), replaces });
     }
 
     /// Runs the controller until it has nothing to do.
-    fn run(&mut self, asks: &[Ask]) {
+    fn run(&mut self, requests: &[ReconfigurationRequest]) {
         loop {
             let record = &self.catalogue.partitions[0];
             let voters = record.moving_to.clone();
             let reports = [Report { partition: PartitionId(0), index: record.settled_at + 1, voters }];
             let silent_for = |node| Duration::from_secs(if self.down.contains(&node) { 600 } else { 0 });
-            let change = next_change(&Situation {
+            let change = next_change(&ControllerInput {
                 catalogue: &self.catalogue,
                 silent_for: &silent_for,
-                has_spoken: &|_| true,
+                has_contact: &|_| true,
                 reports: &reports,
-                asks,
-                heat: None,
-                hot: 0,
+                requests,
+                read_load: None,
+                hot_read_rate: 0,
             });
             let Some(change) = change else { return };
             self.apply(change);
         }
     }
 
-    fn ask(&mut self, from: u64, wish: Wish) {
-        let merged = self.catalogue.primaries.get(&GROUP).map(|group| group.version);
+    fn request(&mut self, from: u64, reconfiguration: Reconfiguration) {
+        let merged = self.catalogue.replica_sets.get(&GROUP).map(|group| group.version);
         let version = merged.unwrap_or_else(|| self.catalogue.groups[&GROUP].version);
-        self.run(&[Ask { partition: GROUP, version, from: NodeId(from), wish }]);
+        self.run(&[ReconfigurationRequest {
+            partition: GROUP,
+            version,
+            from: NodeId(from),
+            reconfiguration,
+        }]);
     }
 
     fn incomplete(&self) -> Vec<u64> {
         let moves = self.catalogue.pending_moves(&|_| false);
-        moves.iter().filter(|of| of.partition == GROUP).flat_map(Move::incomplete).map(|id| id.0).collect()
+        moves
+            .iter()
+            .filter(|entry| entry.partition == GROUP)
+            .flat_map(Move::incomplete)
+            .map(|id| id.0)
+            .collect()
     }
 
     fn may_rebuild(&self, number: u64) -> bool {
         self.catalogue.needs_copies_of(NodeId(number), &|node| !self.down.contains(&node)).is_none()
     }
 
-    fn seat(&self, number: u64) -> Option<Seat> {
-        self.catalogue.primaries[&GROUP].seats.get(&NodeId(number)).copied()
+    fn set_member(&self, number: u64) -> Option<ReplicaSetMember> {
+        self.catalogue.replica_sets[&GROUP].members.get(&NodeId(number)).copied()
     }
 
     fn set_state(&mut self, number: u64, state: MemberState) {
@@ -122,34 +133,34 @@ impl Cluster {
 }
 
 #[test]
-fn a_rebuilt_merged_replica_is_incomplete_and_blocks_the_next_rebuild_until_it_joins() {
+fn rebuilt_merged_replica_blocks_next_rebuild_until_it_joins() {
     for policy in [multi_primary(0), leaderless()] {
         let mut cluster = Cluster::new(3, policy);
         assert!(cluster.may_rebuild(1));
         cluster.rebuild(1);
         let steps: [&dyn Fn(&mut Cluster); 3] =
-            [&|_| {}, &|cluster| cluster.run(&[]), &|cluster| cluster.ask(11, Wish::Claim(7))];
+            [&|_| {}, &|cluster| cluster.run(&[]), &|cluster| cluster.request(11, Reconfiguration::Claim(7))];
         for step in steps {
             step(&mut cluster);
             assert_eq!(cluster.incomplete(), [11]);
             assert!(!cluster.may_rebuild(2) && !cluster.may_rebuild(3));
         }
-        cluster.ask(11, Wish::Join);
+        cluster.request(11, Reconfiguration::Join);
         assert_eq!(cluster.catalogue.pending_moves(&|_| false), []);
         assert!(cluster.may_rebuild(2));
     }
 }
 
 #[test]
-fn a_replica_that_is_away_is_no_complete_copy() {
+fn excluded_replica_is_incomplete() {
     let mut cluster = Cluster::new(3, multi_primary(0));
-    cluster.catalogue.primaries.values_mut().for_each(|group| group.eject(NodeId(3)));
+    cluster.catalogue.replica_sets.values_mut().for_each(|group| group.exclude(NodeId(3)));
     assert_eq!(cluster.incomplete(), [3]);
     assert!(!cluster.may_rebuild(1) && cluster.may_rebuild(3));
 }
 
 #[test]
-fn five_primaries_allow_a_rebuild_with_one_down_but_not_two_rebuilds_at_once() {
+fn five_replicas_allow_a_rebuild_with_one_down_but_not_two_rebuilds() {
     let mut cluster = Cluster::new(5, multi_primary(5));
     let outside = (1..=5).find(|node| !cluster.catalogue.partitions[0].replicas.contains(&NodeId(*node)));
     let down = outside.expect("two nodes hold no partition");
@@ -164,32 +175,32 @@ fn five_primaries_allow_a_rebuild_with_one_down_but_not_two_rebuilds_at_once() {
 }
 
 #[test]
-fn a_replica_out_of_sync_is_incomplete() {
+fn out_of_sync_replica_is_incomplete() {
     let mut cluster = Cluster::new(3, primary_replica(Acknowledgement::SemiSync(1)));
     let group = &cluster.catalogue.groups[&GROUP];
     let (primary, replica) = (group.primary.0, group.replicas[1].0);
     cluster.rebuild(replica);
     assert_eq!(cluster.incomplete(), [10 + replica]);
     cluster.run(&[]);
-    cluster.ask(primary, Wish::Remove(vec![NodeId(replica)]));
+    cluster.request(primary, Reconfiguration::Remove(vec![NodeId(replica)]));
     assert_eq!(cluster.incomplete(), [10 + replica], "the partition has moved, the group has not");
-    cluster.ask(primary, Wish::Admit(NodeId(10 + replica)));
+    cluster.request(primary, Reconfiguration::Admit(NodeId(10 + replica)));
     assert_eq!(cluster.incomplete(), [0; 0]);
 }
 
 /// The rebuild was admitted because those replicas were in sync.
 #[test]
-fn a_late_request_of_a_rebuilt_primary_takes_no_replica_out_of_sync() {
+fn late_request_from_rebuilt_primary_does_not_shrink_in_sync_set() {
     let mut cluster = Cluster::new(3, primary_replica(Acknowledgement::Sync));
     let group = cluster.catalogue.groups[&GROUP].clone();
     cluster.rebuild(group.primary.0);
-    cluster.ask(group.primary.0, Wish::Remove(group.replicas[1..].to_vec()));
+    cluster.request(group.primary.0, Reconfiguration::Remove(group.replicas[1..].to_vec()));
     assert_eq!(cluster.catalogue.groups[&GROUP].in_sync, group.in_sync);
 }
 
-/// The move may have ended in the partition's log already.
+/// The move may already have completed in the partition's log.
 #[test]
-fn the_target_of_a_move_is_needed_where_the_move_may_have_ended() {
+fn move_target_is_needed_if_the_move_may_have_completed() {
     let mut cluster = Cluster::new(5, Policy::Raft);
     let record = &mut cluster.catalogue.partitions[0];
     (record.replicas, record.moving_to) = (vec![NodeId(1)], vec![NodeId(4)]);
@@ -200,7 +211,7 @@ fn the_target_of_a_move_is_needed_where_the_move_may_have_ended() {
 }
 
 #[test]
-fn a_primary_leaves_only_after_its_replacement_is_complete() {
+fn multi_primary_replica_leaves_only_after_its_replacement_is_complete() {
     let actions = [
         Change::State { node: NodeId(1), state: MemberState::Draining },
         Change::State { node: NodeId(1), state: MemberState::Leaving },
@@ -215,83 +226,83 @@ fn a_primary_leaves_only_after_its_replacement_is_complete() {
         cluster.apply(action);
         assert_eq!(cluster.incomplete(), [4]);
         cluster.run(&[]);
-        cluster.ask(4, Wish::Claim(7));
-        cluster.ask(1, Wish::Leave);
-        assert!(cluster.seat(1).is_some_and(|seat| !seat.leaving));
-        cluster.ask(4, Wish::Join);
+        cluster.request(4, Reconfiguration::Claim(7));
+        cluster.request(1, Reconfiguration::Leave);
+        assert!(cluster.set_member(1).is_some_and(|seat| !seat.leaving));
+        cluster.request(4, Reconfiguration::Join);
         let is_listed = !cluster.catalogue.pending_moves(&|_| false).is_empty();
         assert_eq!(is_listed, cluster.down.is_empty(), "a live node is waited for until it has left");
-        cluster.ask(1, Wish::Leave);
-        assert_eq!(cluster.seat(1), None);
+        cluster.request(1, Reconfiguration::Leave);
+        assert_eq!(cluster.set_member(1), None);
     }
 }
 
 #[test]
-fn fewer_replicas_wait_until_those_that_stay_are_complete() {
+fn lowering_replica_count_waits_until_remaining_replicas_are_complete() {
     let mut cluster = Cluster::new(3, multi_primary(0));
-    cluster.ask(1, Wish::Claim(99));
+    cluster.request(1, Reconfiguration::Claim(99));
     cluster.apply(Change::AlterKeyspace { prefix: "k:".into(), policy: multi_primary(1), read: None });
     cluster.run(&[]);
-    assert!(cluster.seat(2).is_some_and(|seat| !seat.leaving));
-    cluster.ask(1, Wish::Join);
-    assert!(cluster.seat(2).is_some_and(|seat| seat.leaving));
+    assert!(cluster.set_member(2).is_some_and(|seat| !seat.leaving));
+    cluster.request(1, Reconfiguration::Join);
+    assert!(cluster.set_member(2).is_some_and(|seat| seat.leaving));
 }
 
-/// It asked to leave because the rebuilt replica held its data.
+/// The replica asked to leave because the rebuilt one held its data.
 #[test]
-fn a_replica_does_not_leave_on_the_word_of_one_that_was_rebuilt_meanwhile() {
+fn replica_does_not_leave_if_its_successor_was_rebuilt() {
     let mut cluster = Cluster::new(4, multi_primary(1));
     cluster.set_state(1, MemberState::Draining);
-    cluster.ask(2, Wish::Claim(7));
-    cluster.ask(2, Wish::Join);
+    cluster.request(2, Reconfiguration::Claim(7));
+    cluster.request(2, Reconfiguration::Join);
     assert!(!cluster.may_rebuild(2));
     // Its disk is lost.
     cluster.rebuild(2);
-    cluster.ask(1, Wish::Leave);
-    assert!(cluster.seat(1).is_some_and(|seat| !seat.leaving));
+    cluster.request(1, Reconfiguration::Leave);
+    assert!(cluster.set_member(1).is_some_and(|seat| !seat.leaving));
 }
 
 #[test]
-fn a_dead_node_with_the_only_complete_copy_is_removed_only_by_force() {
+fn dead_node_with_only_complete_copy_is_removed_only_by_force() {
     let mut cluster = Cluster::new(4, multi_primary(1));
     cluster.down.push(NodeId(1));
     assert_eq!(cluster.catalogue.blocks_removal_of(NodeId(1), &|_| true).unwrap(), "the keyspace 'k:'");
     cluster.set_state(1, MemberState::Leaving);
-    cluster.ask(2, Wish::Claim(7));
-    assert!(cluster.seat(1).is_some() && cluster.incomplete() == [2]);
+    cluster.request(2, Reconfiguration::Claim(7));
+    assert!(cluster.set_member(1).is_some() && cluster.incomplete() == [2]);
     cluster.apply(Change::Abandon { node: NodeId(1) });
     cluster.run(&[]);
     assert!(!cluster.catalogue.members.contains_key(&NodeId(1)));
 }
 
 #[test]
-fn a_dead_leaderless_replica_stays_while_a_write_may_be_on_no_live_one() {
+fn dead_leaderless_replica_stays_while_it_may_hold_the_only_copy_of_a_write() {
     let mut cluster = Cluster::new(5, leaderless());
-    let holders: Vec<NodeId> = cluster.catalogue.primaries[&GROUP].seats.keys().copied().collect();
+    let holders: Vec<NodeId> = cluster.catalogue.replica_sets[&GROUP].members.keys().copied().collect();
     cluster.down.extend(&holders[..2]);
     cluster.set_state(holders[0].0, MemberState::Leaving);
-    assert!(cluster.seat(holders[0].0).is_some());
+    assert!(cluster.set_member(holders[0].0).is_some());
     cluster.down.pop();
     cluster.run(&[]);
-    assert_eq!(cluster.seat(holders[0].0), None);
+    assert_eq!(cluster.set_member(holders[0].0), None);
 }
 
 #[test]
-fn replicas_of_the_previous_release_are_not_listed_and_not_relied_on() {
+fn previous_release_replicas_are_neither_listed_nor_relied_on() {
     let mut cluster = Cluster::new(4, multi_primary(0));
     cluster.catalogue.version = Version::V1;
-    let seats = cluster.catalogue.primaries.values_mut().flat_map(|group| group.seats.values_mut());
-    seats.for_each(|seat| seat.joined = false);
+    let members = cluster.catalogue.replica_sets.values_mut().flat_map(|group| group.members.values_mut());
+    members.for_each(|seat| seat.joined = false);
     assert_eq!(cluster.incomplete(), [0; 0]);
     let moves = cluster.catalogue.pending_moves(&|node| node == NodeId(2));
     assert_eq!(moves[0].incomplete().collect::<Vec<_>>(), [NodeId(2)]);
     assert!(!cluster.may_rebuild(1));
     cluster.set_state(1, MemberState::Draining);
-    assert!(cluster.seat(1).is_some_and(|seat| seat.leaving), "a drain does not wait for reports");
+    assert!(cluster.set_member(1).is_some_and(|seat| seat.leaving), "a drain does not wait for reports");
 }
 
 #[test]
-fn a_rebuild_leaves_a_majority_of_those_who_really_vote_on_the_catalogue() {
+fn rebuild_keeps_a_majority_of_actual_catalogue_voters() {
     let mut cluster = Cluster::new(5, Policy::Raft);
     cluster.catalogue.partitions[0].replicas = [1, 2, 3].map(NodeId).into();
     cluster.rebuild(4);

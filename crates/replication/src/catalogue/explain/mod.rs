@@ -1,10 +1,12 @@
-//! What becomes of a keyspace in a fault (`KEYSPACE EXPLAIN`): the CAP choice, computed.
+//! Predicts a keyspace's availability under a fault (`KEYSPACE EXPLAIN`).
 //!
-//! From the policy, the placement and the catalogue's present view of who is in sync follows for each side of a fault what it can do: the same
-//! arithmetic as that of the replicas (majorities, in-sync sets, R and W), applied to the nodes that are left together. Nothing is asked of anybody.
+//! The policy, the placement and the catalogue's current in-sync sets determine the operations that each side
+//! of a fault can serve. The replicas' own rules (majorities, in-sync sets, R and W) are applied to the nodes
+//! that remain connected. No node is contacted.
 //!
-//! PACELC (Abadi, *Consistency tradeoffs in modern distributed database system design*, Computer 2012): in a partition (P) availability (A) or
-//! consistency (C); else (E) latency (L) or consistency (C).
+//! The summary uses PACELC (Abadi, *Consistency tradeoffs in modern distributed database system design*,
+//! Computer 2012): under a network partition (P), availability (A) or consistency (C); else (E), latency (L)
+//! or consistency (C).
 
 use std::collections::BTreeSet;
 
@@ -14,34 +16,31 @@ use consort_raft::quorum::majority;
 
 use super::Catalogue;
 use crate::model::policy::{Keyspace, Policy};
-use crate::model::replica_set::{Leaderless, Level, Primaries};
+use crate::model::replica_set::{Leaderless, Level, ReplicaSet};
 
-/// What happens to the nodes.
+/// A hypothetical fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing.
     None,
-    /// These are gone.
-    Gone(BTreeSet<NodeId>),
-    /// The network falls into these two parts. Who is in neither is cut off from both, alone.
-    Parted(BTreeSet<NodeId>, BTreeSet<NodeId>),
+    /// These nodes are down.
+    Down(BTreeSet<NodeId>),
+    /// A network partition into these two sides. A node on neither side is isolated from all others.
+    Partitioned(BTreeSet<NodeId>, BTreeSet<NodeId>),
 }
 
-/// What is said to a request.
+/// The predicted outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Answer {
-    /// It is done.
     Accepted,
-    /// It is done once another node leads, which takes a moment.
+    /// Accepted after a short delay, once another node leads.
     AcceptedAfterFailover,
-    /// It is answered, perhaps without what was written elsewhere.
+    /// Served, but may miss writes made on another side.
     PossiblyStale,
-    /// It is refused before it takes effect.
+    /// Refused before it takes effect.
     Refused,
 }
 
 impl Answer {
-    /// In words.
     pub fn name(self) -> &'static str {
         match self {
             Answer::Accepted => "accepted",
@@ -52,7 +51,7 @@ impl Answer {
     }
 }
 
-/// The answers for all slots, by range.
+/// The predicted outcomes for all slots, by range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answers(Vec<((u16, u16), Answer)>);
 
@@ -64,17 +63,15 @@ impl Answers {
         }
     }
 
-    /// By range of slots.
     pub fn by_slots(&self) -> &[((u16, u16), Answer)] {
         &self.0
     }
 
-    /// The worst of them.
     pub fn worst(&self) -> Option<Answer> {
         self.0.iter().map(|(_, answer)| *answer).max()
     }
 
-    /// In words: one for all slots, or each with its slots.
+    /// Formats the outcomes, listing slot ranges only if the outcomes differ.
     pub fn text(&self) -> String {
         match &self.0[..] {
             [(_, answer)] => answer.name().into(),
@@ -87,10 +84,10 @@ impl Answers {
     }
 }
 
-/// What is said of the same slots or others in the same words, once, with all of those slots.
-fn by_reason(said: impl Iterator<Item = ((u16, u16), String)>) -> Vec<(String, String)> {
+/// Groups slot ranges by identical text. Returns each text with its formatted ranges.
+fn by_reason(texts: impl Iterator<Item = ((u16, u16), String)>) -> Vec<(String, String)> {
     let mut reasons: Vec<(String, Vec<(u16, u16)>)> = Vec::new();
-    for (slots, text) in said {
+    for (slots, text) in texts {
         let ranges = match reasons.iter_mut().position(|(known, _)| *known == text) {
             Some(at) => &mut reasons[at].1,
             None => {
@@ -103,83 +100,83 @@ fn by_reason(said: impl Iterator<Item = ((u16, u16), String)>) -> Vec<(String, S
             _ => ranges.push(slots),
         }
     }
-    let words = |ranges: Vec<(u16, u16)>| {
+    let format_ranges = |ranges: Vec<(u16, u16)>| {
         let range = |(first, last): &(u16, u16)| format!("{first}-{last}");
         format!("slots {}", ranges.iter().map(range).collect::<Vec<_>>().join(", "))
     };
-    reasons.into_iter().map(|(text, ranges)| (text, words(ranges))).collect()
+    reasons.into_iter().map(|(text, ranges)| (text, format_ranges(ranges))).collect()
 }
 
-/// What the nodes of one side can do.
+/// The availability of a keyspace on one side of a fault.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Side {
-    /// Who they are.
     pub nodes: Vec<NodeId>,
-    /// Writes, as the keyspace acknowledges them.
+    /// Writes at the keyspace's acknowledgement level.
     pub writes: Answers,
-    /// Reads that neither client nor keyspace says anything about.
+    /// Reads for which the client sets no consistency level.
     pub reads: Answers,
-    /// Reads by level, of those levels that the strategy has.
+    /// Reads at each consistency level that the strategy supports.
     pub levels: Vec<(&'static str, Answers)>,
-    /// Can keyspaces, members and placement be changed?
+    /// Whether keyspaces, members and placement can be changed.
     pub catalogue: bool,
-    /// Why not all is accepted.
-    pub why: Vec<String>,
+    /// The reasons for any reduced availability.
+    pub reasons: Vec<String>,
 }
 
-/// What becomes of a keyspace.
+/// The predicted effect of a fault on a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Explained {
-    /// The choice in one line.
+pub struct Explanation {
+    /// A one-line PACELC classification.
     pub pacelc: String,
-    /// The sides, those that were named first.
+    /// The sides named in the fault, followed by isolated nodes.
     pub sides: Vec<Side>,
-    /// What of what was acknowledged could be lost for good.
+    /// Describes the acknowledged writes that could be lost permanently.
     pub lost: String,
 }
 
-/// What a group of replicas can do on one side.
-struct Can {
+/// The availability of one group on one side.
+struct GroupAvailability {
     writes: Answer,
     reads: Answer,
-    /// Beside the strategy's own: strong, bounded, session, eventual; `None`: there is no such level.
+    /// Outcomes for strong, bounded, session and eventual reads; `None` if the strategy lacks that level.
     levels: [Option<Answer>; 4],
-    why: Option<String>,
+    reason: Option<String>,
 }
 
 const LEVELS: [&str; 4] = ["strong", "bounded", "session", "eventual"];
 
-/// Gives the current leader of a `raft` partition; `None` during an election.
+/// Returns the current leader of a `raft` partition; `None` during an election.
 type Leaders<'a> = &'a dyn Fn(PartitionId) -> Option<NodeId>;
 
-/// Explains a keyspace whose partitions have their preferred leaders; `None`: there is none of that prefix.
-pub fn explain(catalogue: &Catalogue, prefix: &[u8], fault: &Fault) -> Option<Explained> {
+/// Explains a keyspace, assuming that its partitions have their preferred leaders. Returns `None` if no
+/// keyspace has this prefix.
+pub fn explain(catalogue: &Catalogue, prefix: &[u8], fault: &Fault) -> Option<Explanation> {
     let preferred =
         |partition: PartitionId| catalogue.partitions[partition.0 as usize].replicas.first().copied();
     explain_with_leaders(catalogue, prefix, fault, &preferred)
 }
 
-/// The same for the actual leaders. The catalogue does not record elections, so it cannot tell that a failover
-/// is over.
+/// Like [`explain`], but uses the actual leaders. The catalogue does not record elections, so it cannot show
+/// that a failover is over.
 pub fn explain_with_leaders(
     catalogue: &Catalogue,
     prefix: &[u8],
     fault: &Fault,
     leaders: Leaders<'_>,
-) -> Option<Explained> {
+) -> Option<Explanation> {
     let keyspace = catalogue.keyspaces.get(prefix)?;
     let all: BTreeSet<NodeId> = catalogue.members.keys().copied().collect();
     let sides: Vec<BTreeSet<NodeId>> = match fault {
         Fault::None => vec![all],
-        Fault::Gone(gone) => vec![all.difference(gone).copied().collect()],
-        Fault::Parted(one, other) => {
+        Fault::Down(down) => vec![all.difference(down).copied().collect()],
+        Fault::Partitioned(one, other) => {
             let alone = all.iter().filter(|node| !one.contains(node) && !other.contains(node));
             let alone = alone.map(|node| BTreeSet::from([*node]));
             [one.clone(), other.clone()].into_iter().chain(alone).collect()
         }
     };
     let sides = sides.into_iter().filter(|side| !side.is_empty());
-    Some(Explained {
+    Some(Explanation {
         pacelc: pacelc(catalogue, keyspace),
         sides: sides.map(|side| on_side(catalogue, (prefix, keyspace), &side, leaders)).collect(),
         lost: lost(catalogue, keyspace, fault),
@@ -197,50 +194,52 @@ fn on_side(
     let mut found =
         Side { nodes: side.iter().copied().collect(), catalogue: catalogue_changes, ..Side::default() };
     let mut levels: [Answers; 4] = Default::default();
-    let mut why: Vec<((u16, u16), String)> = Vec::new();
-    let mut add = |slots: (u16, u16), can: Can| {
-        found.writes.push(slots, can.writes);
-        found.reads.push(slots, can.reads);
-        for (answers, can) in levels.iter_mut().zip(can.levels) {
-            can.into_iter().for_each(|can| answers.push(slots, can));
+    let mut reasons: Vec<((u16, u16), String)> = Vec::new();
+    let mut add = |slots: (u16, u16), availability: GroupAvailability| {
+        found.writes.push(slots, availability.writes);
+        found.reads.push(slots, availability.reads);
+        for (answers, availability) in levels.iter_mut().zip(availability.levels) {
+            availability.into_iter().for_each(|availability| answers.push(slots, availability));
         }
-        why.extend(can.why.map(|why| (slots, why)));
+        reasons.extend(availability.reason.map(|reasons| (slots, reasons)));
     };
     match &keyspace.policy {
         Policy::Raft => {
             let mut placed: Vec<_> = (0..).map(PartitionId).zip(&catalogue.partitions).collect();
             placed.sort_by_key(|(_, record)| record.first_slot);
             for (partition, record) in placed {
-                let is_read = is_read_on(catalogue, partition, side);
+                let has_read_replica = has_read_replica_on(catalogue, partition, side);
                 add(
                     (record.first_slot, record.last_slot),
-                    raft(&record.replicas, leaders(partition), is_read, side),
+                    raft(&record.replicas, leaders(partition), has_read_replica, side),
                 );
             }
         }
         Policy::PrimaryReplica { number, options } => {
             for (partition, group) in catalogue.groups_of(*number) {
-                let is_read = is_read_on(catalogue, partition, side);
-                let can = primary_replica(group, options, is_read, side, catalogue_changes);
-                add((group.first_slot, group.last_slot), can);
+                let has_read_replica = has_read_replica_on(catalogue, partition, side);
+                let availability = primary_replica(group, options, has_read_replica, side, catalogue_changes);
+                add((group.first_slot, group.last_slot), availability);
             }
         }
         Policy::MultiPrimary { number, .. } => {
-            for (_, group) in catalogue.primaries_of(*number) {
+            for (_, group) in catalogue.replica_sets_of(*number) {
                 add(group.slots, multi_primary(group, side));
             }
         }
         Policy::Leaderless { number, options } => {
-            for (_, group) in catalogue.primaries_of(*number) {
-                let in_force = group.in_force().unwrap_or(*options);
+            for (_, group) in catalogue.replica_sets_of(*number) {
+                let in_force = group.effective_options().unwrap_or(*options);
                 add(group.slots, leaderless(group, &in_force, side));
             }
         }
     }
-    found.why =
-        by_reason(why.into_iter()).into_iter().map(|(why, slots)| format!("{slots}: {why}")).collect();
+    found.reasons = by_reason(reasons.into_iter())
+        .into_iter()
+        .map(|(reasons, slots)| format!("{slots}: {reasons}"))
+        .collect();
     found.levels = LEVELS.into_iter().zip(levels).filter(|(_, answers)| !answers.0.is_empty()).collect();
-    // A level that the keyspace says for itself is what its reads are.
+    // The keyspace's default consistency level overrides the strategy's.
     if let Some(level) = catalogue.reads.get(prefix)
         && let Some((_, answers)) = found.levels.iter().find(|(name, _)| level.name().starts_with(name))
     {
@@ -249,31 +248,41 @@ fn on_side(
     found
 }
 
-fn of_those(replicas: &[NodeId], side: &BTreeSet<NodeId>) -> usize {
+fn count_on_side(replicas: &[NodeId], side: &BTreeSet<NodeId>) -> usize {
     replicas.iter().filter(|node| side.contains(node)).count()
 }
 
-/// Is there a copy for reads alone on that side?
-fn is_read_on(catalogue: &Catalogue, partition: PartitionId, side: &BTreeSet<NodeId>) -> bool {
-    let mut readers = catalogue.readers.get(&partition).into_iter().flatten();
+/// Returns true if a caught-up read replica is on this side.
+fn has_read_replica_on(catalogue: &Catalogue, partition: PartitionId, side: &BTreeSet<NodeId>) -> bool {
+    let mut readers = catalogue.read_replicas.get(&partition).into_iter().flatten();
     readers.any(|reader| reader.ready && side.contains(&reader.node))
 }
 
-fn raft(replicas: &[NodeId], leader: Option<NodeId>, is_read: bool, side: &BTreeSet<NodeId>) -> Can {
-    let here = of_those(replicas, side);
+fn raft(
+    replicas: &[NodeId],
+    leader: Option<NodeId>,
+    has_read_replica: bool,
+    side: &BTreeSet<NodeId>,
+) -> GroupAvailability {
+    let here = count_on_side(replicas, side);
     let needed = majority(replicas.len());
     if here >= needed {
         let leads = leader.is_some_and(|node| side.contains(&node));
         let done = if leads { Answer::Accepted } else { Answer::AcceptedAfterFailover };
         let any = Some(Answer::Accepted);
-        return Can { writes: done, reads: done, levels: [Some(done), Some(done), any, any], why: None };
+        return GroupAvailability {
+            writes: done,
+            reads: done,
+            levels: [Some(done), Some(done), any, any],
+            reason: None,
+        };
     }
-    let stale = if here > 0 || is_read { Answer::PossiblyStale } else { Answer::Refused };
-    Can {
+    let stale = if here > 0 || has_read_replica { Answer::PossiblyStale } else { Answer::Refused };
+    GroupAvailability {
         writes: Answer::Refused,
         reads: Answer::Refused,
         levels: [Some(Answer::Refused), Some(Answer::Refused), Some(stale), Some(stale)],
-        why: Some(format!(
+        reason: Some(format!(
             "no majority: {here} of {} replicas are here, {needed} are needed",
             replicas.len()
         )),
@@ -283,13 +292,14 @@ fn raft(replicas: &[NodeId], leader: Option<NodeId>, is_read: bool, side: &BTree
 fn primary_replica(
     group: &Configuration,
     options: &PrimaryReplica,
-    is_read: bool,
+    has_read_replica: bool,
     side: &BTreeSet<NodeId>,
     catalogue: bool,
-) -> Can {
-    let here = of_those(&group.in_sync, side);
+) -> GroupAvailability {
+    let here = count_on_side(&group.in_sync, side);
     let (all, has_primary) = (group.in_sync.len(), side.contains(&group.primary));
-    // An acknowledged write is with the primary and so many others, so one of any so many has it.
+    // An acknowledged write is on the primary and `copies` others, so any `all - copies` members include one
+    // that has it.
     let consulted = match options.acknowledgement {
         Acknowledgement::SemiSync(copies) => all.saturating_sub(copies as usize).max(1),
         Acknowledgement::Sync | Acknowledgement::Async => 1,
@@ -298,7 +308,7 @@ fn primary_replica(
         Acknowledgement::SemiSync(copies) => (copies as usize + 1).max(options.min_in_sync as usize),
         _ => options.min_in_sync as usize,
     };
-    let (leads, why) = if has_primary && here == all {
+    let (leads, reason) = if has_primary && here == all {
         (Some(Answer::Accepted), None)
     } else if !catalogue {
         let missing = match has_primary {
@@ -319,33 +329,33 @@ fn primary_replica(
         (None, Some(text))
     };
     let reads = leads.unwrap_or(Answer::Refused);
-    let (writes, why) = match leads {
+    let (writes, reason) = match leads {
         Some(_) if here < needed => {
             let text = format!("{here} members in sync are here, and writes need {needed} (NOREPLICAS)");
             (Answer::Refused, Some(text))
         }
-        Some(leads) => (leads, why),
-        None => (Answer::Refused, why),
+        Some(leads) => (leads, reason),
+        None => (Answer::Refused, reason),
     };
-    let any_here = is_read || of_those(&group.replicas, side) > 0;
+    let any_here = has_read_replica || count_on_side(&group.replicas, side) > 0;
     let stale = match leads {
         Some(_) => Answer::Accepted,
         None if any_here => Answer::PossiblyStale,
         None => Answer::Refused,
     };
-    Can { writes, reads, levels: [Some(reads), Some(reads), Some(stale), Some(stale)], why }
+    GroupAvailability { writes, reads, levels: [Some(reads), Some(reads), Some(stale), Some(stale)], reason }
 }
 
-fn multi_primary(group: &Primaries, side: &BTreeSet<NodeId>) -> Can {
-    let members: Vec<NodeId> = group.members().map(|(node, _)| node).collect();
-    let here = of_those(&members, side);
+fn multi_primary(group: &ReplicaSet, side: &BTreeSet<NodeId>) -> GroupAvailability {
+    let members: Vec<NodeId> = group.origins().map(|(node, _)| node).collect();
+    let here = count_on_side(&members, side);
     if here == 0 {
-        let why = Some("no replica is here".to_owned());
+        let reason = Some("no replica is here".to_owned());
         let refused = Some(Answer::Refused);
         let levels = [None, None, refused, refused];
-        return Can { writes: Answer::Refused, reads: Answer::Refused, levels, why };
+        return GroupAvailability { writes: Answer::Refused, reads: Answer::Refused, levels, reason };
     }
-    let (reads, why) = match here == members.len() {
+    let (reads, reason) = match here == members.len() {
         true => (Answer::Accepted, None),
         false => (
             Answer::PossiblyStale,
@@ -354,55 +364,62 @@ fn multi_primary(group: &Primaries, side: &BTreeSet<NodeId>) -> Can {
             ),
         ),
     };
-    Can { writes: Answer::Accepted, reads, levels: [None, None, Some(reads), Some(reads)], why }
+    GroupAvailability {
+        writes: Answer::Accepted,
+        reads,
+        levels: [None, None, Some(reads), Some(reads)],
+        reason,
+    }
 }
 
-fn leaderless(group: &Primaries, options: &Leaderless, side: &BTreeSet<NodeId>) -> Can {
+fn leaderless(group: &ReplicaSet, options: &Leaderless, side: &BTreeSet<NodeId>) -> GroupAvailability {
     let counted: Vec<NodeId> = group.counted().collect();
-    let here = of_those(&counted, side);
-    let stand_ins = match options.sloppy && here > 0 {
-        true => side.iter().filter(|node| !group.seats.contains_key(node)).count().min(counted.len() - here),
+    let here = count_on_side(&counted, side);
+    let fallbacks = match options.sloppy && here > 0 {
+        true => {
+            side.iter().filter(|node| !group.members.contains_key(node)).count().min(counted.len() - here)
+        }
         false => 0,
     };
     let reached = |level: Level| match level {
-        // Of those in the zone of whoever takes the request, which this does not know: of any.
+        // The coordinator's zone is unknown here, so any replica counts.
         Level::LocalQuorum => here > 0,
-        level => here > 0 && here + stand_ins >= group.needed(level),
+        level => here > 0 && here + fallbacks >= group.needed(level),
     };
     let copies = group.copies as usize;
-    let is_whole = here == counted.len();
+    let all_reachable = here == counted.len();
     let strict = options.is_strict(copies) == Some(true) && !options.sloppy && !group.awaits_hints();
-    let fresh = |reached: bool| match (reached, strict || is_whole) {
+    let fresh = |reached: bool| match (reached, strict || all_reachable) {
         (false, _) => Answer::Refused,
         (true, true) => Answer::Accepted,
         (true, false) => Answer::PossiblyStale,
     };
-    // A write asks R replicas first.
+    // A write first consults R replicas.
     let (reads, written) = (reached(options.read), reached(options.read) && reached(options.write));
-    let certain = group.all_acknowledged();
+    let certain = group.covering_quorum();
     let bounded = match (options.sloppy, options.write) {
         (true, _) => None,
         (false, Level::LocalQuorum) => Some(reached(Level::All)),
         (false, _) => Some(reached(certain)),
     };
-    let any = match (here, is_whole) {
+    let any = match (here, all_reachable) {
         (0, _) => Answer::Refused,
         (_, true) => Answer::Accepted,
         (_, false) => Answer::PossiblyStale,
     };
-    let why = (!is_whole).then(|| {
-        let beside = match stand_ins {
+    let reason = (!all_reachable).then(|| {
+        let fallback_text = match fallbacks {
             0 => String::new(),
             count => format!(" and {count} that stand in"),
         };
         format!(
-            "{here} of {} replicas{beside} are here; R is {} and W is {}",
+            "{here} of {} replicas{fallback_text} are here; R is {} and W is {}",
             counted.len(),
             options.read.name(),
             options.write.name()
         )
     });
-    Can {
+    GroupAvailability {
         writes: if written { Answer::Accepted } else { Answer::Refused },
         reads: fresh(reads),
         levels: [
@@ -411,7 +428,7 @@ fn leaderless(group: &Primaries, options: &Leaderless, side: &BTreeSet<NodeId>) 
             Some(any),
             Some(any),
         ],
-        why,
+        reason,
     }
 }
 
@@ -455,11 +472,11 @@ fn pacelc(catalogue: &Catalogue, keyspace: &Keyspace) -> String {
     }
 }
 
-/// What could be lost if the disks of those that are gone never come back.
+/// Describes the writes that could be lost if the failed nodes' disks are never recovered.
 fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
-    let Fault::Gone(gone) = fault else {
+    let Fault::Down(down) = fault else {
         return match (&keyspace.policy, fault) {
-            (Policy::PrimaryReplica { options, .. }, Fault::Parted(..))
+            (Policy::PrimaryReplica { options, .. }, Fault::Partitioned(..))
                 if options.acknowledgement == Acknowledgement::Async =>
             {
                 "what the primary acknowledged and had not shipped, if the other side goes on: it is kept and listed (KEYSPACE LOST)"
@@ -468,11 +485,12 @@ fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
             _ => "nothing acknowledged".into(),
         };
     };
-    let whole = |replicas: &[NodeId]| !replicas.is_empty() && replicas.iter().all(|node| gone.contains(node));
+    let all_down =
+        |replicas: &[NodeId]| !replicas.is_empty() && replicas.iter().all(|node| down.contains(node));
     match &keyspace.policy {
         Policy::Raft => {
             let minority = |replicas: &[NodeId]| {
-                let here = replicas.iter().filter(|node| !gone.contains(node)).count();
+                let here = replicas.iter().filter(|node| !down.contains(node)).count();
                 replicas.len() - here >= majority(replicas.len())
             };
             match catalogue.partitions.iter().any(|record| minority(&record.replicas)) {
@@ -484,12 +502,12 @@ fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
             let mut groups = catalogue.groups_of(*number).map(|(_, group)| group);
             let needed = |group: &Configuration| {
                 let others =
-                    group.in_sync.iter().filter(|node| **node != group.primary && gone.contains(node));
-                gone.contains(&group.primary)
+                    group.in_sync.iter().filter(|node| **node != group.primary && down.contains(node));
+                down.contains(&group.primary)
                     && match options.acknowledgement {
                         Acknowledgement::Async => true,
                         Acknowledgement::SemiSync(copies) => others.count() >= copies as usize,
-                        Acknowledgement::Sync => whole(&group.in_sync),
+                        Acknowledgement::Sync => all_down(&group.in_sync),
                     }
             };
             match (groups.any(needed), options.acknowledgement) {
@@ -501,8 +519,8 @@ fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
             }
         }
         Policy::MultiPrimary { number, .. } => {
-            let mut groups = catalogue.primaries_of(*number);
-            match groups.any(|(_, group)| group.members().any(|(node, _)| gone.contains(&node))) {
+            let mut groups = catalogue.replica_sets_of(*number);
+            match groups.any(|(_, group)| group.origins().any(|(node, _)| down.contains(&node))) {
                 true => {
                     "what a replica among them acknowledged and had not shipped, if its disk never comes back"
                         .into()
@@ -511,11 +529,11 @@ fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
             }
         }
         Policy::Leaderless { number, options } => {
-            let loses = |group: &Primaries| {
-                let here = group.counted().filter(|node| gone.contains(node)).count();
-                here >= group.needed(group.least_held_by().unwrap_or(options.write)).max(1)
+            let loses = |group: &ReplicaSet| {
+                let here = group.counted().filter(|node| down.contains(node)).count();
+                here >= group.needed(group.min_write_quorum().unwrap_or(options.write)).max(1)
             };
-            match catalogue.primaries_of(*number).any(|(_, group)| loses(group)) {
+            match catalogue.replica_sets_of(*number).any(|(_, group)| loses(group)) {
                 true => format!(
                     "what only they acknowledged (W is {}), if their disks never come back",
                     options.write.name()

@@ -1,11 +1,12 @@
-//! Changes, records and the steward: plans whole and balanced whatever joins and leaves.
+//! Tests of changes, records and the controller. Placements must stay complete and balanced as nodes join and
+//! leave.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use consort_core::{CATALOGUE, Random};
 use consort_data::{Stamp, Table, View};
-use consort_raft::group::{Acknowledgement, Ask, PrimaryReplica, Wish};
+use consort_raft::group::{Acknowledgement, PrimaryReplica, Reconfiguration, ReconfigurationRequest};
 use proptest::prelude::*;
 
 use super::*;
@@ -45,16 +46,24 @@ fn changed(catalogue: &Catalogue, change: &Change) -> Catalogue {
     }
 }
 
-fn looking_at<'a>(
+fn controller_input<'a>(
     catalogue: &'a Catalogue,
     silent_for: &'a dyn Fn(NodeId) -> Duration,
     reports: &'a [Report],
-    asks: &'a [Ask],
-) -> Situation<'a> {
-    Situation { catalogue, silent_for, has_spoken: &|_| true, reports, asks, heat: None, hot: 0 }
+    requests: &'a [ReconfigurationRequest],
+) -> ControllerInput<'a> {
+    ControllerInput {
+        catalogue,
+        silent_for,
+        has_contact: &|_| true,
+        reports,
+        requests,
+        read_load: None,
+        hot_read_rate: 0,
+    }
 }
 
-/// Lets the steward do all that is to do, with every move done at once. Returns how many replicas were moved.
+/// Runs the controller to completion, finishing every move instantly. Returns the number of replicas moved.
 fn run(catalogue: &mut Catalogue, silent: &BTreeSet<NodeId>) -> usize {
     let silent_for =
         |node: NodeId| if silent.contains(&node) { Duration::from_secs(5) } else { Duration::ZERO };
@@ -70,8 +79,8 @@ fn run(catalogue: &mut Catalogue, silent: &BTreeSet<NodeId>) -> usize {
                 Report { partition: PartitionId(partition), index, voters }
             })
             .collect();
-        let situation = looking_at(catalogue, &silent_for, &reports, &[]);
-        let Some(change) = next_change(&situation) else {
+        let input = controller_input(catalogue, &silent_for, &reports, &[]);
+        let Some(change) = next_change(&input) else {
             assert_eq!(catalogue.moves(), 0);
             return moved;
         };
@@ -80,13 +89,13 @@ fn run(catalogue: &mut Catalogue, silent: &BTreeSet<NodeId>) -> usize {
             moved += report.voters.iter().filter(|voter| !record.replicas.contains(voter)).count();
         }
         *catalogue = changed(catalogue, &change);
-        whole(catalogue);
+        assert_invariants(catalogue);
     }
     panic!("the steward finds no end");
 }
 
-/// What holds at every moment.
-fn whole(catalogue: &Catalogue) {
+/// Asserts the invariants that hold after every change.
+fn assert_invariants(catalogue: &Catalogue) {
     let mut next = 0u32;
     let placement = catalogue.placement();
     for (partition, record) in placement.in_order() {
@@ -102,11 +111,11 @@ fn whole(catalogue: &Catalogue) {
     assert!(!catalogue.voters.is_empty() && catalogue.voters.len() <= CATALOGUE_VOTERS);
 }
 
-/// The nodes that ought to hold partitions.
-fn able(catalogue: &Catalogue) -> Vec<(NodeId, &Member)> {
+/// Returns the nodes eligible to hold partitions.
+fn eligible(catalogue: &Catalogue) -> Vec<(NodeId, &Member)> {
     let active = |member: &Member| member.state == MemberState::Active && member.weight > 0;
-    let able = catalogue.members.iter().filter(|(_, member)| active(member));
-    able.map(|(id, member)| (*id, member)).collect()
+    let eligible = catalogue.members.iter().filter(|(_, member)| active(member));
+    eligible.map(|(id, member)| (*id, member)).collect()
 }
 
 fn replicas(catalogue: &Catalogue, node: NodeId) -> usize {
@@ -117,7 +126,7 @@ fn leaderships(catalogue: &Catalogue, node: NodeId) -> usize {
     catalogue.partitions.iter().filter(|record| record.replicas[0] == node).count()
 }
 
-/// Can one node give up a leadership so that in the end another has one more, by way of others if need be?
+/// Returns true if `from` can pass a leadership to `to`, possibly through other nodes.
 fn can_pass_to(catalogue: &Catalogue, from: NodeId, to: NodeId) -> bool {
     let (mut reached, mut queue) = (BTreeSet::from([from]), vec![from]);
     while let Some(node) = queue.pop() {
@@ -129,9 +138,9 @@ fn can_pass_to(catalogue: &Catalogue, from: NodeId, to: NodeId) -> bool {
     reached.contains(&to)
 }
 
-/// What holds once the steward has nothing left to do. Balance is only asked for where zones do not forbid it.
-fn settled(catalogue: &Catalogue) {
-    let nodes = able(catalogue);
+/// Asserts the properties of a converged placement. Balance is required only where zones permit it.
+fn assert_converged(catalogue: &Catalogue) {
+    let nodes = eligible(catalogue);
     let copies = (catalogue.settings.replication_factor as usize).min(nodes.len());
     let zones: BTreeSet<&str> = nodes.iter().map(|(_, member)| member.zone.as_str()).collect();
     let sizes = |zone: &str| nodes.iter().filter(|(_, member)| member.zone == zone).count();
@@ -167,9 +176,9 @@ fn settled(catalogue: &Catalogue) {
     if nodes.iter().all(|(_, member)| member.weight == nodes[0].1.weight) {
         let leads: Vec<usize> = nodes.iter().map(|(id, _)| leaderships(catalogue, *id)).collect();
         let (least, most) = (leads.iter().min().unwrap(), leads.iter().max().unwrap());
-        // Whoever is crowded into a zone may not hold enough to lead as much as others.
+        // A node in a crowded zone may hold too few replicas to lead its share.
         let all_hold_enough = nodes.iter().all(|(id, _)| replicas(catalogue, *id) > *most);
-        // Nor may one who leads too many share a partition with one who leads fewer, not even by way of others.
+        // An overloaded leader may also have no chain of shared partitions to an underloaded one.
         let cut_off = || {
             let differ = |to: usize, from: usize| leads[from] > leads[to] + 1;
             let pairs = (0..nodes.len()).flat_map(|from| (0..nodes.len()).map(move |to| (from, to)));
@@ -181,7 +190,7 @@ fn settled(catalogue: &Catalogue) {
 }
 
 /// Nodes join, leave, are drained, are replaced and fall silent.
-fn come_and_go(seed: u64, partitions: u32, copies: u32, zones: u64, weighted: bool) {
+fn churn(seed: u64, partitions: u32, copies: u32, zones: u64, weighted: bool) {
     let mut random = Random::new(seed);
     let mut number = 0;
     let mut draw = |random: &mut Random| {
@@ -191,9 +200,9 @@ fn come_and_go(seed: u64, partitions: u32, copies: u32, zones: u64, weighted: bo
     };
     let founders: Vec<_> = (0..u64::from(copies) + random.below(4)).map(|_| draw(&mut random)).collect();
     let mut catalogue = genesis(founders, partitions, copies);
-    whole(&catalogue);
+    assert_invariants(&catalogue);
     assert_eq!(run(&mut catalogue, &BTreeSet::new()), 0, "the first placement is settled");
-    settled(&catalogue);
+    assert_converged(&catalogue);
     let mut silent = BTreeSet::new();
     for _ in 0..12 {
         let ids: Vec<NodeId> = catalogue.members.keys().copied().collect();
@@ -216,53 +225,52 @@ fn come_and_go(seed: u64, partitions: u32, copies: u32, zones: u64, weighted: bo
                 continue;
             }
         };
-        // What would leave too few nodes is refused, and then nothing is changed.
+        // A change that would leave too few nodes is refused and has no effect.
         if let Ok((after, touched)) = change.apply(&catalogue)
             && !touched.is_empty()
         {
             catalogue = after;
-            whole(&catalogue);
+            assert_invariants(&catalogue);
             run(&mut catalogue, &silent);
         }
     }
     run(&mut catalogue, &BTreeSet::new());
-    settled(&catalogue);
+    assert_converged(&catalogue);
 }
 
-/// One history in some thousands (two copies, three zones) after which one led 21 partitions and two led 19.
+/// Regression: with two copies and three zones, one node led 21 partitions and two led 19.
 #[test]
-fn who_leads_too_many_passes_them_to_whoever_can_have_more() {
-    come_and_go(10_041_367_484_904_992_876, 75, 2, 3, false);
+fn overloaded_leader_passes_leaderships_to_any_node_with_room() {
+    churn(10_041_367_484_904_992_876, 75, 2, 3, false);
 }
 
-/// One history in some thousands after which a partition was to be led by node 6 before node 2, and once that was so the other
-/// way round, for ever.
+/// Regression: a partition's preferred leader alternated between nodes 6 and 2 forever.
 #[test]
-fn plans_come_to_rest() {
-    come_and_go(5_100_744_900_279_962_913, 30, 3, 5, true);
+fn plans_converge() {
+    churn(5_100_744_900_279_962_913, 30, 3, 5, true);
 }
 
-/// Changes of leader were applied before the moves that they were planned with, and undid each other for ever.
+/// Regression: leader changes were applied before the moves planned with them, and undid each other forever.
 #[test]
 fn leaders_do_not_alternate_while_a_move_is_pending() {
-    come_and_go(9_374_035_110_124_607_624, 44, 2, 3, true);
+    churn(9_374_035_110_124_607_624, 44, 2, 3, true);
 }
 
 proptest! {
     // New cases on each run; PROPTEST_CASES sets how many.
     #[test]
-    fn partitions_are_whole_balanced_and_spread_whatever_joins_and_leaves(
+    fn placement_stays_complete_balanced_and_spread_under_churn(
         seed in any::<u64>(),
         partitions in 1u32..80,
         copies in 1u32..6,
         zones in 1u64..6,
         weighted in any::<bool>(),
     ) {
-        come_and_go(seed, partitions, copies, zones, weighted);
+        churn(seed, partitions, copies, zones, weighted);
     }
 
     #[test]
-    fn no_more_is_moved_than_one_of_equal_nodes_takes_or_leaves(
+    fn join_or_leave_moves_at_most_one_nodes_share(
         nodes in 3u64..14,
         partitions in 3u32..300,
         zoned in any::<bool>(),
@@ -270,31 +278,31 @@ proptest! {
         let zone = |number: u64| if zoned { number } else { 0 };
         let members = (1..=nodes).map(|number| member(number, zone(number), 1));
         let mut catalogue = genesis(members, partitions, 3);
-        settled(&catalogue);
+        assert_converged(&catalogue);
         let total = partitions as usize * 3;
-        let (node, newcomer) = member(nodes + 1, zone(nodes + 1), 1);
-        catalogue = changed(&catalogue, &Change::Join { node, member: newcomer, replaces: None });
+        let (node, joiner) = member(nodes + 1, zone(nodes + 1), 1);
+        catalogue = changed(&catalogue, &Change::Join { node, member: joiner, replaces: None });
         let moved = run(&mut catalogue, &BTreeSet::new());
-        settled(&catalogue);
+        assert_converged(&catalogue);
         prop_assert!(moved <= total / (nodes as usize + 1) + 1, "{} of {} moved to one of {}", moved, total, nodes + 1);
         let before = replicas(&catalogue, NodeId(1));
         catalogue = changed(&catalogue, &Change::State { node: NodeId(1), state: MemberState::Leaving });
         let moved = run(&mut catalogue, &BTreeSet::new());
-        settled(&catalogue);
+        assert_converged(&catalogue);
         prop_assert!(moved <= before + 1, "{} moved off a node with {}", moved, before);
         prop_assert!(!catalogue.members.contains_key(&NodeId(1)) && catalogue.removed.contains_key(&NodeId(1)));
     }
 }
 
 #[test]
-fn the_first_placement_goes_round_and_leaders_are_balanced() {
+fn initial_placement_is_round_robin_with_balanced_leaders() {
     let catalogue = genesis((1..=3).map(|number| member(number, 0, 1)), 12, 3);
     assert_eq!(catalogue.voters, [NodeId(1), NodeId(2), NodeId(3)]);
     assert!((1..=3).all(|node| leaderships(&catalogue, NodeId(node)) == 4));
     assert_eq!(catalogue.partitions[1].replicas, [NodeId(2), NodeId(3), NodeId(1)]);
 }
 
-/// Applies what a change's call says to a table, as the leader of the catalogue does.
+/// Applies a change's transaction to a table, as the catalogue's leader does.
 fn commit(table: &mut Table, call: Call) -> bool {
     let Call::Transaction { commands, watches } = call else { panic!("{call:?}") };
     let stamp = Stamp { time_ms: 5, origin: 1, sequence: 1, seed: 1, ..Stamp::default() };
@@ -307,7 +315,7 @@ fn commit(table: &mut Table, call: Call) -> bool {
 }
 
 #[test]
-fn a_change_is_a_transaction_on_the_records_that_holds_for_one_catalogue_only() {
+fn change_commits_only_against_its_epoch() {
     let first = genesis((1..=4).map(|number| member(number, number, 1)), 8, 3);
     let mut table = Table::new();
     assert_eq!(record::epoch_of(&table), Ok(0));
@@ -340,7 +348,7 @@ fn a_change_is_a_transaction_on_the_records_that_holds_for_one_catalogue_only() 
 }
 
 #[test]
-fn a_node_that_was_removed_or_lost_its_disk_is_not_let_in_again() {
+fn removed_or_wiped_node_is_not_readmitted() {
     let mut catalogue = genesis((1..=3).map(|number| member(number, 0, 1)), 6, 3);
     let (old, mut again) = member(2, 0, 1);
     again.format = 77;
@@ -348,18 +356,18 @@ fn a_node_that_was_removed_or_lost_its_disk_is_not_let_in_again() {
     assert!(wiped.apply(&catalogue).unwrap_err().0.contains("its disk was replaced or emptied"));
     let taken = Change::Join { node: NodeId(9), member: again.clone(), replaces: None };
     assert!(taken.apply(&catalogue).unwrap_err().0.contains("the name 'n002'"));
-    let stands_in = Change::Join { node: NodeId(9), member: again.clone(), replaces: Some(old) };
-    catalogue = changed(&catalogue, &stands_in);
+    let replacement = Change::Join { node: NodeId(9), member: again.clone(), replaces: Some(old) };
+    catalogue = changed(&catalogue, &replacement);
     assert!(catalogue.partitions.iter().all(|record| record.moving_to.contains(&NodeId(9))));
     assert_eq!(catalogue.voters, [NodeId(1), NodeId(3), NodeId(9)]);
     let back = Change::Join { node: old, member: again, replaces: None };
     assert!(back.apply(&catalogue).unwrap_err().0.contains("was removed or replaced"));
     run(&mut catalogue, &BTreeSet::new());
-    settled(&catalogue);
+    assert_converged(&catalogue);
 }
 
 #[test]
-fn too_few_nodes_are_never_left() {
+fn change_leaving_too_few_nodes_is_refused() {
     let catalogue = genesis((1..=3).map(|number| member(number, 0, 1)), 6, 3);
     let node = NodeId(1);
     for change in [
@@ -375,7 +383,7 @@ fn too_few_nodes_are_never_left() {
 }
 
 #[test]
-fn what_a_leader_reports_late_or_twice_changes_nothing() {
+fn late_or_duplicate_report_changes_nothing() {
     let mut catalogue = genesis((1..=4).map(|number| member(number, 0, 1)), 1, 3);
     let record = |catalogue: &Catalogue| catalogue.partitions[0].clone();
     let before = record(&catalogue);
@@ -397,8 +405,8 @@ fn what_a_leader_reports_late_or_twice_changes_nothing() {
     assert_eq!(record(&catalogue).replicas, ids(&[4, 1, 3]), "it is so, whoever wanted it");
 }
 
-/// The catalogue by way of its records.
-fn load_of(catalogue: &Catalogue) -> Catalogue {
+/// Round-trips the catalogue through its records.
+fn round_trip(catalogue: &Catalogue) -> Catalogue {
     let mut table = Table::new();
     let found = Change::Found(Box::new(catalogue.clone()));
     assert!(commit(&mut table, found.call(&Catalogue::default()).unwrap().unwrap()));
@@ -412,18 +420,18 @@ fn refused(catalogue: &Catalogue, change: &Change) -> String {
     }
 }
 
-/// The leader of the partition that is being split off speaks up.
-fn ended(catalogue: &Catalogue) -> Catalogue {
+/// Completes the current split with a report from the child's leader.
+fn finish_split(catalogue: &Catalogue) -> Catalogue {
     let split = catalogue.split.expect("a split is under way");
     let voters = catalogue.partitions[split.parent.0 as usize].replicas.clone();
     changed(catalogue, &Change::Settle(Report { partition: split.child, index: 1, voters }))
 }
 
 #[test]
-fn a_partition_is_split_and_what_came_of_it_again() {
+fn partition_and_its_child_can_be_split() {
     let catalogue = genesis((1..=4).map(|number| member(number, number, 1)), 4, 3);
     let split = |partition, first_slot| Change::Split { partition: PartitionId(partition), first_slot };
-    for (change, says) in [
+    for (change, expected) in [
         (split(4, 1), "no partition 4"),
         (split(1, 4096), "slots 4097 to 8191"),
         (split(1, 8192), "slots 4097 to 8191"),
@@ -431,19 +439,19 @@ fn a_partition_is_split_and_what_came_of_it_again() {
         (Change::Partitions(3), "there are 4 partitions"),
         (Change::Partitions(16385), "up to 16384"),
     ] {
-        assert!(refused(&catalogue, &change).contains(says), "{change:?}");
+        assert!(refused(&catalogue, &change).contains(expected), "{change:?}");
     }
     let splitting = changed(&catalogue, &split(1, 5000));
-    whole(&splitting);
+    assert_invariants(&splitting);
     assert_eq!(splitting.placement().partition_of(6000), PartitionId(1), "not before it is there");
     assert_eq!(splitting.placement().parent_of(PartitionId(4)), Some(PartitionId(1)));
     assert!(refused(&splitting, &split(2, 9000)).contains("partition 1 is being split"));
     assert!(refused(&splitting, &Change::Partitions(4)).contains("there are 5 partitions"));
 
-    let once = ended(&splitting);
-    whole(&once);
+    let once = finish_split(&splitting);
+    assert_invariants(&once);
     let placement = once.placement();
-    assert_eq!((placement.layout(), once.split), (5, None));
+    assert_eq!((placement.partition_count(), once.split), (5, None));
     assert_eq!(placement.partition_of(4999), PartitionId(1));
     assert_eq!(placement.partition_of(5000), PartitionId(4));
     assert_eq!(placement.partition_of(8191), PartitionId(4));
@@ -451,44 +459,47 @@ fn a_partition_is_split_and_what_came_of_it_again() {
     assert_eq!(once.partitions[4].replicas, once.partitions[1].replicas);
     assert_eq!(once.partitions[4].settled_at, 1);
 
-    let twice = ended(&changed(&once, &split(4, 7000)));
-    whole(&twice);
+    let twice = finish_split(&changed(&once, &split(4, 7000)));
+    assert_invariants(&twice);
     let placement = twice.placement();
     assert_eq!(placement.parent_of(PartitionId(5)), Some(PartitionId(4)));
     assert_eq!(placement.root_of(PartitionId(5)), PartitionId(1));
     assert_eq!(placement.root_of(PartitionId(3)), PartitionId(3));
-    for lanes in 1..5 {
-        assert_eq!(placement.lane_of(PartitionId(5), lanes), placement.lane_of(PartitionId(1), lanes));
+    for shard_count in 1..5 {
+        assert_eq!(
+            placement.shard_of(PartitionId(5), shard_count),
+            placement.shard_of(PartitionId(1), shard_count)
+        );
     }
-    assert_eq!(load_of(&twice), twice, "it survives its records");
+    assert_eq!(round_trip(&twice), twice, "it survives its records");
 }
 
-/// As the steward does it: until there are as many as are wanted, all of about the same size, balanced as ever.
+/// The controller's splits must give partitions of similar size and a balanced placement.
 #[test]
-fn partitions_are_split_until_there_are_as_many_as_are_wanted() {
+fn partitions_split_until_the_target_count() {
     let mut catalogue = genesis((1..=5).map(|number| member(number, number, 1)), 3, 3);
     catalogue = changed(&catalogue, &Change::Partitions(48));
     while catalogue.partitions.len() < 48 {
         run(&mut catalogue, &BTreeSet::new());
-        catalogue = ended(&catalogue);
-        whole(&catalogue);
+        catalogue = finish_split(&catalogue);
+        assert_invariants(&catalogue);
     }
     run(&mut catalogue, &BTreeSet::new());
-    settled(&catalogue);
+    assert_converged(&catalogue);
     assert_eq!(catalogue.split, None);
     let widths = catalogue.partitions.iter().map(|record| record.last_slot - record.first_slot + 1);
     let widths: Vec<u16> = widths.collect();
     assert!(widths.iter().max() <= widths.iter().min().map(|least| least * 2 + 1).as_ref(), "{widths:?}");
 }
 
-/// To the last slot: a partition of one slot cannot be split.
+/// A partition with one slot cannot be split.
 #[test]
-fn there_are_as_many_partitions_as_slots_at_the_most() {
+fn partition_count_is_limited_to_slot_count() {
     let mut catalogue = genesis([member(1, 1, 1)], 16383, 1);
     catalogue = changed(&catalogue, &Change::Partitions(16384));
     run(&mut catalogue, &BTreeSet::new());
-    catalogue = ended(&catalogue);
-    whole(&catalogue);
+    catalogue = finish_split(&catalogue);
+    assert_invariants(&catalogue);
     run(&mut catalogue, &BTreeSet::new());
     assert_eq!((catalogue.partitions.len(), catalogue.split), (16384, None));
     let single = Change::Split { partition: PartitionId(0), first_slot: 0 };
@@ -496,7 +507,7 @@ fn there_are_as_many_partitions_as_slots_at_the_most() {
 }
 
 #[test]
-fn a_key_belongs_to_the_keyspace_of_the_longest_prefix() {
+fn key_maps_to_keyspace_with_longest_prefix() {
     let mut catalogue = genesis((1..=3).map(|number| member(number, 0, 1)), 1, 3);
     for prefix in ["a", "a:b", "a:b:c", "a:z", "b", "a:b:", "\u{ff}"] {
         catalogue.keyspaces.insert(Bytes::from_static(prefix.as_bytes()), Keyspace::default());
@@ -517,7 +528,7 @@ fn a_key_belongs_to_the_keyspace_of_the_longest_prefix() {
 }
 
 #[test]
-fn records_have_their_keys_and_only_those() {
+fn record_keys_round_trip_and_other_keys_are_rejected() {
     let mut catalogue = genesis((1..=2).map(|number| member(number, 0, 1)), 2, 1);
     catalogue.removed.insert(NodeId(u64::MAX), "gone".into());
     catalogue.keyspaces.insert(Bytes::from_static(b"a/\r\n\0b"), Keyspace::default());
@@ -528,17 +539,17 @@ fn records_have_their_keys_and_only_those() {
     let catalogue = with_keyspace(&catalogue, "p:", PrimaryReplica::new(Acknowledgement::Sync));
     assert_eq!(Record::all(&catalogue).len(), 14 + 1 + 1 + 2, "keyspace, number, groups");
     for record in Record::all(&catalogue) {
-        assert_eq!(Record::of_key(&record.key()), Some(record));
+        assert_eq!(Record::from_key(&record.key()), Some(record));
     }
     for key in ["", "x", "epoch/", "member/1", "member/000000000000000G", "partition/000000001", "nothing/1"]
     {
-        assert_eq!(Record::of_key(key.as_bytes()), None, "{key}");
+        assert_eq!(Record::from_key(key.as_bytes()), None, "{key}");
     }
 }
 
-/// Bytes that are on disks by now: a change of format adds a version and keeps these.
+/// These bytes exist on users' disks: a format change must add a version and keep decoding them.
 #[test]
-fn version_1_of_the_records() {
+fn version_1_record_encoding_is_stable() {
     let mut catalogue = genesis([member(1, 2, 3)], 1, 1);
     catalogue.partitions[0].settled_at = 300;
     catalogue.partitions[0].moving_to = vec![NodeId(9)];
@@ -583,31 +594,34 @@ fn with_groups(acknowledgement: Acknowledgement) -> Catalogue {
 const GROUP: PartitionId = PartitionId(1 << 16);
 
 #[test]
-fn a_keyspace_with_groups_has_one_over_each_partition_and_takes_them_with_it() {
+fn groups_are_created_per_partition_and_dropped_with_the_keyspace() {
     let catalogue = with_groups(Acknowledgement::SemiSync(1));
     let placement = catalogue.placement();
     for (slot, position) in [(0, 0), (8191, 0), (8192, 1), (16383, 1)] {
         assert_eq!(
-            placement.at(consort_data::Home { keyspace: 1, slot }),
+            placement.group_at(consort_data::KeyLocation { keyspace: 1, slot }),
             PartitionId::of_keyspace(1, position)
         );
-        assert_eq!(placement.at(consort_data::Home { keyspace: 0, slot }), PartitionId(position.into()));
+        assert_eq!(
+            placement.group_at(consort_data::KeyLocation { keyspace: 0, slot }),
+            PartitionId(position.into())
+        );
     }
-    let home = |key: &[u8]| consort_data::Homes::home_of(&placement, key).keyspace;
-    assert_eq!((home(b"p:x"), home(b"p"), home(b"x")), (1, 0, 0));
+    let keyspace_of = |key: &[u8]| consort_data::KeyLocator::location_of(&placement, key).keyspace;
+    assert_eq!((keyspace_of(b"p:x"), keyspace_of(b"p"), keyspace_of(b"x")), (1, 0, 0));
     for (partition, group) in catalogue.groups_of(1) {
         let partition = &catalogue.partitions[(partition.0 & 1) as usize];
         assert_eq!(group.replicas, partition.replicas);
         assert_eq!((group.term, group.version, group.in_sync.len()), (1, 1, 3));
     }
-    // Read back as it was written.
+    // The records round-trip.
     let mut table = Table::new();
     assert!(commit(
         &mut table,
         Change::Found(Box::new(catalogue.clone())).call(&Catalogue::default()).unwrap().unwrap()
     ));
     assert_eq!(load(&table), Ok(catalogue.clone()));
-    // A number is never used again, whatever is left of its keyspace on some disk.
+    // Numbers are never reused, because a dropped keyspace's data may remain on some disk.
     let dropped = changed(&catalogue, &Change::DropKeyspace { prefix: Bytes::from_static(b"p:") });
     assert!(dropped.groups.is_empty() && dropped.placement().prefixes.is_empty());
     let again = with_keyspace(&dropped, "p:", PrimaryReplica::new(Acknowledgement::Async));
@@ -615,34 +629,44 @@ fn a_keyspace_with_groups_has_one_over_each_partition_and_takes_them_with_it() {
     assert_eq!(again.groups_of(2).count(), 2);
 }
 
-/// What the steward makes of these wishes of the group's present version.
-fn asked(catalogue: &Catalogue, silent: &[u64], wishes: &[(u64, Wish)]) -> Option<Catalogue> {
+/// Returns the catalogue after the controller handles these requests, made at the group's current version.
+fn after_requests(
+    catalogue: &Catalogue,
+    silent: &[u64],
+    reconfigurations: &[(u64, Reconfiguration)],
+) -> Option<Catalogue> {
     let version = catalogue.groups[&GROUP].version;
-    let ask = |(from, wish): &(u64, Wish)| {
-        let (from, wish) = (NodeId(*from), wish.clone());
-        Ask { partition: GROUP, version, from, wish }
+    let request = |(from, reconfiguration): &(u64, Reconfiguration)| {
+        let (from, reconfiguration) = (NodeId(*from), reconfiguration.clone());
+        ReconfigurationRequest { partition: GROUP, version, from, reconfiguration }
     };
-    let asks: Vec<Ask> = wishes.iter().map(ask).collect();
+    let requests: Vec<ReconfigurationRequest> = reconfigurations.iter().map(request).collect();
     let silent_for = |node: NodeId| Duration::from_secs(if silent.contains(&node.0) { 5 } else { 0 });
-    let situation = looking_at(catalogue, &silent_for, &[], &asks);
-    let change = next_change(&situation)?;
+    let input = controller_input(catalogue, &silent_for, &[], &requests);
+    let change = next_change(&input)?;
     assert!(matches!(change, Change::Configure(_)), "{change:?}");
     Some(changed(catalogue, &change))
 }
 
 #[test]
-fn a_primary_is_deposed_if_all_miss_it_or_one_does_and_the_steward_too() {
+fn primary_is_deposed_if_suspected_by_all_or_by_one_and_the_controller() {
     for (acknowledgement, consult) in
         [(Acknowledgement::Async, 1), (Acknowledgement::SemiSync(1), 2), (Acknowledgement::Sync, 1)]
     {
         let catalogue = with_groups(acknowledgement);
         let primary = catalogue.groups[&GROUP].primary.0;
         let others: Vec<u64> = (1..=3).filter(|node| *node != primary).collect();
-        let suspect = |node: u64| (node, Wish::Suspect);
-        assert_eq!(asked(&catalogue, &[], &[suspect(others[0])]), None, "one may be cut off by itself");
-        assert_eq!(asked(&catalogue, &[primary], &[suspect(primary)]), None, "not by its own word");
-        let both = asked(&catalogue, &[], &[suspect(others[0]), suspect(others[1])]).expect("all miss it");
-        let alone = asked(&catalogue, &[primary], &[suspect(others[1])]).expect("the steward misses it, too");
+        let suspect = |node: u64| (node, Reconfiguration::Suspect);
+        assert_eq!(
+            after_requests(&catalogue, &[], &[suspect(others[0])]),
+            None,
+            "one may be cut off by itself"
+        );
+        assert_eq!(after_requests(&catalogue, &[primary], &[suspect(primary)]), None, "not by its own word");
+        let both =
+            after_requests(&catalogue, &[], &[suspect(others[0]), suspect(others[1])]).expect("all miss it");
+        let alone = after_requests(&catalogue, &[primary], &[suspect(others[1])])
+            .expect("the steward misses it, too");
         for (after, successor) in [(&both, None), (&alone, Some(others[1]))] {
             let group = &after.groups[&GROUP];
             assert!(successor.is_none_or(|successor| group.primary.0 == successor));
@@ -653,21 +677,26 @@ fn a_primary_is_deposed_if_all_miss_it_or_one_does_and_the_steward_too() {
             assert_eq!(group.settling, [NodeId(primary)]);
             assert!(!group.handed_over);
         }
-        // It has confirmed nothing yet: who may hold more is still to be asked if it fails, too.
+        // The new primary is unconfirmed, so the same witnesses must be consulted if it fails too.
         let appointed = alone.groups[&GROUP].primary.0;
         let third = others.iter().copied().find(|node| *node != appointed).unwrap();
-        assert_eq!(asked(&alone, &[], &[suspect(third)]), None, "one that has not begun is not heard of");
-        let next = asked(&alone, &[appointed], &[suspect(third)]).expect("the third one");
+        assert_eq!(
+            after_requests(&alone, &[], &[suspect(third)]),
+            None,
+            "one that has not begun is not heard of"
+        );
+        let next = after_requests(&alone, &[appointed], &[suspect(third)]).expect("the third one");
         let group = &next.groups[&GROUP];
         assert_eq!(
             (group.primary.0, group.term, group.consult, group.witnesses.len()),
             (third, 3, consult, 3)
         );
-        let confirmed = asked(&next, &[], &[(third, Wish::Confirm(acknowledgement))]).expect("it has begun");
+        let confirmed = after_requests(&next, &[], &[(third, Reconfiguration::Confirm(acknowledgement))])
+            .expect("it has begun");
         let group = &confirmed.groups[&GROUP];
         assert!(group.witnesses.is_empty() && group.consult == 0 && group.settling.len() == 2);
         assert_eq!(
-            asked(&confirmed, &[], &[(third, Wish::Confirm(acknowledgement))]),
+            after_requests(&confirmed, &[], &[(third, Reconfiguration::Confirm(acknowledgement))]),
             None,
             "once is enough"
         );
@@ -675,36 +704,43 @@ fn a_primary_is_deposed_if_all_miss_it_or_one_does_and_the_steward_too() {
 }
 
 #[test]
-fn only_the_primary_says_who_is_in_sync_and_only_of_the_present_version() {
+fn only_the_primary_changes_the_in_sync_set_at_the_current_version() {
     let catalogue = with_groups(Acknowledgement::Sync);
     let primary = catalogue.groups[&GROUP].primary;
     let other = *catalogue.groups[&GROUP].replicas.last().unwrap();
-    let remove = Wish::Remove(vec![other]);
-    assert_eq!(asked(&catalogue, &[], &[(other.0, Wish::Remove(vec![primary]))]), None);
-    let removed = asked(&catalogue, &[], &[(primary.0, remove.clone())]).expect("it is removed");
+    let remove = Reconfiguration::Remove(vec![other]);
+    assert_eq!(after_requests(&catalogue, &[], &[(other.0, Reconfiguration::Remove(vec![primary]))]), None);
+    let removed = after_requests(&catalogue, &[], &[(primary.0, remove.clone())]).expect("it is removed");
     assert!(!removed.groups[&GROUP].in_sync.contains(&other));
     assert_eq!(removed.groups[&GROUP].term, 1, "the primary goes on");
-    // A primary does not remove itself, nor is a stranger let in.
-    assert_eq!(asked(&removed, &[], &[(primary.0, Wish::Remove(vec![primary]))]), None);
-    assert_eq!(asked(&removed, &[], &[(primary.0, Wish::Admit(NodeId(9)))]), None);
-    assert_eq!(asked(&removed, &[], &[(primary.0, Wish::Appoint(other))]), None, "it is not in sync");
-    // What was asked for before is asked of another configuration.
-    let late = Ask { partition: GROUP, version: 1, from: primary, wish: remove };
-    let asks = [late];
-    let situation = looking_at(&removed, &|_| Duration::ZERO, &[], &asks);
-    assert_eq!(next_change(&situation), None);
-    let whole = asked(&removed, &[], &[(primary.0, Wish::Admit(other))]).expect("it is back");
-    assert!(whole.groups[&GROUP].in_sync.contains(&other));
-    let handed = asked(&whole, &[], &[(primary.0, Wish::Appoint(other))]).expect("handed over");
+    // A primary can neither remove itself nor admit a node that is not a replica.
+    assert_eq!(after_requests(&removed, &[], &[(primary.0, Reconfiguration::Remove(vec![primary]))]), None);
+    assert_eq!(after_requests(&removed, &[], &[(primary.0, Reconfiguration::Admit(NodeId(9)))]), None);
+    assert_eq!(
+        after_requests(&removed, &[], &[(primary.0, Reconfiguration::Appoint(other))]),
+        None,
+        "it is not in sync"
+    );
+    // A request for an earlier version is ignored.
+    let late =
+        ReconfigurationRequest { partition: GROUP, version: 1, from: primary, reconfiguration: remove };
+    let requests = [late];
+    let input = controller_input(&removed, &|_| Duration::ZERO, &[], &requests);
+    assert_eq!(next_change(&input), None);
+    let readmitted =
+        after_requests(&removed, &[], &[(primary.0, Reconfiguration::Admit(other))]).expect("it is back");
+    assert!(readmitted.groups[&GROUP].in_sync.contains(&other));
+    let handed = after_requests(&readmitted, &[], &[(primary.0, Reconfiguration::Appoint(other))])
+        .expect("handed over");
     let group = &handed.groups[&GROUP];
     assert_eq!((group.primary, group.term, group.handed_over), (other, 2, true));
     assert!(group.in_sync.contains(&primary), "who hands over holds everything");
-    let renewed = asked(&handed, &[], &[(other.0, Wish::Renew)]).expect("another term");
+    let renewed = after_requests(&handed, &[], &[(other.0, Reconfiguration::Renew)]).expect("another term");
     assert_eq!((renewed.groups[&GROUP].primary, renewed.groups[&GROUP].term), (other, 3));
 }
 
 #[test]
-fn weaker_acknowledgement_counts_at_once_and_stronger_one_when_it_is_confirmed() {
+fn weaker_ack_level_applies_immediately_and_stronger_once_confirmed() {
     let alter = |acknowledgement| {
         let policy = Policy::PrimaryReplica { number: 0, options: PrimaryReplica::new(acknowledgement) };
         Change::AlterKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None }
@@ -717,10 +753,15 @@ fn weaker_acknowledgement_counts_at_once_and_stronger_one_when_it_is_confirmed()
         Acknowledgement::SemiSync(1),
         "what was before holds less"
     );
-    let before = [(primary, Wish::Confirm(Acknowledgement::SemiSync(1)))];
-    assert_eq!(asked(&stronger, &[], &before), None, "it asked when the keyspace was not altered yet");
-    let confirmed = asked(&stronger, &[], &[(primary, Wish::Confirm(Acknowledgement::Sync))])
-        .expect("all hold everything");
+    let before = [(primary, Reconfiguration::Confirm(Acknowledgement::SemiSync(1)))];
+    assert_eq!(
+        after_requests(&stronger, &[], &before),
+        None,
+        "it asked when the keyspace was not altered yet"
+    );
+    let confirmed =
+        after_requests(&stronger, &[], &[(primary, Reconfiguration::Confirm(Acknowledgement::Sync))])
+            .expect("all hold everything");
     assert_eq!(confirmed.groups[&GROUP].guaranteed, Acknowledgement::Sync);
     let weaker = changed(&confirmed, &alter(Acknowledgement::Async));
     assert_eq!(weaker.groups[&GROUP].guaranteed, Acknowledgement::Async);
@@ -728,19 +769,19 @@ fn weaker_acknowledgement_counts_at_once_and_stronger_one_when_it_is_confirmed()
 }
 
 #[test]
-fn groups_follow_their_partition_and_operators_may_pin_primaries() {
+fn groups_follow_their_partition_and_primaries_can_be_pinned() {
     let catalogue = genesis((1..=4).map(|number| member(number, number, 1)), 2, 2);
     let mut catalogue = with_keyspace(&catalogue, "p:", PrimaryReplica::new(Acknowledgement::Sync));
     let to = vec![NodeId(4), NodeId(3)];
     catalogue = changed(&catalogue, &Change::Place(vec![(PartitionId(0), to.clone())]));
-    let situation = looking_at(&catalogue, &|_| Duration::ZERO, &[], &[]);
-    let mut next = next_change(&situation);
-    // The steward may have the partition elsewhere; the group follows in any case.
+    let input = controller_input(&catalogue, &|_| Duration::ZERO, &[], &[]);
+    let mut next = next_change(&input);
+    // The controller may move the partition elsewhere; the group follows in any case.
     for _ in 0..10 {
         let Some(change) = next else { break };
         catalogue = changed(&catalogue, &change);
-        let situation = looking_at(&catalogue, &|_| Duration::ZERO, &[], &[]);
-        next = next_change(&situation);
+        let input = controller_input(&catalogue, &|_| Duration::ZERO, &[], &[]);
+        next = next_change(&input);
     }
     for (partition, group) in catalogue.groups_of(1) {
         assert_eq!(group.replicas, catalogue.partitions[(partition.0 & 1) as usize].wanted());
@@ -766,23 +807,23 @@ fn groups_follow_their_partition_and_operators_may_pin_primaries() {
     let healthy = changed(&single, &forced(two, &[]));
     let group = &healthy.groups[&GROUP];
     assert_eq!((group.primary, group.preferred()), (one, Some(two)), "it has a primary, which hands over");
-    let of_dead = changed(&single, &forced(two, &[one]));
-    let group = &of_dead.groups[&GROUP];
+    let after_death = changed(&single, &forced(two, &[one]));
+    let group = &after_death.groups[&GROUP];
     assert_eq!((group.primary, group.in_sync.as_slice(), group.consult), (two, &[two][..], 0));
     assert_eq!(group.settling, [one], "what it has is listed when it comes back");
-    // One that was appointed, and waits for others that may hold more, goes on without them.
+    // An appointed primary that is waiting for witnesses continues without them.
     let mut waiting = single.clone();
     waiting.groups.get_mut(&GROUP).unwrap().appoint(two, false);
     assert_eq!(waiting.groups[&GROUP].witnesses, [one, two]);
-    let gone_on = changed(&waiting, &forced(two, &[one]));
-    let (group, before) = (&gone_on.groups[&GROUP], &waiting.groups[&GROUP]);
+    let continued = changed(&waiting, &forced(two, &[one]));
+    let (group, before) = (&continued.groups[&GROUP], &waiting.groups[&GROUP]);
     assert_eq!((group.primary, group.term, group.witnesses.len()), (two, before.term + 1, 0));
     let _ = second;
 }
 
-/// One that has to list what it lost stays a member until it has, but not for ever if it was told to leave and is dead.
+/// A former primary stays a member until it has listed its lost writes, unless it is leaving and dead.
 #[test]
-fn a_dead_node_that_was_told_to_leave_is_let_go() {
+fn dead_leaving_former_primary_is_removed() {
     let catalogue = genesis((1..=4).map(|number| member(number, 0, 1)), 1, 3);
     let catalogue = with_keyspace(&catalogue, "p:", PrimaryReplica::new(Acknowledgement::Async));
     let one = catalogue.groups[&GROUP].primary;
@@ -793,61 +834,63 @@ fn a_dead_node_that_was_told_to_leave_is_let_go() {
     let mut catalogue = changed(&catalogue, &Change::Failover { prefix, target });
     catalogue = changed(&catalogue, &Change::State { node: one, state: MemberState::Leaving });
     let limit = Duration::from_millis(catalogue.settings.replace_after_ms);
-    let steward = |catalogue: &mut Catalogue, silent: Duration| {
+    let run_controller = |catalogue: &mut Catalogue, silent: Duration| {
         let silent_for = |node: NodeId| if node == one { silent } else { Duration::ZERO };
         for _ in 0..100 {
             let (partition, index) = (PartitionId(0), 1000 + catalogue.epoch);
             let voters = catalogue.partitions[0].moving_to.clone();
-            let settled = (!voters.is_empty()).then_some(Report { partition, index, voters });
-            let reports: Vec<Report> = settled.into_iter().collect();
-            let situation = looking_at(catalogue, &silent_for, &reports, &[]);
-            let Some(change) = next_change(&situation) else { return };
+            let report = (!voters.is_empty()).then_some(Report { partition, index, voters });
+            let reports: Vec<Report> = report.into_iter().collect();
+            let input = controller_input(catalogue, &silent_for, &reports, &[]);
+            let Some(change) = next_change(&input) else { return };
             *catalogue = changed(catalogue, &change);
         }
         panic!("the steward finds no end");
     };
-    steward(&mut catalogue, limit - Duration::from_millis(1));
+    run_controller(&mut catalogue, limit - Duration::from_millis(1));
     assert!(catalogue.members.contains_key(&one), "its list is waited for");
     assert!(catalogue.groups[&GROUP].settling.contains(&one));
-    steward(&mut catalogue, limit);
+    run_controller(&mut catalogue, limit);
     assert!(catalogue.removed.contains_key(&one) && !catalogue.groups[&GROUP].settling.contains(&one));
 }
 
 #[test]
-fn who_is_dismissed_may_be_asked_until_the_primary_knows_it() {
+fn dismissed_replica_is_consulted_until_the_primary_confirms() {
     let catalogue = with_groups(Acknowledgement::Sync);
     let primary = catalogue.groups[&GROUP].primary.0;
     let other = (1..=3).find(|node| *node != primary).unwrap();
-    let remove = [(primary, Wish::Remove(vec![NodeId(other)]))];
-    let durable = asked(&catalogue, &[], &remove).unwrap();
+    let remove = [(primary, Reconfiguration::Remove(vec![NodeId(other)]))];
+    let durable = after_requests(&catalogue, &[], &remove).unwrap();
     assert!(durable.groups[&GROUP].dismissed.is_empty(), "what it had acknowledged is on its disk");
     let options = PrimaryReplica { relaxed: true, ..PrimaryReplica::new(Acknowledgement::Sync) };
     let policy = Policy::PrimaryReplica { number: 0, options };
     let relaxed =
         changed(&catalogue, &Change::AlterKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None });
-    let removed = asked(&relaxed, &[], &remove).unwrap();
+    let removed = after_requests(&relaxed, &[], &remove).unwrap();
     let group = &removed.groups[&GROUP];
     assert_eq!((group.dismissed.as_slice(), group.in_sync.len()), (&[NodeId(other)][..], 2));
-    assert!(group.consulted().contains(&NodeId(other)) && group.places(NodeId(other)));
-    assert_eq!(load_of(&removed), removed, "the records say so");
-    let appointed = asked(&removed, &[], &[(primary, Wish::Appoint(NodeId(other)))]).expect("it holds more");
+    assert!(group.consulted().contains(&NodeId(other)) && group.involves(NodeId(other)));
+    assert_eq!(round_trip(&removed), removed, "the records say so");
+    let appointed = after_requests(&removed, &[], &[(primary, Reconfiguration::Appoint(NodeId(other)))])
+        .expect("it holds more");
     assert_eq!(appointed.groups[&GROUP].primary, NodeId(other));
-    let confirmed = asked(&removed, &[], &[(primary, Wish::Confirm(Acknowledgement::Sync))]).unwrap();
+    let confirmed =
+        after_requests(&removed, &[], &[(primary, Reconfiguration::Confirm(Acknowledgement::Sync))]).unwrap();
     assert!(confirmed.groups[&GROUP].dismissed.is_empty());
-    assert_eq!(asked(&confirmed, &[], &[(primary, Wish::Appoint(NodeId(other)))]), None);
+    assert_eq!(after_requests(&confirmed, &[], &[(primary, Reconfiguration::Appoint(NodeId(other)))]), None);
 }
 
-/// A node that is to go may hold what others count on: it goes when each of its shards has said that it does not, or when it has been silent for so
-/// long that it is taken for dead.
+/// A leaving node may hold hints. It is removed once each of its shards has released them, or once it is
+/// presumed dead.
 #[test]
-fn a_node_with_hints_is_not_let_go() {
+fn node_with_hints_is_not_removed() {
     let catalogue = genesis((1..=4).map(|number| member(number, 0, 1)), 1, 1);
     let options = crate::model::replica_set::Leaderless {
         replicas: 1,
         read: crate::model::replica_set::Level::Count(1),
         write: crate::model::replica_set::Level::Count(1),
         conflict: Default::default(),
-        sloppy: false, // it may have been
+        sloppy: false, // it may have been sloppy before
     };
     let policy = Policy::Leaderless { number: 0, options };
     let prefix = Bytes::from_static(b"p:");
@@ -856,21 +899,21 @@ fn a_node_with_hints_is_not_let_go() {
         .members
         .keys()
         .copied()
-        .find(|node| !catalogue.holds_anything(*node) && !catalogue.voters.contains(node));
+        .find(|node| !catalogue.has_replicas(*node) && !catalogue.voters.contains(node));
     let node = idle.expect("one of four has nothing");
     catalogue = changed(&catalogue, &Change::State { node, state: MemberState::Leaving });
     let limit = Duration::from_millis(catalogue.settings.replace_after_ms);
-    let is_removed = |silent: Duration, lanes: &[u8]| {
-        let release = |lane: &u8| Ask {
+    let is_removed = |silent: Duration, shards: &[u8]| {
+        let release = |shard: &u8| ReconfigurationRequest {
             partition: CATALOGUE,
             version: 0,
             from: node,
-            wish: Wish::Release { lane: *lane, lanes: 2 },
+            reconfiguration: Reconfiguration::Release { shard: *shard, shard_count: 2 },
         };
-        let asks: Vec<Ask> = lanes.iter().map(release).collect();
+        let requests: Vec<ReconfigurationRequest> = shards.iter().map(release).collect();
         let silent_for = |other: NodeId| if other == node { silent } else { Duration::ZERO };
-        let situation = looking_at(&catalogue, &silent_for, &[], &asks);
-        next_change(&situation) == Some(Change::Remove { node })
+        let input = controller_input(&catalogue, &silent_for, &[], &requests);
+        next_change(&input) == Some(Change::Remove { node })
     };
     assert!(!is_removed(Duration::ZERO, &[]));
     assert!(!is_removed(Duration::ZERO, &[0]), "the other shard has not said so");

@@ -1,11 +1,11 @@
 //! Options of `primary-replica` keyspaces.
 
-use consort_data::Homes;
+use consort_data::KeyLocator;
 
 use super::*;
 
 #[test]
-fn options_that_cannot_be_kept_are_refused() {
+fn unsatisfiable_options_are_refused() {
     let catalogue = genesis((1..=3).map(|number| member(number, number, 1)), 2, 3);
     let sync = PrimaryReplica::new(Acknowledgement::Sync);
     for options in [
@@ -23,14 +23,14 @@ fn options_that_cannot_be_kept_are_refused() {
     let catalogue = with_groups(Acknowledgement::Sync);
     let policy = Policy::PrimaryReplica { number: 0, options: PrimaryReplica { min_in_sync: 9, ..sync } };
     refused(&catalogue, &Change::AlterKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None });
-    // The next keyspace inside of the first is one of its own.
+    // A keyspace nested in another gets its own number.
     let inner = with_keyspace(&catalogue, "p:q:", sync);
-    let home = |key: &[u8]| consort_data::Homes::home_of(&inner.placement(), key).keyspace;
-    assert_eq!((home(b"p:q:x"), home(b"p:q"), home(b"p:x")), (2, 1, 1));
+    let location = |key: &[u8]| consort_data::KeyLocator::location_of(&inner.placement(), key).keyspace;
+    assert_eq!((location(b"p:q:x"), location(b"p:q"), location(b"p:x")), (2, 1, 1));
 }
 
 #[test]
-fn keys_need_not_share_a_slot_where_one_group_has_them_all() {
+fn keys_of_a_single_group_need_not_share_a_slot() {
     let catalogue = genesis((1..=3).map(|number| member(number, number, 1)), 12, 3);
     let sync = PrimaryReplica::new(Acknowledgement::Sync);
     let mut catalogue = with_keyspace(&catalogue, "many:", sync);
@@ -40,12 +40,13 @@ fn keys_need_not_share_a_slot_where_one_group_has_them_all() {
     }
     let placement = catalogue.placement();
     let is_together = |prefix: &str| {
-        let homes = ["a", "b", "c"].map(|key| placement.home_of(format!("{prefix}{key}").as_bytes()));
-        homes.iter().all(|home| *home == homes[0])
+        let locations = ["a", "b", "c"].map(|key| placement.location_of(format!("{prefix}{key}").as_bytes()));
+        locations.iter().all(|location| *location == locations[0])
     };
     assert!(!is_together("") && !is_together("many:"));
     assert!(prefixes.iter().all(|prefix| is_together(prefix)));
-    // They lie over one partition or another, so that no node is the primary of all of them, and stay there.
+    // Single-group keyspaces are spread over partitions, so that no node is primary of all, and are not moved
+    // later.
     for node in 1..=3 {
         let led = catalogue.groups.iter().filter(|(partition, _)| partition.keyspace() > 1);
         let led = led.filter(|(_, group)| group.primary == NodeId(node)).count();
@@ -54,8 +55,8 @@ fn keys_need_not_share_a_slot_where_one_group_has_them_all() {
     let options = PrimaryReplica { groups: 0, ..sync };
     let policy = Policy::PrimaryReplica { number: 2, options };
     assert_eq!(catalogue.keyspaces[&Bytes::from_static(b"one0:")].policy, policy, "as it is read back");
-    assert_eq!(next_change(&looking_at(&catalogue, &|_| Duration::ZERO, &[], &[])), None);
-    // All that share the partitions are together while there is one.
+    assert_eq!(next_change(&controller_input(&catalogue, &|_| Duration::ZERO, &[], &[])), None);
+    // With a single partition, all `raft` keys have the same location.
     let small = genesis((1..=3).map(|number| member(number, number, 1)), 1, 3).placement();
-    assert_eq!(small.home_of(b"a"), small.home_of(b"b"));
+    assert_eq!(small.location_of(b"a"), small.location_of(b"b"));
 }

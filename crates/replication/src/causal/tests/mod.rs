@@ -1,10 +1,11 @@
-//! Replicas in a world that loses, doubles, delays and reorders messages, cuts links (one way, too), kills replicas with what was not
-//! durable, and sets clocks wrong; then heals. Everything follows from a seed.
+//! Seeded simulation of causal broadcast. It loses, duplicates, delays and reorders messages, cuts links
+//! (also in one direction), crashes replicas with their non-durable state, and skews clocks; then it heals
+//! all faults.
 //!
-//! What must hold at every moment: no two mutations have one name; what a replica has applied is closed under causes; its state is
-//! what the mutations that it has applied come to in the order of their times, which is another order than that in which they came (so a
-//! cause must have an earlier time than its effects). And after healing: every replica has everything that was acknowledged, and all are
-//! the same, byte for byte.
+//! Invariants at every step: no two mutations share a dot, and each replica's applied set is causally closed.
+//! Each replica's state equals the result of applying its mutations in timestamp order, which differs from
+//! their arrival order, so a cause must have an earlier timestamp than its effects. After healing, every
+//! replica has all acknowledged writes and all replicas are byte-identical.
 
 mod line;
 mod world;
@@ -20,7 +21,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Counters {
     world.counters
 }
 
-/// `CAUSAL_SEEDS=from..to` runs others than the usual.
+/// `CAUSAL_SEEDS=from..to` overrides the default seeds.
 fn seeds(usual: std::ops::Range<u64>) -> std::ops::Range<u64> {
     let Ok(wanted) = std::env::var("CAUSAL_SEEDS") else { return usual };
     let (from, to) = wanted.split_once("..").expect("CAUSAL_SEEDS=from..to");
@@ -28,7 +29,7 @@ fn seeds(usual: std::ops::Range<u64>) -> std::ops::Range<u64> {
 }
 
 #[test]
-fn replicas_are_causal_and_become_the_same() {
+fn replicas_stay_causal_and_converge() {
     let mut sum = Counters::default();
     for seed in seeds(0..360) {
         match std::panic::catch_unwind(|| run(seed, None)) {
@@ -70,14 +71,14 @@ planted! {
     finds_removed_without_context: RemovedWithoutContext,
 }
 
-/// Two replicas that hear each other at once; whatever is logged is durable at once.
-struct Two {
+/// Two replicas with instant delivery and instant durability.
+struct Pair {
     replicas: [super::Causal; 2],
     file: Option<super::StateFile>,
     at: u64,
 }
 
-/// A client's write.
+/// Executes a client's write.
 fn write(replica: &mut super::Causal, text: &str, now: consort_core::Now) {
     let arguments: Vec<bytes::Bytes> =
         text.split(' ').map(|word| bytes::Bytes::copy_from_slice(word.as_bytes())).collect();
@@ -88,7 +89,7 @@ fn write(replica: &mut super::Causal, text: &str, now: consort_core::Now) {
     replica.write(prepared.changes, usize::MAX, now).expect("it may be as long as it is");
 }
 
-impl Two {
+impl Pair {
     fn now(&self) -> consort_core::Now {
         consort_core::Now { time: consort_core::Time(self.at * 1_000_000), wall_ms: 1_000_000 + self.at }
     }
@@ -108,36 +109,37 @@ impl Two {
     }
 }
 
-/// A write that a new replica makes while the state of another one is on its way to its disk, and that the other one has by then:
-/// found in whole clusters of the simulator.
-fn holds_what_it_made_meanwhile(bug: Option<Bug>) -> bool {
+/// A new replica writes while a received state is being persisted, and the donor gets that write before the
+/// state is installed. Found by the cluster simulator.
+fn keeps_write_made_during_transfer(bug: Option<Bug>) -> bool {
     let replica = |origin: u64, members: &[(consort_core::NodeId, u64)]| {
         let options = super::Options { planted: bug, ..super::Options::new(origin) };
         super::Causal::new(options, members, super::Recovered::default(), consort_core::Now::default())
             .expect("nothing is wrong")
     };
     let (one, other) = ((consort_core::NodeId(1), 1), (consort_core::NodeId(2), 2));
-    let mut two = Two { replicas: [replica(1, &[one]), replica(2, &[one, other])], file: None, at: 0 };
-    two.write(0, "SET old 1");
-    // Alone it keeps nothing for others.
-    two.settle();
-    two.replicas[0].set_members(&[one, other]);
-    two.settle();
-    assert!(two.file.is_some(), "the state has come");
-    two.write(1, "SET new 1");
-    two.settle();
-    assert!(two.replicas[0].vector().get(2) == 1, "the other one has it");
-    two.replicas[1].state_is_durable();
-    two.settle();
-    let digests = two.replicas.each_ref().map(|replica| replica.table().digest());
-    digests[0] == digests[1] && two.replicas[1].vector() == two.replicas[0].vector()
+    let mut pair = Pair { replicas: [replica(1, &[one]), replica(2, &[one, other])], file: None, at: 0 };
+    pair.write(0, "SET old 1");
+    // Without peers, it retains nothing.
+    pair.settle();
+    pair.replicas[0].set_members(&[one, other]);
+    pair.settle();
+    assert!(pair.file.is_some(), "the state has come");
+    pair.write(1, "SET new 1");
+    pair.settle();
+    assert!(pair.replicas[0].vector().get(2) == 1, "the other one has it");
+    pair.replicas[1].state_is_durable();
+    pair.settle();
+    let digests = pair.replicas.each_ref().map(|replica| replica.table().digest());
+    digests[0] == digests[1] && pair.replicas[1].vector() == pair.replicas[0].vector()
 }
 
-/// A batch of each replica; what it says comes to those at once that hear it. Whatever is logged is durable at once, and states are given out.
+/// Runs one batch on each replica and delivers the messages that `delivers` accepts. Log writes are durable
+/// instantly; received states are returned.
 fn exchange(
     replicas: &mut [super::Causal],
     now: consort_core::Now,
-    is_heard: impl Fn(usize, usize, &super::Message) -> bool,
+    delivers: impl Fn(usize, usize, &super::Message) -> bool,
 ) -> Vec<super::StateFile> {
     let mut files = Vec::new();
     for from in 0..replicas.len() {
@@ -147,7 +149,7 @@ fn exchange(
         replicas[from].persisted(last);
         for (to, message) in effects.send {
             let to = to.0 as usize - 1;
-            if is_heard(from, to, &message) {
+            if delivers(from, to, &message) {
                 replicas[to].receive(consort_core::NodeId(from as u64 + 1), message, now);
             }
         }
@@ -155,7 +157,7 @@ fn exchange(
     files
 }
 
-/// Replicas of these origins, each at the node of that number.
+/// Creates replicas whose node ids equal their replica ids.
 fn group<const COUNT: usize>(origins: [u64; COUNT]) -> [super::Causal; COUNT] {
     let members = origins.map(|number| (consort_core::NodeId(number), number));
     origins.map(|origin| {
@@ -165,7 +167,7 @@ fn group<const COUNT: usize>(origins: [u64; COUNT]) -> [super::Causal; COUNT] {
     })
 }
 
-/// Moments, each a little later than the one before.
+/// Returns a clock that advances 50 ms per call.
 fn clock() -> impl FnMut() -> consort_core::Now {
     let mut at = 0;
     move || {
@@ -174,88 +176,94 @@ fn clock() -> impl FnMut() -> consort_core::Now {
     }
 }
 
-/// One that was away adds to a counter of which the others know the first additions, and which they have taken away since.
-fn counts_what_was_added_while_away(bug: Option<Bug>) -> bool {
+/// An excluded replica increments a counter that its peers deleted after seeing its earlier increments.
+fn counts_increment_made_while_excluded(bug: Option<Bug>) -> bool {
     let members = [1, 2, 3].map(|number| (consort_core::NodeId(number), number));
     let mut replicas = [1, 2, 3].map(|origin| {
-        // All is folded.
+        // Compact everything.
         let options = super::Options { planted: bug, recent_bytes: 0, ..super::Options::new(origin) };
         super::Causal::new(options, &members, super::Recovered::default(), consort_core::Now::default())
             .expect("nothing is wrong")
     });
     let mut now = clock();
-    const AWAY: usize = 2;
-    // The others have it, and it does not hear so.
-    write(&mut replicas[AWAY], "INCR c", now());
-    (0..20).for_each(|_| drop(exchange(&mut replicas, now(), |_, to, _| to != AWAY)));
-    let alone = |from: usize, to: usize, _: &super::Message| from != AWAY && to != AWAY;
-    replicas[..AWAY].iter_mut().for_each(|replica| replica.set_away(|node| node.0 == AWAY as u64 + 1));
+    const EXCLUDED: usize = 2;
+    // The peers receive the write, but their acknowledgements are lost.
+    write(&mut replicas[EXCLUDED], "INCR c", now());
+    (0..20).for_each(|_| drop(exchange(&mut replicas, now(), |_, to, _| to != EXCLUDED)));
+    let alone = |from: usize, to: usize, _: &super::Message| from != EXCLUDED && to != EXCLUDED;
+    replicas[..EXCLUDED]
+        .iter_mut()
+        .for_each(|replica| replica.set_excluded(|node| node.0 == EXCLUDED as u64 + 1));
     write(&mut replicas[0], "DEL c", now());
     (0..20).for_each(|_| drop(exchange(&mut replicas, now(), alone)));
-    write(&mut replicas[AWAY], "INCR c", now());
+    write(&mut replicas[EXCLUDED], "INCR c", now());
     (0..200).for_each(|_| drop(exchange(&mut replicas, now(), alone)));
     for _ in 0..200 {
         for file in exchange(&mut replicas, now(), |_, _, _| true) {
             drop(file);
-            replicas[AWAY].state_is_durable();
+            replicas[EXCLUDED].state_is_durable();
         }
     }
-    let sum =
-        |replica: &super::Causal| replica.table().element(b"c", consort_data::crdt::Facet::String, b"").sum();
+    let sum = |replica: &super::Causal| {
+        replica.table().element(b"c", consort_data::crdt::CrdtKind::String, b"").sum()
+    };
     let one = consort_data::crdt::bounded::print(sum(&replicas[0])) == "1";
     one && replicas.iter().all(|replica| sum(replica) == sum(&replicas[0]))
 }
 
 #[test]
-fn what_was_added_while_away_counts_and_nothing_before_it() {
-    assert!(counts_what_was_added_while_away(None));
-    assert!(!counts_what_was_added_while_away(Some(Bug::SeenForgotten)), "the planted fault is seen");
+fn only_increments_made_while_excluded_survive_a_delete() {
+    assert!(counts_increment_made_while_excluded(None));
+    assert!(!counts_increment_made_while_excluded(Some(Bug::SeenForgotten)), "the planted fault is seen");
 }
 
-/// A state that came from elsewhere, with what was made here on top, and a start from it: found in whole clusters of the simulator
-/// (`--focus merged --first-seed 391`).
+/// Restarts from a received state with local writes on top. Found by the cluster simulator (`--focus
+/// merged --first-seed 391`).
 #[test]
-fn what_was_made_here_is_kept_for_others_after_a_start_from_a_state() {
+fn local_writes_stay_retained_after_restart_from_a_received_state() {
     let replica = |origin: u64, members: &[(consort_core::NodeId, u64)], recovered| {
         super::Causal::new(super::Options::new(origin), members, recovered, consort_core::Now::default())
             .expect("nothing is wrong")
     };
     let nothing = super::Recovered::default;
     let (one, other) = ((consort_core::NodeId(1), 1), (consort_core::NodeId(2), 2));
-    let mut two =
-        Two { replicas: [replica(1, &[one], nothing()), replica(2, &[other], nothing())], file: None, at: 0 };
-    two.write(0, "SET old 1");
-    two.settle();
-    two.replicas.iter_mut().for_each(|replica| replica.set_members(&[one, other]));
-    two.write(1, "SET mine 1");
+    let mut pair = Pair {
+        replicas: [replica(1, &[one], nothing()), replica(2, &[other], nothing())],
+        file: None,
+        at: 0,
+    };
+    pair.write(0, "SET old 1");
+    pair.settle();
+    pair.replicas.iter_mut().for_each(|replica| replica.set_members(&[one, other]));
+    pair.write(1, "SET mine 1");
     // No mutations get through.
     for _ in 0..60 {
-        two.at += 50;
-        let now = two.now();
-        let is_heard = |_, _, message: &super::Message| !matches!(message, super::Message::Mutations(_));
-        let files = exchange(&mut two.replicas, now, is_heard);
-        two.file = files.into_iter().next().or(two.file.take());
+        pair.at += 50;
+        let now = pair.now();
+        let delivers = |_, _, message: &super::Message| !matches!(message, super::Message::Mutations(_));
+        let files = exchange(&mut pair.replicas, now, delivers);
+        pair.file = files.into_iter().next().or(pair.file.take());
     }
-    let super::StateFile { chunks, meta, .. } = two.file.take().expect("a state has come");
+    let super::StateFile { chunks, meta, .. } = pair.file.take().expect("a state has come");
     let mut state = super::state::State::default();
     chunks.iter().for_each(|chunk| state.load(chunk).expect("it is one"));
     let again = super::Recovered { state: Some((state, meta)), log: Vec::new() };
-    two.replicas[1] = replica(2, &[one, other], again);
-    assert!(two.replicas[1].kept() > 0, "what the other one has not is kept");
-    two.settle();
-    assert_eq!(two.replicas[0].vector().get(2), 1, "and comes to it");
-    assert_eq!(two.replicas[0].table().digest(), two.replicas[1].table().digest());
+    pair.replicas[1] = replica(2, &[one, other], again);
+    assert!(pair.replicas[1].retained() > 0, "what the other one has not is kept");
+    pair.settle();
+    assert_eq!(pair.replicas[0].vector().get(2), 1, "and comes to it");
+    assert_eq!(pair.replicas[0].table().digest(), pair.replicas[1].table().digest());
 }
 
 #[test]
-fn what_is_made_while_a_state_is_on_its_way_is_added_to_it() {
-    assert!(holds_what_it_made_meanwhile(None));
-    assert!(!holds_what_it_made_meanwhile(Some(Bug::ForgottenMeanwhile)), "the planted fault is seen");
+fn writes_during_a_state_transfer_are_reapplied() {
+    assert!(keeps_write_made_during_transfer(None));
+    assert!(!keeps_write_made_during_transfer(Some(Bug::ForgottenMeanwhile)), "the planted fault is seen");
 }
 
-/// Three replicas that take writes all the time, while the memory of one of them goes bad.
+/// Three replicas accept writes continuously while one's memory is corrupted.
 #[test]
-fn a_replica_that_holds_something_else_is_found_and_heals_while_all_take_writes() {
+fn diverged_replica_is_detected_and_repaired_under_load() {
     let members = [1, 2, 3].map(|number| (consort_core::NodeId(number), number));
     let mut replicas = [1, 2, 3].map(|origin| {
         super::Causal::new(
@@ -277,7 +285,7 @@ fn a_replica_that_holds_something_else_is_found_and_heals_while_all_take_writes(
                 write(replica, &format!("INCR k{}", random.below(3000)), now);
             }
             if turn == 300 && here == 1 {
-                let wrong = consort_data::crdt::Merge {
+                let wrong = consort_data::crdt::CrdtMutation {
                     dot: consort_data::crdt::Dot { origin: 3, counter: 1 },
                     time: consort_data::crdt::HybridTime::default(),
                     vector: consort_data::crdt::VersionVector::new(),
@@ -307,13 +315,13 @@ fn a_replica_that_holds_something_else_is_found_and_heals_while_all_take_writes(
             }
         }
     }
-    let differs = |of: usize| {
+    let differs = |replica: usize| {
         events
             .iter()
-            .filter(|(here, event)| *here == of && matches!(event, super::Event::Differs { .. }))
+            .filter(|(here, event)| *here == replica && matches!(event, super::Event::DigestMismatch { .. }))
             .count()
     };
-    // It may be mended before the second of them has gone over the same keys.
+    // The replica may be repaired before the second peer checks the same keys.
     assert!(differs(0) + differs(2) > 0, "another one has seen it: {events:?}");
     let rebuilt: Vec<usize> = events
         .iter()
@@ -323,13 +331,14 @@ fn a_replica_that_holds_something_else_is_found_and_heals_while_all_take_writes(
     assert!(rebuilt.contains(&1) && !rebuilt.contains(&0) && !rebuilt.contains(&2), "{rebuilt:?}");
     let digests = replicas.each_ref().map(|replica| replica.table().digest());
     assert!(digests[0] == digests[1] && digests[1] == digests[2], "all are the same again");
-    assert_eq!(replicas[1].table().element(b"k77", consort_data::crdt::Facet::String, b"").winner(), None);
+    assert_eq!(replicas[1].table().element(b"k77", consort_data::crdt::CrdtKind::String, b"").winner(), None);
 }
 
-/// What comes to a replica that is as good as gone goes with it: nobody may count on that copy. (Found by the simulator: a client that
-/// asked for one copy more was answered because of a copy that was dropped at the next moment.)
+/// Mutations received by a leaving replica are dropped with it, so that copy must not count. Found by the
+/// simulator: a write that required a second copy was acknowledged on a copy that was dropped immediately
+/// afterwards.
 #[test]
-fn who_goes_says_no_more_that_it_holds_something() {
+fn leaving_replica_reports_no_further_progress() {
     let mut replicas = group([1, 2]);
     let mut now = clock();
     let mut copies_of_a_write = |replicas: &mut [super::Causal; 2], text: &str| {
@@ -340,16 +349,17 @@ fn who_goes_says_no_more_that_it_holds_something() {
         replicas[0].copies_of(dot)
     };
     assert_eq!(copies_of_a_write(&mut replicas, "SET before 1"), 2);
-    replicas[1].set_going(true);
+    replicas[1].set_leaving(true);
     assert_eq!(copies_of_a_write(&mut replicas, "SET meanwhile 1"), 1);
-    replicas[1].set_going(false);
+    replicas[1].set_leaving(false);
     assert_eq!(copies_of_a_write(&mut replicas, "SET after 1"), 2, "it is wanted again");
 }
 
-/// A replica gets another origin when its seat was taken away and given again at once: what it writes then comes to others as ever. (Found by the
-/// simulator: it was taken for sent, since that many mutations of the former origin had been.)
+/// A replica that is removed and immediately added again gets a new replica id, and its writes must still
+/// replicate. Found by the simulator: they were considered sent, because as many had been sent under the
+/// former id.
 #[test]
-fn what_is_written_under_another_origin_is_sent() {
+fn writes_under_a_new_replica_id_are_sent() {
     let mut replicas = group([1, 2]);
     let mut now = clock();
     for number in 0..5 {
@@ -365,39 +375,39 @@ fn what_is_written_under_another_origin_is_sent() {
     assert!(replicas[1].durable().covers(dot));
 }
 
-/// All have to say that they go by a version, and then to have what any of them had by that moment.
+/// All members must report the version, and then hold every mutation that any of them held at that point.
 #[test]
-fn a_version_is_known_when_all_say_so_and_hold_what_any_held() {
+fn version_is_confirmed_once_all_report_it_and_catch_up() {
     let mut replicas = group([1, 2, 3]);
     let others = [consort_core::NodeId(2), consort_core::NodeId(3)];
     let mut now = clock();
-    replicas[0].set_knows(7);
-    replicas[1].set_knows(7);
+    replicas[0].set_applied_version(7);
+    replicas[1].set_applied_version(7);
     (0..20).for_each(|_| drop(exchange(&mut replicas, now(), |_, _, _| true)));
-    assert!(!replicas[0].is_known_to(&others, 7), "the third does not");
-    // It acknowledges something to a client, and says then that it does.
+    assert!(!replicas[0].is_version_confirmed(&others, 7), "the third does not");
+    // The third replica acknowledges a write and then reports the version.
     write(&mut replicas[2], "SET late 1", now());
-    replicas[2].set_knows(7);
-    let is_told = |from: usize, to: usize, message: &super::Message| {
-        (from, to) == (2, 0) && matches!(message, super::Message::Holds(_)) || from == 0
+    replicas[2].set_applied_version(7);
+    let delivers = |from: usize, to: usize, message: &super::Message| {
+        (from, to) == (2, 0) && matches!(message, super::Message::Progress(_)) || from == 0
     };
-    (0..20).for_each(|_| drop(exchange(&mut replicas, now(), is_told)));
-    assert!(!replicas[0].is_known_to(&others, 7), "what it holds is nowhere else");
+    (0..20).for_each(|_| drop(exchange(&mut replicas, now(), delivers)));
+    assert!(!replicas[0].is_version_confirmed(&others, 7), "what it holds is nowhere else");
     (0..40).for_each(|_| drop(exchange(&mut replicas, now(), |_, _, _| true)));
-    assert!(replicas[0].is_known_to(&others, 7));
-    assert!(!replicas[0].is_known_to(&others, 8));
+    assert!(replicas[0].is_version_confirmed(&others, 7));
+    assert!(!replicas[0].is_version_confirmed(&others, 8));
     assert!(
-        !replicas[0].is_known_to(&[consort_core::NodeId(2), consort_core::NodeId(4)], 7),
+        !replicas[0].is_version_confirmed(&[consort_core::NodeId(2), consort_core::NodeId(4)], 7),
         "of one that never spoke"
     );
 }
 
-/// Who was cut off has what all others lack: the list of it is made once.
+/// An isolated replica has writes that all its peers lack; it must build that delta only once.
 #[test]
-fn those_who_lack_the_same_are_given_the_same_list() {
+fn peers_lacking_the_same_writes_share_one_delta() {
     let members = [1, 2, 3].map(|number| (consort_core::NodeId(number), number));
     let mut replicas = [1, 2, 3].map(|origin| {
-        // All is folded.
+        // Compact everything.
         let options = super::Options { recent_bytes: 0, ..super::Options::new(origin) };
         super::Causal::new(options, &members, super::Recovered::default(), consort_core::Now::default())
             .expect("nothing is wrong")
@@ -413,7 +423,9 @@ fn those_who_lack_the_same_are_given_the_same_list() {
     let given = std::cell::RefCell::new(std::collections::BTreeMap::<usize, Vec<(u64, *const u8)>>::new());
     for _ in 0..100 {
         exchange(&mut replicas, now(), |from, to, message| {
-            if let super::Message::Piece { body: super::Body::Steps { list, bytes, .. }, .. } = message
+            if let super::Message::Piece {
+                body: super::PieceBody::Delta { delta_id: list, bytes, .. }, ..
+            } = message
                 && from == ALONE
             {
                 given.borrow_mut().entry(to).or_default().push((*list, bytes.as_ptr()));
@@ -427,61 +439,61 @@ fn those_who_lack_the_same_are_given_the_same_list() {
     assert!(digests[0] == digests[1] && digests[1] == digests[2], "all are the same");
 }
 
-/// It may take hours, over a slow line, and all the time the same is written.
+/// A transfer over a slow link may take hours, while the same key is overwritten continuously.
 #[test]
-fn who_gives_a_state_does_not_keep_every_write_that_is_made_meanwhile() {
-    let [mut giver, _] = group([1, 2]);
+fn donor_bounds_its_retained_log_during_a_state_transfer() {
+    let [mut donor, _] = group([1, 2]);
     let mut now = clock();
-    write(&mut giver, "SET k v", now());
-    let what = super::What::State { from: super::state::START, reading: 0, have: 0 };
+    write(&mut donor, "SET k v", now());
+    let kind = super::RepairKind::State { from: super::state::START, read_id: 0, received: 0 };
     for _ in 0..200 {
-        let want = super::Want { id: 1, vector: consort_data::crdt::VersionVector::new(), what };
+        let request = super::RepairRequest { id: 1, vector: consort_data::crdt::VersionVector::new(), kind };
         let now = now();
-        giver.receive(consort_core::NodeId(2), super::Message::Want(want), now);
+        donor.receive(consort_core::NodeId(2), super::Message::RepairRequest(request), now);
         for _ in 0..5 {
-            write(&mut giver, &format!("SET k {}", "x".repeat(100_000)), now);
+            write(&mut donor, &format!("SET k {}", "x".repeat(100_000)), now);
         }
-        giver.finish(now);
-        giver.persisted(giver.last_index());
+        donor.finish(now);
+        donor.persisted(donor.last_index());
     }
-    let most = super::Options::new(1).taken_bytes as u64 + 1_000_000;
-    assert!(giver.kept_bytes() < most, "{} bytes are kept", giver.kept_bytes());
+    let limit = super::Options::new(1).recent_bytes_during_repair as u64 + 1_000_000;
+    assert!(donor.retained_bytes() < limit, "{} bytes are kept", donor.retained_bytes());
 }
 
-/// Pieces of steps without the end of them are what a replica left that died while it wrote them.
+/// A replica that crashes while logging a delta leaves pieces without an end marker.
 #[test]
-fn steps_that_were_not_written_to_their_end_are_not_taken() {
+fn incompletely_logged_delta_is_ignored_on_recovery() {
     let members = [1, 2].map(|number| (consort_core::NodeId(number), number));
     let start = |origin, log, now| {
-        // All is folded, and comes in many pieces.
+        // Compact everything, and send it in many pieces.
         let options = super::Options { recent_bytes: 0, slice_bytes: 60, ..super::Options::new(origin) };
         let recovered = super::Recovered { state: None, log };
         super::Causal::new(options, &members, recovered, now).expect("nothing is wrong")
     };
     let mut now = clock();
-    let (mut giver, mut taker) = (start(1, Vec::new(), now()), start(2, Vec::new(), now()));
-    (0..30).for_each(|number| write(&mut giver, &format!("SET key{number} 1"), now()));
-    // What the taker logs until it has what the giver has, which does not hear that.
-    let mut take = |taker: &mut super::Causal| {
+    let (mut donor, mut receiver) = (start(1, Vec::new(), now()), start(2, Vec::new(), now()));
+    (0..30).for_each(|number| write(&mut donor, &format!("SET key{number} 1"), now()));
+    // Returns the receiver's log entries until it matches the donor, which never learns of that progress.
+    let mut take = |receiver: &mut super::Causal| {
         let mut log = Vec::new();
-        while taker.table().digest() != giver.table().digest() {
+        while receiver.table().digest() != donor.table().digest() {
             let now = now();
             assert!(now.wall_ms < 1_100_000, "it does not get it");
             let gets_through = |(_, message): &(_, _)| !matches!(message, super::Message::Mutations(_));
-            for (_, message) in giver.finish(now).send.into_iter().filter(gets_through) {
-                taker.receive(consort_core::NodeId(1), message, now);
+            for (_, message) in donor.finish(now).send.into_iter().filter(gets_through) {
+                receiver.receive(consort_core::NodeId(1), message, now);
             }
-            giver.persisted(giver.last_index());
-            let taken = taker.finish(now);
+            donor.persisted(donor.last_index());
+            let taken = receiver.finish(now);
             log.extend(taken.persist);
             taken
                 .send
                 .into_iter()
-                .for_each(|(_, message)| giver.receive(consort_core::NodeId(2), message, now));
+                .for_each(|(_, message)| donor.receive(consort_core::NodeId(2), message, now));
         }
         log
     };
-    let mut log = take(&mut taker);
+    let mut log = take(&mut receiver);
     assert!(log.len() > 5, "pieces, and the end of them");
     log.pop();
     let later = consort_core::Now { time: consort_core::Time(0), wall_ms: 2_000_000 };

@@ -1,20 +1,22 @@
-//! The world: replicas, their disks, the network between them, clients.
+//! The simulated world: replicas, their disks, the network and clients.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{NodeId, Now, Random, Time};
-use consort_data::crdt::{Change, Dot, Facet, HybridTime, Merge, MergedTable, VersionVector};
+use consort_data::crdt::{Change, CrdtKind, CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
 use consort_data::{Command, Stamp};
 
 use super::super::state::State;
-use super::super::{Body, Bug, Causal, Effects, Event, Message, Options, Recovered, StateFile, Taking};
+use super::super::{
+    Bug, Causal, Effects, Event, Message, Options, PendingSnapshot, PieceBody, Recovered, StateFile,
+};
 
 const MILLISECOND: u64 = 1_000_000;
 const SLICE_BYTES: usize = 60;
 
-/// What happened, so that a run that is idle is noticed.
+/// Counts the events of a run, so that an idle run is noticed.
 #[derive(Clone, Debug, Default)]
 pub struct Counters {
     pub writes: u64,
@@ -24,17 +26,17 @@ pub struct Counters {
     pub cut_messages: u64,
     pub crashes: u64,
     pub entries_lost_in_crashes: u64,
-    pub held: u64,
+    pub buffered: u64,
     pub duplicates: u64,
     pub skewed: u64,
-    pub dead_for_good: u64,
+    pub destroyed: u64,
     pub joined: u64,
     pub snapshots: u64,
-    pub repaired_with_steps: u64,
+    pub repaired_with_deltas: u64,
     pub repaired_with_states: u64,
-    pub ejected: u64,
+    pub excluded: u64,
     pub returned: u64,
-    pub ended: u64,
+    pub expired: u64,
     pub simulated_ms: u64,
 }
 
@@ -47,17 +49,17 @@ impl Counters {
         self.cut_messages += other.cut_messages;
         self.crashes += other.crashes;
         self.entries_lost_in_crashes += other.entries_lost_in_crashes;
-        self.held += other.held;
+        self.buffered += other.buffered;
         self.duplicates += other.duplicates;
         self.skewed += other.skewed;
-        self.dead_for_good += other.dead_for_good;
+        self.destroyed += other.destroyed;
         self.joined += other.joined;
         self.snapshots += other.snapshots;
-        self.repaired_with_steps += other.repaired_with_steps;
+        self.repaired_with_deltas += other.repaired_with_deltas;
         self.repaired_with_states += other.repaired_with_states;
-        self.ejected += other.ejected;
+        self.excluded += other.excluded;
         self.returned += other.returned;
-        self.ended += other.ended;
+        self.expired += other.expired;
         self.simulated_ms += other.simulated_ms;
     }
 
@@ -70,17 +72,17 @@ impl Counters {
             self.cut_messages,
             self.crashes,
             self.entries_lost_in_crashes,
-            self.held,
+            self.buffered,
             self.duplicates,
             self.skewed,
-            self.dead_for_good,
+            self.destroyed,
             self.joined,
             self.snapshots,
-            self.repaired_with_steps,
+            self.repaired_with_deltas,
             self.repaired_with_states,
-            self.ejected,
+            self.excluded,
             self.returned,
-            self.ended,
+            self.expired,
         ];
         assert!(each.iter().all(|count| *count > 10), "something did not happen: {self:?}");
     }
@@ -88,20 +90,20 @@ impl Counters {
 
 struct Node {
     replica: Option<Causal>,
-    /// What was written to the disk, and how much of it is synced.
+    /// The log entries written to disk; `synced` of them are durable.
     disk: Vec<(u64, Bytes)>,
-    /// The newest state on the disk: its chunks, and what stands beside them.
+    /// The newest snapshot on disk: its chunks and metadata.
     state: Option<(Vec<Bytes>, Bytes)>,
-    /// A state on its way to the disk: when it is there, and whether it came from elsewhere.
-    state_under_way: Option<(u64, bool, StateFile)>,
-    /// A snapshot that is being taken, and its chunks so far.
-    taking: Option<(Taking, Vec<Bytes>)>,
+    /// A snapshot being written: its completion time, and whether it was received from a peer.
+    pending_state: Option<(u64, bool, StateFile)>,
+    /// A snapshot being taken, and its chunks so far.
+    snapshot: Option<(PendingSnapshot, Vec<Bytes>)>,
     synced: usize,
-    /// Syncs under way: when they end, and up to which entry.
+    /// Syncs in progress: completion time and last log index.
     syncs: Vec<(u64, u64)>,
-    /// Writes to be acknowledged: entry and dot.
+    /// Writes awaiting acknowledgement: log index and dot.
     waiting: Vec<(u64, Dot)>,
-    /// How far the wall clock is off, in milliseconds.
+    /// The error of the wall clock.
     skew_ms: i64,
     dead_until: u64,
     gone: bool,
@@ -112,22 +114,23 @@ pub struct World {
     bug: Option<Bug>,
     at: u64,
     nodes: Vec<Node>,
-    /// Messages on their way: when they arrive, a number, from, to.
+    /// In-flight messages with sender and receiver, by arrival time and sequence number.
     network: BTreeMap<(u64, u64), (usize, usize, Message)>,
     next_message: u64,
-    /// From whom to whom nothing gets through.
+    /// Cut links, as (sender, receiver).
     cut: Vec<(usize, usize)>,
-    /// All mutations that were ever durable or told, by name.
+    /// Every mutation that was ever durable or sent, by dot.
     seen: BTreeMap<Dot, Bytes>,
     acknowledged: Vec<Dot>,
-    /// Who is not waited for, as the catalogue says.
-    away: Vec<usize>,
-    /// Who hears nobody, and from when on is not heard either, until when.
+    /// The replicas that the catalogue has excluded.
+    excluded: Vec<usize>,
+    /// Nodes that receive nothing, with the time from which their own messages are lost too, and the end of
+    /// the isolation.
     isolated: Vec<(usize, u64, u64)>,
     broken: bool,
-    /// While it is broken one message of so many is lost.
-    loses_one_of: u64,
-    /// So much is kept one by one.
+    /// While faults are on, one in this many messages is lost.
+    loss_one_in: u64,
+    /// See `Options::recent_bytes`.
     recent_bytes: usize,
     pub counters: Counters,
 }
@@ -147,10 +150,10 @@ impl World {
             cut: Vec::new(),
             seen: BTreeMap::new(),
             acknowledged: Vec::new(),
-            away: Vec::new(),
+            excluded: Vec::new(),
             isolated: Vec::new(),
             broken: true,
-            loses_one_of: 10,
+            loss_one_in: 10,
             recent_bytes,
             counters: Counters::default(),
         };
@@ -162,7 +165,7 @@ impl World {
     }
 
     fn add_node(&mut self) {
-        // Some clocks are a little wrong, some are far ahead.
+        // Some clocks are slightly wrong, and some far ahead.
         let skew_ms = match self.random.below(6) {
             0 => 1500,
             1 => -800,
@@ -172,8 +175,8 @@ impl World {
             replica: None,
             disk: Vec::new(),
             state: None,
-            state_under_way: None,
-            taking: None,
+            pending_state: None,
+            snapshot: None,
             synced: 0,
             syncs: Vec::new(),
             waiting: Vec::new(),
@@ -190,16 +193,16 @@ impl World {
 
     fn start(&mut self, node: usize, count: usize) {
         let mut options = Options::new(node as u64 + 1);
-        options.life = self.random.draw();
+        options.incarnation = self.random.draw();
         options.max_skew = Duration::from_secs(1);
-        options.held_limit = 20;
+        options.max_buffered = 20;
         options.batch_bytes = 200;
-        // Small enough for all that happens only with much.
+        // Small limits exercise the paths that otherwise need a lot of data.
         options.slice_bytes = SLICE_BYTES;
         options.window = 10;
         options.recent_bytes = self.recent_bytes;
-        options.taken_bytes = 800;
-        options.fold_for_silent_after = Duration::from_millis(300);
+        options.recent_bytes_during_repair = 800;
+        options.compact_for_silent_after = Duration::from_millis(300);
         options.planted = self.bug;
         let members: Vec<(NodeId, u64)> = (1..=count as u64).map(|number| (NodeId(number), number)).collect();
         let state = self.nodes[node].state.as_ref().map(|(chunks, meta)| {
@@ -211,7 +214,7 @@ impl World {
         let now = self.now(node);
         let replica = Causal::new(options, &members, recovered, now);
         self.nodes[node].replica = Some(replica.expect("the log is whole"));
-        self.turn(node);
+        self.finish_batch(node);
     }
 
     pub fn break_things(&mut self) {
@@ -222,7 +225,7 @@ impl World {
             match self.random.below(400) {
                 0..3 => self.crash(),
                 3..6 => {
-                    let (from, to) = (self.any(), self.any());
+                    let (from, to) = (self.random_node(), self.random_node());
                     self.cut.push((from, to));
                     if self.random.below(2) == 0 {
                         self.cut.push((to, from));
@@ -230,26 +233,26 @@ impl World {
                 }
                 6..10 => self.cut.clear(),
                 10 => {
-                    let node = self.any();
+                    let node = self.random_node();
                     self.nodes[node].skew_ms += self.random.below(400) as i64 - 200;
                 }
-                11 if self.random.below(8) == 0 => self.lose_for_good(),
+                11 if self.random.below(8) == 0 => self.destroy_node(),
                 12 => self.join(),
-                13 => self.tell_members(),
-                14 if self.random.below(3) == 0 => self.eject(),
-                15 => self.take_back(),
+                13 => self.send_members(),
+                14 if self.random.below(3) == 0 => self.exclude(),
+                15 => self.reactivate(),
                 16..19 => self.begin_snapshot(),
                 19..130 => self.write(),
                 130..140 => self.suspect(),
-                140..145 => self.take_away_ended(),
+                140..145 => self.delete_expired(),
                 _ => {}
             }
         }
     }
 
-    /// Nodes notice of whom they hear nothing.
+    /// A node may notice that a peer's heartbeats have stopped.
     fn suspect(&mut self) {
-        let (to, from) = (self.any(), self.any());
+        let (to, from) = (self.random_node(), self.random_node());
         let is_dead = self.nodes[from].replica.is_none();
         let is_isolated = self.isolated.iter().any(|(node, ..)| *node == to || *node == from);
         let now = self.now(to);
@@ -257,24 +260,24 @@ impl World {
             && let Some(replica) = &mut self.nodes[to].replica
             && replica.suspect(NodeId(from as u64 + 1), Duration::from_millis(600), now)
         {
-            self.turn(to);
+            self.finish_batch(to);
         }
     }
 
-    fn tell_who_lives(&mut self) {
+    fn broadcast_members(&mut self) {
         let living = self.nodes.iter().enumerate().filter(|(_, node)| !node.gone);
         let members: Vec<(NodeId, u64)> =
             living.map(|(node, _)| (NodeId(node as u64 + 1), node as u64 + 1)).collect();
         for replica in self.nodes.iter_mut().filter_map(|node| node.replica.as_mut()) {
             replica.set_members(&members);
-            replica.set_away(|node| self.away.contains(&(node.0 as usize - 1)));
+            replica.set_excluded(|node| self.excluded.contains(&(node.0 as usize - 1)));
         }
     }
 
-    /// They say nothing any more, also if the last that they told one another was lost.
-    fn require_rest(&mut self) {
-        self.tell_who_lives();
-        (self.broken, self.loses_one_of) = (true, 2);
+    /// Requires that the replicas quiesce, even if their last reports were lost.
+    fn require_quiescence(&mut self) {
+        self.broadcast_members();
+        (self.broken, self.loss_one_in) = (true, 2);
         self.write();
         let end = self.at + 2_000 * MILLISECOND;
         while self.at < end {
@@ -283,20 +286,20 @@ impl World {
         }
         self.broken = false;
         let end = self.at + 20_000 * MILLISECOND;
-        while !self.living().all(Causal::rests) || !self.network.is_empty() {
+        while !self.living().all(Causal::is_quiesced) || !self.network.is_empty() {
             self.at += MILLISECOND;
             self.step();
             assert!(self.at < end, "it does not come to rest: {}", self.describe());
         }
-        let (said, end) = (self.next_message, self.at + 60_000 * MILLISECOND);
+        let (sent_before, end) = (self.next_message, self.at + 60_000 * MILLISECOND);
         while self.at < end {
             self.at += 500 * MILLISECOND;
             self.step();
         }
-        assert_eq!(self.next_message, said, "they were at rest and went on: {}", self.describe());
+        assert_eq!(self.next_message, sent_before, "they were at rest and went on: {}", self.describe());
     }
 
-    /// Everything works from now on; all that live become the same, and then fall silent.
+    /// Heals all faults and requires that the surviving replicas converge and then quiesce.
     pub fn heal_and_require_progress(&mut self) {
         self.broken = false;
         self.cut.clear();
@@ -306,11 +309,11 @@ impl World {
         }
         let end = self.at + 30_000 * MILLISECOND;
         loop {
-            // Whoever is gone is told to be gone, some time.
+            // The replicas eventually learn which nodes are gone.
             if self.at % (500 * MILLISECOND) < MILLISECOND {
-                self.tell_who_lives();
+                self.broadcast_members();
             }
-            self.take_back();
+            self.reactivate();
             self.at += MILLISECOND;
             self.step();
             if self.is_settled() {
@@ -331,10 +334,10 @@ impl World {
             self.check(node);
             self.counters.duplicates += self.nodes[node].replica.as_ref().map_or(0, Causal::duplicates);
         }
-        // With other faults planted something else has to be wrong.
-        let is_about_rest = self.bug.is_none_or(|bug| bug == Bug::QuestionIgnored);
-        if is_about_rest && self.living().count() > 1 {
-            self.require_rest();
+        // Other planted bugs must be caught by a different check.
+        let checks_quiescence = self.bug.is_none_or(|bug| bug == Bug::QuestionIgnored);
+        if checks_quiescence && self.living().count() > 1 {
+            self.require_quiescence();
         }
     }
 
@@ -342,8 +345,8 @@ impl World {
         let mut vectors = self.living().map(Causal::durable);
         let Some(first) = vectors.next() else { return true };
         vectors.all(|vector| vector == first)
-            && self.away.is_empty()
-            && self.living().all(|replica| replica.vector() == first && replica.held() == 0)
+            && self.excluded.is_empty()
+            && self.living().all(|replica| replica.vector() == first && replica.buffered() == 0)
             && self.nodes.iter().all(|node| node.waiting.is_empty())
     }
 
@@ -353,18 +356,18 @@ impl World {
 
     fn describe(&self) -> String {
         let one = |replica: &Causal| {
-            let (durable, vector, held) = (replica.durable(), replica.vector(), replica.held());
-            format!("{durable:?} of {vector:?}, base {:?} ({held} held)", replica.kept.base)
+            let (durable, vector, buffered) = (replica.durable(), replica.vector(), replica.buffered());
+            format!("{durable:?} of {vector:?}, base {:?} ({buffered} held)", replica.retained.base)
         };
         let all = self.living().map(one).collect::<Vec<_>>().join("\n");
-        format!("{all}\naway: {:?}", self.away)
+        format!("{all}\naway: {:?}", self.excluded)
     }
 
-    fn any(&mut self) -> usize {
+    fn random_node(&mut self) -> usize {
         self.random.below(self.nodes.len() as u64) as usize
     }
 
-    /// What is due happens.
+    /// Runs all events that are due.
     fn step(&mut self) {
         let (at, broken) = (self.at, self.broken);
         self.isolated.retain(|(.., until)| broken && *until > at);
@@ -382,7 +385,7 @@ impl World {
             let now = self.now(to);
             if let Some(replica) = &mut self.nodes[to].replica {
                 replica.receive(NodeId(from as u64 + 1), message, now);
-                self.turn(to);
+                self.finish_batch(to);
             }
         }
         for node in 0..self.nodes.len() {
@@ -398,10 +401,10 @@ impl World {
             if let Some(index) = done.into_iter().map(|(_, index)| index).max() {
                 self.synced(node, index);
             }
-            self.go_on_with_state(node);
+            self.advance_snapshot(node);
             let replica = self.nodes[node].replica.as_ref();
             if replica.is_some_and(|replica| replica.wake_at() <= Time(at)) {
-                self.turn(node);
+                self.finish_batch(node);
             }
         }
     }
@@ -412,7 +415,7 @@ impl World {
         let synced: Vec<Bytes> =
             self.nodes[node].disk[..place].iter().map(|(_, bytes)| bytes.clone()).collect();
         for bytes in synced {
-            self.note(&bytes);
+            self.record_mutation(&bytes);
         }
         if let Some(replica) = &mut self.nodes[node].replica {
             replica.persisted(index);
@@ -420,37 +423,37 @@ impl World {
         let done: Vec<(u64, Dot)> = self.nodes[node].waiting.extract_if(.., |(at, _)| *at <= index).collect();
         self.counters.acknowledged += done.len() as u64;
         self.acknowledged.extend(done.into_iter().map(|(_, dot)| dot));
-        self.turn(node);
+        self.finish_batch(node);
     }
 
-    /// A mutation that may live on has a name that no other one has.
-    fn note(&mut self, bytes: &Bytes) {
+    /// Asserts that a mutation that may survive has a unique dot.
+    fn record_mutation(&mut self, bytes: &Bytes) {
         let Some(merge) = mutation(bytes) else { return };
         let known = self.seen.entry(merge.dot).or_insert_with(|| bytes.clone());
         assert_eq!(known, bytes, "two mutations are called {:?}", merge.dot);
     }
 
-    /// Ends a batch of a node.
-    fn turn(&mut self, node: usize) {
+    /// Finishes a node's batch.
+    fn finish_batch(&mut self, node: usize) {
         let now = self.now(node);
         let Some(replica) = &mut self.nodes[node].replica else { return };
         let Effects { persist, send, events, state } = replica.finish(now);
-        let held = replica.held();
-        self.counters.held += u64::from(held > 0);
+        let buffered = replica.buffered();
+        self.counters.buffered += u64::from(buffered > 0);
         let is_repaired = events.iter().any(|event| matches!(event, Event::Repaired { .. }));
         for event in events {
             match event {
                 Event::Skewed { .. } => self.counters.skewed += 1,
                 Event::Malformed { from } => panic!("{from:?} sent something that is none"),
-                Event::Differs { .. } | Event::HintsFull { .. } => panic!("{event:?}"),
+                Event::DigestMismatch { .. } | Event::HintsFull { .. } => panic!("{event:?}"),
                 Event::Repaired { with_state: true, .. } => self.counters.repaired_with_states += 1,
-                Event::Repaired { .. } => self.counters.repaired_with_steps += 1,
+                Event::Repaired { .. } => self.counters.repaired_with_deltas += 1,
             }
         }
         if let Some(file) = state {
-            self.nodes[node].taking = None;
+            self.nodes[node].snapshot = None;
             let due = self.at + self.random.below(400 * MILLISECOND);
-            self.nodes[node].state_under_way = Some((due, true, file));
+            self.nodes[node].pending_state = Some((due, true, file));
         }
         if let Some((last, _)) = persist.last() {
             let due = self.at + self.random.below(20 * MILLISECOND);
@@ -459,7 +462,7 @@ impl World {
         self.nodes[node].disk.extend(persist);
         for (to, message) in send {
             if let Message::Mutations(mutations) = &message {
-                mutations.iter().for_each(|bytes| self.note(bytes));
+                mutations.iter().for_each(|bytes| self.record_mutation(bytes));
             }
             self.send(node, to.0 as usize - 1, message);
         }
@@ -469,10 +472,10 @@ impl World {
     }
 
     fn send(&mut self, from: usize, to: usize, message: Message) {
-        if let Message::Piece { body: Body::Slice { bytes, .. }, .. } = &message {
+        if let Message::Piece { body: PieceBody::Slice { bytes, .. }, .. } = &message {
             assert!(bytes.len() <= SLICE_BYTES, "others wait behind {} bytes", bytes.len());
         }
-        if self.broken && self.random.below(self.loses_one_of) == 0 {
+        if self.broken && self.random.below(self.loss_one_in) == 0 {
             self.counters.lost_messages += 1;
             return;
         }
@@ -486,9 +489,9 @@ impl World {
         }
     }
 
-    /// A node dies. What was not synced is gone, all of it or what is behind some entry.
+    /// Crashes a node, which loses a random suffix of its unsynced entries.
     fn crash(&mut self) {
-        let node = self.any();
+        let node = self.random_node();
         if self.nodes[node].replica.take().is_none() {
             return;
         }
@@ -499,21 +502,22 @@ impl World {
         self.nodes[node].disk.truncate(left);
         self.nodes[node].synced = left;
         for (_, bytes) in self.nodes[node].disk.clone() {
-            self.note(&bytes);
+            self.record_mutation(&bytes);
         }
         self.nodes[node].syncs.clear();
-        (self.nodes[node].taking, self.nodes[node].state_under_way) = (None, None);
+        (self.nodes[node].snapshot, self.nodes[node].pending_state) = (None, None);
         self.nodes[node].waiting.clear();
         self.nodes[node].dead_until = self.at + self.random.below(800 * MILLISECOND);
     }
 
-    /// A node dies for good. What only it held is lost, so of what it acknowledged only what others hold is asked for.
-    fn lose_for_good(&mut self) {
-        let node = self.any();
+    /// Destroys a node. Its data is lost, so only the acknowledged writes that other replicas hold are still
+    /// required.
+    fn destroy_node(&mut self) {
+        let node = self.random_node();
         if self.nodes.iter().any(|node| node.gone) || self.nodes[node].replica.is_none() {
             return;
         }
-        self.counters.dead_for_good += 1;
+        self.counters.destroyed += 1;
         let dead = &mut self.nodes[node];
         (dead.replica, dead.gone) = (None, true);
         dead.waiting.clear();
@@ -522,7 +526,7 @@ impl World {
         self.acknowledged = kept;
     }
 
-    /// A new replica takes the place of one that is gone.
+    /// Adds a replica to replace a destroyed one.
     fn join(&mut self) {
         if self.nodes.iter().filter(|node| node.gone).count() > self.counters.joined as usize {
             self.counters.joined += 1;
@@ -532,97 +536,98 @@ impl World {
         }
     }
 
-    /// Some node hears who the members are.
-    fn tell_members(&mut self) {
-        let node = self.any();
+    /// Sends the current member list to a random node.
+    fn send_members(&mut self) {
+        let node = self.random_node();
         let living = self.nodes.iter().enumerate().filter(|(_, node)| !node.gone);
         let members: Vec<(NodeId, u64)> =
             living.map(|(node, _)| (NodeId(node as u64 + 1), node as u64 + 1)).collect();
-        let away = self.away.clone();
+        let excluded = self.excluded.clone();
         if let Some(replica) = &mut self.nodes[node].replica {
             replica.set_members(&members);
-            replica.set_away(|node| away.contains(&(node.0 as usize - 1)));
+            replica.set_excluded(|node| excluded.contains(&(node.0 as usize - 1)));
         }
     }
 
-    /// The catalogue decides that some replica is not waited for; as ever, more than half are.
-    fn eject(&mut self) {
-        let node = self.any();
-        let seats = self.nodes.iter().filter(|node| !node.gone).count();
+    /// Excludes a random replica, as the catalogue would: a majority always stays active.
+    fn exclude(&mut self) {
+        let node = self.random_node();
+        let member_count = self.nodes.iter().filter(|node| !node.gone).count();
         let counted =
-            |other: &usize| *other != node && !self.nodes[*other].gone && !self.away.contains(other);
+            |other: &usize| *other != node && !self.nodes[*other].gone && !self.excluded.contains(other);
         let others = (0..self.nodes.len()).filter(counted).count();
-        if 2 * others > seats && !self.nodes[node].gone && !self.away.contains(&node) {
-            self.away.push(node);
-            self.counters.ejected += 1;
-            // It is away while others go on; for a while, or all the time.
+        if 2 * others > member_count && !self.nodes[node].gone && !self.excluded.contains(&node) {
+            self.excluded.push(node);
+            self.counters.excluded += 1;
+            // Isolate it for a random time while the others continue.
             let mute = self.at + self.random.below(400) * MILLISECOND;
             let until = mute + self.random.below(3000) * MILLISECOND;
             self.isolated.push((node, mute, until));
             for _ in 0..self.random.below(8) {
-                self.tell_members();
+                self.send_members();
             }
         }
     }
 
-    /// Those that lack nothing that is not kept are waited for again.
-    fn take_back(&mut self) {
-        let away = self.away.clone();
-        for node in away {
-            // It cannot ask for it.
+    /// Reactivates the excluded replicas that can catch up from the retained logs.
+    fn reactivate(&mut self) {
+        let excluded = self.excluded.clone();
+        for node in excluded {
+            // An isolated replica cannot request this.
             if self.isolated.iter().any(|(isolated, ..)| *isolated == node) {
                 continue;
             }
             let now = self.now(node);
-            let is_level = self.nodes[node].replica.as_ref().map(|replica| replica.is_level(now));
-            if is_level.unwrap_or(self.nodes[node].gone) {
-                self.away.retain(|other| *other != node);
+            let can_catch_up =
+                self.nodes[node].replica.as_ref().map(|replica| replica.can_catch_up_from_logs(now));
+            if can_catch_up.unwrap_or(self.nodes[node].gone) {
+                self.excluded.retain(|other| *other != node);
                 self.counters.returned += 1;
             }
         }
     }
 
     fn begin_snapshot(&mut self) {
-        let node = self.any();
-        if self.nodes[node].state_under_way.is_none()
+        let node = self.random_node();
+        if self.nodes[node].pending_state.is_none()
             && let Some(replica) = &self.nodes[node].replica
         {
-            self.nodes[node].taking = replica.begin_snapshot().map(|taking| (taking, Vec::new()));
+            self.nodes[node].snapshot = replica.begin_snapshot().map(|snapshot| (snapshot, Vec::new()));
         }
     }
 
-    /// A snapshot goes on by a chunk, perhaps; a state is durable, perhaps.
-    fn go_on_with_state(&mut self, node: usize) {
+    /// May advance a snapshot by one chunk, and completes a pending snapshot write that is due.
+    fn advance_snapshot(&mut self, node: usize) {
         let (at, lazy) = (self.at, self.random.below(4) > 0);
         let here = &mut self.nodes[node];
         let Some(replica) = &mut here.replica else { return };
-        if let Some((taking, chunks)) = here.taking.as_mut().filter(|_| !lazy) {
-            if let Some(chunk) = replica.snapshot_chunk(taking) {
+        if let Some((snapshot, chunks)) = here.snapshot.as_mut().filter(|_| !lazy) {
+            if let Some(chunk) = replica.snapshot_chunk(snapshot) {
                 chunks.push(chunk);
-            } else if let Some(meta) = replica.snapshot_end(taking)
-                && here.state_under_way.is_none()
+            } else if let Some(meta) = replica.snapshot_end(snapshot)
+                && here.pending_state.is_none()
             {
-                let file = StateFile { chunks: std::mem::take(chunks), meta, index: taking.index() };
-                here.taking = None;
-                here.state_under_way = Some((at, false, file));
+                let file = StateFile { chunks: std::mem::take(chunks), meta, index: snapshot.index() };
+                here.snapshot = None;
+                here.pending_state = Some((at, false, file));
             }
         }
-        let Some((_, elsewhere, file)) = here.state_under_way.take_if(|(due, ..)| *due <= at) else { return };
+        let Some((_, is_received, file)) = here.pending_state.take_if(|(due, ..)| *due <= at) else { return };
         let trimmed = here.disk.partition_point(|(index, _)| *index <= file.index);
         let gone: Vec<(u64, Bytes)> = here.disk.drain(..trimmed).collect();
         here.synced = here.synced.saturating_sub(trimmed);
         here.state = Some((file.chunks, file.meta));
-        match elsewhere {
+        match is_received {
             true => replica.state_is_durable(),
             false => self.counters.snapshots += 1,
         }
-        gone.iter().for_each(|(_, bytes)| self.note(bytes));
-        self.turn(node);
+        gone.iter().for_each(|(_, bytes)| self.record_mutation(bytes));
+        self.finish_batch(node);
     }
 
-    /// A client does something at some node, by real commands.
+    /// Runs a random client command on a random node.
     fn write(&mut self) {
-        let node = self.any();
+        let node = self.random_node();
         let now = self.now(node);
         let key = self.random.below(4);
         let (one, other) = (self.random.below(5), self.random.below(9));
@@ -652,47 +657,47 @@ impl World {
             let index = replica.write(prepared.changes, usize::MAX, now).expect("it may be as long as it is");
             self.nodes[node].waiting.push((index, dot));
             self.counters.writes += 1;
-            self.turn(node);
+            self.finish_batch(node);
         }
     }
 
-    /// Some node takes away what has ended a while ago by its clock.
-    fn take_away_ended(&mut self) {
-        let node = self.any();
+    /// A random node deletes the keys that expired a while ago by its clock.
+    fn delete_expired(&mut self) {
+        let node = self.random_node();
         let now = self.now(node);
         let Some(replica) = &mut self.nodes[node].replica else { return };
         let (table, dot) = (replica.table(), replica.next_dot());
-        let ended = table.expired_behind(None, now.wall_ms.saturating_sub(1000)).map(|(_, key)| key);
-        let changes = consort_data::crdt::clearing(&ended.collect::<Vec<_>>(), table, dot);
+        let expired = table.expired_after(None, now.wall_ms.saturating_sub(1000)).map(|(_, key)| key);
+        let changes = consort_data::crdt::purge_changes(&expired.collect::<Vec<_>>(), table, dot);
         if !changes.is_empty() {
             let index = replica.write(changes, usize::MAX, now).expect("it may be as long as it is");
             self.nodes[node].waiting.push((index, dot));
-            self.counters.ended += 1;
-            self.turn(node);
+            self.counters.expired += 1;
+            self.finish_batch(node);
         }
     }
 
-    /// What was put after all ends that anybody ever gave a key is there, unless it was removed.
-    fn check_ends(&self, replica: &Causal, all: &[Merge]) {
+    /// Asserts that a value written after all of its key's expiry times exists, unless it was removed.
+    fn check_expiry(&self, replica: &Causal, all: &[CrdtMutation]) {
         for key in (0..4).map(|key| Bytes::from(format!("h{key}"))) {
-            let ends: Vec<(HybridTime, u64)> = all
+            let expiries: Vec<(HybridTime, u64)> = all
                 .iter()
                 .flat_map(|merge| merge.changes.iter().map(|change| (merge.time, change)))
                 .filter_map(|(time, change)| match change {
-                    Change::Put { key: of, facet: Facet::Expiry, value, .. } if *of == key => {
+                    Change::Put { key: of, crdt_kind: CrdtKind::Expiry, value, .. } if *of == key => {
                         Some((time, u64::from_le_bytes(value[..].try_into().expect("it is a time"))))
                     }
                     _ => None,
                 })
-                // What has the highest bit is none.
+                // The highest bit marks the absence of an expiry.
                 .filter(|(_, end_ms)| end_ms >> 63 == 0)
                 .collect();
-            let elements = replica.table().elements_of(&key, Facet::Hash);
+            let elements = replica.table().elements_of(&key, CrdtKind::Hash);
             let mut versions = elements.iter().flat_map(|(_, element)| element.versions());
             let is_late =
-                |put: HybridTime| ends.iter().all(|(time, end_ms)| put > *time && put.ms >= *end_ms);
+                |put: HybridTime| expiries.iter().all(|(time, end_ms)| put > *time && put.ms >= *end_ms);
             if versions.any(|version| is_late(version.time)) {
-                let view = consort_data::View::of_merged(replica.table(), replica.next_dot(), u64::MAX);
+                let view = consort_data::View::from_merged(replica.table(), replica.next_dot(), u64::MAX);
                 let exists = [Bytes::from_static(b"EXISTS"), key.clone()];
                 let found =
                     consort_data::answer(Command::lookup(b"EXISTS").expect("a command"), &exists, &view, 0);
@@ -705,21 +710,25 @@ impl World {
         }
     }
 
-    /// What a replica has applied is closed under causes, and its state is what the specification says: that of all that it has
-    /// applied, in the order of their times.
+    /// Asserts that a replica's applied set is causally closed, and that its state matches the specification:
+    /// its mutations applied in timestamp order.
     fn check(&self, node: usize) {
         let Some(replica) = &self.nodes[node].replica else { return };
-        // What a living replica is known to hold it holds durably.
+        // Everything that a live peer is believed to hold must be durable there.
         for (peer, known) in &replica.peers {
             let other = self.nodes.get(peer.0 as usize - 1).and_then(|node| node.replica.as_ref());
             if let Some(other) = other {
-                let what = format!("{} is believed to hold {:?}", peer.0, known.holds);
-                assert!(other.durable().includes(&known.holds), "{what}, and holds {:?}", other.durable());
+                let description = format!("{} is believed to hold {:?}", peer.0, known.durable);
+                assert!(
+                    other.durable().includes(&known.durable),
+                    "{description}, and holds {:?}",
+                    other.durable()
+                );
             }
         }
         let own = self.nodes[node].disk.iter().filter_map(|(_, bytes)| mutation(bytes));
-        let own: BTreeMap<Dot, Merge> = own.map(|merge| (merge.dot, merge)).collect();
-        let mut all: Vec<Merge> = Vec::new();
+        let own: BTreeMap<Dot, CrdtMutation> = own.map(|merge| (merge.dot, merge)).collect();
+        let mut all: Vec<CrdtMutation> = Vec::new();
         for last in replica.vector().iter() {
             for counter in 1..=last.counter {
                 let dot = Dot { counter, ..last };
@@ -738,24 +747,24 @@ impl World {
             table.apply(merge);
         }
         require_same(&table, replica.table(), "another order gives another state");
-        self.check_ends(replica, &all);
-        // What is kept for others stands for all that is not in its base.
-        let (mut table, mut base) = (MergedTable::new(), replica.kept.base.clone());
-        // Whoever has it has the causes of it.
-        for merge in all.iter().filter(|merge| replica.kept.base.covers(merge.dot)) {
+        self.check_expiry(replica, &all);
+        // The retained log must cover everything outside its base.
+        let (mut table, mut base) = (MergedTable::new(), replica.retained.base.clone());
+        // A peer that holds the base also holds its dependencies.
+        for merge in all.iter().filter(|merge| replica.retained.base.covers(merge.dot)) {
             base.merge(&merge.vector);
         }
         let base = &base;
         all.iter().filter(|merge| base.covers(merge.dot)).for_each(|merge| table.apply(merge));
-        let steps = replica.kept.all_steps(u64::MAX);
+        let steps = replica.retained.all_entries(u64::MAX);
         let steps = consort_data::crdt::resolve(steps, &table, |_, _| base, &Vec::new)
             .expect("it is known who took it away");
-        table.apply_steps(&steps, |_, _| base);
+        table.apply_entries(&steps, |_, _| base);
         require_same(&table, replica.table(), "what is kept for others is not all");
     }
 }
 
-fn require_same(expected: &MergedTable, found: &MergedTable, what: &str) {
+fn require_same(expected: &MergedTable, found: &MergedTable, description: &str) {
     if expected.digest() == found.digest() {
         return;
     }
@@ -771,10 +780,10 @@ fn require_same(expected: &MergedTable, found: &MergedTable, what: &str) {
             println!("{key}: expected {expected:?}\n    found {found:?}");
         }
     }
-    panic!("{what}");
+    panic!("{description}");
 }
 
-/// The mutation in an entry, if it is one and not steps.
-fn mutation(bytes: &Bytes) -> Option<Merge> {
-    (bytes.first() == Some(&1)).then(|| Merge::decode(bytes).expect("well formed"))
+/// Decodes a log entry, unless it belongs to a delta.
+fn mutation(bytes: &Bytes) -> Option<CrdtMutation> {
+    (bytes.first() == Some(&1)).then(|| CrdtMutation::decode(bytes).expect("well formed"))
 }

@@ -1,4 +1,4 @@
-//! The bytes of calls and replies on their way between nodes, and of replies that are kept beside idempotency tokens.
+//! The encoding of forwarded calls and their replies, and of the replies stored with idempotency tokens.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::{NodeId, Watch};
@@ -6,8 +6,8 @@ use consort_data::{Command, Kind};
 use consort_raft::group::Acknowledgement;
 use consort_resp::{Limits, Protocol, Value, ValueDecoder};
 
-use crate::client::export::Question;
-use crate::model::consistency::{Consistency, Seen};
+use crate::client::export::ExportRequest;
+use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::replica_set::{Level, Quorum};
 use crate::model::request::{Admin, Call};
 
@@ -32,7 +32,6 @@ const HEARD: u8 = 17;
 const AWAIT_NEWS: u8 = 18;
 const EXPORT: u8 = 19;
 
-/// The bytes of a call.
 pub(crate) fn encode_call(call: &Call) -> Bytes {
     let mut out = BytesMut::with_capacity(128);
     match call {
@@ -65,9 +64,9 @@ pub(crate) fn encode_call(call: &Call) -> Bytes {
             out.put_u8(TRANSFER);
             out.put_u64_le(to.0);
         }
-        Call::Demanding { demand, call } => {
+        Call::WithAckLevel { ack_level, call } => {
             out.put_u8(DEMANDING);
-            out.put_u32_le(demand.rank());
+            out.put_u32_le(ack_level.rank());
             out.put_slice(&encode_call(call));
         }
         Call::Quorum { quorum, call } => {
@@ -77,20 +76,20 @@ pub(crate) fn encode_call(call: &Call) -> Bytes {
             }
             out.put_slice(&encode_call(call));
         }
-        Call::At { consistency, call } => {
+        Call::WithConsistency { consistency, call } => {
             out.put_u8(AT);
             out.put_u32_le(consistency.map_or(0, Consistency::rank));
             out.put_slice(&encode_call(call));
         }
-        Call::After { seen, call } => {
+        Call::After { position: seen, call } => {
             out.put_u8(AFTER);
             put_string(&seen.encode(), &mut out);
             out.put_slice(&encode_call(call));
         }
-        Call::Admin(Admin::Seen) => out.put_u8(SEEN),
-        Call::Admin(Admin::Export(question)) => {
+        Call::Admin(Admin::SessionPosition) => out.put_u8(SEEN),
+        Call::Admin(Admin::Export(request)) => {
             out.put_u8(EXPORT);
-            put_string(&question.encode(), &mut out);
+            put_string(&request.encode(), &mut out);
         }
         Call::Admin(Admin::Wait { term, copies, milliseconds, durably }) => {
             out.put_u8(if *durably { WAIT_DURABLY } else { WAIT });
@@ -116,11 +115,11 @@ pub(crate) fn encode_call(call: &Call) -> Bytes {
             out.put_u8(EPOCH);
             out.put_u64_le(node.0);
         }
-        Call::Admin(Admin::Whole { node }) => {
+        Call::Admin(Admin::IsComplete { node }) => {
             out.put_u8(WHOLE);
             out.put_u64_le(node.0);
         }
-        Call::Admin(Admin::Heard { node }) => {
+        Call::Admin(Admin::LiveNodes { node }) => {
             out.put_u8(HEARD);
             out.put_u64_le(node.0);
         }
@@ -136,7 +135,7 @@ pub(crate) fn encode_call(call: &Call) -> Bytes {
     out.freeze()
 }
 
-/// The call in `bytes`; `None` if they are not one (or name a command that this build does not know).
+/// Decodes a call; `None` if it is invalid or names a command unknown to this build.
 pub(crate) fn decode_call(mut bytes: Bytes) -> Option<Call> {
     let call = match bytes.try_get_u8().ok()? {
         COMMAND => {
@@ -163,20 +162,20 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<Call> {
         FINGERPRINT => Call::Fingerprint { keys: get_strings(&mut bytes)? },
         TRANSFER => Call::Admin(Admin::Transfer { to: get_node(&mut bytes)? }),
         DEMANDING => {
-            let demand = Acknowledgement::of_rank(bytes.try_get_u32_le().ok()?);
-            // One demand is enough, and none of a peer's frame may be as deep as it is long.
+            let ack_level = Acknowledgement::from_rank(bytes.try_get_u32_le().ok()?);
+            // Each wrapper may occur only once, so that a peer's frame cannot cause deep recursion.
             if bytes.first() == Some(&DEMANDING) {
                 return None;
             }
-            return Some(Call::Demanding { demand, call: Box::new(decode_call(bytes)?) });
+            return Some(Call::WithAckLevel { ack_level, call: Box::new(decode_call(bytes)?) });
         }
         QUORUM => {
             let mut level = || {
                 let rank = bytes.try_get_u32_le().ok()?;
-                Some((rank > 0).then(|| Level::of_rank(rank)))
+                Some((rank > 0).then(|| Level::from_rank(rank)))
             };
             let quorum = Quorum { read: level()?, write: level()? };
-            // As with demands.
+            // Bounds the nesting, as above.
             if matches!(bytes.first(), Some(&QUORUM | &DEMANDING)) {
                 return None;
             }
@@ -184,23 +183,23 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<Call> {
         }
         AT => {
             let rank = bytes.try_get_u32_le().ok()?;
-            let consistency = (rank > 0).then(|| Consistency::of_rank(rank));
-            // As with demands.
+            let consistency = (rank > 0).then(|| Consistency::from_rank(rank));
+            // Bounds the nesting, as above.
             if matches!(bytes.first(), Some(&AT | &DEMANDING | &QUORUM)) {
                 return None;
             }
-            return Some(Call::At { consistency, call: Box::new(decode_call(bytes)?) });
+            return Some(Call::WithConsistency { consistency, call: Box::new(decode_call(bytes)?) });
         }
         AFTER => {
-            let seen = Seen::decode(&get_string(&mut bytes)?)?;
-            // As with demands.
+            let seen = SessionPosition::decode(&get_string(&mut bytes)?)?;
+            // Bounds the nesting, as above.
             if matches!(bytes.first(), Some(&AFTER | &AT | &DEMANDING | &QUORUM)) {
                 return None;
             }
-            return Some(Call::After { seen, call: Box::new(decode_call(bytes)?) });
+            return Some(Call::After { position: seen, call: Box::new(decode_call(bytes)?) });
         }
-        SEEN => Call::Admin(Admin::Seen),
-        EXPORT => Call::Admin(Admin::Export(Box::new(Question::decode(&get_string(&mut bytes)?)?))),
+        SEEN => Call::Admin(Admin::SessionPosition),
+        EXPORT => Call::Admin(Admin::Export(Box::new(ExportRequest::decode(&get_string(&mut bytes)?)?))),
         kind @ (WAIT | WAIT_DURABLY) => Call::Admin(Admin::Wait {
             term: bytes.try_get_u64_le().ok()?,
             copies: bytes.try_get_u32_le().ok()?,
@@ -216,8 +215,8 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<Call> {
         }),
         LOST => Call::Admin(Admin::Lost { node: get_node(&mut bytes)? }),
         EPOCH => Call::Admin(Admin::Epoch { node: get_node(&mut bytes)? }),
-        WHOLE => Call::Admin(Admin::Whole { node: get_node(&mut bytes)? }),
-        HEARD => Call::Admin(Admin::Heard { node: get_node(&mut bytes)? }),
+        WHOLE => Call::Admin(Admin::IsComplete { node: get_node(&mut bytes)? }),
+        HEARD => Call::Admin(Admin::LiveNodes { node: get_node(&mut bytes)? }),
         FORGET_LOST => {
             let node = get_node(&mut bytes)?;
             let mut entries = Vec::new();
@@ -261,7 +260,7 @@ fn get_string(bytes: &mut Bytes) -> Option<Bytes> {
 
 fn get_strings(bytes: &mut Bytes) -> Option<Vec<Bytes>> {
     let count = bytes.try_get_u32_le().ok()? as usize;
-    // Each string takes four bytes at least, so a claimed count cannot make us reserve more than the input's size.
+    // Each string takes at least four bytes, so a bogus count cannot reserve more than the input allows.
     let mut strings = Vec::with_capacity(count.min(bytes.len() / 4));
     for _ in 0..count {
         strings.push(get_string(bytes)?);
@@ -269,75 +268,76 @@ fn get_strings(bytes: &mut Bytes) -> Option<Vec<Bytes>> {
     Some(strings)
 }
 
-/// The bytes of a value, as RESP3 writes it, which keeps every distinction but three: pairs, what belongs to keys, and the null of arrays. No
-/// reply is a push, so these are pushes here: pairs one with their members, what belongs to keys one with a null before them, that null an empty one.
+/// Encodes a value as RESP3, which preserves all but three variants. No reply is a push, so those are encoded
+/// as pushes: `Pairs` as its members, `Keyed` as a null followed by its members, and `NullArray` as an empty
+/// push.
 pub(crate) fn encode_value(value: &Value) -> Bytes {
     let mut out = BytesMut::new();
-    match spelled(value) {
-        Some(spelled) => consort_resp::encode(&spelled, Protocol::Resp3, &mut out),
+    match escape(value) {
+        Some(escaped) => consort_resp::encode(&escaped, Protocol::Resp3, &mut out),
         None => consort_resp::encode(value, Protocol::Resp3, &mut out),
     }
     out.freeze()
 }
 
-/// The value with pairs and nulls of arrays as pushes; `None` if it is the same.
-fn spelled(value: &Value) -> Option<Value> {
+/// Rewrites the variants that RESP3 cannot distinguish as pushes; `None` if there are none.
+fn escape(value: &Value) -> Option<Value> {
     match value {
         Value::NullArray => Some(Value::Push(Vec::new())),
         Value::Pairs(pairs) if pairs.is_empty() => Some(Value::Array(Vec::new())),
         Value::Pairs(pairs) => {
             let members = pairs.iter().flat_map(|(one, other)| [one, other]);
             Some(Value::Push(
-                members.map(|member| spelled(member).unwrap_or_else(|| member.clone())).collect(),
+                members.map(|member| escape(member).unwrap_or_else(|| member.clone())).collect(),
             ))
         }
         Value::Keyed(pairs) => {
             let members = pairs.iter().flat_map(|(key, value)| [key, value]);
-            let members = members.map(|member| spelled(member).unwrap_or_else(|| member.clone()));
+            let members = members.map(|member| escape(member).unwrap_or_else(|| member.clone()));
             Some(Value::Push(std::iter::once(Value::Null).chain(members).collect()))
         }
-        Value::Array(elements) if elements.iter().any(|element| spelled(element).is_some()) => {
-            let element = |element: &Value| spelled(element).unwrap_or_else(|| element.clone());
+        Value::Array(elements) if elements.iter().any(|element| escape(element).is_some()) => {
+            let element = |element: &Value| escape(element).unwrap_or_else(|| element.clone());
             Some(Value::Array(elements.iter().map(element).collect()))
         }
         _ => None,
     }
 }
 
-/// The value that [`spelled`] was given.
-fn meant(value: Value) -> Value {
+/// The inverse of [`spelled`].
+fn unescape(value: Value) -> Value {
     match value {
         Value::Push(members) if members.is_empty() => Value::NullArray,
         Value::Push(members) => {
             let is_keyed = members.len() % 2 == 1;
-            let mut members = members.into_iter().skip(is_keyed.into()).map(meant);
+            let mut members = members.into_iter().skip(is_keyed.into()).map(unescape);
             let pairs = std::iter::from_fn(|| Some((members.next()?, members.next()?))).collect();
             if is_keyed { Value::Keyed(pairs) } else { Value::Pairs(pairs) }
         }
-        Value::Array(elements) => Value::Array(elements.into_iter().map(meant).collect()),
+        Value::Array(elements) => Value::Array(elements.into_iter().map(unescape).collect()),
         other => other,
     }
 }
 
-/// The value in `bytes`; `None` if they are not exactly one.
+/// Decodes a value; `None` unless `bytes` hold exactly one.
 pub(crate) fn decode_value(bytes: &[u8]) -> Option<Value> {
-    // As it was written once; such logs are still read.
+    // An older encoding, which existing logs may contain.
     if bytes.is_empty() {
         return Some(Value::NullArray);
     }
     let limits = Limits { bulk_bytes: usize::MAX, arguments: usize::MAX, nesting: 64, ..Limits::default() };
     let mut buffer = BytesMut::from(bytes);
     let value = ValueDecoder::new(limits).decode(&mut buffer).ok()??;
-    buffer.is_empty().then(|| meant(value))
+    buffer.is_empty().then(|| unescape(value))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// What RESP3 alone does not tell apart comes through all the same, also inside the answer to `EXEC`.
+    /// Variants that RESP3 cannot distinguish are preserved, also inside an `EXEC` reply.
     #[test]
-    fn values_come_back_as_they_were() {
+    fn values_round_trip() {
         let pairs =
             Value::Pairs(vec![(Value::bulk("a"), Value::Double(1.5)), (Value::bulk("b"), Value::Null)]);
         for value in [
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_told_of_whole() {
+    fn admin_calls_round_trip_and_reject_truncation() {
         let keys = vec![Bytes::from("a"), Bytes::from("b")];
         let known = vec![Bytes::from("c"), Bytes::new()];
         let pops = Admin::Await {
@@ -369,7 +369,9 @@ mod tests {
         };
         let reads = Admin::Await { kind: Kind::Stream, keys, known, waited_ms: 7, milliseconds: 900 };
         let node = NodeId(7);
-        for admin in [pops, reads, Admin::Epoch { node }, Admin::Whole { node }, Admin::Heard { node }] {
+        for admin in
+            [pops, reads, Admin::Epoch { node }, Admin::IsComplete { node }, Admin::LiveNodes { node }]
+        {
             let bytes = encode_call(&Call::Admin(admin.clone()));
             assert!(matches!(decode_call(bytes.clone()), Some(Call::Admin(decoded)) if decoded == admin));
             for length in 0..bytes.len() {

@@ -1,28 +1,30 @@
-//! The messages of replicas that all take writes.
+//! Encoding of the messages between merged replicas.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use consort_data::crdt::{Facet, HybridTime, VersionVector};
+use consort_data::crdt::{CrdtKind, HybridTime, VersionVector};
 
 use super::Malformed;
 use super::fields::{Reader, put_bytes, put_flag, put_number, put_option, put_position};
-use crate::causal::{Body, Holds, Message, Range, Round, Want, What, state};
+use crate::causal::{
+    DigestRange, Message, PieceBody, RepairKind, RepairRequest, ReplicaProgress, Round, state,
+};
 
 mod kind {
     pub const MUTATIONS: u8 = 0;
-    pub const HOLDS: u8 = 1;
-    pub const WANT_STEPS: u8 = 2;
-    pub const WANT_STATE: u8 = 3;
-    pub const STEPS: u8 = 4;
+    pub const PROGRESS: u8 = 1;
+    pub const REQUEST_DELTA: u8 = 2;
+    pub const REQUEST_STATE: u8 = 3;
+    pub const DELTA: u8 = 4;
     pub const SLICE: u8 = 5;
     pub const GONE: u8 = 6;
-    pub const RIGHTS: u8 = 7;
+    pub const ESCROW: u8 = 7;
     pub const RANGE: u8 = 8;
-    pub const RANGE_IS: u8 = 9;
+    pub const RANGE_DIGEST: u8 = 9;
     pub const REBUILD: u8 = 10;
-    pub const ASK: u8 = 11;
-    pub const TOLD: u8 = 12;
+    pub const QUORUM_REQUEST: u8 = 11;
+    pub const QUORUM_REPLY: u8 = 12;
     pub const HINT: u8 = 13;
-    pub const HINTED: u8 = 14;
+    pub const HINT_ACK: u8 = 14;
 }
 
 fn put_vector(out: &mut BytesMut, vector: &VersionVector) {
@@ -33,7 +35,7 @@ fn put_vector(out: &mut BytesMut, vector: &VersionVector) {
 
 fn put_round(out: &mut BytesMut, kind: u8, round: Round, vector: &VersionVector) {
     out.put_u8(kind);
-    out.put_u64_le(round.life);
+    out.put_u64_le(round.incarnation);
     out.put_u64_le(round.number);
     put_vector(out, vector);
 }
@@ -43,8 +45,8 @@ fn put_mutations(out: &mut BytesMut, mutations: &[Bytes]) {
     mutations.iter().for_each(|bytes| put_bytes(out, bytes));
 }
 
-fn put_cursor(out: &mut BytesMut, (facet, position): state::Cursor) {
-    out.put_u8(facet as u8);
+fn put_cursor(out: &mut BytesMut, (crdt_kind, position): state::Cursor) {
+    out.put_u8(crdt_kind as u8);
     put_position(out, position);
 }
 
@@ -59,27 +61,34 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
             put_vector(out, base);
             put_mutations(out, mutations);
         }
-        Message::Hinted { vector, takes } => {
-            out.put_u8(kind::HINTED);
+        Message::HintAck { vector, accepts_more: takes } => {
+            out.put_u8(kind::HINT_ACK);
             put_vector(out, vector);
             put_flag(out, *takes);
         }
-        Message::Holds(Holds { vector, base, folded, digest, knows, asks }) => {
-            out.put_u8(kind::HOLDS);
+        Message::Progress(ReplicaProgress {
+            vector,
+            base,
+            compacted: folded,
+            digest,
+            applied_version: knows,
+            wants_report: asks,
+        }) => {
+            out.put_u8(kind::PROGRESS);
             [vector, base, folded].into_iter().for_each(|vector| put_vector(out, vector));
             put_option(out, *digest, |out, digest| out.put_u128_le(digest));
             put_number(out, *knows);
             put_flag(out, *asks);
         }
-        Message::Want(Want { id, vector, what }) => {
-            match what {
-                What::Steps { list, have } => {
-                    out.put_u8(kind::WANT_STEPS);
+        Message::RepairRequest(RepairRequest { id, vector, kind: repair_kind }) => {
+            match repair_kind {
+                RepairKind::Delta { delta_id: list, received: have } => {
+                    out.put_u8(kind::REQUEST_DELTA);
                     out.put_u64_le(*list);
                     put_number(out, u64::from(*have));
                 }
-                What::State { from, reading, have } => {
-                    out.put_u8(kind::WANT_STATE);
+                RepairKind::State { from, read_id: reading, received: have } => {
+                    out.put_u8(kind::REQUEST_STATE);
                     put_cursor(out, *from);
                     out.put_u64_le(*reading);
                     put_number(out, *have);
@@ -90,15 +99,24 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
         }
         Message::Piece { id, body } => {
             match body {
-                Body::Steps { list, number, of, vector, bytes } => {
-                    out.put_u8(kind::STEPS);
+                PieceBody::Delta { delta_id: list, number, total: of, vector, bytes } => {
+                    out.put_u8(kind::DELTA);
                     out.put_u64_le(*list);
                     put_number(out, u64::from(*number));
                     put_number(out, u64::from(*of));
                     put_vector(out, vector);
                     put_bytes(out, bytes);
                 }
-                Body::Slice { from, next, vector, latest, reading, offset, of, bytes } => {
+                PieceBody::Slice {
+                    from,
+                    next,
+                    vector,
+                    latest,
+                    read_id: reading,
+                    offset,
+                    total: of,
+                    bytes,
+                } => {
                     out.put_u8(kind::SLICE);
                     put_cursor(out, *from);
                     put_option(out, *next, put_cursor);
@@ -110,11 +128,11 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
                     put_number(out, *of);
                     put_bytes(out, bytes);
                 }
-                Body::Gone => out.put_u8(kind::GONE),
+                PieceBody::NotRetained => out.put_u8(kind::GONE),
             }
             out.put_u64_le(*id);
         }
-        Message::Range(Range { round, from, to, vector, digest }) => {
+        Message::Range(DigestRange { round, from, to, vector, digest }) => {
             out.put_u8(kind::RANGE);
             out.put_u64_le(*round);
             put_position(out, *from);
@@ -122,8 +140,8 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
             put_vector(out, vector);
             out.put_u128_le(*digest);
         }
-        Message::RangeIs { round, digest } => {
-            out.put_u8(kind::RANGE_IS);
+        Message::RangeDigest { round, digest } => {
+            out.put_u8(kind::RANGE_DIGEST);
             out.put_u64_le(*round);
             out.put_u128_le(*digest);
         }
@@ -131,10 +149,10 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
             out.put_u8(kind::REBUILD);
             out.put_u64_le(*round);
         }
-        Message::Ask { round, vector } => put_round(out, kind::ASK, *round, vector),
-        Message::Told { round, vector } => put_round(out, kind::TOLD, *round, vector),
-        Message::Rights { key, amount } => {
-            out.put_u8(kind::RIGHTS);
+        Message::QuorumQuery { round, vector } => put_round(out, kind::QUORUM_REQUEST, *round, vector),
+        Message::QuorumReply { round, vector } => put_round(out, kind::QUORUM_REPLY, *round, vector),
+        Message::EscrowRequest { key, amount } => {
+            out.put_u8(kind::ESCROW);
             put_bytes(out, key);
             out.put_u128_le(*amount as u128);
         }
@@ -156,71 +174,83 @@ fn mutations(reader: &mut Reader) -> Result<Vec<Bytes>, Malformed> {
 }
 
 fn round(reader: &mut Reader) -> Result<Round, Malformed> {
-    Ok(Round { life: reader.word()?, number: reader.word()? })
+    Ok(Round { incarnation: reader.word()?, number: reader.word()? })
 }
 
 fn cursor(reader: &mut Reader) -> Result<state::Cursor, Malformed> {
-    let facet = Facet::from_number(reader.byte()?).map_err(|malformed| Malformed(malformed.0))?;
-    Ok((facet, reader.word()?))
+    let crdt_kind = CrdtKind::from_number(reader.byte()?).map_err(|malformed| Malformed(malformed.0))?;
+    Ok((crdt_kind, reader.word()?))
 }
 
 pub(super) fn message(reader: &mut Reader) -> Result<Message, Malformed> {
     Ok(match reader.byte()? {
         kind::MUTATIONS => Message::Mutations(mutations(reader)?),
         kind::HINT => Message::Hint { base: vector(reader)?, mutations: mutations(reader)? },
-        kind::HINTED => Message::Hinted { vector: vector(reader)?, takes: reader.flag()? },
-        kind::HOLDS => Message::Holds(Holds {
+        kind::HINT_ACK => Message::HintAck { vector: vector(reader)?, accepts_more: reader.flag()? },
+        kind::PROGRESS => Message::Progress(ReplicaProgress {
             vector: vector(reader)?,
             base: vector(reader)?,
-            folded: vector(reader)?,
+            compacted: vector(reader)?,
             digest: reader.option(Reader::long_word)?,
-            knows: reader.number()?,
-            asks: reader.flag()?,
+            applied_version: reader.number()?,
+            wants_report: reader.flag()?,
         }),
-        kind::WANT_STEPS => {
-            let what = What::Steps { list: reader.word()?, have: reader.number_u32()? };
-            Message::Want(Want { what, id: reader.word()?, vector: vector(reader)? })
+        kind::REQUEST_DELTA => {
+            let repair_kind = RepairKind::Delta { delta_id: reader.word()?, received: reader.number_u32()? };
+            Message::RepairRequest(RepairRequest {
+                kind: repair_kind,
+                id: reader.word()?,
+                vector: vector(reader)?,
+            })
         }
-        kind::WANT_STATE => {
-            let what = What::State { from: cursor(reader)?, reading: reader.word()?, have: reader.number()? };
-            Message::Want(Want { what, id: reader.word()?, vector: vector(reader)? })
+        kind::REQUEST_STATE => {
+            let repair_kind = RepairKind::State {
+                from: cursor(reader)?,
+                read_id: reader.word()?,
+                received: reader.number()?,
+            };
+            Message::RepairRequest(RepairRequest {
+                kind: repair_kind,
+                id: reader.word()?,
+                vector: vector(reader)?,
+            })
         }
-        kind::STEPS => {
-            let body = Body::Steps {
-                list: reader.word()?,
+        kind::DELTA => {
+            let body = PieceBody::Delta {
+                delta_id: reader.word()?,
                 number: reader.number_u32()?,
-                of: reader.number_u32()?,
+                total: reader.number_u32()?,
                 vector: vector(reader)?,
                 bytes: reader.bytes()?,
             };
             Message::Piece { body, id: reader.word()? }
         }
         kind::SLICE => {
-            let body = Body::Slice {
+            let body = PieceBody::Slice {
                 from: cursor(reader)?,
                 next: reader.option(cursor)?,
                 vector: vector(reader)?,
                 latest: HybridTime { ms: reader.word()?, logical: reader.number_u32()? },
-                reading: reader.word()?,
+                read_id: reader.word()?,
                 offset: reader.number()?,
-                of: reader.number()?,
+                total: reader.number()?,
                 bytes: reader.bytes()?,
             };
             Message::Piece { body, id: reader.word()? }
         }
-        kind::RANGE => Message::Range(Range {
+        kind::RANGE => Message::Range(DigestRange {
             round: reader.word()?,
             from: reader.word()?,
             to: reader.option(Reader::word)?,
             vector: vector(reader)?,
             digest: reader.long_word()?,
         }),
-        kind::RANGE_IS => Message::RangeIs { round: reader.word()?, digest: reader.long_word()? },
+        kind::RANGE_DIGEST => Message::RangeDigest { round: reader.word()?, digest: reader.long_word()? },
         kind::REBUILD => Message::Rebuild { round: reader.word()? },
-        kind::ASK => Message::Ask { round: round(reader)?, vector: vector(reader)? },
-        kind::TOLD => Message::Told { round: round(reader)?, vector: vector(reader)? },
-        kind::RIGHTS => Message::Rights { key: reader.bytes()?, amount: reader.long_word()? as i128 },
-        kind::GONE => Message::Piece { body: Body::Gone, id: reader.word()? },
+        kind::QUORUM_REQUEST => Message::QuorumQuery { round: round(reader)?, vector: vector(reader)? },
+        kind::QUORUM_REPLY => Message::QuorumReply { round: round(reader)?, vector: vector(reader)? },
+        kind::ESCROW => Message::EscrowRequest { key: reader.bytes()?, amount: reader.long_word()? as i128 },
+        kind::GONE => Message::Piece { body: PieceBody::NotRetained, id: reader.word()? },
         _ => return Err(Malformed("a kind of message that is not known")),
     })
 }

@@ -1,18 +1,19 @@
-//! The fields of frames.
+//! Encoding of the fields in a frame.
 //!
-//! - *number*: little-endian base 128 (7 bits a byte, the top bit says that more follow), below 2^62: terms, indexes,
-//!   rounds, counts. The bound keeps sums of what came from outside from overflowing.
-//! - *word*: 8 bytes little-endian, any value: node ids, incarnations, positions.
-//! - *bytes*: their count as a number, then themselves.
-//! - *cursor*: the position as a word, then as an option the key within whose value it stands, and the place there, as bytes.
-//! - *option*: a byte 0, or 1 and the field.
+//! - *number*: a little-endian base-128 varint (7 bits per byte, top bit set if more follow) below 2^62, for
+//!   terms, indexes, rounds and counts. The bound keeps sums of untrusted values from overflowing.
+//! - *word*: 8 bytes little-endian, any value, for node ids, incarnations and positions.
+//! - *bytes*: the length as a number, then the bytes.
+//! - *cursor*: the position as a word, then an optional pair of bytes: the key whose value the cursor is
+//!   inside, and the position in that value.
+//! - *option*: a 0 byte, or a 1 byte followed by the field.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use consort_core::{NodeId, PartitionId};
 
 use super::Malformed;
 
-/// Numbers are smaller.
+/// The exclusive upper bound of a number.
 const NUMBER_LIMIT: u64 = 1 << 62;
 
 pub(super) fn put_number(out: &mut BytesMut, mut number: u64) {
@@ -30,9 +31,9 @@ pub(super) fn put_position(out: &mut BytesMut, position: consort_data::Position)
 
 pub(super) fn put_cursor(out: &mut BytesMut, cursor: &consort_data::Cursor) {
     put_position(out, cursor.position);
-    put_option(out, cursor.within.as_ref(), |out, (key, place)| {
+    put_option(out, cursor.within.as_ref(), |out, (key, inner)| {
         put_bytes(out, key);
-        put_bytes(out, place);
+        put_bytes(out, inner);
     });
 }
 
@@ -52,31 +53,31 @@ pub(super) fn put_option<T>(out: &mut BytesMut, value: Option<T>, put: impl FnOn
     }
 }
 
-/// Takes fields from the front of a frame.
+/// Reads fields from the front of a frame.
 pub(super) struct Reader {
     frame: Bytes,
-    at: usize,
+    offset: usize,
 }
 
 impl Reader {
     pub fn new(frame: Bytes) -> Reader {
-        Reader { frame, at: 0 }
+        Reader { frame, offset: 0 }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.at == self.frame.len()
+        self.offset == self.frame.len()
     }
 
     pub fn byte(&mut self) -> Result<u8, Malformed> {
-        let byte = *self.frame.get(self.at).ok_or(Malformed("the frame ends early"))?;
-        self.at += 1;
+        let byte = *self.frame.get(self.offset).ok_or(Malformed("the frame ends early"))?;
+        self.offset += 1;
         Ok(byte)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        let rest = self.frame.get(self.at..).unwrap_or_default();
+        let rest = self.frame.get(self.offset..).unwrap_or_default();
         let array = *rest.first_chunk().ok_or(Malformed("the frame ends early"))?;
-        self.at += N;
+        self.offset += N;
         Ok(array)
     }
 
@@ -112,13 +113,13 @@ impl Reader {
         }
     }
 
-    /// A slice of the frame.
+    /// Reads a bytes field as a slice of the frame.
     pub fn bytes(&mut self) -> Result<Bytes, Malformed> {
         let length = usize::try_from(self.number()?).map_err(|_| Malformed("a number too large"))?;
-        let end = self.at.checked_add(length).filter(|&end| end <= self.frame.len());
+        let end = self.offset.checked_add(length).filter(|&end| end <= self.frame.len());
         let end = end.ok_or(Malformed("the frame ends early"))?;
-        let bytes = self.frame.slice(self.at..end);
-        self.at = end;
+        let bytes = self.frame.slice(self.offset..end);
+        self.offset = end;
         Ok(bytes)
     }
 

@@ -1,12 +1,12 @@
-//! What shards say to one another, and its bytes.
+//! Messages between shards, and their encoding.
 //!
-//! A frame is a version byte, a tag byte and the fields of the message in the order in which they are declared. Payloads
-//! (entries, calls, values, slices of a snapshot) stand in the frame as they are, and decoding gives out slices of it: no
-//! copy. How single fields look: `wire::fields`. The consensus' messages: `wire::consensus`. Bytes of earlier versions are
-//! kept as fixtures in the tests.
+//! A frame is a version byte, a tag byte and the message's fields in declaration order. Payloads (entries,
+//! calls, values, snapshot slices) are embedded verbatim, and decoding returns slices of the frame without
+//! copying. Child modules define the encoding of fields and of Raft and causal messages. The tests keep the
+//! bytes of earlier versions as fixtures.
 //!
-//! Decoding takes whatever comes: it checks every bound, never panics, and allocates for what is there, not for what is
-//! claimed to be.
+//! Decoding accepts arbitrary input: it checks every bound, never panics, and allocates by the bytes present
+//! rather than by claimed lengths.
 
 pub(crate) mod call;
 mod causal;
@@ -18,86 +18,108 @@ mod tests;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use consort_core::{NodeId, PartitionId};
-use consort_raft::group::{Acknowledgement, Ask, Wish};
+use consort_raft::group::{Acknowledgement, Reconfiguration, ReconfigurationRequest};
 use fields::{Reader, put_bytes, put_cursor, put_number, put_option};
 
 /// A message between the shards of two nodes.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Message {
-    /// Of one partition's consensus.
-    Raft { partition: PartitionId, message: consort_raft::Message },
-    /// Heartbeats (and their answers) of many partitions in one frame.
+    /// A Raft message of one partition.
+    Raft {
+        partition: PartitionId,
+        message: consort_raft::Message,
+    },
+    /// Heartbeats and their replies for many partitions in one frame.
     Many(Vec<(PartitionId, consort_raft::Message)>),
-    /// Node-level sign of life; keeps quiet groups quiet. With the longest time, in milliseconds, for which the sender's shard has lately said nothing though it lived;
-    /// 0: there was none worth telling. And with what its wall clock shows.
-    Alive { stalled_ms: u32, wall_ms: u64 },
-    /// A client's command for a partition that the receiver leads. Runs at most once: `receiver_incarnation` must be the
-    /// receiver's own, and `sequence` rises from one forward to the next of one sender incarnation. Runs in order: a
-    /// receiver that has sent one back runs none of the same `generation` that come later. `origin`: the sender's connection, whose requests keep their order. `layout`: in its lower half how many partitions, in its upper how many keyspaces with groups of their own there
-    /// were when it was routed.
+    /// A node-level heartbeat, which lets groups stay quiesced. `stalled_ms` is the longest recent stall of
+    /// the sender's shard, or 0 if none was significant. `wall_ms` is its wall clock.
+    NodeHeartbeat {
+        stalled_ms: u32,
+        wall_ms: u64,
+    },
+    /// A client's request for a partition that the receiver leads.
+    ///
+    /// It runs at most once: `receiver_incarnation` must match the receiver, and `sequence` increases with
+    /// each forward of a sender incarnation. It runs in order: after bouncing a forward, the receiver runs no
+    /// later one of the same `generation`.
+    ///
+    /// `connection` is the sender's connection, whose requests keep their order. `routing_counts` packs two
+    /// counts from the time of routing: partitions in the low half, and keyspaces with their own groups in
+    /// the high half.
     Forward {
         partition: PartitionId,
         receiver_incarnation: u64,
         sequence: u64,
         generation: u64,
-        origin: u64,
+        connection: u64,
         deadline_ms: u32,
-        layout: u32,
+        routing_counts: u32,
         call: Bytes,
     },
-    /// The answer: 0 done, 1 refused, 2 unknown, 3 not the leader (so: refused, try elsewhere); then the encoded value.
-    /// `seen`: what its session has seen by it, encoded; empty if it is not told.
-    Forwarded { sequence: u64, sender_incarnation: u64, outcome: u8, value: Bytes, seen: Bytes },
-    /// A piece of a snapshot.
+    /// The reply to a forward. `outcome` is 0 (done), 1 (refused), 2 (unknown) or 3 (not the leader: refused,
+    /// try elsewhere). `value` is the encoded reply, and `position` the encoded session position, or empty if
+    /// none is reported.
+    Forwarded {
+        sequence: u64,
+        sender_incarnation: u64,
+        outcome: u8,
+        value: Bytes,
+        position: Bytes,
+    },
     SnapshotChunk(Box<SnapshotChunk>),
-    /// How far the receiver got; the sender goes on from there.
+    /// The receiver's progress in a snapshot, from which the sender continues.
     SnapshotAck(SnapshotAck),
-    /// The sender's state of a partition has this digest at this index: does the receiver's?
-    Digest { partition: PartitionId, index: u64, digest: u128 },
-    /// What the leader of a partition has to tell the catalogue.
+    /// The sender's digest of a partition at this index, for the receiver to compare with its own.
+    Digest {
+        partition: PartitionId,
+        index: u64,
+        digest: u128,
+    },
+    /// A partition leader's membership report to the controller.
     Members(crate::catalogue::Report),
-    /// What a replica of a group asks the catalogue for.
-    Ask(Ask),
-    /// Of replicas that all take writes.
-    Causal { partition: PartitionId, message: Box<crate::causal::Message> },
+    /// A replica's reconfiguration request to the controller.
+    Reconfigure(ReconfigurationRequest),
+    /// A message between merged replicas.
+    Causal {
+        partition: PartitionId,
+        message: Box<crate::causal::Message>,
+    },
 }
 
-/// A piece of a snapshot on its way to a replica that is too far behind for the log.
+/// Part of a snapshot for a replica that is too far behind to catch up from the log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SnapshotChunk {
-    /// The partition.
     pub partition: PartitionId,
     /// The sender's term.
     pub term: u64,
-    /// What the snapshot stands for.
+    /// The snapshot's log position and membership.
     pub meta: consort_raft::SnapshotMeta,
     /// Where this slice begins.
     pub from: consort_data::Cursor,
-    /// Where to go on; `None`: this was the last.
+    /// Where the next slice begins; `None` if this is the last.
     pub next: Option<consort_data::Cursor>,
-    /// The slice.
+    /// The encoded slice.
     pub bytes: Bytes,
 }
 
-/// The receiver's answer to a chunk.
+/// The receiver's reply to a chunk.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SnapshotAck {
-    /// The partition.
     pub partition: PartitionId,
     /// The receiver's term.
     pub term: u64,
     /// The index of the snapshot.
     pub index: u64,
-    /// From where on the receiver wants more; `None`: it has everything and it is durable.
+    /// Where the next chunk should begin; `None` once the whole snapshot is durable.
     pub next: Option<consort_data::Cursor>,
 }
 
-/// Why bytes are not a message.
+/// The reason why a frame could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Malformed(pub &'static str);
 
-/// The longest message: an entry of a log that holds the longest request, and what stands around it.
-pub const LONGEST: usize = (1 << 30) + (2 << 20);
+/// The maximum message size: a log entry holding the largest request, plus framing.
+pub const MAX_MESSAGE_BYTES: usize = (1 << 30) + (2 << 20);
 
 /// The version byte that all frames begin with.
 const VERSION: u8 = 1;
@@ -105,19 +127,19 @@ const VERSION: u8 = 1;
 mod tag {
     pub const RAFT: u8 = 1;
     pub const MANY: u8 = 2;
-    pub const ALIVE: u8 = 3;
+    pub const NODE_HEARTBEAT: u8 = 3;
     pub const FORWARDED: u8 = 5;
     pub const SNAPSHOT_CHUNK: u8 = 6;
     pub const SNAPSHOT_ACK: u8 = 7;
     pub const DIGEST: u8 = 9;
     pub const MEMBERS: u8 = 10;
     pub const FORWARD: u8 = 11;
-    pub const ASK: u8 = 12;
+    pub const RECONFIGURE: u8 = 12;
     pub const CAUSAL: u8 = 13;
-    pub const FORWARDED_AND_SEEN: u8 = 14;
+    pub const FORWARDED_WITH_POSITION: u8 = 14;
 }
 
-/// Appends the bytes of `message` to `out` (no length in front; the frame has it).
+/// Appends the encoding of `message` to `out`. The transport adds the length prefix.
 pub fn encode(message: &Message, out: &mut BytesMut) {
     out.put_u8(VERSION);
     match message {
@@ -133,8 +155,8 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
                 raft::put_message(out, message);
             }
         }
-        Message::Alive { stalled_ms, wall_ms } => {
-            out.put_u8(tag::ALIVE);
+        Message::NodeHeartbeat { stalled_ms, wall_ms } => {
+            out.put_u8(tag::NODE_HEARTBEAT);
             put_number(out, u64::from(*stalled_ms));
             put_number(out, *wall_ms);
         }
@@ -143,9 +165,9 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
             receiver_incarnation,
             sequence,
             generation,
-            origin,
+            connection,
             deadline_ms,
-            layout,
+            routing_counts,
             call,
         } => {
             out.put_u8(tag::FORWARD);
@@ -153,19 +175,19 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
             out.put_u64_le(*receiver_incarnation);
             put_number(out, *sequence);
             put_number(out, *generation);
-            out.put_u64_le(*origin);
+            out.put_u64_le(*connection);
             put_number(out, u64::from(*deadline_ms));
-            put_number(out, u64::from(*layout));
+            put_number(out, u64::from(*routing_counts));
             put_bytes(out, call);
         }
-        Message::Forwarded { sequence, sender_incarnation, outcome, value, seen } => {
-            out.put_u8(if seen.is_empty() { tag::FORWARDED } else { tag::FORWARDED_AND_SEEN });
+        Message::Forwarded { sequence, sender_incarnation, outcome, value, position } => {
+            out.put_u8(if position.is_empty() { tag::FORWARDED } else { tag::FORWARDED_WITH_POSITION });
             put_number(out, *sequence);
             out.put_u64_le(*sender_incarnation);
             out.put_u8(*outcome);
             put_bytes(out, value);
-            if !seen.is_empty() {
-                put_bytes(out, seen);
+            if !position.is_empty() {
+                put_bytes(out, position);
             }
         }
         Message::SnapshotChunk(chunk) => {
@@ -201,28 +223,30 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
             put_number(out, u64::from(partition.0));
             causal::put_message(out, message);
         }
-        Message::Ask(Ask { partition, version, from, wish }) => {
-            out.put_u8(tag::ASK);
+        Message::Reconfigure(ReconfigurationRequest { partition, version, from, reconfiguration: wish }) => {
+            out.put_u8(tag::RECONFIGURE);
             put_number(out, u64::from(partition.0));
             put_number(out, *version);
             out.put_u64_le(from.0);
             let (kind, nodes): (u8, &[NodeId]) = match wish {
-                Wish::Suspect => (0, &[]),
-                Wish::Remove(nodes) => (1, nodes),
-                Wish::Admit(node) => (2, std::slice::from_ref(node)),
-                Wish::Appoint(node) => (3, std::slice::from_ref(node)),
-                Wish::Renew => (4, &[]),
-                Wish::Confirm(acknowledgement) => (7, &[NodeId(acknowledgement.rank().into())]),
-                Wish::Settled(node) => (6, std::slice::from_ref(node)),
-                Wish::Claim(claim) => (8, &[NodeId(*claim)]),
-                Wish::Leave => (9, &[]),
-                Wish::Eject(node) => (10, std::slice::from_ref(node)),
-                Wish::Return => (11, &[]),
-                Wish::Join => (12, &[]),
-                Wish::Known => (14, &[]),
-                Wish::Heat(reads) => (15, &[NodeId(u64::from(*reads))]),
-                Wish::Ready => (16, &[]),
-                Wish::Release { lane, lanes } => (13, &[NodeId(u64::from(*lane) << 8 | u64::from(*lanes))]),
+                Reconfiguration::Suspect => (0, &[]),
+                Reconfiguration::Remove(nodes) => (1, nodes),
+                Reconfiguration::Admit(node) => (2, std::slice::from_ref(node)),
+                Reconfiguration::Appoint(node) => (3, std::slice::from_ref(node)),
+                Reconfiguration::Renew => (4, &[]),
+                Reconfiguration::Confirm(acknowledgement) => (7, &[NodeId(acknowledgement.rank().into())]),
+                Reconfiguration::Settled(node) => (6, std::slice::from_ref(node)),
+                Reconfiguration::Claim(claim) => (8, &[NodeId(*claim)]),
+                Reconfiguration::Leave => (9, &[]),
+                Reconfiguration::Exclude(node) => (10, std::slice::from_ref(node)),
+                Reconfiguration::Reactivate => (11, &[]),
+                Reconfiguration::Join => (12, &[]),
+                Reconfiguration::ConfirmQuorums => (14, &[]),
+                Reconfiguration::ReadLoad(reads) => (15, &[NodeId(u64::from(*reads))]),
+                Reconfiguration::Ready => (16, &[]),
+                Reconfiguration::Release { shard: lane, shard_count: lanes } => {
+                    (13, &[NodeId(u64::from(*lane) << 8 | u64::from(*lanes))])
+                }
             };
             out.put_u8(kind);
             raft::put_nodes(out, nodes);
@@ -230,10 +254,11 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
     }
 }
 
-/// The message in `bytes`; payloads are slices of it.
+/// Decodes a message. Its payloads are slices of `bytes`.
 ///
 /// # Errors
-/// The bytes are not a message. Never panics and never allocates more than a small multiple of the input.
+/// Fails if the bytes are malformed. Never panics, and never allocates more than a small multiple of the
+/// input.
 pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
     let mut reader = Reader::new(bytes);
     if reader.byte()? != VERSION {
@@ -248,23 +273,25 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
             }
             Message::Many(messages)
         }
-        tag::ALIVE => Message::Alive { stalled_ms: reader.number_u32()?, wall_ms: reader.number()? },
+        tag::NODE_HEARTBEAT => {
+            Message::NodeHeartbeat { stalled_ms: reader.number_u32()?, wall_ms: reader.number()? }
+        }
         tag::FORWARD => Message::Forward {
             partition: reader.partition()?,
             receiver_incarnation: reader.word()?,
             sequence: reader.number()?,
             generation: reader.number()?,
-            origin: reader.word()?,
+            connection: reader.word()?,
             deadline_ms: reader.number_u32()?,
-            layout: reader.number_u32()?,
+            routing_counts: reader.number_u32()?,
             call: reader.bytes()?,
         },
-        kind @ (tag::FORWARDED | tag::FORWARDED_AND_SEEN) => Message::Forwarded {
+        kind @ (tag::FORWARDED | tag::FORWARDED_WITH_POSITION) => Message::Forwarded {
             sequence: reader.number()?,
             sender_incarnation: reader.word()?,
             outcome: reader.byte()?,
             value: reader.bytes()?,
-            seen: if kind == tag::FORWARDED { Bytes::new() } else { reader.bytes()? },
+            position: if kind == tag::FORWARDED { Bytes::new() } else { reader.bytes()? },
         },
         tag::SNAPSHOT_CHUNK => Message::SnapshotChunk(Box::new(SnapshotChunk {
             partition: reader.partition()?,
@@ -294,35 +321,35 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
             partition: reader.partition()?,
             message: Box::new(causal::message(&mut reader)?),
         },
-        tag::ASK => Message::Ask(Ask {
+        tag::RECONFIGURE => Message::Reconfigure(ReconfigurationRequest {
             partition: reader.partition()?,
             version: reader.number()?,
             from: reader.node()?,
-            wish: match (reader.byte()?, raft::nodes(&mut reader)?.as_slice()) {
-                (0, []) => Wish::Suspect,
-                (1, nodes) => Wish::Remove(nodes.to_vec()),
-                (2, [node]) => Wish::Admit(*node),
-                (3, [node]) => Wish::Appoint(*node),
-                (4, []) => Wish::Renew,
-                // From before it said what is held: then nothing may be relied on.
-                (5, []) => Wish::Confirm(Acknowledgement::Async),
+            reconfiguration: match (reader.byte()?, raft::nodes(&mut reader)?.as_slice()) {
+                (0, []) => Reconfiguration::Suspect,
+                (1, nodes) => Reconfiguration::Remove(nodes.to_vec()),
+                (2, [node]) => Reconfiguration::Admit(*node),
+                (3, [node]) => Reconfiguration::Appoint(*node),
+                (4, []) => Reconfiguration::Renew,
+                // An older encoding without an acknowledgement level, so assume the weakest.
+                (5, []) => Reconfiguration::Confirm(Acknowledgement::Async),
                 (7, [NodeId(rank)]) => {
                     let rank = u32::try_from(*rank).map_err(|_| Malformed("an acknowledgement"))?;
-                    Wish::Confirm(Acknowledgement::of_rank(rank))
+                    Reconfiguration::Confirm(Acknowledgement::from_rank(rank))
                 }
-                (6, [node]) => Wish::Settled(*node),
-                (8, [NodeId(claim)]) => Wish::Claim(*claim),
-                (9, []) => Wish::Leave,
-                (10, [node]) => Wish::Eject(*node),
-                (11, []) => Wish::Return,
-                (12, []) => Wish::Join,
-                (14, []) => Wish::Known,
-                (15, [NodeId(reads)]) => {
-                    Wish::Heat(u32::try_from(*reads).map_err(|_| Malformed("a number of reads"))?)
-                }
-                (16, []) => Wish::Ready,
+                (6, [node]) => Reconfiguration::Settled(*node),
+                (8, [NodeId(claim)]) => Reconfiguration::Claim(*claim),
+                (9, []) => Reconfiguration::Leave,
+                (10, [node]) => Reconfiguration::Exclude(*node),
+                (11, []) => Reconfiguration::Reactivate,
+                (12, []) => Reconfiguration::Join,
+                (14, []) => Reconfiguration::ConfirmQuorums,
+                (15, [NodeId(reads)]) => Reconfiguration::ReadLoad(
+                    u32::try_from(*reads).map_err(|_| Malformed("a number of reads"))?,
+                ),
+                (16, []) => Reconfiguration::Ready,
                 (13, [NodeId(number)]) if *number < 1 << 16 => {
-                    Wish::Release { lane: (number >> 8) as u8, lanes: *number as u8 }
+                    Reconfiguration::Release { shard: (number >> 8) as u8, shard_count: *number as u8 }
                 }
                 _ => return Err(Malformed("a wish that is not known")),
             },

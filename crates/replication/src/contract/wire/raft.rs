@@ -1,5 +1,5 @@
-//! The bytes of the consensus' messages: a kind byte, the term, the other fields in the order of their declaration.
-//! Entries are consecutive, so their indexes are not written: kind byte, term, payload.
+//! Encoding of Raft messages: a kind byte, the term, then the other fields in declaration order. Each entry
+//! is a kind byte, term and payload. Indexes are omitted because entries are consecutive.
 
 use bytes::{BufMut, BytesMut};
 use consort_core::{Entry, EntryKind, NodeId};
@@ -25,14 +25,14 @@ mod kind {
     pub const STALE: u8 = 14;
     pub const WAKE: u8 = 15;
     pub const REMOVED: u8 = 16;
-    /// An append to one that has not yet acknowledged since when it is a member: that comes first.
+    /// An append to a replica that has not yet acknowledged its admission. The admission index comes first.
     pub const APPEND_ADMITTED: u8 = 17;
     pub const AHEAD: u8 = 18;
     pub const HELD: u8 = 19;
     pub const LOG_END: u8 = 20;
     pub const LOG_END_OK: u8 = 21;
     pub const GRANTED_IN_DOUBT: u8 = 22;
-    /// From one that is not in sync: the version of the configuration that it knows comes first.
+    /// From a replica outside the in-sync set. The configuration version that it knows comes first.
     pub const APPEND_OK_VOUCHED: u8 = 23;
     pub const HELD_VOUCHED: u8 = 24;
 }
@@ -82,8 +82,8 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
     match message {
         Message::Vote { transfer: flag, .. }
         | Message::AppendReject { disk_full: flag, .. }
-        | Message::Heartbeat { quiet: flag, .. } => put_flag(out, *flag),
-        Message::HeartbeatOk { quiet, disk_full, .. } => {
+        | Message::Heartbeat { quiesced: flag, .. } => put_flag(out, *flag),
+        Message::HeartbeatOk { quiesced: quiet, disk_full, .. } => {
             put_flag(out, *quiet);
             put_flag(out, *disk_full);
         }
@@ -139,13 +139,13 @@ pub(super) fn message(reader: &mut Reader) -> Result<Message, Malformed> {
             term,
             round: reader.number()?,
             commit: reader.number()?,
-            quiet: reader.flag()?,
+            quiesced: reader.flag()?,
         },
         kind::HEARTBEAT_OK => Message::HeartbeatOk {
             term,
             round: reader.number()?,
             commit: reader.number()?,
-            quiet: reader.flag()?,
+            quiesced: reader.flag()?,
             disk_full: reader.flag()?,
         },
         kind::COMMIT => Message::Commit { term, commit: reader.number()? },
@@ -175,7 +175,7 @@ fn append(reader: &mut Reader, term: u64, admitted: u64) -> Result<Message, Malf
     let prev_term = reader.number()?;
     let commit = reader.number()?;
     let count = reader.number()?;
-    // The count is not trusted with more memory than this before the entries were seen.
+    // The count is untrusted, so cap the preallocation.
     let mut entries = Vec::with_capacity(count.min(256) as usize);
     for offset in 1..=count {
         let kind =

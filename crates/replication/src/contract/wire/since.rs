@@ -1,9 +1,9 @@
-//! The [cluster version](crate::version) that introduced each peer message.
+//! The [cluster version](crate::model::version) that introduced each peer message.
 //!
 //! The matches have no wildcard, so a new message does not compile until it is given a version.
 
 use consort_raft as raft;
-use consort_raft::group::Wish;
+use consort_raft::group::Reconfiguration;
 
 use super::Message;
 use crate::causal;
@@ -13,13 +13,13 @@ impl Message {
     /// The version that must be active before this message is sent.
     pub fn since(&self) -> Version {
         match self {
-            Message::Raft { message, .. } => of_raft(message),
+            Message::Raft { message, .. } => raft_since(message),
             Message::Many(messages) => {
-                messages.iter().map(|(_, message)| of_raft(message)).max().unwrap_or_default()
+                messages.iter().map(|(_, message)| raft_since(message)).max().unwrap_or_default()
             }
-            Message::Causal { message, .. } => of_causal(message),
-            Message::Ask(ask) => of_wish(&ask.wish),
-            Message::Alive { .. }
+            Message::Causal { message, .. } => causal_since(message),
+            Message::Reconfigure(request) => reconfiguration_since(&request.reconfiguration),
+            Message::NodeHeartbeat { .. }
             | Message::Forward { .. }
             | Message::Forwarded { .. }
             | Message::SnapshotChunk(_)
@@ -30,7 +30,7 @@ impl Message {
     }
 }
 
-fn of_raft(message: &raft::Message) -> Version {
+fn raft_since(message: &raft::Message) -> Version {
     use consort_raft::Message::*;
     match message {
         PreVote { .. }
@@ -57,42 +57,42 @@ fn of_raft(message: &raft::Message) -> Version {
     }
 }
 
-fn of_causal(message: &causal::Message) -> Version {
+fn causal_since(message: &causal::Message) -> Version {
     use crate::causal::Message::*;
     match message {
         Mutations(_)
-        | Holds(_)
-        | Want(_)
+        | Progress(_)
+        | RepairRequest(_)
         | Piece { .. }
         | Range(_)
-        | RangeIs { .. }
+        | RangeDigest { .. }
         | Rebuild { .. }
-        | Ask { .. }
-        | Told { .. }
+        | QuorumQuery { .. }
+        | QuorumReply { .. }
         | Hint { .. }
-        | Hinted { .. }
-        | Rights { .. } => Version::V1,
+        | HintAck { .. }
+        | EscrowRequest { .. } => Version::V1,
     }
 }
 
-fn of_wish(wish: &Wish) -> Version {
-    use consort_raft::group::Wish::*;
-    match wish {
+fn reconfiguration_since(change: &Reconfiguration) -> Version {
+    use consort_raft::group::Reconfiguration::*;
+    match change {
         Suspect
         | Remove(_)
         | Admit(_)
         | Appoint(_)
         | Renew
         | Confirm(_)
-        | Heat(_)
+        | ReadLoad(_)
         | Ready
         | Settled(_)
         | Claim(_)
         | Leave
-        | Eject(_)
-        | Return
+        | Exclude(_)
+        | Reactivate
         | Join
-        | Known
+        | ConfirmQuorums
         | Release { .. } => Version::V1,
     }
 }

@@ -1,10 +1,10 @@
-//! Every message survives its bytes; old bytes stay readable; other bytes are refused.
+//! Tests that messages round-trip, old encodings stay readable, and malformed input is rejected.
 
 use bytes::{Bytes, BytesMut};
 use consort_core::{Entry, EntryKind, NodeId, PartitionId, Random};
-use consort_data::crdt::{Facet, HybridTime, VersionVector};
+use consort_data::crdt::{CrdtKind, HybridTime, VersionVector};
 use consort_raft as raft;
-use consort_raft::group::{Acknowledgement, Ask, Wish};
+use consort_raft::group::{Acknowledgement, Reconfiguration, ReconfigurationRequest};
 use consort_raft::{Membership, SnapshotMeta};
 use proptest::prelude::*;
 
@@ -18,7 +18,7 @@ fn encoded(message: &Message) -> Bytes {
     out.freeze()
 }
 
-/// Numbers as they occur: small ones, and some near the limit.
+/// Small numbers, and some near the limit.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![0u64..300, 0u64..(1 << 60)]
 }
@@ -81,14 +81,14 @@ fn consensus() -> impl Strategy<Value = raft::Message> {
             term,
             round,
             commit,
-            quiet
+            quiesced: quiet
         }),
         (term(), number(), number(), any::<bool>(), any::<bool>()).prop_map(
             |(term, round, commit, quiet, disk_full)| M::HeartbeatOk {
                 term,
                 round,
                 commit,
-                quiet,
+                quiesced: quiet,
                 disk_full
             }
         ),
@@ -126,29 +126,30 @@ fn partition() -> impl Strategy<Value = PartitionId> {
     any::<u32>().prop_map(PartitionId)
 }
 
-fn wish() -> impl Strategy<Value = Wish> {
+fn reconfiguration() -> impl Strategy<Value = Reconfiguration> {
     let node = || any::<u64>().prop_map(NodeId);
     prop_oneof![
-        Just(Wish::Suspect),
-        nodes().prop_map(Wish::Remove),
-        node().prop_map(Wish::Admit),
-        node().prop_map(Wish::Appoint),
-        Just(Wish::Renew),
-        (0u32..3).prop_map(|rank| Wish::Confirm(Acknowledgement::of_rank(rank))),
-        node().prop_map(Wish::Settled),
-        node().prop_map(Wish::Eject),
-        Just(Wish::Leave),
-        Just(Wish::Return),
-        Just(Wish::Join),
-        Just(Wish::Known),
-        any::<u32>().prop_map(Wish::Heat),
-        Just(Wish::Ready),
-        any::<(u8, u8)>().prop_map(|(lane, lanes)| Wish::Release { lane, lanes }),
+        Just(Reconfiguration::Suspect),
+        nodes().prop_map(Reconfiguration::Remove),
+        node().prop_map(Reconfiguration::Admit),
+        node().prop_map(Reconfiguration::Appoint),
+        Just(Reconfiguration::Renew),
+        (0u32..3).prop_map(|rank| Reconfiguration::Confirm(Acknowledgement::from_rank(rank))),
+        node().prop_map(Reconfiguration::Settled),
+        node().prop_map(Reconfiguration::Exclude),
+        Just(Reconfiguration::Leave),
+        Just(Reconfiguration::Reactivate),
+        Just(Reconfiguration::Join),
+        Just(Reconfiguration::ConfirmQuorums),
+        any::<u32>().prop_map(Reconfiguration::ReadLoad),
+        Just(Reconfiguration::Ready),
+        any::<(u8, u8)>()
+            .prop_map(|(lane, lanes)| Reconfiguration::Release { shard: lane, shard_count: lanes }),
     ]
 }
 
 fn round() -> impl Strategy<Value = Round> {
-    any::<(u64, u64)>().prop_map(|(life, number)| Round { life, number })
+    any::<(u64, u64)>().prop_map(|(life, number)| Round { incarnation: life, number })
 }
 
 fn vector() -> impl Strategy<Value = VersionVector> {
@@ -156,55 +157,73 @@ fn vector() -> impl Strategy<Value = VersionVector> {
 }
 
 fn cursor() -> impl Strategy<Value = state::Cursor> {
-    (prop::sample::select(Facet::ALL.to_vec()), any::<u64>())
+    (prop::sample::select(CrdtKind::ALL.to_vec()), any::<u64>())
 }
 
-fn place() -> impl Strategy<Value = consort_data::Cursor> {
+fn table_cursor() -> impl Strategy<Value = consort_data::Cursor> {
     let within = prop::option::of((payload(), payload()));
     (any::<u64>(), within).prop_map(|(position, within)| consort_data::Cursor { position, within })
 }
 
 fn causal() -> impl Strategy<Value = causal::Message> {
-    use crate::causal::{Body, Holds, Message as M, Range, Want, What};
-    let what = prop_oneof![
-        (any::<u64>(), any::<u32>()).prop_map(|(list, have)| What::Steps { list, have }),
-        (cursor(), any::<u64>(), number()).prop_map(|(from, reading, have)| What::State {
+    use crate::causal::{DigestRange, Message as M, PieceBody, RepairKind, RepairRequest, ReplicaProgress};
+    let repair_kind = prop_oneof![
+        (any::<u64>(), any::<u32>())
+            .prop_map(|(list, have)| RepairKind::Delta { delta_id: list, received: have }),
+        (cursor(), any::<u64>(), number()).prop_map(|(from, reading, have)| RepairKind::State {
             from,
-            reading,
-            have
+            read_id: reading,
+            received: have
         }),
     ];
     let time = (any::<u64>(), any::<u32>()).prop_map(|(ms, logical)| HybridTime { ms, logical });
     let body = prop_oneof![
         (any::<u64>(), any::<(u32, u32)>(), vector(), payload()).prop_map(
-            |(list, (number, of), vector, bytes)| { Body::Steps { list, number, of, vector, bytes } }
+            |(list, (number, of), vector, bytes)| {
+                PieceBody::Delta { delta_id: list, number, total: of, vector, bytes }
+            }
         ),
         (cursor(), prop::option::of(cursor()), vector(), time, (any::<u64>(), number(), number()), payload())
             .prop_map(|(from, next, vector, latest, (reading, offset, of), bytes)| {
-                Body::Slice { from, next, vector, latest, reading, offset, of, bytes }
+                PieceBody::Slice { from, next, vector, latest, read_id: reading, offset, total: of, bytes }
             }),
-        Just(Body::Gone),
+        Just(PieceBody::NotRetained),
     ];
     prop_oneof![
         prop::collection::vec(payload(), 0..4).prop_map(M::Mutations),
         ((vector(), vector(), vector()), any::<Option<u128>>(), number(), any::<bool>()).prop_map(
             |((vector, base, folded), digest, knows, asks)| {
-                M::Holds(Holds { vector, base, folded, digest, knows, asks })
+                M::Progress(ReplicaProgress {
+                    vector,
+                    base,
+                    compacted: folded,
+                    digest,
+                    applied_version: knows,
+                    wants_report: asks,
+                })
             }
         ),
-        (any::<u64>(), vector(), what).prop_map(|(id, vector, what)| M::Want(Want { id, vector, what })),
+        (any::<u64>(), vector(), repair_kind).prop_map(|(id, vector, repair_kind)| M::RepairRequest(
+            RepairRequest { id, vector, kind: repair_kind }
+        )),
         (any::<u64>(), body).prop_map(|(id, body)| M::Piece { id, body }),
         (any::<u64>(), cursor(), any::<Option<u64>>(), vector(), any::<u128>()).prop_map(
-            |(round, (_, from), to, vector, digest)| M::Range(Range { round, from, to, vector, digest })
+            |(round, (_, from), to, vector, digest)| M::Range(DigestRange {
+                round,
+                from,
+                to,
+                vector,
+                digest
+            })
         ),
-        (any::<u64>(), any::<u128>()).prop_map(|(round, digest)| M::RangeIs { round, digest }),
+        (any::<u64>(), any::<u128>()).prop_map(|(round, digest)| M::RangeDigest { round, digest }),
         any::<u64>().prop_map(|round| M::Rebuild { round }),
-        (round(), vector()).prop_map(|(round, vector)| M::Ask { round, vector }),
-        (round(), vector()).prop_map(|(round, vector)| M::Told { round, vector }),
-        (payload(), any::<i128>()).prop_map(|(key, amount)| M::Rights { key, amount }),
+        (round(), vector()).prop_map(|(round, vector)| M::QuorumQuery { round, vector }),
+        (round(), vector()).prop_map(|(round, vector)| M::QuorumReply { round, vector }),
+        (payload(), any::<i128>()).prop_map(|(key, amount)| M::EscrowRequest { key, amount }),
         (vector(), prop::collection::vec(payload(), 0..4))
             .prop_map(|(base, mutations)| M::Hint { base, mutations }),
-        (vector(), any::<bool>()).prop_map(|(vector, takes)| M::Hinted { vector, takes }),
+        (vector(), any::<bool>()).prop_map(|(vector, takes)| M::HintAck { vector, accepts_more: takes }),
     ]
 }
 
@@ -214,7 +233,8 @@ fn message() -> impl Strategy<Value = Message> {
             .prop_map(|(partition, message)| Message::Causal { partition, message: Box::new(message) }),
         (partition(), consensus()).prop_map(|(partition, message)| Message::Raft { partition, message }),
         prop::collection::vec((partition(), consensus()), 0..5).prop_map(Message::Many),
-        (any::<u32>(), number()).prop_map(|(stalled_ms, wall_ms)| Message::Alive { stalled_ms, wall_ms }),
+        (any::<u32>(), number())
+            .prop_map(|(stalled_ms, wall_ms)| Message::NodeHeartbeat { stalled_ms, wall_ms }),
         (partition(), any::<u64>(), number(), number(), any::<(u64, u32, u32)>(), payload()).prop_map(
             |(partition, receiver_incarnation, sequence, generation, (origin, deadline_ms, layout), call)| {
                 Message::Forward {
@@ -222,9 +242,9 @@ fn message() -> impl Strategy<Value = Message> {
                     receiver_incarnation,
                     sequence,
                     generation,
-                    origin,
+                    connection: origin,
                     deadline_ms,
-                    layout,
+                    routing_counts: layout,
                     call,
                 }
             }
@@ -235,20 +255,14 @@ fn message() -> impl Strategy<Value = Message> {
                 sender_incarnation,
                 outcome,
                 value,
-                seen
+                position: seen
             }
         ),
-        (partition(), number(), meta(), place(), prop::option::of(place()), payload()).prop_map(
-            |(partition, term, meta, from, next, bytes)| Message::SnapshotChunk(Box::new(SnapshotChunk {
-                partition,
-                term,
-                meta,
-                from,
-                next,
-                bytes
-            }))
-        ),
-        (partition(), number(), number(), prop::option::of(place())).prop_map(
+        (partition(), number(), meta(), table_cursor(), prop::option::of(table_cursor()), payload())
+            .prop_map(|(partition, term, meta, from, next, bytes)| Message::SnapshotChunk(Box::new(
+                SnapshotChunk { partition, term, meta, from, next, bytes }
+            ))),
+        (partition(), number(), number(), prop::option::of(table_cursor())).prop_map(
             |(partition, term, index, next)| {
                 Message::SnapshotAck(SnapshotAck { partition, term, index, next })
             }
@@ -258,9 +272,16 @@ fn message() -> impl Strategy<Value = Message> {
             index,
             digest
         }),
-        (partition(), number(), any::<u64>(), wish()).prop_map(|(partition, version, from, wish)| {
-            Message::Ask(Ask { partition, version, from: NodeId(from), wish })
-        }),
+        (partition(), number(), any::<u64>(), reconfiguration()).prop_map(
+            |(partition, version, from, reconfiguration)| {
+                Message::Reconfigure(ReconfigurationRequest {
+                    partition,
+                    version,
+                    from: NodeId(from),
+                    reconfiguration,
+                })
+            }
+        ),
     ]
 }
 
@@ -268,13 +289,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn survives_its_bytes(message in message()) {
+    fn messages_round_trip(message in message()) {
         prop_assert_eq!(decode(encoded(&message)), Ok(message));
     }
 
-    /// Nothing that is cut off anywhere passes for a whole message.
+    /// A truncated frame never decodes as a complete message.
     #[test]
-    fn cut_off_is_refused(message in message(), cut in any::<prop::sample::Index>()) {
+    fn truncated_frames_are_rejected(message in message(), cut in any::<prop::sample::Index>()) {
         let bytes = encoded(&message);
         let cut = cut.index(bytes.len());
         if let (Ok(other), false) = (decode(bytes.slice(..cut)), matches!(message, Message::Many(_))) {
@@ -283,12 +304,17 @@ proptest! {
     }
 }
 
-/// One message of each kind, with its bytes in version 1. A change of format adds a version and keeps these.
+/// One message of each kind with its version 1 encoding. A format change adds a version and keeps these.
 fn fixtures() -> Vec<(Message, &'static str)> {
     use consort_raft::Message as M;
     let raft = |message| Message::Raft { partition: PartitionId(300), message };
-    let ask = |wish| {
-        Message::Ask(Ask { partition: PartitionId::of_keyspace(1, 1), version: 9, from: NodeId(7), wish })
+    let request = |reconfiguration| {
+        Message::Reconfigure(ReconfigurationRequest {
+            partition: PartitionId::of_keyspace(1, 1),
+            version: 9,
+            from: NodeId(7),
+            reconfiguration,
+        })
     };
     let entry = |index, kind, payload: &'static [u8]| Entry {
         index,
@@ -349,9 +375,9 @@ fn fixtures() -> Vec<(Message, &'static str)> {
             }),
             "0101ac020703f4030a070100",
         ),
-        (raft(M::Heartbeat { term: 3, round: 501, commit: 12, quiet: true }), "0101ac020803f5030c01"),
+        (raft(M::Heartbeat { term: 3, round: 501, commit: 12, quiesced: true }), "0101ac020803f5030c01"),
         (
-            raft(M::HeartbeatOk { term: 3, round: 501, commit: 12, quiet: true, disk_full: false }),
+            raft(M::HeartbeatOk { term: 3, round: 501, commit: 12, quiesced: true, disk_full: false }),
             "0101ac020903f5030c0100",
         ),
         (raft(M::Commit { term: 3, commit: 12 }), "0101ac020a030c"),
@@ -370,21 +396,21 @@ fn fixtures() -> Vec<(Message, &'static str)> {
         (raft(M::GrantedInDoubt { term: 3 }), "0101ac021603"),
         (
             Message::Many(vec![
-                (PartitionId(1), M::Heartbeat { term: 3, round: 5, commit: 4, quiet: false }),
-                (PartitionId(2), M::Heartbeat { term: 4, round: 6, commit: 5, quiet: false }),
+                (PartitionId(1), M::Heartbeat { term: 3, round: 5, commit: 4, quiesced: false }),
+                (PartitionId(2), M::Heartbeat { term: 4, round: 6, commit: 5, quiesced: false }),
             ]),
             "0102010803050400020804060500",
         ),
-        (Message::Alive { stalled_ms: 300, wall_ms: 5 }, "0103ac0205"),
+        (Message::NodeHeartbeat { stalled_ms: 300, wall_ms: 5 }, "0103ac0205"),
         (
             Message::Forward {
                 partition: PartitionId(1),
                 receiver_incarnation: 0x0102_0304_0506_0708,
                 sequence: 9,
                 generation: 2,
-                origin: 5,
+                connection: 5,
                 deadline_ms: 1000,
-                layout: 12,
+                routing_counts: 12,
                 call: Bytes::from_static(b"GET"),
             },
             "010b01080706050403020109020500000000000000e8070c03474554",
@@ -395,7 +421,7 @@ fn fixtures() -> Vec<(Message, &'static str)> {
                 sender_incarnation: 1,
                 outcome: 2,
                 value: Bytes::from_static(b"v"),
-                seen: Bytes::new(),
+                position: Bytes::new(),
             },
             "0105090100000000000000020176",
         ),
@@ -405,7 +431,7 @@ fn fixtures() -> Vec<(Message, &'static str)> {
                 sender_incarnation: 1,
                 outcome: 0,
                 value: Bytes::from_static(b"v"),
-                seen: Bytes::from_static(b"s"),
+                position: Bytes::from_static(b"s"),
             },
             "010e0901000000000000000001760173",
         ),
@@ -433,16 +459,19 @@ fn fixtures() -> Vec<(Message, &'static str)> {
             Message::Digest { partition: PartitionId(1), index: 9, digest: 3 },
             "0109010903000000000000000000000000000000",
         ),
-        (ask(Wish::Suspect), "010c8180040907000000000000000000"),
-        (ask(Wish::Remove(vec![NodeId(2)])), "010c81800409070000000000000001010200000000000000"),
-        (ask(Wish::Admit(NodeId(2))), "010c81800409070000000000000002010200000000000000"),
-        (ask(Wish::Appoint(NodeId(2))), "010c81800409070000000000000003010200000000000000"),
-        (ask(Wish::Renew), "010c8180040907000000000000000400"),
+        (request(Reconfiguration::Suspect), "010c8180040907000000000000000000"),
         (
-            ask(Wish::Confirm(Acknowledgement::SemiSync(2))),
+            request(Reconfiguration::Remove(vec![NodeId(2)])),
+            "010c81800409070000000000000001010200000000000000",
+        ),
+        (request(Reconfiguration::Admit(NodeId(2))), "010c81800409070000000000000002010200000000000000"),
+        (request(Reconfiguration::Appoint(NodeId(2))), "010c81800409070000000000000003010200000000000000"),
+        (request(Reconfiguration::Renew), "010c8180040907000000000000000400"),
+        (
+            request(Reconfiguration::Confirm(Acknowledgement::SemiSync(2))),
             "010c81800409070000000000000007010200000000000000",
         ),
-        (ask(Wish::Settled(NodeId(2))), "010c81800409070000000000000006010200000000000000"),
+        (request(Reconfiguration::Settled(NodeId(2))), "010c81800409070000000000000006010200000000000000"),
     ]
 }
 
@@ -456,7 +485,7 @@ fn unhex(text: &str) -> Bytes {
 }
 
 #[test]
-fn bytes_of_version_1() {
+fn version_1_encoding_is_stable() {
     let mut differences = Vec::new();
     for (message, bytes) in fixtures() {
         let got = hex(&encoded(&message));
@@ -468,12 +497,14 @@ fn bytes_of_version_1() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// What nodes sent that did not say what is held.
+/// The encoding used before confirmations carried an acknowledgement level.
 #[test]
-fn a_confirmation_of_the_first_kind_promises_nothing() {
+fn legacy_confirmation_decodes_as_async() {
     let read = decode(unhex("010c8180040907000000000000000500")).expect("decodes");
-    let Message::Ask(Ask { wish, .. }) = read else { panic!("{read:?}") };
-    assert_eq!(wish, Wish::Confirm(Acknowledgement::Async));
+    let Message::Reconfigure(ReconfigurationRequest { reconfiguration, .. }) = read else {
+        panic!("{read:?}")
+    };
+    assert_eq!(reconfiguration, Reconfiguration::Confirm(Acknowledgement::Async));
 }
 
 #[test]
@@ -497,18 +528,17 @@ fn payloads_are_slices_of_the_frame() {
     assert!(frame.as_ptr_range().contains(&entries[0].payload.as_ptr()));
 }
 
-/// Random bytes, and messages with some bytes changed: decoded or refused, and if decoded, the same again from the bytes
-/// that they encode to.
+/// Random bytes and mutated messages either fail to decode, or decode to a message that round-trips.
 #[test]
-fn takes_whatever_comes() {
+fn decoding_survives_arbitrary_input() {
     let mut random = Random::new(1);
-    let known: Vec<Bytes> = fixtures().iter().map(|(message, _)| encoded(message)).collect();
+    let samples: Vec<Bytes> = fixtures().iter().map(|(message, _)| encoded(message)).collect();
     let mut accepted = 0u32;
     for _ in 0..5_000_000 {
         let mut bytes: Vec<u8> = if random.below(4) == 0 {
             (0..random.below(40)).map(|_| random.draw() as u8).collect()
         } else {
-            known[random.below(known.len() as u64) as usize].to_vec()
+            samples[random.below(samples.len() as u64) as usize].to_vec()
         };
         for _ in 0..=random.below(3) {
             if !bytes.is_empty() {

@@ -7,8 +7,8 @@
 //!   late, so a correct local clock is more precise than any of them.
 //! - Otherwise cluster time moves only as far as a majority pushes it. Every majority contains a correct
 //!   clock, so a wrong minority cannot move it away from the true time.
-//! - A step of the local clock is cancelled until a majority confirms it. This protects a node that is cut
-//!   off, or hears only one peer, and closes the gap until the next heartbeat.
+//! - A step of the local clock is cancelled until a majority confirms it. This protects a node that is
+//!   isolated or reaches only one peer, and covers the time until the next heartbeat.
 //!
 //! See decision 0035.
 
@@ -21,11 +21,12 @@ use consort_raft::quorum::majority;
 pub const TOLERANCE_MS: u64 = 1_000;
 /// The local clock was stepped if its offset changes by more than this, plus 5 % of the elapsed time.
 const STEP_MS: u64 = 250;
-/// Delayed heartbeats look like slow clocks, so a majority must stay behind for this long to be believed.
+/// Delayed heartbeats look like slow clocks, so a majority must stay behind for this long before it is
+/// followed.
 const BEHIND_FOR: Duration = Duration::from_secs(5);
 /// How long after its first contact with a peer a starting node waits for a majority to agree.
 const SETTLE_AFTER: Duration = Duration::from_secs(1);
-/// A starting node that hears no peer uses its own clock after this long, when it also stops waiting for
+/// A starting node that reaches no peer uses its own clock after this long, when it also stops waiting for
 /// the catalogue.
 pub(crate) const OWN_CLOCK_AFTER: Duration = Duration::from_secs(10);
 /// Skew must last this long to raise the alarm; one delayed heartbeat does not.
@@ -48,7 +49,7 @@ pub struct ClockStatus {
     pub timestamps_ahead_ms: u64,
 }
 
-/// See the module.
+/// Derives cluster time from the local clock and the peers' heartbeats.
 #[derive(Debug)]
 pub(crate) struct ClusterClock {
     /// The latest raw reading of the local clocks.
@@ -65,7 +66,7 @@ pub(crate) struct ClusterClock {
 /// The evidence for cluster time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Basis {
-    /// Nothing yet: the node has just started.
+    /// None yet: the node has just started.
     Unsettled,
     /// The node is, or was until now, the only member.
     Alone,
@@ -111,7 +112,7 @@ impl ClusterClock {
         self.local
     }
 
-    /// Notes that a peer has sent a message.
+    /// Records that a peer has sent a message.
     pub fn note_contact(&mut self) {
         self.first_contact_at.get_or_insert(self.local.time);
     }
@@ -176,8 +177,8 @@ impl ClusterClock {
         }
     }
 
-    /// Takes the median of the sorted `offsets`. A tie goes to the earlier clock, which deletes no existing key,
-    /// unless only the later one is as new as this node's logs.
+    /// Takes the median of the sorted `offsets`. A tie goes to the earlier clock, which deletes no existing
+    /// key, unless only the later one is as new as this node's logs.
     fn guess(&mut self, offsets: &[i64], newest_stamp_ms: u64) {
         let logged = Now { wall_ms: newest_stamp_ms.saturating_sub(TOLERANCE_MS), ..self.local }.offset_ms();
         let (earlier, later) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);

@@ -1,4 +1,4 @@
-//! Cluster time under wrong clocks, one case of disagreement at a time.
+//! Tests cluster time under each kind of clock disagreement.
 
 use super::*;
 
@@ -28,7 +28,7 @@ impl Node {
         node
     }
 
-    /// Runs for `ms` while it hears `peers`. Returns the error of cluster time at the end.
+    /// Runs for `ms` with heartbeats from `peers`. Returns the final error of cluster time.
     fn run(&mut self, ms: i64, own: i64, peers: &[i64]) -> i64 {
         let offsets: Vec<i64> = peers.iter().map(|error| START_MS + error).collect();
         for _ in 0..ms / 100 {
@@ -45,7 +45,7 @@ impl Node {
 }
 
 #[test]
-fn a_wrong_minority_does_not_move_cluster_time() {
+fn wrong_minority_does_not_move_cluster_time() {
     for wrong in [8 * HOUR, -8 * HOUR] {
         let cases: [(usize, i64, &[i64]); 8] = [
             (3, wrong, &[0, 0]),
@@ -70,7 +70,7 @@ fn a_wrong_minority_does_not_move_cluster_time() {
 }
 
 #[test]
-fn a_majority_is_followed_and_so_is_its_correction() {
+fn cluster_time_follows_a_majority_and_its_correction() {
     for own in [0, HOUR] {
         let mut node = Node::settled(3);
         assert_eq!(node.run(100, own, &[HOUR, HOUR - own]), HOUR);
@@ -91,7 +91,7 @@ fn delayed_heartbeats_are_not_mistaken_for_slow_clocks() {
 }
 
 #[test]
-fn a_node_that_starts_with_a_wrong_clock_waits_for_its_peers() {
+fn node_starting_with_wrong_clock_waits_for_its_peers() {
     for wrong in [HOUR, -HOUR] {
         let mut node = Node::start(3, wrong);
         node.run(9_000, wrong, &[]);
@@ -106,7 +106,7 @@ fn a_node_that_starts_with_a_wrong_clock_waits_for_its_peers() {
 }
 
 #[test]
-fn a_tie_at_the_start_goes_to_the_earlier_clock_unless_the_log_is_newer() {
+fn startup_tie_goes_to_earlier_clock_unless_the_log_is_newer() {
     for (own, peer) in [(0, HOUR), (HOUR, 0), (0, -HOUR), (-HOUR, 0)] {
         let mut node = Node::start(3, own);
         node.newest_stamp_ms = START_MS as u64 - 60_000;
@@ -116,7 +116,7 @@ fn a_tie_at_the_start_goes_to_the_earlier_clock_unless_the_log_is_newer() {
 }
 
 #[test]
-fn a_contact_that_is_lost_again_settles_nothing() {
+fn lost_contact_does_not_settle_the_clock() {
     let mut node = Node::start(3, HOUR);
     node.run(200, HOUR, &[0]);
     node.run(5_000, HOUR, &[]);
@@ -125,7 +125,7 @@ fn a_contact_that_is_lost_again_settles_nothing() {
 }
 
 #[test]
-fn the_log_only_breaks_ties() {
+fn log_only_breaks_ties() {
     let mut node = Node::start(5, HOUR);
     node.newest_stamp_ms = (START_MS + HOUR) as u64;
     assert_eq!(node.run(1_200, HOUR, &[0, 0]), 0);

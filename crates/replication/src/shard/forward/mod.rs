@@ -1,20 +1,21 @@
-//! Requests that another node has to serve: sent there at most once, in order, and their answers brought back.
+//! Forwarding: sends requests to another node at most once and in order, and relays the replies.
 //!
-//! **At most once.** A forward names the process it is meant for (its incarnation) and has a rising number, so that a copy
-//! of it, or one that was held up in the network, is never run later. Its sender does not send it again: an answer that
-//! does not come makes a write *unknown*. A node that answers "not the leader" has not run it, so it is tried elsewhere.
+//! **At most once.** A forward names its target process (the incarnation) and has an increasing sequence
+//! number, so a duplicate or delayed copy is never run later. The sender never resends it: without a reply, a
+//! write's outcome is *unknown*. A node that replies "not the leader" has not run the request, so it is
+//! retried elsewhere.
 //!
-//! **In order.** Requests of one connection to one partition (a [`Line`]) are run in the order of their arrival, those of
-//! different connections in any. So what a line has under way goes to one node: while it does, a request that would have
-//! to go elsewhere (the leader changed) waits, which costs its client nothing, since it reads replies in order. One that
-//! was sent back, or that nobody serves yet, waits too, and later ones of its line wait behind it, until nothing of the
-//! line is under way. So that a node which sent one back does not serve the next one (it may have become leader in
-//! between), forwards carry a generation: of one generation, everything after the first that was sent back is sent back
-//! too.
+//! **In order.** The requests of one connection to one partition (a [`Flow`]) run in arrival order; different
+//! connections are unordered. So all in-flight requests of a flow go to one node. Meanwhile a request for
+//! another node (after a leader change) waits, which costs nothing because its client reads replies in order.
+//! A request that was sent back or has no server yet also waits, with the flow's later requests behind it,
+//! until none is in flight. A node that sent one request back must not serve the next, even if it has become
+//! leader in between. So forwards carry a generation, and once one is sent back, so is the rest of its
+//! generation.
 //!
-//! **Elsewhere, if need be.** A read that any replica may answer and that has no answer for long is asked of another one. Those of one line that were
-//! answered have shown its session something, and those that follow must not show less: a first read alone is asked of both, and the first
-//! answer counts; of a pipeline all that has no answer is taken back, and asked of the other one with what the session has seen by then.
+//! **Hedging.** A slow weak read is sent to another replica. Later replies of a flow must not show less than
+//! earlier ones. So only a lone first read goes to both replicas, and the first reply wins. For a pipeline,
+//! all unanswered reads are withdrawn and rerouted with the session's current position.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,89 +27,90 @@ use super::liveness::Peers;
 use super::read_balancer::Loads;
 use super::sweep_at;
 use crate::contract::event::Event;
-use crate::contract::outbox::{Outbox, Requester, Wishes, Work, is_read};
+use crate::contract::outbox::{Outbox, RequestOptions, Requester, Work, is_read};
 use crate::contract::wire;
 use crate::contract::wire::Message;
 use crate::contract::wire::call::{decode_call, decode_value, encode_value};
-use crate::model::consistency::Seen;
+use crate::model::consistency::SessionPosition;
 use crate::model::request::Reply;
 
-/// The longest value that fits into a message, with what stands around it.
-const LONGEST_VALUE: usize = if cfg!(test) { 1 << 20 } else { wire::LONGEST - (1 << 16) };
+/// The largest value that fits into a message along with its header.
+const MAX_VALUE_BYTES: usize = if cfg!(test) { 1 << 20 } else { wire::MAX_MESSAGE_BYTES - (1 << 16) };
 
 const DONE: u8 = 0;
 const REFUSED: u8 = 1;
 const UNKNOWN: u8 = 2;
 const NOT_LEADER: u8 = 3;
 
-/// Of so many in a hundred reads that any replica may answer a second one may be asked, and of so many at once.
-const HEDGED_PER_CENT: u32 = 5;
-const MOST_HEDGED: u32 = 10;
-/// A read that has waited for so long is asked elsewhere beside that, if it is to be expected that another replica answers sooner than that.
+/// The percentage of weak reads that may be hedged, and the maximum burst.
+const HEDGE_PERCENT: u32 = 5;
+const MAX_HEDGE_BURST: u32 = 10;
+/// A read that has waited this long is rerouted regardless of the budget, if another replica is expected to
+/// answer in less time.
 const STUCK_AFTER: Duration = Duration::from_millis(100);
 
-/// How long requests wait before they are tried again where nobody was found to serve them.
+/// The retry delay for requests that found no server.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
 
-/// Where any replica may serve, one that sent something back is passed over for so long.
-const HINT_HOLDS: Duration = Duration::from_secs(1);
+/// Where any replica can serve, one that sent a request back is avoided for this long.
+const HINT_LIFETIME: Duration = Duration::from_secs(1);
 
-/// Requests on their way at other nodes, and requests that wait for someone to serve them.
+/// Requests in flight to other nodes, and requests waiting for a server.
 #[derive(Debug, Default)]
 pub(crate) struct Forwards {
-    lane: u8,
+    shard_index: u8,
     next: u64,
     sent: BTreeMap<u64, Sent>,
     streams: BTreeMap<PartitionId, Stream>,
-    /// How busy other nodes seem.
+    /// Load estimates for other nodes.
     pub loads: Loads,
-    /// Reads that another replica is to be asked about as well, and when.
+    /// The hedge time and sequence number of each read that may be hedged.
     hedges: BTreeSet<(Time, u64)>,
-    /// What may be spent on that, in hundredths of a request.
+    /// The hedging budget, in hundredths of a request.
     budget: u32,
-    /// When all are looked through for those past their deadline.
+    /// The time of the next deadline sweep.
     pub next_sweep: Time,
 }
 
-/// The requests of one partition that go elsewhere.
+/// The forwarded requests of one partition.
 #[derive(Debug, Default)]
 struct Stream {
     generation: u64,
-    lines: BTreeMap<u64, Line>,
-    /// Waiting, by arrival.
+    flows: BTreeMap<u64, Flow>,
+    /// Waiting requests, by arrival number.
     queue: BTreeMap<u64, Work>,
-    /// When what waits is tried again, if anything does.
+    /// When the waiting requests are retried.
     retry_at: Time,
-    /// Something of this generation was sent back.
+    /// Whether a request of this generation was sent back.
     sent_back: bool,
-    /// Who leads, as the last one that sent something back said.
+    /// The leader named by the last node that sent a request back.
     hint: Option<NodeId>,
-    /// Who sent something back last and could not say who leads.
-    unhelpful: Option<NodeId>,
-    /// When that was, or the hint came.
+    /// The last node that sent a request back without naming a leader.
+    node_to_avoid: Option<NodeId>,
+    /// When a request was last sent back.
     hinted_at: Time,
 }
 
-/// What one connection has under way and waiting in a partition; kept while there is any.
+/// One connection's in-flight and waiting requests for a partition. Exists only while there are any.
 #[derive(Debug, Default)]
-struct Line {
-    under_way: usize,
+struct Flow {
+    in_flight: usize,
     waiting: usize,
-    /// Where those under way went.
+    /// The target of the in-flight requests.
     to: NodeId,
-    /// Their generation.
+    /// The generation of the in-flight requests.
     generation: u64,
-    /// So many went out since it began.
-    begun: u64,
-    /// Two replicas were asked the same: nothing more goes out before one has answered.
+    /// The number of requests sent since the flow was last idle.
+    sent_count: u64,
+    /// Whether a hedged read is in flight. Nothing more is sent until one replica replies.
     hedged: bool,
-    /// Something other than reads that any replica may answer went out since it began: it stays where it is.
+    /// Whether the flow has sent anything but weak reads, in which case it is never rerouted.
     mixed: bool,
-    /// When the last answer came, or all was taken to another replica.
-    moved_on_at: Time,
-    /// What its session has seen by answers that came since it began.
-    seen: Option<Seen>,
-    /// The last one that was answered, by arrival: one before it that was held up may not be answered from more.
+    /// The time of the last reply or reroute.
+    progress_at: Time,
+    /// The session position from the flow's replies so far.
+    seen: Option<SessionPosition>,
+    /// The arrival number of the latest answered request. A delayed earlier one must not see a newer state.
     answered: u64,
 }
 
@@ -118,48 +120,49 @@ struct Sent {
     to: NodeId,
     at: Time,
     work: Work,
-    /// When another replica is to be asked, too.
+    /// When to hedge this read.
     hedge_at: Time,
-    /// The same read at another replica: the first answer counts.
+    /// The sequence number of the same read at another replica. The first reply wins.
     twin: Option<u64>,
 }
 
 impl Stream {
-    /// When what waits may be tried again.
+    /// When the waiting requests may be retried.
     fn due_at(&self) -> Time {
         if self.queue.is_empty() { Time::NEVER } else { self.retry_at }
     }
 
-    /// One of a line's requests is not under way any more. What waits for that need not wait longer.
-    fn ended(&mut self, origin: u64, now: Time) {
-        let Some(line) = self.lines.get_mut(&origin) else { return };
-        line.under_way -= 1;
-        line.hedged = false;
-        line.moved_on_at = now;
-        if line.under_way == 0 && line.waiting > 0 {
+    /// Records that an in-flight request has ended. Once none is left, the flow's waiting requests are
+    /// retried at once.
+    fn ended(&mut self, connection: u64, now: Time) {
+        let Some(flow) = self.flows.get_mut(&connection) else { return };
+        flow.in_flight -= 1;
+        flow.hedged = false;
+        flow.progress_at = now;
+        if flow.in_flight == 0 && flow.waiting > 0 {
             self.retry_at = now;
         }
-        self.drop_if_done(origin);
+        self.drop_if_done(connection);
     }
 
-    fn waits_no_more(&mut self, origin: u64) {
-        if let Some(line) = self.lines.get_mut(&origin) {
-            line.waiting -= 1;
-            self.drop_if_done(origin);
+    fn dequeued(&mut self, connection: u64) {
+        if let Some(flow) = self.flows.get_mut(&connection) {
+            flow.waiting -= 1;
+            self.drop_if_done(connection);
         }
     }
 
-    fn drop_if_done(&mut self, origin: u64) {
-        if self.lines.get(&origin).is_some_and(|line| line.under_way == 0 && line.waiting == 0) {
-            self.lines.remove(&origin);
+    fn drop_if_done(&mut self, connection: u64) {
+        if self.flows.get(&connection).is_some_and(|flow| flow.in_flight == 0 && flow.waiting == 0) {
+            self.flows.remove(&connection);
         }
     }
 }
 
 impl Forwards {
-    pub fn new(lane: u8) -> Forwards {
+    pub fn new(shard_index: u8) -> Forwards {
         Forwards {
-            lane,
+            shard_index,
             next: 1,
             sent: BTreeMap::new(),
             streams: BTreeMap::new(),
@@ -174,56 +177,58 @@ impl Forwards {
         self.streams.entry(partition).or_default()
     }
 
-    /// Does a request have to wait before this node serves it itself or asks `to`, for the sake of those before it?
-    pub fn has_to_wait(&self, partition: PartitionId, origin: u64, to: Option<NodeId>) -> bool {
-        let line = self.streams.get(&partition).and_then(|stream| stream.lines.get(&origin));
-        line.is_some_and(|line| {
-            line.waiting > 0 || (line.under_way > 0 && (line.hedged || to != Some(line.to)))
+    /// Whether a request must wait for earlier ones before it is served locally or sent to `to`.
+    pub fn must_wait(&self, partition: PartitionId, connection: u64, to: Option<NodeId>) -> bool {
+        let flow = self.streams.get(&partition).and_then(|stream| stream.flows.get(&connection));
+        flow.is_some_and(|flow| {
+            flow.waiting > 0 || (flow.in_flight > 0 && (flow.hedged || to != Some(flow.to)))
         })
     }
 
-    /// Does a request have to wait wherever it goes, since others of its line do?
-    pub fn waits_in_line(&self, partition: PartitionId, origin: u64) -> bool {
-        let line = self.streams.get(&partition).and_then(|stream| stream.lines.get(&origin));
-        line.is_some_and(|line| line.waiting > 0)
+    /// Whether the flow has waiting requests, so that a new one must wait whatever its target.
+    pub fn has_waiting(&self, partition: PartitionId, connection: u64) -> bool {
+        let flow = self.streams.get(&partition).and_then(|stream| stream.flows.get(&connection));
+        flow.is_some_and(|flow| flow.waiting > 0)
     }
 
-    /// Where a line has requests under way, if it has any and none that waits; `Some(None)`: some wait.
-    pub fn line(&self, partition: PartitionId, origin: u64) -> Option<Option<NodeId>> {
-        let line = self.streams.get(&partition)?.lines.get(&origin)?;
-        Some((line.waiting == 0 && !line.hedged).then_some(line.to))
+    /// The target of a flow's in-flight requests. `Some(None)` if a new request must wait; `None` if there is
+    /// no flow.
+    pub fn flow(&self, partition: PartitionId, connection: u64) -> Option<Option<NodeId>> {
+        let flow = self.streams.get(&partition)?.flows.get(&connection)?;
+        Some((flow.waiting == 0 && !flow.hedged).then_some(flow.to))
     }
 
-    /// Who leads the partition, as another node said last.
+    /// The partition's leader, as last reported by another node.
     pub fn hint(&self, partition: PartitionId) -> Option<NodeId> {
         self.streams.get(&partition)?.hint
     }
 
-    /// Who was asked last and knew no leader: another one is to be asked next.
-    pub fn unhelpful(&self, partition: PartitionId) -> Option<NodeId> {
-        self.streams.get(&partition)?.unhelpful
+    /// The last node that could name no leader, which the next attempt should avoid.
+    pub fn node_to_avoid(&self, partition: PartitionId) -> Option<NodeId> {
+        self.streams.get(&partition)?.node_to_avoid
     }
 
-    /// Who was asked of late sent something back: who serves instead, as it said, or else who that was.
-    pub fn lately_hinted(&self, partition: PartitionId, now: Time) -> (Option<NodeId>, Option<NodeId>) {
-        let stream = self.streams.get(&partition).filter(|stream| stream.hinted_at + HINT_HOLDS > now);
-        stream.map_or((None, None), |stream| (stream.hint, stream.unhelpful))
+    /// If a request was sent back recently: the suggested server, and otherwise the node that sent it back.
+    pub fn recent_hint(&self, partition: PartitionId, now: Time) -> (Option<NodeId>, Option<NodeId>) {
+        let stream = self.streams.get(&partition).filter(|stream| stream.hinted_at + HINT_LIFETIME > now);
+        stream.map_or((None, None), |stream| (stream.hint, stream.node_to_avoid))
     }
 
-    /// Lets a request wait, in its place.
+    /// Queues a request in arrival order.
     pub fn wait(&mut self, partition: PartitionId, work: Work, now: Time) {
         self.next_sweep = self.next_sweep.min(sweep_at(work.deadline, now));
-        // Those behind it are not to be answered from less than this one.
-        let work = Work { ordered: work.ordered || work.relaxed().is_some(), ..work };
+        // Later reads must not see an older state than this one.
+        let work = Work { ordered: work.ordered || work.weak_level().is_some(), ..work };
         let stream = self.stream(partition);
         if stream.queue.is_empty() {
             stream.retry_at = now + RETRY_AFTER;
         }
-        stream.lines.entry(work.origin).or_default().waiting += 1;
+        stream.flows.entry(work.connection).or_default().waiting += 1;
         stream.queue.insert(work.arrival, work);
     }
 
-    /// Sends `work` to `to`, or lets it wait: behind others, or until that node is heard of, or another one leads.
+    /// Sends `work` to `to`. Queues it instead if it must wait for earlier requests or the node is
+    /// unreachable.
     pub fn forward(
         &mut self,
         partition: PartitionId,
@@ -233,35 +238,35 @@ impl Forwards {
         now: Time,
         outbox: &mut Outbox,
     ) {
-        let has_to_wait = self.has_to_wait(partition, work.origin, Some(to));
-        let Some(receiver_incarnation) = peers.reachable(to).filter(|_| !has_to_wait) else {
+        let must_wait = self.must_wait(partition, work.connection, Some(to));
+        let Some(receiver_incarnation) = peers.reachable(to).filter(|_| !must_wait) else {
             return self.wait(partition, work, now);
         };
         self.next_sweep = self.next_sweep.min(sweep_at(work.deadline, now));
-        let is_relaxed = work.relaxed().is_some();
+        let is_weak = work.weak_level().is_some();
         let stream = self.stream(partition);
         let current = stream.generation;
-        let line = stream.lines.entry(work.origin).or_default();
-        if line.under_way == 0 {
-            // What goes out knows all that those before it have shown.
-            (line.to, line.generation, line.begun) = (to, current, 0);
+        let flow = stream.flows.entry(work.connection).or_default();
+        if flow.in_flight == 0 {
+            // This request already carries the session position of all earlier replies.
+            (flow.to, flow.generation, flow.sent_count) = (to, current, 0);
         }
-        line.under_way += 1;
-        line.begun += 1;
-        line.mixed |= !is_relaxed;
-        let generation = line.generation;
+        flow.in_flight += 1;
+        flow.sent_count += 1;
+        flow.mixed |= !is_weak;
+        let generation = flow.generation;
         let mut hedge_at = Time::NEVER;
-        if is_relaxed {
-            self.budget = (self.budget + HEDGED_PER_CENT).min(MOST_HEDGED * 100);
-            hedge_at = now + self.loads.patience();
+        if is_weak {
+            self.budget = (self.budget + HEDGE_PERCENT).min(MAX_HEDGE_BURST * 100);
+            hedge_at = now + self.loads.hedge_delay();
         }
         let sent = Sent { partition, to, at: now, work, hedge_at, twin: None };
         self.send(sent, (receiver_incarnation, generation), outbox);
     }
 
-    /// Sends a request, which has its place in its line.
+    /// Sends a request that is already counted in its flow.
     fn send(&mut self, sent: Sent, (incarnation, generation): (u64, u64), outbox: &mut Outbox) -> u64 {
-        let sequence = (self.next << 8) | u64::from(self.lane);
+        let sequence = (self.next << 8) | u64::from(self.shard_index);
         self.next += 1;
         outbox
             .send(sent.to, message(sent.partition, &sent.work, incarnation, (sequence, generation), sent.at));
@@ -273,7 +278,7 @@ impl Forwards {
         sequence
     }
 
-    /// An answer has come. What was not served waits to be tried again.
+    /// Handles a reply. A request that was sent back is queued for a retry.
     pub fn on_forwarded(
         &mut self,
         from: NodeId,
@@ -296,10 +301,10 @@ impl Forwards {
         {
             twin.twin = None;
             if outcome != DONE {
-                // The other one may still answer.
+                // The other replica may still answer.
                 return;
             }
-            self.loads.given_up(twin.to);
+            self.loads.abandoned(twin.to);
             self.hedges.remove(&(twin.hedge_at, other));
             self.sent.remove(&other);
         }
@@ -317,32 +322,32 @@ impl Forwards {
                 let hint =
                     <[u8; 8]>::try_from(&value[..]).ok().map(|bytes| NodeId(u64::from_le_bytes(bytes)));
                 stream.hint = hint.filter(|&leader| leader != from);
-                stream.unhelpful = stream.hint.is_none().then_some(from);
+                stream.node_to_avoid = stream.hint.is_none().then_some(from);
                 (stream.sent_back, stream.hinted_at) = (true, now);
-                let origin = work.origin;
+                let connection = work.connection;
                 self.wait(partition, work, now);
-                let lines = &mut self.stream(partition).lines;
-                return lines.get_mut(&origin).into_iter().for_each(|line| {
-                    line.under_way -= 1;
-                    line.hedged = false;
+                let flows = &mut self.stream(partition).flows;
+                return flows.get_mut(&connection).into_iter().for_each(|flow| {
+                    flow.in_flight -= 1;
+                    flow.hedged = false;
                 });
             }
             _ => Reply::Unknown(text()),
         };
-        let seen = Seen::decode(seen);
-        if let Some(line) = stream.lines.get_mut(&work.origin) {
-            line.answered = line.answered.max(work.arrival);
-            line.seen = and(line.seen.take(), seen.clone());
+        let seen = SessionPosition::decode(seen);
+        if let Some(flow) = stream.flows.get_mut(&work.connection) {
+            flow.answered = flow.answered.max(work.arrival);
+            flow.seen = merge_positions(flow.seen.take(), seen.clone());
         }
         if let (Requester::Local { id, .. }, Some(seen)) = (work.requester, seen) {
-            outbox.seen.insert(id, seen);
+            outbox.positions.insert(id, seen);
         }
-        stream.ended(work.origin, now);
+        stream.ended(work.connection, now);
         outbox.answers.push((work.requester, reply));
     }
 
-    /// The process that was asked is gone: writes are unknown, reads did not happen. Neither is tried again, since what
-    /// came after it on its connection may have been served; but for reads that any replica may answer and that nothing else went out with.
+    /// Handles the loss of a target process: writes are unknown, reads are refused. Neither is retried, since
+    /// later requests of the connection may have been served. The exception is a flow of only weak reads.
     pub fn lost(&mut self, node: NodeId, now: Time, outbox: &mut Outbox) {
         self.loads.lost(node);
         let lost: Vec<Sent> =
@@ -352,11 +357,11 @@ impl Forwards {
                 twin.twin = None;
                 continue;
             }
-            if self.may_go_elsewhere(partition, &work) {
-                self.try_elsewhere(partition, work, now);
+            if self.may_reroute(partition, &work) {
+                self.requeue(partition, work, now);
                 continue;
             }
-            self.stream(partition).ended(work.origin, now);
+            self.stream(partition).ended(work.connection, now);
             let reply = if is_read(&work.call) {
                 Reply::Refused("TRYAGAIN the connection to the node that led the partition broke".into())
             } else {
@@ -367,34 +372,33 @@ impl Forwards {
         }
     }
 
-    /// Is all that went out of its line since it began what any replica may answer, and none of those behind it answered?
-    fn may_go_elsewhere(&self, partition: PartitionId, work: &Work) -> bool {
-        let line = self.streams.get(&partition).and_then(|stream| stream.lines.get(&work.origin));
-        line.is_some_and(|line| !line.mixed && line.answered < work.arrival)
+    /// Whether the flow has sent only weak reads and none after `work` has been answered.
+    fn may_reroute(&self, partition: PartitionId, work: &Work) -> bool {
+        let flow = self.streams.get(&partition).and_then(|stream| stream.flows.get(&work.connection));
+        flow.is_some_and(|flow| !flow.mixed && flow.answered < work.arrival)
     }
 
-    /// What a line had under way waits to be asked of another replica, before all that waits behind it.
-    fn try_elsewhere(&mut self, partition: PartitionId, work: Work, now: Time) {
-        let origin = work.origin;
+    /// Requeues an in-flight request for another replica, ahead of the flow's later requests.
+    fn requeue(&mut self, partition: PartitionId, work: Work, now: Time) {
+        let connection = work.connection;
         self.wait(partition, work, now);
         let stream = self.stream(partition);
         stream.retry_at = now;
-        stream.lines.get_mut(&origin).into_iter().for_each(|line| {
-            line.under_way -= 1;
-            line.hedged = false;
+        stream.flows.get_mut(&connection).into_iter().for_each(|flow| {
+            flow.in_flight -= 1;
+            flow.hedged = false;
         });
     }
 
-    /// Answers what is past its deadline.
-    /// Each is told why: what is known of the partition.
+    /// Answers requests past their deadline, using `why` to describe the partition's state.
     pub fn sweep(&mut self, now: Time, why: &dyn Fn(PartitionId) -> String, outbox: &mut Outbox) {
         for (&partition, stream) in &mut self.streams {
             let late: Vec<Work> =
                 stream.queue.extract_if(.., |_, work| work.deadline <= now).map(|(_, work)| work).collect();
             for work in late {
-                stream.waits_no_more(work.origin);
+                stream.dequeued(work.connection);
                 let text = format!("CLUSTERDOWN {}, nothing was done", why(partition));
-                outbox.answers.push((work.requester, work.is_late(&text)));
+                outbox.answers.push((work.requester, work.timeout_reply(&text)));
             }
         }
         let late: Vec<Sent> =
@@ -406,11 +410,11 @@ impl Forwards {
                 continue;
             }
             let stream = self.stream(partition);
-            stream.ended(work.origin, now);
-            // It may be there and not be heard: what comes next asks around again.
+            stream.ended(work.connection, now);
+            // The node may be up but unreachable, so the next request searches for the leader again.
             stream.hint = stream.hint.filter(|&hint| hint != to);
             let reply = if is_read(&work.call) {
-                work.is_late("TIMEOUT the node that was asked did not answer in time, nothing was done")
+                work.timeout_reply("TIMEOUT the node that was asked did not answer in time, nothing was done")
             } else {
                 Reply::Unknown("the node that was asked did not answer in time".into())
             };
@@ -420,8 +424,8 @@ impl Forwards {
         self.next_sweep = first.map_or(Time::NEVER, |first| sweep_at(first, now));
     }
 
-    /// Asks another replica as well about reads that have waited for longer than they mostly do (Dean and Barroso, *The tail at scale*, CACM
-    /// 2013), while that is no more than one in twenty of them.
+    /// Hedges reads that have waited longer than usual (Dean and Barroso, *The tail at scale*, CACM 2013),
+    /// within a budget of one read in twenty.
     pub fn hedge(
         &mut self,
         now: Time,
@@ -434,44 +438,47 @@ impl Forwards {
         {
             self.hedges.pop_first();
             let Some(sent) = self.sent.get(&first) else { continue };
-            let (partition, asked, sent_at) = (sent.partition, sent.to, sent.at);
-            let Some(line) =
-                self.streams.get_mut(&partition).and_then(|stream| stream.lines.get_mut(&sent.work.origin))
+            let (partition, target, sent_at) = (sent.partition, sent.to, sent.at);
+            let Some(flow) = self
+                .streams
+                .get_mut(&partition)
+                .and_then(|stream| stream.flows.get_mut(&sent.work.connection))
             else {
                 continue;
             };
-            if sent.work.deadline <= now || line.mixed {
+            if sent.work.deadline <= now || flow.mixed {
                 continue;
             }
-            let alone = line.begun == 1;
-            let waited = now.since(sent_at.max(line.moved_on_at));
+            let alone = flow.sent_count == 1;
+            let waited = now.since(sent_at.max(flow.progress_at));
             if (self.budget < 100 || !alone) && waited < STUCK_AFTER {
-                // Whoever is asked has too much to do, or is gone and nobody knows it yet. It is looked at again before it is too late.
-                self.look_again(first, now - waited + STUCK_AFTER);
+                // The target is overloaded, or down and not yet suspected. Check again before the deadline.
+                self.reschedule_hedge(first, now - waited + STUCK_AFTER);
                 continue;
             }
-            if stuck.contains_key(&(partition, sent.work.origin)) {
+            if stuck.contains_key(&(partition, sent.work.connection)) {
                 continue;
             }
             let work = sent.work.clone();
-            let instead = other(partition, asked, &mut self.loads);
-            // Where all have too much to do, to ask more of them would make it worse.
+            let instead = other(partition, target, &mut self.loads);
+            // If all replicas are overloaded, extra requests would make it worse.
             let instead =
                 instead.filter(|&(to, _)| (self.budget >= 100 && alone) || self.loads.cost(to, now) < waited);
             let Some((to, receiver_incarnation)) = instead else {
-                // That may be over soon, and the one that is asked be gone for good.
-                self.look_again(first, now + waited.max(STUCK_AFTER));
+                // The overload may end soon, and the target may be down for good.
+                self.reschedule_hedge(first, now + waited.max(STUCK_AFTER));
                 continue;
             };
             if !alone {
-                // Others of its connection followed it there, and may have been answered from less than what it would be now.
-                stuck.insert((partition, work.origin), (to, receiver_incarnation));
+                // Later reads of the connection went to the same node, and may have seen an older state than
+                // a hedge would now.
+                stuck.insert((partition, work.connection), (to, receiver_incarnation));
                 continue;
             }
-            line.hedged = true;
+            flow.hedged = true;
             self.budget = self.budget.saturating_sub(100);
             outbox.event(Event::Hedged { partition });
-            let numbers = (receiver_incarnation, line.generation);
+            let numbers = (receiver_incarnation, flow.generation);
             let copy = Sent { partition, to, at: now, work, hedge_at: Time::NEVER, twin: Some(first) };
             let sequence = self.send(copy, numbers, outbox);
             if let Some(sent) = self.sent.get_mut(&first) {
@@ -479,62 +486,61 @@ impl Forwards {
             }
         }
         if !stuck.is_empty() {
-            self.take_elsewhere(&stuck, now, outbox);
+            self.reroute_flows(&stuck, now, outbox);
         }
     }
 
-    fn look_again(&mut self, first: u64, at: Time) {
+    fn reschedule_hedge(&mut self, first: u64, at: Time) {
         self.hedges.insert((at, first));
         self.sent.entry(first).and_modify(|sent| sent.hedge_at = at);
     }
 
-    /// Asks others for all that these lines have under way: what comes of it where they went does not count any more.
-    fn take_elsewhere(
+    /// Reroutes all in-flight requests of these flows. Replies from the original targets are ignored.
+    fn reroute_flows(
         &mut self,
-        lines: &BTreeMap<(PartitionId, u64), (NodeId, u64)>,
+        flows: &BTreeMap<(PartitionId, u64), (NodeId, u64)>,
         now: Time,
         outbox: &mut Outbox,
     ) {
-        let line_of = |sent: &Sent| (sent.partition, sent.work.origin);
-        let under_way = self.sent.values().filter(|sent| lines.contains_key(&line_of(sent)));
-        // Networks that keep the order do not do that.
-        let overtaken: BTreeSet<(PartitionId, u64)> = under_way
-            .filter(|sent| !self.may_go_elsewhere(sent.partition, &sent.work))
-            .map(line_of)
-            .collect();
+        let flow_of = |sent: &Sent| (sent.partition, sent.work.connection);
+        let in_flight = self.sent.values().filter(|sent| flows.contains_key(&flow_of(sent)));
+        // Overtaking only happens on networks that reorder messages.
+        let overtaken: BTreeSet<(PartitionId, u64)> =
+            in_flight.filter(|sent| !self.may_reroute(sent.partition, &sent.work)).map(flow_of).collect();
         let is_stuck =
-            |sent: &Sent| lines.contains_key(&line_of(sent)) && !overtaken.contains(&line_of(sent));
+            |sent: &Sent| flows.contains_key(&flow_of(sent)) && !overtaken.contains(&flow_of(sent));
         let mut taken: Vec<Sent> =
             self.sent.extract_if(.., |_, sent| is_stuck(sent)).map(|(_, sent)| sent).collect();
         taken.sort_by_key(|sent| sent.work.arrival);
-        for Sent { partition, to: asked, at, mut work, .. } in taken {
-            let (to, incarnation) = lines[&(partition, work.origin)];
-            // It took so long at the least; what comes next is rather asked of others.
-            self.loads.answered(asked, now.since(at), now);
+        for Sent { partition, to: target, at, mut work, .. } in taken {
+            let (to, incarnation) = flows[&(partition, work.connection)];
+            // Record the wait as a lower bound on the latency, so that later reads prefer other nodes.
+            self.loads.answered(target, now.since(at), now);
             let stream = self.stream(partition);
             let current = stream.generation;
-            let Some(line) = stream.lines.get_mut(&work.origin) else { continue };
-            let stands_before =
-                |waiting: &Work| waiting.origin == work.origin && waiting.arrival < work.arrival;
-            if line.waiting > 0 && stream.queue.values().any(stands_before) {
-                // One before it was sent back: they go on together.
-                self.try_elsewhere(partition, work, now);
+            let Some(flow) = stream.flows.get_mut(&work.connection) else { continue };
+            let is_earlier =
+                |waiting: &Work| waiting.connection == work.connection && waiting.arrival < work.arrival;
+            if flow.waiting > 0 && stream.queue.values().any(is_earlier) {
+                // An earlier request was sent back, so they are retried together.
+                self.requeue(partition, work, now);
                 continue;
             }
-            if line.to != to || line.moved_on_at != now {
-                outbox.event(Event::TakenElsewhere { partition });
-                (line.to, line.generation, line.moved_on_at) = (to, current, now);
+            if flow.to != to || flow.progress_at != now {
+                outbox.event(Event::Rerouted { partition });
+                (flow.to, flow.generation, flow.progress_at) = (to, current, now);
             }
-            work.wishes.seen = and(work.wishes.seen.take(), line.seen.clone());
-            let generation = line.generation;
-            // Were all as slow, they would be taken from one to the next and never be answered: each may take longer than the one before.
+            work.options.position = merge_positions(work.options.position.take(), flow.seen.clone());
+            let generation = flow.generation;
+            // Back off: if all replicas were equally slow, reads would otherwise move between them and never
+            // be answered.
             let hedge_at = now + (now.since(at) * 2).max(STUCK_AFTER);
             let sent = Sent { partition, to, at: now, work, hedge_at, twin: None };
             self.send(sent, (incarnation, generation), outbox);
         }
     }
 
-    /// The requests whose time to be tried again has come, in order.
+    /// Takes the requests that are due for a retry, in order.
     pub fn due(&mut self, now: Time) -> Vec<(PartitionId, Work)> {
         let mut due = Vec::new();
         for (&partition, stream) in &mut self.streams {
@@ -543,31 +549,32 @@ impl Forwards {
             }
             stream.generation += u64::from(std::mem::take(&mut stream.sent_back));
             stream.retry_at = now + RETRY_AFTER;
-            let lines = &stream.lines;
-            let ready = |work: &Work| lines.get(&work.origin).is_none_or(|line| line.under_way == 0);
+            let flows = &stream.flows;
+            let ready = |work: &Work| flows.get(&work.connection).is_none_or(|flow| flow.in_flight == 0);
             let ready: Vec<Work> =
                 stream.queue.extract_if(.., |_, work| ready(work)).map(|(_, work)| work).collect();
             for mut work in ready {
-                // By now those in front of it may have shown its session more than it knew of. Who leads a log has all of that.
-                let seen = stream.lines.get(&work.origin).and_then(|line| line.seen.clone());
-                if work.relaxed().is_some() || matches!(seen, Some(Seen::Vector(_))) {
-                    work.wishes.seen = and(work.wishes.seen.take(), seen);
+                // Earlier replies may have advanced the session position. The leader of an ordered group
+                // covers it anyway.
+                let seen = stream.flows.get(&work.connection).and_then(|flow| flow.seen.clone());
+                if work.weak_level().is_some() || matches!(seen, Some(SessionPosition::Vector(_))) {
+                    work.options.position = merge_positions(work.options.position.take(), seen);
                 }
-                stream.waits_no_more(work.origin);
+                stream.dequeued(work.connection);
                 due.push((partition, work));
             }
         }
         due
     }
 
-    /// There are more partitions now, so what waits may belong elsewhere: it is tried again at once.
-    pub fn try_again(&mut self, now: Time) {
+    /// Retries all waiting requests at once, because a split may have changed their destination.
+    pub fn retry_all(&mut self, now: Time) {
         for stream in self.streams.values_mut().filter(|stream| !stream.queue.is_empty()) {
             stream.retry_at = now;
         }
     }
 
-    /// The first deadline of what is not answered; `None`: all is.
+    /// The earliest deadline of any unanswered request.
     fn first_deadline(&self) -> Option<Time> {
         let sent = self.sent.values().map(|sent| sent.work.deadline);
         let waiting = self.streams.values().flat_map(|stream| stream.queue.values());
@@ -580,35 +587,49 @@ impl Forwards {
     }
 }
 
-/// All that one of the two says.
-pub(super) fn and(one: Option<Seen>, other: Option<Seen>) -> Option<Seen> {
+/// Merges two session positions.
+pub(super) fn merge_positions(
+    one: Option<SessionPosition>,
+    other: Option<SessionPosition>,
+) -> Option<SessionPosition> {
     match (one, other) {
-        (Some(one), Some(other)) => Some(one.and(other)),
+        (Some(one), Some(other)) => Some(one.merge(other)),
         (one, other) => one.or(other),
     }
 }
 
-/// The request in a forward; `None` if it cannot be read. `origin`: its connection at the node that forwarded it.
-pub(super) fn work_of_forward(
+/// Decodes a forwarded request; `None` if it is invalid. `connection` is its connection on the forwarding
+/// node.
+pub(super) fn decode_forward(
     mut requester: Requester,
     partition: PartitionId,
-    (mut origin, deadline_ms, layout): (u64, u32, u32),
+    (mut connection, deadline_ms, partition_count): (u64, u32, u32),
     call: Bytes,
     arrival: u64,
     now: Time,
 ) -> Option<Work> {
     let deadline = now + Duration::from_millis(u64::from(deadline_ms));
-    let (call, wishes) = Wishes::of(decode_call(call)?);
-    let (layout, keyspaces) = (layout & 0xffff, (layout >> 16) as u16);
-    if let Requester::Remote { node, tells, .. } = &mut requester {
-        *tells = wishes.tells.then_some(partition);
-        // Connections of other nodes have the same numbers.
-        origin ^= node.0.rotate_left(32);
+    let (call, request_options) = RequestOptions::unwrap_call(decode_call(call)?);
+    let (partition_count, keyspaces) = (partition_count & 0xffff, (partition_count >> 16) as u16);
+    if let Requester::Remote { node, position_group: tells, .. } = &mut requester {
+        *tells = request_options.wants_position.then_some(partition);
+        // Connection ids are unique only per node.
+        connection ^= node.0.rotate_left(32);
     }
-    Some(Work { requester, origin, call, wishes, deadline, ordered: true, layout, keyspaces, arrival })
+    Some(Work {
+        requester,
+        connection,
+        call,
+        options: request_options,
+        deadline,
+        ordered: true,
+        partition_count,
+        keyspace_count: keyspaces,
+        arrival,
+    })
 }
 
-/// A request on its way.
+/// Builds the message that forwards `work`.
 fn message(
     partition: PartitionId,
     work: &Work,
@@ -621,30 +642,30 @@ fn message(
         receiver_incarnation,
         sequence,
         generation,
-        origin: work.origin,
+        connection: work.connection,
         deadline_ms: work.deadline.since(now).as_millis().min(u128::from(u32::MAX)) as u32,
-        layout: packed(work.layout, work.keyspaces),
+        routing_counts: pack_routing(work.partition_count, work.keyspace_count),
         call: work.encode_call(),
     }
 }
 
-/// What the router knew, as it travels: there are at most 16384 partitions.
-fn packed(layout: u32, keyspaces: u16) -> u32 {
-    u32::from(keyspaces) << 16 | layout.min(0xffff)
+/// Packs the router's partition and keyspace counts for the wire. There are at most 16384 partitions.
+fn pack_routing(partition_count: u32, keyspaces: u16) -> u32 {
+    u32::from(keyspaces) << 16 | partition_count.min(0xffff)
 }
 
-/// Sends an answer to the node that forwarded the request.
+/// Sends a reply to the node that forwarded the request.
 pub(super) fn answer(
     node: NodeId,
     (incarnation, sequence): (u64, u64),
     reply: &Reply,
-    seen: Option<Seen>,
+    seen: Option<SessionPosition>,
     outbox: &mut Outbox,
 ) {
     let (outcome, value) = match reply {
         Reply::Done(value) => match encode_value(value) {
-            value if value.len() > LONGEST_VALUE => {
-                // Whoever it is for would close the connection.
+            value if value.len() > MAX_VALUE_BYTES => {
+                // The receiver would close the link on such a frame.
                 let text = format!(
                     "the answer takes {} bytes, more than nodes can tell one another: ask for less at once, or who leads the keys",
                     value.len()
@@ -657,10 +678,13 @@ pub(super) fn answer(
         Reply::Unknown(text) => (UNKNOWN, Bytes::copy_from_slice(text.as_bytes())),
     };
     let seen = seen.map(|seen| seen.encode()).unwrap_or_default();
-    outbox.send(node, Message::Forwarded { sequence, sender_incarnation: incarnation, outcome, value, seen });
+    outbox.send(
+        node,
+        Message::Forwarded { sequence, sender_incarnation: incarnation, outcome, value, position: seen },
+    );
 }
 
-/// Says that this node does not lead the partition, and who does, if known: the request was not run.
+/// Replies that the request was not run because this node is not the leader, naming the leader if known.
 pub(super) fn answer_not_leader(
     node: NodeId,
     incarnation: u64,
@@ -674,7 +698,10 @@ pub(super) fn answer_not_leader(
     }
     let value = value.freeze();
     let (outcome, seen) = (NOT_LEADER, Bytes::new());
-    outbox.send(node, Message::Forwarded { sequence, sender_incarnation: incarnation, outcome, value, seen });
+    outbox.send(
+        node,
+        Message::Forwarded { sequence, sender_incarnation: incarnation, outcome, value, position: seen },
+    );
 }
 
 #[cfg(test)]

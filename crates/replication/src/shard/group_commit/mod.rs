@@ -1,161 +1,174 @@
-//! Group commit: which writes share a log batch and the frames to the peers.
+//! Group commit: decides which writes share a log batch and a frame to each peer.
 //!
-//! A write that finds nothing under way, and nobody expected, goes out at once. While others are under way (sent, not committed), writes are
-//! gathered, for all partitions of the shard together, and go out when there are as many as are under way, when those are
-//! committed, or when the oldest has waited for [`Options::gather`](super::Options::gather). So a lone client waits for
-//! nobody, and the more clients there are the larger are the batches: each costs a sync, a frame to each peer and an answer
-//! from each, whatever it holds. It is Nagle's algorithm with a threshold that follows the load (compare RFC 896, and group
-//! commit in DeWitt et al., "Implementation Techniques for Main Memory Database Systems", 1984, section 5.2).
+//! A write is sent at once if nothing is in flight and no other client is expected. While writes are in
+//! flight (sent but not committed), new ones are batched across all partitions of the shard. The batch is
+//! released when it is as large as the number in flight, when those commit, or when its oldest write has
+//! waited for [`Options::group_commit_delay`](super::Options::group_commit_delay). A lone client therefore
+//! never waits, and batches grow with the number of clients. Each batch costs one fsync and one round trip
+//! per peer, whatever its size. This is Nagle's algorithm with a threshold that follows the load (compare RFC
+//! 896, and group commit in DeWitt et al., "Implementation Techniques for Main Memory Database Systems",
+//! 1984, section 5.2).
 //!
-//! Beyond that a batch waits for clients that are about to write again ([`super::anticipation`]). Meanwhile followers are not told what is
-//! committed, unless they ask: the appends that are about to go out say so, too.
+//! A batch may also wait for clients that are about to write again ([`super::commit_delay`]). During that
+//! delay followers get no commit updates unless they request one, since the coming appends carry the commit
+//! index.
 //!
-//! Where the primary acknowledges alone, nobody waits for what it sends to its members: that is gathered in the same way, while
-//! earlier writes are under way to them, and until [`Options::ship_interval`](super::Options::ship_interval) has passed since those were sent.
+//! When a primary acknowledges alone, no client waits for shipments to its members. They are batched in the
+//! same way while earlier ones are in flight, and until
+//! [`Options::ship_interval`](super::Options::ship_interval) has passed since those were sent.
 //!
-//! No promise depends on it. Gathered writes are an uncommitted suffix of a leader's log like any other. Shipments that wait are part of the
-//! members' lag, which is what a failover may lose there.
+//! No guarantee depends on this module. Batched writes are an ordinary uncommitted suffix of the leader's
+//! log. Delayed shipments add to the members' lag, which a failover may lose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use consort_core::{PartitionId, Time};
-use consort_raft::{Backlog, Hold};
+use consort_raft::{Backlog, Deferral};
 
 use super::Options;
-use super::commit_delay::Anticipation;
+use super::commit_delay::CommitDelay;
 use super::replica::Strategy;
 
-/// What the leaders of a shard hold back.
+/// Batching state shared by all leaders of a shard.
 #[derive(Debug)]
-pub(super) struct Gather {
-    /// Writes on their way to being committed.
+pub(super) struct GroupCommit {
+    /// Writes awaiting commit.
     writes: Stage,
-    anticipation: Anticipation,
-    /// Writes on their way to members that nobody waits for.
+    commit_delay: CommitDelay,
+    /// Writes being shipped asynchronously to members.
     shipments: Stage,
     ship_interval: Duration,
-    ships_at: Time,
+    next_ship_at: Time,
 }
 
-impl Gather {
-    pub fn new(options: &Options) -> Gather {
-        Gather {
-            writes: Stage::new(options.gather),
-            anticipation: Anticipation::new(options.commit_delay),
-            shipments: Stage::new(options.gather),
+impl GroupCommit {
+    pub fn new(options: &Options) -> GroupCommit {
+        GroupCommit {
+            writes: Stage::new(options.group_commit_delay),
+            commit_delay: CommitDelay::new(options.commit_delay),
+            shipments: Stage::new(options.group_commit_delay),
             ship_interval: options.ship_interval,
-            ships_at: Time(0),
+            next_ship_at: Time(0),
         }
     }
 
-    /// A write of this connection was proposed.
-    pub fn on_write(&mut self, origin: u64) {
-        self.anticipation.on_write(origin);
+    /// Records that this connection proposed a write.
+    pub fn on_write(&mut self, connection: u64) {
+        self.commit_delay.on_write(connection);
     }
 
-    /// Something has happened to the replica of a partition, or there is none.
-    pub fn note(&mut self, partition: PartitionId, replica: Option<&Strategy>) {
-        self.writes.note(partition, replica.map(Strategy::to_commit).unwrap_or_default());
-        self.shipments.note(partition, replica.map(Strategy::to_ship).unwrap_or_default());
+    /// Refreshes a partition's backlog. `None` means that the replica is gone.
+    pub fn update_backlog(&mut self, partition: PartitionId, replica: Option<&Strategy>) {
+        self.writes.update_backlog(partition, replica.map(Strategy::commit_backlog).unwrap_or_default());
+        self.shipments.update_backlog(partition, replica.map(Strategy::ship_backlog).unwrap_or_default());
     }
 
-    /// A batch of inputs ends: what is held back on, of writes and of shipments? Partitions that have something to let go are touched.
-    pub fn begin(&mut self, touched: &mut BTreeSet<PartitionId>, now: Time) -> (Hold, Hold) {
-        let writes = self.writes.decide(self.anticipation.until(now), touched, now);
-        if writes == Hold::Nothing && self.writes.all.gathered > 0 {
-            self.anticipation.on_release();
+    /// Called at the end of an input batch. Returns the holds for writes and for shipments, and adds
+    /// partitions with something to release to `touched`.
+    pub fn begin(&mut self, touched: &mut BTreeSet<PartitionId>, now: Time) -> (Deferral, Deferral) {
+        let writes = self.writes.decide(self.commit_delay.until(now), touched, now);
+        if writes == Deferral::Nothing && self.writes.total.unsent > 0 {
+            self.commit_delay.on_release();
         }
-        (writes, self.shipments.decide(Some(self.ships_at), touched, now))
+        (writes, self.shipments.decide(Some(self.next_ship_at), touched, now))
     }
 
-    /// Replicas have done as [`Gather::begin`] said.
+    /// Called after the replicas have acted on the result of [`GroupCommit::begin`].
     pub fn end(&mut self, now: Time) {
-        self.anticipation.observe(self.writes.all, self.writes.waits_for_earlier(now), now);
-        self.writes.set_due(self.anticipation.until(now), now);
-        if self.shipments.let_go_with.is_some_and(|before| self.shipments.all.under_way > before) {
-            self.ships_at = now + self.ship_interval;
+        self.commit_delay.observe(self.writes.total, self.writes.waits_for_earlier(now), now);
+        self.writes.set_due(self.commit_delay.until(now), now);
+        if self.shipments.in_flight_at_release.is_some_and(|before| self.shipments.total.in_flight > before) {
+            self.next_ship_at = now + self.ship_interval;
         }
-        self.shipments.set_due(Some(self.ships_at), now);
+        self.shipments.set_due(Some(self.next_ship_at), now);
     }
 
-    /// See [`Anticipation::delays_writes`].
+    /// See [`CommitDelay::delays_writes`].
     pub fn delays_writes(&self) -> bool {
-        self.anticipation.delays_writes()
+        self.commit_delay.delays_writes()
     }
 
-    /// When what is held back goes out at the latest.
+    /// The latest time at which held writes are released.
     pub fn wake_at(&self) -> Time {
         self.writes.due.min(self.shipments.due)
     }
 }
 
-/// A place where writes are gathered.
+/// One batching stage: commit or asynchronous shipping.
 #[derive(Debug)]
 struct Stage {
-    patience: Duration,
-    /// Partitions that have a backlog, and the sum of them.
+    max_delay: Duration,
+    /// The non-empty backlogs by partition; `total` is their sum.
     backlogs: BTreeMap<PartitionId, Backlog>,
-    all: Backlog,
-    /// If the last decision was to let go: what was under way before it.
-    let_go_with: Option<u64>,
-    /// When the first of the writes came that are gathered.
+    total: Backlog,
+    /// If the last decision was to release, the number of writes in flight before it.
+    in_flight_at_release: Option<u64>,
+    /// When the oldest batched write arrived.
     since: Option<Time>,
     due: Time,
 }
 
 impl Stage {
-    fn new(patience: Duration) -> Stage {
-        let (backlogs, all) = Default::default();
-        Stage { patience, backlogs, all, let_go_with: None, since: None, due: Time::NEVER }
+    fn new(max_delay: Duration) -> Stage {
+        let (backlogs, total) = Default::default();
+        Stage { max_delay, backlogs, total, in_flight_at_release: None, since: None, due: Time::NEVER }
     }
 
-    fn note(&mut self, partition: PartitionId, backlog: Backlog) {
+    fn update_backlog(&mut self, partition: PartitionId, backlog: Backlog) {
         let before = match backlog == Backlog::default() {
             true => self.backlogs.remove(&partition),
             false => self.backlogs.insert(partition, backlog),
         };
-        let (before, all) = (before.unwrap_or_default(), &mut self.all);
-        all.under_way = all.under_way - before.under_way + backlog.under_way;
-        all.gathered = all.gathered - before.gathered + backlog.gathered;
-        all.untold = all.untold - before.untold + backlog.untold;
+        let (before, total) = (before.unwrap_or_default(), &mut self.total);
+        total.in_flight = total.in_flight - before.in_flight + backlog.in_flight;
+        total.unsent = total.unsent - before.unsent + backlog.unsent;
+        total.unnotified = total.unnotified - before.unnotified + backlog.unnotified;
     }
 
-    fn patient_until(&self, now: Time) -> Time {
-        self.since.unwrap_or(now) + self.patience
+    fn deadline(&self, now: Time) -> Time {
+        self.since.unwrap_or(now) + self.max_delay
     }
 
     fn waits_for_earlier(&self, now: Time) -> bool {
-        self.all.gathered < self.all.under_way && now < self.patient_until(now)
+        self.total.unsent < self.total.in_flight && now < self.deadline(now)
     }
 
-    /// Before `pauses_until` nothing goes out at all.
-    fn decide(&mut self, pauses_until: Option<Time>, touched: &mut BTreeSet<PartitionId>, now: Time) -> Hold {
-        self.let_go_with = None;
-        if pauses_until.is_some_and(|until| now < until) {
-            return Hold::EntriesAndCommit;
+    /// Nothing is released before `paused_until`.
+    fn decide(
+        &mut self,
+        paused_until: Option<Time>,
+        touched: &mut BTreeSet<PartitionId>,
+        now: Time,
+    ) -> Deferral {
+        self.in_flight_at_release = None;
+        if paused_until.is_some_and(|until| now < until) {
+            return Deferral::EntriesAndCommit;
         }
         let waits = self.waits_for_earlier(now);
-        let lets_go = |backlog: &Backlog| backlog.untold > 0 || (backlog.gathered > 0 && !waits);
+        let should_release = |backlog: &Backlog| backlog.unnotified > 0 || (backlog.unsent > 0 && !waits);
         touched.extend(
-            self.backlogs.iter().filter(|(_, backlog)| lets_go(backlog)).map(|(partition, _)| *partition),
+            self.backlogs
+                .iter()
+                .filter(|(_, backlog)| should_release(backlog))
+                .map(|(partition, _)| *partition),
         );
         if waits {
-            return Hold::Entries;
+            return Deferral::Entries;
         }
-        (self.since, self.let_go_with) = (None, Some(self.all.under_way));
-        Hold::Nothing
+        (self.since, self.in_flight_at_release) = (None, Some(self.total.in_flight));
+        Deferral::Nothing
     }
 
-    fn set_due(&mut self, pauses_until: Option<Time>, now: Time) {
-        self.since = (self.all.gathered > 0).then(|| self.since.unwrap_or(now));
-        let was_held = self.let_go_with.is_none();
-        self.due = match pauses_until.filter(|until| now < *until) {
-            _ if !self.all.holds_any() => Time::NEVER,
+    fn set_due(&mut self, paused_until: Option<Time>, now: Time) {
+        self.since = (self.total.unsent > 0).then(|| self.since.unwrap_or(now));
+        let was_held = self.in_flight_at_release.is_none();
+        self.due = match paused_until.filter(|until| now < *until) {
+            _ if !self.total.has_unsent() => Time::NEVER,
             Some(until) => until,
-            // A primary learns only as its batch ends that what was waited for is committed.
-            None if was_held && (self.all.untold > 0 || !self.waits_for_earlier(now)) => now,
-            None => self.patient_until(now),
+            // A primary learns only at the end of its batch that the awaited writes are committed.
+            None if was_held && (self.total.unnotified > 0 || !self.waits_for_earlier(now)) => now,
+            None => self.deadline(now),
         };
     }
 }

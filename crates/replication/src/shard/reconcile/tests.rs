@@ -1,4 +1,4 @@
-//! Who is told what is for the catalogue's leader, and what the shards of one node say to one another.
+//! Tests of messages to the controller and between the shards of one node.
 
 use std::sync::Arc;
 
@@ -10,9 +10,9 @@ use crate::model::request::{Admin, Call, Reply, Request, RequestId};
 use crate::shard::Options;
 
 const HERE: NodeId = NodeId(1);
-/// Is to vote on the catalogue.
+/// An intended voter of the catalogue.
 const VOTER: NodeId = NodeId(2);
-/// Leads it.
+/// The catalogue's leader.
 const LEADER: NodeId = NodeId(3);
 const NOW: Now = Now { time: Time(1_000_000_000), wall_ms: 1000 };
 
@@ -23,10 +23,10 @@ fn placement(epoch: u64) -> Arc<Placement> {
     Arc::new(placement)
 }
 
-/// The shard of that number of a node that has two: the second one holds the catalogue.
-fn shard(lane: u8) -> Shard {
-    let options = Options { lane, lanes: 2, ..Options::new(HERE, 1, 7) };
-    let held = if lane == 1 { vec![CATALOGUE] } else { Vec::new() };
+/// One of a node's two shards. The second holds the catalogue.
+fn shard(shard_index: u8) -> Shard {
+    let options = Options { shard_index, shard_count: 2, ..Options::new(HERE, 1, 7) };
+    let held = if shard_index == 1 { vec![CATALOGUE] } else { Vec::new() };
     Shard::new(options, placement(1), held, Vec::new(), NOW)
 }
 
@@ -37,60 +37,73 @@ fn step(shard: &mut Shard, now: Now, inputs: Vec<Input>) -> Vec<Output> {
     outputs
 }
 
-fn hear(from: NodeId, message: Message) -> Input {
+fn message_from(from: NodeId, message: Message) -> Input {
     Input::Message { from, incarnation: from.0, message }
 }
 
-fn ask() -> Ask {
-    Ask { partition: PartitionId(1 << 16), version: 7, from: HERE, wish: Wish::Renew }
+fn reconfiguration() -> ReconfigurationRequest {
+    ReconfigurationRequest {
+        partition: PartitionId(1 << 16),
+        version: 7,
+        from: HERE,
+        reconfiguration: Reconfiguration::Renew,
+    }
 }
 
-/// To whom a message like that is sent.
-fn told(outputs: &[Output], is_it: impl Fn(&Message) -> bool) -> Vec<NodeId> {
+/// The recipients of the matching messages.
+fn recipients(outputs: &[Output], predicate: impl Fn(&Message) -> bool) -> Vec<NodeId> {
     let to = |output: &Output| match output {
-        Output::Send { to, message } if is_it(message) => Some(*to),
+        Output::Send { to, message } if predicate(message) => Some(*to),
         _ => None,
     };
     outputs.iter().filter_map(to).collect()
 }
 
-/// While one that is to vote on the catalogue is dead, who leads it may be one that is to go.
+/// While an intended voter is down, the catalogue may be led by a node that is due to leave.
 #[test]
-fn the_leader_of_the_catalogue_hears_what_replicas_ask_for_though_it_is_not_to_vote() {
-    let is_ask = |message: &Message| *message == Message::Ask(ask());
+fn requests_reach_a_catalogue_leader_that_is_not_an_intended_voter() {
+    let is_request = |message: &Message| *message == Message::Reconfigure(reconfiguration());
     let mut other = shard(0);
-    other.outbox.asks.push(ask());
-    assert_eq!(told(&step(&mut other, NOW, Vec::new()), is_ask), [HERE], "the shard that knows who leads");
+    other.outbox.reconfigurations.push(reconfiguration());
+    assert_eq!(
+        recipients(&step(&mut other, NOW, Vec::new()), is_request),
+        [HERE],
+        "the shard that knows who leads"
+    );
 
-    let mut holds = shard(1);
-    let message = raft::Message::Heartbeat { term: 5, round: 1, commit: 0, quiet: false };
-    step(&mut holds, NOW, vec![hear(LEADER, Message::Raft { partition: CATALOGUE, message })]);
-    let outputs = step(&mut holds, NOW, vec![hear(HERE, Message::Ask(ask()))]);
-    assert_eq!(told(&outputs, is_ask), [VOTER, LEADER]);
+    let mut holder = shard(1);
+    let message = raft::Message::Heartbeat { term: 5, round: 1, commit: 0, quiesced: false };
+    step(&mut holder, NOW, vec![message_from(LEADER, Message::Raft { partition: CATALOGUE, message })]);
+    let outputs = step(&mut holder, NOW, vec![message_from(HERE, Message::Reconfigure(reconfiguration()))]);
+    assert_eq!(recipients(&outputs, is_request), [VOTER, LEADER]);
 }
 
-/// Else its own wall clock would count as that of another node, and keys would end as early as it is wrong.
+/// Otherwise its wall clock would also count as a peer's, and its error would expire keys early.
 #[test]
-fn a_node_that_tells_itself_something_is_no_peer_of_its_own() {
+fn message_to_self_does_not_make_the_node_a_peer() {
     let mut shard = shard(1);
-    let alive = Message::Alive { stalled_ms: 0, wall_ms: 1000 };
-    step(&mut shard, NOW, vec![hear(HERE, Message::Ask(ask())), hear(HERE, alive)]);
-    // Who is far is told seldom.
+    let alive = Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000 };
+    step(
+        &mut shard,
+        NOW,
+        vec![message_from(HERE, Message::Reconfigure(reconfiguration())), message_from(HERE, alive)],
+    );
+    // Distant peers get heartbeats less often.
     let later = (1..=16).map(|seconds| Now { time: NOW.time + Duration::from_secs(seconds), ..NOW });
     let outputs: Vec<Output> = later.flat_map(|now| step(&mut shard, now, vec![Input::Wake])).collect();
-    let told = told(&outputs, |message| matches!(message, Message::Alive { .. }));
+    let told = recipients(&outputs, |message| matches!(message, Message::NodeHeartbeat { .. }));
     assert!(told.contains(&VOTER) && !told.contains(&HERE), "{told:?}");
 }
 
 #[test]
-fn a_node_goes_by_a_catalogue_only_once_all_its_shards_do() {
+fn node_reports_an_epoch_only_once_all_shards_applied_it() {
     let mut shard = shard(1);
     let mut epoch = |inputs: Vec<Input>| {
         let request = Request {
             id: RequestId(1),
-            origin: 1,
+            connection: 1,
             partition: CATALOGUE,
-            layout: 1,
+            partition_count: 1,
             keyspaces: 0,
             call: Call::Admin(Admin::Epoch { node: HERE }),
             deadline: Time::NEVER,
@@ -104,21 +117,28 @@ fn a_node_goes_by_a_catalogue_only_once_all_its_shards_do() {
         replied.expect("an answer")
     };
     assert_eq!(epoch(vec![Input::Placement(placement(5))]), 0, "nothing is known of the other one");
-    assert_eq!(epoch(vec![Input::LaneGoesBy { lane: 0, epoch: 4 }]), 4);
-    assert_eq!(epoch(vec![Input::LaneGoesBy { lane: 0, epoch: 6 }]), 5);
+    assert_eq!(epoch(vec![Input::AppliedEpoch { shard: 0, epoch: 4 }]), 4);
+    assert_eq!(epoch(vec![Input::AppliedEpoch { shard: 0, epoch: 6 }]), 5);
 }
 
 #[test]
-fn a_primary_is_missed_only_as_long_as_that_is_said_again() {
-    let mut governed = Governed::new(BTreeMap::new());
-    let patience = Duration::from_secs(1);
-    let ask =
-        |node: u64, wish: Wish| Ask { partition: PartitionId(1 << 16), version: 7, from: NodeId(node), wish };
-    governed.note_ask(ask(1, Wish::Suspect), Time(0));
-    governed.note_ask(ask(2, Wish::Suspect), Time(0));
-    governed.note_ask(ask(3, Wish::Renew), Time(0));
-    governed.note_ask(ask(2, Wish::Suspect), Time(0) + patience / 2);
-    assert_eq!(governed.asks.len(), 3);
-    governed.forget_missed(patience, Time(0) + patience);
-    assert_eq!(governed.asks, [ask(2, Wish::Suspect), ask(3, Wish::Renew)]);
+fn suspicion_expires_unless_repeated() {
+    let mut reconciler = Reconciler::new(BTreeMap::new());
+    let timeout = Duration::from_secs(1);
+    let reconfiguration = |node: u64, change: Reconfiguration| ReconfigurationRequest {
+        partition: PartitionId(1 << 16),
+        version: 7,
+        from: NodeId(node),
+        reconfiguration: change,
+    };
+    reconciler.queue_request(reconfiguration(1, Reconfiguration::Suspect), Time(0));
+    reconciler.queue_request(reconfiguration(2, Reconfiguration::Suspect), Time(0));
+    reconciler.queue_request(reconfiguration(3, Reconfiguration::Renew), Time(0));
+    reconciler.queue_request(reconfiguration(2, Reconfiguration::Suspect), Time(0) + timeout / 2);
+    assert_eq!(reconciler.requests.len(), 3);
+    reconciler.expire_suspicions(timeout, Time(0) + timeout);
+    assert_eq!(
+        reconciler.requests,
+        [reconfiguration(2, Reconfiguration::Suspect), reconfiguration(3, Reconfiguration::Renew)]
+    );
 }

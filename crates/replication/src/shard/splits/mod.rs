@@ -1,6 +1,6 @@
-//! What splits mean for a shard: new partitions come about in it, and requests that were routed before go elsewhere.
+//! The shard's part in a split: starts child partitions and reroutes requests that were routed before it.
 //!
-//! How a partition is split, and why that is safe: `ordered::replica::split`.
+//! See `ordered::split` for the protocol and why it is safe.
 
 use std::collections::BTreeMap;
 
@@ -8,34 +8,34 @@ use consort_core::{Now, PartitionId};
 use consort_raft::HardState;
 
 use super::replica::Strategy;
-use super::{Content, Recovered, Shard};
+use super::{Recovered, Shard, SnapshotContent};
 use crate::contract::event::Event;
 use crate::contract::outbox::Work;
 use crate::model::placement::{PartitionPlacement, Placement};
 use crate::model::request::Reply;
-use crate::ordered::split::{Belongs, Birth, refuse_apart, where_belongs};
+use crate::ordered::split::{ChildState, Destination, destination_of, refuse_after_split};
 
-/// New partitions that are not yet durable by themselves.
+/// Child partitions that are not yet durable on their own.
 #[derive(Debug, Default)]
-pub(super) struct Nursery {
-    /// What a former life of this process had logged for a partition whose first state is still in its parent's log only.
-    unborn: BTreeMap<PartitionId, Recovered>,
-    /// Parents, by child.
-    born: BTreeMap<PartitionId, PartitionId>,
+pub(super) struct PendingChildren {
+    /// The recovered logs of children whose initial state exists only in their parent's log.
+    awaiting_split: BTreeMap<PartitionId, Recovered>,
+    /// The parent of each started child.
+    parents: BTreeMap<PartitionId, PartitionId>,
 }
 
-impl Nursery {
-    /// Takes those out of `recovered` that begin where a new partition does and have no state. Their parents' logs are
-    /// committed up to the split at least: it was applied here before.
+impl PendingChildren {
+    /// Removes the children from `recovered`: partitions whose log starts after index 0 without a snapshot.
+    /// Each parent's log is marked committed up to the split, since the split was applied here before.
     ///
     /// # Panics
-    /// There is no parent, which storage looks at before.
-    pub fn recover(recovered: &mut BTreeMap<PartitionId, Recovered>) -> Nursery {
-        let is_unborn = |found: &Recovered| found.log_start > 0 && found.snapshot.is_none();
+    /// Panics if a child has no parent. Storage checks this beforehand.
+    pub fn recover(recovered: &mut BTreeMap<PartitionId, Recovered>) -> PendingChildren {
+        let is_pending_child = |found: &Recovered| found.log_start > 0 && found.snapshot.is_none();
         let children: Vec<_> =
-            recovered.values().filter(|found| is_unborn(found)).map(|found| found.partition).collect();
+            recovered.values().filter(|found| is_pending_child(found)).map(|found| found.partition).collect();
         for &child in &children {
-            let split = recovered.values_mut().find_map(|found| Some((found.gives_birth_to(child)?, found)));
+            let split = recovered.values_mut().find_map(|found| Some((found.split_index(child)?, found)));
             let Some((index, parent)) = split else {
                 panic!(
                     "the first state of partition {} is missing: no log here says how it came about",
@@ -46,18 +46,18 @@ impl Nursery {
             let state = HardState { commit: state.commit.max(index), ..state };
             parent.state = Some(state.encode());
         }
-        let unborn = recovered.extract_if(.., |_, found| is_unborn(found)).collect();
-        Nursery { unborn, born: BTreeMap::new() }
+        let awaiting_split = recovered.extract_if(.., |_, found| is_pending_child(found)).collect();
+        PendingChildren { awaiting_split, parents: BTreeMap::new() }
     }
 
-    /// Is the partition one that waits for its parent to get there?
+    /// Whether the partition waits for its parent to replay the split.
     pub fn awaits(&self, partition: PartitionId) -> bool {
-        self.unborn.contains_key(&partition)
+        self.awaiting_split.contains_key(&partition)
     }
 }
 
-/// Where the new partition of the split under way lives until the catalogue says.
-pub(super) fn place_of_child(placement: &Placement, partition: PartitionId) -> Option<PartitionPlacement> {
+/// The placement of the current split's child, until the catalogue has a record for it.
+pub(super) fn child_placement(placement: &Placement, partition: PartitionId) -> Option<PartitionPlacement> {
     let split = placement.split.filter(|split| split.child == partition)?;
     let parent = placement.get(split.parent)?;
     let (first_slot, replicas) = (split.first_slot, parent.replicas.clone());
@@ -65,69 +65,74 @@ pub(super) fn place_of_child(placement: &Placement, partition: PartitionId) -> O
 }
 
 impl Shard {
-    /// Partitions that came about with the entries that were applied: their replicas begin. Returns whether there are any.
-    pub(super) fn deliver(&mut self, now: Now) -> bool {
-        let births = std::mem::take(&mut self.outbox.births);
-        let any = !births.is_empty();
-        for Birth { parent, child, meta, table, placed, leads } in births {
-            if self.replicas.contains_key(&child) || self.governed.was_given_up(child) {
-                // A replica here has gone on from there; this is the log being read again.
-                self.with(parent, |replica, _| replica.child_is_durable(child));
+    /// Starts the replicas of children created by newly applied splits. Returns true if there were any.
+    pub(super) fn start_children(&mut self, now: Now) -> bool {
+        let children = std::mem::take(&mut self.outbox.children);
+        let any = !children.is_empty();
+        for ChildState { parent, child, meta, table, placement: placed, leads } in children {
+            if self.replicas.contains_key(&child) || self.reconciler.was_dropped(child) {
+                // The log is being replayed, and the child has already moved past this state.
+                self.with(parent, |replica, _| replica.mark_child_durable(child));
                 continue;
             }
-            let found = self.nursery.unborn.remove(&child).unwrap_or_else(|| Recovered::nothing(child));
-            let found = Recovered { snapshot: Some((meta, Content::Table(table))), ..found };
+            let found = self
+                .pending_children
+                .awaiting_split
+                .remove(&child)
+                .unwrap_or_else(|| Recovered::empty(child));
+            let found = Recovered { snapshot: Some((meta, SnapshotContent::Table(table))), ..found };
             let mut replica =
                 Strategy::start(self.options.clone(), found, Some(&placed), now, &mut self.outbox);
             replica.set_disk_full(self.disk_full);
-            replica.set_patience(self.peers.patience());
-            // A record, if there is one, is newer.
+            replica.set_grace_period(self.peers.grace_period());
+            // The catalogue's record, if there is one, is newer.
             let record = self.placement.get(child).unwrap_or(&placed);
             replica.set_placement(Some(record), true);
             replica.follow_splits(&self.placement);
-            replica.limit_copies(self.placement.move_bytes_per_second);
-            replica.begin_life(leads, now);
+            replica.set_transfer_limit(self.placement.move_bytes_per_second);
+            replica.start_as_child(leads, now);
             self.replicas.insert(child, replica);
             self.touched.insert(child);
-            self.nursery.born.insert(child, parent);
-            if self.placement.get(child).is_some_and(|record| !record.places(self.options.node)) {
-                // It went elsewhere before it came about here, and nothing else may ever change.
-                self.governed.look_again(now);
+            self.pending_children.parents.insert(child, parent);
+            if self.placement.get(child).is_some_and(|record| !record.includes(self.options.node)) {
+                // The child moved away before it was created here, and no further catalogue change may come
+                // to trigger the drop.
+                self.reconciler.schedule_retry(now);
             }
-            self.outbox.event(Event::Born { partition: child });
+            self.outbox.event(Event::ChildCreated { partition: child });
         }
         any
     }
 
-    /// A partition has a snapshot of its own.
-    pub(super) fn note_durable(&mut self, partition: PartitionId) {
-        if let Some(parent) = self.nursery.born.remove(&partition) {
-            self.with(parent, |replica, _| replica.child_is_durable(partition));
+    /// Records that a partition has its own snapshot.
+    pub(super) fn mark_child_durable(&mut self, partition: PartitionId) {
+        if let Some(parent) = self.pending_children.parents.remove(&partition) {
+            self.with(parent, |replica, _| replica.mark_child_durable(partition));
         }
     }
 
-    /// Is a replica to come about here by a split that is not yet applied?
+    /// Whether a split that is not yet applied will create this replica here.
     pub(super) fn is_expected(&self, partition: PartitionId) -> bool {
         let Some(parent) = self.placement.parent_of(partition) else { return false };
-        let to_come = |replica: &Strategy| !replica.knows_of(partition);
-        self.nursery.awaits(partition)
-            || self.nursery.awaits(parent)
-            || self.replicas.get(&parent).is_some_and(to_come)
+        let split_is_pending = |replica: &Strategy| !replica.has_split_off(partition);
+        self.pending_children.awaits(partition)
+            || self.pending_children.awaits(parent)
+            || self.replicas.get(&parent).is_some_and(split_is_pending)
     }
 
-    /// Takes a request only if no keyspace was made meanwhile that its keys belong to: whoever routed it may
-    /// not have heard of it, and what was written here nobody would find.
-    pub(super) fn if_no_keyspace_was_made(&mut self, partition: PartitionId, work: Work) -> Option<Work> {
-        if work.keyspaces >= self.placement.keyspaces_numbered || partition == consort_core::CATALOGUE {
+    /// Refuses a request whose keys belong to a keyspace created since it was routed. Data written to this
+    /// partition would never be found.
+    pub(super) fn check_keyspace_routing(&mut self, partition: PartitionId, work: Work) -> Option<Work> {
+        if work.keyspace_count >= self.placement.keyspaces_numbered || partition == consort_core::CATALOGUE {
             return Some(work);
         }
-        let elsewhere = match where_belongs(&work.call, &*self.placement) {
-            Belongs::To(number) => PartitionId(number).keyspace() != partition.keyspace(),
-            // Some of several keys: those that are here were chosen before the keyspace was made.
-            Belongs::Apart => !self.placement.prefixes.is_empty(),
-            Belongs::Anywhere => false,
+        let misrouted = match destination_of(&work.call, &*self.placement) {
+            Destination::Group(number) => PartitionId(number).keyspace() != partition.keyspace(),
+            // A multi-key request whose keys were grouped before the keyspace was created.
+            Destination::Multiple => !self.placement.prefixes.is_empty(),
+            Destination::Any => false,
         };
-        if !elsewhere {
+        if !misrouted {
             return Some(work);
         }
         let text = "TRYAGAIN keyspaces or partitions changed meanwhile, nothing was done";
@@ -135,26 +140,25 @@ impl Shard {
         None
     }
 
-    /// Where a request goes that waited: if partitions were split since it was routed, perhaps to another one. Only what
-    /// has waited is routed anew, so that no request overtakes one of its connection that came before it.
-    pub(super) fn route_anew(
-        &mut self,
-        partition: PartitionId,
-        mut work: Work,
-    ) -> Option<(PartitionId, Work)> {
-        let layout = self.placement.layout();
-        if work.layout >= layout || partition == consort_core::CATALOGUE || partition.keyspace() != 0 {
+    /// Reroutes a waiting request if partitions were split since it was routed. Only waiting requests are
+    /// rerouted, so that none overtakes an earlier one of its connection.
+    pub(super) fn reroute(&mut self, partition: PartitionId, mut work: Work) -> Option<(PartitionId, Work)> {
+        let partition_count = self.placement.partition_count();
+        if work.partition_count >= partition_count
+            || partition == consort_core::CATALOGUE
+            || partition.keyspace() != 0
+        {
             return Some((partition, work));
         }
-        work.layout = layout;
-        match where_belongs(&work.call, &*self.placement) {
-            Belongs::To(number) => {
-                work.requester.now_of(PartitionId(number));
+        work.partition_count = partition_count;
+        match destination_of(&work.call, &*self.placement) {
+            Destination::Group(number) => {
+                work.requester.retarget(PartitionId(number));
                 Some((PartitionId(number), work))
             }
-            Belongs::Anywhere => Some((partition, work)),
-            Belongs::Apart => {
-                refuse_apart(work.requester, &mut self.outbox);
+            Destination::Any => Some((partition, work)),
+            Destination::Multiple => {
+                refuse_after_split(work.requester, &mut self.outbox);
                 None
             }
         }

@@ -1,4 +1,4 @@
-//! One node alone splits a partition, with a disk that is as slow as a test wants.
+//! Tests of splits on a single node, with snapshot writes under the test's control.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const PARENT: PartitionId = PartitionId(0);
 const CHILD: PartitionId = PartitionId(1);
 const MIDDLE: u16 = 8192;
 
-/// Of one partition, which is to be split or has been.
+/// The placement before, during or after the split of a single partition.
 fn placement(epoch: u64, partitions: u32, splits: bool) -> Arc<Placement> {
     let mut placement = Placement::round_robin(&[NODE], partitions, 1);
     placement.epoch = epoch;
@@ -33,7 +33,7 @@ fn placement(epoch: u64, partitions: u32, splits: bool) -> Arc<Placement> {
     Arc::new(placement)
 }
 
-/// A key of the lower half and one of the upper.
+/// One key from the lower half of the slots and one from the upper.
 fn keys() -> [String; 2] {
     let key = |upper: bool| {
         (0..).map(|n| format!("k{n}")).find(|key| (key_slot(key.as_bytes()) >= MIDDLE) == upper)
@@ -49,11 +49,11 @@ fn parsed(text: &str) -> (&'static Command, Vec<Bytes>) {
 struct Node {
     shard: Shard,
     now: Time,
-    /// What the log on disk says.
+    /// The contents of the log on disk.
     disk: BTreeMap<PartitionId, Recovered>,
-    /// Snapshot files are written only if so.
+    /// Snapshot writes complete only while this is set.
     writes_snapshots: bool,
-    held_back: Vec<SnapshotWrite>,
+    pending_snapshots: Vec<SnapshotWrite>,
     replies: BTreeMap<u64, Reply>,
     next: u64,
 }
@@ -68,9 +68,9 @@ impl Node {
         let held = if disk.is_empty() { vec![PARENT] } else { disk.keys().copied().collect() };
         let now = Now { time: Time(1_000_000_000), wall_ms: 1000 };
         let shard = Shard::new(options, placement(1, 1, false), held, recovered, now);
-        let (held_back, replies) = (Vec::new(), BTreeMap::new());
+        let (pending_snapshots, replies) = (Vec::new(), BTreeMap::new());
         let mut node =
-            Node { shard, now: now.time, disk, writes_snapshots: false, held_back, replies, next: 0 };
+            Node { shard, now: now.time, disk, writes_snapshots: false, pending_snapshots, replies, next: 0 };
         node.run();
         node
     }
@@ -92,7 +92,7 @@ impl Node {
                     }
                     inputs.push(Input::Persisted { number: batch.number });
                 }
-                Output::Snapshot(write) => self.held_back.push(write),
+                Output::Snapshot(write) => self.pending_snapshots.push(write),
                 Output::Reply { id, reply, .. } => {
                     self.replies.insert(id.0, reply);
                 }
@@ -100,7 +100,7 @@ impl Node {
             }
         }
         if self.writes_snapshots {
-            for write in std::mem::take(&mut self.held_back) {
+            for write in std::mem::take(&mut self.pending_snapshots) {
                 if let SnapshotWrite::Chunk { partition, snapshot, sequence, .. }
                 | SnapshotWrite::Finish { partition, snapshot, sequence, .. } = write
                 {
@@ -118,7 +118,7 @@ impl Node {
         | Write::Trim { partition, .. }
         | Write::Lost { partition, .. }
         | Write::Forget { partition }) = write;
-        let found = self.disk.entry(partition).or_insert_with(|| Recovered::nothing(partition));
+        let found = self.disk.entry(partition).or_insert_with(|| Recovered::empty(partition));
         match write {
             Write::Append { entry, .. } => found.entries.extend([entry]),
             Write::State { state, .. } => found.state = Some(state),
@@ -131,7 +131,7 @@ impl Node {
         }
     }
 
-    /// Lets a second pass.
+    /// Advances time by one second.
     fn run(&mut self) {
         for _ in 0..200 {
             self.now = self.now + std::time::Duration::from_millis(5);
@@ -139,27 +139,44 @@ impl Node {
         }
     }
 
-    /// Asks as somebody does who knows of so many partitions.
-    fn ask(&mut self, partition: PartitionId, layout: u32, text: &str) -> u64 {
-        self.ask_knowing(partition, layout, 0, text)
+    /// Submits a command routed with the given partition count.
+    fn submit(&mut self, partition: PartitionId, partition_count: u32, text: &str) -> u64 {
+        self.submit_with_keyspaces(partition, partition_count, 0, text)
     }
 
-    /// Also of so many keyspaces with groups of their own.
-    fn ask_knowing(&mut self, partition: PartitionId, layout: u32, keyspaces: u16, text: &str) -> u64 {
+    /// Like `submit`, also giving the number of keyspaces with their own groups.
+    fn submit_with_keyspaces(
+        &mut self,
+        partition: PartitionId,
+        partition_count: u32,
+        keyspace_count: u16,
+        text: &str,
+    ) -> u64 {
         let (command, arguments) = parsed(text);
-        self.ask_for(partition, layout, keyspaces, Call::Command { command, arguments, token: None })
+        self.submit_call(
+            partition,
+            partition_count,
+            keyspace_count,
+            Call::Command { command, arguments, token: None },
+        )
     }
 
-    fn ask_for(&mut self, partition: PartitionId, layout: u32, keyspaces: u16, call: Call) -> u64 {
+    fn submit_call(
+        &mut self,
+        partition: PartitionId,
+        partition_count: u32,
+        keyspace_count: u16,
+        call: Call,
+    ) -> u64 {
         self.next += 1;
         let deadline = self.now + std::time::Duration::from_secs(60);
         let id = RequestId(self.next);
         self.step(Input::Request(Request {
             id,
-            origin: 1,
+            connection: 1,
             partition,
-            layout,
-            keyspaces,
+            partition_count,
+            keyspaces: keyspace_count,
             call,
             deadline,
             ordered: true,
@@ -167,8 +184,8 @@ impl Node {
         self.next
     }
 
-    fn answer(&mut self, partition: PartitionId, layout: u32, text: &str) -> Value {
-        let id = self.ask(partition, layout, text);
+    fn execute(&mut self, partition: PartitionId, partition_count: u32, text: &str) -> Value {
+        let id = self.submit(partition, partition_count, text);
         self.run();
         match self.replies.remove(&id) {
             Some(Reply::Done(value)) => value,
@@ -181,9 +198,9 @@ impl Node {
         status.expect("it is here").log_start
     }
 
-    /// The entry that splits the parent, as its log on disk has it.
+    /// The index of the split entry in the parent's log on disk.
     fn split_at(&self) -> u64 {
-        self.disk[&PARENT].gives_birth_to(CHILD).expect("it is in the log")
+        self.disk[&PARENT].split_index(CHILD).expect("it is in the log")
     }
 }
 
@@ -199,17 +216,17 @@ fn copy_of(found: &Recovered) -> Recovered {
     }
 }
 
-/// Both keys written, and the split applied; the catalogue has no record of the child yet.
+/// A node with both keys written and the split applied, but no catalogue record of the child yet.
 fn split() -> Node {
     split_with(false)
 }
 
-/// With all snapshots on the disk that were begun before the split, or none.
+/// Like `split`. If `snapshots` is set, all snapshots begun before the split are on disk; otherwise none are.
 fn split_with(snapshots: bool) -> Node {
     let mut node = Node::start(BTreeMap::new());
     node.writes_snapshots = snapshots;
     for key in keys() {
-        assert_eq!(node.answer(PARENT, 1, &format!("SET {key} before")), Value::OK);
+        assert_eq!(node.execute(PARENT, 1, &format!("SET {key} before")), Value::OK);
     }
     node.run();
     node.writes_snapshots = false;
@@ -219,12 +236,12 @@ fn split_with(snapshots: bool) -> Node {
 }
 
 #[test]
-fn what_is_elsewhere_now_waits_until_it_is_known_where() {
+fn requests_for_moved_keys_wait_for_the_new_placement() {
     let mut node = split();
     let [lower, upper] = keys();
-    assert_eq!(node.answer(PARENT, 1, &format!("GET {lower}")), Value::bulk("before"));
-    let append = node.ask(PARENT, 1, &format!("APPEND {upper} -after"));
-    let get = node.ask(PARENT, 1, &format!("GET {upper}"));
+    assert_eq!(node.execute(PARENT, 1, &format!("GET {lower}")), Value::bulk("before"));
+    let append = node.submit(PARENT, 1, &format!("APPEND {upper} -after"));
+    let get = node.submit(PARENT, 1, &format!("GET {upper}"));
     node.run();
     assert!(node.replies.is_empty(), "{:?}", node.replies);
 
@@ -232,139 +249,145 @@ fn what_is_elsewhere_now_waits_until_it_is_known_where() {
     node.run();
     assert_eq!(node.replies.remove(&append), Some(Reply::Done(Value::Integer(12))));
     assert_eq!(node.replies.remove(&get), Some(Reply::Done(Value::bulk("before-after"))), "in their order");
-    assert_eq!(node.answer(CHILD, 2, &format!("GET {upper}")), Value::bulk("before-after"));
-    assert_eq!(node.answer(PARENT, 2, "DBSIZE"), Value::Integer(1));
-    assert_eq!(node.answer(CHILD, 2, "DBSIZE"), Value::Integer(1));
+    assert_eq!(node.execute(CHILD, 2, &format!("GET {upper}")), Value::bulk("before-after"));
+    assert_eq!(node.execute(PARENT, 2, "DBSIZE"), Value::Integer(1));
+    assert_eq!(node.execute(CHILD, 2, "DBSIZE"), Value::Integer(1));
 }
 
-/// Whoever does not know of the child would leave its keys out.
+/// A sender that does not know of the child would miss its keys.
 #[test]
-fn what_is_meant_for_all_partitions_is_refused_to_those_who_do_not_know_all() {
+fn multi_partition_requests_with_a_stale_count_are_refused() {
     let mut node = split();
     let [lower, upper] = keys();
     for text in ["FLUSHALL", "DBSIZE", "KEYS *", &format!("MSET {lower} 1 {upper} 2")] {
-        let id = node.ask(PARENT, 1, text);
+        let id = node.submit(PARENT, 1, text);
         let Some(Reply::Refused(reason)) = node.replies.remove(&id) else { panic!("{text}") };
         assert!(reason.starts_with("TRYAGAIN"), "{text}: {reason}");
     }
-    let Value::Array(scanned) = node.answer(PARENT, 1, "SCAN 0") else { panic!("a cursor and keys") };
+    let Value::Array(scanned) = node.execute(PARENT, 1, "SCAN 0") else { panic!("a cursor and keys") };
     assert_ne!(scanned[0], Value::bulk("0"), "there is more behind it");
 }
 
-/// While there is one partition its keys need not share a slot.
+/// With a single partition, the keys of a request need not share a slot.
 #[test]
-fn keys_that_were_together_before_the_split_are_written_together_or_not_at_all() {
+fn multi_key_write_across_a_split_is_all_or_nothing() {
     let [lower, upper] = keys();
-    let together = |node: &mut Node| {
+    let write_both = |node: &mut Node| {
         let commands = [&lower, &upper].map(|key| parsed(&format!("SET {key} both"))).into();
-        let transaction = node.ask_for(PARENT, 1, 0, Call::Transaction { commands, watches: Vec::new() });
-        let command = node.ask(PARENT, 1, &format!("COPY {lower} {upper} REPLACE"));
+        let transaction = node.submit_call(PARENT, 1, 0, Call::Transaction { commands, watches: Vec::new() });
+        let command = node.submit(PARENT, 1, &format!("COPY {lower} {upper} REPLACE"));
         node.run();
         [transaction, command].map(|id| node.replies.remove(&id))
     };
     let mut node = Node::start(BTreeMap::new());
     let done = [Value::Array(vec![Value::OK; 2]), Value::Integer(1)];
-    assert_eq!(together(&mut node), done.map(|value| Some(Reply::Done(value))));
+    assert_eq!(write_both(&mut node), done.map(|value| Some(Reply::Done(value))));
     let mut node = split();
-    for reply in together(&mut node) {
+    for reply in write_both(&mut node) {
         assert!(matches!(&reply, Some(Reply::Refused(text)) if text.starts_with("TRYAGAIN")), "{reply:?}");
     }
-    assert_eq!(node.answer(PARENT, 1, &format!("GET {lower}")), Value::bulk("before"));
+    assert_eq!(node.execute(PARENT, 1, &format!("GET {lower}")), Value::bulk("before"));
 }
 
 #[test]
-fn a_script_makes_up_no_names_of_keys_that_were_split_off() {
+fn script_cannot_access_undeclared_keys_that_were_split_off() {
     let [lower, upper] = keys();
-    let sets = format!("EVAL redis.call('SET',ARGV[1],'made')return(7) 1 {lower} {upper}");
-    assert_eq!(Node::start(BTreeMap::new()).answer(PARENT, 1, &sets), Value::Integer(7));
-    // The catalogue has nothing of it yet.
-    let reply = split().answer(PARENT, 1, &sets);
+    let script = format!("EVAL redis.call('SET',ARGV[1],'made')return(7) 1 {lower} {upper}");
+    assert_eq!(Node::start(BTreeMap::new()).execute(PARENT, 1, &script), Value::Integer(7));
+    // The catalogue has no record of the child yet.
+    let reply = split().execute(PARENT, 1, &script);
     assert!(matches!(&reply, Value::Error(text) if text.contains("not in the slot")), "{reply:?}");
 }
 
 #[test]
-fn the_log_stays_until_the_child_has_a_snapshot_and_the_catalogue_a_record_of_it() {
+fn parent_log_is_kept_until_the_child_has_a_snapshot_and_a_record() {
     let mut node = split_with(true);
     let [lower, _] = keys();
-    node.answer(PARENT, 1, &format!("SET {lower} again"));
-    let files: Vec<PartitionId> = node.held_back.iter().map(|write| write.file().0).collect();
+    node.execute(PARENT, 1, &format!("SET {lower} again"));
+    let files: Vec<PartitionId> = node.pending_snapshots.iter().map(|write| write.file().0).collect();
     assert!(files.contains(&CHILD) && !files.contains(&PARENT), "the child has none yet: {files:?}");
 
     node.writes_snapshots = true;
-    node.answer(PARENT, 1, &format!("SET {lower} again"));
+    node.execute(PARENT, 1, &format!("SET {lower} again"));
     node.run();
     let split_at = node.split_at();
     assert_eq!(node.log_start(PARENT), split_at - 1, "there may be no majority that holds the child");
 
     node.step(Input::Placement(placement(3, 2, false)));
-    node.answer(PARENT, 2, &format!("SET {lower} again"));
+    node.execute(PARENT, 2, &format!("SET {lower} again"));
     node.run();
     assert!(node.log_start(PARENT) > split_at, "{} is before {split_at}", node.log_start(PARENT));
 }
 
 #[test]
-fn a_child_that_leaves_before_it_has_a_snapshot_is_no_burden_to_its_parent() {
+fn child_dropped_before_its_snapshot_does_not_block_the_parent() {
     let mut node = split_with(true);
     let [lower, _] = keys();
-    let mut elsewhere = Placement::clone(&placement(3, 2, false));
-    elsewhere.partitions[1].replicas = vec![NodeId(2)];
-    // The catalogue knows of every change of members that this one knows, and of voters alone.
-    elsewhere.partitions[1].settled_at = 50;
-    node.step(Input::Placement(Arc::new(elsewhere.clone())));
+    let mut moved = Placement::clone(&placement(3, 2, false));
+    moved.partitions[1].replicas = vec![NodeId(2)];
+    // The catalogue's record is newer than every membership change that this replica has seen, and lists only
+    // voters.
+    moved.partitions[1].settled_at = 50;
+    node.step(Input::Placement(Arc::new(moved.clone())));
     node.run();
     assert!(node.shard.table(CHILD).is_some(), "as far as it knows others count on it");
     let message = Message::Raft { partition: CHILD, message: raft::Message::Removed { term: 9, index: 100 } };
     node.step(Input::Message { from: NodeId(2), incarnation: 7, message });
-    elsewhere.epoch += 1;
-    node.step(Input::Placement(Arc::new(elsewhere)));
+    moved.epoch += 1;
+    node.step(Input::Placement(Arc::new(moved)));
     node.run();
     assert!(node.shard.table(CHILD).is_none(), "it was given up");
-    node.answer(PARENT, 2, &format!("SET {lower} again"));
-    assert!(node.held_back.iter().any(|write| write.file().0 == PARENT), "{:?}", node.held_back);
+    node.execute(PARENT, 2, &format!("SET {lower} again"));
+    assert!(
+        node.pending_snapshots.iter().any(|write| write.file().0 == PARENT),
+        "{:?}",
+        node.pending_snapshots
+    );
 }
 
 #[test]
-fn a_child_without_a_snapshot_is_born_again_with_what_it_had_logged() {
+fn child_without_a_snapshot_is_recreated_with_its_log() {
     let mut node = split();
     let [lower, upper] = keys();
     node.step(Input::Placement(placement(3, 2, false)));
-    assert_eq!(node.answer(CHILD, 2, &format!("APPEND {upper} -after")), Value::Integer(12));
-    assert_eq!(node.answer(PARENT, 2, &format!("APPEND {lower} -after")), Value::Integer(12));
+    assert_eq!(node.execute(CHILD, 2, &format!("APPEND {upper} -after")), Value::Integer(12));
+    assert_eq!(node.execute(PARENT, 2, &format!("APPEND {lower} -after")), Value::Integer(12));
 
     let mut disk = std::mem::take(&mut node.disk);
     let first = |found: &Recovered| (found.log_start, found.snapshot.is_none());
-    assert_eq!(first(&disk[&CHILD]), (crate::ordered::FIRST_OF_CHILD, true));
-    // What a restart knows to be committed may lag far behind.
+    assert_eq!(first(&disk[&CHILD]), (crate::ordered::CHILD_FIRST_INDEX, true));
+    // The commit index known after a restart may lag far behind.
     disk.get_mut(&PARENT).expect("it is there").state = None;
     let mut node = Node::start(disk);
     node.step(Input::Placement(placement(3, 2, false)));
     node.run();
     for (partition, key) in [(PARENT, lower), (CHILD, upper)] {
-        assert_eq!(node.answer(partition, 2, &format!("GET {key}")), Value::bulk("before-after"));
-        assert_eq!(node.answer(partition, 2, "DBSIZE"), Value::Integer(1));
+        assert_eq!(node.execute(partition, 2, &format!("GET {key}")), Value::bulk("before-after"));
+        assert_eq!(node.execute(partition, 2, "DBSIZE"), Value::Integer(1));
     }
 }
 
 #[test]
 #[should_panic(expected = "the first state of partition 1 is missing")]
-fn a_child_whose_parent_knows_nothing_of_it_is_damage() {
+fn child_without_a_parent_is_corruption() {
     let mut node = split();
     let mut disk = std::mem::take(&mut node.disk);
     disk.remove(&PARENT);
     Node::start(disk);
 }
 
-/// A node that has not heard of a keyspace takes its keys for those of a partition: what it wrote there nobody would find.
+/// A node that does not know of a keyspace routes its keys to a partition, where the writes would never be
+/// found.
 #[test]
-fn keys_of_a_keyspace_are_refused_by_the_partition_that_had_them() {
+fn partition_refuses_keys_of_a_new_keyspace() {
     let mut node = Node::start(BTreeMap::new());
-    assert_eq!(node.answer(PARENT, 1, "SET p:key before"), Value::OK);
-    let mut made = placement(2, 1, false).as_ref().clone();
-    made.prefixes.insert(Bytes::from_static(b"p:"), 1);
-    made.keyspaces_numbered = 1;
-    node.step(Input::Placement(Arc::new(made)));
+    assert_eq!(node.execute(PARENT, 1, "SET p:key before"), Value::OK);
+    let mut with_keyspace = placement(2, 1, false).as_ref().clone();
+    with_keyspace.prefixes.insert(Bytes::from_static(b"p:"), 1);
+    with_keyspace.keyspaces_numbered = 1;
+    node.step(Input::Placement(Arc::new(with_keyspace)));
     for text in ["SET p:key after", "GET p:key", "MGET q:key p:key"] {
-        let id = node.ask_knowing(PARENT, 1, 0, text);
+        let id = node.submit_with_keyspaces(PARENT, 1, 0, text);
         node.run();
         match node.replies.remove(&id) {
             Some(Reply::Refused(reason)) => assert!(reason.starts_with("TRYAGAIN keyspaces")),
@@ -372,9 +395,9 @@ fn keys_of_a_keyspace_are_refused_by_the_partition_that_had_them() {
         }
     }
     for (text, reply) in [("SET q:key x", Value::OK), ("GET q:key", Value::bulk("x"))] {
-        assert_eq!(node.answer(PARENT, 1, text), reply, "of the partition as ever");
+        assert_eq!(node.execute(PARENT, 1, text), reply, "of the partition as ever");
     }
-    let id = node.ask_knowing(PARENT, 1, 1, "GET p:key");
+    let id = node.submit_with_keyspaces(PARENT, 1, 1, "GET p:key");
     node.run();
     assert_eq!(
         node.replies.remove(&id),

@@ -1,9 +1,9 @@
-//! Checks that a command passes before it runs, and what a refusal leaves behind.
+//! The checks that a command must pass before it runs, and the effects of a refusal.
 //!
-//! A client sends a pipeline before it reads any reply, and a temporary refusal may end in the middle of it.
-//! The commands behind a refused change of the connection's state must not then run without that change.
-//! So such a change is either never refused for a temporary reason (`MULTI`, `SELECT`, `CLIENT ...`), or its
-//! refusal stops what depends on it (`WATCH`, `AUTH`), or the connection closes.
+//! A client may send a whole pipeline before reading any reply, and a temporary refusal may end in the middle
+//! of it. Commands behind a refused change to the connection's state must not run without that change. Such a
+//! change is therefore never refused for a temporary reason (`MULTI`, `SELECT`, `CLIENT ...`), or its refusal
+//! fails the dependent commands (`WATCH`, `AUTH`), or the connection closes.
 
 use std::pin::pin;
 use std::task::Poll;
@@ -28,7 +28,7 @@ impl Dispatch {
     pub(super) fn admit(&mut self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Value> {
         if !self.session.authenticated && command::needs_authentication(command) {
             if changes_state(command, arguments) {
-                // A retried `AUTH` further down the pipeline would go on without this change.
+                // A retried `AUTH` later in the pipeline would continue without this change.
                 self.closing |= self.session.login_was_deferred();
                 self.session.require_login();
             }
@@ -40,7 +40,7 @@ impl Dispatch {
             && let Err(error) = self.permit(command, arguments)
         {
             if changes_state(command, arguments) {
-                self.session.note_denied_change();
+                self.session.record_denied_change();
             }
             return Err(error);
         }
@@ -48,29 +48,35 @@ impl Dispatch {
             if !self.context().users.is_known() && !self.is_safe_without_users(command, arguments) {
                 return Err(NO_CATALOGUE);
             }
-            self.session.note_served();
+            self.session.record_served();
         }
         Ok(())
     }
 
-    /// Whether a command may run while the node cannot tell what the cluster demands of clients.
+    /// Whether a command may run before the node has loaded the cluster's users.
     fn is_safe_without_users(&self, command: &Command, arguments: &[Bytes]) -> bool {
-        const ABOUT_NODE: [&str; 11] = [
+        const NODE_COMMANDS: [&str; 11] = [
             "client", "cluster", "command", "config", "consort", "echo", "info", "ping", "role", "shutdown",
             "time",
         ];
-        let is_about_connection = matches!(command.name, "exec" | "discard" | "unwatch" | "asking")
-            || is_client(command, arguments, &["getname", "id", "setinfo", "setname"])
+        let is_connection_command = matches!(command.name, "exec" | "discard" | "unwatch" | "asking")
+            || is_client_subcommand(command, arguments, &["getname", "id", "setinfo", "setname"])
             || (changes_state(command, arguments) && !subscribes(command) && command.name != "watch");
         // The client has given a password, or the node has not been part of a cluster yet.
         let is_operator = !self.session.user.is_open() || self.worker.node.is_founding();
-        is_about_connection || (is_operator && ABOUT_NODE.contains(&command.name))
+        is_connection_command || (is_operator && NODE_COMMANDS.contains(&command.name))
     }
 
     /// Checks the user's rules.
     pub(super) fn permit(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Value> {
         let in_transaction = self.transaction.is_open();
-        command::permit(command, arguments, &self.session, &self.worker.node.context, in_transaction)
+        command::check_permission(
+            command,
+            arguments,
+            &self.session,
+            &self.worker.node.context,
+            in_transaction,
+        )
     }
 
     /// Checks that this node can route the command, if it concerns keys.
@@ -84,7 +90,7 @@ impl Dispatch {
         if !routes {
             return Ok(());
         }
-        if !self.worker.is_informed() {
+        if !self.worker.is_catalogue_loaded() {
             return Err(NO_CATALOGUE);
         }
         match self.session.resumed_at {
@@ -95,20 +101,20 @@ impl Dispatch {
         }
     }
 
-    /// Refuses a command that has not run.
+    /// Refuses a command before it runs.
     pub(super) fn refuse(&mut self, command: &Command, arguments: &[Bytes], error: Value) {
         match (command.name, &error) {
             // As in Redis. Left open, the transaction would queue the commands behind it.
             ("exec", Value::Error(reason)) if self.transaction.is_open() => {
                 self.closing |= is_temporary(&error) && self.transaction.selects();
                 let _ = self.transaction.discard();
-                self.show_queue();
+                self.update_client_transaction();
                 let reason = reason.strip_prefix("ERR ").unwrap_or(reason);
                 return self
                     .reply(Value::error(format!("EXECABORT Transaction discarded because of: {reason}")));
             }
             ("watch", _) if !self.transaction.is_open() && is_temporary(&error) => {
-                self.transaction.miss(arguments[1..].iter().cloned());
+                self.transaction.record_refused_watch(arguments[1..].iter().cloned());
             }
             // Subscribers reconnect and subscribe again; on this connection they would miss messages.
             _ if subscribes(command) && is_temporary(&error) => self.closing = true,
@@ -118,7 +124,7 @@ impl Dispatch {
     }
 }
 
-/// Runs a command that may wait for the catalogue, unless the catalogue turns out not to admit its client.
+/// Awaits a reply that may depend on the catalogue, aborting if the loaded users reject the client's login.
 pub(super) async fn while_admitted(client: &Client, reply: impl Future<Output = Reply>) -> Reply {
     let mut reply = pin!(reply);
     std::future::poll_fn(|cx| match client.is_killed() && client.is_unconfirmed() {
@@ -130,10 +136,11 @@ pub(super) async fn while_admitted(client: &Client, reply: impl Future<Output = 
 
 /// Whether the command changes how later commands of its connection run or are answered.
 fn changes_state(command: &Command, arguments: &[Bytes]) -> bool {
-    const OF_CLIENT: [&str; 7] = ["ack", "caching", "consistency", "quorum", "reply", "session", "tracking"];
+    const CLIENT_SUBCOMMANDS: [&str; 7] =
+        ["ack", "caching", "consistency", "quorum", "reply", "session", "tracking"];
     matches!(command.name, "multi" | "watch" | "select" | "readonly" | "readwrite")
         || subscribes(command)
-        || is_client(command, arguments, &OF_CLIENT)
+        || is_client_subcommand(command, arguments, &CLIENT_SUBCOMMANDS)
 }
 
 fn subscribes(command: &Command) -> bool {
@@ -141,7 +148,7 @@ fn subscribes(command: &Command) -> bool {
 }
 
 /// Whether the command is one of these subcommands of `CLIENT`.
-fn is_client(command: &Command, arguments: &[Bytes], subcommands: &[&str]) -> bool {
+fn is_client_subcommand(command: &Command, arguments: &[Bytes], subcommands: &[&str]) -> bool {
     let is_listed = |verb: &Bytes| subcommands.iter().any(|name| verb.eq_ignore_ascii_case(name.as_bytes()));
     command.name == "client" && arguments.get(1).is_some_and(is_listed)
 }

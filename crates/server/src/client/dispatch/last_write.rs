@@ -1,4 +1,4 @@
-//! To which groups a connection has written, for `WAIT`.
+//! Tracks the groups that a connection has written to, for `WAIT`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -6,54 +6,54 @@ use std::rc::Rc;
 
 use consort_core::PartitionId;
 
-/// The groups of keyspaces of their own that were written to.
+/// The written groups of keyspaces that have their own.
 #[derive(Debug, Default)]
-pub(super) struct Written(BTreeMap<PartitionId, Since>);
+pub(super) struct WrittenGroups(BTreeMap<PartitionId, FirstWrite>);
 
 #[derive(Debug)]
-struct Since {
-    /// The term of the first write that no `WAIT` was about, as this node knew it then (0: nobody is elected there).
+struct FirstWrite {
+    /// The group's term, as known locally, at the first write that no `WAIT` has reported on. 0 for merged
+    /// groups.
     term: u64,
-    /// A `WAIT` has told what became of all of them.
-    told: Rc<Cell<bool>>,
+    /// Whether a `WAIT` has reported the outcome of all these writes.
+    reported: Rc<Cell<bool>>,
 }
 
-/// A group that was written to, as a `WAIT` asks about it.
+/// A written group for `WAIT` to query.
 #[derive(Clone, Debug)]
-pub(super) struct Asked {
-    /// The group.
+pub(super) struct WaitTarget {
     pub group: PartitionId,
-    /// The term that has to be its still.
+    /// The term that must still be current.
     pub term: u64,
-    told: Rc<Cell<bool>>,
+    reported: Rc<Cell<bool>>,
 }
 
-impl Asked {
-    /// The client knows now what became of what it has written: that it is held, or that it may be lost.
-    pub fn tell(&self) {
-        self.told.set(true);
+impl WaitTarget {
+    /// Records that the client has learned whether its writes are replicated or may be lost.
+    pub fn mark_reported(&self) {
+        self.reported.set(true);
     }
 }
 
-impl Written {
-    /// A write goes to a group.
-    pub fn note(&mut self, group: PartitionId, term: u64) {
-        let new = || Since { term, told: Rc::default() };
-        let since = self.0.entry(group).or_insert_with(new);
-        // What was written in an earlier term may be lost, and writes of a later one must not hide that from the next `WAIT`.
-        if since.told.get() {
-            *since = new();
+impl WrittenGroups {
+    /// Records a write to a group.
+    pub fn record(&mut self, group: PartitionId, term: u64) {
+        let new = || FirstWrite { term, reported: Rc::default() };
+        let first = self.0.entry(group).or_insert_with(new);
+        // Writes of an earlier term may be lost, and later writes must not hide that from the next `WAIT`.
+        if first.reported.get() {
+            *first = new();
         }
     }
 
-    /// What a `WAIT` has to ask about.
-    pub fn ask(&self) -> Vec<Asked> {
-        let asked = self.0.iter().map(|(group, since)| Asked {
+    /// The groups that a `WAIT` must query.
+    pub fn wait_targets(&self) -> Vec<WaitTarget> {
+        let targets = self.0.iter().map(|(group, first)| WaitTarget {
             group: *group,
-            term: since.term,
-            told: since.told.clone(),
+            term: first.term,
+            reported: first.reported.clone(),
         });
-        asked.collect()
+        targets.collect()
     }
 }
 
@@ -62,17 +62,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_after_a_failover_does_not_vouch_for_those_before_it() {
-        let (group, mut written) = (PartitionId(1 << 16), Written::default());
-        let term = |written: &Written| written.ask()[0].term;
-        written.note(group, 5);
-        written.note(group, 6);
+    fn write_after_failover_does_not_hide_earlier_loss() {
+        let (group, mut written) = (PartitionId(1 << 16), WrittenGroups::default());
+        let term = |written: &WrittenGroups| written.wait_targets()[0].term;
+        written.record(group, 5);
+        written.record(group, 6);
         assert_eq!(term(&written), 5, "what was written first may be lost");
-        written.note(group, 6);
+        written.record(group, 6);
         assert_eq!(term(&written), 5, "too few held it when it was asked, which says nothing of a failover");
-        written.ask()[0].tell();
+        written.wait_targets()[0].mark_reported();
         assert_eq!(term(&written), 5, "nothing was written since");
-        written.note(group, 6);
+        written.record(group, 6);
         assert_eq!(term(&written), 6, "the client knows of the others");
     }
 }

@@ -1,7 +1,9 @@
-//! What becomes of a command: run here, queued in a transaction, or asked of the partitions that hold its keys.
+//! Command dispatch: runs a command locally, queues it in a transaction, or submits it to the partitions that
+//! hold its keys.
 //!
-//! Everything here is synchronous; replies come back through the [pipeline](crate::pipeline). Commands that need the
-//! replies of all those before them (`WATCH`, `WAIT`) hold the line: nothing more is taken until those have come.
+//! Dispatch is synchronous; replies return through the [pipeline](crate::worker::replies). Commands that
+//! depend on all earlier replies (`WATCH`, `WAIT`) act as barriers: no further command is accepted until
+//! those have arrived.
 
 mod admission;
 mod last_write;
@@ -16,60 +18,62 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use consort_core::{PartitionId, Time};
-use consort_data::registry::{Kind, tells_values};
+use consort_data::registry::{Kind, returns_values};
 use consort_data::slot::SLOTS;
-use consort_data::{Blocking, Command, Home, Homes, Route};
+use consort_data::{Blocking, Command, KeyLocation, KeyLocator, Route};
 use consort_replication::Placement;
 use consort_replication::catalogue::Catalogue;
 use consort_replication::model::request::{Call, Reply};
 use consort_resp::{Protocol, Value};
 use sha2::{Digest, Sha256};
 
-use self::last_write::Written;
-use self::submit::Asks;
-use self::wait::Waits;
+use self::last_write::WrittenGroups;
+use self::submit::Submission;
+use self::wait::WaitRequest;
 use crate::base::clock::monotonic_ms;
 use crate::base::random;
 use crate::client::blocking;
-use crate::client::blocking::Waiting;
-use crate::client::transaction::{Transaction, Watching};
+use crate::client::blocking::BlockedCommand;
+use crate::client::transaction::{PendingWatch, Transaction};
 use crate::command::{self, Action};
 use crate::config::Redirect;
-use crate::ops::export::Follower;
+use crate::ops::export::RedisReplica;
 use crate::state::acl;
-use crate::state::publish::Says;
-use crate::state::pubsub::{Listener, Listening, Space};
+use crate::state::publish::TransactionPublishes;
+use crate::state::pubsub::{ChannelKind, Subscriber, Subscriptions};
 use crate::state::session::Session;
 use crate::worker::Worker;
 use crate::worker::inbox::KeysInSlot;
-use crate::worker::replies::{ENCODE_BYTES, Finish, Manner, Shared};
+use crate::worker::replies::{ENCODE_BYTES, Finisher, ReplyStyle, SharedPipeline};
 
-/// Bytes of commands of one connection, and of the replies that they may have, that may be under way at once (one command more is always taken).
-const IN_FLIGHT_BYTES: usize = 4 << 20;
-/// Bytes of replies of one connection that may wait to be sent, for one more command to be taken.
+/// The limit on one connection's in-flight commands and their expected replies. The last command accepted may
+/// exceed it.
+const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
+/// No command is accepted while a connection has this many unsent reply bytes.
 pub const REPLY_BYTES: usize = ENCODE_BYTES;
-/// What a command under way costs beside its arguments' bytes.
-const COMMAND_BYTES: usize = 64;
-/// The longest idempotency token (Redis has none to compare with).
-const TOKEN_BYTES: usize = 64;
+/// The overhead of an in-flight command, besides its arguments.
+const COMMAND_OVERHEAD_BYTES: usize = 64;
+/// The maximum length of an idempotency token.
+const MAX_TOKEN_BYTES: usize = 64;
 
 const BUSY: Value =
     Value::Error(std::borrow::Cow::Borrowed("BUSY too many commands are under way on this node"));
 
-/// What is to be done when all commands so far are answered.
+/// A step deferred until all earlier commands are answered.
 #[derive(Debug)]
-enum Hold {
-    /// The fingerprints of `WATCH` have come.
-    Watch(Watching),
-    /// `WAIT` can be answered.
-    Wait(Manner, Waits),
-    /// A command that waits until there is something to pop can be tried.
-    Block(Manner, Waiting, usize),
-    /// Partitions can be asked.
-    Ask(Asks),
-    /// What takes its time can begin: a change of the catalogue says where keys belong that stand behind it, and hides those before it.
+enum Deferred {
+    /// Record the fingerprints returned for `WATCH`.
+    Watch(PendingWatch),
+    /// Start `WAIT`.
+    Wait(ReplyStyle, WaitRequest),
+    /// Start a blocking command.
+    Block(ReplyStyle, BlockedCommand, usize),
+    /// Submit requests to partitions.
+    Submit(Submission),
+    /// Start a long-running action. A catalogue change affects the routing of later commands and can hide the
+    /// keys of earlier ones.
     Begin(Action),
-    /// A command whose scripts were being fetched from other nodes can run.
+    /// Run a command whose scripts were being fetched from other nodes.
     Run(Vec<Bytes>),
 }
 
@@ -78,71 +82,72 @@ enum Hold {
 pub struct Dispatch {
     worker: Rc<Worker>,
     session: Session,
-    pipeline: Shared,
+    pipeline: SharedPipeline,
     transaction: Transaction,
-    listening: Listening,
-    /// What is held, in this order: a `WATCH` may have been held before it could be asked.
-    hold: VecDeque<Hold>,
-    /// More commands stand in the input behind the one that runs.
-    more_behind: bool,
-    /// A read is under way that any replica may answer, or a command that waits: what comes next must not overtake it.
-    alone: bool,
-    /// All that is under way are reads that any replica may answer, in their order.
-    relaxed: bool,
-    /// The command that runs waits until there is something to pop.
+    subscriptions: Subscriptions,
+    /// The deferred steps in order. There can be several, because the request of a `WATCH` may itself be
+    /// deferred.
+    deferred: VecDeque<Deferred>,
+    /// Whether more commands are buffered behind the current one.
+    has_more_input: bool,
+    /// A read that any replica may serve, or a blocking command, is in flight. Later commands must not
+    /// overtake it.
+    exclusive: bool,
+    /// All commands in flight are weak reads, in order.
+    weak_reads_only: bool,
+    /// Whether the current command is a blocking one.
     blocked: bool,
     closing: bool,
-    /// It does not close then, but is served as this replica.
-    pub follower: Option<Follower>,
-    /// No more is taken while replies of so many bytes wait to be sent.
-    pub most_reply_bytes: usize,
+    /// If set, the connection switches to exporting to this Redis replica instead of closing.
+    pub follower: Option<RedisReplica>,
+    /// No command is accepted while this many reply bytes are unsent.
+    pub max_reply_bytes: usize,
     in_flight_limit: usize,
-    /// How many partitions there were for what is under way.
-    layout: u32,
-    /// The groups of keyspaces of their own that were written to.
-    written: Written,
-    /// Groups that were asked for all there is, which is told with the answer.
-    telling: BTreeSet<PartitionId>,
-    /// The last group that was used without being told what was seen of it.
+    /// The partition count with which the in-flight commands were routed.
+    partition_count: u32,
+    /// The written groups of keyspaces that have their own.
+    written: WrittenGroups,
+    /// Groups with an up-to-date request in flight whose reply will carry the session position.
+    awaiting_position: BTreeSet<PartitionId>,
+    /// The last group used without getting its session position.
     last_used: Option<PartitionId>,
-    /// Partitions were written to as well.
+    /// Whether any `raft` partition was written to.
     wrote_partitions: bool,
-    /// For commands that ask for chance.
+    /// The random state for commands that choose at random.
     seed: u64,
     /// The monotonic clock at the first command of this turn.
     turn_ms: Option<u64>,
-    /// When the commands of this turn must have an answer.
+    /// The deadline for the commands of this turn.
     turn_deadline: Time,
     commands: u64,
 }
 
 impl Dispatch {
-    /// For a new connection.
-    pub fn new(worker: Rc<Worker>, session: Session, pipeline: Shared) -> Dispatch {
-        let layout = worker.layout();
+    pub fn new(worker: Rc<Worker>, session: Session, pipeline: SharedPipeline) -> Dispatch {
+        let partition_count = worker.partition_count();
         let in_flight_limit = worker.node.context.config.limits.in_flight.max(1);
         session.client.worker.store(worker.index, std::sync::atomic::Ordering::Relaxed);
-        let listener = Listener { worker: worker.index, client: session.client.clone() };
-        let listening = Listening::new(worker.node.context.channels.clone(), listener);
+        let subscriber = Subscriber { worker: worker.index, client: session.client.clone() };
+        let subscriptions = Subscriptions::new(worker.node.context.channels.clone(), subscriber);
         Dispatch {
             worker,
             session,
             pipeline,
             transaction: Transaction::default(),
-            listening,
-            hold: VecDeque::new(),
-            more_behind: false,
-            alone: false,
-            relaxed: false,
-            telling: BTreeSet::new(),
-            most_reply_bytes: REPLY_BYTES,
+            subscriptions,
+            deferred: VecDeque::new(),
+            has_more_input: false,
+            exclusive: false,
+            weak_reads_only: false,
+            awaiting_position: BTreeSet::new(),
+            max_reply_bytes: REPLY_BYTES,
             last_used: None,
             blocked: false,
             closing: false,
             follower: None,
             in_flight_limit,
-            layout,
-            written: Written::default(),
+            partition_count,
+            written: WrittenGroups::default(),
             wrote_partitions: false,
             seed: random::number(),
             turn_ms: None,
@@ -151,122 +156,123 @@ impl Dispatch {
         }
     }
 
-    /// What commands may look at.
     pub fn context(&self) -> &command::Context {
         &self.worker.node.context
     }
 
-    /// Room for a read, shared by all connections of the worker.
+    /// The read buffer shared by all connections of the worker.
     pub fn scratch(&self) -> std::cell::RefMut<'_, Box<[u8]>> {
         self.worker.scratch.borrow_mut()
     }
 
-    /// The protocol that the connection speaks now.
     pub fn protocol(&self) -> Protocol {
         self.session.protocol
     }
 
-    /// May the client run commands?
     pub fn is_authenticated(&self) -> bool {
         self.session.authenticated
     }
 
-    /// Is the connection to close when everything is answered?
+    /// Whether the connection closes once all commands are answered.
     pub fn is_closing(&self) -> bool {
         self.closing
     }
 
-    /// Does the node stop?
+    /// Whether the node is shutting down.
     pub fn is_draining(&self) -> bool {
         self.worker.is_draining()
     }
 
-    /// Does a command wait for those before it?
-    pub fn is_waiting(&self) -> bool {
-        !self.hold.is_empty()
+    /// Whether a command is waiting for earlier ones to be answered.
+    pub fn has_deferred(&self) -> bool {
+        !self.deferred.is_empty()
     }
 
-    /// Does the command that runs wait until there is something to pop? Then the client may be gone long before it ends.
+    /// Whether the current command is a blocking one. The client may disconnect long before it ends.
     pub fn is_blocked(&self) -> bool {
         self.blocked
     }
 
-    /// Is nothing under way but a read that any replica may answer, or a command that waits? Nothing more is taken until it is answered.
-    pub fn is_alone(&self) -> bool {
-        self.alone
+    /// Whether the only command in flight is a read that any replica may serve, or a blocking command. No
+    /// other is accepted until it is answered.
+    pub fn is_exclusive(&self) -> bool {
+        self.exclusive
     }
 
-    /// May another command be taken?
-    pub fn takes_more(&mut self) -> bool {
+    /// Runs any deferred steps that are due and returns whether another command can be accepted.
+    pub fn accepts_more(&mut self) -> bool {
         if self.closing {
             return false;
         }
         let mut in_flight = self.pipeline.borrow().in_flight();
-        let layout = self.worker.layout();
-        if layout != self.layout {
-            // A partition was split: what comes now may go to the new one, and must not overtake what went to the old.
+        let partition_count = self.worker.partition_count();
+        if partition_count != self.partition_count {
+            // A partition was split. New commands may go to the child and must not overtake those sent to the
+            // parent.
             if in_flight > 0 {
                 return false;
             }
             let placement = self.worker.placement();
-            placement.with_children(&mut self.session.used, self.layout);
-            self.layout = layout;
+            placement.with_children(&mut self.session.used_groups, self.partition_count);
+            self.partition_count = partition_count;
         }
-        while !self.hold.is_empty() {
+        while !self.deferred.is_empty() {
             if in_flight > 0 {
                 return false;
             }
-            self.let_go();
-            // What was held is under way now, and may be to stay alone.
+            self.run_deferred();
+            // The deferred step is now in flight and may have to run exclusively.
             in_flight = self.pipeline.borrow().in_flight();
         }
-        self.alone &= in_flight > 0;
+        self.exclusive &= in_flight > 0;
         self.blocked &= in_flight > 0;
         let pipeline = self.pipeline.borrow();
-        !self.alone
+        !self.exclusive
             && pipeline.len() < self.in_flight_limit
-            && pipeline.in_flight_bytes() < IN_FLIGHT_BYTES
-            && pipeline.reply_bytes() < self.most_reply_bytes
+            && pipeline.in_flight_bytes() < MAX_IN_FLIGHT_BYTES
+            && pipeline.reply_bytes() < self.max_reply_bytes
             && self.worker.has_room_for(pipeline.in_flight_parts(), pipeline.in_flight_bytes())
     }
 
-    /// What comes next waits until all before it is answered, and nothing is taken before that.
-    fn hold_until_answered(&mut self, next: Hold) {
-        self.hold.push_back(next);
+    /// Defers a step, and all later commands, until the earlier commands are answered.
+    fn defer(&mut self, next: Deferred) {
+        self.deferred.push_back(next);
         if self.pipeline.borrow().in_flight() == 0 {
-            self.let_go();
+            self.run_deferred();
         }
     }
 
-    /// Everything before the holding command is answered.
-    fn let_go(&mut self) {
-        match self.hold.pop_front() {
-            Some(Hold::Watch(watching)) => {
+    /// Runs the next deferred step. All earlier commands must have been answered.
+    fn run_deferred(&mut self) {
+        match self.deferred.pop_front() {
+            Some(Deferred::Watch(watching)) => {
                 let fingerprints = self.pipeline.borrow_mut().take_fingerprints();
-                self.transaction.watched(watching, fingerprints);
+                self.transaction.complete_watch(watching, fingerprints);
                 let watched = self.transaction.watches();
                 self.session.client.watched.store(watched, std::sync::atomic::Ordering::Relaxed);
             }
-            Some(Hold::Wait(manner, waits)) => self.begin_wait(manner, waits),
-            Some(Hold::Block(manner, waiting, bytes)) => self.begin_blocking(manner, waiting, bytes),
-            Some(Hold::Ask(asks)) => self.ask_later(asks),
-            Some(Hold::Begin(action)) => self.begin(action),
-            Some(Hold::Run(arguments)) => self.run(arguments, true),
+            Some(Deferred::Wait(reply_mode, wait)) => self.begin_wait(reply_mode, wait),
+            Some(Deferred::Block(reply_mode, blocked, bytes)) => {
+                self.begin_blocking(reply_mode, blocked, bytes)
+            }
+            Some(Deferred::Submit(submission)) => self.submit_deferred(submission),
+            Some(Deferred::Begin(action)) => self.begin_action(action),
+            Some(Deferred::Run(arguments)) => self.run(arguments, true),
             None => {}
         }
     }
 
-    /// The client takes its time to hear what it is told, which is not being idle.
-    pub fn still_hears(&self) {
-        self.session.client.was_busy();
+    /// Resets the idle timer of a client that is slowly reading its replies.
+    pub fn mark_active(&self) {
+        self.session.client.mark_active();
     }
 
-    /// What the client says next it says knowing all answers.
-    pub fn client_has_heard_all(&mut self) {
-        self.transaction.heard_all();
+    /// Records that the client's next command is sent after all earlier replies.
+    pub fn on_all_replies_sent(&mut self) {
+        self.transaction.on_replies_received();
     }
 
-    /// A turn of the connection ends; `unread` bytes wait for more.
+    /// Ends a turn of the connection, with `unread` bytes of input left unparsed.
     pub fn end_turn(&mut self, unread: usize) {
         use std::sync::atomic::Ordering::Relaxed;
         if self.commands > 0 {
@@ -275,23 +281,24 @@ impl Dispatch {
         }
         self.turn_ms = None;
         if unread > 0 {
-            self.session.client.was_busy();
+            self.session.client.mark_active();
         }
         self.session.client.input_bytes.store(unread, Relaxed);
     }
 
-    /// So many bytes of replies could not be sent yet.
+    /// Records the number of unsent reply bytes.
     pub fn note_unsent(&self, bytes: usize) {
         self.session.client.output_bytes.store(bytes, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Runs a command; are there `more_behind` it?
-    pub fn run(&mut self, mut arguments: Vec<Bytes>, more_behind: bool) {
+    /// Runs a command. `has_more_input` is whether further commands are already buffered.
+    pub fn run(&mut self, mut arguments: Vec<Bytes>, has_more_input: bool) {
         self.commands += 1;
-        self.more_behind = more_behind;
+        self.has_more_input = has_more_input;
         let Some(name) = arguments.first() else { return };
         let Some(command) = Command::lookup(name) else {
-            // A page in somebody's browser may speak HTTP to any port, and what it sends behind that could be commands.
+            // Guards against cross-protocol attacks: a web page can send HTTP to any port, with commands in
+            // the body.
             if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
                 tracing::warn!(peer = %self.session.client.peer, "closed: it speaks HTTP, perhaps for somebody who is not let in here");
                 self.closing = true;
@@ -304,18 +311,17 @@ impl Dispatch {
             self.turn_deadline = self.worker.deadline();
         }
         let now_ms = *self.turn_ms.get_or_insert_with(monotonic_ms);
-        if let Some(keeps) = &mut self.session.keeps {
-            keeps.begin_command(self.transaction.is_open());
+        if let Some(tracking) = &mut self.session.tracking {
+            tracking.begin_command(self.transaction.is_open());
         }
         self.session.touch(command, now_ms);
         if let Err(error) = self.admit(command, &arguments) {
             return self.refuse(command, &arguments, error);
         }
-        if self.context().channels.shows_commands() {
-            self.show(command, &arguments);
+        if self.context().channels.has_monitors() {
+            self.notify_monitors(command, &arguments);
         }
-        if (command.group == "pubsub" || self.listening.is_any())
-            && self.run_about_channels(command, &arguments)
+        if (command.group == "pubsub" || self.subscriptions.has_any()) && self.run_pubsub(command, &arguments)
         {
             return;
         }
@@ -323,7 +329,7 @@ impl Dispatch {
             return self.refuse(command, &arguments, error);
         }
         let called = command;
-        let command = match self.spell_out(command, &mut arguments) {
+        let command = match self.expand_script(command, &mut arguments) {
             Ok(command) => command,
             Err(error) => return self.fail(error),
         };
@@ -340,14 +346,15 @@ impl Dispatch {
             "wait" if !self.transaction.is_open() => self.on_wait(&arguments),
             "waitaof" if !self.transaction.is_open() => self.on_wait_aof(&arguments),
             "monitor" if !self.transaction.is_open() => {
-                self.listening.begin(Space::Commands, &Bytes::new());
+                self.subscriptions.subscribe(ChannelKind::Monitor, &Bytes::new());
                 self.reply(Value::OK);
             }
-            "reset" | "quit" => self.run_here(command, &arguments),
+            "reset" | "quit" => self.run_local(command, &arguments),
             _ if self.transaction.is_open() => self.queue(called, command, arguments),
             "idempotent" => self.on_idempotent(arguments),
-            // A subcommand may be the server's where its container is not (`MEMORY DOCTOR` beside `MEMORY USAGE key`).
-            _ if command.resolve(&arguments).kind == Kind::Server => self.run_here(command, &arguments),
+            // A subcommand may be of kind `Server` even if its container is not (`MEMORY DOCTOR`, unlike
+            // `MEMORY USAGE key`).
+            _ if command.resolve(&arguments).kind == Kind::Server => self.run_local(command, &arguments),
             _ => match consort_data::blocking(command, &arguments) {
                 Some(blocking) => self.block(command, arguments, blocking),
                 None => self.route(command, arguments, None),
@@ -357,13 +364,13 @@ impl Dispatch {
 
     fn on_multi(&mut self) {
         let reply = self.transaction.open();
-        self.show_queue();
+        self.update_client_transaction();
         self.reply(reply.unwrap_or_else(|error| error));
     }
 
     fn on_discard(&mut self) {
         let reply = self.transaction.discard();
-        self.show_queue();
+        self.update_client_transaction();
         self.reply(reply.unwrap_or_else(|error| error));
     }
 
@@ -373,74 +380,80 @@ impl Dispatch {
                 (self.worker.node.context.config.limits.request_bytes, self.worker.placement());
             self.transaction.queue(called, (command, arguments), limit, &*placement)
         };
-        self.show_queue();
+        self.update_client_transaction();
         match reply {
             Ok(reply) => self.reply(reply),
             Err(error) => self.fail(error),
         }
     }
 
-    /// What `CLIENT LIST` shows of the transaction.
-    fn show_queue(&self) {
+    /// Updates the transaction state shown by `CLIENT LIST`.
+    fn update_client_transaction(&self) {
         use std::sync::atomic::Ordering::Relaxed;
         self.session.client.queued.store(self.transaction.queued(), Relaxed);
         self.session.client.watched.store(self.transaction.watches(), Relaxed);
     }
 
     fn on_exec(&mut self) {
-        // The user may be another one by now than when they were queued.
-        let may_all =
-            self.transaction.asked_for().try_for_each(|(command, arguments)| self.permit(command, arguments));
+        // The user or its permissions may have changed since the commands were queued.
+        let permitted = self
+            .transaction
+            .queued_commands()
+            .try_for_each(|(command, arguments)| self.permit(command, arguments));
         let selects = self.transaction.selects();
         let was_interrupted = self.transaction.was_interrupted();
         let taken = self.transaction.take(&*self.worker.placement());
         // The commands behind a lost `SELECT` would run at other levels.
         self.closing |= selects && (was_interrupted || taken.as_ref().is_err_and(command::is_temporary));
-        self.show_queue();
-        let mut execution = match taken.and_then(|execution| may_all.map(|()| execution)) {
+        self.update_client_transaction();
+        let mut execution = match taken.and_then(|execution| permitted.map(|()| execution)) {
             Ok(execution) => execution,
             Err(error) => return self.fail(error),
         };
         for (command, arguments) in &mut execution.commands {
-            self.note_kept(command, arguments);
-            self.with_rules(command, arguments);
+            self.track_keys(command, arguments);
+            self.attach_key_rules(command, arguments);
         }
-        let (mut local, mut said) = (Vec::new(), Vec::new());
-        for (place, command, arguments) in &execution.local {
-            let reply = if subscribe::says(command) {
-                // Nobody is to hear of what was not done.
-                said.push((*place, subscribe::said_by(command, arguments)));
+        let (mut local, mut messages) = (Vec::new(), Vec::new());
+        for (index, command, arguments) in &execution.local {
+            let reply = if subscribe::is_publish(command) {
+                // Publish only once the transaction has run.
+                messages.push((*index, subscribe::publication_of(command, arguments)));
                 Value::Null
             } else {
                 self.run_in_transaction(command, arguments)
             };
-            local.push((*place, reply));
+            local.push((*index, reply));
         }
-        if !execution.saying.is_empty() && !self.session.user.permits_all_channels() {
+        if !execution.publishing_scripts.is_empty() && !self.session.user.permits_all_channels() {
             return self.fail(subscribe::NO_CHANNELS);
         }
-        let is_silent = said.is_empty() && execution.saying.is_empty();
-        let says = (!is_silent).then(|| Says { speaker: self.speaker(), scripts: execution.saying, said });
-        let Some(home) = execution.home else {
+        let is_silent = messages.is_empty() && execution.publishing_scripts.is_empty();
+        let publisher = (!is_silent).then(|| TransactionPublishes {
+            publisher: self.publisher(),
+            scripts: execution.publishing_scripts,
+            messages,
+        });
+        let Some(location) = execution.location else {
             let mut replies: Vec<Value> = local.into_iter().map(|(_, reply)| reply).collect();
-            return match says.map(|says| says.by(&mut replies)) {
-                Some(saying) => self.say(Value::Array(replies), saying),
+            return match publisher.map(|publisher| publisher.resolve(&mut replies)) {
+                Some(publishing) => self.publish(Value::Array(replies), publishing),
                 None => self.reply(Value::Array(replies)),
             };
         };
-        let bytes: usize = execution.commands.iter().map(|(_, arguments)| size(arguments)).sum();
-        let tells = execution.commands.iter().any(|(command, arguments)| tells_values(command, arguments));
+        let bytes: usize = execution.commands.iter().map(|(_, arguments)| command_bytes(arguments)).sum();
+        let tells = execution.commands.iter().any(|(command, arguments)| returns_values(command, arguments));
         let bytes = bytes + self.expected_reply_bytes(tells);
         let is_write = execution.commands.iter().any(|(command, _)| command.kind == Kind::Write);
         let call = Call::Transaction { commands: execution.commands, watches: execution.watches };
-        let partition = self.worker.placement().at(home);
-        let finish = Finish::Transaction { local, says: says.map(Box::new) };
-        self.ask_one(partition, call, finish, is_write, bytes);
+        let partition = self.worker.placement().group_at(location);
+        let finish = Finisher::Transaction { local, publishes: publisher.map(Box::new) };
+        self.submit_one(partition, call, finish, is_write, bytes);
     }
 
     fn run_in_transaction(&mut self, command: &'static Command, arguments: &[Bytes]) -> Value {
         if command.name == "unwatch" {
-            return Value::OK; // EXEC ends every watch
+            return Value::OK; // EXEC clears all watches
         }
         match command::run(command, arguments, &mut self.session, &self.worker.node.context) {
             Action::Reply(reply) => reply,
@@ -452,20 +465,20 @@ impl Dispatch {
         let placement = self.worker.placement();
         match self.transaction.watch(&arguments[1..], &*placement) {
             Err(error) if command::is_temporary(&error) => {
-                self.transaction.miss(arguments[1..].iter().cloned());
+                self.transaction.record_refused_watch(arguments[1..].iter().cloned());
                 self.reply(error);
             }
             Err(error) => self.reply(error),
             Ok(watching) => {
-                let partition = placement.at(watching.home);
+                let partition = placement.group_at(watching.location);
                 let call = Call::Fingerprint { keys: watching.keys.clone() };
-                self.ask_one(partition, call, Finish::Watch, false, size(arguments));
-                self.hold.push_back(Hold::Watch(watching));
+                self.submit_one(partition, call, Finisher::Watch, false, command_bytes(arguments));
+                self.deferred.push_back(Deferred::Watch(watching));
             }
         }
     }
 
-    /// A command that waits until there is something to pop or to read.
+    /// Runs a blocking command.
     fn block(&mut self, command: &'static Command, arguments: Vec<Bytes>, blocking: Blocking) {
         let placement = self.worker.placement();
         let route = match consort_data::route(command, &arguments, &*placement, self.seed) {
@@ -475,58 +488,60 @@ impl Dispatch {
         if let Some(moved) = self.redirection(command, &arguments, &route) {
             return self.reply(moved);
         }
-        let Route::Home(home) = route else { unreachable!("its keys lie in one slot") };
-        if placement.primaries.contains_key(&placement.at(home)) {
+        let Route::Location(location) = route else { unreachable!("its keys lie in one slot") };
+        if placement.replica_sets.contains_key(&placement.group_at(location)) {
             if blocking.kind == consort_data::Kind::Stream {
-                // There are none there, which it says itself.
+                // Merged keyspaces have no streams, which the command itself reports.
                 return self.route(command, arguments, None);
             }
             return self.fail(Value::error(
                 "ERR nothing waits for elements in a multi-primary or leaderless keyspace, since several replicas might give the same one away: pop without waiting, or use a keyspace of another strategy",
             ));
         }
-        let bytes = size(&arguments);
+        let bytes = command_bytes(&arguments);
         let call = Call::Command { command, arguments, token: None };
-        self.used_untold(placement.at(home));
-        // What only reads is asked of who leads, who also says when there is more.
+        self.mark_position_unknown(placement.group_at(location));
+        // Blocking reads go to the leader, which also reports new data.
         let call = match command.kind {
-            Kind::Write => self.demanding(placement.at(home), call, None, true),
+            Kind::Write => self.with_request_options(placement.group_at(location), call, None, true),
             _ => Ok(call),
         };
         let call = match call {
             Ok(call) => call,
             Err(error) => return self.fail(error),
         };
-        let manner = self.manner();
-        self.hold_until_answered(Hold::Block(
-            manner,
-            Waiting { user: self.session.user.clone(), call, blocking },
+        let reply_mode = self.reply_mode();
+        self.defer(Deferred::Block(
+            reply_mode,
+            BlockedCommand { user: self.session.user.clone(), call, blocking },
             bytes,
         ));
     }
 
-    /// Everything before is answered, and nothing more is taken until the command is.
-    fn begin_blocking(&mut self, manner: Manner, waiting: Waiting, bytes: usize) {
-        let place = self.pipeline.borrow_mut().wait(manner, Finish::Plain, 1, true, bytes);
-        self.pipeline.borrow_mut().untimed();
-        (self.alone, self.blocked) = (true, true);
+    /// Starts a blocking command after all earlier ones are answered. No other is accepted until it
+    /// completes.
+    fn begin_blocking(&mut self, reply_mode: ReplyStyle, blocked: BlockedCommand, bytes: usize) {
+        let slot = self.pipeline.borrow_mut().wait(reply_mode, Finisher::Plain, 1, true, bytes);
+        self.pipeline.borrow_mut().mark_blocking();
+        (self.exclusive, self.blocked) = (true, true);
         let (worker, client, pipeline) =
             (self.worker.clone(), self.session.client.clone(), self.pipeline.clone());
-        tokio::task::spawn_local(blocking::run(worker, client, pipeline, place, waiting));
+        tokio::task::spawn_local(blocking::run(worker, client, pipeline, slot, blocked));
     }
 
-    /// Everything before this command is answered, and nothing more is taken until it is.
-    fn begin(&mut self, action: Action) {
+    /// Starts a long-running action after all earlier commands are answered. No other is accepted until it
+    /// completes.
+    fn begin_action(&mut self, action: Action) {
         let worker = self.worker.clone();
         match action {
-            Action::Change(change) => self.answer_with(async move {
+            Action::Change(change) => self.reply_with(async move {
                 let changed =
                     crate::ops::prefix_scan::change(&worker, &change, &|_| Ok(change.clone())).await;
-                changed_reply(changed.map(|()| Value::OK))
+                change_reply(changed.map(|()| Value::OK))
             }),
-            Action::Made(made) => self.answer_with(async move {
+            Action::BuildChange(builder) => self.reply_with(async move {
                 let make = |catalogue: &Catalogue| {
-                    made.of(catalogue).map_err(|error| match error {
+                    builder.build(catalogue).map_err(|error| match error {
                         Value::Error(text) => text.into_owned(),
                         other => format!("ERR {other:?}"),
                     })
@@ -539,9 +554,9 @@ impl Dispatch {
                         Err("CLUSTERDOWN this node has not read the catalogue yet, nothing was done".into())
                     }
                 };
-                changed_reply(changed.map(|()| Value::OK))
+                change_reply(changed.map(|()| Value::OK))
             }),
-            Action::Users(edit) => self.answer_with(async move {
+            Action::Users(edit) => self.reply_with(async move {
                 let reply = std::cell::Cell::new(Value::OK);
                 let users = worker.node.context.users.clone();
                 let change = |catalogue: &Catalogue| {
@@ -550,61 +565,65 @@ impl Dispatch {
                     reply.set(answer);
                     Ok(change)
                 };
-                let changed = worker.change(&change).await;
+                let changed = worker.change_catalogue(&change).await;
                 if let Ok(catalogue) = &changed {
-                    let _ =
-                        tokio::time::timeout(acl::SPREAD_TIMEOUT, worker.wait_until_known(catalogue.epoch))
-                            .await;
+                    let _ = tokio::time::timeout(
+                        acl::PROPAGATION_TIMEOUT,
+                        worker.wait_until_applied(catalogue.epoch),
+                    )
+                    .await;
                 }
-                changed_reply(changed.map(|_| reply.into_inner()))
+                change_reply(changed.map(|_| reply.into_inner()))
             }),
-            Action::Password => self.answer_with(async move {
-                changed_reply(acl::passwords::announce(&worker).await.map(|()| Value::OK))
+            Action::Password => self.reply_with(async move {
+                change_reply(acl::passwords::announce(&worker).await.map(|()| Value::OK))
             }),
             Action::Functions(edit) => {
-                self.answer_with(async move { changed_reply(scripts::change(&worker, edit).await) });
+                self.reply_with(async move { change_reply(scripts::change_libraries(&worker, edit).await) });
             }
-            Action::Scripts(update, reply) => self.answer_with(scripts::share(worker, update, reply)),
+            Action::Scripts(update, reply) => self.reply_with(scripts::broadcast(worker, update, reply)),
             Action::Lost { keyspace, key, verb } => {
-                self.answer_with(
+                self.reply_with(
                     async move { crate::ops::lost_writes::run(&worker, keyspace, key, verb).await },
                 );
             }
-            Action::Force { prefix, node } => self.answer_with(async move {
-                changed_reply(
+            Action::Force { prefix, node } => self.reply_with(async move {
+                change_reply(
                     crate::ops::force_failover::run(&worker, &prefix, node).await.map(|()| Value::OK),
                 )
             }),
             Action::Upgrade(upgrade) => {
-                self.answer_with(async move { changed_reply(upgrade.run(&worker).await) });
+                self.reply_with(async move { change_reply(upgrade.run(&worker).await) });
             }
             Action::SessionToken => {
-                self.note_seen();
-                let (used, seen) = (self.session.used.clone(), self.session.seen.clone());
-                self.answer_with(async move { crate::ops::session_token::token(&worker, used, seen).await });
+                self.collect_positions();
+                let (used, positions) = (self.session.used_groups.clone(), self.session.positions.clone());
+                self.reply_with(
+                    async move { crate::ops::session_token::token(&worker, used, positions).await },
+                );
             }
             _ => unreachable!("it is done at once"),
         }
     }
 
-    /// The command is answered with what comes of this; until then nothing more is taken.
-    fn answer_with(&mut self, reply: impl Future<Output = Reply> + 'static) {
-        let asker = self.take_place(Finish::Plain, 1, true, COMMAND_BYTES)(0);
-        asker.pipeline.borrow_mut().untimed();
-        self.alone = true;
+    /// Replies with the future's result. No other command is accepted until then.
+    fn reply_with(&mut self, reply: impl Future<Output = Reply> + 'static) {
+        let target = self.reserve_slot(Finisher::Plain, 1, true, COMMAND_OVERHEAD_BYTES)(0);
+        target.pipeline.borrow_mut().mark_blocking();
+        self.exclusive = true;
         let client = self.session.client.clone();
         client.set_waiting(true);
         tokio::task::spawn_local(async move {
             let reply = admission::while_admitted(&client, reply).await;
             client.set_waiting(false);
-            asker.pipeline.borrow_mut().complete(asker.place, asker.part, reply);
+            target.pipeline.borrow_mut().complete(target.slot, target.part, reply);
         });
     }
 
     fn on_idempotent(&mut self, mut arguments: Vec<Bytes>) {
         let token = arguments[1].clone();
-        if token.is_empty() || token.len() > TOKEN_BYTES {
-            let text = format!("ERR the token of IDEMPOTENT must have 1 to {TOKEN_BYTES} bytes");
+        if token.is_empty() || token.len() > MAX_TOKEN_BYTES {
+            let text = format!("ERR the token of IDEMPOTENT must have 1 to {MAX_TOKEN_BYTES} bytes");
             return self.fail(Value::error(text));
         }
         arguments.drain(..2);
@@ -618,24 +637,25 @@ impl Dispatch {
             return self.fail(Value::error("ERR IDEMPOTENT takes a command that writes keys"));
         }
         if consort_data::blocking(command, &arguments).is_some() {
-            // It would be answered what it was answered first: that there was nothing.
+            // Every retry would get the first attempt's empty reply.
             return self.fail(Value::error("ERR IDEMPOTENT takes no command that waits"));
         }
         if let Err(error) = self.permit(command, &arguments) {
             return self.fail(error);
         }
-        // The library of a function may be another one when it is called again.
-        let of_call = command.name.starts_with("fcall").then(|| token_of(&token, command, &arguments));
-        let command = match self.spell_out(command, &mut arguments) {
+        // Hash the call before it is expanded, because the function's library may change before a retry.
+        let fcall_token =
+            command.name.starts_with("fcall").then(|| idempotency_token(&token, command, &arguments));
+        let command = match self.expand_script(command, &mut arguments) {
             Ok(command) => command,
             Err(error) => return self.fail(error),
         };
-        let token = of_call.unwrap_or_else(|| token_of(&token, command, &arguments));
+        let token = fcall_token.unwrap_or_else(|| idempotency_token(&token, command, &arguments));
         self.route(command, arguments, Some(token));
     }
 
-    /// A command of kind `Server`.
-    fn run_here(&mut self, command: &'static Command, arguments: &[Bytes]) {
+    /// Runs a command of kind `Server`.
+    fn run_local(&mut self, command: &'static Command, arguments: &[Bytes]) {
         if matches!(command.name, "info" | "consort") {
             self.worker.publish_now();
         }
@@ -648,24 +668,24 @@ impl Dispatch {
             }
             Action::Reset(reply) => {
                 self.transaction = Transaction::default();
-                self.listening.end_all();
+                self.subscriptions.unsubscribe_all();
                 self.context().tracking.end(self.session.client.id);
-                // The session knows nothing of either any more.
-                (self.last_used, self.telling) = Default::default();
-                self.show_queue();
+                // The session's positions were reset too.
+                (self.last_used, self.awaiting_position) = Default::default();
+                self.update_client_transaction();
                 self.reply(reply);
             }
             Action::Shutdown { now } => {
                 self.closing = true;
                 self.worker.node.request_stop(now);
             }
-            // The rest reaches the cluster.
+            // The remaining actions involve the cluster.
             _ if !self.context().users.is_known() => self.reply(command::NO_CATALOGUE),
             Action::Admin { partition, admin } => {
-                self.ask_one(partition, Call::Admin(admin), Finish::Plain, true, COMMAND_BYTES);
+                self.submit_one(partition, Call::Admin(admin), Finisher::Plain, true, COMMAND_OVERHEAD_BYTES);
             }
             Action::Change(_)
-            | Action::Made(_)
+            | Action::BuildChange(_)
             | Action::Users(_)
             | Action::Password
             | Action::Functions(_)
@@ -674,60 +694,67 @@ impl Dispatch {
             | Action::Force { .. }
             | Action::Upgrade(_)
             | Action::SessionToken => {
-                self.hold_until_answered(Hold::Begin(action));
+                self.defer(Deferred::Begin(action));
             }
             Action::Import(import) => {
-                self.answer_with(crate::ops::import::start(self.worker.node.clone(), import))
+                self.reply_with(crate::ops::import::start(self.worker.node.clone(), import))
             }
             Action::Export(follower) => (self.follower, self.closing) = (Some(follower), true),
             Action::KeysInSlot { slot, limit } => {
-                let bytes = COMMAND_BYTES + self.expected_reply_bytes(limit.is_some());
-                let asker = self.take_place(Finish::Plain, 1, false, bytes);
-                self.worker.keys_in_slot(KeysInSlot { slot, limit }, asker(0));
+                let bytes = COMMAND_OVERHEAD_BYTES + self.expected_reply_bytes(limit.is_some());
+                let target = self.reserve_slot(Finisher::Plain, 1, false, bytes);
+                self.worker.keys_in_slot(KeysInSlot { slot, limit }, target(0));
             }
         }
     }
 
-    /// A command about keys.
+    /// Routes a command to the partitions of its keys.
     fn route(&mut self, command: &'static Command, mut arguments: Vec<Bytes>, token: Option<Bytes>) {
-        self.with_rules(command, &mut arguments);
+        self.attach_key_rules(command, &mut arguments);
         self.seed = self.seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
         let placement = self.worker.placement();
         let route = match consort_data::route(command, &arguments, &*placement, self.seed) {
             Ok(route) => route,
             Err(error) => return self.fail(error),
         };
-        self.note_kept(command, &arguments);
+        self.track_keys(command, &arguments);
         let is_write = command.kind == Kind::Write;
         if let Some(moved) = self.redirection(command, &arguments, &route) {
             return self.reply(moved);
         }
-        let bytes = size(&arguments) + self.expected_reply_bytes(tells_values(command, &arguments));
+        let bytes =
+            command_bytes(&arguments) + self.expected_reply_bytes(returns_values(command, &arguments));
         match route {
             Route::Server => self.fail(Value::error(format!("ERR '{}' cannot be run here", command.name))),
-            Route::Home(home) => {
-                let partition = placement.at(home);
+            Route::Location(location) => {
+                let partition = placement.group_at(location);
                 let finish = match command.name {
                     "scan"
                         if is_dropped(&placement, partition) || !self.scan_filter(&placement)(&partition) =>
                     {
                         let next =
-                            home_after(&placement, partition).map_or(0, consort_data::route::scan_cursor);
+                            location_after(&placement, partition).map_or(0, consort_data::route::scan_cursor);
                         return self.reply(Value::Array(vec![
                             Value::bulk(next.to_string()),
                             Value::Array(Vec::new()),
                         ]));
                     }
-                    "scan" => Finish::Scan { next: home_after(&placement, partition) },
-                    _ if consort_data::script::may_say(command, &arguments) => {
+                    "scan" => Finisher::Scan { next: location_after(&placement, partition) },
+                    _ if consort_data::script::may_publish(command, &arguments) => {
                         if !self.session.user.permits_all_channels() {
                             return self.fail(subscribe::NO_CHANNELS);
                         }
-                        Finish::Script(self.speaker())
+                        Finisher::Script(self.publisher())
                     }
-                    _ => Finish::Plain,
+                    _ => Finisher::Plain,
                 };
-                self.ask_one(partition, Call::Command { command, arguments, token }, finish, is_write, bytes);
+                self.submit_one(
+                    partition,
+                    Call::Command { command, arguments, token },
+                    finish,
+                    is_write,
+                    bytes,
+                );
             }
             Route::Scatter { .. } | Route::Every { .. } if token.is_some() => {
                 self.fail(Value::error(
@@ -736,7 +763,7 @@ impl Dispatch {
             }
             Route::Scatter { parts, gather } => {
                 let calls = parts.into_iter().map(|part| (PartitionId(part.group), part.arguments)).collect();
-                self.ask_many(command, calls, Finish::Gather(gather), is_write, bytes);
+                self.submit_many(command, calls, Finisher::Gather(gather), is_write, bytes);
             }
             Route::Every { gather } => {
                 let asked = match self.partitions_for(command, &arguments, &placement) {
@@ -747,13 +774,13 @@ impl Dispatch {
                 if calls.is_empty() {
                     return self.reply(Value::Array(Vec::new()));
                 }
-                self.ask_many(command, calls, Finish::Gather(gather), is_write, bytes);
+                self.submit_many(command, calls, Finisher::Gather(gather), is_write, bytes);
             }
         }
     }
 
-    /// `MOVED`, for a client that asks who leads rather than to be served through this node. Transactions and what has
-    /// keys in several partitions are always served through this node.
+    /// Returns `MOVED` if this client should be redirected instead of forwarded. Transactions and commands
+    /// with keys in several partitions are never redirected.
     fn redirection(&self, command: &'static Command, arguments: &[Bytes], route: &Route) -> Option<Value> {
         let redirect = self.context().settings.redirect();
         let redirects = match redirect {
@@ -762,34 +789,35 @@ impl Dispatch {
             Redirect::Always => true,
         };
         let one_partition = match route {
-            Route::Home(_) => true,
+            Route::Location(_) => true,
             Route::Scatter { parts, .. } => parts.len() == 1,
             Route::Server | Route::Every { .. } => false,
         };
-        // An import asks its own node for everything.
-        let is_import = || self.session.client.names().user == acl::MYSELF;
+        // An import sends all commands to its own node.
+        let is_import = || self.session.client.names().user == acl::INTERNAL_USER;
         if !redirects || !one_partition || self.transaction.watches() > 0 || is_import() {
             return None;
         }
-        // Commands without a key (SCAN, RANDOMKEY) are about this or that partition, not about one that the client means.
+        // Commands without a key (SCAN, RANDOMKEY) go to a partition that the client did not choose.
         let keys = consort_data::route::keys_of(command, arguments).ok()?;
         let placement = self.worker.placement();
         let key = &arguments[*keys.first()?];
-        let home = placement.home_of(key);
-        let (slot, partition) = (consort_data::slot::key_slot(key), placement.at(home));
-        if home.keyspace != 0 {
-            // A cluster client has one map of slots, which is that of the partitions.
+        let location = placement.location_of(key);
+        let (slot, partition) = (consort_data::slot::key_slot(key), placement.group_at(location));
+        if location.keyspace != 0 {
+            // A cluster client has only one slot map, which describes the `raft` partitions.
             return None;
         }
-        // Where all are redirected there are clients that read from replicas and do not say so, since each node leads something.
+        // With `always`, some clients read from replicas without sending `READONLY`, because every node is
+        // listed as a primary.
         let wants_replicas = self.session.readonly || redirect == Redirect::Always;
         let any_replica = wants_replicas && command.kind != Kind::Write;
         let state = self.context().cluster.state();
-        let node = state.elsewhere(partition, any_replica)?;
+        let node = state.redirect_target(partition, any_replica)?;
         Some(Value::error(format!("MOVED {slot} {}:{}", node.client.host, node.client.port)))
     }
 
-    /// When what is asked now must have an answer.
+    /// The deadline for a request submitted now.
     fn deadline(&self) -> Time {
         match self.turn_ms {
             Some(_) => self.turn_deadline,
@@ -797,28 +825,28 @@ impl Dispatch {
         }
     }
 
-    /// To be called once for each command, after it ran.
-    fn manner(&mut self) -> Manner {
-        Manner { protocol: self.session.protocol, silent: !self.session.sends_reply() }
+    /// The reply mode of the current command. Call exactly once per command, after it ran.
+    fn reply_mode(&mut self) -> ReplyStyle {
+        ReplyStyle { protocol: self.session.protocol, silent: !self.session.sends_reply() }
     }
 
     fn reply(&mut self, reply: Value) {
         if let Value::Error(text) = &reply {
             self.context().stats.error(text);
         }
-        let manner = self.manner();
-        self.pipeline.borrow_mut().ready(manner, reply);
+        let reply_mode = self.reply_mode();
+        self.pipeline.borrow_mut().ready(reply_mode, reply);
     }
 
-    /// The command is wrong; within `MULTI` that spoils the transaction.
+    /// Replies with an error, which also aborts an open transaction.
     fn fail(&mut self, error: Value) {
-        self.transaction.spoil(&error);
+        self.transaction.abort(&error);
         self.reply(error);
     }
 }
 
-/// What came of a change of the catalogue.
-fn changed_reply(changed: Result<Value, String>) -> Reply {
+/// Converts the result of a catalogue change to a reply.
+fn change_reply(changed: Result<Value, String>) -> Reply {
     match changed {
         Ok(value) => Reply::Done(value),
         Err(reason) => match reason.strip_prefix("UNKNOWN ") {
@@ -828,22 +856,22 @@ fn changed_reply(changed: Result<Value, String>) -> Reply {
     }
 }
 
-/// Where `SCAN` goes on when a partition is at its end: with the next slot, then with the next keyspace that has groups of
-/// its own.
-pub(crate) fn home_after(placement: &Placement, partition: PartitionId) -> Option<Home> {
+/// Where `SCAN` continues after a partition: at the next slot, or else in the next keyspace that has its own
+/// groups.
+pub(crate) fn location_after(placement: &Placement, partition: PartitionId) -> Option<KeyLocation> {
     let keyspace = partition.keyspace();
     let last_slot = placement.slots_of(partition).map_or(SLOTS - 1, |(_, last)| last);
     if last_slot < SLOTS - 1 {
-        return Some(Home { keyspace, slot: last_slot + 1 });
+        return Some(KeyLocation { keyspace, slot: last_slot + 1 });
     }
     let numbers = placement.prefixes.values().copied();
     let next = numbers.filter(|number| *number > keyspace).min()?;
-    Some(Home { keyspace: next, slot: 0 })
+    Some(KeyLocation { keyspace: next, slot: 0 })
 }
 
-/// By what the replicas know a write with the token of a client. Another write with the same token, perhaps of another client that may not see what the
-/// first one was answered, is another one.
-fn token_of(token: &Bytes, command: &Command, arguments: &[Bytes]) -> Bytes {
+/// Derives the replicas' idempotency token from the client's token and the command. A different write with
+/// the same token, perhaps from a client that must not see the first reply, is thus distinct.
+fn idempotency_token(token: &Bytes, command: &Command, arguments: &[Bytes]) -> Bytes {
     let mut hash = Sha256::new();
     for part in
         [&token[..], command.name.as_bytes()].into_iter().chain(arguments[1..].iter().map(|part| &part[..]))
@@ -854,17 +882,17 @@ fn token_of(token: &Bytes, command: &Command, arguments: &[Bytes]) -> Bytes {
     Bytes::copy_from_slice(&hash.finalize())
 }
 
-/// Is it of a keyspace that was dropped? Keyspaces are numbered in turn, and no number is used again.
+/// Whether the partition belongs to a dropped keyspace. Keyspace numbers are sequential and never reused.
 fn is_dropped(placement: &Placement, partition: PartitionId) -> bool {
     (1..=placement.keyspaces_numbered).contains(&partition.keyspace()) && !placement.has(partition)
 }
 
-/// What a command holds in memory, about.
-fn size(arguments: &[Bytes]) -> usize {
-    arguments.iter().map(|argument| argument.len() + 32).sum::<usize>() + COMMAND_BYTES
+/// The approximate memory used by a command.
+fn command_bytes(arguments: &[Bytes]) -> usize {
+    arguments.iter().map(|argument| argument.len() + 32).sum::<usize>() + COMMAND_OVERHEAD_BYTES
 }
 
-/// As Redis says it: the name and the beginning of the arguments, each up to 128 bytes.
+/// Redis' error for an unknown command, with the name and the first arguments, each truncated to 128 bytes.
 fn unknown_command(arguments: &[Bytes]) -> Value {
     let text = |bytes: &Bytes| {
         let shown = &bytes[..bytes.len().min(128)];
@@ -886,13 +914,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scan_goes_on_behind_a_keyspace_that_was_dropped() {
-        let mut placement = Placement::of_slots(4);
+    fn scan_skips_a_dropped_keyspace() {
+        let mut placement = Placement::with_equal_ranges(4);
         placement.keyspaces_numbered = 3;
         placement.prefixes.insert(Bytes::from_static(b"c:"), 3);
         let dropped = PartitionId::of_keyspace(2, 0);
         assert!(is_dropped(&placement, dropped));
-        assert_eq!(home_after(&placement, dropped), Some(Home { keyspace: 3, slot: 0 }));
+        assert_eq!(location_after(&placement, dropped), Some(KeyLocation { keyspace: 3, slot: 0 }));
         assert!(!is_dropped(&placement, PartitionId(3)));
         assert!(!is_dropped(&placement, PartitionId::of_keyspace(4, 0)), "this node has not heard of it yet");
     }

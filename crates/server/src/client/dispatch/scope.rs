@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use consort_core::PartitionId;
-use consort_data::{Command, Homes};
+use consort_data::{Command, KeyLocator};
 use consort_replication::Placement;
 use consort_resp::Value;
 
@@ -15,10 +15,10 @@ use crate::config::ScanScope;
 use crate::state::acl;
 
 impl Dispatch {
-    /// The partitions to ask for a command that is routed to every partition.
+    /// The partitions to query for a command that is routed to every partition.
     ///
     /// # Errors
-    /// `CONFLICTS LOG` was given a pattern, for which it would list nothing.
+    /// Fails if `CONFLICTS LOG` is given a pattern, for which it would list nothing.
     pub(super) fn partitions_for(
         &self,
         command: &Command,
@@ -36,14 +36,14 @@ impl Dispatch {
             "dbsize" | "keys" => all.filter(self.scan_filter(placement)).collect(),
             // Only merged keyspaces have conflicts, and they answer even while other partitions are down.
             "conflicts" => match arguments.get(2).map_or(0, |prefix| placement.keyspace_of(prefix)) {
-                0 => all.filter(|partition| placement.primaries.contains_key(partition)).collect(),
+                0 => all.filter(|partition| placement.replica_sets.contains_key(partition)).collect(),
                 keyspace => all.filter(|partition| partition.keyspace() == keyspace).collect(),
             },
             _ => all.collect(),
         })
     }
 
-    /// Accepts the partitions that `DBSIZE`, `KEYS` and `SCAN` cover on this connection.
+    /// Returns a filter for the partitions that `DBSIZE`, `KEYS` and `SCAN` cover on this connection.
     pub(super) fn scan_filter<'p>(
         &self,
         placement: &'p Placement,
@@ -52,7 +52,7 @@ impl Dispatch {
         let leads = move |partition| state.leader(partition) == Some(state.myself);
         let covers_all = self.context().settings.scan_scope() == ScanScope::Cluster
             // An import scans the whole cluster through its own node.
-            || self.session.client.names().user == acl::MYSELF
+            || self.session.client.names().user == acl::INTERNAL_USER
             // A node that leads nothing is listed as a replica, which clients may scan instead of a primary.
             || !placement.in_order().any(|(partition, _)| leads(partition));
         move |partition| {

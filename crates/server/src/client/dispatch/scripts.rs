@@ -1,39 +1,40 @@
-//! Scripts: what goes with one to whoever leads its keys, and knows neither its name nor who has sent it.
+//! Prepares scripts for the leader of their keys, which has neither the script's digest nor the calling user.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use consort_data::script::Sent;
+use consort_data::script::ScriptEnvelope;
 use consort_data::{Command, script};
 use consort_replication::catalogue::Catalogue;
 use consort_replication::model::request::Reply;
 use consort_resp::Value;
 
-use super::{Dispatch, Hold, size};
+use super::{Deferred, Dispatch, command_bytes};
 use crate::base::clock::wall_clock_ms;
 use crate::state::functions::Edit;
 use crate::state::scripts::exchange;
 use crate::state::scripts::exchange::Request;
 use crate::worker::Worker;
-use crate::worker::replies::{Finish, Manner};
+use crate::worker::replies::{Finisher, ReplyStyle};
 
-/// Changes the libraries of functions. All nodes that can be reached know them when this ends: a client may call a function through any.
-pub(super) async fn change(worker: &Worker, edit: Edit) -> Result<Value, String> {
+/// Changes the function libraries and waits until all reachable nodes have them, because a client may call a
+/// function through any node.
+pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Value, String> {
     let (reply, functions) = (Cell::new(Value::OK), worker.node.context.functions.clone());
-    let change = |catalogue: &Catalogue| {
-        let (change, answer) = edit.change(catalogue, &functions)?;
+    let build = |catalogue: &Catalogue| {
+        let (build, answer) = edit.change(catalogue, &functions)?;
         reply.set(answer);
-        Ok(change)
+        Ok(build)
     };
-    let catalogue = worker.change(&change).await?;
-    worker.wait_until_known(catalogue.epoch).await;
+    let catalogue = worker.change_catalogue(&build).await?;
+    worker.wait_until_applied(catalogue.epoch).await;
     functions.acknowledge(&edit);
     Ok(reply.into_inner())
 }
 
-/// Passes `SCRIPT LOAD` or `SCRIPT FLUSH` on to all reachable nodes before it is answered.
-pub(super) async fn share(worker: Rc<Worker>, update: Request, reply: Value) -> Reply {
+/// Broadcasts `SCRIPT LOAD` or `SCRIPT FLUSH` to all reachable nodes before replying.
+pub(super) async fn broadcast(worker: Rc<Worker>, update: Request, reply: Value) -> Reply {
     exchange::broadcast(&worker, update).await;
     Reply::Done(reply)
 }
@@ -55,31 +56,33 @@ fn digests_in(arguments: &[Bytes]) -> &[Bytes] {
 impl Dispatch {
     /// [Runs](Dispatch::run) a command, after fetching from other nodes the scripts that it names and this
     /// node lacks. Later commands of the connection wait meanwhile.
-    pub fn submit(&mut self, arguments: Vec<Bytes>, more_behind: bool) {
+    pub fn submit(&mut self, arguments: Vec<Bytes>, has_more_input: bool) {
         let digests = digests_in(&arguments);
         let context = self.context();
         let must_fetch = digests.iter().any(|digest| context.scripts.lacks(digest))
             && self.session.authenticated
             && exchange::is_enabled(context);
         if !must_fetch {
-            return self.run(arguments, more_behind);
+            return self.run(arguments, has_more_input);
         }
-        // A placeholder without a reply keeps the held command waiting.
-        let silent = Manner { protocol: self.session.protocol, silent: true };
-        let place = self.pipeline.borrow_mut().wait(silent, Finish::Plain, 1, false, size(&arguments));
+        // A silent placeholder keeps the deferred command waiting.
+        let silent = ReplyStyle { protocol: self.session.protocol, silent: true };
+        let slot =
+            self.pipeline.borrow_mut().wait(silent, Finisher::Plain, 1, false, command_bytes(&arguments));
         let (worker, pipeline, digests) = (self.worker.clone(), self.pipeline.clone(), digests.to_vec());
-        self.hold.push_back(Hold::Run(arguments));
+        self.deferred.push_back(Deferred::Run(arguments));
         tokio::task::spawn_local(async move {
             exchange::fetch(&worker, &digests).await;
-            pipeline.borrow_mut().complete(place, 0, Reply::Done(Value::Null));
+            pipeline.borrow_mut().complete(slot, 0, Reply::Done(Value::Null));
         });
     }
 
-    /// `EVAL` in full for what names a script, with a key that says where it runs. Other commands as they are.
+    /// Expands a call by digest or function name into a full `EVAL`, with a key that routes it. Other
+    /// commands are unchanged.
     ///
     /// # Errors
-    /// There is no such script.
-    pub(super) fn spell_out(
+    /// Fails if the script or function does not exist.
+    pub(super) fn expand_script(
         &self,
         command: &'static Command,
         arguments: &mut Vec<Bytes>,
@@ -88,19 +91,19 @@ impl Dispatch {
             return Ok(command);
         }
         let command = match command.name {
-            "fcall" | "fcall_ro" => self.context().functions.spell_out(command, arguments)?,
-            _ => self.context().scripts.spell_out(command, arguments)?,
+            "fcall" | "fcall_ro" => self.context().functions.expand(command, arguments)?,
+            _ => self.context().scripts.resolve_sha(command, arguments)?,
         };
-        script::name_a_key(command, arguments, wall_clock_ms(), crate::base::random::number);
+        script::infer_key(command, arguments, wall_clock_ms(), crate::base::random::number);
         Ok(command)
     }
 
-    /// A script may make up names of keys: what its user may do with those goes with it.
-    pub(super) fn with_rules(&self, command: &'static Command, arguments: &mut [Bytes]) {
+    /// Attaches the user's key rules to a script, because it may compute key names.
+    pub(super) fn attach_key_rules(&self, command: &'static Command, arguments: &mut [Bytes]) {
         let user = &self.session.user;
-        if script::is_run_by(command) && !user.is_unlimited() {
+        if script::is_script_command(command) && !user.is_unlimited() {
             let rules = user.rules_for_keys(command, arguments);
-            arguments[1] = Sent { rules, ..Sent::of(&arguments[1]) }.bytes();
+            arguments[1] = ScriptEnvelope { rules, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
         }
     }
 }

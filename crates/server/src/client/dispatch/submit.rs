@@ -1,35 +1,37 @@
-//! What partitions are asked: in which order, how fresh a read has to be, and what a session has seen.
+//! Submits requests to partitions, with their ordering, consistency level and session position.
 //!
-//! A connection's reads that any replica may answer ([`Consistency`]) go out one behind another, as writes do, but among themselves only: what comes
-//! behind them waits until they are answered, and behind a write a read goes the way of the write. What a session has seen comes with the replies
-//! and goes with its next reads; of what it used before anybody told, the first such read sees all there is.
+//! A connection's weak reads ([`Consistency`]) are pipelined like writes, but only with each other: a later
+//! command waits until they are answered, and a read behind a write follows the write's route. Session
+//! positions return with replies and are attached to later reads. If the session used a group without getting
+//! its position, its next session or bounded read there is upgraded to a strong one.
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
-use consort_data::{Command, Homes};
+use consort_data::{Command, KeyLocator};
 use consort_replication::Placement;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::request::Call;
 use consort_resp::Value;
 
-use super::{BUSY, Dispatch, Hold};
+use super::{BUSY, Deferred, Dispatch};
 use crate::state::tracking;
-use crate::state::tracking::Keeps;
-use crate::worker::replies::Finish;
-use crate::worker::{Asker, Routed};
+use crate::state::tracking::TrackingState;
+use crate::worker::replies::Finisher;
+use crate::worker::{ReplyTarget, Routed};
 
-/// What partitions are to be asked for one command.
+/// The partition requests of one command.
 #[derive(Debug)]
-pub(super) struct Asks {
+pub(super) struct Submission {
     calls: Vec<(PartitionId, Call)>,
-    /// Partitions may be split, and keyspaces made, before they are asked.
+    /// The placement used for routing. Partitions may be split, and keyspaces created, before the requests
+    /// are submitted.
     routed: Routed,
-    finish: Finish,
+    finish: Finisher,
     is_write: bool,
     bytes: usize,
 }
 
-/// Asks each partition for its number of keys as well, by which `RANDOMKEY` weighs their answers.
+/// Also requests each partition's key count, which `RANDOMKEY` uses to weight the replies.
 fn add_key_counts(calls: &mut Vec<(PartitionId, Call)>) {
     let command = Command::lookup(b"dbsize").expect("it is in the command table");
     let count = || Call::Command { command, arguments: vec![Bytes::from_static(b"DBSIZE")], token: None };
@@ -38,35 +40,37 @@ fn add_key_counts(calls: &mut Vec<(PartitionId, Call)>) {
 }
 
 impl Dispatch {
-    /// Does a command have to keep its place among others of this connection? A read that stands alone may be answered
-    /// by any replica; nothing more is taken until it is.
+    /// Whether the command must stay ordered with others of this connection. A lone read may be served by any
+    /// replica, and no other command is accepted until it is answered.
     fn is_ordered(&mut self, is_write: bool) -> bool {
-        let ordered = is_write || self.more_behind || self.pipeline.borrow().in_flight() > 0;
-        self.alone = !ordered;
+        let ordered = is_write || self.has_more_input || self.pipeline.borrow().in_flight() > 0;
+        self.exclusive = !ordered;
         ordered
     }
 
-    /// Notes what is written, and what `CLIENT ACK` asks for.
-    pub(super) fn demanding(
+    /// Attaches the session's request options to a call, and records written groups for `WAIT`.
+    pub(super) fn with_request_options(
         &mut self,
         partition: PartitionId,
         call: Call,
-        tells: Option<Option<Consistency>>,
+        session_report_level: Option<Option<Consistency>>,
         is_write: bool,
     ) -> Result<Call, Value> {
-        let call = self.after_what_was_seen(partition, call, tells, is_write);
-        let call = match tells {
-            Some(consistency) => Call::At { consistency, call: Box::new(call) },
+        let call = self.with_session_position(partition, call, session_report_level, is_write);
+        let call = match session_report_level {
+            Some(consistency) => Call::WithConsistency { consistency, call: Box::new(call) },
             None => call,
         };
-        let call = self.of_so_many(partition, call);
+        let call = self.with_quorum(partition, call);
         if !is_write || matches!(call, Call::Admin(_)) {
             return Ok(call);
         }
         if partition.keyspace() == 0 {
             self.wrote_partitions = true;
             return match self.session.acknowledgement() {
-                Some(demand) if demand.copies(usize::MAX) > self.known_replicas().max(0) as usize => {
+                Some(ack_level)
+                    if ack_level.copies(usize::MAX) > self.guaranteed_replicas().max(0) as usize =>
+                {
                     Err(Value::error(
                         "NOREPLICAS a raft keyspace acknowledges a write that a majority holds, which is fewer than CLIENT ACK asks for; nothing was written",
                     ))
@@ -75,22 +79,22 @@ impl Dispatch {
             };
         }
         if let Some(group) = self.worker.placement().groups.get(&partition) {
-            self.written.note(partition, group.configuration.term);
+            self.written.record(partition, group.configuration.term);
         } else {
-            // Nobody is elected there.
-            self.written.note(partition, 0);
+            // Merged groups have no terms.
+            self.written.record(partition, 0);
         }
         Ok(match self.session.acknowledgement() {
-            Some(demand) => Call::Demanding { demand, call: Box::new(call) },
+            Some(ack_level) => Call::WithAckLevel { ack_level, call: Box::new(call) },
             None => call,
         })
     }
 
-    /// As many replicas are asked as `CLIENT QUORUM` says.
-    fn of_so_many(&self, partition: PartitionId, call: Call) -> Call {
+    /// Applies `CLIENT QUORUM` to a call for a `leaderless` group.
+    fn with_quorum(&self, partition: PartitionId, call: Call) -> Call {
         let placement = self.worker.placement();
         let is_leaderless =
-            || placement.primaries.get(&partition).is_some_and(|group| group.leaderless.is_some());
+            || placement.replica_sets.get(&partition).is_some_and(|group| group.leaderless.is_some());
         match self.session.quorum() {
             Some(quorum) if !matches!(call, Call::Admin(_)) && is_leaderless() => {
                 Call::Quorum { quorum, call: Box::new(call) }
@@ -99,7 +103,7 @@ impl Dispatch {
         }
     }
 
-    /// How fresh the reads of that call are to be, if the client or its keyspace says so.
+    /// The consistency level set by the client or the keyspace for this call, if any.
     fn level_of(&self, call: &Call) -> Option<Consistency> {
         if let Some(level) = self.session.consistency() {
             return Some(level);
@@ -119,282 +123,306 @@ impl Dispatch {
         }
     }
 
-    /// The client may keep what this reads: it is to be told when that changes.
-    pub(super) fn note_kept(&self, command: &Command, arguments: &[Bytes]) {
+    /// Registers the keys that this command reads for `CLIENT TRACKING`.
+    pub(super) fn track_keys(&self, command: &Command, arguments: &[Bytes]) {
         let reads = || command.is_read() || command.group == "scripting";
-        if !self.session.keeps.as_ref().is_some_and(Keeps::notes) || !reads() {
+        if !self.session.tracking.as_ref().is_some_and(TrackingState::tracks_reads) || !reads() {
             return;
         }
         let (placement, state) = (self.worker.placement(), self.context().cluster.state());
-        for place in consort_data::route::keys_of(command, arguments).unwrap_or_default() {
-            let key = &arguments[place];
-            let is_seen = tracking::sees(&state, placement.at(placement.home_of(key)));
-            let told = self.context().tracking.note(self.session.client.id, key, is_seen);
-            self.worker.node.tell(told);
+        for index in consort_data::route::keys_of(command, arguments).unwrap_or_default() {
+            let key = &arguments[index];
+            let is_observed = tracking::observes(&state, placement.group_at(placement.location_of(key)));
+            let deliveries = self.context().tracking.track(self.session.client.id, key, is_observed);
+            self.worker.node.send_to_subscribers(deliveries);
         }
     }
 
-    /// Asks what was held back. Who keeps what it reads may have been told meanwhile to forget it, before it had it.
-    pub(super) fn ask_later(&mut self, asks: Asks) {
-        for (_, call) in &asks.calls {
+    /// Submits deferred requests. Their keys are tracked again, because an invalidation may have been sent
+    /// while they waited.
+    pub(super) fn submit_deferred(&mut self, submission: Submission) {
+        for (_, call) in &submission.calls {
             match call {
-                Call::Command { command, arguments, .. } => self.note_kept(command, arguments),
+                Call::Command { command, arguments, .. } => self.track_keys(command, arguments),
                 Call::Transaction { commands, .. } => {
-                    commands.iter().for_each(|(command, arguments)| self.note_kept(command, arguments));
+                    commands.iter().for_each(|(command, arguments)| self.track_keys(command, arguments));
                 }
                 _ => {}
             }
         }
-        self.ask(asks);
+        self.submit_requests(submission);
     }
 
-    /// Whether what the session has seen is to come with the reply, and at which level it reads.
-    fn tells(&self, partition: PartitionId, call: &Call) -> Option<Option<Consistency>> {
+    /// `Some` if the reply should carry the session position. The inner value is the read level.
+    fn session_report_level(&self, partition: PartitionId, call: &Call) -> Option<Option<Consistency>> {
         if matches!(call, Call::Admin(_)) {
             return None;
         }
-        let here = self.worker.node.identity.node();
-        // What a client keeps has to hold all changes that this node knows of, since it is told of later ones alone.
-        let keeps = self.session.keeps.is_some() && partition.keyspace() == 0;
-        let level = self.level_of(call).map(|level| if keeps { Consistency::Strong } else { level });
-        tells(&self.worker.placement(), here, (partition, call), level)
+        let local_node = self.worker.node.identity.node();
+        // A cached value must include all changes that this node has applied, because only later ones are
+        // invalidated.
+        let is_tracking = self.session.tracking.is_some() && partition.keyspace() == 0;
+        let level = self.level_of(call).map(|level| if is_tracking { Consistency::Strong } else { level });
+        report_level(&self.worker.placement(), local_node, (partition, call), level)
     }
 
-    /// Nothing will tell what the session sees of that group. Nor does what still comes of those asked before.
-    pub(super) fn used_untold(&mut self, partition: PartitionId) {
-        self.telling.remove(&partition);
+    /// Records that the session used a group without getting its position. Replies to earlier requests do not
+    /// cover this use.
+    pub(super) fn mark_position_unknown(&mut self, partition: PartitionId) {
+        self.awaiting_position.remove(&partition);
         if self.last_used != Some(partition) {
-            self.session.used.insert(partition);
+            self.session.used_groups.insert(partition);
             self.last_used = Some(partition);
         }
     }
 
-    /// Takes over what replies have told since.
-    pub(super) fn note_seen(&mut self) {
-        for (partition, seen) in std::mem::take(&mut self.pipeline.borrow_mut().seen) {
-            let seen = match self.session.seen.remove(&partition) {
-                Some(former) => former.and(seen),
-                None => seen,
+    /// Merges the positions from recent replies into the session.
+    pub(super) fn collect_positions(&mut self) {
+        for (partition, position) in std::mem::take(&mut self.pipeline.borrow_mut().session_positions) {
+            let position = match self.session.positions.remove(&partition) {
+                Some(previous) => previous.merge(position),
+                None => position,
             };
-            self.session.seen.insert(partition, seen);
-            if self.telling.remove(&partition) {
-                self.session.used.remove(&partition);
+            self.session.positions.insert(partition, position);
+            if self.awaiting_position.remove(&partition) {
+                self.session.used_groups.remove(&partition);
                 self.last_used = None;
             }
         }
     }
 
-    /// A session sees no less than what it has seen, whichever replica answers.
-    fn after_what_was_seen(
+    /// Attaches the session position, so that no replica serves older data than the session has seen.
+    fn with_session_position(
         &mut self,
         partition: PartitionId,
         call: Call,
-        tells: Option<Option<Consistency>>,
+        session_report_level: Option<Option<Consistency>>,
         is_write: bool,
     ) -> Call {
-        let merges = self.worker.placement().primaries.contains_key(&partition);
-        let level = tells.flatten();
-        // What has a log is written by who leads, and that one has everything.
-        let is_free = matches!(level, Some(Consistency::Strong | Consistency::Eventual));
-        if matches!(call, Call::Admin(_)) || (!merges && (is_write || level.is_none())) || is_free {
+        let is_merged = self.worker.placement().replica_sets.contains_key(&partition);
+        let level = session_report_level.flatten();
+        // In ordered keyspaces, writes go to the leader, which is always up to date.
+        let ignores_position = matches!(level, Some(Consistency::Strong | Consistency::Eventual));
+        if matches!(call, Call::Admin(_)) || (!is_merged && (is_write || level.is_none())) || ignores_position
+        {
             return call;
         }
-        match self.session.seen.get(&partition) {
-            Some(seen) => Call::After { seen: seen.clone(), call: Box::new(call) },
+        match self.session.positions.get(&partition) {
+            Some(position) => Call::After { position: position.clone(), call: Box::new(call) },
             None => call,
         }
     }
 
-    pub(super) fn ask_one(
+    pub(super) fn submit_one(
         &mut self,
         partition: PartitionId,
         call: Call,
-        finish: Finish,
+        finish: Finisher,
         is_write: bool,
         bytes: usize,
     ) {
         if !self.is_plain(partition) {
-            return self.ask_parts(vec![(partition, call)], finish, is_write, bytes);
+            return self.submit_parts(vec![(partition, call)], finish, is_write, bytes);
         }
         if !self.worker.has_room(1) {
             return self.fail(BUSY);
         }
-        self.used_untold(partition);
-        let call = match self.demanding(partition, call, None, is_write) {
+        self.mark_position_unknown(partition);
+        let call = match self.with_request_options(partition, call, None, is_write) {
             Ok(call) => call,
             Err(error) => return self.fail(error),
         };
         let ordered = self.is_ordered(is_write);
-        self.relaxed = false;
+        self.weak_reads_only = false;
         let deadline = self.deadline();
-        let asker = self.take_place(finish, 1, is_write, bytes)(0);
-        self.worker.ask((partition, self.worker.routed()), call, deadline, ordered, asker);
+        let target = self.reserve_slot(finish, 1, is_write, bytes)(0);
+        self.worker.submit((partition, self.worker.routed()), call, deadline, ordered, target);
     }
 
-    /// Is what goes to that partition to be answered by who leads it, with nothing to be told, as is what was asked before and is under way? Mostly it
-    /// is; this costs less then than [`Dispatch::ask_parts`], which comes to the same.
+    /// Whether the leader serves this request and those in flight, without session positions. This common
+    /// case takes a fast path that is equivalent to [`Dispatch::submit_parts`].
     fn is_plain(&self, partition: PartitionId) -> bool {
-        let says_nothing = self.session.consistency().is_none() && !self.relaxed;
+        let uses_default_level = self.session.consistency().is_none() && !self.weak_reads_only;
         let placement = self.worker.placement();
-        says_nothing
+        uses_default_level
             && placement.reads.is_empty()
-            && (partition.keyspace() == 0 || !placement.primaries.contains_key(&partition))
-            && self.pipeline.borrow().seen.is_empty()
+            && (partition.keyspace() == 0 || !placement.replica_sets.contains_key(&partition))
+            && self.pipeline.borrow().session_positions.is_empty()
     }
 
-    pub(super) fn ask_many(
+    pub(super) fn submit_many(
         &mut self,
         command: &'static Command,
         calls: Vec<(PartitionId, Vec<Bytes>)>,
-        finish: Finish,
+        finish: Finisher,
         is_write: bool,
         bytes: usize,
     ) {
-        let of = |(partition, arguments)| (partition, Call::Command { command, arguments, token: None });
-        let mut calls: Vec<_> = calls.into_iter().map(of).collect();
+        let to_call = |(partition, arguments)| (partition, Call::Command { command, arguments, token: None });
+        let mut calls: Vec<_> = calls.into_iter().map(to_call).collect();
         if command.name == "randomkey" && calls.len() > 1 {
             add_key_counts(&mut calls);
         }
-        self.ask_parts(calls, finish, is_write, bytes);
+        self.submit_parts(calls, finish, is_write, bytes);
     }
 
-    fn ask_parts(&mut self, calls: Vec<(PartitionId, Call)>, finish: Finish, is_write: bool, bytes: usize) {
+    fn submit_parts(
+        &mut self,
+        calls: Vec<(PartitionId, Call)>,
+        finish: Finisher,
+        is_write: bool,
+        bytes: usize,
+    ) {
         let routed = self.worker.routed();
-        self.ask(Asks { calls, routed, finish, is_write, bytes });
+        self.submit_requests(Submission { calls, routed, finish, is_write, bytes });
     }
 
-    pub(super) fn ask(&mut self, asks: Asks) {
-        if !self.worker.has_room(asks.calls.len()) {
+    pub(super) fn submit_requests(&mut self, submission: Submission) {
+        if !self.worker.has_room(submission.calls.len()) {
             return self.fail(BUSY);
         }
-        self.note_seen();
-        let (calls, is_write) = (&asks.calls, asks.is_write);
+        self.collect_positions();
+        let (calls, is_write) = (&submission.calls, submission.is_write);
         let in_flight = self.pipeline.borrow().in_flight() > 0;
         let placement = self.worker.placement();
         let part = |(partition, call): &(PartitionId, Call)| Part {
-            tells: self.tells(*partition, call),
-            merges: placement.primaries.contains_key(partition),
-            is_untold: self.session.used.contains(partition),
+            report_level: self.session_report_level(*partition, call),
+            is_merged: placement.replica_sets.contains_key(partition),
+            position_unknown: self.session.used_groups.contains(partition),
         };
         let mut levels: Vec<Part> = calls.iter().map(part).collect();
-        let may_be_relaxed = !is_write
+        let allow_weak = !is_write
             && calls.iter().all(|(_, call)| matches!(call, Call::Command { .. }))
-            // Behind a write of its own a read goes the way of that.
-            && (self.relaxed || !in_flight);
-        let relaxed = agree(&mut levels, may_be_relaxed);
-        if in_flight && self.relaxed && !relaxed {
-            // What comes behind such reads must not overtake them, and sees no less than they will tell.
-            return self.hold.push_back(Hold::Ask(asks));
+            // A read behind the connection's own write follows that write's route.
+            && (self.weak_reads_only || !in_flight);
+        let is_weak = unify_levels(&mut levels, allow_weak);
+        if in_flight && self.weak_reads_only && !is_weak {
+            // This command must not overtake the weak reads in flight, and needs the positions that they
+            // return.
+            return self.deferred.push_back(Deferred::Submit(submission));
         }
-        let Asks { calls, routed, finish, is_write, bytes } = asks;
+        let Submission { calls, routed, finish, is_write, bytes } = submission;
         let mut parts = Vec::with_capacity(calls.len());
-        for ((partition, call), Part { tells, .. }) in calls.into_iter().zip(levels) {
-            if tells.is_none() {
-                self.used_untold(partition);
+        for ((partition, call), Part { report_level: session_report_level, .. }) in
+            calls.into_iter().zip(levels)
+        {
+            if session_report_level.is_none() {
+                self.mark_position_unknown(partition);
             }
-            match self.demanding(partition, call, tells, is_write) {
-                Ok(call) => parts.push((partition, call, tells.is_some())),
+            match self.with_request_options(partition, call, session_report_level, is_write) {
+                Ok(call) => parts.push((partition, call, session_report_level.is_some())),
                 Err(error) => return self.fail(error),
             }
         }
-        let ordered = match relaxed {
+        let ordered = match is_weak {
             true => in_flight,
             false => self.is_ordered(is_write),
         };
-        self.relaxed = relaxed;
-        if relaxed {
-            // Nothing else is under way: who was asked for all there is has told it, or never will. What these tell is not that.
-            self.telling.clear();
+        self.weak_reads_only = is_weak;
+        if is_weak {
+            // Only weak reads are in flight, so earlier up-to-date requests have returned their positions or
+            // never will. A weak read's position does not replace theirs.
+            self.awaiting_position.clear();
         } else {
-            let told = parts.iter().filter(|(.., tells)| *tells).map(|(partition, ..)| *partition);
-            self.telling.extend(told);
+            let reporting = parts
+                .iter()
+                .filter(|(.., session_report_level)| *session_report_level)
+                .map(|(partition, ..)| *partition);
+            self.awaiting_position.extend(reporting);
         }
         let deadline = self.deadline();
-        let asker = self.take_place(finish, parts.len(), is_write, bytes);
+        let target = self.reserve_slot(finish, parts.len(), is_write, bytes);
         for (part, (partition, call, _)) in parts.into_iter().enumerate() {
-            self.worker.ask((partition, routed), call, deadline, ordered, asker(part as u32));
+            self.worker.submit((partition, routed), call, deadline, ordered, target(part as u32));
         }
     }
 
-    /// What the next reply may take, if it `tells` what keys hold.
-    pub(super) fn expected_reply_bytes(&self, tells: bool) -> usize {
-        if tells { self.pipeline.borrow().expected_reply_bytes() } else { 0 }
+    /// The expected size of the next reply, counted only if it returns values (`tells`).
+    pub(super) fn expected_reply_bytes(&self, returns_values: bool) -> usize {
+        if returns_values { self.pipeline.borrow().expected_reply_bytes() } else { 0 }
     }
 
-    /// Takes a place in the line for a command that partitions answer; the result makes the asker of each part.
-    pub(super) fn take_place(
+    /// Reserves a pipeline slot for a command that partitions answer. The returned closure creates each
+    /// part's reply target.
+    pub(super) fn reserve_slot(
         &mut self,
-        finish: Finish,
+        finish: Finisher,
         parts: usize,
         is_write: bool,
         bytes: usize,
-    ) -> impl Fn(u32) -> Asker + use<> {
-        let manner = self.manner();
-        let place = self.pipeline.borrow_mut().wait(manner, finish, parts, is_write, bytes);
+    ) -> impl Fn(u32) -> ReplyTarget + use<> {
+        let reply_mode = self.reply_mode();
+        let slot = self.pipeline.borrow_mut().wait(reply_mode, finish, parts, is_write, bytes);
         let (client, pipeline) = (self.session.client.id, self.pipeline.clone());
         move |part| {
             let bytes = if part == 0 { bytes } else { 0 };
-            Asker { client, pipeline: pipeline.clone(), place, part, bytes }
+            ReplyTarget { client, pipeline: pipeline.clone(), slot, part, bytes }
         }
     }
 }
 
-/// Whether what the session has seen is to come with the reply, and at which level it reads; `level`: what the client says, or the keyspace.
-fn tells(
+/// `Some` if the reply should carry the session position; the inner value is the read level. `level` is the
+/// client's or the keyspace's level.
+fn report_level(
     placement: &Placement,
-    here: NodeId,
+    local_node: NodeId,
     (partition, call): (PartitionId, &Call),
     level: Option<Consistency>,
 ) -> Option<Option<Consistency>> {
-    // Now this replica may answer, now that one.
-    let is_elsewhere =
-        placement.primaries.get(&partition).is_some_and(|group| !group.seats.contains_key(&here));
-    // Where a keyspace has a level, other reads of the session have to see what this command shows. Its reply says what that is: if none did, it would count as all there is,
-    // though the command was refused. (Of a write whose outcome is unknown a session is promised nothing.)
-    let is_told = level.is_some() || !placement.reads.is_empty() || is_elsewhere;
-    // Who asks for all keys (`SCAN`, `DBSIZE`) means no keyspace: each answers as it can.
+    // Without a local replica, successive requests may be served by different replicas.
+    let is_remote =
+        placement.replica_sets.get(&partition).is_some_and(|group| !group.members.contains_key(&local_node));
+    // If any keyspace has a read level, the session's later reads must see what this command showed, so its
+    // reply carries the position. Without one the session would have to see everything, even if the command
+    // was refused. (A session has no guarantee about a write whose outcome is unknown.)
+    let reports_position = level.is_some() || !placement.reads.is_empty() || is_remote;
+    // Commands over all keys (`SCAN`, `DBSIZE`) target no particular keyspace, so one that lacks the level
+    // uses its default.
     let names_keys = || match call {
         Call::Command { command, arguments, .. } => {
             consort_data::route::keys_of(command, arguments).is_ok_and(|keys| !keys.is_empty())
         }
         _ => true,
     };
-    is_told.then(|| level.filter(|level| placement.refusal(partition, *level).is_none() || names_keys()))
+    reports_position
+        .then(|| level.filter(|level| placement.refusal(partition, *level).is_none() || names_keys()))
 }
 
-/// How a part of a command is to be answered.
+/// How one part of a command is served.
 #[derive(Clone, Copy, Debug)]
 struct Part {
-    /// As [`tells`] has it.
-    tells: Option<Option<Consistency>>,
-    /// All replicas of its group take writes: none has all there is.
-    merges: bool,
-    /// The session has used the group, and nobody has told what it saw there.
-    is_untold: bool,
+    /// The result of [`tells`].
+    report_level: Option<Option<Consistency>>,
+    /// Whether the group is merged, so that no replica is guaranteed to be up to date.
+    is_merged: bool,
+    /// Whether the session has used the group without getting its position.
+    position_unknown: bool,
 }
 
 impl Part {
-    fn is_relaxed(&self) -> bool {
-        self.tells.flatten().is_some_and(|level| level != Consistency::Strong)
+    fn is_weak_read(&self) -> bool {
+        self.report_level.flatten().is_some_and(|level| level != Consistency::Strong)
     }
 
-    /// All there is, from now on: that includes what nobody has told.
-    fn has_to_see_all(&self) -> bool {
-        self.is_untold && !self.merges && self.tells.flatten() != Some(Consistency::Eventual)
+    /// Whether the read must be up to date, to cover a use whose position is unknown.
+    fn needs_latest(&self) -> bool {
+        self.position_unknown && !self.is_merged && self.report_level.flatten() != Some(Consistency::Eventual)
     }
 }
 
-/// May any replica answer each part of a command, if that `may_be`? What comes behind waits for all of them or for none. So if one part has to see all there is the others
-/// do, too, where somebody has that: a replica that is behind could show what stands behind the command.
-fn agree(parts: &mut [Part], may_be: bool) -> bool {
-    let relaxed = may_be && parts.iter().all(|part| part.is_relaxed() && !part.has_to_see_all());
-    for part in parts.iter_mut().filter(|part| !relaxed && part.is_relaxed() && !part.merges) {
-        part.tells = Some(Some(Consistency::Strong));
+/// Returns whether all parts can run as weak reads, which `allow_weak` must also allow. Later commands wait
+/// for all parts or for none, so if one part must be up to date, the other ordered parts are upgraded to
+/// strong too. Otherwise a lagging replica could show the effects of a later command.
+fn unify_levels(parts: &mut [Part], allow_weak: bool) -> bool {
+    let is_weak = allow_weak && parts.iter().all(|part| part.is_weak_read() && !part.needs_latest());
+    for part in parts.iter_mut().filter(|part| !is_weak && part.is_weak_read() && !part.is_merged) {
+        part.report_level = Some(Some(Consistency::Strong));
     }
-    relaxed
+    is_weak
 }
 
-/// How fresh the keyspaces of these keys want reads to be. Where they differ, no key is to be read at the level of another one's.
+/// The read level of these keys' keyspaces. If they differ, returns `Strong`, so that no key is read at
+/// another keyspace's level.
 fn level_for<'a>(
     placement: &Placement,
     commands: impl Iterator<Item = (&'static Command, &'a [Bytes])>,
@@ -409,7 +437,7 @@ fn level_for<'a>(
 
 #[cfg(test)]
 mod tests {
-    use consort_replication::model::replica_set::{Counters, Primaries};
+    use consort_replication::model::replica_set::{Counters, ReplicaSet};
 
     use super::*;
 
@@ -421,22 +449,22 @@ mod tests {
     }
 
     #[test]
-    fn where_a_keyspace_has_a_level_every_answer_tells_what_it_has_shown() {
-        let mut placement = Placement::of_slots(4);
+    fn replies_carry_positions_if_any_keyspace_has_a_level() {
+        let mut placement = Placement::with_equal_ranges(4);
         let get = call("get k");
-        let tells = |placement: &Placement| tells(placement, NodeId(1), (PartitionId(0), &get), None);
+        let tells = |placement: &Placement| report_level(placement, NodeId(1), (PartitionId(0), &get), None);
         assert_eq!(tells(&placement), None);
         placement.reads.insert(Bytes::from_static(b"near:"), Some(Consistency::Session));
         assert_eq!(tells(&placement), Some(None), "else a refusal would count as having seen all there is");
     }
 
     #[test]
-    fn who_asks_for_all_keys_is_refused_by_no_keyspace_that_lacks_the_level() {
-        let (mut placement, here) = (Placement::of_slots(4), NodeId(1));
+    fn keyless_commands_are_not_refused_for_an_unsupported_level() {
+        let (mut placement, local_node) = (Placement::with_equal_ranges(4), NodeId(1));
         let merged = PartitionId::of_keyspace(1, 0);
-        placement.primaries.insert(merged, Primaries::founding(&[here], Counters::Sum));
+        placement.replica_sets.insert(merged, ReplicaSet::founding(&[local_node], Counters::Sum));
         let tells = |partition, words| {
-            tells(&placement, here, (partition, &call(words)), Some(Consistency::Bounded(100)))
+            report_level(&placement, local_node, (partition, &call(words)), Some(Consistency::Bounded(100)))
         };
         for words in ["scan 0", "keys *", "dbsize", "randomkey"] {
             assert_eq!(tells(merged, words), Some(None), "{words}");
@@ -450,11 +478,15 @@ mod tests {
     }
 
     #[test]
-    fn if_one_part_of_a_command_sees_all_there_is_the_others_do() {
-        let part = |level, is_untold, merges| Part { tells: Some(Some(level)), merges, is_untold };
+    fn one_strong_part_upgrades_the_others() {
+        let part = |level, position_unknown, is_merged| Part {
+            report_level: Some(Some(level)),
+            is_merged,
+            position_unknown,
+        };
         let agreed = |mut parts: [Part; 3]| {
-            let relaxed = agree(&mut parts, true);
-            (relaxed, parts.map(|part| part.tells.flatten().expect("a level")))
+            let is_weak = unify_levels(&mut parts, true);
+            (is_weak, parts.map(|part| part.report_level.flatten().expect("a level")))
         };
         let (strong, session, eventual) = (Consistency::Strong, Consistency::Session, Consistency::Eventual);
         let parts = [part(session, false, false), part(session, true, false), part(session, true, true)];
@@ -466,8 +498,8 @@ mod tests {
     }
 
     #[test]
-    fn no_key_is_read_at_the_level_of_another_ones_keyspace() {
-        let mut placement = Placement::of_slots(4);
+    fn mixed_keyspace_levels_read_as_strong() {
+        let mut placement = Placement::with_equal_ranges(4);
         placement.reads.insert(Bytes::from_static(b"near:"), Some(Consistency::Eventual));
         let level = |words: &str| {
             let arguments: Vec<Bytes> =

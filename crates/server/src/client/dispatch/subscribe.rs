@@ -1,4 +1,4 @@
-//! `SUBSCRIBE`, `PUBLISH` and their like: what a connection listens to, and what it says.
+//! Dispatch of `SUBSCRIBE`, `PUBLISH` and related commands.
 
 use std::sync::Arc;
 
@@ -10,12 +10,13 @@ use consort_resp::{Protocol, Value};
 use super::Dispatch;
 use crate::base::clock::wall_clock_ms;
 use crate::state::monitor;
-use crate::state::publish::{Saying, Speaks};
-use crate::state::pubsub::{Said, Space};
-use crate::worker::replies::Manner;
+use crate::state::publish::{DeferredPublish, Publisher};
+use crate::state::pubsub::{ChannelKind, Publication};
+use crate::worker::replies::ReplyStyle;
 
-/// What a client of RESP2 may say while it listens: it could not tell other replies from messages.
-const WHILE_LISTENING: [&str; 9] = [
+/// The commands allowed on a subscribed RESP2 connection, which could not distinguish other replies from
+/// messages.
+const ALLOWED_WHILE_SUBSCRIBED: [&str; 9] = [
     "subscribe",
     "unsubscribe",
     "psubscribe",
@@ -27,36 +28,36 @@ const WHILE_LISTENING: [&str; 9] = [
     "reset",
 ];
 
-/// For a script that may publish, of a user who may not say anything anywhere.
+/// The error for a script that may publish, if its user lacks access to all channels.
 pub(super) const NO_CHANNELS: Value = Value::Error(std::borrow::Cow::Borrowed(
     "NOPERM No permissions to access a channel: a script with PUBLISH in it is for users who may say anything in all channels",
 ));
 
-/// `PUBLISH` or `SPUBLISH`?
-pub(super) fn says(command: &Command) -> bool {
+/// Whether the command is `PUBLISH` or `SPUBLISH`.
+pub(super) fn is_publish(command: &Command) -> bool {
     matches!(command.name, "publish" | "spublish")
 }
 
-/// What such a command says.
-pub(super) fn said_by(command: &Command, arguments: &[Bytes]) -> Said {
-    // They stand in a buffer with all else that came with them, and may wait for slow listeners.
+/// The message of a `PUBLISH` or `SPUBLISH`.
+pub(super) fn publication_of(command: &Command, arguments: &[Bytes]) -> Publication {
+    // Copy them, so that a slow subscriber does not pin the whole read buffer.
     let [channel, text] = [1, 2].map(|at| Bytes::copy_from_slice(&arguments[at]));
-    Said { in_shard: command.name == "spublish", channel, text }
+    Publication { sharded: command.name == "spublish", channel, payload: text }
 }
 
 impl Dispatch {
-    /// Shows a command to those who want to see what clients ask for.
-    pub(super) fn show(&self, command: &'static Command, arguments: &[Bytes]) {
+    /// Sends a command to the `MONITOR` connections.
+    pub(super) fn notify_monitors(&self, command: &'static Command, arguments: &[Bytes]) {
         let (node, from) = (&self.worker.node, self.session.client.peer.to_string());
         if let Some(line) = monitor::line(wall_clock_ms(), &from, command, arguments) {
-            node.tell(node.context.channels.show(line));
+            node.send_to_subscribers(node.context.channels.monitor_deliveries(line));
         }
     }
 
-    /// Runs what is about channels. `false`: the command is about something else, and may run.
-    pub(super) fn run_about_channels(&mut self, command: &'static Command, arguments: &[Bytes]) -> bool {
-        let listens = self.listening.is_any() && self.session.protocol == Protocol::Resp2;
-        if listens && !WHILE_LISTENING.contains(&command.name) {
+    /// Handles pub/sub commands and subscriber mode. Returns false if the command needs normal dispatch.
+    pub(super) fn run_pubsub(&mut self, command: &'static Command, arguments: &[Bytes]) -> bool {
+        let is_subscriber = self.subscriptions.has_any() && self.session.protocol == Protocol::Resp2;
+        if is_subscriber && !ALLOWED_WHILE_SUBSCRIBED.contains(&command.name) {
             let text = format!(
                 "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
                 command.name
@@ -64,21 +65,24 @@ impl Dispatch {
             self.fail(Value::error(text));
             return true;
         }
-        let (space, begins) = match command.name {
-            "subscribe" => (Space::Channels, true),
-            "psubscribe" => (Space::Patterns, true),
-            "ssubscribe" => (Space::Shards, true),
-            "unsubscribe" => (Space::Channels, false),
-            "punsubscribe" => (Space::Patterns, false),
-            "sunsubscribe" => (Space::Shards, false),
+        let (kind, subscribes) = match command.name {
+            "subscribe" => (ChannelKind::Channels, true),
+            "psubscribe" => (ChannelKind::Patterns, true),
+            "ssubscribe" => (ChannelKind::Shards, true),
+            "unsubscribe" => (ChannelKind::Channels, false),
+            "punsubscribe" => (ChannelKind::Patterns, false),
+            "sunsubscribe" => (ChannelKind::Shards, false),
             "publish" | "spublish" if !self.transaction.is_open() => {
                 match self.permit(command, arguments) {
-                    Ok(()) => self.say(Value::Null, Saying::one(self.speaker(), said_by(command, arguments))),
+                    Ok(()) => self.publish(
+                        Value::Null,
+                        DeferredPublish::one(self.publisher(), publication_of(command, arguments)),
+                    ),
                     Err(error) => self.fail(error),
                 }
                 return true;
             }
-            "ping" if listens => {
+            "ping" if is_subscriber => {
                 let text = arguments.get(1).cloned().unwrap_or_default();
                 self.reply(Value::Array(vec![Value::bulk("pong"), Value::Bulk(text)]));
                 return true;
@@ -88,52 +92,52 @@ impl Dispatch {
         if self.transaction.is_open() {
             return false;
         }
-        // Every later message is matched against the patterns, when it is too late to refuse one.
+        // Validate patterns now: it is too late to refuse one when a message is matched against it.
         let patterns = if command.name == "psubscribe" { &arguments[1..] } else { &[] };
         let check = |()| patterns.iter().try_for_each(|pattern| Pattern::parse(pattern).map(drop));
         match self.permit(command, arguments).and_then(check) {
-            Ok(()) if begins => self.listen(space, &arguments[1..]),
-            Ok(()) => self.listen_no_more(space, &arguments[1..]),
+            Ok(()) if subscribes => self.subscribe(kind, &arguments[1..]),
+            Ok(()) => self.unsubscribe(kind, &arguments[1..]),
             Err(error) => self.fail(error),
         }
         true
     }
 
-    /// Whoever this says something to is at any node.
-    pub(super) fn speaker(&self) -> Arc<dyn Speaks> {
+    /// Publishes to subscribers on all nodes.
+    pub(super) fn publisher(&self) -> Arc<dyn Publisher> {
         self.worker.node.clone()
     }
 
-    /// Says something when all before it is answered, and then replies.
-    pub(super) fn say(&mut self, reply: Value, saying: Saying) {
-        let manner = self.manner();
-        self.pipeline.borrow_mut().say(manner, reply, saying);
+    /// Publishes once all earlier commands are answered, and then replies.
+    pub(super) fn publish(&mut self, reply: Value, pending: DeferredPublish) {
+        let reply_mode = self.reply_mode();
+        self.pipeline.borrow_mut().publish(reply_mode, reply, pending);
     }
 
-    fn listen(&mut self, space: Space, names: &[Bytes]) {
+    fn subscribe(&mut self, kind: ChannelKind, names: &[Bytes]) {
         for name in names {
-            let count = self.listening.begin(space, name);
-            self.tell(space.words()[0], Value::Bulk(name.clone()), count);
+            let count = self.subscriptions.subscribe(kind, name);
+            self.confirm_subscription(kind.confirmations()[0], Value::Bulk(name.clone()), count);
         }
     }
 
-    /// Of none that is named: of all.
-    fn listen_no_more(&mut self, space: Space, names: &[Bytes]) {
-        let own = if names.is_empty() { self.listening.names(space) } else { names.to_vec() };
-        for name in &own {
-            let count = self.listening.end(space, name);
-            self.tell(space.words()[1], Value::Bulk(name.clone()), count);
+    /// Unsubscribes from `names`, or from all if it is empty.
+    fn unsubscribe(&mut self, kind: ChannelKind, names: &[Bytes]) {
+        let targets = if names.is_empty() { self.subscriptions.names(kind) } else { names.to_vec() };
+        for name in &targets {
+            let count = self.subscriptions.unsubscribe(kind, name);
+            self.confirm_subscription(kind.confirmations()[1], Value::Bulk(name.clone()), count);
         }
-        if own.is_empty() {
-            let count = self.listening.end(space, &Bytes::new());
-            self.tell(space.words()[1], Value::Null, count);
+        if targets.is_empty() {
+            let count = self.subscriptions.unsubscribe(kind, &Bytes::new());
+            self.confirm_subscription(kind.confirmations()[1], Value::Null, count);
         }
     }
 
-    /// Each name has a message of its own, whatever `CLIENT REPLY` says.
-    fn tell(&mut self, word: &'static str, name: Value, count: usize) {
-        let manner = Manner { protocol: self.session.protocol, silent: false };
+    /// Sends the confirmation for one name, regardless of `CLIENT REPLY`.
+    fn confirm_subscription(&mut self, word: &'static str, name: Value, count: usize) {
+        let reply_mode = ReplyStyle { protocol: self.session.protocol, silent: false };
         let message = Value::Push(vec![Value::bulk(word), name, Value::Integer(count as i64)]);
-        self.pipeline.borrow_mut().ready(manner, message);
+        self.pipeline.borrow_mut().ready(reply_mode, message);
     }
 }

@@ -1,102 +1,105 @@
-//! `WAIT` and `WAITAOF`: how many hold what the connection has written. It waits like `BLPOP`: nothing else of its connection runs meanwhile, and it ends with its
-//! client.
+//! `WAIT` and `WAITAOF`: count the replicas that hold the connection's writes. Like `BLPOP`, they block the
+//! connection and end if the client disconnects.
 
 use std::cell::Cell;
 
 use bytes::Bytes;
-use consort_replication::model::consistency::Seen;
-use consort_replication::model::request::{ANOTHER_TERM, Admin, Call, Reply};
+use consort_replication::model::consistency::SessionPosition;
+use consort_replication::model::request::{Admin, Call, Reply, TERM_CHANGED};
 use consort_resp::Value;
 
-use super::last_write::Asked;
-use super::{COMMAND_BYTES, Dispatch, Hold};
+use super::last_write::WaitTarget;
+use super::{COMMAND_OVERHEAD_BYTES, Deferred, Dispatch};
 use crate::base::clock::monotonic_ms;
 use crate::worker::Worker;
-use crate::worker::replies::{Finish, Manner, Shared};
+use crate::worker::replies::{Finisher, ReplyStyle, SharedPipeline};
 
-/// What a `WAIT` asks for.
+/// The arguments of `WAIT` or `WAITAOF`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Waits {
+pub(super) struct WaitRequest {
     copies: i64,
-    /// Milliseconds; 0: for ever.
-    timeout: i64,
-    /// It is `WAITAOF`.
-    of_disks: bool,
+    /// In milliseconds; 0 means no timeout.
+    timeout_ms: i64,
+    /// Whether the command is `WAITAOF`.
+    durable: bool,
 }
 
-impl Waits {
-    /// `copies`: beside the primary's, or with it if it is about disks.
+impl WaitRequest {
+    /// `copies` excludes the primary for `WAIT` and includes it for `WAITAOF`.
     fn reply(&self, copies: i64) -> Value {
-        match self.of_disks {
+        match self.durable {
             false => Value::Integer(copies),
             true => Value::Array(vec![Value::Integer(copies.min(1)), Value::Integer((copies - 1).max(0))]),
         }
     }
 }
 
-/// How many members in sync hold what was written to these groups in these terms, or all that was seen of them where any replica may have taken it: the
-/// least of all, and 0 if the term of one is over. Asks again until there are enough or time is up, since a request waits only for so long. `known`: what
-/// is known so far.
-async fn copies_of(
+/// The minimum, over the groups, of the in-sync members that hold the connection's writes: those of the given
+/// term, or up to the session position in a merged group. Returns 0 if any group's term has ended. A single
+/// request has a limited duration, so this polls until there are enough copies or the timeout expires.
+/// `known` receives each round's result.
+async fn count_copies(
     worker: &Worker,
-    groups: &[(Asked, Option<Seen>)],
-    waits: Waits,
-    known: &Cell<i64>,
+    groups: &[(WaitTarget, Option<SessionPosition>)],
+    request: WaitRequest,
+    progress: &Cell<i64>,
 ) -> i64 {
-    let begun = monotonic_ms();
+    let started_ms = monotonic_ms();
     loop {
-        // The groups are asked one after the other, and all of them have the time together.
-        let round = monotonic_ms();
-        let mut least = i64::MAX;
-        // What was written to a keyspace that was dropped is not to be anywhere.
-        for (asked, seen) in groups.iter().filter(|(asked, _)| worker.placement().has(asked.group)) {
+        // The groups are queried in sequence and share the round's time.
+        let round_started_ms = monotonic_ms();
+        let mut min_copies = i64::MAX;
+        // Writes to a dropped keyspace need no copies.
+        for (target, position) in groups.iter().filter(|(target, _)| worker.placement().has(target.group)) {
             let (now, step) = (monotonic_ms(), WAIT_STEP_MS);
-            let left = match waits.timeout {
-                0 => step.saturating_sub(now - round),
-                timeout => (timeout as u64).saturating_sub(now - begun).min(step.saturating_sub(now - round)),
+            let remaining_ms = match request.timeout_ms {
+                0 => step.saturating_sub(now - round_started_ms),
+                timeout => (timeout as u64)
+                    .saturating_sub(now - started_ms)
+                    .min(step.saturating_sub(now - round_started_ms)),
             };
-            let copies = waits.copies.min(i64::from(u32::MAX)) as u32;
-            let (term, milliseconds, durably) = (asked.term, left as u32, waits.of_disks);
-            let ask = Admin::Wait { term, copies, milliseconds, durably };
-            let call = match seen.clone() {
-                Some(seen) => Call::After { seen, call: Box::new(Call::Admin(ask)) },
-                None => Call::Admin(ask),
+            let copies = request.copies.min(i64::from(u32::MAX)) as u32;
+            let (term, milliseconds, durably) = (target.term, remaining_ms as u32, request.durable);
+            let query = Admin::Wait { term, copies, milliseconds, durably };
+            let call = match position.clone() {
+                Some(position) => Call::After { position, call: Box::new(Call::Admin(query)) },
+                None => Call::Admin(query),
             };
-            let held = match worker.ask_and_wait(asked.group, call, worker.deadline()).await {
-                Reply::Done(Value::Integer(ANOTHER_TERM)) => {
-                    groups.iter().for_each(|(asked, _)| asked.tell());
+            let count = match worker.request(target.group, call, worker.deadline()).await {
+                Reply::Done(Value::Integer(TERM_CHANGED)) => {
+                    groups.iter().for_each(|(target, _)| target.mark_reported());
                     return 0;
                 }
-                Reply::Done(Value::Integer(held)) => held,
+                Reply::Done(Value::Integer(count)) => count,
                 _ => 0,
             };
-            least = least.min(held);
+            min_copies = min_copies.min(count);
         }
-        known.set(least);
-        if least >= waits.copies {
-            groups.iter().for_each(|(asked, _)| asked.tell());
-            return least;
+        progress.set(min_copies);
+        if min_copies >= request.copies {
+            groups.iter().for_each(|(target, _)| target.mark_reported());
+            return min_copies;
         }
-        if waits.timeout > 0 && monotonic_ms().saturating_sub(begun) >= waits.timeout as u64 {
-            return least;
+        if request.timeout_ms > 0 && monotonic_ms().saturating_sub(started_ms) >= request.timeout_ms as u64 {
+            return min_copies;
         }
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
 }
 
-/// Returns once the client is gone.
-async fn abandoned(pipeline: &Shared) {
+/// Completes when the client disconnects.
+async fn abandoned(pipeline: &SharedPipeline) {
     while !pipeline.borrow().is_abandoned() {
         tokio::time::sleep(std::time::Duration::from_millis(WAIT_STEP_MS)).await;
     }
 }
 
-/// A `WAIT` asks the primaries again so often.
+/// The interval at which `WAIT` polls the primaries.
 const WAIT_STEP_MS: u64 = 500;
 
 impl Dispatch {
-    /// `WAIT replicas timeout`. A write to a partition is on a majority when it is acknowledged, and that is all that is known
-    /// of it; what was written to groups of `primary-replica` keyspaces is asked of their primaries.
+    /// `WAIT replicas timeout`. For a `raft` partition, an acknowledged write is known only to be on a
+    /// majority. For `primary-replica` groups, the primaries are queried.
     pub(super) fn on_wait(&mut self, arguments: &[Bytes]) {
         let number =
             |bytes: &Bytes| std::str::from_utf8(bytes).ok().and_then(|text| text.parse::<i64>().ok());
@@ -106,11 +109,10 @@ impl Dispatch {
         if timeout < 0 {
             return self.fail(Value::error("ERR timeout is negative"));
         }
-        self.wait_for(Waits { copies: copies.max(0), timeout, of_disks: false });
+        self.wait_for(WaitRequest { copies: copies.max(0), timeout_ms: timeout, durable: false });
     }
 
-    /// `WAITAOF numlocal numreplicas timeout`. What is acknowledged is on the disk of the primary, and what counts as held by
-    /// others is on theirs.
+    /// `WAITAOF numlocal numreplicas timeout`. Counts durable copies: the primary's and the replicas'.
     pub(super) fn on_wait_aof(&mut self, arguments: &[Bytes]) {
         let number =
             |bytes: &Bytes| std::str::from_utf8(bytes).ok().and_then(|text| text.parse::<i64>().ok());
@@ -124,65 +126,71 @@ impl Dispatch {
         if timeout < 0 {
             return self.fail(Value::error("ERR timeout is negative"));
         }
-        // Here what is on a replica's disk counts once it is on the primary's, too.
-        self.wait_for(Waits { copies: if copies > 0 { copies + 1 } else { local }, timeout, of_disks: true });
+        // A replica's durable copy counts only once the primary's is durable too.
+        self.wait_for(WaitRequest {
+            copies: if copies > 0 { copies + 1 } else { local },
+            timeout_ms: timeout,
+            durable: true,
+        });
     }
 
-    fn wait_for(&mut self, waits: Waits) {
-        let manner = self.manner();
-        self.hold_until_answered(Hold::Wait(manner, waits));
+    fn wait_for(&mut self, request: WaitRequest) {
+        let reply_mode = self.reply_mode();
+        self.defer(Deferred::Wait(reply_mode, request));
     }
 
-    /// Everything before `WAIT` is answered: asks the primaries of what was written.
-    pub(super) fn begin_wait(&mut self, manner: Manner, waits: Waits) {
-        let known = self.known_replicas();
-        self.note_seen();
+    /// Queries the written groups, once all earlier commands are answered.
+    pub(super) fn begin_wait(&mut self, reply_mode: ReplyStyle, request: WaitRequest) {
+        let guaranteed = self.guaranteed_replicas();
+        self.collect_positions();
         let placement = self.worker.placement();
-        let seen = |group| match placement.primaries.contains_key(&group) {
-            // Another replica may answer than the one that took the writes.
-            true => self.session.seen.get(&group).cloned(),
+        let position = |group| match placement.replica_sets.contains_key(&group) {
+            // The query may reach a different replica than the writes did.
+            true => self.session.positions.get(&group).cloned(),
             false => None,
         };
-        let written = self.written.ask().into_iter().filter(|asked| placement.has(asked.group));
-        let groups: Vec<(Asked, Option<Seen>)> = written
-            .map(|asked| {
-                let seen = seen(asked.group);
-                (asked, seen)
+        let written = self.written.wait_targets().into_iter().filter(|target| placement.has(target.group));
+        let groups: Vec<(WaitTarget, Option<SessionPosition>)> = written
+            .map(|target| {
+                let position = position(target.group);
+                (target, position)
             })
             .collect();
         if groups.is_empty() {
-            let reply = waits.reply(known + i64::from(waits.of_disks));
-            return self.pipeline.borrow_mut().ready(manner, reply);
+            let reply = request.reply(guaranteed + i64::from(request.durable));
+            return self.pipeline.borrow_mut().ready(reply_mode, reply);
         }
-        let place = self.pipeline.borrow_mut().wait(manner, Finish::Plain, 1, false, COMMAND_BYTES);
-        self.pipeline.borrow_mut().untimed();
-        // Who writes behind a `WAIT` may mean to do so only once there are copies.
-        (self.alone, self.blocked) = (true, true);
+        let slot =
+            self.pipeline.borrow_mut().wait(reply_mode, Finisher::Plain, 1, false, COMMAND_OVERHEAD_BYTES);
+        self.pipeline.borrow_mut().mark_blocking();
+        // A write behind `WAIT` may be meant to run only once the copies exist.
+        (self.exclusive, self.blocked) = (true, true);
         let (worker, client, pipeline) =
             (self.worker.clone(), self.session.client.clone(), self.pipeline.clone());
-        // Somebody wrote to partitions, too, perhaps: of those no more is known than that.
-        let most = if self.wrote_partitions { known + i64::from(waits.of_disks) } else { i64::MAX };
+        // Writes to `raft` partitions cap the result, because only a majority is known to hold them.
+        let max_copies =
+            if self.wrote_partitions { guaranteed + i64::from(request.durable) } else { i64::MAX };
         tokio::task::spawn_local(async move {
             client.set_blocked(true);
             let so_far = Cell::new(0);
             let copies = tokio::select! {
-                copies = copies_of(&worker, &groups, waits, &so_far) => Ok(copies),
-                how = client.unblocked() => how.refusal().map_or(Ok(so_far.get()), Err),
+                copies = count_copies(&worker, &groups, request, &so_far) => Ok(copies),
+                mode = client.unblocked() => mode.refusal().map_or(Ok(so_far.get()), Err),
                 () = abandoned(&pipeline) => Ok(0),
             };
-            client.was_busy();
+            client.mark_active();
             client.set_blocked(false);
             let reply = match copies {
-                Ok(i64::MAX) => Reply::Done(waits.reply(known + i64::from(waits.of_disks))),
-                Ok(copies) => Reply::Done(waits.reply(copies.min(most))),
+                Ok(i64::MAX) => Reply::Done(request.reply(guaranteed + i64::from(request.durable))),
+                Ok(copies) => Reply::Done(request.reply(copies.min(max_copies))),
                 Err(refused) => refused,
             };
-            pipeline.borrow_mut().complete(place, 0, reply);
+            pipeline.borrow_mut().complete(slot, 0, reply);
         });
     }
 
-    /// Copies beside the leader's that are certain to hold an acknowledged write.
-    pub(super) fn known_replicas(&self) -> i64 {
+    /// The number of followers guaranteed to hold an acknowledged `raft` write.
+    pub(super) fn guaranteed_replicas(&self) -> i64 {
         let state = self.worker.node.context.cluster.state();
         let copies =
             state.placement.partitions.iter().map(|partition| partition.replicas.len()).min().unwrap_or(1);

@@ -1,4 +1,4 @@
-//! `CLUSTER`: replies read back by a small parser of what cluster clients rely on.
+//! Tests of `CLUSTER` that parse the replies as a cluster client would.
 
 use std::collections::BTreeSet;
 
@@ -6,9 +6,9 @@ use bytes::Bytes;
 use consort_core::NodeId;
 use consort_resp::Value;
 
-use super::{Bench, field};
+use super::{Fixture, field};
 use crate::command::Action;
-use crate::command::cluster_replies::hexadecimal_id;
+use crate::command::cluster_replies::hex_id;
 use crate::state::cluster_view::tests::status;
 
 fn array(value: &Value) -> &[Value] {
@@ -32,7 +32,7 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// The ports that serve each slot by `CLUSTER SLOTS`, the leader first.
+/// The ports that serve each slot according to `CLUSTER SLOTS`, leader first.
 fn slots(reply: &Value) -> Vec<Vec<i64>> {
     let mut map = vec![Vec::new(); 16384];
     for row in array(reply) {
@@ -46,7 +46,7 @@ fn slots(reply: &Value) -> Vec<Vec<i64>> {
     map
 }
 
-/// The same by `CLUSTER SHARDS`.
+/// The ports that serve each slot according to `CLUSTER SHARDS`, leader first.
 fn shards(reply: &Value) -> Vec<Vec<i64>> {
     let mut map = vec![Vec::new(); 16384];
     for shard in array(reply) {
@@ -65,7 +65,7 @@ fn shards(reply: &Value) -> Vec<Vec<i64>> {
     map
 }
 
-/// The port of the master of each slot by `CLUSTER NODES`.
+/// The port of each slot's master according to `CLUSTER NODES`.
 fn nodes(text: &str) -> Vec<i64> {
     let mut map = vec![0; 16384];
     let mut myself = 0;
@@ -92,21 +92,22 @@ fn nodes(text: &str) -> Vec<i64> {
     map
 }
 
-fn three_views(bench: &mut Bench) -> (Vec<Vec<i64>>, Vec<Vec<i64>>, Vec<i64>) {
-    let (by_slots, by_shards) = (slots(&bench.say("CLUSTER SLOTS")), shards(&bench.say("CLUSTER SHARDS")));
-    (by_slots, by_shards, nodes(&bench.text("CLUSTER NODES")))
+fn three_views(fixture: &mut Fixture) -> (Vec<Vec<i64>>, Vec<Vec<i64>>, Vec<i64>) {
+    let (by_slots, by_shards) =
+        (slots(&fixture.reply("CLUSTER SLOTS")), shards(&fixture.reply("CLUSTER SHARDS")));
+    (by_slots, by_shards, nodes(&fixture.text("CLUSTER NODES")))
 }
 
 #[test]
 fn slots_shards_and_nodes_agree_and_cover_everything() {
-    let mut bench = Bench::new(&[]);
+    let mut fixture = Fixture::new(&[]);
     let leaders = [None, Some(vec![1, 2, 3, 1, 2, 3]), Some(vec![2; 6]), Some(vec![3, 3, 1, 1, 1, 2])];
     for leaders in leaders {
         if let Some(leaders) = leaders {
             let statuses = leaders.iter().enumerate().map(|(at, leader)| status(at as u32, Some(*leader)));
-            bench.context.cluster.set_status(statuses.collect(), consort_core::Time::default());
+            fixture.context.cluster.set_status(statuses.collect(), consort_core::Time::default());
         }
-        let (by_slots, by_shards, by_nodes) = three_views(&mut bench);
+        let (by_slots, by_shards, by_nodes) = three_views(&mut fixture);
         let primaries: BTreeSet<i64> = by_nodes.iter().copied().collect();
         let idle: Vec<i64> = (7001..=7003).filter(|port| !primaries.contains(port)).collect();
         for slot in 0..16384 {
@@ -118,11 +119,11 @@ fn slots_shards_and_nodes_agree_and_cover_everything() {
 }
 
 #[test]
-fn a_readonly_connection_sees_all_replicas_after_all_primaries() {
-    let mut bench = Bench::new(&[]);
-    let one_role = bench.say("CLUSTER SLOTS");
-    assert_eq!(bench.say("READONLY"), Value::OK);
-    let reply = bench.say("CLUSTER SLOTS");
+fn readonly_connection_sees_all_replicas_after_all_primaries() {
+    let mut fixture = Fixture::new(&[]);
+    let one_role = fixture.reply("CLUSTER SLOTS");
+    assert_eq!(fixture.reply("READONLY"), Value::OK);
+    let reply = fixture.reply("CLUSTER SLOTS");
     let opening = array(&reply)[..3].iter().map(|row| {
         let [_, _, primary] = array(row) else { panic!("{row:?} has replicas") };
         integer(&array(primary)[1])
@@ -131,93 +132,93 @@ fn a_readonly_connection_sees_all_replicas_after_all_primaries() {
     let (with_replicas, without) = (slots(&reply), slots(&one_role));
     assert!(with_replicas.iter().zip(&without).all(|(with, without)| with[0] == without[0]));
     assert_eq!(with_replicas.iter().filter(|ports| ports.len() == 3).count(), 16384 - 3);
-    assert_eq!(bench.say("CONFIG SET cluster-scan-scope node"), Value::OK);
-    assert_eq!(bench.say("CLUSTER SLOTS"), one_role);
+    assert_eq!(fixture.reply("CONFIG SET cluster-scan-scope node"), Value::OK);
+    assert_eq!(fixture.reply("CLUSTER SLOTS"), one_role);
 }
 
 #[test]
-fn a_node_that_is_down_is_marked_and_serves_nothing() {
-    let mut bench = Bench::new(&[]);
-    bench.context.cluster.set_alive(NodeId(2), false);
-    let (by_slots, by_shards, by_nodes) = three_views(&mut bench);
+fn down_node_is_marked_and_owns_no_slots() {
+    let mut fixture = Fixture::new(&[]);
+    fixture.context.cluster.set_alive(NodeId(2), false);
+    let (by_slots, by_shards, by_nodes) = three_views(&mut fixture);
     assert!(by_slots.iter().all(|ports| ports.len() == 1 && ports[0] != 7002));
     assert!(by_shards.iter().all(|ports| ports[1..] == [7002]), "listed with its health");
     assert!(by_nodes.iter().all(|port| [7001, 7003].contains(port)));
-    let text = bench.text("CLUSTER NODES");
+    let text = fixture.text("CLUSTER NODES");
     let line = text.lines().find(|line| line.contains(":7002@8002 ")).expect("stays listed");
     assert!(line.contains(" master,fail? - 0 0 1 disconnected"), "{line}");
 }
 
-/// Clients that ask a node without a majority are to find the others, which may well go on.
+/// Clients of a node without a majority must be able to find the other nodes, which may still serve.
 #[test]
-fn a_node_that_is_cut_off_goes_on_naming_the_others() {
-    let mut bench = Bench::new(&[]);
-    let before = three_views(&mut bench);
-    [2, 3].into_iter().for_each(|other| bench.context.cluster.set_alive(NodeId(other), false));
-    assert_eq!(three_views(&mut bench), before);
+fn isolated_node_still_lists_the_others() {
+    let mut fixture = Fixture::new(&[]);
+    let before = three_views(&mut fixture);
+    [2, 3].into_iter().for_each(|other| fixture.context.cluster.set_alive(NodeId(other), false));
+    assert_eq!(three_views(&mut fixture), before);
 }
 
 #[test]
-fn names_stand_as_host_names() {
-    let mut bench = Bench::new(&[]);
-    let mut nodes = bench.context.cluster.state().nodes.clone();
+fn host_names_appear_in_cluster_nodes() {
+    let mut fixture = Fixture::new(&[]);
+    let mut nodes = fixture.context.cluster.state().nodes.clone();
     let third = nodes.iter_mut().find(|node| node.id == NodeId(3)).expect("is known");
     third.client.host = "node3.example".into();
-    crate::state::cluster_view::tests::read(&bench.context.cluster, nodes);
-    let text = bench.text("CLUSTER NODES");
+    crate::state::cluster_view::tests::load_catalogue(&fixture.context.cluster, nodes);
+    let text = fixture.text("CLUSTER NODES");
     assert!(text.contains(" node3.example:7003@8003,node3.example master - "), "{text}");
 }
 
 #[test]
-fn texts_are_made_once_for_each_version() {
-    let bench = Bench::new(&[]);
-    let texts = |bench: &Bench| bench.context.texts.of(&bench.context.cluster);
-    let first = texts(&bench);
-    bench.context.cluster.set_status(vec![status(0, Some(1))], consort_core::Time::default());
-    let second = texts(&bench);
+fn replies_are_cached_per_version() {
+    let fixture = Fixture::new(&[]);
+    let replies = |fixture: &Fixture| fixture.context.cluster_replies.get(&fixture.context.cluster);
+    let first = replies(&fixture);
+    fixture.context.cluster.set_status(vec![status(0, Some(1))], consort_core::Time::default());
+    let second = replies(&fixture);
     assert!(!std::sync::Arc::ptr_eq(&first, &second));
-    bench.context.cluster.set_status(vec![status(0, Some(1))], consort_core::Time::default());
-    assert!(std::sync::Arc::ptr_eq(&second, &texts(&bench)));
+    fixture.context.cluster.set_status(vec![status(0, Some(1))], consort_core::Time::default());
+    assert!(std::sync::Arc::ptr_eq(&second, &replies(&fixture)));
 }
 
 #[test]
 fn cluster_info_counts_slots_without_a_leader() {
-    let mut bench = Bench::new(&[]);
+    let mut fixture = Fixture::new(&[]);
     let value = |text: &str, name: &str| {
         let prefix = format!("{name}:");
         text.split("\r\n").find_map(|line| line.strip_prefix(&prefix)).map(str::to_string).expect("is there")
     };
-    bench.context.cluster.set_status(
+    fixture.context.cluster.set_status(
         (0..6).map(|partition| status(partition, Some(1))).collect(),
         consort_core::Time::default(),
     );
-    let text = bench.text("CLUSTER INFO");
+    let text = fixture.text("CLUSTER INFO");
     assert_eq!(value(&text, "cluster_state"), "ok");
     assert_eq!(value(&text, "cluster_slots_assigned"), "16384");
     assert_eq!(value(&text, "cluster_known_nodes"), "3");
     assert_eq!(value(&text, "cluster_size"), "1");
-    bench.context.cluster.set_status(vec![status(0, None)], consort_core::Time::default());
-    let text = bench.text("CLUSTER INFO");
+    fixture.context.cluster.set_status(vec![status(0, None)], consort_core::Time::default());
+    let text = fixture.text("CLUSTER INFO");
     assert_eq!(value(&text, "cluster_state"), "fail");
     assert_eq!(value(&text, "cluster_slots_fail"), "2730");
 }
 
 #[test]
-fn questions_about_slots_and_nodes() {
-    let mut bench = Bench::new(&[]);
-    assert_eq!(bench.say("CLUSTER KEYSLOT {foo}bar"), Value::Integer(12182));
-    assert_eq!(bench.text("CLUSTER MYID"), hexadecimal_id(NodeId(1)));
-    assert_eq!(bench.act("CLUSTER COUNTKEYSINSLOT 5"), Action::KeysInSlot { slot: 5, limit: None });
-    assert_eq!(bench.act("CLUSTER GETKEYSINSLOT 5 10"), Action::KeysInSlot { slot: 5, limit: Some(10) });
-    assert_eq!(bench.error("CLUSTER COUNTKEYSINSLOT 16384"), "ERR Invalid slot");
-    assert_eq!(bench.error("CLUSTER GETKEYSINSLOT 1 -1"), "ERR Invalid number of keys");
-    assert!(bench.error("CLUSTER MEET a 1").starts_with("ERR CLUSTER MEET is not supported: "));
-    let replicas = bench.say(&format!("CLUSTER REPLICAS {}", hexadecimal_id(NodeId(1))));
+fn slot_and_node_queries() {
+    let mut fixture = Fixture::new(&[]);
+    assert_eq!(fixture.reply("CLUSTER KEYSLOT {foo}bar"), Value::Integer(12182));
+    assert_eq!(fixture.text("CLUSTER MYID"), hex_id(NodeId(1)));
+    assert_eq!(fixture.action("CLUSTER COUNTKEYSINSLOT 5"), Action::KeysInSlot { slot: 5, limit: None });
+    assert_eq!(fixture.action("CLUSTER GETKEYSINSLOT 5 10"), Action::KeysInSlot { slot: 5, limit: Some(10) });
+    assert_eq!(fixture.error("CLUSTER COUNTKEYSINSLOT 16384"), "ERR Invalid slot");
+    assert_eq!(fixture.error("CLUSTER GETKEYSINSLOT 1 -1"), "ERR Invalid number of keys");
+    assert!(fixture.error("CLUSTER MEET a 1").starts_with("ERR CLUSTER MEET is not supported: "));
+    let replicas = fixture.reply(&format!("CLUSTER REPLICAS {}", hex_id(NodeId(1))));
     assert_eq!(array(&replicas).len(), 2);
-    assert!(text(&array(&replicas)[0]).contains(&format!(" slave {} ", hexadecimal_id(NodeId(1)))));
+    assert!(text(&array(&replicas)[0]).contains(&format!(" slave {} ", hex_id(NodeId(1)))));
     let unknown = Bytes::from_static(b"x");
     assert_eq!(
-        bench.error("CLUSTER REPLICAS x"),
+        fixture.error("CLUSTER REPLICAS x"),
         format!("ERR Unknown node {}", String::from_utf8_lossy(&unknown))
     );
 }

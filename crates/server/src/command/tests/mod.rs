@@ -1,4 +1,4 @@
-//! Replies of server commands, byte for byte where clients parse them.
+//! Tests of server command replies, exact to the byte where clients parse them.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use consort_replication::model::replica_set::{
 use consort_replication::model::request::Admin;
 use consort_resp::{Limits, Protocol, Value, ValueDecoder};
 
-use super::cluster_replies::hexadecimal_id;
+use super::cluster_replies::hex_id;
 use super::{Action, COMMANDS, Call, Context};
 use crate::config::{Sources, load};
 use crate::state::cluster_view::tests::{status, three_nodes};
@@ -23,20 +23,20 @@ use crate::state::session::{ReplyMode, Session};
 mod cluster;
 mod table;
 
-/// A node of three with one connection.
-pub(super) struct Bench {
+/// One node of a three-node cluster, with one connection.
+pub(super) struct Fixture {
     pub context: Context,
     pub session: Session,
 }
 
-impl Bench {
-    fn new(flags: &[(&str, &str)]) -> Bench {
+impl Fixture {
+    fn new(flags: &[(&str, &str)]) -> Fixture {
         let flags: Vec<_> = flags.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
         let config = load(Sources { flags: &flags, ..Sources::default() }).expect("valid").config;
         let context = Context::new(Arc::new(config), Arc::new(three_nodes(6)), 0xabcd);
         context.users.set_current(true);
-        let session = Bench::connect(&context);
-        Bench { context, session }
+        let session = Fixture::connect(&context);
+        Fixture { context, session }
     }
 
     fn connect(context: &Context) -> Session {
@@ -48,15 +48,15 @@ impl Bench {
         )
     }
 
-    fn act(&mut self, line: &str) -> Action {
+    fn action(&mut self, line: &str) -> Action {
         let words: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_string())).collect();
         let name = line.split(' ').next().unwrap_or_default().to_ascii_lowercase();
         let (_, run) = COMMANDS.iter().find(|(row, _)| *row == name).expect("is a server command");
         run(&mut Call { arguments: &words, session: &mut self.session, context: &self.context })
     }
 
-    pub fn say(&mut self, line: &str) -> Value {
-        match self.act(line) {
+    pub fn reply(&mut self, line: &str) -> Value {
+        match self.action(line) {
             Action::Reply(Value::Encoded(both)) => {
                 let value = ValueDecoder::new(Limits::default()).decode(&mut BytesMut::from(&both[1][..]));
                 value.expect("is RESP").expect("is whole")
@@ -67,14 +67,14 @@ impl Bench {
     }
 
     fn error(&mut self, line: &str) -> String {
-        match self.say(line) {
+        match self.reply(line) {
             Value::Error(text) => text.into_owned(),
             other => panic!("{line}: {other:?}"),
         }
     }
 
     pub fn text(&mut self, line: &str) -> String {
-        match self.say(line) {
+        match self.reply(line) {
             Value::Bulk(bytes) | Value::Verbatim(_, bytes) => {
                 String::from_utf8(bytes.to_vec()).expect("is text")
             }
@@ -86,102 +86,102 @@ impl Bench {
 
 fn field<'a>(map: &'a Value, name: &str) -> &'a Value {
     let Value::Map(entries) = map else { panic!("{map:?} is no map") };
-    let is_it = |key: &Value| matches!(key, Value::Bulk(bytes) if bytes == name.as_bytes());
-    &entries.iter().find(|(key, _)| is_it(key)).unwrap_or_else(|| panic!("no {name} in {map:?}")).1
+    let is_match = |key: &Value| matches!(key, Value::Bulk(bytes) if bytes == name.as_bytes());
+    &entries.iter().find(|(key, _)| is_match(key)).unwrap_or_else(|| panic!("no {name} in {map:?}")).1
 }
 
 #[test]
-fn hello_switches_the_protocol_and_says_who_answers() {
-    let mut bench = Bench::new(&[]);
-    let reply = bench.say("HELLO 3 SETNAME me");
+fn hello_switches_protocol_and_describes_the_server() {
+    let mut fixture = Fixture::new(&[]);
+    let reply = fixture.reply("HELLO 3 SETNAME me");
     assert_eq!(field(&reply, "server"), &Value::bulk("redis"));
     assert_eq!(field(&reply, "proto"), &Value::Integer(3));
     assert_eq!(field(&reply, "mode"), &Value::bulk("cluster"));
-    assert_eq!(bench.session.protocol, Protocol::Resp3);
-    assert_eq!(bench.text("CLIENT GETNAME"), "me");
-    assert_eq!(field(&bench.say("HELLO"), "proto"), &Value::Integer(3), "without a version it stays");
+    assert_eq!(fixture.session.protocol, Protocol::Resp3);
+    assert_eq!(fixture.text("CLIENT GETNAME"), "me");
+    assert_eq!(field(&fixture.reply("HELLO"), "proto"), &Value::Integer(3), "without a version it stays");
 }
 
 #[test]
-fn a_hello_that_fails_changes_nothing() {
-    let mut bench = Bench::new(&[("password", "secret")]);
-    assert_eq!(bench.error("HELLO 4"), "NOPROTO unsupported protocol version");
-    assert_eq!(bench.error("HELLO x"), "ERR Protocol version is not an integer or out of range");
-    assert!(bench.error("HELLO 3").starts_with("NOAUTH HELLO must be called with the client already"));
+fn failed_hello_changes_nothing() {
+    let mut fixture = Fixture::new(&[("password", "secret")]);
+    assert_eq!(fixture.error("HELLO 4"), "NOPROTO unsupported protocol version");
+    assert_eq!(fixture.error("HELLO x"), "ERR Protocol version is not an integer or out of range");
+    assert!(fixture.error("HELLO 3").starts_with("NOAUTH HELLO must be called with the client already"));
     let wrong = "WRONGPASS invalid username-password pair or user is disabled.";
-    assert_eq!(bench.error("HELLO 3 AUTH default wrong SETNAME x"), wrong);
-    assert_eq!(bench.error("HELLO 3 AUTH root secret"), wrong);
-    assert_eq!(bench.error("HELLO 3 AUTH default"), "ERR Syntax error in HELLO option 'AUTH'");
-    assert_eq!(bench.session.protocol, Protocol::Resp2);
-    assert!(!bench.session.authenticated);
-    assert_eq!(bench.say("CLIENT GETNAME"), Value::Null);
-    bench.say("HELLO 3 AUTH default secret");
-    assert!(bench.session.authenticated);
+    assert_eq!(fixture.error("HELLO 3 AUTH default wrong SETNAME x"), wrong);
+    assert_eq!(fixture.error("HELLO 3 AUTH root secret"), wrong);
+    assert_eq!(fixture.error("HELLO 3 AUTH default"), "ERR Syntax error in HELLO option 'AUTH'");
+    assert_eq!(fixture.session.protocol, Protocol::Resp2);
+    assert!(!fixture.session.authenticated);
+    assert_eq!(fixture.reply("CLIENT GETNAME"), Value::Null);
+    fixture.reply("HELLO 3 AUTH default secret");
+    assert!(fixture.session.authenticated);
 }
 
 #[test]
 fn auth_with_and_without_a_password() {
-    let mut open = Bench::new(&[]);
+    let mut open = Fixture::new(&[]);
     assert!(open.session.authenticated);
     assert!(open.error("AUTH x").starts_with("ERR AUTH <password> called without any password configured"));
-    assert_eq!(open.say("AUTH default x"), Value::OK);
-    let mut closed = Bench::new(&[("password", "secret")]);
+    assert_eq!(open.reply("AUTH default x"), Value::OK);
+    let mut closed = Fixture::new(&[("password", "secret")]);
     for wrong in ["AUTH secre", "AUTH secret1", "AUTH SECRET", "AUTH root secret"] {
         assert!(closed.error(wrong).starts_with("WRONGPASS "), "{wrong}");
         assert!(!closed.session.authenticated);
     }
     assert_eq!(closed.error("AUTH a b c"), "ERR syntax error");
-    assert_eq!(closed.say("AUTH secret"), Value::OK);
+    assert_eq!(closed.reply("AUTH secret"), Value::OK);
     assert!(closed.session.authenticated);
 }
 
 #[test]
-fn reset_makes_a_new_connection_of_an_old_one() {
-    let mut bench = Bench::new(&[("password", "secret")]);
-    bench.say("HELLO 3 AUTH default secret SETNAME x");
-    bench.say("READONLY");
-    bench.say("CLIENT SETINFO LIB-NAME lib");
-    assert_eq!(bench.act("RESET"), Action::Reset(Value::Simple("RESET".into())));
-    assert_eq!(bench.session.protocol, Protocol::Resp2);
-    assert!(!bench.session.authenticated && !bench.session.readonly);
-    let names = bench.session.client.names();
+fn reset_restores_connection_defaults() {
+    let mut fixture = Fixture::new(&[("password", "secret")]);
+    fixture.reply("HELLO 3 AUTH default secret SETNAME x");
+    fixture.reply("READONLY");
+    fixture.reply("CLIENT SETINFO LIB-NAME lib");
+    assert_eq!(fixture.action("RESET"), Action::Reset(Value::Simple("RESET".into())));
+    assert_eq!(fixture.session.protocol, Protocol::Resp2);
+    assert!(!fixture.session.authenticated && !fixture.session.readonly);
+    let names = fixture.session.client.names();
     assert_eq!((names.name.as_str(), names.library.as_str()), ("", "lib"));
 }
 
 #[test]
 fn small_commands() {
-    let mut bench = Bench::new(&[]);
-    assert_eq!(bench.text("PING"), "PONG");
-    assert_eq!(bench.text("PING hi"), "hi");
-    assert_eq!(bench.error("PING a b"), "ERR wrong number of arguments for 'ping' command");
-    assert_eq!(bench.text("ECHO hi"), "hi");
-    assert_eq!(bench.act("QUIT"), Action::Close(Value::OK));
-    assert_eq!(bench.say("SELECT 0"), Value::OK);
-    assert_eq!(bench.error("SELECT 1"), "ERR DB index is out of range");
-    assert_eq!(bench.error("SELECT x"), "ERR value is not an integer or out of range");
-    assert_eq!(bench.say("READONLY"), Value::OK);
-    assert!(bench.session.readonly);
-    let Value::Array(time) = bench.say("TIME") else { panic!("TIME is an array") };
+    let mut fixture = Fixture::new(&[]);
+    assert_eq!(fixture.text("PING"), "PONG");
+    assert_eq!(fixture.text("PING hi"), "hi");
+    assert_eq!(fixture.error("PING a b"), "ERR wrong number of arguments for 'ping' command");
+    assert_eq!(fixture.text("ECHO hi"), "hi");
+    assert_eq!(fixture.action("QUIT"), Action::Close(Value::OK));
+    assert_eq!(fixture.reply("SELECT 0"), Value::OK);
+    assert_eq!(fixture.error("SELECT 1"), "ERR DB index is out of range");
+    assert_eq!(fixture.error("SELECT x"), "ERR value is not an integer or out of range");
+    assert_eq!(fixture.reply("READONLY"), Value::OK);
+    assert!(fixture.session.readonly);
+    let Value::Array(time) = fixture.reply("TIME") else { panic!("TIME is an array") };
     assert_eq!(time.len(), 2);
 }
 
 #[test]
 fn shutdown_options() {
-    let mut bench = Bench::new(&[]);
-    assert_eq!(bench.act("SHUTDOWN"), Action::Shutdown { now: false });
-    assert_eq!(bench.act("SHUTDOWN NOSAVE"), Action::Shutdown { now: false });
-    assert_eq!(bench.act("SHUTDOWN SAVE NOW FORCE"), Action::Shutdown { now: true });
-    assert_eq!(bench.error("SHUTDOWN ABORT"), "ERR No shutdown in progress.");
-    assert_eq!(bench.error("SHUTDOWN NOW ABORT"), "ERR syntax error");
-    assert_eq!(bench.error("SHUTDOWN LATER"), "ERR syntax error");
+    let mut fixture = Fixture::new(&[]);
+    assert_eq!(fixture.action("SHUTDOWN"), Action::Shutdown { now: false });
+    assert_eq!(fixture.action("SHUTDOWN NOSAVE"), Action::Shutdown { now: false });
+    assert_eq!(fixture.action("SHUTDOWN SAVE NOW FORCE"), Action::Shutdown { now: true });
+    assert_eq!(fixture.error("SHUTDOWN ABORT"), "ERR No shutdown in progress.");
+    assert_eq!(fixture.error("SHUTDOWN NOW ABORT"), "ERR syntax error");
+    assert_eq!(fixture.error("SHUTDOWN LATER"), "ERR syntax error");
 }
 
 #[test]
 fn reply_modes_decide_which_replies_are_sent() {
-    let mut bench = Bench::new(&[]);
+    let mut fixture = Fixture::new(&[]);
     let mut sent = |line: &str| {
-        bench.say(line);
-        bench.session.sends_reply()
+        fixture.reply(line);
+        fixture.session.sends_reply()
     };
     assert!(sent("PING"));
     assert!(!sent("CLIENT REPLY SKIP"));
@@ -193,32 +193,32 @@ fn reply_modes_decide_which_replies_are_sent() {
     assert!(!sent("PING"));
     assert!(!sent("PING"), "SKIP does not end OFF");
     assert!(sent("CLIENT REPLY ON"));
-    assert_eq!(bench.session.reply_mode, ReplyMode::On);
+    assert_eq!(fixture.session.reply_mode, ReplyMode::On);
 }
 
 #[test]
-fn names_hold_no_spaces_and_no_control_characters() {
-    let mut bench = Bench::new(&[]);
+fn client_names_reject_spaces_and_control_characters() {
+    let mut fixture = Fixture::new(&[]);
     assert_eq!(
-        bench.error("CLIENT SETNAME a\nb"),
+        fixture.error("CLIENT SETNAME a\nb"),
         "ERR Client names cannot contain spaces, newlines or special characters."
     );
     assert_eq!(
-        bench.error("CLIENT SETINFO lib-ver a\u{7f}"),
+        fixture.error("CLIENT SETINFO lib-ver a\u{7f}"),
         "ERR lib-ver cannot contain spaces, newlines or special characters."
     );
-    assert_eq!(bench.error("CLIENT SETINFO lib-x a"), "ERR Unrecognized option 'lib-x'");
-    assert_eq!(bench.say("CLIENT SETNAME x"), Value::OK);
-    assert_eq!(bench.say("CLIENT SETNAME "), Value::OK, "an empty name takes the name away");
-    assert_eq!(bench.say("CLIENT GETNAME"), Value::Null);
+    assert_eq!(fixture.error("CLIENT SETINFO lib-x a"), "ERR Unrecognized option 'lib-x'");
+    assert_eq!(fixture.reply("CLIENT SETNAME x"), Value::OK);
+    assert_eq!(fixture.reply("CLIENT SETNAME "), Value::OK, "an empty name takes the name away");
+    assert_eq!(fixture.reply("CLIENT GETNAME"), Value::Null);
 }
 
 #[test]
-fn client_list_shows_everybody_in_the_fields_of_redis() {
-    let mut bench = Bench::new(&[]);
-    let other = Bench::connect(&bench.context);
-    bench.say("CLIENT SETNAME me");
-    let list = bench.text("CLIENT LIST");
+fn client_list_shows_all_clients_with_redis_fields() {
+    let mut fixture = Fixture::new(&[]);
+    let other = Fixture::connect(&fixture.context);
+    fixture.reply("CLIENT SETNAME me");
+    let list = fixture.text("CLIENT LIST");
     assert_eq!(list.lines().count(), 2);
     let mine: Vec<_> = list.lines().next().unwrap_or_default().split(' ').collect();
     for field in
@@ -227,105 +227,107 @@ fn client_list_shows_everybody_in_the_fields_of_redis() {
         assert!(mine.contains(&field), "{field} in {mine:?}");
     }
     assert!(mine.iter().all(|field| field.contains('=')));
-    assert_eq!(bench.text("CLIENT LIST ID 2").lines().count(), 1);
-    assert_eq!(bench.text("CLIENT LIST TYPE pubsub"), "");
-    assert_eq!(bench.error("CLIENT LIST TYPE x"), "ERR Unknown client type 'x'");
-    assert_eq!(bench.error("CLIENT LIST ID x"), "ERR Invalid client ID");
-    assert!(bench.text("CLIENT INFO").starts_with("id=1 "));
+    assert_eq!(fixture.text("CLIENT LIST ID 2").lines().count(), 1);
+    assert_eq!(fixture.text("CLIENT LIST TYPE pubsub"), "");
+    assert_eq!(fixture.error("CLIENT LIST TYPE x"), "ERR Unknown client type 'x'");
+    assert_eq!(fixture.error("CLIENT LIST ID x"), "ERR Invalid client ID");
+    assert!(fixture.text("CLIENT INFO").starts_with("id=1 "));
     drop(other);
-    assert_eq!(bench.text("CLIENT LIST").lines().count(), 1);
+    assert_eq!(fixture.text("CLIENT LIST").lines().count(), 1);
 }
 
 #[test]
 fn client_kill_in_both_forms() {
-    let mut bench = Bench::new(&[]);
-    let second = Bench::connect(&bench.context);
-    let third = Bench::connect(&bench.context);
-    assert_eq!(bench.error("CLIENT KILL 1.2.3.4:5"), "ERR No such client");
-    assert_eq!(bench.say(&format!("CLIENT KILL {}", second.client.peer)), Value::OK);
+    let mut fixture = Fixture::new(&[]);
+    let second = Fixture::connect(&fixture.context);
+    let third = Fixture::connect(&fixture.context);
+    assert_eq!(fixture.error("CLIENT KILL 1.2.3.4:5"), "ERR No such client");
+    assert_eq!(fixture.reply(&format!("CLIENT KILL {}", second.client.peer)), Value::OK);
     assert!(second.client.is_killed() && !third.client.is_killed());
-    assert_eq!(bench.say("CLIENT KILL ID 3 SKIPME yes"), Value::Integer(1));
+    assert_eq!(fixture.reply("CLIENT KILL ID 3 SKIPME yes"), Value::Integer(1));
     assert!(third.client.is_killed());
-    assert_eq!(bench.say("CLIENT KILL ID 1"), Value::Integer(0), "SKIPME is the default");
-    assert_eq!(bench.act("CLIENT KILL ID 1 SKIPME no"), Action::Close(Value::Integer(1)));
-    assert_eq!(bench.say("CLIENT KILL ID 999"), Value::Integer(0));
-    assert_eq!(bench.error("CLIENT KILL ID 0"), "ERR client-id should be greater than 0");
-    assert_eq!(bench.error("CLIENT KILL USER bob"), "ERR No such user 'bob'");
-    assert_eq!(bench.error("CLIENT KILL ID 1 TYPE"), "ERR syntax error");
-    assert_eq!(bench.error("CLIENT KILL WHO 1"), "ERR syntax error");
+    assert_eq!(fixture.reply("CLIENT KILL ID 1"), Value::Integer(0), "SKIPME is the default");
+    assert_eq!(fixture.action("CLIENT KILL ID 1 SKIPME no"), Action::Close(Value::Integer(1)));
+    assert_eq!(fixture.reply("CLIENT KILL ID 999"), Value::Integer(0));
+    assert_eq!(fixture.error("CLIENT KILL ID 0"), "ERR client-id should be greater than 0");
+    assert_eq!(fixture.error("CLIENT KILL USER bob"), "ERR No such user 'bob'");
+    assert_eq!(fixture.error("CLIENT KILL ID 1 TYPE"), "ERR syntax error");
+    assert_eq!(fixture.error("CLIENT KILL WHO 1"), "ERR syntax error");
 }
 
 #[test]
-fn subcommands_are_checked_as_redis_checks_them() {
-    let mut bench = Bench::new(&[]);
-    assert_eq!(bench.error("CLIENT NOPE"), "ERR unknown subcommand 'NOPE'. Try CLIENT HELP.");
-    assert_eq!(bench.error("CLIENT SETNAME"), "ERR wrong number of arguments for 'client|setname' command");
-    assert_eq!(bench.error("CLIENT ID x"), "ERR wrong number of arguments for 'client|id' command");
-    assert!(bench.error("CLIENT PAUSE 1").starts_with("ERR CLIENT PAUSE is not supported: "));
+fn subcommand_errors_match_redis() {
+    let mut fixture = Fixture::new(&[]);
+    assert_eq!(fixture.error("CLIENT NOPE"), "ERR unknown subcommand 'NOPE'. Try CLIENT HELP.");
+    assert_eq!(fixture.error("CLIENT SETNAME"), "ERR wrong number of arguments for 'client|setname' command");
+    assert_eq!(fixture.error("CLIENT ID x"), "ERR wrong number of arguments for 'client|id' command");
+    assert!(fixture.error("CLIENT PAUSE 1").starts_with("ERR CLIENT PAUSE is not supported: "));
     for container in ["CLIENT", "CLUSTER", "CONFIG", "MEMORY", "SLOWLOG", "LATENCY", "CONSORT"] {
-        let Value::Array(lines) = bench.say(&format!("{container} help")) else { panic!("HELP is a list") };
+        let Value::Array(lines) = fixture.reply(&format!("{container} help")) else {
+            panic!("HELP is a list")
+        };
         assert!(lines.iter().all(|line| matches!(line, Value::Simple(_))));
         assert_eq!(lines.last(), Some(&Value::Simple("    Print this help.".into())));
     }
 }
 
 #[test]
-fn config_get_takes_patterns_and_gives_a_map() {
-    let mut bench = Bench::new(&[]);
-    let reply = bench.say("CONFIG GET save appendonly");
+fn config_get_matches_patterns_and_returns_a_map() {
+    let mut fixture = Fixture::new(&[]);
+    let reply = fixture.reply("CONFIG GET save appendonly");
     assert_eq!(field(&reply, "appendonly"), &Value::bulk("yes"));
     assert_eq!(field(&reply, "save"), &Value::bulk(""));
-    let Value::Map(all) = bench.say("CONFIG GET *") else { panic!("is a map") };
+    let Value::Map(all) = fixture.reply("CONFIG GET *") else { panic!("is a map") };
     assert!(all.len() > 20);
-    let Value::Map(some) = bench.say("CONFIG GET MAXMEM*") else { panic!("is a map") };
+    let Value::Map(some) = fixture.reply("CONFIG GET MAXMEM*") else { panic!("is a map") };
     assert_eq!(some.len(), 2);
-    assert_eq!(bench.say("CONFIG GET nothing"), Value::Map(Vec::new()));
+    assert_eq!(fixture.reply("CONFIG GET nothing"), Value::Map(Vec::new()));
 }
 
 #[test]
 fn config_set_changes_all_or_nothing() {
-    let mut bench = Bench::new(&[]);
-    assert_eq!(bench.say("CONFIG SET maxclients 5 timeout 7"), Value::OK);
-    assert_eq!(bench.context.settings.max_clients.get(), 5);
-    assert_eq!(bench.context.settings.idle_timeout_ms.get(), 7_000);
+    let mut fixture = Fixture::new(&[]);
+    assert_eq!(fixture.reply("CONFIG SET maxclients 5 timeout 7"), Value::OK);
+    assert_eq!(fixture.context.settings.max_clients.get(), 5);
+    assert_eq!(fixture.context.settings.idle_timeout_ms.get(), 7_000);
     let failed = |name: &str, why: &str| {
         format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}")
     };
     assert_eq!(
-        bench.error("CONFIG SET timeout 9 maxclients x"),
+        fixture.error("CONFIG SET timeout 9 maxclients x"),
         failed("maxclients", "argument couldn't be parsed into an integer")
     );
-    assert_eq!(bench.context.settings.idle_timeout_ms.get(), 7_000, "nothing was changed");
+    assert_eq!(fixture.context.settings.idle_timeout_ms.get(), 7_000, "nothing was changed");
     assert_eq!(
-        bench.error("CONFIG SET maxclients 0"),
+        fixture.error("CONFIG SET maxclients 0"),
         failed("maxclients", "argument must be between 1 and 1000000 inclusive")
     );
     assert_eq!(
-        bench.error("CONFIG SET nope 1"),
+        fixture.error("CONFIG SET nope 1"),
         "ERR Unknown option or number of arguments for CONFIG SET - 'nope'"
     );
-    assert!(bench.error("CONFIG SET appendonly no").contains("can't set immutable config"));
-    assert_eq!(bench.say("CONFIG SET appendonly yes save "), Value::OK, "what is so may be said");
-    assert_eq!(bench.error("CONFIG SET timeout 1 timeout 2"), failed("timeout", "duplicate parameter"));
-    assert_eq!(bench.say("CONFIG SET proto-max-bulk-len 1mb"), Value::OK);
-    assert_eq!(bench.context.settings.bulk_bytes.get(), 1 << 20);
-    bench.say("CONFIG SET requirepass new");
-    assert!(!bench.context.users.is_open());
+    assert!(fixture.error("CONFIG SET appendonly no").contains("can't set immutable config"));
+    assert_eq!(fixture.reply("CONFIG SET appendonly yes save "), Value::OK, "what is so may be said");
+    assert_eq!(fixture.error("CONFIG SET timeout 1 timeout 2"), failed("timeout", "duplicate parameter"));
+    assert_eq!(fixture.reply("CONFIG SET proto-max-bulk-len 1mb"), Value::OK);
+    assert_eq!(fixture.context.settings.bulk_bytes.get(), 1 << 20);
+    fixture.reply("CONFIG SET requirepass new");
+    assert!(!fixture.context.users.is_open());
 }
 
 #[test]
-fn what_is_told_of_keys_is_the_clusters_matter() {
-    let mut bench = Bench::new(&[]);
-    let told = |letters: &str| Action::Change(Change::Told(letters.into()));
-    assert_eq!(bench.act("CONFIG SET notify-keyspace-events KEA timeout 7"), told("AKE"));
-    assert_eq!(bench.context.settings.idle_timeout_ms.get(), 7_000);
-    assert_eq!(bench.act("CONFIG SET notify-keyspace-events "), told(""));
-    assert!(bench.error("CONFIG SET notify-keyspace-events Kq").contains("Invalid event class character"));
+fn notify_keyspace_events_changes_the_catalogue() {
+    let mut fixture = Fixture::new(&[]);
+    let change = |letters: &str| Action::Change(Change::NotificationFilter(letters.into()));
+    assert_eq!(fixture.action("CONFIG SET notify-keyspace-events KEA timeout 7"), change("AKE"));
+    assert_eq!(fixture.context.settings.idle_timeout_ms.get(), 7_000);
+    assert_eq!(fixture.action("CONFIG SET notify-keyspace-events "), change(""));
+    assert!(fixture.error("CONFIG SET notify-keyspace-events Kq").contains("Invalid event class character"));
 }
 
 #[test]
-fn client_tracking_says_what_it_cannot_do() {
-    let mut bench = Bench::new(&[]);
+fn client_tracking_rejects_invalid_options() {
+    let mut fixture = Fixture::new(&[]);
     for (wrong, reason) in [
         ("CLIENT TRACKING maybe", "ERR syntax error"),
         ("CLIENT TRACKING ON PREFIX a", "ERR PREFIX option requires BCAST"),
@@ -337,31 +339,34 @@ fn client_tracking_says_what_it_cannot_do() {
         ("CLIENT TRACKING ON REDIRECT 99", "ERR The client ID you want redirect to does not exist"),
         ("CLIENT CACHING YES", "ERR CLIENT CACHING can be called only when"),
     ] {
-        assert!(bench.error(wrong).starts_with(reason), "{wrong}");
+        assert!(fixture.error(wrong).starts_with(reason), "{wrong}");
     }
-    assert_eq!(bench.say("CLIENT GETREDIR"), Value::Integer(-1));
-    assert_eq!(bench.say("CLIENT TRACKING ON OPTIN"), Value::OK);
-    assert_eq!(bench.say("CLIENT GETREDIR"), Value::Integer(0));
-    assert!(bench.error("CLIENT TRACKING ON OPTOUT").starts_with("ERR You can't switch OPTIN/OPTOUT mode"));
-    assert!(bench.error("CLIENT CACHING NO").starts_with("ERR CLIENT CACHING NO is only valid"));
-    assert_eq!(bench.say("CLIENT CACHING YES"), Value::OK);
-    let info = bench.say("CLIENT TRACKINGINFO");
+    assert_eq!(fixture.reply("CLIENT GETREDIR"), Value::Integer(-1));
+    assert_eq!(fixture.reply("CLIENT TRACKING ON OPTIN"), Value::OK);
+    assert_eq!(fixture.reply("CLIENT GETREDIR"), Value::Integer(0));
+    assert!(fixture.error("CLIENT TRACKING ON OPTOUT").starts_with("ERR You can't switch OPTIN/OPTOUT mode"));
+    assert!(fixture.error("CLIENT CACHING NO").starts_with("ERR CLIENT CACHING NO is only valid"));
+    assert_eq!(fixture.reply("CLIENT CACHING YES"), Value::OK);
+    let info = fixture.reply("CLIENT TRACKINGINFO");
     let flags = ["on", "optin", "caching-yes"].map(Value::bulk);
     assert_eq!(field(&info, "flags"), &Value::Set(flags.into()));
-    assert_eq!(bench.say("CLIENT TRACKING OFF"), Value::OK);
-    assert_eq!(bench.say("CLIENT TRACKING ON BCAST"), Value::OK);
-    assert_eq!(field(&bench.say("CLIENT TRACKINGINFO"), "prefixes"), &Value::Array(vec![Value::bulk("")]));
+    assert_eq!(fixture.reply("CLIENT TRACKING OFF"), Value::OK);
+    assert_eq!(fixture.reply("CLIENT TRACKING ON BCAST"), Value::OK);
+    assert_eq!(
+        field(&fixture.reply("CLIENT TRACKINGINFO"), "prefixes"),
+        &Value::Array(vec![Value::bulk("")])
+    );
 }
 
 #[test]
 fn config_set_output_buffer_limit() {
-    let mut bench = Bench::new(&[]);
+    let mut fixture = Fixture::new(&[]);
     let mut set = |value: &str| {
         let words: Vec<Bytes> = ["CONFIG", "SET", "client-output-buffer-limit", value]
             .map(|word| Bytes::from(word.to_string()))
             .to_vec();
-        let call = &mut Call { arguments: &words, session: &mut bench.session, context: &bench.context };
-        (super::config::config(call), bench.context.settings.output_buffer_bytes.get())
+        let call = &mut Call { arguments: &words, session: &mut fixture.session, context: &fixture.context };
+        (super::config::config(call), fixture.context.settings.output_buffer_bytes.get())
     };
     assert_eq!(set("normal 1mb 0 0"), (Action::Reply(Value::OK), 1 << 20));
     assert_eq!(set("pubsub 2mb 1mb 60"), (Action::Reply(Value::OK), 1 << 20));
@@ -372,13 +377,13 @@ fn config_set_output_buffer_limit() {
 
 #[test]
 fn info_has_the_fields_that_clients_read() {
-    let mut bench = Bench::new(&[]);
-    bench
+    let mut fixture = Fixture::new(&[]);
+    fixture
         .context
         .cluster
         .set_status(vec![status(0, Some(1)), status(1, None)], consort_core::Time::default());
-    bench.context.stats.error("ERR x");
-    let info = bench.text("INFO");
+    fixture.context.stats.error("ERR x");
+    let info = fixture.text("INFO");
     let value = |name: &str| {
         let line = info.split("\r\n").find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         line.unwrap_or_else(|| panic!("no {name}")).to_string()
@@ -410,112 +415,125 @@ fn info_has_the_fields_that_clients_read() {
 }
 
 #[test]
-fn info_gives_the_sections_that_were_asked_for() {
-    let mut bench = Bench::new(&[]);
-    let two = bench.text("INFO Replication KEYSPACE");
+fn info_returns_the_requested_sections() {
+    let mut fixture = Fixture::new(&[]);
+    let two = fixture.text("INFO Replication KEYSPACE");
     assert_eq!(two.matches("# ").count(), 2, "{two}");
-    assert_eq!(bench.text("INFO nothing"), "");
-    assert_eq!(bench.text("INFO everything").matches("# ").count(), bench.text("INFO").matches("# ").count());
+    assert_eq!(fixture.text("INFO nothing"), "");
+    assert_eq!(
+        fixture.text("INFO everything").matches("# ").count(),
+        fixture.text("INFO").matches("# ").count()
+    );
 }
 
 #[test]
-fn consort_orders_name_partition_and_nodes() {
-    let mut bench = Bench::new(&[]);
+fn consort_transfer_resolves_partition_and_node() {
+    let mut fixture = Fixture::new(&[]);
     let transfer =
         |to: u64| Action::Admin { partition: PartitionId(2), admin: Admin::Transfer { to: NodeId(to) } };
-    assert_eq!(bench.act("CONSORT TRANSFER 2 n3"), transfer(3));
-    assert_eq!(bench.act("CONSORT TRANSFER 2 00000000000000ff"), transfer(255));
-    assert_eq!(bench.act(&format!("CONSORT TRANSFER 2 {}", hexadecimal_id(NodeId(7)))), transfer(7));
-    assert_eq!(bench.error("CONSORT TRANSFER 6 n1"), "ERR no partition '6'; accepted: a number from 0 to 5");
+    assert_eq!(fixture.action("CONSORT TRANSFER 2 n3"), transfer(3));
+    assert_eq!(fixture.action("CONSORT TRANSFER 2 00000000000000ff"), transfer(255));
+    assert_eq!(fixture.action(&format!("CONSORT TRANSFER 2 {}", hex_id(NodeId(7)))), transfer(7));
     assert_eq!(
-        bench.error("CONSORT TRANSFER 1 n9"),
+        fixture.error("CONSORT TRANSFER 6 n1"),
+        "ERR no partition '6'; accepted: a number from 0 to 5"
+    );
+    assert_eq!(
+        fixture.error("CONSORT TRANSFER 1 n9"),
         "ERR no node 'n9'; accepted: an id of 16 hexadecimal digits, or n1, n2, n3"
     );
 }
 
 #[test]
-fn before_the_catalogue_is_read_nothing_is_changed() {
-    let mut bench = Bench::new(&[]);
+fn admin_commands_fail_before_the_catalogue_is_loaded() {
+    let mut fixture = Fixture::new(&[]);
     for command in
         ["NODE LIST", "NODE DRAIN n1", "NODE MOVES", "KEYSPACE LIST", "KEYSPACE OF k", "CONSORT CATALOGUE"]
     {
-        assert_eq!(bench.error(command), "CLUSTERDOWN this node has not read the catalogue yet", "{command}");
+        assert_eq!(
+            fixture.error(command),
+            "CLUSTERDOWN this node has not read the catalogue yet",
+            "{command}"
+        );
     }
 }
 
 #[test]
-fn members_are_named_and_changed() {
-    let mut bench = Bench::new(&[]);
-    crate::state::cluster_view::tests::read(
-        &bench.context.cluster,
-        bench.context.cluster.state().nodes.clone(),
+fn node_commands_resolve_and_change_members() {
+    let mut fixture = Fixture::new(&[]);
+    crate::state::cluster_view::tests::load_catalogue(
+        &fixture.context.cluster,
+        fixture.context.cluster.state().nodes.clone(),
     );
     let state = |state| Action::Change(Change::State { node: NodeId(2), state });
-    assert_eq!(bench.act("NODE DRAIN n2"), state(MemberState::Draining));
-    assert_eq!(bench.act("NODE REMOVE 0000000000000002"), state(MemberState::Leaving));
+    assert_eq!(fixture.action("NODE DRAIN n2"), state(MemberState::Draining));
+    assert_eq!(fixture.action("NODE REMOVE 0000000000000002"), state(MemberState::Leaving));
+    assert_eq!(fixture.action(&format!("NODE ACTIVATE {}", hex_id(NodeId(2)))), state(MemberState::Active));
     assert_eq!(
-        bench.act(&format!("NODE ACTIVATE {}", hexadecimal_id(NodeId(2)))),
-        state(MemberState::Active)
+        fixture.action("NODE WEIGHT n2 7"),
+        Action::Change(Change::Weight { node: NodeId(2), weight: 7 })
     );
-    assert_eq!(bench.act("NODE WEIGHT n2 7"), Action::Change(Change::Weight { node: NodeId(2), weight: 7 }));
-    assert_eq!(bench.error("NODE WEIGHT n2 1001"), "ERR weight is '1001'; accepted: a number from 0 to 1000");
     assert_eq!(
-        bench.error("NODE DRAIN n9"),
+        fixture.error("NODE WEIGHT n2 1001"),
+        "ERR weight is '1001'; accepted: a number from 0 to 1000"
+    );
+    assert_eq!(
+        fixture.error("NODE DRAIN n9"),
         "ERR no member 'n9'; accepted: an id of 16 hexadecimal digits, or n1, n2, n3"
     );
-    assert_eq!(field(&bench.say("NODE SETTING"), "replication-factor"), &Value::Integer(3));
-    let Action::Made(made) = bench.act("NODE SETTING Moves-At-Once 5") else { panic!() };
-    let mut catalogue = (**bench.context.cluster.state().catalogue.as_ref().unwrap()).clone();
-    // Somebody else has changed another setting meanwhile.
+    assert_eq!(field(&fixture.reply("NODE SETTING"), "replication-factor"), &Value::Integer(3));
+    let Action::BuildChange(builder) = fixture.action("NODE SETTING Moves-At-Once 5") else { panic!() };
+    let mut catalogue = (**fixture.context.cluster.state().catalogue.as_ref().unwrap()).clone();
+    // Simulate a concurrent change to another setting.
     catalogue.settings.replace_after_ms = 4321;
-    let Ok(Change::Settings(changed)) = made.of(&catalogue) else { panic!() };
+    let Ok(Change::Settings(changed)) = builder.build(&catalogue) else { panic!() };
     assert_eq!((changed.moves_at_once, changed.replace_after_ms), (5, 4321));
     assert_eq!(
-        bench.error("NODE SETTING moves-at-once 0"),
+        fixture.error("NODE SETTING moves-at-once 0"),
         "ERR moves-at-once takes one value: a number from 1 to 1000"
     );
     for after in ["1", "2999", "2s"] {
-        let said = bench.error(&format!("NODE SETTING replace-after {after}"));
-        assert!(said.ends_with("from 3s on; 0 for never"), "{after}: {said}");
+        let error = fixture.error(&format!("NODE SETTING replace-after {after}"));
+        assert!(error.ends_with("from 3s on; 0 for never"), "{after}: {error}");
     }
     for after in ["0", "3000", "3s"] {
         assert!(
-            matches!(bench.act(&format!("NODE SETTING replace-after {after}")), Action::Made(_)),
+            matches!(fixture.action(&format!("NODE SETTING replace-after {after}")), Action::BuildChange(_)),
             "{after}"
         );
     }
     assert!(
-        bench
+        fixture
             .error("NODE SETTING speed 1")
             .starts_with("ERR no setting 'speed'; accepted: move-bytes-per-second, ")
     );
-    assert!(bench.error("NODE JOIN h:1").contains("consort server --join"));
-    let Value::Array(members) = bench.say("NODE LIST") else { panic!("a list") };
+    assert!(fixture.error("NODE JOIN h:1").contains("consort server --join"));
+    let Value::Array(members) = fixture.reply("NODE LIST") else { panic!("a list") };
     assert_eq!(members.len(), 3);
     assert_eq!(field(&members[0], "name"), &Value::bulk("n1"));
     assert_eq!(field(&members[0], "partitions"), &Value::Integer(6));
     assert_eq!(field(&members[0], "leads"), &Value::Integer(2));
-    assert_eq!(bench.say("NODE MOVES"), Value::Array(Vec::new()));
-    assert_eq!(field(&bench.say("CONSORT CATALOGUE"), "epoch"), &Value::Integer(1));
+    assert_eq!(fixture.reply("NODE MOVES"), Value::Array(Vec::new()));
+    assert_eq!(field(&fixture.reply("CONSORT CATALOGUE"), "epoch"), &Value::Integer(1));
 }
 
-/// The change by which a keyspace that takes writes on all of its replicas is made.
-fn multi_with(conflict: Conflict, replicas: Replicas, counters: Counters) -> Action {
+/// The action that creates a `multi-primary` keyspace.
+fn create_multi_primary(conflict: Conflict, replicas: Replicas, counters: Counters) -> Action {
     let options = MultiPrimary { conflict, replicas, counters };
     let policy = Policy::MultiPrimary { number: 0, options };
     Action::Change(Change::CreateKeyspace { prefix: bytes::Bytes::from_static(b"m:"), policy, read: None })
 }
 
 #[test]
-fn keyspaces_are_made_with_what_makes_sense() {
-    let mut bench = Bench::new(&[]);
-    crate::state::cluster_view::tests::read(
-        &bench.context.cluster,
-        bench.context.cluster.state().nodes.clone(),
+fn keyspace_create_validates_options() {
+    let mut fixture = Fixture::new(&[]);
+    crate::state::cluster_view::tests::load_catalogue(
+        &fixture.context.cluster,
+        fixture.context.cluster.state().nodes.clone(),
     );
     let prefix = bytes::Bytes::from_static(b"cart:");
     let create = Change::CreateKeyspace { prefix: prefix.clone(), policy: Policy::Raft, read: None };
-    assert_eq!(bench.act("KEYSPACE CREATE cart: STRATEGY Raft"), Action::Change(create));
+    assert_eq!(fixture.action("KEYSPACE CREATE cart: STRATEGY Raft"), Action::Change(create));
     let options = Leaderless {
         replicas: 5,
         read: Level::Count(2),
@@ -526,8 +544,8 @@ fn keyspaces_are_made_with_what_makes_sense() {
     let policy = Policy::Leaderless { number: 0, options };
     let create = Change::CreateKeyspace { prefix: prefix.clone(), policy, read: None };
     let words = "KEYSPACE CREATE cart: STRATEGY leaderless REPLICAS 5 R 2 W all SLOPPY yes CONFLICT siblings";
-    assert_eq!(bench.act(words), Action::Change(create));
-    for (option, says) in [
+    assert_eq!(fixture.action(words), Action::Change(create));
+    for (option, expected) in [
         ("R", "ERR R has no value"),
         ("R none", "ERR R is a number of replicas from 1 on, or ONE, QUORUM, ALL, LOCAL-QUORUM"),
         ("SLOPPY maybe", "ERR SLOPPY is one of yes, no"),
@@ -535,49 +553,52 @@ fn keyspaces_are_made_with_what_makes_sense() {
         ("REPLICAS many", "ERR REPLICAS is a number"),
         ("COUNTERS sum", "ERR COUNTERS makes no sense for leaderless; it is an option of multi-primary"),
     ] {
-        assert_eq!(bench.error(&format!("KEYSPACE CREATE cart: STRATEGY leaderless {option}")), says);
+        assert_eq!(fixture.error(&format!("KEYSPACE CREATE cart: STRATEGY leaderless {option}")), expected);
     }
     assert_eq!(
-        bench.error("KEYSPACE CREATE cart: STRATEGY raft R 2"),
+        fixture.error("KEYSPACE CREATE cart: STRATEGY raft R 2"),
         "ERR R makes no sense for raft; it is an option of leaderless"
     );
     assert_eq!(
-        bench.error("KEYSPACE CREATE cart: STRATEGY paxos"),
+        fixture.error("KEYSPACE CREATE cart: STRATEGY paxos"),
         "ERR no strategy 'paxos'; accepted: raft, primary-replica, multi-primary, leaderless"
     );
-    assert!(bench.error("KEYSPACE CREATE cart: WITH raft").starts_with("ERR STRATEGY comes first"));
+    assert!(fixture.error("KEYSPACE CREATE cart: WITH raft").starts_with("ERR STRATEGY comes first"));
     assert!(
-        bench
+        fixture
             .error("KEYSPACE CREATE cart: STRATEGY raft FAST")
             .starts_with("ERR no option 'FAST'; there are READ, ACK, ")
     );
-    let mut read = |words: &str| bench.error(&format!("KEYSPACE CREATE cart: STRATEGY raft {words}"));
+    let mut read = |words: &str| fixture.error(&format!("KEYSPACE CREATE cart: STRATEGY raft {words}"));
     for wrong in ["READ", "READ fast", "READ bounded", "READ bounded 0", "READ bounded x"] {
         assert!(read(wrong).starts_with("ERR READ is one of strong, bounded <ms>"), "{wrong}");
     }
     assert!(read("READ session FAST").starts_with("ERR no option 'FAST'"));
-    let multi = |conflict, replicas| multi_with(conflict, replicas, Counters::Sum);
+    let multi = |conflict, replicas| create_multi_primary(conflict, replicas, Counters::Sum);
     let create_multi = "KEYSPACE CREATE m: STRATEGY multi-primary";
-    assert_eq!(bench.act(create_multi), multi(Conflict::Lww, Replicas::Count(0)));
+    assert_eq!(fixture.action(create_multi), multi(Conflict::Lww, Replicas::Count(0)));
     assert_eq!(
-        bench.act(&format!("{create_multi} CONFLICT siblings COUNTERS sum REPLICAS all-zones")),
+        fixture.action(&format!("{create_multi} CONFLICT siblings COUNTERS sum REPLICAS all-zones")),
         multi(Conflict::Siblings, Replicas::AllZones)
     );
-    assert_eq!(bench.act(&format!("{create_multi} REPLICAS 2")), multi(Conflict::Lww, Replicas::Count(2)));
     assert_eq!(
-        bench.act(&format!("{create_multi} COUNTERS bounded")),
-        multi_with(Conflict::Lww, Replicas::Count(0), Counters::Bounded)
+        fixture.action(&format!("{create_multi} REPLICAS 2")),
+        multi(Conflict::Lww, Replicas::Count(2))
     );
-    assert_eq!(bench.error(&format!("{create_multi} COUNTERS x")), "ERR COUNTERS is one of sum, bounded");
-    assert_eq!(bench.error(&format!("{create_multi} CONFLICT x")), "ERR CONFLICT is one of lww, siblings");
-    assert_eq!(bench.error(&format!("{create_multi} REPLICAS")), "ERR REPLICAS has no value");
+    assert_eq!(
+        fixture.action(&format!("{create_multi} COUNTERS bounded")),
+        create_multi_primary(Conflict::Lww, Replicas::Count(0), Counters::Bounded)
+    );
+    assert_eq!(fixture.error(&format!("{create_multi} COUNTERS x")), "ERR COUNTERS is one of sum, bounded");
+    assert_eq!(fixture.error(&format!("{create_multi} CONFLICT x")), "ERR CONFLICT is one of lww, siblings");
+    assert_eq!(fixture.error(&format!("{create_multi} REPLICAS")), "ERR REPLICAS has no value");
     assert!(
-        bench.error("KEYSPACE DROP a: b:").starts_with("ERR the two prefixes differ, nothing was dropped")
+        fixture.error("KEYSPACE DROP a: b:").starts_with("ERR the two prefixes differ, nothing was dropped")
     );
-    assert_eq!(bench.act("KEYSPACE DROP cart: cart:"), Action::Change(Change::DropKeyspace { prefix }));
-    assert_eq!(bench.error("KEYSPACE INFO cart:"), "ERR there is no keyspace of the prefix 'cart:'");
+    assert_eq!(fixture.action("KEYSPACE DROP cart: cart:"), Action::Change(Change::DropKeyspace { prefix }));
+    assert_eq!(fixture.error("KEYSPACE INFO cart:"), "ERR there is no keyspace of the prefix 'cart:'");
     assert_eq!(
-        bench.error("KEYSPACE ALTER cart: STRATEGY raft"),
+        fixture.error("KEYSPACE ALTER cart: STRATEGY raft"),
         "ERR there is no keyspace of the prefix 'cart:'"
     );
     let create = |options: PrimaryReplica| {
@@ -588,24 +609,24 @@ fn keyspaces_are_made_with_what_makes_sense() {
             read: None,
         })
     };
-    let of = PrimaryReplica::new;
+    let with_ack = PrimaryReplica::new;
     for (words, options) in [
-        ("ACK async", of(Acknowledgement::Async)),
-        ("ack SEMI-SYNC 2", of(Acknowledgement::SemiSync(2))),
-        ("ACK sync MIN-IN-SYNC 2", PrimaryReplica { min_in_sync: 2, ..of(Acknowledgement::Sync) }),
-        ("GROUPS 1 ACK async", PrimaryReplica { groups: 1, ..of(Acknowledgement::Async) }),
+        ("ACK async", with_ack(Acknowledgement::Async)),
+        ("ack SEMI-SYNC 2", with_ack(Acknowledgement::SemiSync(2))),
+        ("ACK sync MIN-IN-SYNC 2", PrimaryReplica { min_in_sync: 2, ..with_ack(Acknowledgement::Sync) }),
+        ("GROUPS 1 ACK async", PrimaryReplica { groups: 1, ..with_ack(Acknowledgement::Async) }),
         (
             "REPLICAS 2 ACK semi-sync 1 MAX-LAG-MS 500 MAX-LAG-BYTES 1000",
             PrimaryReplica {
                 replicas: 2,
                 max_lag_ms: 500,
                 max_lag_bytes: 1000,
-                ..of(Acknowledgement::SemiSync(1))
+                ..with_ack(Acknowledgement::SemiSync(1))
             },
         ),
     ] {
         let command = format!("KEYSPACE CREATE p: STRATEGY primary-replica {words}");
-        assert_eq!(bench.act(&command), create(options), "{words}");
+        assert_eq!(fixture.action(&command), create(options), "{words}");
     }
     for (words, refusal) in [
         ("", "ERR when is a write acknowledged?"),
@@ -617,43 +638,45 @@ fn keyspaces_are_made_with_what_makes_sense() {
         ("ACK sync GROUPS 0", "ERR GROUPS is at least 1"),
         ("ACK sync R 2", "ERR R makes no sense for primary-replica"),
     ] {
-        let text = bench.error(format!("KEYSPACE CREATE p: STRATEGY primary-replica {words}").trim());
+        let text = fixture.error(format!("KEYSPACE CREATE p: STRATEGY primary-replica {words}").trim());
         assert!(text.starts_with(refusal), "{words}: {text}");
     }
-    assert_eq!(field(&bench.say("KEYSPACE OF anything"), "strategy"), &Value::bulk("raft"));
-    let Value::Array(keyspaces) = bench.say("KEYSPACE LIST") else { panic!("a list") };
+    assert_eq!(field(&fixture.reply("KEYSPACE OF anything"), "strategy"), &Value::bulk("raft"));
+    let Value::Array(keyspaces) = fixture.reply("KEYSPACE LIST") else { panic!("a list") };
     assert_eq!(keyspaces.len(), 1);
 }
 
 #[test]
-fn nothing_is_imported_where_tokens_are_not_known_nor_twice_at_once() {
-    let mut bench = Bench::new(&[]);
-    let view = bench.context.cluster.clone();
+fn import_rejects_merged_keyspaces_and_overlapping_imports() {
+    let mut fixture = Fixture::new(&[]);
+    let view = fixture.context.cluster.clone();
     let mut catalogue = (*crate::state::cluster_view::tests::catalogue(6)).clone();
     let options =
         MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(0), counters: Counters::Sum };
     let raft = Keyspace::default();
-    let merged = Keyspace { policy: Policy::MultiPrimary { number: 1, options }, since: 1 };
+    let merged = Keyspace { policy: Policy::MultiPrimary { number: 1, options }, created_epoch: 1 };
     let keyspaces = [("a:", &raft), ("a:b:", &raft), ("m:", &raft), ("m:likes:", &merged)];
     catalogue.keyspaces.extend(keyspaces.map(|(prefix, keyspace)| (prefix.into(), keyspace.clone())));
     let placement = Arc::new(catalogue.placement());
     view.set_catalogue(Arc::new(catalogue), placement, view.state().nodes.clone());
     for prefix in ["m:likes:", "m:", ""] {
-        let refusal = bench.error(&format!("KEYSPACE IMPORT {prefix} FROM redis://h"));
+        let refusal = fixture.error(&format!("KEYSPACE IMPORT {prefix} FROM redis://h"));
         assert!(refusal.contains("'m:likes:', and into one of the strategy multi-primary"), "{refusal}");
     }
-    let Action::Import(import) = bench.act("KEYSPACE IMPORT a: FROM redis://h") else { panic!("it begins") };
+    let Action::Import(import) = fixture.action("KEYSPACE IMPORT a: FROM redis://h") else {
+        panic!("it begins")
+    };
     for prefix in ["a:", "a:b:"] {
-        let refusal = bench.error(&format!("KEYSPACE IMPORT {prefix} FROM redis://h"));
+        let refusal = fixture.error(&format!("KEYSPACE IMPORT {prefix} FROM redis://h"));
         assert!(refusal.contains("an import of the prefix 'a:' is under way"), "{refusal}");
     }
     for words in ["STOP", "STOP NOW"] {
-        assert_eq!(bench.say(&format!("KEYSPACE IMPORT a: {words}")), Value::OK);
+        assert_eq!(fixture.reply(&format!("KEYSPACE IMPORT a: {words}")), Value::OK);
     }
-    // Somebody may drop it at another node, and make another one.
+    // The keyspace may be dropped and recreated through another node.
     let mut catalogue = (**view.state().catalogue.as_ref().expect("it was set")).clone();
     assert!(import.has_keyspace(&catalogue));
-    catalogue.keyspaces.insert("a:".into(), Keyspace { since: 9, ..raft.clone() });
+    catalogue.keyspaces.insert("a:".into(), Keyspace { created_epoch: 9, ..raft.clone() });
     assert!(!import.has_keyspace(&catalogue));
     catalogue.keyspaces.remove(&b"a:"[..]);
     assert!(!import.has_keyspace(&catalogue));
@@ -661,9 +684,9 @@ fn nothing_is_imported_where_tokens_are_not_known_nor_twice_at_once() {
 
 #[test]
 fn consort_status_is_a_map_of_nodes_partitions_and_counters() {
-    let mut bench = Bench::new(&[]);
-    bench.context.cluster.set_status(vec![status(0, Some(1))], consort_core::Time::default());
-    let reply = bench.say("CONSORT STATUS");
+    let mut fixture = Fixture::new(&[]);
+    fixture.context.cluster.set_status(vec![status(0, Some(1))], consort_core::Time::default());
+    let reply = fixture.reply("CONSORT STATUS");
     let (Value::Array(nodes), Value::Array(partitions)) =
         (field(&reply, "nodes"), field(&reply, "partitions"))
     else {
@@ -677,29 +700,29 @@ fn consort_status_is_a_map_of_nodes_partitions_and_counters() {
     assert_eq!(field(field(&reply, "counters"), "led"), &Value::Integer(1));
 }
 
-/// For clients that can send no command of Consort's own.
+/// Profiles serve clients that cannot send Consort's own commands.
 #[test]
-fn a_database_number_may_stand_for_a_profile() {
+fn database_number_selects_a_profile() {
     let profiles = "1 consistency=session, 7 consistency=bounded:100 ack=sync r=1 w=all";
-    let mut bench = Bench::new(&[("select.profiles", profiles)]);
+    let mut fixture = Fixture::new(&[("select.profiles", profiles)]);
     for (number, level) in [(7, "bounded 100"), (1, "session"), (0, "default")] {
-        assert_eq!(bench.say(&format!("SELECT {number}")), Value::OK);
-        assert_eq!(bench.say("CLIENT CONSISTENCY"), Value::bulk(level));
+        assert_eq!(fixture.reply(&format!("SELECT {number}")), Value::OK);
+        assert_eq!(fixture.reply("CLIENT CONSISTENCY"), Value::bulk(level));
     }
-    assert_eq!(bench.error("SELECT 2"), "ERR DB index is out of range");
-    // What the client says itself comes first, of each for itself.
-    bench.say("SELECT 7");
-    assert_eq!(bench.say("CLIENT QUORUM R 2"), Value::OK);
-    assert_eq!(bench.say("CLIENT CONSISTENCY EVENTUAL"), Value::OK);
+    assert_eq!(fixture.error("SELECT 2"), "ERR DB index is out of range");
+    // Each explicit client setting overrides the profile's.
+    fixture.reply("SELECT 7");
+    assert_eq!(fixture.reply("CLIENT QUORUM R 2"), Value::OK);
+    assert_eq!(fixture.reply("CLIENT CONSISTENCY EVENTUAL"), Value::OK);
     let quorum = Quorum { read: Some(Level::Count(2)), write: Some(Level::All) };
-    let session = &bench.session;
+    let session = &fixture.session;
     assert_eq!(
         (session.consistency(), session.acknowledgement(), session.quorum()),
         (Some(Consistency::Eventual), Some(Acknowledgement::Sync), Some(quorum))
     );
-    bench.say("SELECT 0");
-    assert_eq!(bench.session.acknowledgement(), None);
-    assert_eq!(bench.session.consistency(), Some(Consistency::Eventual));
+    fixture.reply("SELECT 0");
+    assert_eq!(fixture.session.acknowledgement(), None);
+    assert_eq!(fixture.session.consistency(), Some(Consistency::Eventual));
     let twice = "1 consistency=session,1 r=1";
     for wrong in [
         "",

@@ -1,14 +1,15 @@
-//! `COMMAND`, and that the command table and what runs agree.
+//! Tests of `COMMAND`, and that the command table matches the handlers.
 
 use consort_data::Command;
 use consort_data::registry::Kind;
 use consort_resp::Value;
 
-use super::{Bench, field};
+use super::{Fixture, field};
 use crate::command::{COMMANDS, CONTAINERS};
 
-/// Those of kind `Server` that the connection runs by itself, since they are about its transaction or its pipeline.
-const OF_THE_CONNECTION: [&str; 17] = [
+/// Commands of kind `Server` that the connection handles itself, because they concern its transaction or
+/// pipeline.
+const CONNECTION_COMMANDS: [&str; 17] = [
     "discard",
     "exec",
     "idempotent",
@@ -44,10 +45,10 @@ fn names(value: &Value) -> Vec<String> {
 }
 
 #[test]
-fn every_server_command_of_the_table_runs_and_every_one_that_runs_is_in_the_table() {
+fn server_commands_match_their_handlers() {
     for command in Command::all().iter().filter(|command| command.kind == Kind::Server) {
-        let runs = COMMANDS.iter().any(|(name, _)| *name == command.name);
-        assert!(runs || OF_THE_CONNECTION.contains(&command.name), "{} does not run", command.name);
+        let has_handler = COMMANDS.iter().any(|(name, _)| *name == command.name);
+        assert!(has_handler || CONNECTION_COMMANDS.contains(&command.name), "{} does not run", command.name);
     }
     for (name, _) in COMMANDS {
         assert!(Command::lookup(name.as_bytes()).is_some(), "{name} is not in the table");
@@ -55,7 +56,7 @@ fn every_server_command_of_the_table_runs_and_every_one_that_runs_is_in_the_tabl
 }
 
 #[test]
-fn subcommands_of_the_table_and_those_that_run_agree() {
+fn subcommands_match_their_handlers() {
     for container in CONTAINERS {
         let row = Command::lookup(container.name.as_bytes()).expect("is in the table");
         for subcommand in container.subcommands {
@@ -66,20 +67,20 @@ fn subcommands_of_the_table_and_those_that_run_agree() {
         }
         for listed in row.subcommands.iter().filter(|listed| listed.kind == Kind::Server) {
             let name = listed.name.rsplit('|').next().expect("has a name");
-            let runs = name == "help" || container.subcommands.iter().any(|row| row.name == name);
-            assert!(runs, "{} does not run", listed.name);
+            let has_handler = name == "help" || container.subcommands.iter().any(|row| row.name == name);
+            assert!(has_handler, "{} does not run", listed.name);
         }
     }
 }
 
 #[test]
-fn command_describes_all_or_those_asked_for() {
-    let mut bench = Bench::new(&[]);
+fn command_describes_all_or_the_requested_commands() {
+    let mut fixture = Fixture::new(&[]);
     let count = Command::all().len();
-    assert_eq!(bench.say("COMMAND COUNT"), Value::Integer(count as i64));
-    assert_eq!(array(&bench.say("COMMAND")).len(), count);
-    assert_eq!(array(&bench.say("COMMAND INFO")).len(), count);
-    let some = bench.say("COMMAND INFO get nope CLIENT|ID");
+    assert_eq!(fixture.reply("COMMAND COUNT"), Value::Integer(count as i64));
+    assert_eq!(array(&fixture.reply("COMMAND")).len(), count);
+    assert_eq!(array(&fixture.reply("COMMAND INFO")).len(), count);
+    let some = fixture.reply("COMMAND INFO get nope CLIENT|ID");
     let get = array(&array(&some)[0]);
     assert_eq!(get.len(), 10);
     assert_eq!(get[..2], [Value::bulk("get"), Value::Integer(2)]);
@@ -92,28 +93,28 @@ fn command_describes_all_or_those_asked_for() {
 
 #[test]
 fn key_specifications_count_from_the_first_key() {
-    let mut bench = Bench::new(&[]);
+    let mut fixture = Fixture::new(&[]);
     let range = |info: &Value| {
         let spec = array(&array(&array(info)[0])[8])[0].clone();
         let range = field(field(&spec, "find_keys"), "spec").clone();
         (field(&range, "lastkey").clone(), field(&range, "keystep").clone())
     };
-    assert_eq!(range(&bench.say("COMMAND INFO get")), (Value::Integer(0), Value::Integer(1)));
-    assert_eq!(range(&bench.say("COMMAND INFO mset")), (Value::Integer(-1), Value::Integer(2)));
-    assert_eq!(range(&bench.say("COMMAND INFO rename")), (Value::Integer(1), Value::Integer(1)));
-    assert!(array(&array(&array(&bench.say("COMMAND INFO ping"))[0])[8]).is_empty());
+    assert_eq!(range(&fixture.reply("COMMAND INFO get")), (Value::Integer(0), Value::Integer(1)));
+    assert_eq!(range(&fixture.reply("COMMAND INFO mset")), (Value::Integer(-1), Value::Integer(2)));
+    assert_eq!(range(&fixture.reply("COMMAND INFO rename")), (Value::Integer(1), Value::Integer(1)));
+    assert!(array(&array(&array(&fixture.reply("COMMAND INFO ping"))[0])[8]).is_empty());
 }
 
 #[test]
-fn command_docs_have_what_clients_show() {
-    let mut bench = Bench::new(&[]);
-    let docs = bench.say("COMMAND DOCS set nope");
+fn command_docs_have_the_fields_that_clients_display() {
+    let mut fixture = Fixture::new(&[]);
+    let docs = fixture.reply("COMMAND DOCS set nope");
     let Value::Map(entries) = &docs else { panic!("is a map") };
     assert_eq!(entries.len(), 1, "unknown names are left out");
     for name in ["summary", "since", "group", "complexity", "arguments"] {
         field(field(&docs, "set"), name);
     }
-    let Value::Map(all) = bench.say("COMMAND DOCS") else { panic!("is a map") };
+    let Value::Map(all) = fixture.reply("COMMAND DOCS") else { panic!("is a map") };
     assert_eq!(all.len(), Command::all().len());
     for (name, entry) in &all {
         let Value::Bulk(summary) = field(entry, "summary") else { panic!("{name:?} has no summary") };
@@ -123,22 +124,22 @@ fn command_docs_have_what_clients_show() {
 
 #[test]
 fn command_list_filters() {
-    let mut bench = Bench::new(&[]);
-    let all = names(&bench.say("COMMAND LIST"));
+    let mut fixture = Fixture::new(&[]);
+    let all = names(&fixture.reply("COMMAND LIST"));
     assert!(all.contains(&"get".into()) && all.contains(&"client|id".into()));
-    assert_eq!(names(&bench.say("COMMAND LIST FILTERBY PATTERN GETR*")), ["getrange"]);
-    assert!(names(&bench.say("COMMAND LIST FILTERBY ACLCAT string")).contains(&"set".into()));
-    assert_eq!(names(&bench.say("COMMAND LIST FILTERBY MODULE json")), Vec::<String>::new());
-    assert_eq!(bench.error("COMMAND LIST FILTERBY NAME x"), "ERR syntax error");
-    assert_eq!(bench.error("COMMAND LIST x"), "ERR syntax error");
+    assert_eq!(names(&fixture.reply("COMMAND LIST FILTERBY PATTERN GETR*")), ["getrange"]);
+    assert!(names(&fixture.reply("COMMAND LIST FILTERBY ACLCAT string")).contains(&"set".into()));
+    assert_eq!(names(&fixture.reply("COMMAND LIST FILTERBY MODULE json")), Vec::<String>::new());
+    assert_eq!(fixture.error("COMMAND LIST FILTERBY NAME x"), "ERR syntax error");
+    assert_eq!(fixture.error("COMMAND LIST x"), "ERR syntax error");
 }
 
 #[test]
 fn command_getkeys() {
-    let mut bench = Bench::new(&[]);
-    assert_eq!(names(&bench.say("COMMAND GETKEYS MSET a 1 b 2")), ["a", "b"]);
-    assert_eq!(bench.error("COMMAND GETKEYS PING"), "ERR The command has no key arguments");
-    let pairs = bench.say("COMMAND GETKEYSANDFLAGS SET a 1");
+    let mut fixture = Fixture::new(&[]);
+    assert_eq!(names(&fixture.reply("COMMAND GETKEYS MSET a 1 b 2")), ["a", "b"]);
+    assert_eq!(fixture.error("COMMAND GETKEYS PING"), "ERR The command has no key arguments");
+    let pairs = fixture.reply("COMMAND GETKEYSANDFLAGS SET a 1");
     assert_eq!(array(&array(&pairs)[0])[0], Value::bulk("a"));
-    assert!(bench.error("COMMAND GETKEYS NOPE a").starts_with("ERR Invalid command"));
+    assert!(fixture.error("COMMAND GETKEYS NOPE a").starts_with("ERR Invalid command"));
 }

@@ -1,4 +1,4 @@
-//! The port of `admin` takes no more connections than there may be [`Strangers`].
+//! The admin port's listener, which limits the number of connections with [`PreAuthLimiter`].
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,37 +9,37 @@ use axum::serve::Listener;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::base::preauth::{Strangers, Visit};
+use crate::base::preauth::{PreAuthLimiter, PreAuthPermit};
 
-/// Lets connections in.
-pub struct Door {
+/// Accepts connections, evicting old ones at the limit.
+pub struct LimitedListener {
     listener: TcpListener,
-    strangers: Strangers,
+    limiter: PreAuthLimiter,
 }
 
-/// A connection that breaks when it has to go for another one.
-pub struct Guest {
+/// A connection that fails once it is evicted to make room for another.
+pub struct LimitedConnection {
     stream: TcpStream,
-    visit: Visit,
+    permit: PreAuthPermit,
 }
 
-impl Door {
-    pub fn new(listener: TcpListener) -> Door {
-        Door { listener, strangers: Strangers::default() }
+impl LimitedListener {
+    pub fn new(listener: TcpListener) -> LimitedListener {
+        LimitedListener { listener, limiter: PreAuthLimiter::default() }
     }
 }
 
-impl Listener for Door {
-    type Io = Guest;
+impl Listener for LimitedListener {
+    type Io = LimitedConnection;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Guest, SocketAddr) {
+    async fn accept(&mut self) -> (LimitedConnection, SocketAddr) {
         let (stream, address) = Listener::accept(&mut self.listener).await;
         loop {
-            if let Some(visit) = self.strangers.let_in() {
-                return (Guest { stream, visit }, address);
+            if let Some(permit) = self.limiter.admit() {
+                return (LimitedConnection { stream, permit }, address);
             }
-            // Those who have to go are tasks of this thread.
+            // The evicted connections are tasks on this thread; let them close.
             tokio::task::yield_now().await;
         }
     }
@@ -49,27 +49,27 @@ impl Listener for Door {
     }
 }
 
-impl Guest {
-    /// The stream, for as long as it may stay.
+impl LimitedConnection {
+    /// Returns the stream, or an error once the connection is evicted.
     fn stream(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TcpStream>> {
-        match self.visit.poll_over(cx) {
+        match self.permit.poll_evicted(cx) {
             Poll::Ready(()) => Err(io::ErrorKind::ConnectionAborted.into()),
             Poll::Pending => Ok(Pin::new(&mut self.stream)),
         }
     }
 }
 
-impl AsyncRead for Guest {
+impl AsyncRead for LimitedConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.stream(cx)?.poll_read(cx, into)
+        self.stream(cx)?.poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Guest {
+impl AsyncWrite for LimitedConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.stream(cx)?.poll_write(cx, bytes)
     }

@@ -1,9 +1,9 @@
-//! What people and monitoring look at, over HTTP, where `admin.listen` says: a page (`/`), what it shows (`/api/state`), metrics for
-//! Prometheus (`/metrics`), and whether the node lives (`/health/live`) and serves (`/health/serving`)
-//! with complete copies (`/health/ready`).
+//! The HTTP admin endpoint at `admin.listen`: a status page (`/`) and its data (`/api/state`), Prometheus
+//! metrics (`/metrics`), and probes for whether the node is up (`/health/live`), serves (`/health/serving`),
+//! and serves with complete copies (`/health/ready`).
 //!
-//! It has a thread of its own and looks at what `INFO` looks at, so that whoever asks too often slows nobody but himself. Nothing can be changed
-//! through it.
+//! It is read-only. It runs on its own thread and reads the same state as `INFO`, so frequent polling does
+//! not slow the workers.
 
 mod listener;
 
@@ -19,21 +19,21 @@ use consort_core::histogram::Histogram;
 use consort_replication::catalogue::{Answer, Answers, Catalogue, Fault, Side};
 use serde_json::{Value, json};
 
-use self::listener::Door;
+use self::listener::LimitedListener;
 use crate::base::clock::{monotonic_ms, wall_clock_ms};
 use crate::command::Context;
-use crate::command::explain::{explain, here, present};
+use crate::command::explain::{current_fault, explain, local_availability};
 use crate::command::info::section;
 use crate::state::cluster_view::ClusterState;
 use crate::state::copies;
 
-/// The page: markup, style and script in one file, so that a browser asks once and nothing has to be built.
+/// Markup, style and script are in one file, so the page needs one request and no build step.
 const PAGE: &str = include_str!("page.html");
 
-/// Listens, if the configuration says where; answers from a thread of its own until the process ends.
+/// Starts the admin thread if `admin.listen` is set. It runs until the process exits.
 ///
 /// # Errors
-/// The address cannot be listened on.
+/// Fails if the address cannot be bound.
 pub fn start(context: &Context) -> Result<(), String> {
     let Some(address) = context.config.listen_admin.clone() else { return Ok(()) };
     let fail = |error: std::io::Error| format!("admin.listen: cannot listen on {address}: {error}");
@@ -44,7 +44,7 @@ pub fn start(context: &Context) -> Result<(), String> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
             let listener = tokio::net::TcpListener::from_std(listener)?;
-            axum::serve(Door::new(listener), router(context)).await
+            axum::serve(LimitedListener::new(listener), router(context)).await
         })
     };
     let run = move || {
@@ -63,18 +63,18 @@ fn router(context: Context) -> Router {
         .route("/api/state", get(async |State(context): State<Context>| Json(state(&context))))
         .route("/metrics", get(async |State(context): State<Context>| metrics(&context)))
         .route("/health/live", get(async || "alive\n"))
-        .route("/health/ready", get(async |State(context): State<Context>| complete(&context)))
-        .route("/health/serving", get(async |State(context): State<Context>| ready(&context)))
+        .route("/health/ready", get(async |State(context): State<Context>| health_ready(&context)))
+        .route("/health/serving", get(async |State(context): State<Context>| health_serving(&context)))
         .with_state(context)
 }
 
-/// Does the node serve, and are all its copies complete?
-fn complete(context: &Context) -> Response {
+/// Succeeds if the node serves and all its copies are complete.
+fn health_ready(context: &Context) -> Response {
     let state = context.cluster.state();
     let Some(catalogue) = copies::catalogue(&state) else {
         return (StatusCode::SERVICE_UNAVAILABLE, "the catalogue is not known yet\n").into_response();
     };
-    let serving = ready(context);
+    let serving = health_serving(context);
     let incomplete = copies::incomplete_at(state.myself, &copies::moves(&state, catalogue), catalogue);
     if incomplete.is_empty() || serving.status() != StatusCode::OK {
         return serving;
@@ -83,27 +83,27 @@ fn complete(context: &Context) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }
 
-/// Does the node serve what it holds? Not before it has read the catalogue, and not while it sees no leader of something that it holds.
-fn ready(context: &Context) -> Response {
+/// Succeeds if the node has loaded the catalogue and knows a leader for each partition that it holds.
+fn health_serving(context: &Context) -> Response {
     let state = context.cluster.state();
     if state.catalogue.is_none() {
         return (StatusCode::SERVICE_UNAVAILABLE, "the catalogue is not known yet\n").into_response();
     }
-    let without: Vec<u32> = state
+    let leaderless: Vec<u32> = state
         .partitions
         .iter()
         .flatten()
         .filter(|status| state.known_leader(status.partition).is_none())
         .map(|status| status.partition.0)
         .collect();
-    match without.is_empty() {
+    match leaderless.is_empty() {
         true => "ready\n".into_response(),
-        false => (StatusCode::SERVICE_UNAVAILABLE, format!("partitions without a leader: {without:?}\n"))
+        false => (StatusCode::SERVICE_UNAVAILABLE, format!("partitions without a leader: {leaderless:?}\n"))
             .into_response(),
     }
 }
 
-/// The numbers of `INFO`, and those of partitions and keyspaces with labels, as Prometheus reads them.
+/// Renders the `INFO` numbers and labelled per-group and per-keyspace metrics in the Prometheus format.
 fn metrics(context: &Context) -> Response {
     let state = context.cluster.state();
     let mut out = String::new();
@@ -116,7 +116,7 @@ fn metrics(context: &Context) -> Response {
             }
         }
     }
-    let mut labels_of_times = Vec::new();
+    let mut latency_rows = Vec::new();
     let mut labelled = |name: &str, rows: Vec<(String, f64)>| {
         let _ = writeln!(out, "# TYPE consort_{name} gauge");
         for (labels, value) in rows {
@@ -124,13 +124,13 @@ fn metrics(context: &Context) -> Response {
         }
     };
     for (kind, is_write) in [("read", false), ("write", true)] {
-        let taken = context.stats.live_times(is_write);
-        for (quantile, share) in QUANTILES.into_iter().filter(|_| taken.count() > 0) {
-            let seconds = taken.quantile(share).as_secs_f64();
-            labels_of_times.push((format!("kind=\"{kind}\",quantile=\"{quantile}\""), seconds));
+        let histogram = context.stats.recent_latencies(is_write);
+        for (quantile, fraction) in QUANTILES.into_iter().filter(|_| histogram.count() > 0) {
+            let seconds = histogram.quantile(fraction).as_secs_f64();
+            latency_rows.push((format!("kind=\"{kind}\",quantile=\"{quantile}\""), seconds));
         }
     }
-    labelled("command_seconds", labels_of_times);
+    labelled("command_seconds", latency_rows);
     let statuses = || state.partitions.iter().flatten().chain(state.groups.values());
     type Number = fn(&consort_replication::shard::PartitionStatus) -> f64;
     let numbers: [(&str, Number); 6] = [
@@ -151,20 +151,20 @@ fn metrics(context: &Context) -> Response {
     }
     if let Some(catalogue) = &state.catalogue {
         let rows = |kind: &str| -> Vec<(String, f64)> {
-            let faring = fares(catalogue, &state);
+            let keyspaces = availability(catalogue, &state);
             let row = |(prefix, strategy, writes, reads): (String, &str, Answer, Answer)| {
                 let answer = if kind == "writes" { writes } else { reads };
                 (format!("prefix=\"{prefix}\",strategy=\"{strategy}\""), f64::from(answer as u8))
             };
-            faring.into_iter().map(row).collect()
+            keyspaces.into_iter().map(row).collect()
         };
         let mut staleness = Vec::new();
         for (prefix, keyspace) in &catalogue.keyspaces {
             let measured = state.staleness(keyspace.policy.number());
             let prefix = label(prefix);
-            for (quantile, share) in QUANTILES.into_iter().filter(|_| measured.count() > 0) {
+            for (quantile, fraction) in QUANTILES.into_iter().filter(|_| measured.count() > 0) {
                 let labels = format!("prefix=\"{prefix}\",quantile=\"{quantile}\"");
-                staleness.push((labels, measured.quantile(share).as_secs_f64()));
+                staleness.push((labels, measured.quantile(fraction).as_secs_f64()));
             }
         }
         labelled("keyspace_staleness_seconds", staleness);
@@ -175,16 +175,17 @@ fn metrics(context: &Context) -> Response {
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], out).into_response()
 }
 
-/// How many entries the replica lacks that is furthest behind.
+/// The lag of the slowest replica, in entries.
 fn lag_entries(status: &consort_replication::shard::PartitionStatus) -> u64 {
     status.replica_lag.iter().map(|(_, entries)| *entries).max().unwrap_or(0)
 }
 
-/// The quantiles that are told, with their names.
+/// The reported quantiles and their labels.
 const QUANTILES: [(&str, f64); 3] = [("0.5", 0.5), ("0.99", 0.99), ("1", 1.0)];
 
-/// A prefix as the value of a label. The format can carry line feeds and backslashes itself. Other prefixes
-/// are escaped first, and so are those that look escaped: two series with the same labels spoil a scrape.
+/// Formats a prefix as a label value. The format has its own escapes for line feeds and backslashes. Prefixes
+/// with other special bytes are escaped first, as are those that look escaped, because duplicate labels would
+/// fail the scrape.
 fn label(prefix: &[u8]) -> String {
     let escaped = consort_resp::Escaped(prefix).to_string();
     let is_plain = !["\\x", "\\u", "\\r", "\\t"].iter().any(|escape| escaped.contains(escape));
@@ -192,17 +193,21 @@ fn label(prefix: &[u8]) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
-/// Of each keyspace its prefix as a label, its strategy, and what is said on this side to writes and reads at the worst.
-fn fares<'a>(catalogue: &'a Catalogue, state: &ClusterState) -> Vec<(String, &'a str, Answer, Answer)> {
-    let of = |(prefix, side): (&bytes::Bytes, Side)| {
+/// For each keyspace: its prefix label, its strategy, and the worst outcome of writes and of reads on this
+/// side of any network partition.
+fn availability<'a>(
+    catalogue: &'a Catalogue,
+    state: &ClusterState,
+) -> Vec<(String, &'a str, Answer, Answer)> {
+    let row = |(prefix, side): (&bytes::Bytes, Side)| {
         let strategy = catalogue.keyspaces[prefix].policy.strategy().name();
         let prefix = label(prefix);
         Some((prefix, strategy, side.writes.worst()?, side.reads.worst()?))
     };
-    here(catalogue, state).filter_map(of).collect()
+    local_availability(catalogue, state).filter_map(row).collect()
 }
 
-/// What the page shows.
+/// The data behind the status page.
 fn state(context: &Context) -> Value {
     let state = context.cluster.state();
     let (rates, stats) = (context.stats.rates(), &context.stats);
@@ -239,19 +244,19 @@ fn state(context: &Context) -> Value {
                 "leader": state.observed_leader(number).as_ref().map(name),
                 "replicas": placed.replicas.iter().map(name).collect::<Vec<_>>(),
                 "moving": !placed.moving_to.is_empty(),
-                "readers": state.readers(number).collect::<Vec<_>>().iter().map(name).collect::<Vec<_>>(),
+                "readers": state.read_replicas(number).collect::<Vec<_>>().iter().map(name).collect::<Vec<_>>(),
                 "lag": state.status(number).map(|status| status.commit.saturating_sub(status.applied)),
             })
         })
         .collect();
-    let (fault, fault_text) = present(catalogue, &state);
+    let (fault, fault_text) = current_fault(catalogue, &state);
     let keyspaces: Vec<Value> = catalogue
         .keyspaces
         .iter()
-        .filter_map(|(prefix, keyspace)| keyspace_of(&state, catalogue, &fault, prefix, keyspace))
+        .filter_map(|(prefix, keyspace)| keyspace_json(&state, catalogue, &fault, prefix, keyspace))
         .collect();
     let events: Vec<Value> = context
-        .happened
+        .availability
         .events()
         .into_iter()
         .take(12)
@@ -264,7 +269,7 @@ fn state(context: &Context) -> Value {
     json!({
         "node": context.config.node, "cluster": context.config.cluster, "ready": true, "control": control,
         "epoch": catalogue.epoch, "fault": fault_text,
-        "times": { "read": times(&stats.live_times(false)), "write": times(&stats.live_times(true)) },
+        "times": { "read": latency_summary(&stats.recent_latencies(false)), "write": latency_summary(&stats.recent_latencies(true)) },
         "rates": { "commands": rates.commands, "in": rates.bytes_in, "out": rates.bytes_out },
         "counters": {
             "clients": context.clients.len(), "commands": stats.commands.get(),
@@ -275,24 +280,24 @@ fn state(context: &Context) -> Value {
     })
 }
 
-/// A few numbers of many times, in milliseconds; null where none was taken.
-fn times(taken: &Histogram) -> Value {
-    let ms = |share: f64| taken.quantile(share).as_secs_f64() * 1000.0;
-    match taken.count() {
+/// Summarises a latency histogram in milliseconds; null if it is empty.
+fn latency_summary(histogram: &Histogram) -> Value {
+    let ms = |fraction: f64| histogram.quantile(fraction).as_secs_f64() * 1000.0;
+    match histogram.count() {
         0 => Value::Null,
         count => json!({ "count": count, "p50": ms(0.5), "p99": ms(0.99), "max": ms(1.0) }),
     }
 }
 
-/// A failover that is to be may be over by now: what the page shows is what there is.
-fn briefly(answers: &Answers) -> String {
+/// Omits a predicted failover: it may already be over, and the page shows the current state.
+fn summarize_answers(answers: &Answers) -> String {
     match answers.worst() {
         Some(Answer::Accepted | Answer::AcceptedAfterFailover) => Answer::Accepted.name().into(),
         _ => answers.text(),
     }
 }
 
-fn keyspace_of(
+fn keyspace_json(
     state: &ClusterState,
     catalogue: &Catalogue,
     fault: &Fault,
@@ -310,10 +315,10 @@ fn keyspace_of(
     let conflicts: u64 = groups().filter_map(|status| status.merged).map(|merged| merged.conflicts).sum();
     Some(json!({
         "prefix": consort_resp::Escaped(prefix).to_string(), "strategy": keyspace.policy.strategy().name(),
-        "pacelc": explained.pacelc, "writes": briefly(&side.writes), "reads": briefly(&side.reads),
+        "pacelc": explained.pacelc, "writes": summarize_answers(&side.writes), "reads": summarize_answers(&side.reads),
         "levels": side.levels.iter().map(|(level, answers)| json!([level, answers.text()])).collect::<Vec<_>>(),
-        "staleness": times(&state.staleness(number)),
-        "why": side.why, "could_be_lost": explained.lost,
+        "staleness": latency_summary(&state.staleness(number)),
+        "why": side.reasons, "could_be_lost": explained.lost,
         "keys": keys, "lag": lag, "conflicts": conflicts,
     }))
 }
@@ -333,7 +338,7 @@ mod tests {
     use crate::state::cluster_view::ClusterView;
     use crate::testing::three_nodes;
 
-    fn ask(address: &Address, path: &str) -> (u16, String) {
+    fn http_get(address: &Address, path: &str) -> (u16, String) {
         let mut stream = TcpStream::connect((address.host.as_str(), address.port)).expect("it listens");
         write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
             .expect("it takes requests");
@@ -344,15 +349,15 @@ mod tests {
         (status, body)
     }
 
-    /// A cluster of three of which n3 has not been heard for a while, seen from n1.
+    /// The context of n1 in a three-node cluster, before it has loaded the catalogue.
     fn context(address: &Address) -> Context {
         let config = crate::config::Config { listen_admin: Some(address.clone()), ..three_nodes() };
-        let placement = Arc::new(Placement::of_slots(2));
+        let placement = Arc::new(Placement::with_equal_ranges(2));
         let view = ClusterView::new(NodeId(1), Vec::new(), placement);
         Context::new(Arc::new(config), Arc::new(view), 7)
     }
 
-    fn tell(context: &Context) {
+    fn load_catalogue(context: &Context) {
         let member = |number: u64| Member {
             name: format!("n{number}"),
             client: String::new(),
@@ -381,39 +386,42 @@ mod tests {
         Address::loopback(free.expect("a free port").port())
     }
 
-    /// A crowd of them would take the file descriptors that the log needs.
+    /// Idle connections could otherwise exhaust the file descriptors that the log needs.
     #[test]
-    fn who_connects_and_says_nothing_has_to_go_for_others() {
+    fn idle_connections_are_evicted_for_new_ones() {
         let address = free_address();
         start(&context(&address)).expect("the port is free");
         let connect = || TcpStream::connect((address.host.as_str(), address.port)).expect("it listens");
         let mut silent: Vec<TcpStream> = (0..200).map(|_| connect()).collect();
-        assert_eq!(ask(&address, "/health/live"), (200, "alive\n".into()));
+        assert_eq!(http_get(&address, "/health/live"), (200, "alive\n".into()));
         silent[0].set_read_timeout(Some(std::time::Duration::from_secs(20))).expect("it is a duration");
-        let heard = silent[0].read(&mut [0]);
-        assert!(!matches!(&heard, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock), "{heard:?}");
+        let result = silent[0].read(&mut [0]);
+        assert!(
+            !matches!(&result, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock),
+            "{result:?}"
+        );
     }
 
     #[test]
-    fn the_page_metrics_and_health_are_answered() {
+    fn serves_page_metrics_and_health() {
         let address = free_address();
         let context = context(&address);
         start(&context).expect("the port is free");
         assert!(start(&context).expect_err("it is taken now").starts_with("admin.listen: cannot listen on"));
-        assert_eq!(ask(&address, "/health/live"), (200, "alive\n".into()));
-        assert_eq!(ask(&address, "/health/ready").0, 503, "it does not know the catalogue");
-        let (status, page) = ask(&address, "/");
+        assert_eq!(http_get(&address, "/health/live"), (200, "alive\n".into()));
+        assert_eq!(http_get(&address, "/health/ready").0, 503, "it does not know the catalogue");
+        let (status, page) = http_get(&address, "/");
         assert!(status == 200 && page.contains("<title>Consort</title>"));
-        assert_eq!(ask(&address, "/nothing").0, 404);
+        assert_eq!(http_get(&address, "/nothing").0, 404);
 
-        tell(&context);
-        context.stats.took(true, std::time::Duration::from_micros(2100));
-        assert_eq!(ask(&address, "/health/ready"), (200, "ready\n".into()));
-        let (_, state) = ask(&address, "/api/state");
+        load_catalogue(&context);
+        context.stats.record_latency(true, std::time::Duration::from_micros(2100));
+        assert_eq!(http_get(&address, "/health/ready"), (200, "ready\n".into()));
+        let (_, state) = http_get(&address, "/api/state");
         let state: Value = serde_json::from_str(state.trim()).expect("it is JSON");
         assert_eq!(state["nodes"][2]["silent_ms"], 1234);
         assert_eq!(state["keyspaces"][0]["writes"], "refused");
-        let (status, metrics) = ask(&address, "/metrics");
+        let (status, metrics) = http_get(&address, "/metrics");
         assert_eq!(status, 200);
         for line in [
             "consort_command_seconds{kind=\"write\",quantile=\"0.99\"} 0.003071",
@@ -423,10 +431,11 @@ mod tests {
         ] {
             assert!(metrics.contains(line), "{line} in {metrics}");
         }
-        // The board shows nothing that is not there.
-        let board: Value = serde_json::from_str(include_str!("../../../../../deploy/grafana/consort.json"))
-            .expect("it is JSON");
-        let panels = board["panels"].as_array().expect("panels");
+        // Every metric on the Grafana dashboard must exist.
+        let dashboard: Value =
+            serde_json::from_str(include_str!("../../../../../deploy/grafana/consort.json"))
+                .expect("it is JSON");
+        let panels = dashboard["panels"].as_array().expect("panels");
         let targets = panels.iter().flat_map(|panel| panel["targets"].as_array().expect("targets"));
         for target in targets {
             let expression = target["expr"].as_str().expect("an expression");

@@ -1,9 +1,10 @@
-//! When keys end while an import runs: only once the source says so.
+//! Defers expiry during an import, so that keys expire only when the source deletes them.
 //!
-//! A replica lets no key expire. The source tells it which ones do (by `DEL`); until then it may prolong them, and that may come here
-//! long after the time at which they were to end before: after a long snapshot, or when the cluster was slow for a while. A key that had ended here by
-//! itself would be lost. So each expiry is written a thousand years later than it is ([`later`]), and when the import ends all keys get their own
-//! ([`settle`]). An expiry shows by itself whether it was written so: it does no harm if that is begun anew, or a key is met twice.
+//! A Redis replica does not expire keys itself; the source sends `DEL`. Until then the source may extend a
+//! key's lifetime, and after a long snapshot or a slow period that update may arrive well past the original
+//! expiry. A key that had already expired here would be lost. Each expiry is therefore written a thousand
+//! years late ([`deferred`]) and restored when the import ends ([`restore_all`]). A deferred expiry is
+//! recognisable by its value, so restoring is idempotent.
 
 use std::time::Duration;
 
@@ -14,27 +15,28 @@ use super::Import;
 use super::target::Target;
 use crate::ops::prefix_scan;
 
-/// What is added. No expiry from before the year 2969 is as late as this by itself, and later ones are cut to that.
-const LATER_MS: u64 = 1000 * 365 * 24 * 3600 * 1000;
-/// Keys that a step looks at.
-const KEYS: &str = "1000";
-/// How long after a step that was refused it is tried again.
-const PAUSE: Duration = Duration::from_millis(500);
+/// The offset added to an expiry. Real times before the year 2969 are smaller than this, and later ones are
+/// clamped.
+const DEFERRAL_MS: u64 = 1000 * 365 * 24 * 3600 * 1000;
+/// The number of keys scanned per step.
+const SCAN_COUNT: &str = "1000";
+/// The delay before a refused step is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// What is written for a key that ends at this time.
-pub fn later(at_ms: u64) -> Bytes {
-    Bytes::from((at_ms.min(LATER_MS - 1) + LATER_MS).to_string())
+/// The deferred expiry to write for a key that expires at `at_ms`.
+pub fn deferred(at_ms: u64) -> Bytes {
+    Bytes::from((at_ms.min(DEFERRAL_MS - 1) + DEFERRAL_MS).to_string())
 }
 
-/// When a key ends for which this was written; `None`: it was not written by an import.
-fn own(written_ms: i64) -> Option<u64> {
-    (written_ms as u64).checked_sub(LATER_MS).filter(|_| written_ms > 0)
+/// The real time of a deferred expiry; `None` if it was not written by an import.
+fn real_expiry(written_ms: i64) -> Option<u64> {
+    (written_ms as u64).checked_sub(DEFERRAL_MS).filter(|_| written_ms > 0)
 }
 
-/// Gives all keys with the prefix their own expiry. Goes on until that is done.
-pub async fn settle(import: &Import, target: &mut Target) {
-    let mut ask = async |commands: &[Vec<Bytes>]| {
-        let answers = target.ask(commands).await?;
+/// Restores the real expiry of all keys with the prefix, retrying until done.
+pub async fn restore_all(import: &Import, target: &mut Target) {
+    let mut send = async |commands: &[Vec<Bytes>]| {
+        let answers = target.request(commands).await?;
         match answers.iter().find(|answer| answer.is_error()) {
             Some(Value::Error(text)) => Err(text.clone().into_owned()),
             _ => Ok(answers),
@@ -42,46 +44,46 @@ pub async fn settle(import: &Import, target: &mut Target) {
     };
     let mut cursor = Bytes::from_static(b"0");
     loop {
-        match step(&import.prefix, cursor.clone(), &mut ask).await {
+        match restore_page(&import.prefix, cursor.clone(), &mut send).await {
             Ok(next) if &next[..] == b"0" => return,
             Ok(next) => cursor = next,
             Err(reason) => {
-                import.update(|progress| progress.waiting = Some(reason));
-                tokio::time::sleep(PAUSE).await;
+                import.update(|progress| progress.stall_reason = Some(reason));
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
-/// Does so for some keys; returns where to go on.
-async fn step(
+/// Restores one `SCAN` page of keys and returns the next cursor.
+async fn restore_page(
     prefix: &[u8],
     cursor: Bytes,
-    ask: &mut impl AsyncFnMut(&[Vec<Bytes>]) -> Result<Vec<Value>, String>,
+    send: &mut impl AsyncFnMut(&[Vec<Bytes>]) -> Result<Vec<Value>, String>,
 ) -> Result<Bytes, String> {
     let word = |word: &'static str| Bytes::from_static(word.as_bytes());
     let pattern = prefix_scan::pattern(prefix);
-    let scan = vec![word("SCAN"), cursor, word("MATCH"), pattern, word("COUNT"), word(KEYS)];
-    let page = ask(&[scan]).await?.pop();
+    let scan = vec![word("SCAN"), cursor, word("MATCH"), pattern, word("COUNT"), word(SCAN_COUNT)];
+    let page = send(&[scan]).await?.pop();
     let Some(Value::Array(page)) = page else { return Err(format!("the keys are no page: {page:?}")) };
     let [Value::Bulk(next), Value::Array(keys)] = &page[..] else {
         return Err(format!("the keys are no page: {page:?}"));
     };
-    let question = |key: &Value| match key {
+    let query = |key: &Value| match key {
         Value::Bulk(key) => Some(vec![word("PEXPIRETIME"), key.clone()]),
         _ => None,
     };
-    let questions: Vec<_> = keys.iter().filter_map(question).collect();
+    let queries: Vec<_> = keys.iter().filter_map(query).collect();
     let mut changes = Vec::new();
-    for (question, answer) in questions.iter().zip(ask(&questions).await?) {
+    for (query, answer) in queries.iter().zip(send(&queries).await?) {
         let Value::Integer(written_ms) = answer else { continue };
-        if let Some(at_ms) = own(written_ms) {
-            let (key, at_ms) = (question[1].clone(), Bytes::from(at_ms.to_string()));
-            // Unless a client has given it another one just now.
+        if let Some(at_ms) = real_expiry(written_ms) {
+            let (key, at_ms) = (query[1].clone(), Bytes::from(at_ms.to_string()));
+            // `XX LT` preserves an earlier expiry, or its removal, that a client has just set.
             changes.push(vec![word("PEXPIREAT"), key, at_ms, word("XX"), word("LT")]);
         }
     }
-    ask(&changes).await?;
+    send(&changes).await?;
     Ok(next.clone())
 }
 
@@ -90,25 +92,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expiry_is_found_again_and_no_other_is_taken_for_one() {
+    fn deferred_expiry_round_trips_and_is_distinguishable() {
         let now_ms = 1_800_000_000_000;
-        for at_ms in [0, 1, now_ms, LATER_MS - 1] {
-            let written: i64 = std::str::from_utf8(&later(at_ms)).unwrap().parse().unwrap();
+        for at_ms in [0, 1, now_ms, DEFERRAL_MS - 1] {
+            let written: i64 = std::str::from_utf8(&deferred(at_ms)).unwrap().parse().unwrap();
             assert!(written as u64 > now_ms, "it does not end by itself");
-            assert_eq!(own(written), Some(at_ms));
-            assert_eq!(own(at_ms as i64), None, "it is taken off once");
+            assert_eq!(real_expiry(written), Some(at_ms));
+            assert_eq!(real_expiry(at_ms as i64), None, "it is taken off once");
         }
-        assert_eq!(own(std::str::from_utf8(&later(u64::MAX)).unwrap().parse().unwrap()), Some(LATER_MS - 1));
-        assert_eq!((own(-1), own(-2)), (None, None), "no expiry, no key");
+        assert_eq!(
+            real_expiry(std::str::from_utf8(&deferred(u64::MAX)).unwrap().parse().unwrap()),
+            Some(DEFERRAL_MS - 1)
+        );
+        assert_eq!((real_expiry(-1), real_expiry(-2)), (None, None), "no expiry, no key");
     }
 
     #[test]
-    fn keys_get_their_own_expiry_and_others_keep_theirs() {
-        let mut asked = Vec::new();
-        let mut ask = async |commands: &[Vec<Bytes>]| {
-            asked.extend(commands.iter().map(|command| String::from_utf8(command.join(&b' ')).unwrap()));
+    fn only_deferred_expiries_are_restored() {
+        let mut sent = Vec::new();
+        let mut send = async |commands: &[Vec<Bytes>]| {
+            sent.extend(commands.iter().map(|command| String::from_utf8(command.join(&b' ')).unwrap()));
             let answer = |command: &Vec<Bytes>| match &command[command.len().min(2) - 1][..] {
-                b"a:imported" => Value::Integer((LATER_MS + 5) as i64),
+                b"a:imported" => Value::Integer((DEFERRAL_MS + 5) as i64),
                 b"a:written" => Value::Integer(4_000_000_000_000),
                 b"a:lasting" => Value::Integer(-1),
                 _ => {
@@ -119,7 +124,7 @@ mod tests {
             Ok(commands.iter().map(answer).collect())
         };
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let next = runtime.block_on(step(b"a:", Bytes::from_static(b"0"), &mut ask));
+        let next = runtime.block_on(restore_page(b"a:", Bytes::from_static(b"0"), &mut send));
         assert_eq!(next.unwrap(), "7");
         let expected = [
             "SCAN 0 MATCH a:* COUNT 1000",
@@ -128,6 +133,6 @@ mod tests {
             "PEXPIRETIME a:lasting",
             "PEXPIREAT a:imported 5 XX LT",
         ];
-        assert_eq!(asked, expected);
+        assert_eq!(sent, expected);
     }
 }

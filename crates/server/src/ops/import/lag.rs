@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::link::{ANSWER_PATIENCE, Link};
-use super::{End, Import};
+use super::link::{QUERY_TIMEOUT, SourceLink};
+use super::{Import, Interruption};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,9 +19,9 @@ pub async fn watch(import: &Import) -> Infallible {
     let mut link = None;
     loop {
         let mut pause = POLL_INTERVAL;
-        let history = import.lock().history.clone();
+        let history = import.lock().replication_id.clone();
         if let Some(history) = history {
-            let polled = timeout(ANSWER_PATIENCE, poll(import, link.take(), &history)).await;
+            let polled = timeout(QUERY_TIMEOUT, poll(import, link.take(), &history)).await;
             let offset;
             (link, offset) = polled.ok().and_then(Result::ok).unzip();
             import.update(|progress| progress.source_offset = offset);
@@ -33,10 +33,14 @@ pub async fn watch(import: &Import) -> Infallible {
     }
 }
 
-async fn poll(import: &Import, link: Option<Link>, history: &str) -> Result<(Link, u64), End> {
+async fn poll(
+    import: &Import,
+    link: Option<SourceLink>,
+    history: &str,
+) -> Result<(SourceLink, u64), Interruption> {
     let mut link = match link {
         Some(link) => link,
-        None => Link::open(&import.source).await?,
+        None => SourceLink::open(&import.source).await?,
     };
     let offset = link.offset(history).await?;
     Ok((link, offset))

@@ -1,4 +1,4 @@
-//! A connection to the source: the handshake, signs of life, and how far the source is.
+//! A connection to the source: login, heartbeats and offset queries.
 
 use std::time::Duration;
 
@@ -8,97 +8,106 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufRea
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
-use super::End;
-use super::read_timeout::Patient;
+use super::Interruption;
+use super::read_timeout::TimeoutReader;
 use super::source::{self, Source};
 
-/// How often the source is told how far this is.
-pub const TELL_INTERVAL: Duration = Duration::from_secs(1);
-/// A source that says nothing for so long is gone (Redis pings its replicas every 10 s).
-const SILENCE: Duration = Duration::from_secs(60);
-/// How long it may take to say how far it is.
-pub const ANSWER_PATIENCE: Duration = Duration::from_secs(2);
-/// The longest line of a handshake.
-const LINE_BYTES: u64 = 64 << 10;
+/// The interval between acknowledgements to the source.
+pub const ACK_INTERVAL: Duration = Duration::from_secs(1);
+/// A source that is silent for this long is considered lost. Redis pings its replicas every 10 s.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for a query to the source.
+pub const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum length of a handshake line.
+const MAX_LINE_BYTES: u64 = 64 << 10;
 
-/// What the source sends.
-pub type Input = BufReader<Patient<OwnedReadHalf>>;
+/// The buffered stream from the source.
+pub type SourceReader = BufReader<TimeoutReader<OwnedReadHalf>>;
 
-/// Such a connection, on which this node has logged in.
-pub struct Link {
-    pub reader: Input,
+/// An authenticated connection to the source.
+pub struct SourceLink {
+    pub reader: SourceReader,
     pub writer: OwnedWriteHalf,
 }
 
-impl Link {
+impl SourceLink {
     /// Connects and logs in.
     ///
     /// # Errors
-    /// The source cannot be reached, or does not let this node in.
-    pub async fn open(source: &Source) -> Result<Link, End> {
+    /// Fails if the source is unreachable or rejects the login.
+    pub async fn open(source: &Source) -> Result<SourceLink, Interruption> {
         let stream = TcpStream::connect((source.host.as_str(), source.port)).await?;
         let (reader, writer) = stream.into_split();
-        let reader = BufReader::with_capacity(256 << 10, Patient::new(reader, SILENCE));
-        let mut link = Link { reader, writer };
+        let reader = BufReader::with_capacity(256 << 10, TimeoutReader::new(reader, READ_TIMEOUT));
+        let mut link = SourceLink { reader, writer };
         if let Some(login) = source.login() {
-            let answer = link.ask(&login).await?;
+            let answer = link.request(&login).await?;
             if !answer.starts_with('+') {
                 // A server without `AUTH` repeats the arguments of the unknown command.
                 let shown = answer.split(", with args").next().unwrap_or_default();
                 let text = format!("the source does not let this node in: {shown}");
-                return Err(if source::is_refused_for_good(&answer) {
-                    End::Failed(text)
+                return Err(if source::is_permanent_login_error(&answer) {
+                    Interruption::Failed(text)
                 } else {
-                    End::Broken(text)
+                    Interruption::Broken(text)
                 });
             }
         }
         Ok(link)
     }
 
-    /// The first line of the answer.
+    /// Sends a command and returns the first line of the reply.
     ///
     /// # Errors
     /// See [`line`].
-    pub async fn ask(&mut self, words: &[&str]) -> Result<String, End> {
+    pub async fn request(&mut self, words: &[&str]) -> Result<String, Interruption> {
         let mut out = BytesMut::new();
         encode_request(words, &mut out);
         self.writer.write_all(&out).await?;
-        line(&mut self.reader).await
+        read_line(&mut self.reader).await
     }
 
-    /// The text of an `INFO` command.
+    /// Sends an `INFO` command and returns its text.
     ///
     /// # Errors
-    /// The connection broke, or the source refuses the command.
-    async fn info(&mut self, words: &[&str]) -> Result<String, End> {
+    /// Fails if the connection breaks or the source refuses the command.
+    async fn info(&mut self, words: &[&str]) -> Result<String, Interruption> {
         let (mut decoder, mut buffer) = (ValueDecoder::new(Limits::default()), BytesMut::new());
         encode_request(words, &mut buffer);
         self.writer.write_all(&buffer.split()).await?;
         loop {
-            match decoder.decode(&mut buffer).map_err(|error| End::Failed(format!("the source: {error}")))? {
+            match decoder
+                .decode(&mut buffer)
+                .map_err(|error| Interruption::Failed(format!("the source: {error}")))?
+            {
                 Some(Value::Bulk(text)) => return Ok(String::from_utf8_lossy(&text).into_owned()),
                 Some(Value::Error(text)) => {
-                    let is_lasting =
+                    let is_permanent =
                         ["NOAUTH", "NOPERM", "ERR unknown"].iter().any(|code| text.starts_with(code));
                     let reason = format!("the source refuses INFO, which an import needs: {text}");
-                    return Err(if is_lasting { End::Failed(reason) } else { End::Broken(reason) });
+                    return Err(if is_permanent {
+                        Interruption::Failed(reason)
+                    } else {
+                        Interruption::Broken(reason)
+                    });
                 }
-                Some(_) => return Err(End::Failed("the source does not answer INFO with a text".into())),
+                Some(_) => {
+                    return Err(Interruption::Failed("the source does not answer INFO with a text".into()));
+                }
                 None if self.reader.read_buf(&mut buffer).await? == 0 => {
-                    return Err(End::Broken("the source closed the connection".into()));
+                    return Err(Interruption::Broken("the source closed the connection".into()));
                 }
                 None => {}
             }
         }
     }
 
-    /// Is the source a node of a Redis Cluster, which replicates only its own shard? A Consort node also
-    /// reports cluster mode, but exports all keys.
+    /// Whether the source is a node of a Redis Cluster, which replicates only its own shard. A Consort node
+    /// also reports cluster mode, but exports all keys.
     ///
     /// # Errors
-    /// The source does not say.
-    pub async fn is_shard(&mut self) -> Result<bool, End> {
+    /// Fails if `INFO` fails.
+    pub async fn is_shard(&mut self) -> Result<bool, Interruption> {
         let info = self.info(&["INFO"]).await?;
         Ok(field(&info, "cluster_enabled") == Some("1") && field(&info, "consort_version").is_none())
     }
@@ -106,14 +115,14 @@ impl Link {
     /// The source's current replication offset.
     ///
     /// # Errors
-    /// The source does not say, or its replication ID is not `history`.
-    pub async fn offset(&mut self, history: &str) -> Result<u64, End> {
+    /// Fails if `INFO` fails, lacks the offset, or reports a replication ID other than `replication_id`.
+    pub async fn offset(&mut self, replication_id: &str) -> Result<u64, Interruption> {
         let info = self.info(&["INFO", "replication"]).await?;
-        if field(&info, "master_replid").is_some_and(|other| other != history) {
-            return Err(End::Broken("it is another one than the one that is followed".into()));
+        if field(&info, "master_replid").is_some_and(|other| other != replication_id) {
+            return Err(Interruption::Broken("it is another one than the one that is followed".into()));
         }
         let offset = field(&info, "master_repl_offset").and_then(|offset| offset.parse().ok());
-        offset.ok_or_else(|| End::Broken("its INFO has no master_repl_offset".into()))
+        offset.ok_or_else(|| Interruption::Broken("its INFO has no master_repl_offset".into()))
     }
 }
 
@@ -121,16 +130,16 @@ fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
-/// A line without its end. Empty ones are signs of life.
+/// Reads a line without its terminator, skipping empty lines, which are heartbeats.
 ///
 /// # Errors
-/// The connection broke.
-pub async fn line(reader: &mut Input) -> Result<String, End> {
+/// Fails if the connection breaks.
+pub async fn read_line(reader: &mut SourceReader) -> Result<String, Interruption> {
     loop {
         let mut bytes = Vec::new();
-        let mut limited = (&mut *reader).take(LINE_BYTES);
+        let mut limited = (&mut *reader).take(MAX_LINE_BYTES);
         if limited.read_until(b'\n', &mut bytes).await? == 0 {
-            return Err(End::Broken("the source closed the connection".into()));
+            return Err(Interruption::Broken("the source closed the connection".into()));
         }
         let text = String::from_utf8_lossy(&bytes).trim_end().to_owned();
         if !text.is_empty() {
@@ -139,17 +148,18 @@ pub async fn line(reader: &mut Input) -> Result<String, End> {
     }
 }
 
-/// Does some work, and says `sign` to the source every second meanwhile: one that hears nothing for a minute cuts its replica off.
-pub async fn with_signs<T>(
+/// Runs `work` while sending `heartbeat` to the source every second, because a source disconnects a replica
+/// that is silent for a minute.
+pub async fn with_heartbeats<T>(
     writer: &mut (impl AsyncWrite + Unpin),
-    sign: &[u8],
+    heartbeat: &[u8],
     work: impl Future<Output = T>,
 ) -> T {
-    let signs = async {
+    let heartbeats = async {
         loop {
-            tokio::time::sleep(TELL_INTERVAL).await;
-            if writer.write_all(sign).await.is_err() {
-                // The next read says so, too, when nothing is under way.
+            tokio::time::sleep(ACK_INTERVAL).await;
+            if writer.write_all(heartbeat).await.is_err() {
+                // Let the work finish; the next read reports the broken connection.
                 return std::future::pending().await;
             }
         }
@@ -157,21 +167,21 @@ pub async fn with_signs<T>(
     tokio::select! {
         biased;
         done = work => done,
-        never = signs => never,
+        never = heartbeats => never,
     }
 }
 
-/// The source's offset in this history just now: what it has answered before is in front of that. It is asked on a connection of its own,
-/// since it answers nothing to its replicas.
+/// The source's current offset, which covers every write that it has acknowledged. Uses a separate
+/// connection, because a source does not reply to its replicas.
 ///
 /// # Errors
-/// Why it does not say that.
-pub async fn offset_of(source: &Source, history: &str) -> Result<u64, String> {
-    let ask = async { Link::open(source).await?.offset(history).await };
-    let reason = match tokio::time::timeout(ANSWER_PATIENCE, ask).await {
+/// Returns why the offset is unavailable.
+pub async fn source_offset(source: &Source, replication_id: &str) -> Result<u64, String> {
+    let query = async { SourceLink::open(source).await?.offset(replication_id).await };
+    let reason = match tokio::time::timeout(QUERY_TIMEOUT, query).await {
         Ok(Ok(offset)) => return Ok(offset),
-        Ok(Err(End::Broken(reason) | End::Failed(reason))) => reason,
-        Ok(Err(End::Stopped)) | Err(_) => "it does not answer".into(),
+        Ok(Err(Interruption::Broken(reason) | Interruption::Failed(reason))) => reason,
+        Ok(Err(Interruption::Stopped)) | Err(_) => "it does not answer".into(),
     };
     Err(format!("the source does not say how far it is: {reason}"))
 }
@@ -182,24 +192,24 @@ mod tests {
 
     use super::*;
 
-    fn block<T>(future: impl Future<Output = T>) -> T {
+    fn block_on<T>(future: impl Future<Output = T>) -> T {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
     }
 
     #[test]
-    fn the_source_hears_of_this_node_while_that_is_busy() {
-        block(async {
+    fn heartbeats_are_sent_while_busy() {
+        block_on(async {
             let (mut writer, mut source) = tokio::io::duplex(64);
-            with_signs(&mut writer, b"alive", tokio::time::sleep(TELL_INTERVAL * 3 / 2)).await;
+            with_heartbeats(&mut writer, b"alive", tokio::time::sleep(ACK_INTERVAL * 3 / 2)).await;
             drop(writer);
-            let mut heard = String::new();
-            source.read_to_string(&mut heard).await.unwrap();
-            assert_eq!(heard, "alive");
+            let mut received = String::new();
+            source.read_to_string(&mut received).await.unwrap();
+            assert_eq!(received, "alive");
         });
     }
 
     #[test]
-    fn a_source_says_how_far_it_is_in_the_history_that_is_followed() {
+    fn offset_is_reported_only_for_the_followed_replication_id() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let source = Source::parse(&format!("redis://{}", listener.local_addr().unwrap())).unwrap();
         std::thread::spawn(move || {
@@ -212,8 +222,8 @@ mod tests {
                 connection.write_all(answer.as_bytes()).unwrap();
             }
         });
-        assert_eq!(block(offset_of(&source, "abc")), Ok(1234));
-        assert!(block(offset_of(&source, "abd")).unwrap_err().contains("another one"));
-        assert!(block(offset_of(&source, "abc")).unwrap_err().contains("NOPERM"));
+        assert_eq!(block_on(source_offset(&source, "abc")), Ok(1234));
+        assert!(block_on(source_offset(&source, "abd")).unwrap_err().contains("another one"));
+        assert!(block_on(source_offset(&source, "abc")).unwrap_err().contains("NOPERM"));
     }
 }

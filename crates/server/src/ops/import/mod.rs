@@ -1,20 +1,23 @@
-//! `KEYSPACE IMPORT`: takes the keys of a prefix over from a running Redis or Valkey, as a replica of it.
+//! `KEYSPACE IMPORT`: migrates the keys of a prefix from a running Redis or Valkey by acting as its replica.
 //!
-//! The node that is asked follows the source by `PSYNC`: it gets a snapshot ([`rdb`]), then every command that the source carries out,
-//! and does the same to the cluster ([`target`]). Cut-over is: stop writing there, `KEYSPACE IMPORT <prefix> STOP`, write here once the
-//! import has ended. For that it asks the source for its offset, and ends when the cluster has acknowledged everything in front of it. (`WAIT` at
-//! the source would not do: any other replica satisfies it.)
+//! The node follows the source with `PSYNC`. It receives a snapshot ([`rdb`]) and then the command stream,
+//! and applies both to the cluster ([`target`]). To cut over, stop writing to the source, run `KEYSPACE
+//! IMPORT <prefix> STOP`, and write to Consort once the import has ended. `STOP` queries the source's offset
+//! and ends the import when the cluster has acknowledged everything before it. (`WAIT` at the source would
+//! not do: any other replica satisfies it.)
 //!
-//! - Only keys with the prefix are taken, of one database. A key of a type that there is not ends the import, unless those
-//!   are to be left out. So does what cannot be followed: the source is flushed, a command has keys with and without the prefix.
-//! - A node of a Redis Cluster is refused as a source, since it would deliver only its own shard.
-//! - `MULTI ... EXEC` is taken apart: the keys may be in several partitions.
-//! - Commands that do not set but change a value carry a token, so that they are done once ([`target`]).
-//! - No key ends while an import runs unless the source says so ([`expiry`]).
-//! - An import ends with its keyspace. Whoever drops that may ask another node, so the catalogue is looked at again and again.
-//! - An import lives in the memory of its node. If that restarts, it has to be begun anew, with an empty keyspace: what was deleted
-//!   at the source meanwhile is not known. A connection that breaks is made again, and goes on if the source still knows what was
-//!   missed; one that breaks in the middle of the snapshot ends the import, for the same reason.
+//! - Only keys with the prefix are imported, from one database. A key of an unsupported type fails the import
+//!   unless such keys are to be skipped. So does a command that cannot be mirrored: a flush of the source, or
+//!   one with keys both inside and outside the prefix.
+//! - A node of a Redis Cluster is refused as a source, because it would deliver only its own shard.
+//! - `MULTI ... EXEC` is split into single commands, because its keys may be in several partitions.
+//! - Commands that are not idempotent carry a token, so that they run once ([`target`]).
+//! - During an import, keys expire only when the source deletes them ([`expiry`]).
+//! - An import ends when its keyspace is dropped. That may happen through another node, so the catalogue is
+//!   checked repeatedly.
+//! - An import exists only in its node's memory. After a restart it must begin again with an empty keyspace,
+//!   because deletions at the source in the meantime are unknown. A broken connection is reopened and resumes
+//!   if the source's backlog allows. A break during the snapshot fails the import, for the same reason.
 
 mod expiry;
 mod lag;
@@ -35,88 +38,89 @@ use bytes::{Bytes, BytesMut};
 use consort_replication::catalogue::Catalogue;
 use consort_replication::model::request::Reply;
 use consort_resp::{Limits, RequestDecoder, Value, encode_request};
-use link::{ANSWER_PATIENCE, Input, Link, TELL_INTERVAL, line, offset_of, with_signs};
+use link::{
+    ACK_INTERVAL, QUERY_TIMEOUT, SourceLink, SourceReader, read_line, source_offset, with_heartbeats,
+};
 use rdb::Item;
 pub use source::Source;
 use target::Target;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use translate::{Held, Translator};
+use translate::{SkippedType, Translator};
 
 use crate::base::clock::monotonic_ms;
 use crate::base::random;
 use crate::node::Node;
 
-/// How long after a connection broke the next is tried.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
-/// How often it is looked whether to stop.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// Room for one read.
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+/// How often the stop flag is checked.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The buffer space for one read.
 const READ_BYTES: usize = 64 << 10;
 
 const CLUSTER_SOURCE: &str = "the source is a node of a Redis Cluster and would deliver only its own shard: \
                               importing from a cluster is not supported";
 
-/// How far an import is.
+/// The phase of an import.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
-    /// The source is to be reached.
+    /// Connecting to the source.
     #[default]
     Connecting,
-    /// Its snapshot comes in.
+    /// Loading the source's snapshot.
     Loading,
-    /// What it does is done here, too.
+    /// Applying the source's command stream.
     Following,
-    /// It does no more of what the source does, and gives keys the expiry that they have there.
+    /// No longer following the source; restoring the keys' real expiry times.
     Ending,
-    /// It was told to stop.
+    /// Ended by `STOP`.
     Stopped,
-    /// It cannot go on.
+    /// Ended by an error.
     Failed,
 }
 
-/// What an import has done.
+/// The progress of an import.
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
     phase: Phase,
     keys: u64,
-    other_keys: u64,
-    other_types: u64,
+    ignored_keys: u64,
+    skipped_keys: u64,
     commands: u64,
-    other_commands: u64,
-    /// The source's replication offset, as far as it was read, and as far as the cluster has acknowledged it.
+    ignored_commands: u64,
+    /// The source's replication offset as read so far, and as acknowledged by the cluster.
     read: u64,
     applied: u64,
     /// The replication ID of the source, once its snapshot is loaded.
-    history: Option<String>,
+    replication_id: Option<String>,
     /// The source's own offset in that history; `None` while it does not answer.
     source_offset: Option<u64>,
-    /// `STOP` has ended it with everything that the source had written.
+    /// Whether `STOP` ended the import with all of the source's writes.
     is_complete: bool,
-    heard_ms: u64,
-    /// Why it does not get on just now; why it ended.
-    waiting: Option<String>,
+    received_ms: u64,
+    /// Why the import is currently stalled, and why it failed.
+    stall_reason: Option<String>,
     failure: Option<String>,
 }
 
-/// An import, running or over.
+/// A running or finished import.
 #[derive(Debug)]
 pub struct Import {
     prefix: Bytes,
-    /// When its keyspace was made: another one of the same prefix is another one.
+    /// The epoch in which the keyspace was created, to tell it from a later one with the same prefix.
     since: u64,
     source: Source,
-    leaves_out: bool,
-    /// Names it in tokens.
-    number: u64,
-    /// It is to end when all is here that the source has done; it is to end at once.
-    to_finish: AtomicBool,
-    to_stop: AtomicBool,
+    skip_other_types: bool,
+    /// A random id, used in idempotency tokens.
+    id: u64,
+    /// Requests to end once caught up with the source, and to end immediately.
+    finish_requested: AtomicBool,
+    stop_requested: AtomicBool,
     progress: Mutex<Progress>,
 }
 
 impl PartialEq for Import {
     fn eq(&self, other: &Import) -> bool {
-        self.number == other.number
+        self.id == other.id
     }
 }
 
@@ -129,27 +133,27 @@ impl Imports {
         self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// The one of a prefix.
     pub fn get(&self, prefix: &[u8]) -> Option<Arc<Import>> {
         self.lock().get(prefix).cloned()
     }
 
-    /// A new one, to be [run](run), into the keyspace that was made in the epoch `since`. `leaves_out`: keys of types that there are not are left out.
+    /// Registers an import, to be [run](run), into the keyspace created in epoch `since`. With
+    /// `skip_other_types`, keys of unsupported types are skipped.
     ///
     /// # Errors
-    /// There is one that may have keys in common with it: what changes a value would be done twice, and the first that ends would have
-    /// keys expire that the other may still have to prolong.
+    /// Fails if a running import has an overlapping prefix. Updates would be applied twice, and the first
+    /// import to end would expire keys that the other may still have to extend.
     pub fn begin(
         &self,
         prefix: Bytes,
         since: u64,
         source: Source,
-        leaves_out: bool,
+        skip_other_types: bool,
     ) -> Result<Arc<Import>, String> {
         let mut imports = self.lock();
-        let has_common = |other: &Bytes| other.starts_with(&prefix) || prefix.starts_with(other);
+        let overlaps = |other: &Bytes| other.starts_with(&prefix) || prefix.starts_with(other);
         if let Some((other, _)) =
-            imports.iter().find(|(other, import)| has_common(other) && !import.is_over())
+            imports.iter().find(|(other, import)| overlaps(other) && !import.has_ended())
         {
             return Err(format!(
                 "an import of the prefix '{}' is under way on this node, and may have keys in common with this one; STOP ends it",
@@ -160,10 +164,10 @@ impl Imports {
             prefix: prefix.clone(),
             since,
             source,
-            leaves_out,
-            number: random::number(),
-            to_finish: AtomicBool::new(false),
-            to_stop: AtomicBool::new(false),
+            skip_other_types,
+            id: random::number(),
+            finish_requested: AtomicBool::new(false),
+            stop_requested: AtomicBool::new(false),
             progress: Mutex::default(),
         });
         imports.insert(prefix, import.clone());
@@ -180,46 +184,45 @@ impl Import {
         change(&mut self.lock());
     }
 
-    /// Has it ended?
-    pub fn is_over(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         matches!(self.lock().phase, Phase::Stopped | Phase::Failed)
     }
 
-    /// Is its keyspace still there?
+    /// Whether the import's keyspace still exists.
     pub fn has_keyspace(&self, catalogue: &Catalogue) -> bool {
-        catalogue.keyspaces.get(&self.prefix).is_some_and(|keyspace| keyspace.since == self.since)
+        catalogue.keyspaces.get(&self.prefix).is_some_and(|keyspace| keyspace.created_epoch == self.since)
     }
 
-    fn is_to_finish(&self) -> bool {
-        self.to_finish.load(Ordering::Acquire)
+    fn is_finish_requested(&self) -> bool {
+        self.finish_requested.load(Ordering::Acquire)
     }
 
-    fn is_to_stop(&self) -> bool {
-        self.to_stop.load(Ordering::Acquire)
+    fn is_stop_requested(&self) -> bool {
+        self.stop_requested.load(Ordering::Acquire)
     }
 
-    /// Ends it, once everything is here that the source has done by now.
+    /// Ends the import once it has applied everything that the source has written so far.
     pub fn finish(&self) {
-        self.to_finish.store(true, Ordering::Release);
+        self.finish_requested.store(true, Ordering::Release);
     }
 
-    /// Ends it, whatever is missing.
+    /// Ends the import immediately, even if writes are missing.
     pub fn stop(&self) {
-        self.to_stop.store(true, Ordering::Release);
+        self.stop_requested.store(true, Ordering::Release);
     }
 
-    /// Waits until it is to end at once.
+    /// Completes when an immediate stop is requested.
     async fn stopped(&self) {
-        while !self.is_to_stop() {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+        while !self.is_stop_requested() {
+            tokio::time::sleep(STOP_POLL_INTERVAL).await;
         }
     }
 
-    /// For `KEYSPACE IMPORT <prefix>`.
+    /// The reply to `KEYSPACE IMPORT <prefix>`.
     pub fn status(&self) -> Value {
         let progress = self.lock().clone();
         let text = |text: &str| Value::bulk(text.to_owned());
-        let number = |number: u64| Value::Integer(number as i64);
+        let id = |id: u64| Value::Integer(id as i64);
         let phase = match progress.phase {
             Phase::Connecting => "connecting",
             Phase::Loading => "loading",
@@ -228,29 +231,29 @@ impl Import {
             Phase::Stopped => "stopped",
             Phase::Failed => "failed",
         };
-        let silent_ms = monotonic_ms().saturating_sub(progress.heard_ms);
-        let mut waiting = progress.waiting.unwrap_or_default();
-        if self.is_to_finish() && !waiting.is_empty() && progress.phase != Phase::Ending {
+        let silent_ms = monotonic_ms().saturating_sub(progress.received_ms);
+        let mut waiting = progress.stall_reason.unwrap_or_default();
+        if self.is_finish_requested() && !waiting.is_empty() && progress.phase != Phase::Ending {
             waiting += "; STOP NOW ends the import without what is missing";
         }
         // The stream may have delivered more since the source was last polled.
         let source_offset = progress.source_offset.map(|offset| offset.max(progress.read));
         let lag_bytes = source_offset.map(|offset| offset.saturating_sub(progress.applied));
         let fields = [
-            ("source", text(&self.source.shown())),
+            ("source", text(&self.source.redacted())),
             ("phase", text(phase)),
-            ("keys_loaded", number(progress.keys)),
-            ("keys_elsewhere", number(progress.other_keys)),
-            ("keys_left_out", number(progress.other_types)),
-            ("commands_done", number(progress.commands)),
-            ("commands_elsewhere", number(progress.other_commands)),
-            ("offset_read", number(progress.read)),
-            ("offset_done", number(progress.applied)),
-            ("silent_ms", number(if progress.heard_ms == 0 { 0 } else { silent_ms })),
+            ("keys_loaded", id(progress.keys)),
+            ("keys_elsewhere", id(progress.ignored_keys)),
+            ("keys_left_out", id(progress.skipped_keys)),
+            ("commands_done", id(progress.commands)),
+            ("commands_elsewhere", id(progress.ignored_commands)),
+            ("offset_read", id(progress.read)),
+            ("offset_done", id(progress.applied)),
+            ("silent_ms", id(if progress.received_ms == 0 { 0 } else { silent_ms })),
             ("waiting_for", text(&waiting)),
             ("error", text(progress.failure.as_deref().unwrap_or_default())),
-            ("offset_source", source_offset.map_or(Value::Null, number)),
-            ("lag_bytes", lag_bytes.map_or(Value::Null, number)),
+            ("offset_source", source_offset.map_or(Value::Null, id)),
+            ("lag_bytes", lag_bytes.map_or(Value::Null, id)),
             (
                 "complete",
                 text(if progress.is_complete && progress.phase == Phase::Stopped { "yes" } else { "no" }),
@@ -262,42 +265,43 @@ impl Import {
 
 /// Why following a source ended.
 #[derive(Debug)]
-pub(crate) enum End {
-    /// The connection, which is to be made again.
+pub(crate) enum Interruption {
+    /// The connection broke and should be reopened.
     Broken(String),
-    /// It was told to stop.
+    /// A stop was requested.
     Stopped,
-    /// It makes no sense to go on.
+    /// A permanent error.
     Failed(String),
 }
 
-impl From<std::io::Error> for End {
-    fn from(error: std::io::Error) -> End {
-        End::Broken(format!("the connection to the source: {error}"))
+impl From<std::io::Error> for Interruption {
+    fn from(error: std::io::Error) -> Interruption {
+        Interruption::Broken(format!("the connection to the source: {error}"))
     }
 }
 
-impl From<rdb::Error> for End {
-    fn from(error: rdb::Error) -> End {
+impl From<rdb::Error> for Interruption {
+    fn from(error: rdb::Error) -> Interruption {
         match error {
             rdb::Error::Broken(error) => error.into(),
-            rdb::Error::Malformed(text) => End::Failed(format!("the source's snapshot: {text}")),
+            rdb::Error::Malformed(text) => Interruption::Failed(format!("the source's snapshot: {text}")),
         }
     }
 }
 
-/// Where the source's stream was left: its name, the offset behind the last command, and what is to be known to understand the next.
+/// The position in the source's stream: the replication ID, the offset after the last command, and the state
+/// needed to translate the next.
 struct Position {
-    history: String,
+    replication_id: String,
     offset: u64,
     translator: Translator,
 }
 
-/// Starts an import and gives the reply to its command. A source that does not answer now is checked when the
-/// import connects to it.
+/// Starts an import and returns the reply to its command. A source that does not answer now is checked when
+/// the import connects to it.
 pub async fn start(node: Arc<Node>, import: Arc<Import>) -> Reply {
-    let is_shard = async { Link::open(&import.source).await?.is_shard().await };
-    if let Ok(Ok(true)) = tokio::time::timeout(ANSWER_PATIENCE, is_shard).await {
+    let is_shard = async { SourceLink::open(&import.source).await?.is_shard().await };
+    if let Ok(Ok(true)) = tokio::time::timeout(QUERY_TIMEOUT, is_shard).await {
         import.update(|progress| {
             (progress.phase, progress.failure) = (Phase::Failed, Some(CLUSTER_SOURCE.into()))
         });
@@ -314,44 +318,51 @@ async fn run(node: Arc<Node>, import: Arc<Import>) {
     loop {
         let end = tokio::select! {
             biased;
-            end = follow(&import, &mut target, &mut position) => end.err().unwrap_or(End::Stopped),
-            () = stopped_early(&import) => End::Stopped,
+            end = follow(&import, &mut target, &mut position) => end.err().unwrap_or(Interruption::Stopped),
+            () = stopped_early(&import) => Interruption::Stopped,
             never = lag::watch(&import) => match never {},
         };
         let (phase, failure) = match end {
-            End::Broken(reason) if !import.is_to_stop() => {
-                tracing::warn!(source = import.source.shown(), reason, "an import lost its source for now");
-                import.update(|progress| (progress.waiting, progress.source_offset) = (Some(reason), None));
-                tokio::time::sleep(RECONNECT_PAUSE).await;
+            Interruption::Broken(reason) if !import.is_stop_requested() => {
+                tracing::warn!(
+                    source = import.source.redacted(),
+                    reason,
+                    "an import lost its source for now"
+                );
+                import.update(|progress| {
+                    (progress.stall_reason, progress.source_offset) = (Some(reason), None)
+                });
+                tokio::time::sleep(RECONNECT_DELAY).await;
                 continue;
             }
-            End::Broken(_) | End::Stopped => (Phase::Stopped, None),
-            End::Failed(reason) => (Phase::Failed, Some(reason)),
+            Interruption::Broken(_) | Interruption::Stopped => (Phase::Stopped, None),
+            Interruption::Failed(reason) => (Phase::Failed, Some(reason)),
         };
         match &failure {
-            Some(reason) => tracing::error!(source = import.source.shown(), reason, "an import failed"),
-            None => tracing::info!(source = import.source.shown(), "an import was stopped"),
+            Some(reason) => tracing::error!(source = import.source.redacted(), reason, "an import failed"),
+            None => tracing::info!(source = import.source.redacted(), "an import was stopped"),
         }
         import.update(|progress| {
             progress.phase = Phase::Ending;
             progress.failure = failure;
-            progress.waiting = None;
+            progress.stall_reason = None;
         });
-        // Even if it wrote nothing: another one may have, whose node died.
-        expiry::settle(&import, &mut target).await;
+        // Needed even if this import wrote nothing: an earlier one, whose node died, may have.
+        expiry::restore_all(&import, &mut target).await;
         import.update(|progress| {
             progress.phase = phase;
-            progress.waiting = None;
+            progress.stall_reason = None;
         });
         return;
     }
 }
 
-/// A stop takes effect at once while nothing is written. Later it is looked for where nothing is under way.
+/// Completes on a stop request while the import is still connecting. Later phases check for it themselves,
+/// when no writes are in flight.
 async fn stopped_early(import: &Import) {
     import.stopped().await;
     while import.lock().phase != Phase::Connecting {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(STOP_POLL_INTERVAL).await;
     }
 }
 
@@ -360,124 +371,133 @@ async fn follow(
     import: &Arc<Import>,
     target: &mut Target,
     position: &mut Option<Position>,
-) -> Result<(), End> {
+) -> Result<(), Interruption> {
     import.update(|progress| progress.phase = Phase::Connecting);
     target.check_keyspace()?;
-    let mut link = Link::open(&import.source).await?;
+    let mut link = SourceLink::open(&import.source).await?;
     if link.is_shard().await? {
-        return Err(End::Failed(CLUSTER_SOURCE.into()));
+        return Err(Interruption::Failed(CLUSTER_SOURCE.into()));
     }
-    // That it can follow a change of the source's history; not that it understands a snapshot without a length.
-    link.ask(&["REPLCONF", "capa", "psync2"]).await?;
+    // Announce support for replication ID changes, but not for snapshots of unknown length.
+    link.request(&["REPLCONF", "capa", "psync2"]).await?;
     let answer = match &position {
-        Some(known) => link.ask(&["PSYNC", &known.history, &(known.offset + 1).to_string()]).await?,
-        None => link.ask(&["PSYNC", "?", "-1"]).await?,
+        Some(saved) => {
+            link.request(&["PSYNC", &saved.replication_id, &(saved.offset + 1).to_string()]).await?
+        }
+        None => link.request(&["PSYNC", "?", "-1"]).await?,
     };
     let words: Vec<&str> = answer.split_whitespace().collect();
     match (words.as_slice(), &mut *position) {
-        (["+CONTINUE", rest @ ..], Some(known)) => {
-            if let [history, ..] = rest {
-                known.history = (*history).to_owned();
+        (["+CONTINUE", rest @ ..], Some(saved)) => {
+            if let [replication_id, ..] = rest {
+                saved.replication_id = (*replication_id).to_owned();
             }
         }
-        (["+FULLRESYNC", ..], Some(known)) => {
-            return Err(End::Failed(format!(
+        (["+FULLRESYNC", ..], Some(saved)) => {
+            return Err(Interruption::Failed(format!(
                 "the source does not know any more what it did since its offset {}; what was deleted there meanwhile would stay here, \
                  so empty the keyspace and begin again",
-                known.offset
+                saved.offset
             )));
         }
-        (["+FULLRESYNC", history, offset], None) => {
-            let offset = offset.parse().map_err(|_| End::Failed(format!("the source answers '{answer}'")))?;
-            let history = (*history).to_owned();
-            // An empty line is what a replica says while it loads.
-            let loaded = with_signs(&mut link.writer, b"\n", load(import, target, &mut link.reader)).await;
+        (["+FULLRESYNC", replication_id, offset], None) => {
+            let offset =
+                offset.parse().map_err(|_| Interruption::Failed(format!("the source answers '{answer}'")))?;
+            let replication_id = (*replication_id).to_owned();
+            // A replica sends empty lines as heartbeats while it loads.
+            let loaded =
+                with_heartbeats(&mut link.writer, b"\n", load(import, target, &mut link.reader)).await;
             let translator = loaded.map_err(|end| match end {
-                // A second snapshot does not say what was deleted since the first.
-                End::Broken(reason) if import.lock().keys > 0 => End::Failed(format!(
+                // A second snapshot would not show which keys were deleted since the first.
+                Interruption::Broken(reason) if import.lock().keys > 0 => Interruption::Failed(format!(
                     "the source was lost while its snapshot was taken ({reason}); what is deleted there meanwhile would stay here, \
                      so empty the keyspace and begin again"
                 )),
                 end => end,
             })?;
-            *position = Some(Position { history, offset, translator });
+            *position = Some(Position { replication_id, offset, translator });
         }
-        // It is itself a replica without a source, or loads its data, or must not be asked by a replica now.
+        // The source is loading, busy, or itself a disconnected replica.
         ([first, ..], _)
             if first.starts_with("-LOADING") || first.starts_with("-NOMASTERLINK") || *first == "-BUSY" =>
         {
-            return Err(End::Broken(answer));
+            return Err(Interruption::Broken(answer));
         }
-        _ => return Err(End::Failed(format!("the source cannot be followed: it answers '{answer}'"))),
+        _ => {
+            return Err(Interruption::Failed(format!(
+                "the source cannot be followed: it answers '{answer}'"
+            )));
+        }
     }
-    let Some(position) = position else { return Err(End::Failed("no position".into())) };
+    let Some(position) = position else { return Err(Interruption::Failed("no position".into())) };
     import.update(|progress| {
         (progress.phase, progress.read, progress.applied) =
             (Phase::Following, position.offset, position.offset);
-        progress.history = Some(position.history.clone());
-        progress.waiting = None;
+        progress.replication_id = Some(position.replication_id.clone());
+        progress.stall_reason = None;
     });
-    keep_up(import, target, link, position).await
+    apply_stream(import, target, link, position).await
 }
 
-/// Collections of a snapshot that are to be written: for each key some commands, one after another. The first ones of all go together,
-/// then the second ones, since no batch has two of one key.
+/// The pending commands for a snapshot's collections, in order for each key. They are written round-robin,
+/// because a batch has at most one command per key.
 #[derive(Default)]
 struct Collections {
-    waiting: Vec<(Bytes, VecDeque<Vec<Bytes>>)>,
+    pending: Vec<(Bytes, VecDeque<Vec<Bytes>>)>,
     bytes: usize,
-    /// Where the next element of the last list stands.
+    /// The position of the next element of the current list.
     position: u64,
 }
 
-/// Where the first element of a list stands, with as much room before it as behind it.
+/// The position of a list's first element, with equal room on both sides.
 const FIRST_POSITION: u64 = 1 << 63;
 
-/// A command of a collection has no more parts, nor about as many bytes.
-const PARTS: usize = 1000;
-const COMMAND_BYTES: usize = 1 << 20;
-/// So many collections are written together.
-const COLLECTIONS: usize = 512;
-/// Or so many bytes.
-const COLLECTION_BYTES: usize = 4 << 20;
+/// The limits on the parts and, approximately, the bytes of one command.
+const MAX_COMMAND_PARTS: usize = 1000;
+const MAX_COMMAND_BYTES: usize = 1 << 20;
+/// The number of collections that triggers a write.
+const MAX_PENDING_COLLECTIONS: usize = 512;
+/// The number of bytes that triggers a write.
+const MAX_PENDING_BYTES: usize = 4 << 20;
 
-/// Parts for one command each; an even number, so that pairs stay together.
-fn pieces(mut parts: &[Bytes]) -> Vec<&[Bytes]> {
-    let mut pieces = Vec::new();
+/// Splits parts into chunks for one command each. Chunks have an even length, so that pairs stay together.
+fn chunks(mut parts: &[Bytes]) -> Vec<&[Bytes]> {
+    let mut chunks = Vec::new();
     while !parts.is_empty() {
         let (mut count, mut bytes) = (0, 0);
-        while count < parts.len() && count < PARTS && bytes < COMMAND_BYTES {
+        while count < parts.len() && count < MAX_COMMAND_PARTS && bytes < MAX_COMMAND_BYTES {
             bytes += parts[count..parts.len().min(count + 2)].iter().map(Bytes::len).sum::<usize>();
             count += 2;
         }
-        let (piece, rest) = parts.split_at(count.min(parts.len()));
-        pieces.push(piece);
+        let (chunk, rest) = parts.split_at(count.min(parts.len()));
+        chunks.push(chunk);
         parts = rest;
     }
-    pieces
+    chunks
 }
 
-fn hexadecimal(bytes: &Bytes) -> Bytes {
+fn to_hex(bytes: &Bytes) -> Bytes {
     Bytes::from(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
 }
 
 impl Collections {
-    /// Adds one, or its first parts; it takes the place of whatever its key holds here.
+    /// Starts a collection with its first parts, replacing the key's current value.
     fn begin(&mut self, key: &Bytes, kind: consort_data::Kind, parts: &[Bytes], expires_at_ms: Option<u64>) {
         let word = |word: &'static str| Bytes::from_static(word.as_bytes());
         self.append(key, vec![word("DEL"), key.clone()]);
         self.position = FIRST_POSITION;
         self.add(key, kind, parts);
         if let Some(at_ms) = expires_at_ms {
-            self.append(key, vec![word("PEXPIREAT"), key.clone(), expiry::later(at_ms)]);
+            self.append(key, vec![word("PEXPIREAT"), key.clone(), expiry::deferred(at_ms)]);
         }
     }
 
-    /// Adds parts, by commands that may be repeated without a token: a snapshot has more lists than a partition remembers tokens, and would make it forget
-    /// those of others. So elements of lists are not pushed but put where they stand.
+    /// Adds parts with commands that are idempotent without a token. A snapshot may have more lists than a
+    /// partition retains tokens, and would evict other clients' tokens. List elements are therefore put at
+    /// explicit positions instead of pushed.
     fn add(&mut self, key: &Bytes, kind: consort_data::Kind, parts: &[Bytes]) {
         let word = |word: &'static str| Bytes::from_static(word.as_bytes());
-        for parts in pieces(parts) {
+        for parts in chunks(parts) {
             self.bytes += parts.iter().map(|part| part.len() + size_of::<Bytes>()).sum::<usize>();
             let name = match kind {
                 consort_data::Kind::Hash => "HSET",
@@ -489,7 +509,7 @@ impl Collections {
             let mut command = vec![word(name), key.clone()];
             match kind {
                 consort_data::Kind::Hash | consort_data::Kind::Set => command.extend_from_slice(parts),
-                consort_data::Kind::Stream => command.extend(parts.iter().map(hexadecimal)),
+                consort_data::Kind::Stream => command.extend(parts.iter().map(to_hex)),
                 consort_data::Kind::SortedSet => {
                     command.extend(parts.chunks_exact(2).flat_map(|pair| [pair[1].clone(), pair[0].clone()]));
                 }
@@ -505,59 +525,65 @@ impl Collections {
     }
 
     fn append(&mut self, key: &Bytes, command: Vec<Bytes>) {
-        match self.waiting.last_mut() {
+        match self.pending.last_mut() {
             Some((last, commands)) if last == key => commands.push_back(command),
-            _ => self.waiting.push((key.clone(), VecDeque::from([command]))),
+            _ => self.pending.push((key.clone(), VecDeque::from([command]))),
         }
     }
 
     fn is_full(&self) -> bool {
-        self.waiting.len() >= COLLECTIONS || self.bytes >= COLLECTION_BYTES
+        self.pending.len() >= MAX_PENDING_COLLECTIONS || self.bytes >= MAX_PENDING_BYTES
     }
 
-    async fn write(&mut self, target: &mut Target) -> Result<(), End> {
+    async fn write(&mut self, target: &mut Target) -> Result<(), Interruption> {
         self.bytes = 0;
-        while !self.waiting.is_empty() {
-            for (key, commands) in &mut self.waiting {
+        while !self.pending.is_empty() {
+            for (key, commands) in &mut self.pending {
                 if let Some(command) = commands.pop_front() {
                     target.write(command, std::slice::from_ref(key)).await?;
                 }
             }
-            self.waiting.retain(|(_, commands)| !commands.is_empty());
+            self.pending.retain(|(_, commands)| !commands.is_empty());
         }
         Ok(())
     }
 }
 
-/// Takes the source's snapshot. Returns what is to understand that which comes behind it.
-async fn load(import: &Import, target: &mut Target, reader: &mut Input) -> Result<Translator, End> {
-    let header = line(reader).await?;
+/// Loads the source's snapshot and returns the translator for the commands that follow.
+async fn load(
+    import: &Import,
+    target: &mut Target,
+    reader: &mut SourceReader,
+) -> Result<Translator, Interruption> {
+    let header = read_line(reader).await?;
     let length = header.strip_prefix('$').and_then(|length| length.parse::<u64>().ok());
-    let length =
-        length.ok_or_else(|| End::Failed(format!("no snapshot of a length that is known: '{header}'")))?;
+    let length = length
+        .ok_or_else(|| Interruption::Failed(format!("no snapshot of a length that is known: '{header}'")))?;
     import.update(|progress| progress.phase = Phase::Loading);
     let mut snapshot = reader.take(length);
-    let mut items = rdb::Reader::begin(&mut snapshot, import.source.database, import.prefix.clone()).await?;
+    let mut items =
+        rdb::RdbReader::begin(&mut snapshot, import.source.database, import.prefix.clone()).await?;
     let (mut translator, mut collections) = (Translator::default(), Collections::default());
     let mut stopped = pin!(import.stopped());
     loop {
         let item = tokio::select! {
             biased;
-            () = &mut stopped => return Err(End::Stopped),
+            () = &mut stopped => return Err(Interruption::Stopped),
             item = items.next() => item?,
         };
         let Some(item) = item else { break };
         import.update(|progress| {
-            progress.heard_ms = monotonic_ms();
+            progress.received_ms = monotonic_ms();
             progress.keys += u64::from(matches!(item, Item::String { .. } | Item::Collection { .. }));
-            progress.other_keys += u64::from(matches!(item, Item::Elsewhere));
+            progress.ignored_keys += u64::from(matches!(item, Item::Ignored));
         });
         match item {
             Item::StreamDatabase(number) => translator.database = Some(number),
-            Item::Elsewhere => {}
-            Item::Other { key, kind } => {
-                let held = if kind == rdb::ENDING_HASH { Held::Hash } else { Held::Other };
-                translator.leave_out(import, &key, held, kind)?;
+            Item::Ignored => {}
+            Item::Unsupported { key, kind } => {
+                let value_kind =
+                    if kind == rdb::EXPIRING_HASH { SkippedType::Hash } else { SkippedType::Other };
+                translator.skip_key(import, &key, value_kind, kind)?;
             }
             Item::Collection { key, kind, parts, expires_at_ms } => {
                 collections.begin(&key, kind, &parts, expires_at_ms);
@@ -566,7 +592,7 @@ async fn load(import: &Import, target: &mut Target, reader: &mut Input) -> Resul
             Item::String { key, value, expires_at_ms } => {
                 let mut command = vec![Bytes::from_static(b"SET"), key.clone(), value];
                 if let Some(at) = expires_at_ms {
-                    command.extend([Bytes::from_static(b"PXAT"), expiry::later(at)]);
+                    command.extend([Bytes::from_static(b"PXAT"), expiry::deferred(at)]);
                 }
                 target.write(command, &[key]).await?;
             }
@@ -580,40 +606,41 @@ async fn load(import: &Import, target: &mut Target, reader: &mut Input) -> Resul
     Ok(translator)
 }
 
-/// Does what the source does.
-async fn keep_up(
+/// Applies the source's command stream.
+async fn apply_stream(
     import: &Import,
     target: &mut Target,
-    mut link: Link,
+    mut link: SourceLink,
     position: &mut Position,
-) -> Result<(), End> {
+) -> Result<(), Interruption> {
     let mut decoder = RequestDecoder::new(Limits::default());
     decoder.set_authenticated(true);
     let (mut buffer, mut read) = (BytesMut::new(), position.offset);
-    let (mut heard_ms, mut told_ms, mut asked_ms) = (monotonic_ms(), 0, 0);
-    // Where the source was after this was told to end.
-    let mut goal = None;
-    let is_due = |last_ms| monotonic_ms().saturating_sub(last_ms) >= TELL_INTERVAL.as_millis() as u64;
+    let (mut received_ms, mut acked_ms, mut polled_ms) = (monotonic_ms(), 0, 0);
+    // The source's offset after `STOP` was requested.
+    let mut final_offset = None;
+    let is_due = |last_ms| monotonic_ms().saturating_sub(last_ms) >= ACK_INTERVAL.as_millis() as u64;
     loop {
         target.check_keyspace()?;
         buffer.reserve(READ_BYTES);
-        // Nothing is lost of a read that is given up.
-        match tokio::time::timeout(LOOK_INTERVAL, link.reader.read_buf(&mut buffer)).await {
-            Ok(Ok(0)) => return Err(End::Broken("the source closed the connection".into())),
+        // `read_buf` is cancel safe, so the timeout loses no data.
+        match tokio::time::timeout(STOP_POLL_INTERVAL, link.reader.read_buf(&mut buffer)).await {
+            Ok(Ok(0)) => return Err(Interruption::Broken("the source closed the connection".into())),
             Ok(more) => {
                 read += more? as u64;
-                heard_ms = monotonic_ms();
+                received_ms = monotonic_ms();
             }
             Err(_) => {}
         }
         let (mut done, mut commands, translator) = (position.offset, 0, &mut position.translator);
         let work = async {
-            while let Some(arguments) =
-                decoder.decode(&mut buffer).map_err(|error| End::Failed(format!("the source: {error}")))?
+            while let Some(arguments) = decoder
+                .decode(&mut buffer)
+                .map_err(|error| Interruption::Failed(format!("the source: {error}")))?
             {
                 done = read - buffer.len() as u64;
-                // The offset behind a command is its own, on whatever connection it comes.
-                let token = format!("{:016x}-{done}", import.number);
+                // The offset after a command identifies it, even across reconnects.
+                let token = format!("{:016x}-{done}", import.id);
                 for (command, keys) in translator.translate(import, arguments, &token)? {
                     target.write(command, &keys).await?;
                     commands += 1;
@@ -621,33 +648,33 @@ async fn keep_up(
             }
             target.flush().await
         };
-        with_signs(&mut link.writer, &acknowledgement(position.offset), work).await?;
-        let has_news = done > position.offset;
+        with_heartbeats(&mut link.writer, &encode_ack(position.offset), work).await?;
+        let has_advanced = done > position.offset;
         position.offset = done;
         import.update(|progress| {
-            (progress.read, progress.applied, progress.heard_ms) = (read, position.offset, heard_ms);
+            (progress.read, progress.applied, progress.received_ms) = (read, position.offset, received_ms);
             progress.commands += commands;
         });
-        if has_news || is_due(told_ms) {
-            told_ms = monotonic_ms();
-            link.writer.write_all(&acknowledgement(position.offset)).await?;
+        if has_advanced || is_due(acked_ms) {
+            acked_ms = monotonic_ms();
+            link.writer.write_all(&encode_ack(position.offset)).await?;
         }
-        if import.is_to_finish() && goal.is_none() && is_due(asked_ms) {
-            asked_ms = monotonic_ms();
-            let offset = offset_of(&import.source, &position.history).await;
-            import.update(|progress| progress.waiting = offset.as_ref().err().cloned());
-            goal = offset.ok();
+        if import.is_finish_requested() && final_offset.is_none() && is_due(polled_ms) {
+            polled_ms = monotonic_ms();
+            let offset = source_offset(&import.source, &position.replication_id).await;
+            import.update(|progress| progress.stall_reason = offset.as_ref().err().cloned());
+            final_offset = offset.ok();
         }
-        let is_complete = goal.is_some_and(|goal| position.offset >= goal);
-        if import.is_to_stop() || is_complete {
+        let is_complete = final_offset.is_some_and(|final_offset| position.offset >= final_offset);
+        if import.is_stop_requested() || is_complete {
             import.update(|progress| progress.is_complete = is_complete);
-            return Err(End::Stopped);
+            return Err(Interruption::Stopped);
         }
     }
 }
 
-/// That the cluster has all in front of this offset.
-fn acknowledgement(offset: u64) -> BytesMut {
+/// Encodes `REPLCONF ACK`: the cluster has everything before this offset.
+fn encode_ack(offset: u64) -> BytesMut {
     let mut out = BytesMut::new();
     encode_request(&["REPLCONF", "ACK", &offset.to_string()], &mut out);
     out
@@ -658,7 +685,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_collection_of_a_snapshot_takes_a_token() {
+    fn snapshot_collections_need_no_tokens() {
         let word = |word: &str| Bytes::copy_from_slice(word.as_bytes());
         let words = |text: &str| text.split(' ').map(word).collect::<Vec<_>>();
         let mut collections = Collections::default();
@@ -678,6 +705,6 @@ mod tests {
             "DEL z",
             "ZADD z 1.5 a",
         ];
-        assert_eq!(collections.waiting.iter().flat_map(written).collect::<Vec<_>>(), expected);
+        assert_eq!(collections.pending.iter().flat_map(written).collect::<Vec<_>>(), expected);
     }
 }

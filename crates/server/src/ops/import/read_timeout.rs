@@ -1,4 +1,4 @@
-//! Reads from a source that may fall silent without closing its connection.
+//! A read timeout for a source that may fall silent without closing its connection.
 
 use std::io;
 use std::pin::Pin;
@@ -8,33 +8,34 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-/// A reader that fails with `ErrorKind::TimedOut` once it has waited so long for anything. Time in which nobody reads does not count.
-pub struct Patient<R> {
+/// A reader that fails with `ErrorKind::TimedOut` if a read is pending for too long. Time between reads does
+/// not count.
+pub struct TimeoutReader<R> {
     input: R,
-    patience: Duration,
-    /// While it waits.
-    until: Option<Pin<Box<Sleep>>>,
+    timeout: Duration,
+    /// Set while a read is pending.
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl<R> Patient<R> {
-    pub fn new(input: R, patience: Duration) -> Patient<R> {
-        Patient { input, patience, until: None }
+impl<R> TimeoutReader<R> {
+    pub fn new(input: R, timeout: Duration) -> TimeoutReader<R> {
+        TimeoutReader { input, timeout, timer: None }
     }
 }
 
-impl<R: AsyncRead + Unpin> AsyncRead for Patient<R> {
+impl<R: AsyncRead + Unpin> AsyncRead for TimeoutReader<R> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if let Poll::Ready(read) = Pin::new(&mut self.input).poll_read(context, buffer) {
-            self.until = None;
+            self.timer = None;
             return Poll::Ready(read);
         }
-        let patience = self.patience;
-        ready!(self.until.get_or_insert_with(|| Box::pin(sleep(patience))).as_mut().poll(context));
-        self.until = None;
+        let timeout = self.timeout;
+        ready!(self.timer.get_or_insert_with(|| Box::pin(sleep(timeout))).as_mut().poll(context));
+        self.timer = None;
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "it is silent")))
     }
 }
@@ -46,11 +47,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_ends_a_read_and_a_pause_of_the_reader_does_not() {
+    fn timeout_counts_only_while_a_read_is_pending() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         runtime.block_on(async {
             let (mut source, reader) = tokio::io::duplex(64);
-            let mut reader = Patient::new(reader, Duration::from_millis(20));
+            let mut reader = TimeoutReader::new(reader, Duration::from_millis(20));
             source.write_all(b"ab").await.unwrap();
             assert_eq!(reader.read_u8().await.unwrap(), b'a');
             sleep(Duration::from_millis(40)).await;

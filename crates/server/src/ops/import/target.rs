@@ -1,9 +1,9 @@
-//! Writes what comes from the source, through a connection of a client to this very node: commands take the way that all do, to
-//! whichever node leads their keys.
+//! Writes the source's data through a client connection to this node, so that commands are routed like any
+//! others.
 //!
-//! Commands go in batches in which no two write the same key, so that those of a batch may be done in any order and one that was refused
-//! may be sent again. One whose outcome is not known may be sent again, too: it sets what it sets, or carries a token by which the
-//! cluster knows it ([`crate::import`]).
+//! Commands go in batches in which no two write the same key, so they may run in any order and a refused one
+//! may be resent. A command with an unknown outcome may be resent too, because it is either idempotent or
+//! carries a token ([`crate::ops::import`]).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,21 +14,21 @@ use consort_resp::{Limits, Value, ValueDecoder, encode_request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::{End, Import};
+use super::{Import, Interruption};
 use crate::node::Node;
 use crate::state::acl;
 
-/// So many commands make a batch.
-const COMMANDS: usize = 512;
-/// Or so many bytes.
-const BYTES: usize = 4 << 20;
-/// Room for one read.
+/// The number of commands that fills a batch.
+const BATCH_COMMANDS: usize = 512;
+/// The number of bytes that fills a batch.
+const BATCH_BYTES: usize = 4 << 20;
+/// The buffer space for one read.
 const READ_BYTES: usize = 64 << 10;
-/// The first and the longest pause before what was refused is sent again.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// The initial and maximum backoff before resending.
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The batching writer of an import.
 pub struct Target {
     node: Arc<Node>,
     import: Arc<Import>,
@@ -41,10 +41,10 @@ pub struct Target {
 /// The outcome of a command.
 enum Outcome {
     Done,
-    /// It is to be sent again.
-    Again(String),
-    /// It makes no sense here.
-    Wrong(String),
+    /// A temporary error; resend the command.
+    Retry(String),
+    /// A permanent error.
+    Rejected(String),
 }
 
 impl Target {
@@ -52,18 +52,18 @@ impl Target {
         Target { node, import, stream: None, batch: Vec::new(), keys: BTreeSet::new(), bytes: 0 }
     }
 
-    /// Adds a command, after all that were added before with one of its keys.
+    /// Queues a command, ordered after earlier commands on any of its keys.
     ///
     /// # Errors
-    /// See [`Target::flush`]; or it is longer than this node takes from any client.
-    pub async fn write(&mut self, arguments: Vec<Bytes>, keys: &[Bytes]) -> Result<(), End> {
+    /// As for [`Target::flush`], or if the command exceeds this node's size limits.
+    pub async fn write(&mut self, arguments: Vec<Bytes>, keys: &[Bytes]) -> Result<(), Interruption> {
         let limits = &self.node.context.config.limits;
         let bulk_bytes = self.node.context.settings.bulk_bytes.get() as usize;
         if let Some(reason) = too_long(&arguments, bulk_bytes, limits.request_bytes) {
             let key = keys.first().map(|key| key.escape_ascii().to_string()).unwrap_or_default();
-            return Err(End::Failed(format!("the key '{key}' cannot be taken: {reason}")));
+            return Err(Interruption::Failed(format!("the key '{key}' cannot be taken: {reason}")));
         }
-        let is_full = self.batch.len() >= COMMANDS || self.bytes >= BYTES;
+        let is_full = self.batch.len() >= BATCH_COMMANDS || self.bytes >= BATCH_BYTES;
         if is_full || keys.iter().any(|key| self.keys.contains(key)) {
             self.flush().await?;
         }
@@ -73,13 +73,14 @@ impl Target {
         Ok(())
     }
 
-    /// To be asked before anything is written, since its keys would be those of the keyspace around it.
+    /// Checks that the keyspace still exists. Call it before writing, because the keys would otherwise land
+    /// in the enclosing keyspace.
     ///
     /// # Errors
-    /// The import's keyspace was dropped.
-    pub fn check_keyspace(&self) -> Result<(), End> {
+    /// Fails if the import's keyspace was dropped.
+    pub fn check_keyspace(&self) -> Result<(), Interruption> {
         match &self.node.context.cluster.state().catalogue {
-            Some(catalogue) if !self.import.has_keyspace(catalogue) => Err(End::Failed(
+            Some(catalogue) if !self.import.has_keyspace(catalogue) => Err(Interruption::Failed(
                 "the keyspace was dropped; what was written in that moment may still be there: look for keys with its prefix"
                     .into(),
             )),
@@ -87,67 +88,67 @@ impl Target {
         }
     }
 
-    /// Returns once everything that was added is acknowledged.
+    /// Sends the queued commands and retries until all are acknowledged.
     ///
     /// # Errors
-    /// A command makes no sense to the cluster; the keyspace was dropped; or the import is to stop.
-    pub async fn flush(&mut self) -> Result<(), End> {
+    /// Fails if a command is permanently rejected, the keyspace was dropped, or a stop was requested.
+    pub async fn flush(&mut self) -> Result<(), Interruption> {
         let mut rest = std::mem::take(&mut self.batch);
         self.keys.clear();
         self.bytes = 0;
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = MIN_BACKOFF;
         while !rest.is_empty() {
             self.check_keyspace()?;
-            let outcomes: Vec<Outcome> = match self.ask(&rest).await {
+            let outcomes: Vec<Outcome> = match self.request(&rest).await {
                 Ok(answers) => answers.into_iter().map(outcome_of).collect(),
-                Err(error) => rest.iter().map(|_| Outcome::Again(error.clone())).collect(),
+                Err(error) => rest.iter().map(|_| Outcome::Retry(error.clone())).collect(),
             };
-            let (mut again, mut why) = (Vec::new(), None);
+            let (mut retries, mut last_error) = (Vec::new(), None);
             for (arguments, outcome) in rest.into_iter().zip(outcomes) {
                 match outcome {
                     Outcome::Done => {}
-                    Outcome::Again(reason) => {
-                        why = Some(reason);
-                        again.push(arguments);
+                    Outcome::Retry(reason) => {
+                        last_error = Some(reason);
+                        retries.push(arguments);
                     }
-                    Outcome::Wrong(reason) => {
+                    Outcome::Rejected(reason) => {
                         let has_token = arguments[0].eq_ignore_ascii_case(b"idempotent");
                         let mut words = arguments.iter().skip(if has_token { 2 } else { 0 });
                         let mut word =
                             || words.next().map(|word| word.escape_ascii().to_string()).unwrap_or_default();
                         let (name, key) = (word(), word());
-                        return Err(End::Failed(format!(
+                        return Err(Interruption::Failed(format!(
                             "the cluster does not take the command '{name}' of the key '{key}': {reason}"
                         )));
                     }
                 }
             }
-            rest = again;
-            self.import.update(|progress| progress.waiting.clone_from(&why));
-            if why.is_some() {
-                if self.import.is_to_stop() {
-                    return Err(End::Stopped);
+            rest = retries;
+            self.import.update(|progress| progress.stall_reason.clone_from(&last_error));
+            if last_error.is_some() {
+                if self.import.is_stop_requested() {
+                    return Err(Interruption::Stopped);
                 }
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(LONGEST_PAUSE);
+                tokio::time::sleep(backoff).await;
+                backoff = (backoff * 2).min(MAX_BACKOFF);
             }
         }
         Ok(())
     }
 
-    /// The answers to some commands.
+    /// Sends commands and returns their replies.
     ///
     /// # Errors
-    /// This node cannot be asked just now; what was done is not known.
-    pub async fn ask(&mut self, commands: &[Vec<Bytes>]) -> Result<Vec<Value>, String> {
-        let answers = self.try_to_ask(commands).await;
+    /// Fails if the connection to this node fails, which leaves their outcomes unknown.
+    pub async fn request(&mut self, commands: &[Vec<Bytes>]) -> Result<Vec<Value>, String> {
+        let answers = self.try_request(commands).await;
         if answers.is_err() {
             self.stream = None;
         }
         answers
     }
 
-    async fn try_to_ask(&mut self, commands: &[Vec<Bytes>]) -> Result<Vec<Value>, String> {
+    async fn try_request(&mut self, commands: &[Vec<Bytes>]) -> Result<Vec<Value>, String> {
         let mut out = BytesMut::new();
         let mut expected = commands.len();
         if self.stream.is_none() {
@@ -155,10 +156,10 @@ impl Target {
             let stream = TcpStream::connect((address.host.as_str(), address.port)).await;
             self.stream = Some(stream.map_err(|error| format!("this node cannot reach itself: {error}"))?);
             encode_request(
-                &[b"AUTH".as_slice(), acl::MYSELF, self.node.context.users.own_password()],
+                &[b"AUTH".as_slice(), acl::INTERNAL_USER, self.node.context.users.internal_password()],
                 &mut out,
             );
-            // So that it reads what it has written, from whichever replica.
+            // Read-your-writes, whichever replica serves the reads.
             encode_request(&["CLIENT", "CONSISTENCY", "session"], &mut out);
             expected += 2;
         }
@@ -167,7 +168,7 @@ impl Target {
         for command in commands {
             encode_request(command, &mut out);
         }
-        // Both at once: the node reads no more while its answers are not taken.
+        // Write and read concurrently, because the node stops reading while its replies are unread.
         let (mut reader, mut writer) = stream.split();
         let write = async {
             writer.write_all(&out).await.map_err(|error| format!("this node's connection to itself: {error}"))
@@ -196,21 +197,21 @@ impl Target {
     }
 }
 
-/// Why a command is longer than may be, if it is: the connection would be closed, again and again.
+/// Describes the limit that a command exceeds, if any. Sending it would close the connection on every retry.
 fn too_long(arguments: &[Bytes], bulk_bytes: usize, request_bytes: usize) -> Option<String> {
-    let raise = |setting, bytes, most| {
+    let raise = |setting, bytes, limit| {
         format!(
-            "{bytes} bytes are more than {setting} allows ({most}); raise that on all nodes and begin again"
+            "{bytes} bytes are more than {setting} allows ({limit}); raise that on all nodes and begin again"
         )
     };
     let longest = arguments.iter().map(Bytes::len).max().unwrap_or_default();
     if longest > bulk_bytes {
         return Some(raise("limits.bulk_bytes", longest, bulk_bytes));
     }
-    // As it is sent: `$`, the length in digits, two line ends.
-    let sent = |argument: &Bytes| argument.len() + argument.len().max(1).ilog10() as usize + 1 + 5;
-    let whole = 16 + arguments.iter().map(sent).sum::<usize>();
-    (whole > request_bytes).then(|| raise("limits.request_bytes", whole, request_bytes))
+    // The encoded size: `$`, the length in digits and two line endings.
+    let encoded_len = |argument: &Bytes| argument.len() + argument.len().max(1).ilog10() as usize + 1 + 5;
+    let total = 16 + arguments.iter().map(encoded_len).sum::<usize>();
+    (total > request_bytes).then(|| raise("limits.request_bytes", total, request_bytes))
 }
 
 fn outcome_of(reply: Value) -> Outcome {
@@ -218,8 +219,8 @@ fn outcome_of(reply: Value) -> Outcome {
     let prefix = text.split(' ').next().unwrap_or_default();
     match prefix {
         "UNKNOWN" | "TRYAGAIN" | "CLUSTERDOWN" | "TIMEOUT" | "NOREPLICAS" | "NOQUORUM" | "DISKFULL"
-        | "BUSY" | "NOAUTH" => Outcome::Again(text.into_owned()),
-        _ => Outcome::Wrong(text.into_owned()),
+        | "BUSY" | "NOAUTH" => Outcome::Retry(text.into_owned()),
+        _ => Outcome::Rejected(text.into_owned()),
     }
 }
 
@@ -228,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_that_no_connection_takes_names_the_setting() {
+    fn oversized_command_error_names_the_setting() {
         let command = |values: usize| -> Vec<Bytes> {
             [Bytes::from_static(b"MSET")]
                 .into_iter()

@@ -1,19 +1,25 @@
-//! What two nodes say to one another before anything else, so that only nodes of one cluster, which understand each
-//! other and are who they say, exchange messages.
+//! The peer handshake, which ensures that only authenticated, compatible nodes of one cluster exchange
+//! messages.
 //!
 //! ```text
 //! dialer                                   acceptor
-//!   Hello(who, nonce)            ->          checks
-//!          checks                <-        Welcome(who, nonce, proof over both hellos)
+//!   Hello(identity, nonce)       ->          checks
+//!          checks                <-        Welcome(identity, nonce, proof over both hellos)
 //!   Proof(over both hellos)      ->          checks
-//!                                <-        Accepted(members, if the dialer knows an older list of them)
+//!                                <-        Accepted(members, if the dialer's list is older)
 //! ```
-//! Who was cut off while members came learns so from whom it dials: one of them may lead the catalogue now, and nobody else
-//! could tell. Either side may say `Refused` with its reason instead, so that both can log it. A node that wants to become a member
-//! says `Join` instead of `Hello`, proves that it knows the secret, and is told the members once it is one of them. Proofs are HMAC-SHA256 with the shared `peer_secret`; without a secret they are
-//! empty. A refusal which says that the other side's disk was wiped ends that process, so it carries a proof of its own;
-//! without a secret it is believed only by a dialer, of the address that its configuration gives. The beginning of every frame (length, magic, versions)
-//! is the same in all versions of the protocol; a CRC-32 of all but the length ends it, so that damage on the way is no opinion of the peer.
+//!
+//! `Accepted` lets a node that was cut off learn of new members. One of them may now lead the catalogue, so
+//! there may be no other way to learn of it. Either side may instead send `Refused` with a reason, so that
+//! both can log it. A joining node sends `Join` instead of `Hello`, proves that it has the secret, and
+//! receives the members once it is admitted.
+//!
+//! Proofs are HMAC-SHA256 keyed with `peer_secret`, and empty without a secret. A refusal that reports the
+//! other side's disk as wiped ends that process, so it carries its own proof. Without a secret, only a dialer
+//! trusts it, having dialed the configured address.
+//!
+//! The frame header (length, magic, versions) is the same in all protocol versions. A trailing CRC-32 of
+//! everything but the length keeps corruption from being taken for the peer's message.
 
 use std::{fmt, io};
 
@@ -26,94 +32,90 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::base::random;
-use crate::datadir::identity::{Identity, Layout};
-use crate::datadir::roster::{Content, Stranger};
+use crate::datadir::identity::{FoundingParams, Identity};
+use crate::datadir::roster::{IdentityMismatch, MemberList};
 use crate::node::Node;
 
 const MAGIC: &[u8; 8] = b"consort\0";
-/// The versions of the peer protocol that this program speaks.
+/// The range of peer protocol versions that this binary supports.
 const VERSIONS: (u16, u16) = (Version::OLDEST.0 + PROTOCOL_OFFSET, Version::NEWEST.0 + PROTOCOL_OFFSET);
 /// Cluster version 1 is peer protocol 18.
 const PROTOCOL_OFFSET: u16 = 17;
-const FRAME_BYTES: usize = 64 << 10;
-/// The list of members may be longer; it is taken only from whom this node asked for it.
-const JOINED_BYTES: usize = 16 << 20;
+const MAX_FRAME_BYTES: usize = 64 << 10;
+/// The limit for frames with the member list, which are accepted only from a node that this one dialed.
+const MAX_MEMBERS_FRAME_BYTES: usize = 16 << 20;
 
-/// Who somebody is.
+/// A node's introduction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The content of the sender's `node.toml`.
+    /// The contents of the sender's `node.toml`.
     pub identity: Identity,
-    /// Drawn anew at each start of the sender.
+    /// Random for each start of the sender.
     pub incarnation: u64,
-    /// Drawn anew for each connection.
+    /// Random for each connection.
     pub nonce: [u8; 32],
-    /// Where it takes its peers: elsewhere than before, perhaps, which it can tell the catalogue only once somebody answers it.
+    /// The sender's peer address. It may have changed, and the sender can update the catalogue only once a
+    /// peer answers it.
     pub peer: String,
-    /// The epoch of the catalogue of which it knows the members.
-    pub members_of: u64,
-    /// It dials to hear of later ones, and for nothing else.
-    pub only_asks: bool,
+    /// The catalogue epoch of the sender's member list.
+    pub members_epoch: u64,
+    /// Whether the sender dials only to refresh its member list.
+    pub members_only: bool,
     /// The newest cluster version that the sender supports; it travels in the frame header.
     #[serde(skip)]
     pub newest: Version,
 }
 
-/// Who wants to become a member.
+/// A request to join the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The name of the cluster.
     pub cluster: String,
-    /// Its name.
     pub name: String,
-    /// Its id.
     pub node: u64,
-    /// What its data folder was formatted with.
+    /// The format id of the node's data folder.
     pub format: u64,
-    /// Where it takes clients.
+    /// The address for clients.
     pub client: String,
-    /// Where it takes its peers.
+    /// The address for peers.
     pub peer: String,
-    /// Its zone.
     pub zone: String,
-    /// Its share.
     pub weight: u32,
-    /// Does it take the place of the member that has its name?
+    /// Whether the node replaces the member of the same name.
     pub rebuilds: Rebuilds,
-    /// The newest cluster version that it supports; it travels in the frame header.
+    /// The newest cluster version that the node supports; it travels in the frame header.
     #[serde(skip)]
     pub newest: Version,
 }
 
-/// Is a node that wants to become a member a former one, which is rebuilt? (A program that knows no third answer reads the first two.)
+/// Whether a joining node is a former member being rebuilt. The first two variants stay readable by binaries
+/// that lack the third.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rebuilds {
-    /// It is new.
+    /// The node is new.
     No,
-    /// What the former one had is gone.
+    /// The former member's data is gone.
     Lost,
-    /// What the former one had is there, and is thrown away once the node is let in.
+    /// The former member's data still exists, and is discarded once the node is admitted.
     Kept,
 }
 
-/// What a new member is told.
+/// The reply to an admitted node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
-    /// What names the cluster.
-    pub layout: Layout,
-    /// The members.
-    pub members: Content,
+    /// The founding parameters that identify the cluster.
+    pub layout: FoundingParams,
+    pub members: MemberList,
 }
 
-/// What came of a dialer's introduction.
+/// The outcome of an accepted handshake.
 #[derive(Debug)]
-pub enum Introduced {
-    /// A member.
+pub enum Incoming {
+    /// A member opened a link.
     Peer(Box<Hello>),
-    /// A member that has heard what it wanted to know.
-    Asked,
-    /// A node that knows the secret and wants to become a member. To be answered with [`answer_join`].
-    Joins(Box<JoinRequest>),
+    /// A member only refreshed its member list.
+    MembersOnly,
+    /// An authenticated node asks to join. Reply with [`answer_join`].
+    Join(Box<JoinRequest>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,7 +123,7 @@ enum Frame {
     Hello(Hello),
     Welcome(Hello, Vec<u8>),
     Proof(Vec<u8>),
-    Accepted(Option<Box<Content>>),
+    Accepted(Option<Box<MemberList>>),
     Join {
         request: Box<JoinRequest>,
         nonce: [u8; 32],
@@ -130,25 +132,25 @@ enum Frame {
         nonce: [u8; 32],
     },
     Joined(Box<Joined>),
-    /// With `wiped`: the other side's disk was wiped, and this proves who says so.
+    /// `wiped` is set if the other side's disk was wiped, and holds the sender's proof.
     Refused {
         wiped: Option<Vec<u8>>,
         reason: String,
     },
 }
 
-/// Why there is no connection.
+/// Why a handshake failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rejection {
-    /// The network's doing; worth another try.
+    /// A network error, worth retrying.
     Network(String),
-    /// The other side is not one to talk to.
+    /// This node refused the peer.
     WeRefused(String),
-    /// It may be a member of which this node has not heard.
-    Stranger(String),
-    /// The other side does not want to talk.
+    /// The peer is unknown, but may be a member that this node has not learned of yet.
+    UnknownPeer(String),
+    /// The peer refused this node.
     TheyRefused(String),
-    /// The other side knows this node with another disk: this node must not go on.
+    /// The peer knows this node with a different disk, so this node must stop.
     WeAreWiped(String),
 }
 
@@ -156,7 +158,7 @@ impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Rejection::Network(text) => f.write_str(text),
-            Rejection::WeRefused(text) | Rejection::Stranger(text) => write!(f, "refused: {text}"),
+            Rejection::WeRefused(text) | Rejection::UnknownPeer(text) => write!(f, "refused: {text}"),
             Rejection::TheyRefused(text) | Rejection::WeAreWiped(text) => {
                 write!(f, "refused by the peer: {text}")
             }
@@ -170,18 +172,18 @@ impl From<io::Error> for Rejection {
     }
 }
 
-/// What this node says of itself.
+/// This node's introduction.
 fn hello(node: &Node) -> Hello {
     let mut nonce = [0; 32];
     random::fill(&mut nonce);
-    let members_of = node.roster.content().epoch;
+    let members_epoch = node.roster.content().epoch;
     let (identity, incarnation) = (node.identity.clone(), node.context.incarnation);
     let peer = node.context.config.myself().peer.to_string();
-    Hello { identity, incarnation, nonce, peer, members_of, only_asks: false, newest: Version::NEWEST }
+    Hello { identity, incarnation, nonce, peer, members_epoch, members_only: false, newest: Version::NEWEST }
 }
 
-/// Introduces this node to the node named `expected`, at the other end of `stream`, and hears from it of members that it does not know; with
-/// `only_asks` for nothing else. Returns who that is.
+/// Performs the dialer's side of the handshake with the node named `expected`, and learns of any new members.
+/// With `members_only`, that is the connection's only purpose. Returns the peer's introduction.
 ///
 /// # Errors
 /// See [`Rejection`].
@@ -189,9 +191,9 @@ pub async fn dial(
     stream: &mut TcpStream,
     node: &Node,
     expected: &str,
-    only_asks: bool,
+    members_only: bool,
 ) -> Result<Hello, Rejection> {
-    let ours = Hello { only_asks, ..hello(node) };
+    let ours = Hello { members_only, ..hello(node) };
     write(stream, &Frame::Hello(ours.clone())).await?;
     let (theirs, proof) = match read(stream).await? {
         Frame::Welcome(theirs, proof) => (theirs, proof),
@@ -199,63 +201,65 @@ pub async fn dial(
     };
     let secret = node.context.config.peer_secret.as_deref();
     let transcript = transcript(&ours, &theirs);
-    let checked = check_proof(secret, Side::Acceptor, &transcript, &proof)
+    let checked = check_proof(secret, ProofPurpose::Acceptor, &transcript, &proof)
         .and_then(|()| check_name(&theirs, expected))
-        .and_then(|()| check(node, &theirs));
+        .and_then(|()| check_peer(node, &theirs));
     if let Err(refusal) = checked {
-        let proof = make_proof(secret, Side::DialerRefuses, &transcript);
+        let proof = make_proof(secret, ProofPurpose::DialerRefuses, &transcript);
         return Err(refuse(stream, refusal, proof).await);
     }
-    write(stream, &Frame::Proof(make_proof(secret, Side::Dialer, &transcript))).await?;
-    match read_up_to(JOINED_BYTES, stream).await? {
+    write(stream, &Frame::Proof(make_proof(secret, ProofPurpose::Dialer, &transcript))).await?;
+    match read_up_to(MAX_MEMBERS_FRAME_BYTES, stream).await? {
         Frame::Accepted(members) => {
             if let Some(members) = members {
                 node.learn_members(*members);
             }
             Ok(theirs)
         }
-        // We dialed the address that the configuration gives, and whoever is there knows the secret, if there is one.
-        other => Err(refused(other, |proof| {
-            check_proof(secret, Side::AcceptorRefuses, &transcript, proof).is_ok()
+        // The peer is at the configured address and has proved that it has the secret, if there is one.
+        other => Err(parse_refusal(other, |proof| {
+            check_proof(secret, ProofPurpose::AcceptorRefuses, &transcript, proof).is_ok()
         })),
     }
 }
 
-/// Takes a dialer's introduction.
+/// Performs the acceptor's side of the handshake.
 ///
 /// # Errors
 /// See [`Rejection`].
-pub async fn accept(stream: &mut TcpStream, node: &Node) -> Result<Introduced, Rejection> {
+pub async fn accept(stream: &mut TcpStream, node: &Node) -> Result<Incoming, Rejection> {
     let secret = node.context.config.peer_secret.as_deref();
     let theirs = match read(stream).await? {
         Frame::Hello(theirs) => theirs,
-        Frame::Join { request, nonce } => return hear_join(stream, node, secret, request, nonce).await,
+        Frame::Join { request, nonce } => return accept_join(stream, node, secret, request, nonce).await,
         other => return Err(unexpected(other)),
     };
     let ours = hello(node);
     let transcript = transcript(&theirs, &ours);
-    let proof = make_proof(secret, Side::Acceptor, &transcript);
+    let proof = make_proof(secret, ProofPurpose::Acceptor, &transcript);
     write(stream, &Frame::Welcome(ours, proof)).await?;
     let proof = match read(stream).await? {
         Frame::Proof(proof) => proof,
-        // Anybody can dial: without a secret there is no telling who refuses us.
+        // Any host can dial, so without a secret the refusal cannot be authenticated.
         other => {
-            return Err(refused(other, |proof| {
-                secret.is_some() && check_proof(secret, Side::DialerRefuses, &transcript, proof).is_ok()
+            return Err(parse_refusal(other, |proof| {
+                secret.is_some()
+                    && check_proof(secret, ProofPurpose::DialerRefuses, &transcript, proof).is_ok()
             }));
         }
     };
-    let checked = check_proof(secret, Side::Dialer, &transcript, &proof).and_then(|()| check(node, &theirs));
+    let checked = check_proof(secret, ProofPurpose::Dialer, &transcript, &proof)
+        .and_then(|()| check_peer(node, &theirs));
     if let Err(refusal) = checked {
-        let proof = make_proof(secret, Side::AcceptorRefuses, &transcript);
+        let proof = make_proof(secret, ProofPurpose::AcceptorRefuses, &transcript);
         return Err(refuse(stream, refusal, proof).await);
     }
-    let members = Some(node.roster.content()).filter(|members| members.epoch > theirs.members_of);
+    let members = Some(node.roster.content()).filter(|members| members.epoch > theirs.members_epoch);
     write(stream, &Frame::Accepted(members.map(Box::new))).await?;
-    Ok(if theirs.only_asks { Introduced::Asked } else { Introduced::Peer(Box::new(theirs)) })
+    Ok(if theirs.members_only { Incoming::MembersOnly } else { Incoming::Peer(Box::new(theirs)) })
 }
 
-/// Asks the node at the other end of `stream` to become a member.
+/// Asks the node at the other end of `stream` to admit this one.
 ///
 /// # Errors
 /// See [`Rejection`].
@@ -266,27 +270,27 @@ pub async fn join(
 ) -> Result<Joined, Rejection> {
     let mut nonce = [0; 32];
     random::fill(&mut nonce);
-    let asked = postcard::to_allocvec(&request).unwrap_or_default();
+    let encoded_request = postcard::to_allocvec(&request).unwrap_or_default();
     write(stream, &Frame::Join { request: Box::new(request), nonce }).await?;
     let challenge = match read(stream).await? {
         Frame::Challenge { nonce } => nonce,
         other => return Err(unexpected(other)),
     };
-    let transcript = [&nonce[..], &challenge, &asked].concat();
-    write(stream, &Frame::Proof(make_proof(secret, Side::Dialer, &transcript))).await?;
-    match read_up_to(JOINED_BYTES, stream).await? {
+    let transcript = [&nonce[..], &challenge, &encoded_request].concat();
+    write(stream, &Frame::Proof(make_proof(secret, ProofPurpose::Dialer, &transcript))).await?;
+    match read_up_to(MAX_MEMBERS_FRAME_BYTES, stream).await? {
         Frame::Joined(joined) => Ok(*joined),
         other => Err(unexpected(other)),
     }
 }
 
-async fn hear_join(
+async fn accept_join(
     stream: &mut TcpStream,
     node: &Node,
     secret: Option<&str>,
     request: Box<JoinRequest>,
     nonce: [u8; 32],
-) -> Result<Introduced, Rejection> {
+) -> Result<Incoming, Rejection> {
     let mut challenge = [0; 32];
     random::fill(&mut challenge);
     write(stream, &Frame::Challenge { nonce: challenge }).await?;
@@ -294,9 +298,9 @@ async fn hear_join(
         Frame::Proof(proof) => proof,
         other => return Err(unexpected(other)),
     };
-    let asked = postcard::to_allocvec(&*request).unwrap_or_default();
-    let transcript = [&nonce[..], &challenge, &asked].concat();
-    let checked = check_proof(secret, Side::Dialer, &transcript, &proof).and_then(|()| {
+    let encoded_request = postcard::to_allocvec(&*request).unwrap_or_default();
+    let transcript = [&nonce[..], &challenge, &encoded_request].concat();
+    let checked = check_proof(secret, ProofPurpose::Dialer, &transcript, &proof).and_then(|()| {
         match request.cluster == node.identity.cluster {
             true => Ok(()),
             false => Err(Refusal::from(format!(
@@ -306,15 +310,15 @@ async fn hear_join(
         }
     });
     match checked {
-        Ok(()) => Ok(Introduced::Joins(request)),
+        Ok(()) => Ok(Incoming::Join(request)),
         Err(refusal) => Err(refuse(stream, refusal, Vec::new()).await),
     }
 }
 
-/// Tells a node what came of its wish to become a member.
+/// Sends the result of a join request.
 ///
 /// # Errors
-/// The network's.
+/// Fails on a network error.
 pub async fn answer_join(stream: &mut TcpStream, answer: Result<Joined, String>) -> Result<(), Rejection> {
     match answer {
         Ok(joined) => write(stream, &Frame::Joined(Box::new(joined))).await,
@@ -327,34 +331,38 @@ pub async fn answer_join(stream: &mut TcpStream, answer: Result<Joined, String>)
 
 struct Refusal {
     wiped: bool,
-    stranger: bool,
+    unknown_peer: bool,
     reason: String,
 }
 
 impl From<String> for Refusal {
     fn from(reason: String) -> Refusal {
-        Refusal { wiped: false, stranger: false, reason }
+        Refusal { wiped: false, unknown_peer: false, reason }
     }
 }
 
-/// Says why not; `proof` goes with it if it is the other side's disk that was wiped.
+/// Sends a refusal, with `proof` if it reports the other side's disk as wiped.
 async fn refuse(stream: &mut TcpStream, refusal: Refusal, proof: Vec<u8>) -> Rejection {
     let frame = Frame::Refused { wiped: refusal.wiped.then_some(proof), reason: refusal.reason.clone() };
     let _ = write(stream, &frame).await;
     let _ = stream.shutdown().await;
-    if refusal.stranger { Rejection::Stranger(refusal.reason) } else { Rejection::WeRefused(refusal.reason) }
+    if refusal.unknown_peer {
+        Rejection::UnknownPeer(refusal.reason)
+    } else {
+        Rejection::WeRefused(refusal.reason)
+    }
 }
 
-/// A frame that ends the conversation. This process ends if it is told that its disk was wiped, so that is believed only
-/// if `proves` accepts the proof that came with it; else it is a refusal like any other, tried again later.
-fn refused(frame: Frame, proves: impl Fn(&[u8]) -> bool) -> Rejection {
+/// Interprets a frame that ends the handshake. A wiped-disk refusal ends this process, so it is trusted only
+/// if `verify` accepts its proof. Otherwise it is an ordinary refusal and is retried later.
+fn parse_refusal(frame: Frame, verify: impl Fn(&[u8]) -> bool) -> Rejection {
     match frame {
-        Frame::Refused { wiped: Some(proof), reason } if proves(&proof) => Rejection::WeAreWiped(reason),
+        Frame::Refused { wiped: Some(proof), reason } if verify(&proof) => Rejection::WeAreWiped(reason),
         frame => unexpected(frame),
     }
 }
 
-/// A frame that ends the conversation before the sender could prove who it is.
+/// Interprets a frame that ends the handshake before its sender is authenticated.
 fn unexpected(frame: Frame) -> Rejection {
     match frame {
         Frame::Refused { reason, .. } => Rejection::TheyRefused(reason),
@@ -370,27 +378,27 @@ fn check_name(theirs: &Hello, expected: &str) -> Result<(), Refusal> {
     Err(format!("the address of node '{expected}' is that of node '{name}'; correct the addresses").into())
 }
 
-/// May we talk to them? What is new about them is durable afterwards.
-fn check(node: &Node, theirs: &Hello) -> Result<(), Refusal> {
+/// Checks that the peer is acceptable, and durably records anything new about it.
+fn check_peer(node: &Node, theirs: &Hello) -> Result<(), Refusal> {
     let (ours, identity) = (&node.identity, &theirs.identity);
-    ours.layout().same(&identity.layout())?;
+    ours.founding_params().check_same(&identity.founding_params())?;
     node.version.admits(&identity.name, theirs.newest)?;
     if identity.name == ours.name || identity.node == ours.node {
         return Err(format!("two nodes say that they are '{}'", identity.name).into());
     }
-    match node.roster.meet(identity) {
+    match node.roster.admit(identity) {
         Ok(_) => Ok(()),
-        Err(Stranger::Wiped(reason) | Stranger::Removed(reason)) => {
-            Err(Refusal { wiped: true, stranger: false, reason })
+        Err(IdentityMismatch::Wiped(reason) | IdentityMismatch::Removed(reason)) => {
+            Err(Refusal { wiped: true, unknown_peer: false, reason })
         }
-        Err(Stranger::Unknown(reason)) => Err(Refusal { wiped: false, stranger: true, reason }),
-        Err(Stranger::Disk(reason)) => Err(reason.into()),
+        Err(IdentityMismatch::Unknown(reason)) => Err(Refusal { wiped: false, unknown_peer: true, reason }),
+        Err(IdentityMismatch::Disk(reason)) => Err(reason.into()),
     }
 }
 
-/// Who proves what: a proof made for one purpose is none for another.
+/// The purpose of a proof, which is part of the HMAC so that it cannot be reused for another.
 #[derive(Clone, Copy)]
-enum Side {
+enum ProofPurpose {
     Dialer = 1,
     Acceptor = 2,
     DialerRefuses = 3,
@@ -401,24 +409,31 @@ fn transcript(dialer: &Hello, acceptor: &Hello) -> Vec<u8> {
     postcard::to_allocvec(&(dialer, acceptor)).unwrap_or_default()
 }
 
-fn keyed(secret: &str, side: Side, transcript: &[u8]) -> Option<Hmac<Sha256>> {
+fn mac_for(secret: &str, purpose: ProofPurpose, transcript: &[u8]) -> Option<Hmac<Sha256>> {
     let mut mac = Hmac::<Sha256>::new_from_slice(secret.as_bytes()).ok()?;
-    mac.update(&[side as u8]);
+    mac.update(&[purpose as u8]);
     mac.update(transcript);
     Some(mac)
 }
 
-fn make_proof(secret: Option<&str>, side: Side, transcript: &[u8]) -> Vec<u8> {
-    let mac = secret.and_then(|secret| keyed(secret, side, transcript));
+fn make_proof(secret: Option<&str>, purpose: ProofPurpose, transcript: &[u8]) -> Vec<u8> {
+    let mac = secret.and_then(|secret| mac_for(secret, purpose, transcript));
     mac.map(|mac| mac.finalize().into_bytes().to_vec()).unwrap_or_default()
 }
 
-fn check_proof(secret: Option<&str>, side: Side, transcript: &[u8], proof: &[u8]) -> Result<(), Refusal> {
-    let right = match secret {
+fn check_proof(
+    secret: Option<&str>,
+    purpose: ProofPurpose,
+    transcript: &[u8],
+    proof: &[u8],
+) -> Result<(), Refusal> {
+    let is_valid = match secret {
         None => proof.is_empty(),
-        Some(secret) => keyed(secret, side, transcript).is_some_and(|mac| mac.verify_slice(proof).is_ok()),
+        Some(secret) => {
+            mac_for(secret, purpose, transcript).is_some_and(|mac| mac.verify_slice(proof).is_ok())
+        }
     };
-    if right { Ok(()) } else { Err("`peer_secret` differs".to_string().into()) }
+    if is_valid { Ok(()) } else { Err("`peer_secret` differs".to_string().into()) }
 }
 
 async fn write(stream: &mut TcpStream, frame: &Frame) -> Result<(), Rejection> {
@@ -435,12 +450,12 @@ async fn write(stream: &mut TcpStream, frame: &Frame) -> Result<(), Rejection> {
 }
 
 async fn read(stream: &mut TcpStream) -> Result<Frame, Rejection> {
-    read_up_to(FRAME_BYTES, stream).await
+    read_up_to(MAX_FRAME_BYTES, stream).await
 }
 
-async fn read_up_to(most: usize, stream: &mut TcpStream) -> Result<Frame, Rejection> {
+async fn read_up_to(max_bytes: usize, stream: &mut TcpStream) -> Result<Frame, Rejection> {
     let length = stream.read_u32_le().await? as usize;
-    if !(12..=most).contains(&length) {
+    if !(12..=max_bytes).contains(&length) {
         return Err(Rejection::WeRefused("this is not a Consort node".into()));
     }
     let mut bytes = vec![0; length];
@@ -476,15 +491,15 @@ fn decode(bytes: &[u8]) -> Result<Frame, String> {
     Ok(frame)
 }
 
-/// The name of the node whose first bytes on a connection these are; `None` while more are needed. For who stands between
-/// two nodes and wants to know whose connection it holds.
+/// Extracts the dialer's name from the first bytes of a connection, for a proxy between two nodes. Returns
+/// `None` if more bytes are needed.
 ///
 /// # Errors
-/// This is not how a node of this version introduces itself.
-pub fn dialer(bytes: &[u8]) -> Result<Option<String>, String> {
+/// Fails if the bytes are not a handshake of a supported version.
+pub fn dialer_name(bytes: &[u8]) -> Result<Option<String>, String> {
     let Some((length, rest)) = bytes.split_first_chunk::<4>() else { return Ok(None) };
     let length = u32::from_le_bytes(*length) as usize;
-    if length > FRAME_BYTES {
+    if length > MAX_FRAME_BYTES {
         return Err("this is not a Consort node".into());
     }
     let Some(frame) = rest.get(..length) else { return Ok(None) };

@@ -1,11 +1,11 @@
-//! Frames, proofs, and who is believed.
+//! Tests of handshake frames, proofs and trust.
 
 use tokio::net::TcpListener;
 
 use super::*;
 use crate::config::Config;
-use crate::datadir::format::Opened;
-use crate::datadir::roster::{Content, Roster};
+use crate::datadir::format::DataFolder;
+use crate::datadir::roster::{MemberList, Roster};
 use crate::testing::Folder;
 
 fn bytes(magic: &[u8; 8], versions: (u16, u16), frame: &Frame) -> Vec<u8> {
@@ -23,7 +23,7 @@ fn frame() -> Frame {
 }
 
 #[test]
-fn a_frame_is_read_by_every_version_that_shares_one() {
+fn frames_decode_if_version_ranges_overlap() {
     assert_eq!(decode(&bytes(MAGIC, VERSIONS, &frame())), Ok(frame()));
     assert_eq!(decode(&bytes(MAGIC, (0, VERSIONS.1 + 1), &frame())), Ok(frame()), "a peer that speaks more");
     let next = VERSIONS.1 + 1;
@@ -54,29 +54,29 @@ fn damaged_frames_are_errors() {
 }
 
 #[test]
-fn who_stands_between_learns_who_dials() {
+fn proxy_can_extract_the_dialer_name() {
     let folder = Folder::new();
     let hello = hello(&node(&folder, "n2", None));
     let frame = bytes(MAGIC, VERSIONS, &Frame::Hello(hello));
     let sent = [&(frame.len() as u32).to_le_bytes()[..], &frame].concat();
     for cut in 0..sent.len() {
-        assert_eq!(dialer(&sent[..cut]), Ok(None), "cut at {cut}");
+        assert_eq!(dialer_name(&sent[..cut]), Ok(None), "cut at {cut}");
     }
-    assert_eq!(dialer(&[&sent[..], b"more"].concat()), Ok(Some("n2".to_string())));
-    assert!(dialer(b"GET / HTTP/1.1\r\n").is_err());
+    assert_eq!(dialer_name(&[&sent[..], b"more"].concat()), Ok(Some("n2".to_string())));
+    assert!(dialer_name(b"GET / HTTP/1.1\r\n").is_err());
 }
 
 #[test]
-fn a_proof_holds_for_one_secret_one_side_and_one_conversation() {
-    let proof = make_proof(Some("secret"), Side::Dialer, b"conversation");
+fn proof_is_bound_to_secret_purpose_and_transcript() {
+    let proof = make_proof(Some("secret"), ProofPurpose::Dialer, b"conversation");
     let check = |secret, side, conversation: &[u8]| check_proof(secret, side, conversation, &proof).is_ok();
-    assert!(check(Some("secret"), Side::Dialer, b"conversation"));
-    assert!(!check(Some("other"), Side::Dialer, b"conversation"));
-    assert!(!check(None, Side::Dialer, b"conversation"));
-    assert!(!check(Some("secret"), Side::Acceptor, b"conversation"), "a proof cannot be sent back");
-    assert!(!check(Some("secret"), Side::Dialer, b"another"), "nor used again");
-    assert!(check_proof(Some("secret"), Side::Dialer, b"", b"").is_err());
-    assert!(check_proof(None, Side::Dialer, b"", b"").is_ok());
+    assert!(check(Some("secret"), ProofPurpose::Dialer, b"conversation"));
+    assert!(!check(Some("other"), ProofPurpose::Dialer, b"conversation"));
+    assert!(!check(None, ProofPurpose::Dialer, b"conversation"));
+    assert!(!check(Some("secret"), ProofPurpose::Acceptor, b"conversation"), "a proof cannot be sent back");
+    assert!(!check(Some("secret"), ProofPurpose::Dialer, b"another"), "nor used again");
+    assert!(check_proof(Some("secret"), ProofPurpose::Dialer, b"", b"").is_err());
+    assert!(check_proof(None, ProofPurpose::Dialer, b"", b"").is_ok());
 }
 
 /// The node of this name among n1, n2 and n3.
@@ -88,14 +88,14 @@ fn node(folder: &Folder, name: &str, secret: Option<&str>) -> Node {
     let id = crate::datadir::identity::derived_id(&config.cluster, name);
     let identity = Identity::new(&config, id, 5);
     let roster = Roster::load(&config.data).unwrap();
-    roster.replace(Content::founders(&config)).unwrap();
+    roster.replace(MemberList::founders(&config)).unwrap();
     let founding = Some(crate::datadir::format::founding_catalogue(&config).placement());
-    let known = crate::datadir::catalogue_checkpoint::Known::open(&config.data).unwrap();
-    let lock = consort_storage::FolderLock::take(&config.data).unwrap();
-    Node::new(config, Opened { identity, roster, founding, losses: 0, known, lock })
+    let checkpoint = crate::datadir::catalogue_checkpoint::CatalogueCheckpoint::open(&config.data).unwrap();
+    let lock = consort_storage::FolderLock::acquire(&config.data).unwrap();
+    Node::new(config, DataFolder { identity, roster, founding, losses: 0, checkpoint, lock })
 }
 
-/// Two ends of a connection: the dialer's and the acceptor's.
+/// Returns the dialer's and the acceptor's end of a new connection.
 async fn connection() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -110,37 +110,37 @@ fn wiped(proof: Vec<u8>) -> Frame {
 const SECRETS: [Option<&str>; 2] = [None, Some("secret")];
 
 #[tokio::test]
-async fn a_node_that_dials_learns_that_it_was_wiped_and_one_that_accepts_only_with_a_secret() {
+async fn wiped_refusal_is_trusted_by_dialer_and_by_acceptor_only_with_a_secret() {
     for secret in SECRETS {
         let folders = [Folder::new(), Folder::new()];
-        let (knows, back) = (node(&folders[0], "n1", secret), node(&folders[1], "n2", secret));
-        let before = Identity { format: back.identity.format ^ 1, ..back.identity.clone() };
-        knows.roster.meet(&before).unwrap();
+        let (informed, wiped_node) = (node(&folders[0], "n1", secret), node(&folders[1], "n2", secret));
+        let before = Identity { format: wiped_node.identity.format ^ 1, ..wiped_node.identity.clone() };
+        informed.roster.admit(&before).unwrap();
 
         let (mut ours, mut theirs) = connection().await;
         let (dialed, accepted) =
-            tokio::join!(dial(&mut ours, &back, "n1", false), accept(&mut theirs, &knows));
+            tokio::join!(dial(&mut ours, &wiped_node, "n1", false), accept(&mut theirs, &informed));
         assert!(matches!(dialed, Err(Rejection::WeAreWiped(_))), "{secret:?}: {dialed:?}");
         assert!(matches!(accepted, Err(Rejection::WeRefused(_))), "{accepted:?}");
 
         let (mut ours, mut theirs) = connection().await;
         let (dialed, accepted) =
-            tokio::join!(dial(&mut ours, &knows, "n2", false), accept(&mut theirs, &back));
+            tokio::join!(dial(&mut ours, &informed, "n2", false), accept(&mut theirs, &wiped_node));
         assert!(matches!(dialed, Err(Rejection::WeRefused(_))), "{dialed:?}");
-        let believed = matches!(accepted, Err(Rejection::WeAreWiped(_)));
-        assert_eq!(believed, secret.is_some(), "{accepted:?}");
+        let is_trusted = matches!(accepted, Err(Rejection::WeAreWiped(_)));
+        assert_eq!(is_trusted, secret.is_some(), "{accepted:?}");
     }
 }
 
 #[tokio::test]
-async fn a_stranger_cannot_end_a_node() {
+async fn unauthenticated_peer_cannot_stop_a_node() {
     for secret in SECRETS {
         let folder = Folder::new();
         let node = node(&folder, "n1", secret);
-        // Whoever dials says it, at once or after the introduction.
+        // A dialer sends the refusal, immediately or after its hello.
         for introduced in [false, true] {
             let (mut stranger, mut theirs) = connection().await;
-            let says = async {
+            let sending = async {
                 let mut proof = Vec::new();
                 if introduced {
                     write(&mut stranger, &Frame::Hello(hello(&node))).await.unwrap();
@@ -151,22 +151,22 @@ async fn a_stranger_cannot_end_a_node() {
                 }
                 write(&mut stranger, &wiped(proof)).await.unwrap();
             };
-            let (accepted, ()) = tokio::join!(accept(&mut theirs, &node), says);
+            let (accepted, ()) = tokio::join!(accept(&mut theirs, &node), sending);
             assert_eq!(accepted.unwrap_err(), Rejection::TheyRefused("wiped".into()), "{secret:?}");
         }
-        // Whoever has taken a peer's address says it before proving anything.
+        // A host at a peer's address sends the refusal before authenticating.
         let (mut ours, mut stranger) = connection().await;
-        let says = async {
+        let sending = async {
             read(&mut stranger).await.unwrap();
             write(&mut stranger, &wiped(Vec::new())).await.unwrap();
         };
-        let (dialed, ()) = tokio::join!(dial(&mut ours, &node, "n2", false), says);
+        let (dialed, ()) = tokio::join!(dial(&mut ours, &node, "n2", false), sending);
         assert_eq!(dialed.unwrap_err(), Rejection::TheyRefused("wiped".into()), "{secret:?}");
     }
 }
 
 #[tokio::test]
-async fn nodes_with_other_lists_of_nodes_refuse_one_another_with_the_reason() {
+async fn different_founder_lists_are_refused_with_a_reason() {
     let folders = [Folder::new(), Folder::new()];
     let (ours, mut grown) = (node(&folders[0], "n1", None), node(&folders[1], "n2", None));
     grown.identity.nodes.push("n4".into());
@@ -178,37 +178,38 @@ async fn nodes_with_other_lists_of_nodes_refuse_one_another_with_the_reason() {
     assert_eq!(accepted.unwrap_err(), Rejection::TheyRefused(text.into()));
 }
 
-/// One that was cut off when another one was rebuilt: that may lead the catalogue by now, and nobody else would tell it.
+/// A node was cut off while another was rebuilt. The rebuilt node may now lead the catalogue, so the first
+/// cannot learn of it from there.
 #[tokio::test]
-async fn who_has_not_heard_of_a_member_hears_of_it_from_another_one() {
+async fn node_learns_of_an_unknown_member_from_another_peer() {
     let folders = [Folder::new(), Folder::new(), Folder::new()];
-    let [knows, mut rebuilt, missed_it] =
-        [(0, "n1"), (1, "n2"), (2, "n3")].map(|(place, name)| node(&folders[place], name, None));
+    let [informed, mut rebuilt, stale] =
+        [(0, "n1"), (1, "n2"), (2, "n3")].map(|(index, name)| node(&folders[index], name, None));
     rebuilt.identity.node = 99;
-    let mut members = knows.roster.content();
+    let mut members = informed.roster.content();
     members.epoch = 5;
     members.nodes.get_mut("n2").unwrap().node = 99;
-    for node in [&knows, &rebuilt] {
+    for node in [&informed, &rebuilt] {
         node.roster.replace(members.clone()).unwrap();
     }
     let (mut ours, mut theirs) = connection().await;
     let (dialed, accepted) =
-        tokio::join!(dial(&mut ours, &rebuilt, "n3", false), accept(&mut theirs, &missed_it));
+        tokio::join!(dial(&mut ours, &rebuilt, "n3", false), accept(&mut theirs, &stale));
     assert!(matches!(dialed, Err(Rejection::TheyRefused(_))), "{dialed:?}");
-    assert!(matches!(accepted, Err(Rejection::Stranger(_))), "{accepted:?}");
+    assert!(matches!(accepted, Err(Rejection::UnknownPeer(_))), "{accepted:?}");
     let (mut ours, mut theirs) = connection().await;
     let (dialed, accepted) =
-        tokio::join!(dial(&mut ours, &missed_it, "n1", true), accept(&mut theirs, &knows));
-    assert!(dialed.is_ok() && matches!(accepted, Ok(Introduced::Asked)), "{dialed:?}, {accepted:?}");
-    assert!(missed_it.peers.links().iter().any(|link| link.id.0 == 99), "there is a way to it");
+        tokio::join!(dial(&mut ours, &stale, "n1", true), accept(&mut theirs, &informed));
+    assert!(dialed.is_ok() && matches!(accepted, Ok(Incoming::MembersOnly)), "{dialed:?}, {accepted:?}");
+    assert!(stale.peers.links().iter().any(|link| link.id.0 == 99), "there is a way to it");
     let (mut ours, mut theirs) = connection().await;
     let (dialed, accepted) =
-        tokio::join!(dial(&mut ours, &rebuilt, "n3", false), accept(&mut theirs, &missed_it));
-    assert!(dialed.is_ok() && matches!(accepted, Ok(Introduced::Peer(_))), "{dialed:?}, {accepted:?}");
+        tokio::join!(dial(&mut ours, &rebuilt, "n3", false), accept(&mut theirs, &stale));
+    assert!(dialed.is_ok() && matches!(accepted, Ok(Incoming::Peer(_))), "{dialed:?}, {accepted:?}");
 }
 
 #[tokio::test]
-async fn who_wants_to_join_has_to_know_the_secret_and_the_cluster() {
+async fn joining_requires_the_secret_and_the_cluster_name() {
     let folder = Folder::new();
     let node = node(&folder, "n1", Some("secret"));
     let request = JoinRequest {
@@ -230,22 +231,20 @@ async fn who_wants_to_join_has_to_know_the_secret_and_the_cluster() {
         (Some("secret"), &other, "this is the cluster 'consort', not 'other'"),
     ] {
         let (mut dialer, mut acceptor) = connection().await;
-        let asks = join(&mut dialer, request.clone(), secret);
-        let (asked, answered) = tokio::join!(asks, accept(&mut acceptor, &node));
+        let joining = join(&mut dialer, request.clone(), secret);
+        let (asked, answered) = tokio::join!(joining, accept(&mut acceptor, &node));
         assert_eq!(asked.unwrap_err(), Rejection::TheyRefused(refusal.into()));
         assert_eq!(answered.unwrap_err(), Rejection::WeRefused(refusal.into()));
     }
     let (mut dialer, mut acceptor) = connection().await;
-    let answers = async {
-        let Ok(Introduced::Joins(asked)) = accept(&mut acceptor, &node).await else {
-            panic!("it asks to join")
-        };
+    let answering = async {
+        let Ok(Incoming::Join(asked)) = accept(&mut acceptor, &node).await else { panic!("it asks to join") };
         assert_eq!(*asked, request);
         let members = node.roster.content();
-        let joined = Joined { layout: node.identity.layout(), members };
+        let joined = Joined { layout: node.identity.founding_params(), members };
         answer_join(&mut acceptor, Ok(joined.clone())).await.unwrap();
         joined
     };
-    let (asked, told) = tokio::join!(join(&mut dialer, request.clone(), Some("secret")), answers);
-    assert_eq!(asked.unwrap(), told);
+    let (asked, sent) = tokio::join!(join(&mut dialer, request.clone(), Some("secret")), answering);
+    assert_eq!(asked.unwrap(), sent);
 }

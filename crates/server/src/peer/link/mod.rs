@@ -1,13 +1,14 @@
-//! The other nodes: one TCP connection for each direction of each pair of nodes.
+//! Links to peers: one TCP connection per direction for each pair of nodes.
 //!
-//! Every node dials every other and *sends* on the connection that it dialed; what it receives comes on those that the
-//! others dialed. A frame is a header of three numbers (32 bits, little endian: the length of the message, its CRC-32, the
-//! CRC-32 of these two) and one [`wire::Message`]. A sum that is wrong ends the connection: the sums of TCP are weak, and a
-//! damaged message could be one that was never sent. Messages may be lost by
-//! contract: what is sent while there is no connection, or over the bound of the queue, is dropped and counted.
+//! Every node dials every other, sends on the connections it dialed and receives on those it accepted. A
+//! frame is a header followed by one [`wire::Message`]. The header has three little-endian 32-bit numbers:
+//! the message's length, its CRC-32, and the CRC-32 of those two. A checksum mismatch closes the connection,
+//! because TCP's checksum is weak and a corrupt message could still decode. Messages may be lost: one that is
+//! sent without a connection, or to a full queue, is dropped and counted.
 //!
-//! The sockets live on worker 0. Drivers of all workers encode what they send into one piece of bytes per peer and batch
-//! ([`Outbox`]) and give it to the peer's [`Link`], which sends it at once if nothing waits there; what arrives goes to the shard of its partition.
+//! Worker 0 owns the sockets. Each worker encodes a batch's messages into one buffer per peer ([`Outbox`])
+//! and passes it to the peer's [`Link`], which writes it at once if its queue is empty. Incoming messages go
+//! to the shard that owns their partition.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -29,86 +30,86 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::Notify;
 
-use crate::base::preauth::Visit;
-use crate::base::random;
+use crate::base::preauth::PreAuthPermit;
 use crate::base::stats::Stats;
+use crate::base::{planted, random};
 use crate::config::Address;
-use crate::datadir::roster::Content;
+use crate::datadir::roster::MemberList;
 use crate::node::Node;
 use crate::peer::handshake;
-use crate::peer::handshake::{Hello, Introduced, JoinRequest, Joined, Rebuilds, Rejection};
-use crate::state::link_faults::{Fault, Faults};
-use crate::state::pubsub::Said;
+use crate::peer::handshake::{Hello, Incoming, JoinRequest, Joined, Rebuilds, Rejection};
+use crate::state::link_faults::{LinkFault, LinkFaults};
+use crate::state::pubsub::Publication;
 use crate::state::scripts::exchange;
 use crate::worker::Worker;
 use crate::worker::inbox::Delivery;
 
-/// The length of what stands before each message that a node sends to a peer.
+/// The length of a frame header.
 pub const HEADER_BYTES: usize = 12;
-/// What a frame begins with that holds what was said in a channel, and no [`Message`].
-const SAID: u8 = 0xca;
-/// Bytes that may wait for one peer, beside long answers.
+/// The first byte of a frame that holds a pub/sub message instead of a [`Message`].
+const PUBLISH_TAG: u8 = 0xca;
+/// The queue limit per peer, not counting large replies.
 const QUEUE_BYTES: usize = 256 << 20;
-/// A longer message than this is taken only while there is room for many others. If it is an answer it waits apart from them.
-const LONG_BYTES: usize = 64 << 10;
-/// Bytes of long answers that may wait for one peer: more would come too late for whoever asked.
-const ANSWER_BYTES: usize = 512 << 20;
-/// A buffer that grew larger than this is given back after use.
-const KEEP_BYTES: usize = 1 << 20;
-/// Room for one read.
+/// A message above this size is queued only while there is room for many others. A reply above it goes to the
+/// low-priority queue.
+const LARGE_MESSAGE_BYTES: usize = 64 << 10;
+/// The limit on large replies queued per peer; any more would arrive too late to be useful.
+const LOW_PRIORITY_QUEUE_BYTES: usize = 512 << 20;
+/// A buffer that grew beyond this is freed after use.
+const MAX_RETAINED_BYTES: usize = 1 << 20;
+/// The size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
-/// Frames up to this length are copied out of the read buffer, so that it can be used again and again (fresh memory costs
-/// more than the copy: the system clears it).
+/// Frames up to this length are copied out of the read buffer so that it can be reused. Fresh memory costs
+/// more than the copy, because the kernel zeroes it.
 const COPY_BYTES: usize = 64 << 10;
-/// The first and the longest pause between attempts to connect.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
-/// How often it is asked for members of which this node has not heard, at most.
-const ASK_MEMBERS_EVERY: Duration = Duration::from_secs(1);
-/// How long connecting and introducing may take.
+/// The initial and maximum backoff between connection attempts.
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
+/// The minimum interval between member list refreshes triggered by unknown peers.
+const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for connecting and completing the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a node that wants to become a member waits for the answer: the catalogue may just be choosing a leader.
+/// How long a joining node waits for the reply. The catalogue may be electing a leader.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection whose bytes are not acknowledged for this long is broken.
+/// A connection is considered broken if sent data stays unacknowledged for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The way to one peer.
+/// The outbound link to one peer.
 #[derive(Debug)]
 pub struct Link {
-    /// Its id.
     pub id: NodeId,
-    /// Its name.
     pub name: String,
-    /// Where it may be found: where the catalogue says, then where the configuration says.
+    /// The peer's address from the catalogue, then the one from the configuration.
     addresses: Mutex<Vec<Address>>,
-    /// Where it has said itself that it is.
-    said: Mutex<Option<Address>>,
+    /// The address that the peer announced in its handshake.
+    announced: Mutex<Option<Address>>,
     connected: AtomicBool,
-    /// It is no member any more.
+    /// Set when the peer is no longer a member.
     closed: AtomicBool,
     queue: Mutex<Queue>,
     notify: Notify,
-    fault: Arc<Fault>,
+    fault: Arc<LinkFault>,
 }
 
-/// What waits for one peer.
+/// Data queued for one peer.
 #[derive(Debug, Default)]
 struct Queue {
-    /// Frames, in their order.
+    /// Ordinary frames, in order.
     frames: BytesMut,
-    /// Long answers to requests of its clients, a frame each. All else goes between them: the peer is not to miss signs of life for as long as they take.
-    answers: VecDeque<BytesMut>,
-    /// The connection, while its task is not in the middle of anything.
+    /// Low-priority frames: large replies to forwarded requests, and pub/sub messages. Ordinary frames are
+    /// sent between them, so that heartbeats are not held up.
+    low_priority: VecDeque<BytesMut>,
+    /// The socket, while the link's task is not writing to it.
     idle: Option<OwnedWriteHalf>,
 }
 
 impl Link {
-    fn new(id: NodeId, name: String, addresses: Vec<Address>, fault: Arc<Fault>) -> Link {
+    fn new(id: NodeId, name: String, addresses: Vec<Address>, fault: Arc<LinkFault>) -> Link {
         Link {
             id,
             name,
             addresses: Mutex::new(addresses),
-            said: Mutex::default(),
+            announced: Mutex::default(),
             connected: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             queue: Mutex::default(),
@@ -121,32 +122,33 @@ impl Link {
         self.addresses.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    fn said(&self) -> MutexGuard<'_, Option<Address>> {
-        self.said.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    fn announced(&self) -> MutexGuard<'_, Option<Address>> {
+        self.announced.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// Every address at which the peer may be.
+    /// Every address at which the peer may be reachable.
     fn candidates(&self) -> Vec<Address> {
         let mut addresses = self.addresses().clone();
-        addresses.extend(self.said().clone().filter(|said| !addresses.contains(said)));
+        addresses.extend(self.announced().clone().filter(|announced| !addresses.contains(announced)));
         addresses
     }
 
-    /// The one to be tried next.
+    /// The address to try on this attempt.
     fn address(&self, attempt: usize) -> Option<Address> {
         let mut addresses = self.candidates();
         attempt.checked_rem(addresses.len()).map(|turn| addresses.swap_remove(turn))
     }
 
-    /// Sends frames, or leaves them to be sent; `frames` is empty afterwards. Returns whether there was room.
+    /// Sends or queues `frames`, leaving it empty. Returns false if the queue was full.
     fn push(&self, frames: &mut BytesMut, stats: &Stats) -> bool {
         let mut queue = self.lock();
         if queue.frames.is_empty() {
-            // The connection's task would have its turn only after all clients have their replies. It gets what is left, and meets any error again.
+            // Write directly: the link's task would only run after all client replies are sent. The task gets
+            // any remainder, and will hit any error again.
             let sent = queue.idle.as_ref().and_then(|idle| idle.try_write(frames).ok()).unwrap_or(0);
             stats.peer_bytes_out.add(sent as u64);
             if sent == frames.len() {
-                give_back(frames);
+                recycle(frames);
                 return true;
             }
             frames.advance(sent);
@@ -154,50 +156,50 @@ impl Link {
         } else if queue.frames.len() + frames.len() <= QUEUE_BYTES {
             queue.frames.extend_from_slice(frames);
         } else {
-            give_back(frames);
+            recycle(frames);
             return false;
         }
         drop(queue);
-        give_back(frames);
+        recycle(frames);
         self.notify.notify_one();
         true
     }
 
-    /// Leaves a long answer to be sent. Returns whether there was room.
-    fn push_answer(&self, frame: BytesMut, most: usize) -> bool {
+    /// Queues a low-priority frame. Returns false if the queue was full.
+    fn push_low_priority(&self, frame: BytesMut, max_queued_bytes: usize) -> bool {
         let mut queue = self.lock();
-        let waiting: usize = queue.answers.iter().map(BytesMut::len).sum();
-        if waiting > 0 && waiting + frame.len() > most.min(ANSWER_BYTES) {
+        let queued: usize = queue.low_priority.iter().map(BytesMut::len).sum();
+        if queued > 0 && queued + frame.len() > max_queued_bytes.min(LOW_PRIORITY_QUEUE_BYTES) {
             return false;
         }
-        queue.answers.push_back(frame);
+        queue.low_priority.push_back(frame);
         drop(queue);
         self.notify.notify_one();
         true
     }
 
-    /// Leaves what was said in a channel, behind all that was said before.
-    fn push_said(&self, frame: &[u8], most: usize) -> bool {
+    /// Queues a low-priority frame, appending it to the previous one if both are small.
+    fn append_low_priority(&self, frame: &[u8], max_queued_bytes: usize) -> bool {
         let mut queue = self.lock();
-        match queue.answers.back_mut().filter(|last| last.len() + frame.len() <= LONG_BYTES) {
+        match queue.low_priority.back_mut().filter(|last| last.len() + frame.len() <= LARGE_MESSAGE_BYTES) {
             Some(last) => last.extend_from_slice(frame),
             None => {
                 drop(queue);
-                return self.push_answer(frame.into(), most);
+                return self.push_low_priority(frame.into(), max_queued_bytes);
             }
         }
         true
     }
 
-    /// Takes everything that is queued, into an empty `into` whose memory the queue uses from now on; and one long answer, if any waits.
+    /// Swaps the queued frames with the empty buffer `into`, and returns the next low-priority frame, if any.
     fn take(&self, into: &mut BytesMut) -> Option<BytesMut> {
         let mut queue = self.lock();
         std::mem::swap(&mut queue.frames, into);
-        queue.answers.pop_front()
+        queue.low_priority.pop_front()
     }
 
-    /// Nothing that was queued is sent.
-    fn forget(&self) {
+    /// Discards everything that is queued.
+    fn reset(&self) {
         *self.lock() = Queue::default();
     }
 
@@ -206,52 +208,51 @@ impl Link {
     }
 }
 
-/// Empties a buffer and keeps its memory for the next use, unless it has grown very large.
-fn give_back(buffer: &mut BytesMut) {
-    if buffer.capacity() > KEEP_BYTES {
+/// Clears a buffer for reuse, or frees it if it has grown too large.
+fn recycle(buffer: &mut BytesMut) {
+    if buffer.capacity() > MAX_RETAINED_BYTES {
         *buffer = BytesMut::new();
     } else {
         buffer.clear();
     }
 }
 
-/// The ways to all peers, by the ids that the peers have now.
+/// The links to all peers, by current node id.
 #[derive(Debug, Default)]
 pub struct Peers {
     links: RwLock<Vec<(NodeId, Arc<Link>)>>,
     version: AtomicU64,
-    faults: Arc<Faults>,
-    /// They are being asked who the members are.
-    asking: AtomicBool,
+    faults: Arc<LinkFaults>,
+    /// Set while the member list is being refreshed.
+    refreshing_members: AtomicBool,
 }
 
 impl Peers {
-    /// None is known yet.
-    pub fn new(faults: Arc<Faults>) -> Peers {
+    /// Creates an empty set of links.
+    pub fn new(faults: Arc<LinkFaults>) -> Peers {
         Peers { faults, ..Peers::default() }
     }
 
-    /// All of them.
     pub fn links(&self) -> Vec<Arc<Link>> {
         self.lock_read().iter().map(|(_, link)| link.clone()).collect()
     }
 
-    /// Is this one of the other members?
+    /// Whether `id` is another member of the cluster.
     fn has(&self, id: NodeId) -> bool {
         self.lock_read().iter().any(|(known, _)| *known == id)
     }
 
-    /// Notes where a member says that it is.
-    fn note_address(&self, hello: &Hello) {
+    /// Records the address that a member announced.
+    fn record_address(&self, hello: &Hello) {
         let address = Address::parse(&hello.peer);
         if let Some((_, link)) = self.lock_read().iter().find(|(id, _)| *id == hello.identity.node()) {
-            *link.said() = address;
+            *link.announced() = address;
         }
     }
 
-    /// These are the other members: id, name, addresses. Returns the ways that are new, which somebody has to keep
-    /// ([`keep_sending`]).
-    pub fn follow(&self, members: Vec<(NodeId, String, Vec<Address>)>) -> Vec<Arc<Link>> {
+    /// Sets the other members, given as (id, name, addresses). Returns the new links; the caller must run
+    /// [`run_link`] for each.
+    pub fn set_members(&self, members: Vec<(NodeId, String, Vec<Address>)>) -> Vec<Arc<Link>> {
         let mut links = self.links.write().unwrap_or_else(|poisoned| poisoned.into_inner());
         let (mut next, mut new) = (Vec::with_capacity(members.len()), Vec::new());
         for (id, name, addresses) in members {
@@ -261,7 +262,7 @@ impl Peers {
                     next.push((id, link.clone()));
                 }
                 None => {
-                    let link = Arc::new(Link::new(id, name, addresses, self.faults.of(id)));
+                    let link = Arc::new(Link::new(id, name, addresses, self.faults.for_peer(id)));
                     new.push(link.clone());
                     next.push((id, link));
                 }
@@ -277,31 +278,36 @@ impl Peers {
         new
     }
 
-    /// What was said in a channel goes to all of them that can be reached, but for those for which more than `most` bytes wait.
-    pub fn say(&self, said: &Said, most: usize) {
+    /// Sends a published message to every connected peer with at most `max_queued_bytes` bytes queued.
+    pub fn publish(&self, message: &Publication, max_queued_bytes: usize) {
         let links = self.lock_read();
         if links.is_empty() {
             return;
         }
         let mut frame = BytesMut::from(&[0; HEADER_BYTES][..]);
-        frame.put_u8(SAID);
-        said.encode(&mut frame);
+        frame.put_u8(PUBLISH_TAG);
+        message.encode(&mut frame);
         let header = header(&frame[HEADER_BYTES..]);
         frame[..HEADER_BYTES].copy_from_slice(&header);
         for (_, link) in links.iter() {
-            if link.connected.load(Ordering::Acquire) && !link.fault.sends_nothing() {
-                link.push_said(&frame, most);
+            if link.connected.load(Ordering::Acquire) && !link.fault.drops_outgoing() {
+                link.append_low_priority(&frame, max_queued_bytes);
             }
         }
     }
 
     /// Queues a frame for these peers behind replication traffic. It is dropped for a peer that is not
-    /// connected or for which more than `most` bytes wait.
-    pub fn send_low_priority(&self, to: impl IntoIterator<Item = NodeId>, body: &[u8], most: usize) {
+    /// connected or has more than `max_queued_bytes` bytes queued.
+    pub fn send_low_priority(
+        &self,
+        to: impl IntoIterator<Item = NodeId>,
+        body: &[u8],
+        max_queued_bytes: usize,
+    ) {
         let (frame, links) = ([&header(body)[..], body].concat(), self.lock_read());
         for (_, link) in to.into_iter().filter_map(|id| links.iter().find(|(known, _)| *known == id)) {
-            if link.connected.load(Ordering::Acquire) && !link.fault.sends_nothing() {
-                link.push_said(&frame, most);
+            if link.connected.load(Ordering::Acquire) && !link.fault.drops_outgoing() {
+                link.append_low_priority(&frame, max_queued_bytes);
             }
         }
     }
@@ -311,7 +317,7 @@ impl Peers {
     }
 }
 
-/// What one worker's batch sends, by peer.
+/// The messages of one worker's batch, by peer.
 #[derive(Debug, Default)]
 pub struct Outbox {
     version: u64,
@@ -319,7 +325,8 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Looks whether there are other peers now. What is left here for those of before goes out first: members change in the middle of a batch.
+    /// Picks up membership changes. These can happen in the middle of a batch, so buffered messages are
+    /// flushed first.
     pub fn refresh(&mut self, peers: &Peers, stats: &Stats) {
         let version = peers.version.load(Ordering::Acquire);
         if version != self.version {
@@ -330,32 +337,31 @@ impl Outbox {
         }
     }
 
-    /// Adds a message for a peer; drops it if there is no connection, or none that anything gets through.
+    /// Buffers a message for a peer. Drops it if the link is down or blocked by an injected fault.
     pub fn send(&mut self, to: NodeId, message: &Message, stats: &Stats) {
         let link = self.links.iter_mut().find(|(id, ..)| *id == to);
-        let gets_through =
-            |link: &Link| link.connected.load(Ordering::Acquire) && !link.fault.sends_nothing();
-        let Some((_, link, bytes)) = link.filter(|(_, link, _)| gets_through(link)) else {
+        let is_usable = |link: &Link| link.connected.load(Ordering::Acquire) && !link.fault.drops_outgoing();
+        let Some((_, link, bytes)) = link.filter(|(_, link, _)| is_usable(link)) else {
             stats.peer_drops.add(1);
             return;
         };
         if let Message::Forwarded { value, .. } = message
-            && value.len() > LONG_BYTES
+            && value.len() > LARGE_MESSAGE_BYTES
         {
-            let mut frame = BytesMut::with_capacity(value.len() + LONG_BYTES);
+            let mut frame = BytesMut::with_capacity(value.len() + LARGE_MESSAGE_BYTES);
             put_frame(message, &mut frame);
-            return stats.peer_drops.add(u64::from(!link.push_answer(frame, ANSWER_BYTES)));
+            return stats.peer_drops.add(u64::from(!link.push_low_priority(frame, LOW_PRIORITY_QUEUE_BYTES)));
         }
         let start = bytes.len();
         put_frame(message, bytes);
-        // If there is no room for it, those of others are not to be lost with it.
-        if bytes.len() - start > LONG_BYTES && start + link.lock().frames.len() > QUEUE_BYTES / 2 {
+        // Drop a large message on its own, so that it does not take the rest of the batch with it.
+        if bytes.len() - start > LARGE_MESSAGE_BYTES && start + link.lock().frames.len() > QUEUE_BYTES / 2 {
             bytes.truncate(start);
             stats.peer_drops.add(1);
         }
     }
 
-    /// Leaves everything with the links.
+    /// Passes all buffered messages to their links.
     pub fn flush(&mut self, stats: &Stats) {
         for (_, link, bytes) in &mut self.links {
             if !bytes.is_empty() && !link.push(bytes, stats) {
@@ -365,10 +371,10 @@ impl Outbox {
     }
 }
 
-/// Keeps a connection to a peer, for as long as that is a member and the node runs.
-pub async fn keep_sending(worker: Rc<Worker>, link: Arc<Link>) {
+/// Keeps a peer connected for as long as it is a member and the node runs.
+pub async fn run_link(worker: Rc<Worker>, link: Arc<Link>) {
     let node = worker.node.clone();
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = MIN_BACKOFF;
     let mut last_reason = String::new();
     for attempt in 0.. {
         if link.closed.load(Ordering::Acquire) {
@@ -376,10 +382,10 @@ pub async fn keep_sending(worker: Rc<Worker>, link: Arc<Link>) {
         }
         match connect(&node, &link, attempt, false).await {
             Ok((stream, _)) => {
-                pause = FIRST_PAUSE;
+                backoff = MIN_BACKOFF;
                 last_reason.clear();
                 node.context.stats.peer_connects.add(1);
-                link.forget();
+                link.reset();
                 link.connected.store(true, Ordering::Release);
                 node.context.cluster.set_alive(link.id, true);
                 tracing::info!(peer = link.name, id = %hexadecimal(link.id), "connected");
@@ -400,8 +406,8 @@ pub async fn keep_sending(worker: Rc<Worker>, link: Arc<Link>) {
                 }
             }
         }
-        tokio::time::sleep(jittered(pause)).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        tokio::time::sleep(jittered(backoff)).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
@@ -409,21 +415,21 @@ fn hexadecimal(id: NodeId) -> String {
     format!("{:016x}", id.0)
 }
 
-fn jittered(pause: Duration) -> Duration {
-    pause.mul_f64(0.75 + 0.5 * (random::number() >> 11) as f64 / (1u64 << 53) as f64)
+fn jittered(backoff: Duration) -> Duration {
+    backoff.mul_f64(0.75 + 0.5 * (random::number() >> 11) as f64 / (1u64 << 53) as f64)
 }
 
 async fn connect(
     node: &Node,
     link: &Link,
     attempt: usize,
-    only_asks: bool,
+    probe_only: bool,
 ) -> Result<(TcpStream, Hello), Rejection> {
     let address =
         link.address(attempt).ok_or_else(|| Rejection::Network("its address is not known".into()))?;
     let attempt = async {
         let mut stream = open(&address).await?;
-        let hello = handshake::dial(&mut stream, node, &link.name, only_asks).await?;
+        let hello = handshake::dial(&mut stream, node, &link.name, probe_only).await?;
         match hello.identity.node() == link.id {
             true => Ok((stream, hello)),
             false => Err(Rejection::WeRefused(format!(
@@ -440,10 +446,10 @@ async fn connect(
     }
 }
 
-/// Asks a peer, with a fresh handshake, for the newest cluster version that it supports.
+/// Performs a fresh handshake to learn the newest cluster version that a peer supports.
 ///
 /// # Errors
-/// It answers at none of its addresses.
+/// Fails if the peer responds at none of its addresses.
 pub async fn probe_version(node: &Node, link: &Link) -> Result<Version, String> {
     let mut reason = String::new();
     let addresses = link.candidates().len();
@@ -456,14 +462,13 @@ pub async fn probe_version(node: &Node, link: &Link) -> Result<Version, String> 
     Err(reason)
 }
 
-/// Opens a connection to a peer's address.
 async fn open(address: &Address) -> io::Result<TcpStream> {
     let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
-    prepare(&stream)?;
+    configure_socket(&stream)?;
     Ok(stream)
 }
 
-fn prepare(stream: &TcpStream) -> io::Result<()> {
+fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = socket2::SockRef::from(stream);
     socket.set_tcp_user_timeout(Some(SEND_TIMEOUT))?;
@@ -474,11 +479,11 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_keepalive(&keepalive)
 }
 
-/// Asks the member at `address` to let a node in.
+/// Sends a join request to the member at `address`.
 ///
 /// # Errors
 /// See [`Rejection`].
-pub async fn ask_to_join(
+pub async fn request_join(
     address: &Address,
     request: JoinRequest,
     secret: Option<&str>,
@@ -493,16 +498,16 @@ pub async fn ask_to_join(
     }
 }
 
-/// Sends what is left in the link until the connection breaks.
+/// Writes the link's queued frames until the connection breaks.
 async fn send(stream: TcpStream, link: &Link, stats: &Stats) -> io::Error {
-    /// The connection ends with this task, however that does.
-    struct Forgets<'a>(&'a Link);
-    impl Drop for Forgets<'_> {
+    /// Closes the connection however this task ends.
+    struct ResetOnDrop<'a>(&'a Link);
+    impl Drop for ResetOnDrop<'_> {
         fn drop(&mut self) {
-            self.0.forget();
+            self.0.reset();
         }
     }
-    let _forgets = Forgets(link);
+    let _reset = ResetOnDrop(link);
     let (mut reader, mut writer) = stream.into_split();
     let mut scratch = [0; 64];
     let mut frames = BytesMut::new();
@@ -522,51 +527,51 @@ async fn send(stream: TcpStream, link: &Link, stats: &Stats) -> io::Error {
         }
         writer = link.lock().idle.take().expect("only this task takes it");
         loop {
-            let answer = link.take(&mut frames);
-            for bytes in [Some(&frames), answer.as_ref()].into_iter().flatten() {
+            let low_priority = link.take(&mut frames);
+            for bytes in [Some(&frames), low_priority.as_ref()].into_iter().flatten() {
                 if let Err(error) = writer.write_all(bytes).await {
                     return error;
                 }
                 stats.peer_bytes_out.add(bytes.len() as u64);
             }
-            give_back(&mut frames);
-            if answer.is_none() {
+            recycle(&mut frames);
+            if low_priority.is_none() {
                 break;
             }
         }
     }
 }
 
-/// Takes in a peer that dialed, and what it sends, until its connection breaks.
-pub async fn receive(worker: Rc<Worker>, stream: StdStream, mut visit: Visit) {
+/// Accepts an inbound peer connection and reads from it until it breaks.
+pub async fn receive(worker: Rc<Worker>, stream: StdStream, mut permit: PreAuthPermit) {
     let node = worker.node.clone();
     let address = stream.peer_addr().map_or_else(|_| "?".to_string(), |address| address.to_string());
     let Ok(mut stream) = TcpStream::from_std(stream) else { return };
-    if prepare(&stream).is_err() {
+    if configure_socket(&stream).is_err() {
         return;
     }
     let introduced = tokio::select! {
         introduced = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake::accept(&mut stream, &node)) => introduced,
-        () = visit.over() => return tracing::debug!(address, "too many want to introduce themselves"),
+        () = permit.evicted() => return tracing::debug!(address, "too many want to introduce themselves"),
     };
     let hello = match introduced {
-        Ok(Ok(Introduced::Peer(hello))) => Rc::<Hello>::from(hello),
-        Ok(Ok(Introduced::Asked)) => return,
-        Ok(Ok(Introduced::Joins(request))) => return let_in(&worker, &mut stream, *request).await,
+        Ok(Ok(Incoming::Peer(hello))) => Rc::<Hello>::from(hello),
+        Ok(Ok(Incoming::MembersOnly)) => return,
+        Ok(Ok(Incoming::Join(request))) => return admit(&worker, &mut stream, *request).await,
         Ok(Err(Rejection::WeAreWiped(reason))) => {
             return node.fail(format!("{address} turned this node away: {reason}"));
         }
         Ok(Err(rejection)) => {
             tracing::warn!(address, %rejection, "a peer was not let in");
-            if matches!(rejection, Rejection::Stranger(_)) {
-                ask_for_members(&node).await;
+            if matches!(rejection, Rejection::UnknownPeer(_)) {
+                refresh_members(&node).await;
             }
             return;
         }
         Err(_) => return tracing::debug!(address, "a peer did not introduce itself in time"),
     };
-    drop(visit);
-    node.peers.note_address(&hello);
+    drop(permit);
+    node.peers.record_address(&hello);
     let reason = match read_frames(&worker, &mut stream, &hello).await {
         Ok(()) => "closed by the peer".to_string(),
         Err(error) => error.to_string(),
@@ -575,21 +580,22 @@ pub async fn receive(worker: Rc<Worker>, stream: StdStream, mut visit: Visit) {
     worker.peer_lost(hello.identity.node());
 }
 
-/// Somebody unknown says to be a member, which may be so. Whoever this node dials tells it who the members are, if it knows more.
-async fn ask_for_members(node: &Node) {
-    // One at a time is enough, however often strangers come.
-    if node.peers.asking.swap(true, Ordering::AcqRel) {
+/// Refreshes the member list after an unknown node claimed to be a member. Any peer with a newer list sends
+/// it during the handshake.
+async fn refresh_members(node: &Node) {
+    // One refresh at a time is enough, however often unknown nodes connect.
+    if node.peers.refreshing_members.swap(true, Ordering::AcqRel) {
         return;
     }
     for link in node.peers.links() {
         let _ = connect(node, &link, 0, true).await;
     }
-    tokio::time::sleep(ASK_MEMBERS_EVERY).await;
-    node.peers.asking.store(false, Ordering::Release);
+    tokio::time::sleep(MEMBER_REFRESH_INTERVAL).await;
+    node.peers.refreshing_members.store(false, Ordering::Release);
 }
 
-/// Lets a node in that wants to become a member, if the catalogue agrees.
-async fn let_in(worker: &Rc<Worker>, stream: &mut TcpStream, request: JoinRequest) {
+/// Admits a joining node, if the catalogue accepts it.
+async fn admit(worker: &Rc<Worker>, stream: &mut TcpStream, request: JoinRequest) {
     let node = &worker.node;
     let id = NodeId(request.node);
     let member = Member {
@@ -601,10 +607,10 @@ async fn let_in(worker: &Rc<Worker>, stream: &mut TcpStream, request: JoinReques
         state: MemberState::Active,
         format: request.format,
     };
-    let is_there = |node: NodeId| worker.node.context.cluster.state().is_alive(node);
-    // Made up anew for each attempt: the catalogue may have changed.
+    let is_alive = |node: NodeId| worker.node.context.cluster.state().is_alive(node);
+    // Rebuilt for each attempt, since the catalogue may have changed.
     let change = |catalogue: &Catalogue| {
-        // Checked against the catalogue that the change holds for, since a finalization may race with it.
+        // Checked against the catalogue that the change applies to, since a finalization may race with it.
         crate::ops::upgrade::check_binary(catalogue.version, &request.name, request.newest)?;
         let former = catalogue.member_named(&request.name).map(|(former, _)| former);
         let rebuilds = request.rebuilds != Rebuilds::No;
@@ -616,9 +622,9 @@ async fn let_in(worker: &Rc<Worker>, stream: &mut TcpStream, request: JoinReques
         }
         let replaces = former.filter(|former| rebuilds && *former != id);
         // An empty folder loses nothing, unless the former node still runs somewhere else.
-        let kept = replaces.filter(|former| request.rebuilds == Rebuilds::Kept || is_there(*former));
+        let kept = replaces.filter(|former| request.rebuilds == Rebuilds::Kept || is_alive(*former));
         let voting = node.context.cluster.state().catalogue_members.clone().unwrap_or_default();
-        if let Some(needed) = kept.and_then(|former| catalogue.blocks_rebuild_of(former, &voting, &is_there))
+        if let Some(needed) = kept.and_then(|former| catalogue.blocks_rebuild_of(former, &voting, &is_alive))
         {
             return Err(format!(
                 "TRYAGAIN without '{}' too few nodes hold {needed}: other copies are unreachable or \
@@ -630,10 +636,10 @@ async fn let_in(worker: &Rc<Worker>, stream: &mut TcpStream, request: JoinReques
         }
         Ok(Change::Join { node: id, member: member.clone(), replaces })
     };
-    let joined = worker
-        .change(&change)
-        .await
-        .map(|catalogue| Joined { layout: node.identity.layout(), members: Content::of(&catalogue) });
+    let joined = worker.change_catalogue(&change).await.map(|catalogue| Joined {
+        layout: node.identity.founding_params(),
+        members: MemberList::of(&catalogue),
+    });
     tracing::info!(node = request.name, id = %hexadecimal(id), refused = joined.as_ref().err(), "asked to become a member");
     if let Err(rejection) = handshake::answer_join(stream, joined).await {
         tracing::warn!(%rejection, "a new member could not be told that it is one");
@@ -641,12 +647,12 @@ async fn let_in(worker: &Rc<Worker>, stream: &mut TcpStream, request: JoinReques
 }
 
 async fn read_frames(worker: &Rc<Worker>, stream: &mut TcpStream, hello: &Rc<Hello>) -> io::Result<()> {
-    let fault = worker.node.context.faults.of(hello.identity.node());
-    let late = Rc::new(Late::default());
+    let fault = worker.node.context.link_faults.for_peer(hello.identity.node());
+    let delayed = Rc::new(DelayQueue::default());
     let mut buffer = BytesMut::with_capacity(READ_BYTES);
-    let mut known_at = worker.node.peers.version.load(Ordering::Acquire);
+    let mut peers_version = worker.node.peers.version.load(Ordering::Acquire);
     loop {
-        // Half a long frame makes more room, up to its length; else the same memory is used again.
+        // The buffer grows only while a long frame is incomplete; otherwise its memory is reused.
         if buffer.capacity() - buffer.len() < READ_BYTES / 4 {
             buffer.reserve(READ_BYTES);
         }
@@ -655,7 +661,7 @@ async fn read_frames(worker: &Rc<Worker>, stream: &mut TcpStream, hello: &Rc<Hel
             return Ok(());
         }
         let version = worker.node.peers.version.load(Ordering::Acquire);
-        if std::mem::replace(&mut known_at, version) != version
+        if std::mem::replace(&mut peers_version, version) != version
             && !worker.node.peers.has(hello.identity.node())
         {
             return Err(io::Error::other("it is no member any more"));
@@ -663,39 +669,41 @@ async fn read_frames(worker: &Rc<Worker>, stream: &mut TcpStream, hello: &Rc<Hel
         worker.node.version.admits(&hello.identity.name, hello.newest).map_err(io::Error::other)?;
         worker.node.context.stats.peer_bytes_in.add(count as u64);
         while let Some(frame) = next_frame(&mut buffer)? {
-            if frame.first() == Some(&SAID) {
-                if let Some(said) = Said::decode(frame.slice(1..)).filter(|_| !fault.hears_nothing()) {
-                    worker.node.hear(&said);
+            if frame.first() == Some(&PUBLISH_TAG) {
+                if let Some(published) =
+                    Publication::decode(frame.slice(1..)).filter(|_| !fault.drops_incoming())
+                {
+                    worker.node.deliver(&published);
                 }
                 continue;
             }
             if frame.first() == Some(&exchange::FRAME_TAG) {
-                if !fault.hears_nothing() {
+                if !fault.drops_incoming() {
                     exchange::on_frame(&worker.node, hello.identity.node(), &frame[1..]);
                 }
                 continue;
             }
             let message = wire::decode(frame)
                 .map_err(|wire::Malformed(reason)| io::Error::new(io::ErrorKind::InvalidData, reason))?;
-            match (fault.hears_nothing(), fault.delay_ms()) {
+            match (fault.drops_incoming(), fault.delay_ms()) {
                 (true, _) => {}
-                (false, 0) if late.is_empty() => deliver(worker, hello, message),
-                (false, delay_ms) => late.put(worker, hello, message, delay_ms),
+                (false, 0) if delayed.is_empty() => deliver(worker, hello, message),
+                (false, delay_ms) => delayed.put(worker, hello, message, delay_ms),
             }
         }
     }
 }
 
-/// Messages of one peer that come late, in their order.
+/// One peer's messages that an injected fault delays, in order.
 #[derive(Debug, Default)]
-struct Late {
+struct DelayQueue {
     messages: RefCell<VecDeque<(tokio::time::Instant, Message)>>,
 }
 
-/// The most messages that are late at a time; more are lost, as in a network whose buffers are full.
-const MOST_LATE: usize = 100_000;
+/// The limit on delayed messages. Further ones are dropped, as in a network with full buffers.
+const MAX_DELAYED: usize = 100_000;
 
-impl Late {
+impl DelayQueue {
     fn is_empty(&self) -> bool {
         self.messages.borrow().is_empty()
     }
@@ -703,7 +711,7 @@ impl Late {
     fn put(self: &Rc<Self>, worker: &Rc<Worker>, hello: &Rc<Hello>, message: Message, delay_ms: u32) {
         let due = tokio::time::Instant::now() + Duration::from_millis(delay_ms.into());
         let mut messages = self.messages.borrow_mut();
-        if messages.len() >= MOST_LATE {
+        if messages.len() >= MAX_DELAYED {
             worker.node.context.stats.peer_drops.add(1);
             return;
         }
@@ -711,23 +719,24 @@ impl Late {
         if messages.len() > 1 {
             return;
         }
-        let (late, worker, hello) = (self.clone(), worker.clone(), hello.clone());
+        let (delayed, worker, hello) = (self.clone(), worker.clone(), hello.clone());
         tokio::task::spawn_local(async move {
             loop {
-                let Some(due) = late.messages.borrow().front().map(|(due, _)| *due) else { return };
+                let Some(due) = delayed.messages.borrow().front().map(|(due, _)| *due) else { return };
                 tokio::time::sleep_until(due).await;
-                // It stays until it is delivered, so that what comes behind it does not overtake it.
-                let Some(message) = late.messages.borrow().front().map(|(_, message)| message.clone()) else {
+                // Keep the message queued until it is delivered, so that later ones cannot overtake it.
+                let Some(message) = delayed.messages.borrow().front().map(|(_, message)| message.clone())
+                else {
                     return;
                 };
                 deliver(&worker, &hello, message);
-                late.messages.borrow_mut().pop_front();
+                delayed.messages.borrow_mut().pop_front();
             }
         });
     }
 }
 
-/// Appends a message with what stands before it.
+/// Appends a message with its frame header.
 fn put_frame(message: &Message, bytes: &mut BytesMut) {
     let start = bytes.len();
     bytes.extend_from_slice(&[0; HEADER_BYTES]);
@@ -736,7 +745,7 @@ fn put_frame(message: &Message, bytes: &mut BytesMut) {
     bytes[start..start + HEADER_BYTES].copy_from_slice(&header);
 }
 
-/// What stands before a message.
+/// Builds the frame header for a message.
 fn header(message: &[u8]) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(&(message.len() as u32).to_le_bytes());
@@ -751,20 +760,20 @@ fn next_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
     let Some(header) = buffer.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
     let number = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
     let (length, sum) = (number(0) as usize, number(4));
-    // The length has a sum of its own, or a wrong one would be waited for.
+    // The header has its own checksum; otherwise a corrupt length would leave us waiting for bytes that never
+    // come.
     if number(8) != crc32fast::hash(&header[..8]) {
         return Err(damaged("the header of a frame"));
     }
-    if length > wire::LONGEST {
-        let text = format!("a message of {length} bytes is longer than {}", wire::LONGEST);
+    if length > wire::MAX_MESSAGE_BYTES {
+        let text = format!("a message of {length} bytes is longer than {}", wire::MAX_MESSAGE_BYTES);
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
     if buffer.len() < HEADER_BYTES + length {
         return Ok(None);
     }
     buffer.advance(HEADER_BYTES);
-    #[cfg(feature = "planted-bugs")]
-    let sum = match crate::base::planted::has(crate::base::planted::Mutant::ChecksumIgnored) {
+    let sum = match planted::has(planted::Mutant::ChecksumIgnored) {
         true => crc32fast::hash(&buffer[..length]),
         false => sum,
     };
@@ -779,11 +788,11 @@ fn next_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
     Ok(Some(frame))
 }
 
-/// Brings a message to the shards that it concerns.
+/// Routes a message to the shards that it concerns.
 fn deliver(worker: &Worker, hello: &Hello, message: Message) {
     let node = &worker.node;
     let (from, incarnation) = (hello.identity.node(), hello.incarnation);
-    let give = |owner: usize, message: Message| {
+    let send_to = |owner: usize, message: Message| {
         let input = Input::Message { from, incarnation, message };
         if owner == worker.index {
             worker.input(input);
@@ -792,7 +801,7 @@ fn deliver(worker: &Worker, hello: &Hello, message: Message) {
         }
     };
     if node.inboxes.len() == 1 {
-        return give(0, message);
+        return send_to(0, message);
     }
     match message {
         Message::Many(messages) => {
@@ -802,24 +811,27 @@ fn deliver(worker: &Worker, hello: &Hello, message: Message) {
             }
             for (owner, messages) in by_owner.into_iter().enumerate() {
                 if !messages.is_empty() {
-                    give(owner, Message::Many(messages));
+                    send_to(owner, Message::Many(messages));
                 }
             }
         }
-        Message::Alive { .. } => (0..node.inboxes.len()).for_each(|owner| give(owner, message.clone())),
+        Message::NodeHeartbeat { .. } => {
+            (0..node.inboxes.len()).for_each(|owner| send_to(owner, message.clone()))
+        }
         Message::Forwarded { sequence, .. } => {
-            let owner = (sequence & 0xff) as usize; // the lane of the shard that asked (`shard::Options::lane`)
+            // the index of the requesting shard (`shard::Options::shard_index`)
+            let owner = (sequence & 0xff) as usize;
             if owner < node.inboxes.len() {
-                give(owner, message);
+                send_to(owner, message);
             }
         }
         Message::Raft { partition, .. }
         | Message::Forward { partition, .. }
         | Message::Causal { partition, .. }
-        | Message::Digest { partition, .. } => give(node.owner(partition), message),
-        Message::SnapshotChunk(ref chunk) => give(node.owner(chunk.partition), message),
-        Message::SnapshotAck(ref ack) => give(node.owner(ack.partition), message),
-        Message::Members(_) | Message::Ask(_) => give(node.owner(CATALOGUE), message),
+        | Message::Digest { partition, .. } => send_to(node.owner(partition), message),
+        Message::SnapshotChunk(ref chunk) => send_to(node.owner(chunk.partition), message),
+        Message::SnapshotAck(ref ack) => send_to(node.owner(ack.partition), message),
+        Message::Members(_) | Message::Reconfigure(_) => send_to(node.owner(CATALOGUE), message),
     }
 }
 

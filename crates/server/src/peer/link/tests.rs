@@ -1,4 +1,4 @@
-//! Frames, and what waits for a peer.
+//! Tests of framing and of the per-peer queues.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn frames(buffer: &mut BytesMut) -> io::Result<Vec<Bytes>> {
 }
 
 #[test]
-fn frames_are_found_however_the_bytes_come() {
+fn frames_are_parsed_at_any_split() {
     let messages = [&b"abc"[..], b"", b"d"];
     let bytes: Vec<u8> =
         messages.iter().flat_map(|message| [&header(message)[..], message].concat()).collect();
@@ -20,9 +20,9 @@ fn frames_are_found_however_the_bytes_come() {
     }
 }
 
-/// Whichever bit is wrong, no message comes of it, and nothing is waited for.
+/// Any flipped bit yields an error, never a message or a wait for more bytes.
 #[test]
-fn damage_ends_the_connection() {
+fn corruption_closes_the_connection() {
     let bytes = [&header(b"abc")[..], b"abc"].concat();
     for bit in 0..8 * bytes.len() {
         let mut damaged = bytes.clone();
@@ -37,14 +37,14 @@ fn damage_ends_the_connection() {
 }
 
 #[test]
-fn what_was_said_before_members_changed_is_sent() {
+fn messages_buffered_before_a_membership_change_are_sent() {
     let (peers, stats, mut outbox) = (Peers::default(), Stats::default(), Outbox::default());
     let two = || vec![(NodeId(2), "n2".to_string(), Vec::new())];
-    let link = peers.follow(two()).remove(0);
+    let link = peers.set_members(two()).remove(0);
     link.connected.store(true, Ordering::Release);
     outbox.refresh(&peers, &stats);
     outbox.send(NodeId(2), &Message::Many(Vec::new()), &stats);
-    assert!(peers.follow(two()).is_empty(), "it is the same way");
+    assert!(peers.set_members(two()).is_empty(), "it is the same way");
     outbox.refresh(&peers, &stats);
     outbox.send(NodeId(2), &Message::Many(Vec::new()), &stats);
     outbox.flush(&stats);
@@ -54,7 +54,7 @@ fn what_was_said_before_members_changed_is_sent() {
 }
 
 #[test]
-fn a_queue_keeps_the_order_and_takes_no_more_than_its_bound() {
+fn queue_is_ordered_and_bounded() {
     let link = Link::new(NodeId(1), "n1".into(), Vec::new(), Arc::default());
     let stats = Stats::default();
     let piece = |byte: u8, length: usize| BytesMut::from(vec![byte; length].as_slice());
@@ -73,17 +73,18 @@ fn a_queue_keeps_the_order_and_takes_no_more_than_its_bound() {
     assert_eq!(taken[..], [1, 1, 1, 2, 2, 3]);
 }
 
-/// They take long on their way: several wait for one another, and all else goes before them.
+/// Large replies are slow to send, so they queue behind each other and other frames overtake them.
 #[test]
-fn long_answers_wait_apart_and_take_nothing_with_them() {
+fn large_replies_are_queued_separately() {
     let (peers, stats, mut outbox) = (Peers::default(), Stats::default(), Outbox::default());
-    let link = peers.follow(vec![(NodeId(2), "n2".to_string(), Vec::new())]).remove(0);
+    let link = peers.set_members(vec![(NodeId(2), "n2".to_string(), Vec::new())]).remove(0);
     link.connected.store(true, Ordering::Release);
     outbox.refresh(&peers, &stats);
     let value = Bytes::from(vec![b'v'; 40 << 20]);
     for sequence in 0..3 {
         let (value, seen) = (value.clone(), Bytes::new());
-        let answer = Message::Forwarded { sequence, sender_incarnation: 7, outcome: 0, value, seen };
+        let answer =
+            Message::Forwarded { sequence, sender_incarnation: 7, outcome: 0, value, position: seen };
         outbox.send(NodeId(2), &answer, &stats);
         outbox.send(NodeId(2), &Message::Many(Vec::new()), &stats);
         outbox.flush(&stats);
@@ -100,9 +101,9 @@ fn long_answers_wait_apart_and_take_nothing_with_them() {
 }
 
 #[test]
-fn a_long_message_without_room_is_lost_alone() {
+fn large_message_without_room_is_dropped_alone() {
     let (peers, stats, mut outbox) = (Peers::default(), Stats::default(), Outbox::default());
-    let link = peers.follow(vec![(NodeId(2), "n2".to_string(), Vec::new())]).remove(0);
+    let link = peers.set_members(vec![(NodeId(2), "n2".to_string(), Vec::new())]).remove(0);
     link.connected.store(true, Ordering::Release);
     outbox.refresh(&peers, &stats);
     assert!(link.push(&mut BytesMut::zeroed(QUEUE_BYTES / 2), &stats));
@@ -111,12 +112,12 @@ fn a_long_message_without_room_is_lost_alone() {
         receiver_incarnation: 7,
         sequence: 0,
         generation: 0,
-        origin: 0,
+        connection: 0,
         deadline_ms: 0,
-        layout: 0,
+        routing_counts: 0,
         call,
     };
-    for length in [10, LONG_BYTES, 10] {
+    for length in [10, LARGE_MESSAGE_BYTES, 10] {
         outbox.send(NodeId(2), &forward(Bytes::from(vec![0; length])), &stats);
     }
     outbox.flush(&stats);
@@ -127,30 +128,30 @@ fn a_long_message_without_room_is_lost_alone() {
 }
 
 #[tokio::test]
-async fn what_is_sent_at_once_overtakes_nothing_that_had_to_wait() {
+async fn direct_write_does_not_overtake_queued_frames() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (mut peer, _) = listener.accept().await.unwrap();
     let (link, stats) = (Link::new(NodeId(1), "n1".into(), Vec::new(), Arc::default()), Stats::default());
-    let talk = async {
-        // The long ones are more than a socket takes.
+    let exchange = async {
+        // The long pieces exceed the socket buffer.
         let lengths = [1, 16 << 20, 1, 1, 16 << 20, 1];
-        let mut heard = vec![0; lengths.iter().sum()];
-        let (mut said, mut read) = (Vec::new(), 0);
+        let mut received = vec![0; lengths.iter().sum()];
+        let (mut expected, mut read) = (Vec::new(), 0);
         for (length, byte) in lengths.into_iter().zip(1..) {
             let piece = vec![byte; length];
             assert!(link.push(&mut piece[..].into(), &stats));
             assert!(stats.peer_bytes_out.get() > 0, "the first needs no task");
-            said.extend(piece);
-            read += peer.read(&mut heard[read..read + (1 << 20)]).await.unwrap();
+            expected.extend(piece);
+            read += peer.read(&mut received[read..read + (1 << 20)]).await.unwrap();
         }
-        peer.read_exact(&mut heard[read..]).await.unwrap();
-        assert!(heard == said);
+        peer.read_exact(&mut received[read..]).await.unwrap();
+        assert!(received == expected);
     };
     tokio::select! {
         biased;
         error = send(stream, &link, &stats) => panic!("{error}"),
-        () = talk => {}
+        () = exchange => {}
     }
     assert_eq!(peer.read(&mut [0]).await.unwrap(), 0, "the connection ends with its task");
 }

@@ -1,11 +1,11 @@
-//! Commands and categories that Redis or Valkey have and this program has not. Rules of users may speak of them, as those of the people who come from there do:
-//! such a rule says nothing, and is kept for when there is something to say.
+//! Commands and categories that Redis or Valkey have and Consort lacks. ACL rules migrated from those servers
+//! may name them. Such a rule has no effect, but is kept in case the command is added later.
 
 /// The categories of Redis.
 pub const CATEGORIES: &str = "admin bitmap blocking connection dangerous fast geo hash hyperloglog keyspace list pubsub \
     read scripting set slow sortedset stream string transaction write";
 
-/// The commands of Redis 8.8 and Valkey 9.1 that are none here.
+/// The commands of Redis 8.8 and Valkey 9.1 that Consort lacks.
 const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop arring \
     arscan arseek arset bgrewriteaof bgsave clusterscan commandlog debug failover hexpire hexpireat hexpiretime \
     hgetex hotkeys hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl lastsave lolwut migrate module \
@@ -13,19 +13,19 @@ const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo 
     trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
     xcfgset xidmprecord xnack";
 
-/// Subcommands of what there is here, that only Redis has.
+/// Redis subcommands that are missing from commands that Consort has.
 const SUBCOMMANDS: &str = "acl|load acl|save client|pause client|unpause cluster|addslots \
     cluster|addslotsrange cluster|bumpepoch cluster|count-failure-reports cluster|delslots cluster|delslotsrange \
     cluster|failover cluster|flushslots cluster|forget cluster|meet cluster|migration cluster|replicate cluster|reset \
     cluster|saveconfig cluster|set-config-epoch cluster|setslot cluster|slot-stats cluster|syncslots config|rewrite \
     latency|doctor latency|graph latency|histogram latency|history memory|malloc-stats script|debug";
 
-/// Is it a category of Redis?
+/// Whether `name` is a Redis category.
 pub fn has_category(name: &str) -> bool {
     CATEGORIES.split_ascii_whitespace().any(|known| known == name)
 }
 
-/// Is it a command that only others have, or a subcommand?
+/// Whether `name` is a command or subcommand that only Redis or Valkey has.
 pub fn has_command(name: &str) -> bool {
     COMMANDS.split_ascii_whitespace().chain(SUBCOMMANDS.split_ascii_whitespace()).any(|known| known == name)
 }
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn none_of_them_is_a_command_here() {
+    fn listed_commands_are_not_implemented() {
         for name in COMMANDS.split_ascii_whitespace() {
             assert!(consort_data::Command::lookup(name.as_bytes()).is_none(), "{name}");
         }

@@ -1,8 +1,8 @@
-//! Tracks how far a node can trust its users.
+//! Tracks whether a node's users are up to date.
 //!
-//! A starting node serves almost nothing until it knows what the cluster demands of clients. From then on its
-//! users are either current, or those of its last contact with the catalogue. Logins that the latter admit
-//! are checked again when the node has caught up.
+//! A starting node serves almost nothing until it knows the cluster's authentication requirements. From then
+//! on its users are either current, or those of its last contact with the catalogue. Logins accepted in the
+//! latter state are checked again when the node has caught up.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -20,12 +20,12 @@ const SERVING_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a founder without a password waits for the other live founders to publish theirs.
 const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How far a node has started.
+/// A node's startup progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// It cannot tell whether clients need a password.
+    /// It does not know whether clients need a password.
     Unknown,
-    /// It knows as much as when it stopped or joined.
+    /// It has the users from when it stopped or joined.
     Known,
     /// It has caught up with the catalogue, or has given up waiting for it.
     Serving,
@@ -35,7 +35,7 @@ pub enum Stage {
 pub async fn track(worker: Rc<Worker>) {
     let (node, users) = (&worker.node, &worker.node.context.users);
     let catalogue = wait_for(|| node.own_catalogue()).await;
-    // Holds beyond the finalization, since members publish their passwords only after it.
+    // This stays relevant after finalization, since members publish their passwords only then.
     let began_at_v1 = catalogue.version == Version::V1;
     if began_at_v1 {
         let prober = probe::Prober::default();
@@ -49,8 +49,8 @@ pub async fn track(worker: Rc<Worker>) {
     wait_for(|| (is_decided() || Instant::now() >= deadline).then_some(())).await;
     users.set_stage(Stage::Known);
 
-    wait_for(|| worker.is_informed().then_some(())).await;
-    if node.context.stats.goes_by_last_known.get() == 0 {
+    wait_for(|| worker.is_catalogue_loaded().then_some(())).await;
+    if node.context.stats.serving_from_checkpoint.get() == 0 {
         confirm(node, began_at_v1);
     }
     users.set_stage(Stage::Serving);
@@ -58,7 +58,7 @@ pub async fn track(worker: Rc<Worker>) {
         tokio::time::sleep(SERVING_INTERVAL).await;
         if !has_majority(&node.context.cluster.state()) {
             users.set_current(false);
-        } else if users.is_current() || worker.confirmed().await.is_ok() {
+        } else if users.is_current() || worker.confirmed_catalogue().await.is_ok() {
             confirm(node, began_at_v1);
         }
     }
@@ -73,7 +73,7 @@ async fn wait_for<T>(condition: impl Fn() -> Option<T>) -> T {
     }
 }
 
-/// Marks the users as current, and ends connections that only outdated ones admitted.
+/// Marks the users as current, and closes connections that only the outdated users allowed.
 fn confirm(node: &Node, began_at_v1: bool) {
     let (context, state) = (&node.context, node.context.cluster.state());
     let lacks_founder = |catalogue: &Catalogue| catalogue.members.values().any(|member| member.format == 0);
@@ -93,8 +93,8 @@ fn awaits_founder(state: &ClusterState) -> bool {
 }
 
 fn has_majority(state: &ClusterState) -> bool {
-    let is_heard = |id| state.is_alive(id) && state.unreachable().all(|(silent, _)| silent != id);
+    let is_reachable = |id| state.is_alive(id) && state.unreachable().all(|(silent, _)| silent != id);
     state.catalogue.as_ref().is_some_and(|catalogue| {
-        2 * catalogue.voters.iter().filter(|voter| is_heard(**voter)).count() > catalogue.voters.len()
+        2 * catalogue.voters.iter().filter(|voter| is_reachable(**voter)).count() > catalogue.voters.len()
     })
 }

@@ -1,13 +1,14 @@
-//! Users: who may run which commands on which keys, and how fresh and how safe what they do is if they do not say.
+//! Users: the commands and keys that each may access, and their default consistency and acknowledgement
+//! levels.
 //!
-//! The catalogue keeps them as texts, so all nodes have the same ones, and a node that is cut off goes on with those that it knows. A node makes a
-//! [`User`] of each text once. A connection holds its user and looks again when [`Users::version`] has risen; it costs a command one look at one
-//! number, and nothing more where the user may do everything.
+//! The catalogue stores users as text, so all nodes have the same ones, and an isolated node keeps using
+//! those it knows. A node parses each text into a [`User`] once. A connection caches its user and reloads it
+//! when [`Users::version`] changes, so for an unrestricted user a command costs only one atomic load.
 //!
-//! The user `default` is there without a record, too: as the configured [`passwords`] say.
-//! `ACL SETUSER default` makes it one of the catalogue's.
+//! The user `default` also exists without a record, defined by the configured [`passwords`]. `ACL SETUSER
+//! default` moves it into the catalogue.
 //!
-//! Where to read next: [`user`](user::User) (rules and checks), `command::acl` (what `ACL` answers).
+//! See [`user`](user::User) for rules and checks, and `command::acl` for the `ACL` command.
 
 mod absent;
 pub(crate) mod freshness;
@@ -22,39 +23,39 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use bytes::Bytes;
 pub use permissions::{Denied, Permissions, categories, commands_of};
-pub use user::{User, hash_of, rules};
+pub use user::{User, hash_password, parse_rules};
 
 use self::freshness::Stage;
 use self::passwords::Passwords;
 
-/// The user of connections that do not say who they are.
+/// The user of unauthenticated connections.
 pub const DEFAULT: &[u8] = b"default";
 
-/// The user that a node's own tasks are, where they come to it as a client; no record can have this name.
-pub const MYSELF: &[u8] = b"\0myself";
+/// The user as which a node's own tasks connect to it. No record can have this name.
+pub const INTERNAL_USER: &[u8] = b"\0myself";
 
 /// How long `ACL SETUSER` and `DELUSER` wait for the other nodes, so that a login there sees the change.
-pub const SPREAD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
+pub const PROPAGATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// The most entries that `ACL LOG` keeps.
-const LOG_ENTRIES: usize = 128;
-/// Alike refusals within this time are one entry. Milliseconds, as in Redis.
-const LOG_TOGETHER_MS: u64 = 60_000;
+/// The maximum number of `ACL LOG` entries.
+const MAX_LOG_ENTRIES: usize = 128;
+/// Similar denials within this time share one entry, as in Redis.
+const LOG_GROUPING_MS: u64 = 60_000;
 
-/// The users that this node knows.
+/// The users known to this node.
 #[derive(Debug)]
 pub struct Users {
     version: AtomicU64,
     all: RwLock<BTreeMap<Bytes, Arc<User>>>,
-    /// The `default` of the configuration.
+    /// The `default` user as defined by the configuration.
     fallback: RwLock<Arc<User>>,
     /// The source of `fallback`.
     passwords: Mutex<Passwords>,
     /// A [`Stage`].
     stage: AtomicU8,
     current: AtomicBool,
-    /// Drawn at each start of the process.
-    own_password: [u8; 32],
+    /// Generated at each start of the process.
+    internal_password: [u8; 32],
     log: Mutex<Log>,
 }
 
@@ -68,52 +69,51 @@ pub struct Credential {
 impl Credential {
     /// Keeps only a hash of the password.
     pub fn new(name: &[u8], password: Option<&[u8]>) -> Credential {
-        Credential { name: Bytes::copy_from_slice(name), hash: password.map(hash_of) }
+        Credential { name: Bytes::copy_from_slice(name), hash: password.map(hash_password) }
     }
 
     /// Whether `users` accept it.
     pub fn is_valid(&self, users: &Users) -> bool {
         users
             .find(&self.name)
-            .is_some_and(|user| self.hash.map_or(user.is_open(), |hash| user.lets_in(&hash)))
+            .is_some_and(|user| self.hash.map_or(user.is_open(), |hash| user.accepts_password(&hash)))
     }
 }
 
-/// What was refused.
+/// The log of denials.
 #[derive(Debug, Default)]
 struct Log {
-    next: u64,
+    next_id: u64,
     entries: VecDeque<LogEntry>,
 }
 
-/// One kind of refusal, as `ACL LOG` shows it.
+/// A group of similar denials, as `ACL LOG` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its number.
     pub id: u64,
-    /// How often it was so.
+    /// The number of occurrences.
     pub count: u64,
     /// `command`, `key` or `auth`.
     pub reason: &'static str,
     /// `toplevel` or `multi`.
     pub context: &'static str,
-    /// The command or the key, or the name that wanted in.
+    /// The denied command or key, or the user name of a failed login.
     pub object: Bytes,
-    /// Of whom.
+    /// The user who was denied.
     pub user: Bytes,
     /// The connection, as `CLIENT LIST` shows it.
     pub client: String,
-    /// Wall clock, in milliseconds: first and last.
+    /// The wall time of the first occurrence, in milliseconds.
     pub created_ms: u64,
-    /// The last time.
+    /// The wall time of the latest occurrence, in milliseconds.
     pub updated_ms: u64,
 }
 
 impl Users {
-    /// The users of a node that starts with this password in its configuration.
+    /// Creates the users of a node with this configured password.
     pub fn new(password: Option<&str>) -> Users {
         let passwords =
-            Passwords { own: password.map(|own| hash_of(own.as_bytes())), ..Passwords::default() };
+            Passwords { own: password.map(|own| hash_password(own.as_bytes())), ..Passwords::default() };
         Users {
             version: AtomicU64::new(1),
             all: RwLock::default(),
@@ -121,7 +121,7 @@ impl Users {
             passwords: Mutex::new(passwords),
             stage: AtomicU8::new(Stage::Serving as u8),
             current: AtomicBool::new(false),
-            own_password: {
+            internal_password: {
                 let mut password = [0; 32];
                 crate::base::random::fill(&mut password);
                 password
@@ -130,12 +130,12 @@ impl Users {
         }
     }
 
-    /// The password of [`MYSELF`].
-    pub fn own_password(&self) -> &[u8] {
-        &self.own_password
+    /// The password of [`INTERNAL_USER`].
+    pub fn internal_password(&self) -> &[u8] {
+        &self.internal_password
     }
 
-    /// Rises with every change.
+    /// A counter that increases with every change.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
@@ -146,7 +146,7 @@ impl Users {
         self.current.load(Ordering::Acquire)
     }
 
-    /// Whether the node knows what the cluster demands of clients, at least as of its last contact.
+    /// Whether the node knows the cluster's authentication requirements, at least as of its last contact.
     pub fn is_known(&self) -> bool {
         self.stage.load(Ordering::Acquire) >= Stage::Known as u8
     }
@@ -160,12 +160,14 @@ impl Users {
         self.stage.store(stage as u8, Ordering::Release);
     }
 
-    /// The user of that name.
+    /// Looks up a user by name.
     pub fn find(&self, name: &[u8]) -> Option<Arc<User>> {
         let all = self.all.read().unwrap_or_else(|poisoned| poisoned.into_inner());
         match all.get(name) {
             Some(user) => Some(user.clone()),
-            None if name == MYSELF => Some(Arc::new(User::fallback_of(&self.own_password))),
+            None if name == INTERNAL_USER => {
+                Some(Arc::new(User::unlimited_with_password(&self.internal_password)))
+            }
             None if name == DEFAULT => {
                 Some(self.fallback.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone())
             }
@@ -178,7 +180,7 @@ impl Users {
         self.find(DEFAULT).expect("it is always there")
     }
 
-    /// All of them by name.
+    /// All users, sorted by name.
     pub fn all(&self) -> Vec<(Bytes, Arc<User>)> {
         let mut all = self.all.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone();
         all.entry(Bytes::from_static(DEFAULT))
@@ -186,12 +188,12 @@ impl Users {
         all.into_iter().collect()
     }
 
-    /// Does the catalogue say who `default` is?
-    pub fn governs_default(&self) -> bool {
+    /// Whether the catalogue has a record for `default`.
+    pub fn has_default_record(&self) -> bool {
         self.all.read().unwrap_or_else(|poisoned| poisoned.into_inner()).contains_key(DEFAULT)
     }
 
-    /// May a connection begin as `default` without a password?
+    /// Whether a connection may start as `default` without a password.
     pub fn is_open(&self) -> bool {
         self.default_user().is_open()
     }
@@ -199,7 +201,7 @@ impl Users {
     /// Changes the password of this node. Removing it also withdraws it from the cluster.
     pub fn set_password(&self, password: Option<&str>) {
         self.change_passwords(|passwords| {
-            passwords.own = password.map(|own| hash_of(own.as_bytes()));
+            passwords.own = password.map(|own| hash_password(own.as_bytes()));
             passwords.is_withdrawn = password.is_none();
         });
     }
@@ -224,8 +226,9 @@ impl Users {
         }
     }
 
-    /// The catalogue says these. One whose text this program does not understand may do nothing.
-    pub fn follow(&self, texts: &BTreeMap<Bytes, Bytes>) {
+    /// Replaces the users with the catalogue's records. A user whose text this version cannot parse has no
+    /// permissions.
+    pub fn load_records(&self, texts: &BTreeMap<Bytes, Bytes>) {
         let mut all = self.all.write().unwrap_or_else(|poisoned| poisoned.into_inner());
         let same = all.len() == texts.len()
             && all
@@ -233,7 +236,8 @@ impl Users {
                 .zip(texts)
                 .all(|((name, user), (other, text))| name == other && user.record() == *text);
         if !same {
-            *all = texts.iter().map(|(name, text)| (name.clone(), Arc::new(User::of_text(text)))).collect();
+            *all =
+                texts.iter().map(|(name, text)| (name.clone(), Arc::new(User::from_record(text)))).collect();
         }
         if !same {
             self.version.fetch_add(1, Ordering::AcqRel);
@@ -247,41 +251,41 @@ impl Users {
         }
     }
 
-    /// The user, if the password is right and it may come in.
+    /// Returns the user if the password is correct and the user is enabled.
     pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
-        // As much work for a name that is not there as for a wrong password.
-        let hash = hash_of(password);
+        // Hash first, so that an unknown name takes as long as a wrong password.
+        let hash = hash_password(password);
         let user = self.find(name)?;
-        user.lets_in(&hash).then_some(user)
+        user.accepts_password(&hash).then_some(user)
     }
 
-    /// Something was refused.
-    pub fn note(&self, refused: LogEntry) {
+    /// Adds a denial to the log.
+    pub fn log_denial(&self, denial: LogEntry) {
         let mut log = self.lock_log();
-        let now_ms = refused.updated_ms;
-        let alike = log.entries.iter().position(|known| {
-            (known.reason, known.context, &known.object, &known.user)
-                == (refused.reason, refused.context, &refused.object, &refused.user)
-                && now_ms.saturating_sub(known.updated_ms) <= LOG_TOGETHER_MS
+        let now_ms = denial.updated_ms;
+        let similar = log.entries.iter().position(|existing| {
+            (existing.reason, existing.context, &existing.object, &existing.user)
+                == (denial.reason, denial.context, &denial.object, &denial.user)
+                && now_ms.saturating_sub(existing.updated_ms) <= LOG_GROUPING_MS
         });
-        if let Some(mut entry) = alike.and_then(|at| log.entries.remove(at)) {
+        if let Some(mut entry) = similar.and_then(|at| log.entries.remove(at)) {
             entry.count += 1;
             entry.updated_ms = now_ms;
-            entry.client = refused.client;
+            entry.client = denial.client;
             return log.entries.push_front(entry);
         }
-        let id = log.next;
-        log.next += 1;
-        log.entries.push_front(LogEntry { id, ..refused });
-        log.entries.truncate(LOG_ENTRIES);
+        let id = log.next_id;
+        log.next_id += 1;
+        log.entries.push_front(LogEntry { id, ..denial });
+        log.entries.truncate(MAX_LOG_ENTRIES);
     }
 
-    /// What was refused, the latest first.
+    /// The logged denials, newest first.
     pub fn log(&self) -> Vec<LogEntry> {
         self.lock_log().entries.iter().cloned().collect()
     }
 
-    /// Forgets what was refused.
+    /// Clears the log.
     pub fn reset_log(&self) {
         self.lock_log().entries.clear();
     }

@@ -22,7 +22,7 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 
 type Hash = [u8; 32];
 
-/// What the default user is made from while the catalogue has no rules for it.
+/// The inputs that define the default user while the catalogue has no rules for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Passwords {
     /// From the configuration or `CONFIG SET requirepass`.
@@ -31,10 +31,10 @@ pub struct Passwords {
     pub published: BTreeSet<Hash>,
     /// An operator has removed this node's password, and the catalogue may not show that yet.
     pub is_withdrawn: bool,
-    /// Another member asks for a password that the cluster's version cannot pass on.
+    /// Another member requires a password that the active cluster version cannot publish.
     pub is_locked: bool,
-    /// A member may have a password that it could not publish yet. When it does, connections that gave none
-    /// end: they were admitted to a cluster that was meant to be protected.
+    /// A member may have a password that it could not publish yet. When it does, connections without a
+    /// password are closed, since the cluster was meant to be protected.
     pub may_be_incomplete: bool,
 }
 
@@ -52,7 +52,7 @@ impl Passwords {
         })
     }
 
-    /// What [`Catalogue::passwords`] should be, as far as `node` is concerned.
+    /// The value that `node` wants [`Catalogue::passwords`] to have.
     fn wanted(&self, node: NodeId, catalogue: &Catalogue) -> BTreeMap<NodeId, Hash> {
         let mut hashes = catalogue.passwords.clone();
         hashes.remove(&node);
@@ -82,11 +82,11 @@ pub fn is_unpublished(node: &Node, catalogue: &Catalogue) -> bool {
 /// Writes this node's password to the catalogue. Returns an epoch that has it.
 ///
 /// # Errors
-/// As for [`Worker::change`].
+/// As for [`Worker::change_catalogue`].
 async fn publish(worker: &Worker) -> Result<u64, String> {
     let (users, id) = (&worker.node.context.users, worker.node.identity.node());
     let change = |catalogue: &Catalogue| Ok(Change::Passwords(users.passwords().wanted(id, catalogue)));
-    Ok(worker.change(&change).await?.epoch)
+    Ok(worker.change_catalogue(&change).await?.epoch)
 }
 
 /// Completes `CONFIG SET requirepass`: returns once every reachable node knows of the change.
@@ -96,7 +96,7 @@ async fn publish(worker: &Worker) -> Result<u64, String> {
 pub async fn announce(worker: &Worker) -> Result<(), String> {
     let passwords = worker.node.context.users.passwords();
     match publish(worker).await {
-        Ok(epoch) => worker.wait_until_known(epoch).await,
+        Ok(epoch) => worker.wait_until_applied(epoch).await,
         Err(reason) if passwords.own.is_some() && passwords.published.is_empty() => {
             return Err(format!(
                 "UNKNOWN this node asks for the password now; the others will once it reaches the \
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_password_goes_only_on_command() {
+    fn last_password_is_removed_only_on_command() {
         let mut catalogue = crate::datadir::format::founding_catalogue(&crate::testing::three_nodes());
         let ids: Vec<NodeId> = catalogue.members.keys().copied().collect();
         let (me, other, removed) = (ids[0], ids[1], NodeId(7));

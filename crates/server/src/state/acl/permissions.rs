@@ -1,8 +1,8 @@
-//! What may be done: which commands, with which keys. A user has one such set of its own, and one for each of its selectors, of which one has to allow a
-//! command with all of its keys.
+//! Permission sets: the commands, keys and channels that may be used. A user has one set of its own and one
+//! per selector, and a single set must allow a command together with all its keys.
 //!
-//! Rules are applied one after the other, each changing what those before it have made, as in Redis 7. Kept are the words of which the same can be made again,
-//! and what follows from them for checks: a bit for each command and subcommand.
+//! Rules apply in order, each modifying the result of the earlier ones, as in Redis 7. A set keeps the rules
+//! needed to recreate it, and for checks one bit per command and subcommand.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -11,20 +11,20 @@ use bytes::Bytes;
 use consort_data::Command;
 use consort_data::glob::matches;
 use consort_data::registry::{Kind, access};
-use consort_data::script::{KeyRule, Sent, is_run_by};
+use consort_data::script::{KeyRule, ScriptEnvelope, is_script_command};
 
 use super::absent;
 
-/// See the module.
+/// One set of permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permissions {
     keys: Vec<KeyPattern>,
     channels: Vec<Bytes>,
-    /// What was said of commands, the first being `+@all` or `-@all`.
-    said: Vec<(bool, String)>,
-    /// Bit by bit what follows from that.
+    /// The command rules in order, starting with `+@all` or `-@all`.
+    command_rules: Vec<(bool, String)>,
+    /// The resulting bit set of allowed commands.
     allowed: Vec<u64>,
-    /// Everything may be done.
+    /// Whether all commands and keys are allowed.
     unlimited: bool,
 }
 
@@ -35,34 +35,35 @@ struct KeyPattern {
     pattern: Bytes,
 }
 
-/// What a user may not do.
+/// The reason for a denial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Denied {
-    /// This command.
+    /// The command is not allowed.
     Command(&'static str),
-    /// Something with this key.
+    /// Access to this key is not allowed.
     Key(Bytes),
-    /// Something with this channel, or pattern of channels.
+    /// Access to this channel or channel pattern is not allowed.
     Channel(Bytes),
 }
 
-/// A bit for each command and each subcommand: `first[number]` is that of a command, those of its subcommands follow.
-struct Bits {
+/// Assigns a bit to each command and subcommand. `first[number]` is a command's bit, and those of its
+/// subcommands follow.
+struct CommandBits {
     first: Vec<usize>,
     count: usize,
 }
 
-fn bits() -> &'static Bits {
-    static BITS: OnceLock<Bits> = OnceLock::new();
+fn bits() -> &'static CommandBits {
+    static BITS: OnceLock<CommandBits> = OnceLock::new();
     BITS.get_or_init(|| {
         let mut count = 0;
-        let place = |command: &Command| {
+        let assign = |command: &Command| {
             let first = count;
             count += 1 + command.subcommands.len();
             first
         };
-        let first = Command::all().iter().map(place).collect();
-        Bits { first, count }
+        let first = Command::all().iter().map(assign).collect();
+        CommandBits { first, count }
     })
 }
 
@@ -89,7 +90,7 @@ fn rows() -> impl Iterator<Item = (usize, &'static Command)> {
     })
 }
 
-/// The categories that there are, those of Redis that no command here is in among them.
+/// All categories, including those of Redis that have no commands here.
 pub fn categories() -> BTreeSet<&'static str> {
     let own = rows().flat_map(|(_, row)| row.category_names());
     own.chain(absent::CATEGORIES.split_ascii_whitespace()).collect()
@@ -101,7 +102,8 @@ pub fn commands_of(category: &str) -> Vec<&'static str> {
     rows().map(|(_, row)| row).filter(is_in).map(|row| row.name).collect()
 }
 
-/// The bits that a rule is about, none if it is about what only Redis has; `None`: there is no such command or category.
+/// The bits that a rule covers: empty if it names something that only Redis has, and `None` if the command or
+/// category is unknown.
 fn bits_of(target: &str) -> Option<Vec<usize>> {
     if let Some(category) = target.strip_prefix('@') {
         let found: Vec<usize> = rows()
@@ -124,7 +126,8 @@ fn bits_of(target: &str) -> Option<Vec<usize>> {
     }
 }
 
-/// The channels that a command is about, and whether they are patterns; `None`: it is about none. Anybody may listen no more.
+/// The channels to check for a command, and whether they are patterns; `None` if it is not a pub/sub command.
+/// Unsubscribing is always allowed.
 pub(super) fn channels_of<'a>(command: &Command, arguments: &'a [Bytes]) -> Option<(&'a [Bytes], bool)> {
     match command.name {
         "publish" | "spublish" => arguments.get(1..2).map(|channel| (channel, false)),
@@ -135,48 +138,51 @@ pub(super) fn channels_of<'a>(command: &Command, arguments: &'a [Bytes]) -> Opti
     }
 }
 
-/// Is it a script, which may run any command there is for keys?
-fn runs_others(command: &Command) -> bool {
+/// Whether the command runs a script, which can call any key command.
+fn runs_script(command: &Command) -> bool {
     matches!(command.name, "eval" | "eval_ro" | "evalsha" | "evalsha_ro" | "fcall" | "fcall_ro")
 }
 
-/// The commands that a script can run. Who leads its keys does not know who has sent it, so only those may who may run all of them. But for `SORT` and `RESTORE`, which most users are
-/// kept from with `-@dangerous`: what they do the others can, too. (What its user may do with keys goes with it.)
-fn in_scripts() -> impl Iterator<Item = usize> {
+/// The commands that a user must be allowed in order to run scripts. The leader that runs a script does not
+/// know its sender, so the user needs every command that a script can call. `SORT` and `RESTORE` are exempt,
+/// since `-@dangerous` denies them to most users and other commands can do the same. Key permissions travel
+/// with the script.
+fn script_command_bits() -> impl Iterator<Item = usize> {
     let can_run = |row: &&Command| row.kind != Kind::Server && row.has_keys() && !row.has_flag("noscript");
     let is_needed = |row: &Command| !row.categories.contains("dangerous");
     rows().filter(move |(_, row)| can_run(row) && is_needed(row)).map(|(bit, _)| bit)
 }
 
 impl Permissions {
-    /// None.
+    /// A set that allows nothing.
     pub fn none() -> Permissions {
-        let (keys, channels, said) = (Vec::new(), Vec::new(), Vec::new());
+        let (keys, channels, command_rules) = (Vec::new(), Vec::new(), Vec::new());
         let allowed = vec![0; bits().count.div_ceil(64)];
-        let mut none = Permissions { keys, channels, said, allowed, unlimited: false };
-        none.say(false, "@all".into());
+        let mut none = Permissions { keys, channels, command_rules, allowed, unlimited: false };
+        none.add_command_rule(false, "@all".into());
         none
     }
 
-    /// Those of a selector, by the rules within its brackets. `lenient`: what another version has said of commands that this one has not says nothing.
+    /// Parses the rules inside a selector's parentheses. With `lenient`, rules for commands unknown to this
+    /// version are ignored.
     ///
     /// # Errors
-    /// One of them is none, or none of a selector.
-    pub fn of_selector(rules: &[u8], lenient: bool) -> Result<Permissions, String> {
+    /// Fails if a rule is invalid or not allowed in a selector.
+    pub fn parse_selector(rules: &[u8], lenient: bool) -> Result<Permissions, String> {
         let mut permissions = Permissions::none();
         for word in rules.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()) {
-            let is_of_command = matches!(word.first(), Some(b'+' | b'-'));
-            match permissions.set(word) {
+            let is_command_rule = matches!(word.first(), Some(b'+' | b'-'));
+            match permissions.apply_rule(word) {
                 Ok(true) => {}
                 Ok(false) => return Err("Syntax error".into()),
-                Err(_) if lenient && is_of_command => {}
+                Err(_) if lenient && is_command_rule => {}
                 Err(reason) => return Err(reason),
             }
         }
         Ok(permissions)
     }
 
-    /// The rules that make it of none.
+    /// The rules that recreate this set from an empty one.
     pub fn words(&self) -> Vec<Vec<u8>> {
         let mut words: Vec<Vec<u8>> = self.keys.iter().map(KeyPattern::text).collect();
         if self.channels.is_empty() {
@@ -187,88 +193,89 @@ impl Permissions {
         words
     }
 
-    /// The rules about commands.
+    /// The command rules as text.
     pub fn commands_text(&self) -> String {
         let words: Vec<String> = self
-            .said
+            .command_rules
             .iter()
             .map(|(allow, target)| format!("{}{target}", if *allow { '+' } else { '-' }))
             .collect();
         words.join(" ")
     }
 
-    /// The rules about keys.
+    /// The key rules as text.
     pub fn keys_text(&self) -> Bytes {
         let words: Vec<Vec<u8>> = self.keys.iter().map(KeyPattern::text).collect();
         Bytes::from(words.join(&b' '))
     }
 
-    /// The rules about channels.
+    /// The channel rules as text.
     pub fn channels_text(&self) -> Bytes {
         let words: Vec<Vec<u8>> = self.channels.iter().map(|pattern| [b"&", &pattern[..]].concat()).collect();
         Bytes::from(words.join(&b' '))
     }
 
-    /// May everything be done?
+    /// Whether all commands and keys are allowed.
     pub fn is_unlimited(&self) -> bool {
         self.unlimited
     }
 
-    /// May this command be run?
+    /// Checks a command with its keys and channels.
     ///
     /// # Errors
-    /// What may not be done. A command whose keys cannot be told is refused elsewhere.
+    /// Returns the denied command, key or channel. A command whose keys cannot be determined is refused
+    /// elsewhere.
     pub fn permits(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Denied> {
         let (bit, name) = bit_of(command, arguments);
         if !self.has(bit) {
             return Err(Denied::Command(name));
         }
-        if runs_others(command) && !in_scripts().all(|bit| self.has(bit)) {
+        if runs_script(command) && !script_command_bits().all(|bit| self.has(bit)) {
             return Err(Denied::Command(name));
         }
         if let Some((channels, are_patterns)) = channels_of(command, arguments) {
             let denied = channels.iter().find(|channel| !self.permits_channel(channel, are_patterns));
             return denied.map_or(Ok(()), |channel| Err(Denied::Channel(channel.clone())));
         }
-        if let Some(place) = self.denied_key(command, arguments) {
-            return Err(Denied::Key(arguments[place].clone()));
+        if let Some(index) = self.denied_key(command, arguments) {
+            return Err(Denied::Key(arguments[index].clone()));
         }
-        // Of keys whose names it makes up by patterns.
-        let beginnings = consort_data::beginnings(name, arguments);
-        if let Some(unread) = beginnings.into_iter().find(|beginning| !self.reads_all_of(beginning)) {
-            return Err(Denied::Key(unread));
+        // Keys whose names the command builds from patterns.
+        let prefixes = consort_data::key_prefixes(name, arguments);
+        if let Some(denied_prefix) = prefixes.into_iter().find(|prefix| !self.can_read_prefix(prefix)) {
+            return Err(Denied::Key(denied_prefix));
         }
-        // It names no key and tells values.
+        // A command that returns values under a prefix without naming a key.
         match consort_data::conflicts_prefix(name, arguments) {
-            Some(prefix) if !self.reads_all_of(&prefix) => Err(Denied::Key(prefix)),
+            Some(prefix) if !self.can_read_prefix(&prefix) => Err(Denied::Key(prefix)),
             _ => Ok(()),
         }
     }
 
-    /// Where the first key stands that a command may not have.
+    /// The argument index of the first denied key.
     fn denied_key(&self, command: &Command, arguments: &[Bytes]) -> Option<usize> {
-        if is_run_by(command) && Sent::of(&arguments[1]).is_keyless {
-            // What stands there only says where the script runs, which knows what its user may do with keys.
+        if is_script_command(command) && ScriptEnvelope::decode(&arguments[1]).is_keyless {
+            // That argument only routes the script, which carries its user's key permissions.
             return None;
         }
         let keys = consort_data::route::keys_of(command, arguments).unwrap_or_default();
-        let is_denied = |nth: usize, place: usize| {
-            let wanted = access(command, arguments, nth);
+        let is_denied = |nth: usize, index: usize| {
+            let needed = access(command, arguments, nth);
             !self.permits_key(
-                consort_data::route::key_at(command, arguments, place),
-                wanted.reads,
-                wanted.writes,
+                consort_data::route::key_at(command, arguments, index),
+                needed.reads,
+                needed.writes,
             )
         };
-        keys.into_iter().enumerate().find(|(nth, place)| is_denied(*nth, *place)).map(|(_, place)| place)
+        keys.into_iter().enumerate().find(|(nth, index)| is_denied(*nth, *index)).map(|(_, index)| index)
     }
 
-    /// Is it these that allow a script?
+    /// Whether this set allows the script.
     pub fn permits_script(&self, command: &Command, arguments: &[Bytes]) -> bool {
-        in_scripts().all(|bit| self.has(bit)) && self.denied_key(command, arguments).is_none()
+        script_command_bits().all(|bit| self.has(bit)) && self.denied_key(command, arguments).is_none()
     }
 
-    /// What may be done with keys that a script makes up; `None`: anything.
+    /// The rules for keys that a script computes; `None` if all keys are allowed.
     pub fn rules_for_keys(&self) -> Option<Vec<KeyRule>> {
         let rule = |allowed: &KeyPattern| {
             let KeyPattern { reads, writes, pattern } = allowed.clone();
@@ -282,24 +289,25 @@ impl Permissions {
         self.keys.iter().filter(|allowed| allowed.reads).map(|allowed| allowed.pattern.clone())
     }
 
-    /// May all keys be read that begin so?
-    fn reads_all_of(&self, prefix: &[u8]) -> bool {
+    /// Whether all keys with this prefix may be read.
+    fn can_read_prefix(&self, prefix: &[u8]) -> bool {
         self.keys.iter().filter(|allowed| allowed.reads).any(|allowed| {
-            let begin = allowed.pattern.strip_suffix(b"*");
-            begin.is_some_and(|begin| {
-                prefix.starts_with(begin) && !begin.iter().any(|byte| b"*?[\\".contains(byte))
+            let literal = allowed.pattern.strip_suffix(b"*");
+            literal.is_some_and(|literal| {
+                prefix.starts_with(literal) && !literal.iter().any(|byte| b"*?[\\".contains(byte))
             })
         })
     }
 
-    /// May anything be said in any channel?
+    /// Whether publishing to any channel is allowed.
     pub fn permits_all_channels(&self) -> bool {
         let publish =
             [&b"publish"[..], b"spublish"].map(|name| Command::lookup(name).expect("it is a command"));
         self.permits_channel(b"*", true) && publish.iter().all(|command| self.has(bit_of(command, &[]).0))
     }
 
-    /// Who listens to a pattern hears whatever fits it: the rule has to be about the same one, as in Redis.
+    /// A pattern subscription receives every matching channel, so the rule must be the identical pattern, as
+    /// in Redis.
     fn permits_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
         self.channels.iter().any(|allowed| match is_pattern {
             true => &allowed[..] == b"*" || &allowed[..] == channel,
@@ -307,7 +315,7 @@ impl Permissions {
         })
     }
 
-    /// One pattern has to allow all that is done to the key, as in Redis.
+    /// A single pattern must allow all accesses to the key, as in Redis.
     fn permits_key(&self, key: &[u8], reads: bool, writes: bool) -> bool {
         self.keys.iter().any(|allowed| {
             (allowed.reads || !reads) && (allowed.writes || !writes) && matches(&allowed.pattern, key)
@@ -318,29 +326,29 @@ impl Permissions {
         self.allowed[bit / 64] & (1 << (bit % 64)) != 0
     }
 
-    /// Applies one rule. `false`: it is about something else.
+    /// Applies one rule. Returns false if it is not about commands, keys or channels.
     ///
     /// # Errors
-    /// Why it is none, in Redis' words where it has any.
-    pub fn set(&mut self, rule: &[u8]) -> Result<bool, String> {
+    /// Returns why the rule is invalid, in Redis's wording where there is one.
+    pub fn apply_rule(&mut self, rule: &[u8]) -> Result<bool, String> {
         match &rule.to_ascii_lowercase()[..] {
             b"allkeys" => self.keys = vec![KeyPattern::all()],
             b"resetkeys" => self.keys.clear(),
             b"allchannels" => self.channels = vec![Bytes::from_static(b"*")],
             b"resetchannels" => self.channels.clear(),
-            b"allcommands" => self.say(true, "@all".into()),
-            b"nocommands" => self.say(false, "@all".into()),
+            b"allcommands" => self.add_command_rule(true, "@all".into()),
+            b"nocommands" => self.add_command_rule(false, "@all".into()),
             _ => match rule.split_first() {
                 Some((b'~' | b'%', _)) => self.add_keys(KeyPattern::parse(rule)?)?,
                 Some((b'&', pattern)) => self.add_channel(pattern)?,
                 Some((sign @ (b'+' | b'-'), target)) => {
                     const UNKNOWN: &str = "Unknown command or category name in ACL";
                     let target = std::str::from_utf8(target).map_err(|_| UNKNOWN)?.to_ascii_lowercase();
-                    // No name ends in a bracket, which in a record ends a selector.
+                    // No name ends in a parenthesis, which would end a selector in a stored record.
                     if target.ends_with(')') || bits_of(&target).is_none() {
                         return Err(UNKNOWN.into());
                     }
-                    self.say(*sign == b'+', target);
+                    self.add_command_rule(*sign == b'+', target);
                 }
                 _ => return Ok(false),
             },
@@ -351,7 +359,7 @@ impl Permissions {
     }
 
     fn add_channel(&mut self, pattern: &[u8]) -> Result<(), String> {
-        if self.channels.iter().any(|known| &known[..] == b"*") && pattern != b"*" {
+        if self.channels.iter().any(|existing| &existing[..] == b"*") && pattern != b"*" {
             return Err(
                 "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not \
                  have any effect. Try 'resetchannels' to start with an empty list of channels"
@@ -360,7 +368,7 @@ impl Permissions {
         }
         match pattern {
             b"*" => self.channels = vec![Bytes::from_static(b"*")],
-            _ if self.channels.iter().any(|known| known == pattern) => {}
+            _ if self.channels.iter().any(|existing| existing == pattern) => {}
             _ => self.channels.push(Bytes::copy_from_slice(pattern)),
         }
         Ok(())
@@ -376,12 +384,12 @@ impl Permissions {
                         any effect. Try 'resetkeys' to start with an empty list of patterns"
                 .into());
         }
-        match self.keys.iter_mut().find(|known| known.pattern == pattern.pattern) {
-            Some(known) => {
-                known.reads |= pattern.reads;
-                known.writes |= pattern.writes;
-                if known.is_all() {
-                    // As if it had been said at once: nothing stands beside it.
+        match self.keys.iter_mut().find(|existing| existing.pattern == pattern.pattern) {
+            Some(existing) => {
+                existing.reads |= pattern.reads;
+                existing.writes |= pattern.writes;
+                if existing.is_all() {
+                    // The merged pattern allows everything, so it replaces all others, as `~*` would.
                     self.keys = vec![KeyPattern::all()];
                 }
             }
@@ -390,19 +398,19 @@ impl Permissions {
         Ok(())
     }
 
-    /// A rule about commands. Those before it that are about nothing but what this one is about say nothing any more.
-    fn say(&mut self, allow: bool, target: String) {
+    /// Adds a command rule, dropping the earlier rules that it fully overrides.
+    fn add_command_rule(&mut self, allow: bool, target: String) {
         let is_covered = |other: &str| {
             target == "@all"
                 || other == target
                 || other.strip_prefix(&target).is_some_and(|rest| rest.starts_with('|'))
         };
-        self.said.retain(|(_, other)| other == "@all" && target != "@all" || !is_covered(other));
+        self.command_rules.retain(|(_, other)| other == "@all" && target != "@all" || !is_covered(other));
         for bit in bits_of(&target).unwrap_or_default() {
-            let place = &mut self.allowed[bit / 64];
-            *place = if allow { *place | 1 << (bit % 64) } else { *place & !(1 << (bit % 64)) };
+            let word = &mut self.allowed[bit / 64];
+            *word = if allow { *word | 1 << (bit % 64) } else { *word & !(1 << (bit % 64)) };
         }
-        self.said.push((allow, target));
+        self.command_rules.push((allow, target));
     }
 }
 

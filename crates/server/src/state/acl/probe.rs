@@ -1,7 +1,7 @@
 //! Protects a node without a password in a cluster whose version cannot publish passwords.
 //!
-//! After it starts, the node sends `PING` to the client port of every other member. While one of them asks
-//! for a password, this node's default user admits nobody.
+//! After it starts, the node sends `PING` to the client port of every other member. While any of them
+//! requires a password, this node's default user admits nobody.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,15 +20,15 @@ use crate::node::Node;
 const TIMEOUT: Duration = Duration::from_secs(2);
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether each member that has answered asks for a password.
+/// Records whether each member that has answered requires a password.
 #[derive(Debug, Default)]
 pub struct Prober {
-    demands: BTreeMap<NodeId, bool>,
+    needs_password: BTreeMap<NodeId, bool>,
     is_finished: bool,
 }
 
 impl Prober {
-    /// Asks until every member is known to be open, or this node has a password to ask for.
+    /// Probes until every member is known to be open, or this node has a password to require.
     pub async fn run(mut self, node: Arc<Node>) {
         while !self.is_finished {
             self = self.round(&node).await;
@@ -36,29 +36,29 @@ impl Prober {
         }
     }
 
-    /// Asks the members that are not known to be open.
+    /// Probes the members that are not known to be open.
     pub async fn round(mut self, node: &Node) -> Prober {
         let (context, state) = (&node.context, node.context.cluster.state());
         let known = context.users.passwords();
         let is_v1 = state.catalogue.as_ref().is_some_and(|catalogue| catalogue.version == Version::V1);
         let has_password =
-            known.own.is_some() || !known.published.is_empty() || context.users.governs_default();
-        let mut asked = JoinSet::new();
+            known.own.is_some() || !known.published.is_empty() || context.users.has_default_record();
+        let mut probes = JoinSet::new();
         if !has_password && (is_v1 || known.is_locked) {
-            self.demands.retain(|id, _| state.node(*id).is_some());
+            self.needs_password.retain(|id, _| state.node(*id).is_some());
             let others = state.nodes.iter().filter(|other| other.id != state.myself);
-            for other in others.filter(|other| self.demands.get(&other.id) != Some(&false)) {
+            for other in others.filter(|other| self.needs_password.get(&other.id) != Some(&false)) {
                 let (id, address) = (other.id, other.client.clone());
-                asked.spawn(
-                    async move { Some((id, tokio::time::timeout(TIMEOUT, ask(address)).await.ok()??)) },
-                );
+                probes.spawn(async move {
+                    Some((id, tokio::time::timeout(TIMEOUT, probe_member(address)).await.ok()??))
+                });
             }
         } else {
-            self.demands.clear();
+            self.needs_password.clear();
         }
-        self.is_finished = asked.is_empty();
-        while let Some(answer) = asked.join_next().await {
-            self.demands.extend(answer.ok().flatten());
+        self.is_finished = probes.is_empty();
+        while let Some(answer) = probes.join_next().await {
+            self.needs_password.extend(answer.ok().flatten());
             self.apply(node);
         }
         self.apply(node);
@@ -66,7 +66,7 @@ impl Prober {
     }
 
     fn apply(&self, node: &Node) {
-        let is_locked = self.demands.values().any(|demands| *demands);
+        let is_locked = self.needs_password.values().any(|needs_password| *needs_password);
         if is_locked && !node.context.users.passwords().is_locked {
             tracing::warn!("other members ask for a password: set it here too, or run NODE UPGRADE FINALIZE");
         }
@@ -74,8 +74,8 @@ impl Prober {
     }
 }
 
-/// Whether the node at `address` asks for a password; `None` if it does not say.
-async fn ask(address: Address) -> Option<bool> {
+/// Whether the node at `address` requires a password; `None` without a clear answer.
+async fn probe_member(address: Address) -> Option<bool> {
     let mut stream = TcpStream::connect((address.host.as_str(), address.port)).await.ok()?;
     stream.write_all(b"PING\r\n").await.ok()?;
     let mut reply = String::new();

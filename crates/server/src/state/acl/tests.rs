@@ -1,4 +1,4 @@
-//! Users: rules, texts and checks.
+//! Tests of ACL rules, their serialisation and permission checks.
 
 use consort_data::Command;
 use proptest::prelude::*;
@@ -13,13 +13,13 @@ fn user(rules: &str) -> User {
     user
 }
 
-fn wrong(rules: &str) -> String {
+fn rule_error(rules: &str) -> String {
     let mut user = User::new();
     let mut results = rules.split(' ').map(|rule| user.set(rule.as_bytes()));
     results.find_map(Result::err).expect("one of them is wrong")
 }
 
-fn may(user: &User, line: &str) -> Result<(), Denied> {
+fn check(user: &User, line: &str) -> Result<(), Denied> {
     let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
     user.permits(Command::lookup(&arguments[0]).expect("it is a command"), &arguments)
 }
@@ -29,10 +29,10 @@ fn key(key: &'static str) -> Result<(), Denied> {
 }
 
 #[test]
-fn a_new_user_may_nothing_and_one_with_everything_is_unlimited() {
+fn new_user_has_no_permissions_and_full_user_is_unlimited() {
     assert_eq!(User::new().text(), "off resetchannels -@all");
-    assert_eq!(may(&User::new(), "GET a"), Err(Denied::Command("get")));
-    assert_eq!(may(&User::new(), "AUTH a"), Ok(()), "that is how another user is become");
+    assert_eq!(check(&User::new(), "GET a"), Err(Denied::Command("get")));
+    assert_eq!(check(&User::new(), "AUTH a"), Ok(()), "that is how another user is become");
     assert!(user("on nopass ~* +@all").is_unlimited());
     assert!(user("on nopass allkeys allcommands").is_unlimited());
     for limited in ["~* +@all -get", "~a* +@all", "%R~* +@all", "~* +@all -config|set", "~*"] {
@@ -44,167 +44,169 @@ fn a_new_user_may_nothing_and_one_with_everything_is_unlimited() {
 #[test]
 fn commands_are_allowed_by_name_subcommand_and_category() {
     let reader = user("~* +@read -mget");
-    assert_eq!(may(&reader, "GET a"), Ok(()));
-    assert_eq!(may(&reader, "MGET a b"), Err(Denied::Command("mget")));
-    assert_eq!(may(&reader, "SET a 1"), Err(Denied::Command("set")));
+    assert_eq!(check(&reader, "GET a"), Ok(()));
+    assert_eq!(check(&reader, "MGET a b"), Err(Denied::Command("mget")));
+    assert_eq!(check(&reader, "SET a 1"), Err(Denied::Command("set")));
     let some = user("~* +config|get +client -client|kill");
-    assert_eq!(may(&some, "CONFIG GET x"), Ok(()));
-    assert_eq!(may(&some, "config set x y"), Err(Denied::Command("config|set")));
-    assert_eq!(may(&some, "CLIENT ID"), Ok(()));
-    assert_eq!(may(&some, "CLIENT KILL x"), Err(Denied::Command("client|kill")));
-    assert_eq!(may(&some, "CLIENT NOSUCH"), Ok(()), "it is for the command to say that there is none");
+    assert_eq!(check(&some, "CONFIG GET x"), Ok(()));
+    assert_eq!(check(&some, "config set x y"), Err(Denied::Command("config|set")));
+    assert_eq!(check(&some, "CLIENT ID"), Ok(()));
+    assert_eq!(check(&some, "CLIENT KILL x"), Err(Denied::Command("client|kill")));
+    assert_eq!(check(&some, "CLIENT NOSUCH"), Ok(()), "it is for the command to say that there is none");
     let safe = user("~* +@all -@dangerous");
-    assert_eq!(may(&safe, "FLUSHALL"), Err(Denied::Command("flushall")));
-    assert_eq!(may(&safe, "KEYSPACE DROP a a"), Err(Denied::Command("keyspace|drop")));
-    assert_eq!(may(&safe, "ACL SETUSER me +@all"), Err(Denied::Command("acl|setuser")));
-    assert_eq!(may(&safe, "ACL WHOAMI"), Ok(()));
-    assert_eq!(may(&safe, "INCR a"), Ok(()));
+    assert_eq!(check(&safe, "FLUSHALL"), Err(Denied::Command("flushall")));
+    assert_eq!(check(&safe, "KEYSPACE DROP a a"), Err(Denied::Command("keyspace|drop")));
+    assert_eq!(check(&safe, "ACL SETUSER me +@all"), Err(Denied::Command("acl|setuser")));
+    assert_eq!(check(&safe, "ACL WHOAMI"), Ok(()));
+    assert_eq!(check(&safe, "INCR a"), Ok(()));
 }
 
 #[test]
 fn keys_are_allowed_by_pattern_for_reading_and_for_writing() {
     let user = user("+@all ~own:* %R~shared:* %W~log:*");
-    assert_eq!(may(&user, "SET own:1 x GET"), Ok(()));
-    assert_eq!(may(&user, "GET shared:1"), Ok(()));
-    assert_eq!(may(&user, "SET shared:1 x"), key("shared:1"));
-    assert_eq!(may(&user, "SET log:1 x"), Ok(()));
-    assert_eq!(may(&user, "GET log:1"), key("log:1"));
-    assert_eq!(may(&user, "INCR log:1"), key("log:1"));
-    assert_eq!(may(&user, "RPUSH log:1 x"), Ok(()));
-    assert_eq!(may(&user, "COPY shared:1 own:1"), Ok(()));
-    assert_eq!(may(&user, "COPY own:1 shared:1"), key("shared:1"));
-    assert_eq!(may(&user, "MGET own:1 other"), key("other"));
-    assert_eq!(may(&user, "SUNIONSTORE own:1 shared:1 shared:2"), Ok(()));
-    assert_eq!(may(&user, "ZUNIONSTORE own:1 2 shared:1 log:2"), key("log:2"));
-    assert_eq!(may(&user, "WATCH other"), key("other"));
-    assert_eq!(may(&user, "DBSIZE"), Ok(()), "it names no key");
+    assert_eq!(check(&user, "SET own:1 x GET"), Ok(()));
+    assert_eq!(check(&user, "GET shared:1"), Ok(()));
+    assert_eq!(check(&user, "SET shared:1 x"), key("shared:1"));
+    assert_eq!(check(&user, "SET log:1 x"), Ok(()));
+    assert_eq!(check(&user, "GET log:1"), key("log:1"));
+    assert_eq!(check(&user, "INCR log:1"), key("log:1"));
+    assert_eq!(check(&user, "RPUSH log:1 x"), Ok(()));
+    assert_eq!(check(&user, "COPY shared:1 own:1"), Ok(()));
+    assert_eq!(check(&user, "COPY own:1 shared:1"), key("shared:1"));
+    assert_eq!(check(&user, "MGET own:1 other"), key("other"));
+    assert_eq!(check(&user, "SUNIONSTORE own:1 shared:1 shared:2"), Ok(()));
+    assert_eq!(check(&user, "ZUNIONSTORE own:1 2 shared:1 log:2"), key("log:2"));
+    assert_eq!(check(&user, "WATCH other"), key("other"));
+    assert_eq!(check(&user, "DBSIZE"), Ok(()), "it names no key");
 }
 
 #[test]
-fn reading_and_writing_may_not_be_put_together_from_two_patterns_as_in_redis() {
-    assert_eq!(may(&user("+@all %R~a %W~a*"), "INCR a"), key("a"));
-    assert_eq!(may(&user("+@all %R~a %W~a"), "INCR a"), Ok(()), "the same pattern is one");
+fn read_and_write_access_do_not_combine_across_patterns() {
+    assert_eq!(check(&user("+@all %R~a %W~a*"), "INCR a"), key("a"));
+    assert_eq!(check(&user("+@all %R~a %W~a"), "INCR a"), Ok(()), "the same pattern is one");
 }
 
 #[test]
-fn passwords_let_in() {
+fn passwords_authenticate() {
     let all = user("on >one >two");
-    assert!(all.lets_in(&hash_of(b"one")) && all.lets_in(&hash_of(b"two")));
-    assert!(!all.lets_in(&hash_of(b"three")) && !all.lets_in(&hash_of(b"")));
+    assert!(all.accepts_password(&hash_password(b"one")) && all.accepts_password(&hash_password(b"two")));
+    assert!(!all.accepts_password(&hash_password(b"three")) && !all.accepts_password(&hash_password(b"")));
     assert!(!all.is_open());
     let mut some = all.clone();
     some.set(b"<one").expect("it has that");
-    assert!(!some.lets_in(&hash_of(b"one")) && some.lets_in(&hash_of(b"two")));
+    assert!(!some.accepts_password(&hash_password(b"one")) && some.accepts_password(&hash_password(b"two")));
     some.set(b"off").expect("a rule");
-    assert!(!some.lets_in(&hash_of(b"two")), "it is off");
+    assert!(!some.accepts_password(&hash_password(b"two")), "it is off");
     let hash = all.passwords().remove(0);
     assert!(
-        user(&format!("on #{hash}")).lets_in(&hash_of(b"one"))
-            || user(&format!("on #{hash}")).lets_in(&hash_of(b"two"))
+        user(&format!("on #{hash}")).accepts_password(&hash_password(b"one"))
+            || user(&format!("on #{hash}")).accepts_password(&hash_password(b"two"))
     );
     let open = user("on >one nopass");
-    assert!(open.is_open() && open.lets_in(&hash_of(b"anything")) && open.passwords().is_empty());
+    assert!(
+        open.is_open() && open.accepts_password(&hash_password(b"anything")) && open.passwords().is_empty()
+    );
     assert!(!user("on nopass >one").is_open());
-    assert!(!user("on nopass resetpass").lets_in(&hash_of(b"x")));
+    assert!(!user("on nopass resetpass").accepts_password(&hash_password(b"x")));
 }
 
-/// One of them has to allow a command with all of its keys.
+/// A single selector must allow the command and all of its keys.
 #[test]
-fn a_selector_allows_what_the_user_itself_may_not() {
-    let rules =
-        rules(&["on", "+@read", "~own:*", "(+set", "%W~in:*)", "(+get ~a:* ~b:*)"]).expect("they are rules");
+fn selector_grants_extra_permissions() {
+    let rules = parse_rules(&["on", "+@read", "~own:*", "(+set", "%W~in:*)", "(+get ~a:* ~b:*)"])
+        .expect("they are rules");
     let mut user = User::new();
     rules.iter().for_each(|rule| user.set(rule).expect("it is one"));
     let text = "on ~own:* resetchannels -@all +@read (%W~in:* resetchannels -@all +set) (~a:* ~b:* resetchannels -@all +get)";
     assert_eq!(user.text(), text);
-    assert_eq!(User::of_text(text.as_bytes()), user);
-    assert_eq!(may(&user, "GET own:1"), Ok(()));
-    assert_eq!(may(&user, "GET a:1"), Ok(()));
-    assert_eq!(may(&user, "MGET a:1 own:1"), key("a:1"), "no single one allows both");
-    assert_eq!(may(&user, "SET in:1 x"), Ok(()));
-    assert_eq!(may(&user, "SET in:1 x GET"), key("in:1"), "it would be read");
-    assert_eq!(may(&user, "SET own:1 x"), key("own:1"), "the key is nearer than the command");
-    assert_eq!(may(&user, "DEL in:1"), Err(Denied::Command("del")));
+    assert_eq!(User::from_record(text.as_bytes()), user);
+    assert_eq!(check(&user, "GET own:1"), Ok(()));
+    assert_eq!(check(&user, "GET a:1"), Ok(()));
+    assert_eq!(check(&user, "MGET a:1 own:1"), key("a:1"), "no single one allows both");
+    assert_eq!(check(&user, "SET in:1 x"), Ok(()));
+    assert_eq!(check(&user, "SET in:1 x GET"), key("in:1"), "it would be read");
+    assert_eq!(check(&user, "SET own:1 x"), key("own:1"), "the key is nearer than the command");
+    assert_eq!(check(&user, "DEL in:1"), Err(Denied::Command("del")));
     assert!(!user.is_unlimited());
     user.set(b"clearselectors").expect("a rule");
     assert_eq!(user.text(), "on ~own:* resetchannels -@all +@read");
     user.set(b"(+@all ~*)").expect("a rule");
-    assert!(user.is_unlimited() && may(&user, "FLUSHALL").is_ok());
-    // Another version may know other commands; what it has said of those that this one knows holds.
-    let newer = User::of_text(b"on resetchannels -@all (~k resetchannels -@all +get +novelty)");
-    assert_eq!(may(&newer, "GET k"), Ok(()));
-    assert_eq!(wrong("(on)"), "Syntax error");
-    assert_eq!(wrong("(>password)"), "Syntax error");
-    assert_eq!(wrong("(+nosuch)"), "Unknown command or category name in ACL");
-    assert_eq!(wrong("(+get"), "Syntax error");
+    assert!(user.is_unlimited() && check(&user, "FLUSHALL").is_ok());
+    // A record from another version may name unknown commands. Its rules for known commands still apply.
+    let newer = User::from_record(b"on resetchannels -@all (~k resetchannels -@all +get +novelty)");
+    assert_eq!(check(&newer, "GET k"), Ok(()));
+    assert_eq!(rule_error("(on)"), "Syntax error");
+    assert_eq!(rule_error("(>password)"), "Syntax error");
+    assert_eq!(rule_error("(+nosuch)"), "Unknown command or category name in ACL");
+    assert_eq!(rule_error("(+get"), "Syntax error");
     assert_eq!(
-        super::rules(&["(+get", "~x"]),
+        super::parse_rules(&["(+get", "~x"]),
         Err("Unmatched parenthesis in acl selector starting at '(+get ~x'.".into())
     );
 }
 
 #[test]
-fn a_bracket_at_the_end_of_a_pattern_ends_no_selector_of_a_record() {
+fn parenthesis_ending_a_pattern_does_not_close_a_stored_selector() {
     let mut some = user("~c:* +get");
     some.set(b"(~x) ~b:* +set +get)").expect("it is one");
     assert_eq!(some.text(), "off ~c:* resetchannels -@all +get (~x) ~b:* resetchannels -@all +set +get)");
-    let again = User::of_text(&some.text());
+    let again = User::from_record(&some.text());
     assert_eq!(again, some);
-    assert_eq!((may(&again, "SET x) 1"), may(&again, "SET b:1 1")), (Ok(()), Ok(())));
-    assert_eq!(may(&again, "SET c:1 1"), key("c:1"), "that is for reading");
-    // Word by word the first one is a selector by itself, as in Redis, and the last is no rule.
+    assert_eq!((check(&again, "SET x) 1"), check(&again, "SET b:1 1")), (Ok(()), Ok(())));
+    assert_eq!(check(&again, "SET c:1 1"), key("c:1"), "that is for reading");
+    // As separate words, the first is a complete selector, as in Redis, and the last is invalid.
     let words = ["(~x)", "~b:*", "+set", "+get)"];
-    let rules = super::rules(&words).expect("they are rules");
+    let rules = super::parse_rules(&words).expect("they are rules");
     assert_eq!(rules, words.map(|word| word.as_bytes().to_vec()));
-    assert_eq!(wrong("+get)"), "Unknown command or category name in ACL");
-    assert_eq!(wrong("+eval|x)"), "Unknown command or category name in ACL");
+    assert_eq!(rule_error("+get)"), "Unknown command or category name in ACL");
+    assert_eq!(rule_error("+eval|x)"), "Unknown command or category name in ACL");
 }
 
 #[test]
-fn all_keys_to_read_and_all_to_write_are_all_keys() {
+fn read_all_plus_write_all_equals_allkeys() {
     let both = user("~cart:* %R~* %W~* +@all");
     assert_eq!(both.text(), "off ~* resetchannels +@all");
     assert!(both.is_unlimited());
-    assert_eq!(User::of_text(&user("%R~* ~cart:* +@all %W~*").text()), both);
+    assert_eq!(User::from_record(&user("%R~* ~cart:* +@all %W~*").text()), both);
 }
 
 #[test]
-fn a_profile_is_said_with_rules() {
+fn rules_set_the_profile() {
     let user = user("consistency=bounded:100 ack=semi-sync:2 r=1 w=quorum");
     assert_eq!(user.text(), "off resetchannels -@all consistency=bounded:100 ack=semi-sync:2 r=1 w=quorum");
-    assert_eq!(User::of_text(&user.text()), user);
+    assert_eq!(User::from_record(&user.text()), user);
     let mut none = user.clone();
     for rule in ["consistency=default", "ack=DEFAULT", "r=default", "w=default"] {
         none.set(rule.as_bytes()).expect("a rule");
     }
     assert_eq!(none, User::new());
-    assert!(wrong("consistency=fresh").starts_with("consistency= takes strong, bounded:<ms>"));
-    assert!(wrong("consistency=bounded").starts_with("consistency= takes"));
-    assert!(wrong("ack=semi-sync").starts_with("ack= takes async"));
-    assert!(wrong("w=0").starts_with("r= and w= take a number"));
-    assert_eq!(wrong("x=1"), "Syntax error");
+    assert!(rule_error("consistency=fresh").starts_with("consistency= takes strong, bounded:<ms>"));
+    assert!(rule_error("consistency=bounded").starts_with("consistency= takes"));
+    assert!(rule_error("ack=semi-sync").starts_with("ack= takes async"));
+    assert!(rule_error("w=0").starts_with("r= and w= take a number"));
+    assert_eq!(rule_error("x=1"), "Syntax error");
 }
 
 #[test]
-fn what_is_no_rule_is_refused_with_the_reason() {
-    assert_eq!(wrong("what"), "Syntax error");
-    assert_eq!(wrong("+nosuch"), "Unknown command or category name in ACL");
-    assert_eq!(wrong("+@nosuch"), "Unknown command or category name in ACL");
-    assert_eq!(wrong("+config|nosuch"), "Unknown command or category name in ACL");
-    assert!(wrong("~* ~a").starts_with("Adding a pattern after the * pattern"));
-    assert!(wrong("&* &a").starts_with("Adding a pattern after the * pattern"));
-    assert!(wrong("#12").starts_with("The password hash must be exactly 64 characters"));
-    assert!(wrong("<nope").starts_with("The password you are trying to remove"));
-    assert_eq!(wrong("%X~a"), "Syntax error");
-    assert_eq!(wrong("%~a"), "Syntax error");
+fn invalid_rules_are_refused_with_a_reason() {
+    assert_eq!(rule_error("what"), "Syntax error");
+    assert_eq!(rule_error("+nosuch"), "Unknown command or category name in ACL");
+    assert_eq!(rule_error("+@nosuch"), "Unknown command or category name in ACL");
+    assert_eq!(rule_error("+config|nosuch"), "Unknown command or category name in ACL");
+    assert!(rule_error("~* ~a").starts_with("Adding a pattern after the * pattern"));
+    assert!(rule_error("&* &a").starts_with("Adding a pattern after the * pattern"));
+    assert!(rule_error("#12").starts_with("The password hash must be exactly 64 characters"));
+    assert!(rule_error("<nope").starts_with("The password you are trying to remove"));
+    assert_eq!(rule_error("%X~a"), "Syntax error");
+    assert_eq!(rule_error("%~a"), "Syntax error");
 }
 
 #[test]
-fn a_text_of_another_version_gives_nothing_more_than_is_understood() {
-    let user = User::of_text(b"on nopass ~* &* -@all +get +brandnew -othernew");
-    assert_eq!((may(&user, "GET a"), may(&user, "SET a 1")), (Ok(()), Err(Denied::Command("set"))));
+fn record_from_another_version_grants_only_known_permissions() {
+    let user = User::from_record(b"on nopass ~* &* -@all +get +brandnew -othernew");
+    assert_eq!((check(&user, "GET a"), check(&user, "SET a 1")), (Ok(()), Err(Denied::Command("set"))));
     assert_eq!(
-        User::of_text(b"on nopass ~* +@all newrule=x"),
+        User::from_record(b"on nopass ~* +@all newrule=x"),
         User::new(),
         "not understood: it may do nothing"
     );
@@ -213,31 +215,33 @@ fn a_text_of_another_version_gives_nothing_more_than_is_understood() {
 #[test]
 fn the_registry_follows_the_catalogue() {
     let users = Users::new(Some("secret"));
-    assert!(!users.is_open() && !users.is_current() && !users.governs_default());
+    assert!(!users.is_open() && !users.is_current() && !users.has_default_record());
     assert!(users.authenticate(DEFAULT, b"secret").is_some() && users.authenticate(DEFAULT, b"x").is_none());
     assert!(users.authenticate(b"alice", b"pw").is_none());
     let version = users.version();
     let texts = BTreeMap::from([(Bytes::from_static(b"alice"), user("on >pw ~a* +get").text())]);
-    users.follow(&texts);
+    users.load_records(&texts);
     assert!(users.version() > version && !users.is_current(), "these may be out of date");
     let version = users.version();
     users.set_current(true);
     assert!(users.version() > version && users.is_current());
     let version = users.version();
-    users.follow(&texts);
+    users.load_records(&texts);
     assert_eq!(users.version(), version, "nothing is new");
     let alice = users.authenticate(b"alice", b"pw").expect("she comes in");
-    assert_eq!(may(&alice, "GET b"), key("b"));
+    assert_eq!(check(&alice, "GET b"), key("b"));
     assert_eq!(users.all().len(), 2);
-    users.follow(&BTreeMap::from([(Bytes::from_static(DEFAULT), user("off").text())]));
-    assert!(users.governs_default() && users.authenticate(DEFAULT, b"secret").is_none());
+    users.load_records(&BTreeMap::from([(Bytes::from_static(DEFAULT), user("off").text())]));
+    assert!(users.has_default_record() && users.authenticate(DEFAULT, b"secret").is_none());
     assert!(users.find(b"alice").is_none());
-    assert!(users.authenticate(MYSELF, users.own_password()).is_some_and(|user| user.is_unlimited()));
-    assert!(users.authenticate(MYSELF, b"secret").is_none());
+    assert!(
+        users.authenticate(INTERNAL_USER, users.internal_password()).is_some_and(|user| user.is_unlimited())
+    );
+    assert!(users.authenticate(INTERNAL_USER, b"secret").is_none());
 }
 
 #[test]
-fn alike_refusals_are_one_entry_and_old_ones_go() {
+fn log_groups_similar_denials_and_evicts_old_entries() {
     let users = Users::new(None);
     let entry = |object: String, now_ms: u64| LogEntry {
         id: 0,
@@ -250,16 +254,16 @@ fn alike_refusals_are_one_entry_and_old_ones_go() {
         created_ms: now_ms,
         updated_ms: now_ms,
     };
-    users.note(entry("get".into(), 1));
-    users.note(entry("set".into(), 2));
-    users.note(entry("get".into(), 3));
+    users.log_denial(entry("get".into(), 1));
+    users.log_denial(entry("set".into(), 2));
+    users.log_denial(entry("get".into(), 3));
     let log = users.log();
     assert_eq!((log.len(), log[0].count, log[0].created_ms, log[0].updated_ms), (2, 2, 1, 3));
     assert_eq!((&log[0].object[..], &log[0].client[..]), (&b"get"[..], "id=3"));
-    users.note(entry("get".into(), 4 + LOG_TOGETHER_MS));
+    users.log_denial(entry("get".into(), 4 + LOG_GROUPING_MS));
     assert_eq!(users.log().len(), 3, "it is long ago");
-    (0..200).for_each(|number| users.note(entry(number.to_string(), 9)));
-    assert_eq!(users.log().len(), LOG_ENTRIES);
+    (0..200).for_each(|number| users.log_denial(entry(number.to_string(), 9)));
+    assert_eq!(users.log().len(), MAX_LOG_ENTRIES);
     users.reset_log();
     assert!(users.log().is_empty());
 }
@@ -312,14 +316,14 @@ fn any_rule() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    /// The text of a user makes the same user, and what it may do is what its rules say, one after the other.
+    /// A user round-trips through its text, and its permissions match its rules applied in order.
     #[test]
-    fn texts_make_the_same_user(rules in proptest::collection::vec(any_rule(), 0..30)) {
-        let mut made = User::new();
+    fn user_round_trips_through_text(rules in proptest::collection::vec(any_rule(), 0..30)) {
+        let mut built = User::new();
         let mut allowed: BTreeMap<&str, bool> = BTreeMap::new();
         let lines = ["GET x", "SET x 1", "CLIENT KILL x", "CLIENT ID", "CONFIG GET x", "MGET x"];
         for rule in &rules {
-            if made.set(rule.as_bytes()).is_err() {
+            if built.set(rule.as_bytes()).is_err() {
                 continue;
             }
             let rule = match &rule[..] {
@@ -335,22 +339,22 @@ proptest! {
                 let words: Vec<Bytes> = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
                 let command = Command::lookup(&words[0]).expect("a command");
                 let row = command.resolve(&words);
-                let is_meant = target == "@all" || target == command.name || target == row.name
+                let is_target = target == "@all" || target == command.name || target == row.name
                     || target.strip_prefix('@').is_some_and(|category| row.category_names().contains(&category));
-                if is_meant {
+                if is_target {
                     allowed.insert(line, sign == "+");
                 }
             }
         }
-        prop_assert_eq!(User::of_text(&made.text()), made.clone());
+        prop_assert_eq!(User::from_record(&built.text()), built.clone());
         for line in lines {
-            let is_denied = matches!(may(&made, line), Err(Denied::Command(_)));
+            let is_denied = matches!(check(&built, line), Err(Denied::Command(_)));
             prop_assert_eq!(!is_denied, allowed.get(line).copied().unwrap_or(false), "{} after {:?}", line, rules);
         }
     }
 }
 
-/// Rules with patterns that look like something else.
+/// Rules whose patterns contain ACL syntax characters.
 fn any_odd_rule() -> impl Strategy<Value = String> {
     let signs = proptest::sample::select(vec!["~", "%R~", "%W~", "%RW~", "&", "+eval|"]);
     let letters = proptest::sample::select(r"a*[]()\^-~%&+".chars().collect::<Vec<char>>());
@@ -364,68 +368,68 @@ fn any_selector() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    /// Else a user may do nothing after `OK`, or what no rule allows.
+    /// Otherwise a successful `ACL SETUSER` could remove all permissions, or grant some that no rule allows.
     #[test]
-    fn a_record_makes_the_same_user_whatever_its_rules_look_like(
+    fn record_round_trips_with_unusual_patterns(
         rules in proptest::collection::vec(prop_oneof![3 => any_odd_rule(), 1 => any_selector()], 0..20)
     ) {
-        let mut made = User::begin();
+        let mut built = User::with_random_id();
         for rule in &rules {
-            let mut changed = made.clone();
+            let mut changed = built.clone();
             if changed.set(rule.as_bytes()).is_ok() {
-                made = changed;
+                built = changed;
             }
         }
-        prop_assert_eq!(User::of_text(&made.record()), made, "after {:?}", rules);
+        prop_assert_eq!(User::from_record(&built.record()), built, "after {:?}", rules);
     }
 }
 
-/// As the documentation of Redis' Sentinel has it, and others' like it.
+/// The rules come from the Redis Sentinel documentation.
 #[test]
-fn rules_may_speak_of_what_only_redis_has() {
+fn rules_may_name_redis_only_commands() {
     let sentinel = user(
         "on >pw allchannels +multi +slaveof +ping +exec +subscribe +config|rewrite +role +publish +info +client|setname +client|kill +script|kill",
     );
-    assert_eq!(may(&sentinel, "PING"), Ok(()));
+    assert_eq!(check(&sentinel, "PING"), Ok(()));
     assert!(sentinel.text().ends_with(b"+script|kill"), "{:?}", sentinel.text());
     assert!(user("~* +@all -vadd -migrate").is_unlimited(), "there is nothing else to be done here");
-    assert_eq!(wrong("+nosuch"), "Unknown command or category name in ACL");
+    assert_eq!(rule_error("+nosuch"), "Unknown command or category name in ACL");
     assert!(User::new().set(b">correct horse").is_ok());
 }
 
 #[test]
-fn who_may_only_write_may_ask_whether_a_key_is_there_and_conflicts_are_told_to_who_may_read() {
+fn existence_checks_accept_write_access_and_conflicts_need_read_access() {
     let writer = user("+@all %W~q:*");
     for line in ["EXISTS q:1", "LLEN q:1", "WATCH q:1", "ZADD q:1 INCR 1 a"] {
-        assert_eq!(may(&writer, line), Ok(()), "{line}");
+        assert_eq!(check(&writer, line), Ok(()), "{line}");
     }
-    assert_eq!(may(&writer, "EXISTS other"), key("other"));
+    assert_eq!(check(&writer, "EXISTS other"), key("other"));
     let some = user("+@all ~stock:*");
-    assert_eq!(may(&some, "CONFLICTS LOG stock:"), Ok(()));
-    assert_eq!(may(&some, "CONFLICTS LOG stock:7 COUNT 3"), Ok(()));
-    assert_eq!(may(&some, "CONFLICTS LOG"), key(""));
-    assert_eq!(may(&some, "CONFLICTS LOG secret:"), key("secret:"));
-    assert_eq!(may(&some, "CONFLICTS RESTORE stock:7@7-12:7"), Ok(()));
-    assert_eq!(may(&some, "CONFLICTS RESTORE secret@7-12:6"), key("secret@7-12:6"));
-    assert_eq!(may(&user("+@all ~7"), "CONFLICTS RESTORE 7@7-12#field:1"), Ok(()));
+    assert_eq!(check(&some, "CONFLICTS LOG stock:"), Ok(()));
+    assert_eq!(check(&some, "CONFLICTS LOG stock:7 COUNT 3"), Ok(()));
+    assert_eq!(check(&some, "CONFLICTS LOG"), key(""));
+    assert_eq!(check(&some, "CONFLICTS LOG secret:"), key("secret:"));
+    assert_eq!(check(&some, "CONFLICTS RESTORE stock:7@7-12:7"), Ok(()));
+    assert_eq!(check(&some, "CONFLICTS RESTORE secret@7-12:6"), key("secret@7-12:6"));
+    assert_eq!(check(&user("+@all ~7"), "CONFLICTS RESTORE 7@7-12#field:1"), Ok(()));
 }
 
-/// Whoever runs a script does not see who has sent it.
+/// The node that runs a script does not know the calling user.
 #[test]
-fn scripts_are_for_those_who_may_run_whatever_a_script_can() {
+fn scripts_require_all_commands_callable_from_scripts() {
     let script = "EVAL text 1 a:1";
     let denied = Err(Denied::Command("eval"));
-    assert_eq!(may(&user("~a:* +@all -@dangerous -@admin"), "EVAL text 1 a:1"), Ok(()));
-    assert_eq!(may(&user("~a:* +@all"), "EVAL text 1 b:1"), Err(Denied::Key(Bytes::from("b:1"))));
-    assert_eq!(may(&user("%R~a:* +@all"), "EVAL_RO text 1 a:1"), Ok(()));
-    assert_eq!(may(&user("%R~a:* +@all"), "EVAL text 1 a:1"), Err(Denied::Key(Bytes::from("a:1"))));
-    assert_eq!(may(&user("~a:* +@all -get"), script), denied);
-    assert_eq!(may(&user("~a:* +@all -@dangerous"), "SORT a:1"), Err(Denied::Command("sort")));
-    assert_eq!(may(&user("~a:* +get +eval"), script), denied);
+    assert_eq!(check(&user("~a:* +@all -@dangerous -@admin"), "EVAL text 1 a:1"), Ok(()));
+    assert_eq!(check(&user("~a:* +@all"), "EVAL text 1 b:1"), Err(Denied::Key(Bytes::from("b:1"))));
+    assert_eq!(check(&user("%R~a:* +@all"), "EVAL_RO text 1 a:1"), Ok(()));
+    assert_eq!(check(&user("%R~a:* +@all"), "EVAL text 1 a:1"), Err(Denied::Key(Bytes::from("a:1"))));
+    assert_eq!(check(&user("~a:* +@all -get"), script), denied);
+    assert_eq!(check(&user("~a:* +@all -@dangerous"), "SORT a:1"), Err(Denied::Command("sort")));
+    assert_eq!(check(&user("~a:* +get +eval"), script), denied);
 }
 
 #[test]
-fn the_patterns_that_allow_a_script_go_with_it() {
+fn script_carries_the_key_patterns_that_allow_it() {
     let rules = |user: &User, line: &str| {
         let arguments: Vec<Bytes> =
             line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
@@ -441,8 +445,8 @@ fn the_patterns_that_allow_a_script_go_with_it() {
     let both = |pattern: &str| Some(vec![(true, true, pattern.to_owned())]);
     assert_eq!(rules(&user("~a:* +@all"), "EVAL text 1 a:1"), both("a:*"));
     assert_eq!(rules(&user("~* +@all -config"), "EVAL text 1 a:1"), None::<Vec<_>>);
-    let mut chooses = user("~a:* -@all +fcall");
-    chooses.set(b"(~b:* +@all)").expect("a selector");
-    assert_eq!(rules(&chooses, "EVAL text 1 b:1"), both("b:*"));
-    assert_eq!(rules(&chooses, "EVAL text 1 a:1"), Some(Vec::new()), "nothing allows it");
+    let mut with_selector = user("~a:* -@all +fcall");
+    with_selector.set(b"(~b:* +@all)").expect("a selector");
+    assert_eq!(rules(&with_selector, "EVAL text 1 b:1"), both("b:*"));
+    assert_eq!(rules(&with_selector, "EVAL text 1 a:1"), Some(Vec::new()), "nothing allows it");
 }

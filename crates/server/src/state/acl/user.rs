@@ -1,9 +1,11 @@
-//! One user: its rules as `ACL SETUSER` takes them, as one text, and what they allow.
+//! An ACL user: rule parsing for `ACL SETUSER`, serialisation and permission checks.
 //!
-//! Beside what it may do by itself it may do what one of its selectors allows (`(+get ~cache:*)`), as in Redis 7.
+//! As in Redis 7, a command is allowed if the user's root permissions or any one selector (`(+get ~cache:*)`)
+//! allow it.
 //!
-//! Beside the rules of Redis there are four that make a profile, for clients that can send no command that Redis has not: `consistency=`, `ack=`,
-//! `r=` and `w=`, which hold for connections of this user that have not said `CLIENT CONSISTENCY`, `CLIENT ACK` or `CLIENT QUORUM`.
+//! Four extra rules form a profile, for clients that can only send Redis commands: `consistency=`, `ack=`,
+//! `r=` and `w=`. They apply unless the connection overrides them with `CLIENT CONSISTENCY`, `CLIENT ACK` or
+//! `CLIENT QUORUM`.
 
 use std::collections::BTreeSet;
 
@@ -18,167 +20,167 @@ use crate::config::profile::Profile;
 /// A password's SHA-256.
 type Hash = [u8; 32];
 
-/// A user.
+/// An ACL user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
-    /// Drawn when it was made: one of the same name that was made after it was deleted is somebody else. 0 for `default`, which is always there.
-    made: u64,
+    /// Random id that distinguishes this user from a later one with the same name. 0 for `default`, which
+    /// always exists.
+    id: u64,
     enabled: bool,
-    /// Any password will do, and none.
+    /// Accepts any password, or none.
     no_password: bool,
     passwords: BTreeSet<Hash>,
-    own: Permissions,
+    root: Permissions,
     selectors: Vec<Permissions>,
     profile: Profile,
 }
 
-/// What stands before the number of a user in its record.
-const MADE: &[u8] = b"made=";
-/// The most selectors that a user has.
-const MOST_SELECTORS: usize = 100;
+/// Precedes the user's id in its record.
+const ID_PREFIX: &[u8] = b"made=";
+const MAX_SELECTORS: usize = 100;
 
-/// `>password` as it is kept.
-pub fn hash_of(password: &[u8]) -> Hash {
+/// Hashes a password for storage.
+pub fn hash_password(password: &[u8]) -> Hash {
     Sha256::digest(password).into()
 }
 
 impl User {
-    /// A user that may do nothing.
+    /// Creates a user with no permissions.
     pub fn new() -> User {
         User {
-            made: 0,
+            id: 0,
             enabled: false,
             no_password: false,
             passwords: BTreeSet::new(),
-            own: Permissions::none(),
+            root: Permissions::none(),
             selectors: Vec::new(),
             profile: Profile::default(),
         }
     }
 
-    /// A user as `ACL SETUSER` begins one: it is off and may do nothing.
-    pub fn begin() -> User {
-        User { made: crate::base::random::number().max(1), ..User::new() }
+    /// Creates the initial user for `ACL SETUSER`: disabled, without permissions, and with a fresh id.
+    pub fn with_random_id() -> User {
+        User { id: crate::base::random::number().max(1), ..User::new() }
     }
 
-    /// Is this the same user, though it may do something else by now?
+    /// Whether both are the same user, even if the permissions have changed.
     pub fn is_same(&self, other: &User) -> bool {
-        self.made == other.made
+        self.id == other.id
     }
 
-    /// A user that may do everything, with any of these passwords; `None`: without a password.
+    /// Creates a user with all permissions. With `None`, it needs no password.
     pub fn unlimited(hashes: Option<BTreeSet<Hash>>) -> User {
         User {
             no_password: hashes.is_none(),
             passwords: hashes.unwrap_or_default(),
-            ..User::fallback_of(b"")
+            ..User::unlimited_with_password(b"")
         }
     }
 
-    /// A user that may do everything.
-    pub fn fallback_of(password: &[u8]) -> User {
+    /// Creates a user with all permissions and the given password.
+    pub fn unlimited_with_password(password: &[u8]) -> User {
         let mut user = User::new();
         for word in [&b"on"[..], b"~*", b"&*", b"+@all"] {
             user.set(word).expect("these are rules");
         }
-        user.passwords.insert(hash_of(password));
+        user.passwords.insert(hash_password(password));
         user
     }
 
-    /// The user of a [record](User::record). What another version has said of commands that this one has not says nothing here; a text that makes no
-    /// sense gives a user who may do nothing.
-    pub fn of_text(text: &[u8]) -> User {
+    /// Parses a [record](User::record). Rules for commands unknown to this version are ignored. Any other
+    /// invalid rule yields a user with no permissions.
+    pub fn from_record(text: &[u8]) -> User {
         let words: Vec<&[u8]> = text.split(|byte| *byte == b' ').filter(|word| !word.is_empty()).collect();
-        let made = rules_of_record(&words).and_then(|rules| {
+        let parsed = parse_record_rules(&words).and_then(|rules| {
             let mut user = User::new();
             for rule in rules {
-                if let Some(made) = rule.strip_prefix(MADE) {
-                    user.made =
-                        std::str::from_utf8(made).ok().and_then(|made| made.parse().ok()).unwrap_or(0);
+                if let Some(parsed) = rule.strip_prefix(ID_PREFIX) {
+                    user.id =
+                        std::str::from_utf8(parsed).ok().and_then(|parsed| parsed.parse().ok()).unwrap_or(0);
                     continue;
                 }
-                let is_of_command = matches!(rule.first(), Some(b'+' | b'-'));
+                let is_command_rule = matches!(rule.first(), Some(b'+' | b'-'));
                 match user.apply(&rule, true) {
-                    Err(reason) if !is_of_command => return Err(reason),
+                    Err(reason) if !is_command_rule => return Err(reason),
                     _ => {}
                 }
             }
             Ok(user)
         });
-        made.unwrap_or_else(|reason| {
+        parsed.unwrap_or_else(|reason| {
             tracing::error!(reason, "a user of the catalogue is not understood and may do nothing");
             User::new()
         })
     }
 
-    /// What the catalogue keeps.
+    /// The form stored in the catalogue.
     pub fn record(&self) -> Bytes {
-        match self.made {
+        match self.id {
             0 => self.text(),
-            made => Bytes::from([MADE, made.to_string().as_bytes(), b" ", &self.text()].concat()),
+            id => Bytes::from([ID_PREFIX, id.to_string().as_bytes(), b" ", &self.text()].concat()),
         }
     }
 
-    /// The rules that make this user of a new one, on one line.
+    /// The rules that recreate this user, on one line.
     pub fn text(&self) -> Bytes {
         let mut words: Vec<Vec<u8>> = vec![if self.enabled { b"on".to_vec() } else { b"off".to_vec() }];
         if self.no_password {
             words.push(b"nopass".to_vec());
         }
-        words.extend(self.passwords.iter().map(|hash| format!("#{}", hexadecimal(hash)).into_bytes()));
-        words.extend(self.own.words());
+        words.extend(self.passwords.iter().map(|hash| format!("#{}", to_hex(hash)).into_bytes()));
+        words.extend(self.root.words());
         words.extend(self.selectors.iter().map(|selector| {
             let rules = selector.words().join(&b' ');
             [&b"("[..], &rules, b")"].concat()
         }));
-        words.extend(self.profile.words().map(String::into_bytes));
+        words.extend(self.profile.rules().map(String::into_bytes));
         Bytes::from(words.join(&b' '))
     }
 
-    /// The words for what it is: `on`, `nopass`.
+    /// Flags such as `on` and `nopass`.
     pub fn flags(&self) -> Vec<&'static str> {
         let on = if self.enabled { "on" } else { "off" };
         if self.no_password { vec![on, "nopass"] } else { vec![on] }
     }
 
-    /// The hashes of its passwords.
+    /// The password hashes, in hexadecimal.
     pub fn passwords(&self) -> Vec<String> {
-        self.passwords.iter().map(|hash| hexadecimal(hash)).collect()
+        self.passwords.iter().map(|hash| to_hex(hash)).collect()
     }
 
-    /// What it may do, and then what each of its selectors allows.
+    /// The root permissions, followed by those of each selector.
     pub fn permissions(&self) -> impl Iterator<Item = &Permissions> {
-        std::iter::once(&self.own).chain(&self.selectors)
+        std::iter::once(&self.root).chain(&self.selectors)
     }
 
-    /// What holds where a connection does not say anything else.
+    /// The default request options for this user's connections.
     pub fn profile(&self) -> &Profile {
         &self.profile
     }
 
-    /// May a connection be this user without a password?
+    /// Whether a connection can authenticate as this user without a password.
     pub fn is_open(&self) -> bool {
         self.enabled && self.no_password
     }
 
-    /// Does a password of that hash do?
-    pub fn lets_in(&self, hash: &Hash) -> bool {
-        let is_one = self.passwords.iter().fold(false, |found, known| {
+    /// Whether a password with this hash authenticates the user.
+    pub fn accepts_password(&self, hash: &Hash) -> bool {
+        let is_match = self.passwords.iter().fold(false, |found, known| {
             let differences = known.iter().zip(hash).fold(0, |all, (ours, theirs)| all | (ours ^ theirs));
             found | (differences == 0)
         });
-        self.enabled && (self.no_password || is_one)
+        self.enabled && (self.no_password || is_match)
     }
 
-    /// May it do everything?
+    /// Whether the user may run every command on every key.
     pub fn is_unlimited(&self) -> bool {
         self.permissions().any(Permissions::is_unlimited)
     }
 
-    /// May it run this command?
+    /// Checks that the user may run this command.
     ///
     /// # Errors
-    /// What it may not do. A command whose keys cannot be told is refused elsewhere.
+    /// Returns the reason for the denial. A command whose keys cannot be determined is refused elsewhere.
     pub fn permits(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Denied> {
         if !crate::command::needs_authentication(command) {
             return Ok(());
@@ -190,7 +192,7 @@ impl User {
             }
             match (permissions.permits(command, arguments), &denied) {
                 (Ok(()), _) => return Ok(()),
-                // Who may run the command and not with that key is nearest to it.
+                // Report the closest match: a key denial means that the command itself was allowed.
                 (Err(reason @ Denied::Key(_)), Some(Denied::Command(_))) | (Err(reason), None) => {
                     denied = Some(reason);
                 }
@@ -200,28 +202,31 @@ impl User {
         denied.map_or(Ok(()), Err)
     }
 
-    /// What it may do with keys that a script makes up: what the permissions say that allow the script. `None`: anything.
+    /// The rules for keys that a script computes, taken from the permissions that allow the script. `None`
+    /// means unrestricted.
     pub fn rules_for_keys(&self, command: &Command, arguments: &[Bytes]) -> Option<Vec<KeyRule>> {
         let allowing = self.permissions().find(|permissions| permissions.permits_script(command, arguments));
         allowing.map_or_else(|| Some(Vec::new()), Permissions::rules_for_keys)
     }
 
-    /// The patterns of the keys that it may read with a command that names none: what the permissions say that allow the command.
-    pub fn readable(&self, command: &'static Command, arguments: &[Bytes]) -> Vec<Bytes> {
+    /// The key patterns readable through a command without key arguments, taken from the permissions that
+    /// allow the command.
+    pub fn readable_patterns(&self, command: &'static Command, arguments: &[Bytes]) -> Vec<Bytes> {
         let allowing =
             self.permissions().filter(|permissions| permissions.permits(command, arguments).is_ok());
         allowing.flat_map(Permissions::readable).collect()
     }
 
-    /// May it say anything in any channel? A script can, and who runs it does not know who has sent it.
+    /// Whether the user may publish to every channel. Scripts can do so, and the node that runs one does not
+    /// know its caller.
     pub fn permits_all_channels(&self) -> bool {
         self.permissions().any(Permissions::permits_all_channels)
     }
 
-    /// Applies one rule; a selector is one, with its brackets ([`rules`]).
+    /// Applies one rule. A selector with its parentheses counts as one rule (see [`rules`]).
     ///
     /// # Errors
-    /// Why it is none, in Redis' words where it has any.
+    /// Returns why the rule is invalid, in Redis' wording where it has one.
     pub fn set(&mut self, rule: &[u8]) -> Result<(), String> {
         self.apply(rule, false)
     }
@@ -229,13 +234,13 @@ impl User {
     fn apply(&mut self, rule: &[u8], lenient: bool) -> Result<(), String> {
         if let Some(inner) = rule.strip_prefix(b"(") {
             let inner = inner.strip_suffix(b")").ok_or("Syntax error")?;
-            if self.selectors.len() == MOST_SELECTORS {
-                return Err(format!("a user has at most {MOST_SELECTORS} selectors"));
+            if self.selectors.len() == MAX_SELECTORS {
+                return Err(format!("a user has at most {MAX_SELECTORS} selectors"));
             }
-            self.selectors.push(Permissions::of_selector(inner, lenient)?);
+            self.selectors.push(Permissions::parse_selector(inner, lenient)?);
             return Ok(());
         }
-        // Of a password only the hash is kept.
+        // Passwords may contain any byte, because only their hash is stored.
         let is_password = matches!(rule.first(), Some(b'>' | b'<'));
         if !is_password && rule.iter().any(|byte| byte.is_ascii_whitespace() || *byte == 0) {
             return Err("Syntax error".into());
@@ -252,10 +257,10 @@ impl User {
                 self.passwords.clear();
             }
             b"clearselectors" => self.selectors.clear(),
-            // There is no payload to be checked.
+            // Accepted for compatibility; they have no effect.
             b"sanitize-payload" | b"skip-sanitize-payload" => {}
-            b"reset" => *self = User { made: self.made, ..User::new() },
-            _ if self.own.set(rule)? => {}
+            b"reset" => *self = User { id: self.id, ..User::new() },
+            _ if self.root.apply_rule(rule)? => {}
             _ => self.set_other(rule)?,
         }
         Ok(())
@@ -266,14 +271,14 @@ impl User {
         match sign {
             b'>' => {
                 self.no_password = false;
-                self.passwords.insert(hash_of(rest));
+                self.passwords.insert(hash_password(rest));
             }
             b'#' => {
                 self.no_password = false;
                 self.passwords.insert(parse_hash(rest)?);
             }
             b'<' | b'!' => {
-                let hash = if *sign == b'<' { hash_of(rest) } else { parse_hash(rest)? };
+                let hash = if *sign == b'<' { hash_password(rest) } else { parse_hash(rest)? };
                 if !self.passwords.remove(&hash) {
                     return Err("The password you are trying to remove from the user does not exist".into());
                 }
@@ -290,24 +295,28 @@ impl Default for User {
     }
 }
 
-/// The rules that words are: a selector may come in many, from the one that opens its bracket to the one that closes it. As in Redis that is the first
-/// that ends in one.
+/// Groups words into rules. A selector spans the words from its opening parenthesis to the first word that
+/// ends in a closing one, as in Redis.
 ///
 /// # Errors
-/// It is never closed.
-pub fn rules<W: AsRef<[u8]>>(words: &[W]) -> Result<Vec<Vec<u8>>, String> {
-    joined(words, |word| word.ends_with(b")"))
+/// Fails if a selector is not closed.
+pub fn parse_rules<W: AsRef<[u8]>>(words: &[W]) -> Result<Vec<Vec<u8>>, String> {
+    join_selectors(words, |word| word.ends_with(b")"))
 }
 
-/// The same of a [record](User::record). There a selector ends with what it says of commands, and a bracket at the end of a pattern is part of that: what
-/// comes behind it must not become the user's own.
-fn rules_of_record(words: &[&[u8]]) -> Result<Vec<Vec<u8>>, String> {
+/// Like [`rules`], for a [record](User::record). A stored selector always ends with a command rule, so a
+/// parenthesis that ends a pattern belongs to the pattern. Otherwise the following rules would leak into the
+/// root permissions.
+fn parse_record_rules(words: &[&[u8]]) -> Result<Vec<Vec<u8>>, String> {
     let is_pattern =
         |word: &[u8]| matches!(word.strip_prefix(b"(").unwrap_or(word).first(), Some(b'~' | b'%' | b'&'));
-    joined(words, |word| word.ends_with(b")") && !is_pattern(word))
+    join_selectors(words, |word| word.ends_with(b")") && !is_pattern(word))
 }
 
-fn joined<W: AsRef<[u8]>>(words: &[W], closes: impl Fn(&[u8]) -> bool) -> Result<Vec<Vec<u8>>, String> {
+fn join_selectors<W: AsRef<[u8]>>(
+    words: &[W],
+    closes: impl Fn(&[u8]) -> bool,
+) -> Result<Vec<Vec<u8>>, String> {
     let mut rules: Vec<Vec<u8>> = Vec::new();
     let mut open: Option<Vec<u8>> = None;
     for word in words.iter().map(AsRef::as_ref) {
@@ -323,7 +332,7 @@ fn joined<W: AsRef<[u8]>>(words: &[W], closes: impl Fn(&[u8]) -> bool) -> Result
     match open {
         None => Ok(rules),
         Some(text) => {
-            // A password may have been taken for a part of the selector.
+            // Do not echo a password that was parsed as part of the selector.
             let end = text.windows(2).position(|pair| matches!(pair, [b' ' | b'(', b'>' | b'<']));
             let begin = consort_resp::Escaped(&text[..end.unwrap_or(text.len()).min(64)]);
             Err(format!("Unmatched parenthesis in acl selector starting at '{begin}'."))
@@ -331,22 +340,22 @@ fn joined<W: AsRef<[u8]>>(words: &[W], closes: impl Fn(&[u8]) -> bool) -> Result
     }
 }
 
-fn hexadecimal(bytes: &[u8]) -> String {
+fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn parse_hash(text: &[u8]) -> Result<Hash, String> {
-    const WRONG: &str =
+    const INVALID_HASH: &str =
         "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters";
     let digit = |byte: u8| match byte {
         b'0'..=b'9' => Ok(byte - b'0'),
         b'a'..=b'f' => Ok(byte - b'a' + 10),
-        _ => Err(WRONG),
+        _ => Err(INVALID_HASH),
     };
     let mut hash = [0; 32];
     let (pairs, rest) = text.as_chunks::<2>();
     if pairs.len() != hash.len() || !rest.is_empty() {
-        return Err(WRONG.into());
+        return Err(INVALID_HASH.into());
     }
     for (byte, [high, low]) in hash.iter_mut().zip(pairs) {
         *byte = digit(*high)? << 4 | digit(*low)?;

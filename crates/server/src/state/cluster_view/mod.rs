@@ -1,10 +1,10 @@
-//! What this node knows of the cluster: nodes, placement, leaders. Drivers refresh it, commands read it.
+//! This node's view of the cluster: nodes, placement and leaders. Workers update it and commands read it.
 //!
-//! A reader takes an immutable [`ClusterState`] and keeps it for as long as it likes. `version` rises only with what a
-//! cluster client would see (nodes, members, leaders); the texts of `CLUSTER` are kept beside the version that they
-//! were made from, so that thousands of clients asking for the same map cost one rendering ([`crate::command`]).
+//! A reader takes an immutable [`ClusterState`] and may hold it indefinitely. `version` rises only on changes
+//! visible to a cluster client (nodes, members, leaders). The `CLUSTER` replies are cached by version, so
+//! thousands of clients asking for the same map cost one rendering.
 //!
-//! Invariant: the ranges that [`ClusterState::ranges`] gives cover every slot exactly once, whatever is known or not.
+//! Invariant: [`ClusterState::ranges`] covers every slot exactly once, however incomplete the view is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -22,95 +22,92 @@ use consort_replication::shard::PartitionStatus;
 
 use crate::config::Address;
 
-/// A node as seen from here.
+/// A node as seen from this one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {
-    /// Its identity.
     pub id: NodeId,
-    /// Its name in the configuration.
+    /// The name from the node's configuration.
     pub name: String,
-    /// Where it takes clients.
+    /// The address for clients.
     pub client: Address,
-    /// Where it takes peers.
+    /// The address for peers.
     pub peer: Address,
-    /// Is there a connection to it? True for this node.
+    /// Whether there is a link to the node. Always true for this node.
     pub alive: bool,
 }
 
-/// A moment's view of the cluster.
+/// A snapshot of the cluster view.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterState {
     /// This node.
     pub myself: NodeId,
-    /// All nodes whose identity is known, by identity.
+    /// All nodes with a known id, sorted by id.
     pub nodes: Vec<NodeView>,
-    /// Which partition holds a slot and which nodes hold a partition.
     pub placement: Arc<Placement>,
-    /// What the placement follows from; `None`: not known yet.
+    /// The source of the placement; `None` until it is loaded.
     pub catalogue: Option<Arc<Catalogue>>,
-    /// By partition number: what this node's replica says; `None` where it holds no replica.
+    /// The status of the local replica by partition number; `None` where there is none.
     pub partitions: Vec<Option<PartitionStatus>>,
-    /// The members of the catalogue's own group, as this node's replica of it knows them.
+    /// The membership of the catalogue's group, according to the local replica.
     pub catalogue_members: Option<Membership>,
-    /// The nodes to which there is a connection, whether the catalogue that this node knows has them or not yet.
+    /// The nodes with a link, including any that are not in the local catalogue yet.
     pub connected: BTreeSet<NodeId>,
-    /// What this node's replicas say of groups of keyspaces of their own.
+    /// The status of local replicas in keyspaces that have their own groups.
     pub groups: BTreeMap<PartitionId, PartitionStatus>,
-    /// What each of this node's workers holds for replicas that cannot be reached.
+    /// By worker: the hints stored for unreachable replicas.
     pub hints: BTreeMap<usize, Vec<HintsStatus>>,
-    /// By worker: of which nodes nothing is heard, and for how long nothing was, when that was entered last.
+    /// By worker: the silent nodes and how long each had been silent at the last update.
     pub silent: BTreeMap<usize, BTreeMap<NodeId, Duration>>,
     /// By worker: how the wall clock compares with the peers'.
     pub clocks: BTreeMap<usize, ClockStatus>,
-    /// When what replicas say was entered last.
-    pub told_at: Time,
+    /// The time of the last update of the replica statuses.
+    pub updated_at: Time,
     /// Rises when nodes, placement, members or leaders change (not with every applied entry).
     pub version: u64,
 }
 
-/// Contiguous slots that one node answers for.
+/// A contiguous range of slots served by one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotRange {
-    /// The first slot.
     pub first: u16,
-    /// The last slot, included.
+    /// Inclusive.
     pub last: u16,
-    /// The node that leads them, as far as known; it forwards if it does not.
+    /// The presumed leader. It forwards requests if it does not lead.
     pub owner: NodeId,
-    /// The other nodes that hold them.
+    /// The other nodes with a replica.
     pub replicas: Vec<NodeId>,
-    /// Can most of those that vote on them be reached?
+    /// Whether a majority of the voters is reachable.
     pub has_majority: bool,
 }
 
 impl ClusterState {
-    /// A node by identity.
     pub fn node(&self, id: NodeId) -> Option<&NodeView> {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// Is there a connection to it (or is it this node)?
+    /// Whether the node is this one or has a link to it.
     pub fn is_alive(&self, id: NodeId) -> bool {
         id == self.myself || self.node(id).is_some_and(|node| node.alive)
     }
 
-    /// The nodes of which no worker hears anything, and for how long.
+    /// The nodes that are silent for every worker, with the duration of the silence.
     pub fn unreachable(&self) -> impl Iterator<Item = (NodeId, Duration)> {
         let all = self.silent.values().next().into_iter().flatten();
         all.filter_map(|(node, _)| {
-            let of_each: Option<Vec<Duration>> =
+            let per_worker: Option<Vec<Duration>> =
                 self.silent.values().map(|silent| silent.get(node).copied()).collect();
-            Some((*node, of_each?.into_iter().min()?))
+            Some((*node, per_worker?.into_iter().min()?))
         })
     }
 
-    /// How the wall clock compares with the peers'. All workers hear the same heartbeats, but their replicas differ.
+    /// How the wall clock compares with the peers'. All workers receive the same heartbeats, but their
+    /// replicas differ.
     pub fn clock(&self) -> ClockStatus {
         let ahead_ms = self.clocks.values().map(|clock| clock.timestamps_ahead_ms).max().unwrap_or(0);
         ClockStatus { timestamps_ahead_ms: ahead_ms, ..self.clocks.get(&0).copied().unwrap_or_default() }
     }
 
-    /// The status of the replica here.
+    /// The status of the local replica.
     pub fn status(&self, partition: PartitionId) -> Option<&PartitionStatus> {
         match partition.keyspace() {
             0 => self.partitions.get(partition.0 as usize)?.as_ref(),
@@ -118,14 +115,14 @@ impl ClusterState {
         }
     }
 
-    /// The leader that this node knows of, if it can be reached.
+    /// The leader reported by the local replica, if it is reachable.
     pub fn known_leader(&self, partition: PartitionId) -> Option<NodeId> {
         self.status(partition)?.leader.filter(|leader| self.is_alive(*leader))
     }
 
-    /// The present leader of a partition if known, else the first of its members that can be reached. Without a majority it
-    /// is the preferred one, reachable or not: the others may well go on, and a client that is told of them finds them.
-    /// `None` only for a partition that does not exist.
+    /// The partition's leader if known, otherwise its first reachable member. Without a reachable majority,
+    /// returns the preferred leader even if it is unreachable: the other side may still be serving, and
+    /// clients may be able to reach it. `None` only if the partition does not exist.
     pub fn leader(&self, partition: PartitionId) -> Option<NodeId> {
         let members = self.members(partition);
         let reachable = || members.iter().find(|member| self.is_alive(**member));
@@ -133,8 +130,7 @@ impl ClusterState {
         self.known_leader(partition).or_else(likely)
     }
 
-    /// The leader for status output. Where a replica here takes part in elections this is not a guess; elsewhere
-    /// it is the likely one.
+    /// The leader for status output: the known leader if there is a local replica, otherwise the likely one.
     pub fn observed_leader(&self, partition: PartitionId) -> Option<NodeId> {
         match self.status(partition) {
             Some(_) => self.known_leader(partition),
@@ -142,21 +138,21 @@ impl ClusterState {
         }
     }
 
-    /// How many entries `node` lacks, summed over the groups for which this node knows that.
+    /// The number of entries that `node` lacks, summed over the groups for which this node has that figure.
     pub fn lag_of(&self, node: NodeId) -> u64 {
         let all = self.statuses().flat_map(|status| &status.replica_lag);
         all.filter(|(other, _)| *other == node).map(|(_, entries)| entries).sum()
     }
 
-    /// Can most of a partition's members be reached?
+    /// Whether a majority of the partition's members is reachable.
     fn has_majority(&self, partition: PartitionId) -> bool {
         let members = self.members(partition);
         members.iter().filter(|member| self.is_alive(**member)).count() > members.len() / 2
     }
 
-    /// The other node that a client should ask about a partition, if this one is not to serve it: the leader, where one is
-    /// known and can be reached. A replica here serves reads that ask for `any_replica`.
-    pub fn elsewhere(&self, partition: PartitionId, any_replica: bool) -> Option<&NodeView> {
+    /// The node to redirect a client to: the partition's leader, if it is another node and reachable. With
+    /// `any_replica`, a local replica serves the read instead.
+    pub fn redirect_target(&self, partition: PartitionId, any_replica: bool) -> Option<&NodeView> {
         let leader = match self.status(partition) {
             Some(_) if any_replica => None,
             Some(_) => self.known_leader(partition),
@@ -165,12 +161,12 @@ impl ClusterState {
         self.node(leader.filter(|leader| *leader != self.myself && self.is_alive(*leader))?)
     }
 
-    /// The voters of a partition as far as known, the preferred leader first.
+    /// The known voters of a partition, preferred leader first.
     pub fn members(&self, partition: PartitionId) -> &[NodeId] {
         if let Some(group) = self.placement.groups.get(&partition) {
             return &group.configuration.replicas;
         }
-        if self.placement.primaries.contains_key(&partition) {
+        if self.placement.replica_sets.contains_key(&partition) {
             return self.status(partition).map_or(&[], |status| &status.membership.voters);
         }
         let placed = self.placement.get(partition).map_or(&[][..], |placed| &placed.replicas);
@@ -184,11 +180,12 @@ impl ClusterState {
         }
     }
 
-    /// The slots of a partition or group, in words.
-    pub fn slots_of(&self, partition: PartitionId) -> String {
+    /// Describes the slots of a partition or group for messages.
+    pub fn describe_slots(&self, partition: PartitionId) -> String {
         let group = self.placement.groups.get(&partition).map(|group| &group.configuration);
-        let group = group.map(|of| (of.first_slot, of.last_slot));
-        let slots = group.or_else(|| self.placement.get(partition).map(|of| (of.first_slot, of.last_slot)));
+        let group = group.map(|range| (range.first_slot, range.last_slot));
+        let slots =
+            group.or_else(|| self.placement.get(partition).map(|range| (range.first_slot, range.last_slot)));
         let (first, last) = slots.unwrap_or((0, SLOTS - 1));
         let mut keyspaces = self.placement.prefixes.iter();
         let keyspace = keyspaces.find(|(_, number)| **number == partition.keyspace() && **number != 0);
@@ -200,18 +197,22 @@ impl ClusterState {
         }
     }
 
-    /// Who holds a copy for reads alone that has caught up.
-    pub fn readers(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> {
-        self.placement.readers_of(partition).iter().filter(|reader| reader.ready).map(|reader| reader.node)
+    /// The nodes with a read replica that has caught up.
+    pub fn read_replicas(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> {
+        self.placement
+            .read_replicas_of(partition)
+            .iter()
+            .filter(|reader| reader.ready)
+            .map(|reader| reader.node)
     }
 
-    /// Who answers for which slots: all 16384, in order, neighbours with the same nodes merged.
+    /// The owners of all 16384 slots, in order. Adjacent ranges with the same nodes are merged.
     pub fn ranges(&self) -> Vec<SlotRange> {
         let mut ranges: Vec<SlotRange> = Vec::new();
         for (partition, placed) in self.placement.in_order() {
             let owner = self.leader(partition).unwrap_or(self.myself);
             let mut replicas = self.members(partition).to_vec();
-            replicas.extend(self.readers(partition));
+            replicas.extend(self.read_replicas(partition));
             replicas.retain(|node| *node != owner);
             replicas.sort_unstable();
             replicas.dedup();
@@ -236,32 +237,32 @@ impl ClusterState {
     }
 
     /// The partitions that this node leads.
-    pub fn led(&self) -> impl Iterator<Item = &PartitionStatus> {
+    pub fn led_partitions(&self) -> impl Iterator<Item = &PartitionStatus> {
         self.statuses().filter(|status| status.role == consort_core::Role::Leader)
     }
 
-    /// How stale what this node's replicas of the keyspace of that number answer was lately; nothing is counted where all is answered by who leads.
-    pub fn staleness(&self, number: u16) -> Histogram {
+    /// The recent staleness of reads served by the local replicas of a keyspace. Empty if leaders serve all
+    /// reads.
+    pub fn staleness(&self, keyspace: u16) -> Histogram {
         let mut all = Histogram::default();
-        let of_it = self.statuses().filter(|status| status.partition.keyspace() == number);
-        of_it.filter_map(|status| status.staleness.as_ref()).for_each(|measured| all.merge(measured));
+        let statuses = self.statuses().filter(|status| status.partition.keyspace() == keyspace);
+        statuses.filter_map(|status| status.staleness.as_ref()).for_each(|measured| all.merge(measured));
         all
     }
 
-    /// The status of every replica here.
+    /// The status of every local replica.
     pub fn statuses(&self) -> impl Iterator<Item = &PartitionStatus> {
         self.partitions.iter().flatten().chain(self.groups.values())
     }
 }
 
-/// The shared view.
+/// The cluster view shared by all threads.
 #[derive(Debug, Default)]
 pub struct ClusterView {
     state: Mutex<Arc<ClusterState>>,
 }
 
 impl ClusterView {
-    /// The view of a node that knows this much.
     pub fn new(myself: NodeId, mut nodes: Vec<NodeView>, placement: Arc<Placement>) -> ClusterView {
         nodes.sort_by_key(|node| node.id);
         let partitions = placement.partitions.iter().map(|_| None).collect();
@@ -279,22 +280,22 @@ impl ClusterView {
             hints: BTreeMap::new(),
             silent: BTreeMap::new(),
             clocks: BTreeMap::new(),
-            told_at: Time::default(),
+            updated_at: Time::default(),
             version: 1,
         };
         ClusterView { state: Mutex::new(Arc::new(state)) }
     }
 
-    /// The present view.
+    /// The current snapshot.
     pub fn state(&self) -> Arc<ClusterState> {
         self.lock().clone()
     }
 
-    /// Enters what a worker's shard says of its partitions. To be called by each worker after roles changed and about
+    /// Records the statuses of a worker's replicas. Each worker calls this after a role change and about
     /// every 100 ms.
     pub fn set_status(&self, statuses: Vec<PartitionStatus>, now: Time) {
         self.change(|state| {
-            state.told_at = now;
+            state.updated_at = now;
             let mut changed = false;
             for status in statuses {
                 if status.partition.keyspace() != 0 {
@@ -303,7 +304,7 @@ impl ClusterView {
                 }
                 let number = status.partition.0 as usize;
                 if number >= state.partitions.len() {
-                    // The catalogue's own: no client asks for its slots.
+                    // The catalogue's partition has no slots.
                     if status.partition == consort_core::CATALOGUE {
                         state.catalogue_members = Some(status.membership);
                     }
@@ -319,7 +320,7 @@ impl ClusterView {
         });
     }
 
-    /// Enters what a worker's shard holds for replicas that cannot be reached.
+    /// Records the hints that a worker stores for unreachable replicas.
     pub fn set_hints(&self, worker: usize, hints: Vec<HintsStatus>) {
         if self.lock().hints.get(&worker).map_or(&[][..], |known| &known[..]) != hints {
             self.change(|state| {
@@ -329,7 +330,7 @@ impl ClusterView {
         }
     }
 
-    /// Enters of which nodes a worker hears nothing.
+    /// Records the nodes that are silent for a worker.
     pub fn set_silent(&self, worker: usize, silent: BTreeMap<NodeId, Duration>) {
         self.change(|state| {
             state.silent.insert(worker, silent);
@@ -354,7 +355,7 @@ impl ClusterView {
         }
     }
 
-    /// This node holds the partition no longer.
+    /// Removes the status of a dropped replica.
     pub fn clear_status(&self, partition: PartitionId) {
         self.change(|state| match state.partitions.get_mut(partition.0 as usize) {
             _ if partition.keyspace() != 0 => {
@@ -366,7 +367,7 @@ impl ClusterView {
         });
     }
 
-    /// A connection to a node was made or lost.
+    /// Records that the link to a node went up or down.
     pub fn set_alive(&self, node: NodeId, alive: bool) {
         self.change(|state| {
             match alive {
@@ -380,7 +381,7 @@ impl ClusterView {
         });
     }
 
-    /// The catalogue is another one: its members, and where partitions live.
+    /// Installs a new catalogue with its members and placement.
     pub fn set_catalogue(
         &self,
         catalogue: Arc<Catalogue>,
@@ -394,10 +395,10 @@ impl ClusterView {
             nodes.sort_by_key(|node| node.id);
             let same = state.nodes == nodes
                 && state.placement.partitions == placement.partitions
-                && state.placement.readers == placement.readers;
+                && state.placement.read_replicas == placement.read_replicas;
             state.nodes = std::mem::take(&mut nodes);
             state.groups.retain(|partition, _| {
-                placement.groups.contains_key(partition) || placement.primaries.contains_key(partition)
+                placement.groups.contains_key(partition) || placement.replica_sets.contains_key(partition)
             });
             state.partitions.resize(placement.partitions.len(), None);
             state.placement = placement;
@@ -411,7 +412,7 @@ impl ClusterView {
         self.lock().leader(partition)
     }
 
-    /// Changes the state; `change` says whether cluster clients would see it. A reader that holds the old state keeps it.
+    /// Updates the state by copy-on-write. `change` returns whether the update is visible to cluster clients.
     fn change(&self, change: impl FnOnce(&mut ClusterState) -> bool) {
         let mut shared = self.lock();
         let state = Arc::make_mut(&mut shared);

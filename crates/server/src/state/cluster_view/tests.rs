@@ -1,11 +1,11 @@
-//! The view: coverage of all slots, whom it names, and when its version rises.
+//! Tests of the cluster view: slot coverage, choice of owners and versioning.
 
 use consort_core::Role;
 use consort_raft::Membership;
 
 use super::*;
 
-/// Three nodes n1, n2, n3 with identities 1, 2, 3, seen from n1; all alive.
+/// Nodes n1, n2 and n3 with ids 1, 2 and 3, all alive, as seen from n1.
 pub(crate) fn three_nodes(partitions: u32) -> ClusterView {
     let ids = [NodeId(1), NodeId(2), NodeId(3)];
     let node = |id: NodeId| NodeView {
@@ -37,8 +37,8 @@ pub(crate) fn catalogue(partitions: u32) -> Arc<Catalogue> {
     Arc::new(Catalogue::genesis(members, partitions, settings))
 }
 
-/// The view after a catalogue with these nodes was read.
-pub(crate) fn read(view: &ClusterView, nodes: Vec<NodeView>) {
+/// Installs a catalogue with these nodes.
+pub(crate) fn load_catalogue(view: &ClusterView, nodes: Vec<NodeView>) {
     let catalogue = catalogue(view.state().placement.partitions.len() as u32);
     let placement = Arc::new(catalogue.placement());
     view.set_catalogue(catalogue, placement, nodes);
@@ -62,7 +62,7 @@ pub(crate) fn status(partition: u32, leader: Option<u64>) -> PartitionStatus {
         digest: 77,
         digest_mismatches: 0,
         tokens: 2,
-        quiet: false,
+        quiesced: false,
         group: None,
         stable: 0,
         lag: Default::default(),
@@ -85,7 +85,7 @@ fn assert_covers_everything(ranges: &[SlotRange]) {
 }
 
 #[test]
-fn without_any_status_the_preferred_leaders_own_the_slots() {
+fn preferred_leaders_own_slots_without_status() {
     let state = three_nodes(12).state();
     let ranges = state.ranges();
     assert_covers_everything(&ranges);
@@ -94,7 +94,7 @@ fn without_any_status_the_preferred_leaders_own_the_slots() {
 }
 
 #[test]
-fn every_number_of_partitions_covers_every_slot() {
+fn ranges_cover_all_slots_for_any_partition_count() {
     for partitions in [1, 2, 3, 5, 12, 100, 1000, 16384] {
         assert_covers_everything(&three_nodes(partitions).state().ranges());
     }
@@ -102,7 +102,7 @@ fn every_number_of_partitions_covers_every_slot() {
 }
 
 #[test]
-fn the_known_leader_owns_its_slots_and_neighbours_merge() {
+fn known_leader_owns_its_slots_and_adjacent_ranges_merge() {
     let view = three_nodes(6);
     view.set_status(
         (0..6).map(|partition| status(partition, Some(2))).collect(),
@@ -116,7 +116,7 @@ fn the_known_leader_owns_its_slots_and_neighbours_merge() {
 }
 
 #[test]
-fn a_dead_leader_gives_way_to_a_member_that_lives() {
+fn dead_leader_is_replaced_by_a_live_member() {
     let view = three_nodes(3);
     view.set_status(vec![status(1, Some(2))], consort_core::Time::default());
     assert_eq!(view.leader(PartitionId(1)), Some(NodeId(2)));
@@ -126,7 +126,7 @@ fn a_dead_leader_gives_way_to_a_member_that_lives() {
 }
 
 #[test]
-fn a_node_that_is_cut_off_claims_no_slots_but_those_that_it_is_to_lead() {
+fn isolated_node_claims_only_its_preferred_slots() {
     let view = three_nodes(3);
     view.set_status((0..3).map(|partition| status(partition, None)).collect(), consort_core::Time::default());
     [2, 3].into_iter().for_each(|other| view.set_alive(NodeId(other), false));
@@ -136,7 +136,7 @@ fn a_node_that_is_cut_off_claims_no_slots_but_those_that_it_is_to_lead() {
 }
 
 #[test]
-fn the_version_rises_with_what_clients_see_and_only_then() {
+fn version_rises_only_on_client_visible_changes() {
     let view = three_nodes(3);
     let version = || view.state().version;
     view.set_status(vec![status(0, Some(1))], consort_core::Time::default());
@@ -155,15 +155,15 @@ fn the_version_rises_with_what_clients_see_and_only_then() {
 }
 
 #[test]
-fn a_node_that_was_connected_before_it_was_known_is_alive() {
+fn node_connected_before_joining_the_catalogue_is_alive() {
     let view = three_nodes(3);
     let mut nodes = view.state().nodes.clone();
     nodes.push(NodeView { id: NodeId(4), name: "n4".into(), alive: false, ..nodes[0].clone() });
     view.set_alive(NodeId(4), true);
-    read(&view, nodes.clone());
+    load_catalogue(&view, nodes.clone());
     assert!(view.state().is_alive(NodeId(4)));
     view.set_alive(NodeId(4), false);
-    read(&view, nodes);
+    load_catalogue(&view, nodes);
     assert!(!view.state().is_alive(NodeId(4)));
 }
 
@@ -172,7 +172,7 @@ fn a_replaced_node_leaves_the_view() {
     let view = three_nodes(3);
     let mut nodes = view.state().nodes.clone();
     nodes.iter_mut().filter(|node| node.id == NodeId(2)).for_each(|node| node.id = NodeId(9));
-    read(&view, nodes);
+    load_catalogue(&view, nodes);
     let state = view.state();
     assert!(state.node(NodeId(2)).is_none());
     assert_eq!(state.node(NodeId(9)).map(|node| node.name.as_str()), Some("n2"));

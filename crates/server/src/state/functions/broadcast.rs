@@ -2,7 +2,7 @@
 //!
 //! Redis Cluster keeps libraries per node, so cluster clients broadcast these commands. Here the first one
 //! changes the whole cluster, and the others would fail with "already exists" or "not found". Each node
-//! therefore remembers the changes that it was not asked for, and accepts the matching command once. A second
+//! therefore records the changes made through other nodes, and accepts the matching command once. A second
 //! one at the same node fails, as in Redis.
 
 use std::collections::VecDeque;
@@ -10,45 +10,45 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use super::{Edit, Known, Policy};
+use super::{Edit, Registry, RestorePolicy};
 
 /// Enough for a `RESTORE ... FLUSH` that replaces the maximum of 100 libraries by 100 others.
-const REMEMBERED: usize = 200;
+const MAX_CHANGES: usize = 200;
 
 /// The latest change of one library.
 #[derive(Debug)]
-struct Changed {
+struct LibraryChange {
     name: Bytes,
-    /// `None`: it was deleted.
+    /// `None` if the library was deleted.
     text: Option<Bytes>,
 }
 
 /// Library changes that no client has requested through this node, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct ChangedElsewhere(Mutex<VecDeque<Changed>>);
+pub(super) struct RemoteChanges(Mutex<VecDeque<LibraryChange>>);
 
-impl ChangedElsewhere {
+impl RemoteChanges {
     /// Records the differences between two versions of the libraries.
-    pub fn note(&self, before: &Known, after: &Known) {
-        let text_in = |known: &Known, name| known.libraries.get(name).map(|(_, text)| text.clone());
+    pub fn record(&self, before: &Registry, after: &Registry) {
+        let text_in = |registry: &Registry, name| registry.libraries.get(name).map(|(_, text)| text.clone());
         let mut changes = self.lock();
         for name in before.libraries.keys().chain(after.libraries.keys()) {
             let text = text_in(after, name);
             if text != text_in(before, name) {
                 changes.retain(|changed| changed.name != *name);
-                changes.push_back(Changed { name: name.clone(), text });
+                changes.push_back(LibraryChange { name: name.clone(), text });
             }
         }
-        let excess = changes.len().saturating_sub(REMEMBERED);
+        let excess = changes.len().saturating_sub(MAX_CHANGES);
         changes.drain(..excess);
     }
 
-    /// Was exactly this library loaded through another node?
+    /// Whether exactly this library was loaded through another node.
     pub fn was_loaded(&self, text: &Bytes) -> bool {
         self.lock().iter().any(|changed| changed.text.as_ref() == Some(text))
     }
 
-    /// Was the library of this name deleted through another node?
+    /// Whether the library of this name was deleted through another node.
     pub fn was_deleted(&self, name: &Bytes) -> bool {
         self.lock().iter().any(|changed| changed.name == *name && changed.text.is_none())
     }
@@ -58,12 +58,12 @@ impl ChangedElsewhere {
         self.lock().retain(|changed| match edit {
             Edit::Load { text, .. } => changed.text.as_ref() != Some(text),
             Edit::Delete(name) => changed.name != *name,
-            Edit::Flush | Edit::Restore { policy: Policy::Flush, .. } => false,
+            Edit::Flush | Edit::Restore { policy: RestorePolicy::Flush, .. } => false,
             Edit::Restore { texts, .. } => changed.text.as_ref().is_none_or(|text| !texts.contains(text)),
         });
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Changed>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<LibraryChange>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,22 +1,23 @@
-//! Libraries as `FUNCTION DUMP` gives them and `FUNCTION RESTORE` takes them: as Redis writes them, so that they can go from one to the other.
+//! The payload of `FUNCTION DUMP` and `FUNCTION RESTORE`, in Redis' format so that libraries can move between
+//! the two.
 
 use bytes::{BufMut, Bytes};
 use consort_data::rdb::{checksum, take_string};
 
-/// Stands before each library.
-const LIBRARY: u8 = 0xf5;
-/// Of the format: the first one that has libraries, which all that know any can read.
+/// The opcode that precedes each library.
+const LIBRARY_OPCODE: u8 = 0xf5;
+/// The first RDB version with libraries, for the widest compatibility.
 const VERSION: u16 = 10;
-/// No library is longer, whatever a dump says.
-const LONGEST: usize = 1 << 20;
-/// Behind the libraries: the version, and a checksum of all before that.
-const TAIL_BYTES: usize = 2 + 8;
+/// The maximum library size, whatever length a dump declares.
+const MAX_LIBRARY_BYTES: usize = 1 << 20;
+/// The trailer: the version, and a checksum of everything before the checksum.
+const TRAILER_BYTES: usize = 2 + 8;
 
-/// These texts.
+/// Serialises library sources.
 pub fn dump<'t>(texts: impl Iterator<Item = &'t Bytes>) -> Bytes {
     let mut out = Vec::new();
     for text in texts {
-        out.push(LIBRARY);
+        out.push(LIBRARY_OPCODE);
         out.push(0x80);
         out.put_u32(text.len() as u32);
         out.extend_from_slice(text);
@@ -26,18 +27,18 @@ pub fn dump<'t>(texts: impl Iterator<Item = &'t Bytes>) -> Bytes {
     Bytes::from(out)
 }
 
-/// The texts; `None`: it is damaged, or something else.
+/// Parses library sources; `None` if the payload is damaged or of another kind.
 pub fn read(bytes: &[u8]) -> Option<Vec<Bytes>> {
     let (body, sum) = bytes.split_last_chunk::<8>()?;
     let sum = u64::from_le_bytes(*sum);
-    // Redis writes none if it is told so.
-    if bytes.len() < TAIL_BYTES || (sum != 0 && sum != checksum(body)) {
+    // Redis writes zero if checksums are disabled.
+    if bytes.len() < TRAILER_BYTES || (sum != 0 && sum != checksum(body)) {
         return None;
     }
     let (mut rest, mut texts) = (&body[..body.len() - 2], Vec::new());
-    while let Some((&LIBRARY, behind)) = rest.split_first() {
-        rest = behind;
-        texts.push(Bytes::from(take_string(&mut rest, LONGEST).ok()?.into_owned()));
+    while let Some((&LIBRARY_OPCODE, after)) = rest.split_first() {
+        rest = after;
+        texts.push(Bytes::from(take_string(&mut rest, MAX_LIBRARY_BYTES).ok()?.into_owned()));
     }
     rest.is_empty().then_some(texts)
 }
@@ -47,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_damaged_is_refused() {
+    fn damaged_payload_is_refused() {
         let texts = ["", "short", &"long ".repeat(9000)].map(|text| Bytes::from(text.to_owned()));
         let dumped = dump(texts.iter());
         assert_eq!(read(&dumped), Some(texts.to_vec()));

@@ -41,7 +41,7 @@ const COPY_PEERS: usize = 3;
 /// Messages are dropped while this much is queued for a peer.
 const QUEUED_BYTES: usize = 8 << 20;
 
-/// See the module. Postcard numbers the variants, so new ones go last.
+/// A request to a peer. Postcard numbers the variants, so new ones go last.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// Cache this script.
@@ -77,7 +77,7 @@ impl Pending {
     }
 }
 
-/// Are there peers, and do all of them understand these messages?
+/// Whether there are peers and all of them understand these messages.
 pub fn is_enabled(context: &Context) -> bool {
     let state = context.cluster.state();
     state.placement.version >= Version::V2 && state.nodes.len() > 1
@@ -98,7 +98,7 @@ pub async fn fetch(worker: &Worker, names: &[Bytes]) {
         if missing().next().is_some() {
             let request = Request::Fetch(missing().map(|name| name.to_vec()).collect());
             let on_response = |response: Response| {
-                learn_all(scripts, &response);
+                insert_all(scripts, &response);
                 missing().next().is_none()
             };
             call(&worker.node, peers(context), request, deadline, on_response).await;
@@ -111,7 +111,7 @@ pub async fn copy_from_peers(worker: Rc<Worker>) {
     let context = &worker.node.context;
     let mut copied = BTreeSet::new();
     loop {
-        if worker.is_informed() && is_enabled(context) {
+        if worker.is_catalogue_loaded() && is_enabled(context) {
             let peers = peers(context);
             for &peer in &peers {
                 if !copied.contains(&peer) && copy_from(&worker.node, peer).await {
@@ -137,7 +137,7 @@ async fn copy_from(node: &Node, peer: NodeId) -> bool {
         };
         call(node, BTreeSet::from([peer]), Request::Page(after), deadline(&node.context), on_response).await;
         let Some(page) = page else { return false };
-        learn_all(&node.context.scripts, &page);
+        insert_all(&node.context.scripts, &page);
         let Some((last, _)) = page.last() else { return true };
         after = sha1_hex(last).into_bytes();
     }
@@ -162,7 +162,7 @@ pub fn on_frame(node: &Node, from: NodeId, frame: &[u8]) {
 fn respond(scripts: &Scripts, request: Request) -> Response {
     match request {
         Request::Load(text) => {
-            scripts.learn(&text, Origin::Load);
+            scripts.insert(&text, Origin::Load);
             Response::new()
         }
         Request::Flush => {
@@ -222,9 +222,9 @@ fn send(node: &Node, to: impl IntoIterator<Item = NodeId>, message: &Message) {
     node.peers.send_low_priority(to, &body, QUEUED_BYTES);
 }
 
-fn learn_all(scripts: &Scripts, response: &Response) {
+fn insert_all(scripts: &Scripts, response: &Response) {
     for (text, origin) in response {
-        scripts.learn(text, *origin);
+        scripts.insert(text, *origin);
     }
 }
 

@@ -1,7 +1,8 @@
-//! The scripts that this node knows by their SHA1. `EVALSHA` becomes `EVAL` here, so that whoever leads the keys needs to know none.
+//! The node's script cache, keyed by SHA1. `EVALSHA` is rewritten to `EVAL` here, so the leader of the keys
+//! needs no cache.
 //!
-//! The cache is in memory and bounded; the oldest scripts are evicted first, and clients send a script
-//! again when they get `NOSCRIPT`. Nodes share it through [`exchange`].
+//! The cache is in memory and bounded; the oldest scripts are evicted first, and clients send a script again
+//! when they get `NOSCRIPT`. Nodes share it through [`exchange`].
 
 pub mod exchange;
 
@@ -22,7 +23,7 @@ const EVALUATED_BYTES: usize = 16 << 20;
 /// The memory of a cache entry apart from its text.
 const ENTRY_BYTES: usize = 256;
 
-/// The name of a script: its SHA1 in hexadecimal digits, lower case.
+/// A script's SHA1 in lower-case hexadecimal.
 type Name = Vec<u8>;
 
 /// The command that brought a script into the cluster.
@@ -34,15 +35,15 @@ pub enum Origin {
     Eval,
 }
 
-/// See the module.
+/// The script cache.
 #[derive(Debug, Default)]
 pub struct Scripts {
-    known: Mutex<Known>,
+    pools: Mutex<Pools>,
     requests: exchange::Pending,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct Pools {
     loaded: Pool,
     evaluated: Pool,
 }
@@ -73,39 +74,39 @@ impl Pool {
 }
 
 impl Scripts {
-    /// Learns a script and gives its name.
-    pub fn learn(&self, text: &[u8], origin: Origin) -> String {
+    /// Caches a script and returns its SHA1.
+    pub fn insert(&self, text: &[u8], origin: Origin) -> String {
         let name = sha1_hex(text);
-        let mut known = self.lock();
+        let mut pools = self.lock();
         match origin {
-            Origin::Load => known.loaded.insert(name.as_bytes(), text, LOADED_BYTES),
-            Origin::Eval if known.loaded.texts.contains_key(name.as_bytes()) => {}
-            Origin::Eval => known.evaluated.insert(name.as_bytes(), text, EVALUATED_BYTES),
+            Origin::Load => pools.loaded.insert(name.as_bytes(), text, LOADED_BYTES),
+            Origin::Eval if pools.loaded.texts.contains_key(name.as_bytes()) => {}
+            Origin::Eval => pools.evaluated.insert(name.as_bytes(), text, EVALUATED_BYTES),
         }
         name
     }
 
-    /// The script of that name, in any case.
+    /// Looks up a script by SHA1, ignoring case.
     fn get(&self, name: &[u8]) -> Option<(Bytes, Origin)> {
-        let (name, known) = (name.to_ascii_lowercase(), self.lock());
+        let (name, pools) = (name.to_ascii_lowercase(), self.lock());
         let find = |pool: &Pool, origin| Some((pool.texts.get(&name)?.clone(), origin));
-        find(&known.loaded, Origin::Load).or_else(|| find(&known.evaluated, Origin::Eval))
+        find(&pools.loaded, Origin::Load).or_else(|| find(&pools.evaluated, Origin::Eval))
     }
 
-    /// Is it known? The name in any case.
-    pub fn knows(&self, name: &[u8]) -> bool {
+    /// Whether the script is cached. Ignores case.
+    pub fn contains(&self, name: &[u8]) -> bool {
         self.get(name).is_some()
     }
 
-    /// Is this a well-formed name that is not in the cache?
+    /// Whether `name` is a well-formed SHA1 that is not cached.
     pub fn lacks(&self, name: &[u8]) -> bool {
-        name.len() == 40 && !self.knows(name) && name.iter().all(u8::is_ascii_hexdigit)
+        name.len() == 40 && !self.contains(name) && name.iter().all(u8::is_ascii_hexdigit)
     }
 
     /// The loaded scripts whose names follow `name`, in order, until they exceed `bytes`.
     fn loaded_after(&self, name: &[u8], bytes: usize) -> Vec<Bytes> {
-        let (known, mut taken) = (self.lock(), 0);
-        let following = known.loaded.texts.range::<[u8], _>((Bound::Excluded(name), Bound::Unbounded));
+        let (pools, mut taken) = (self.lock(), 0);
+        let following = pools.loaded.texts.range::<[u8], _>((Bound::Excluded(name), Bound::Unbounded));
         let page = following.map(|(_, text)| text.clone()).take_while(|text| {
             let has_room = taken < bytes;
             taken += text.len() + ENTRY_BYTES;
@@ -114,22 +115,22 @@ impl Scripts {
         page.collect()
     }
 
-    /// How many there are, and their bytes.
+    /// The number of cached scripts and their size in bytes.
     pub fn size(&self) -> (usize, usize) {
-        let Known { loaded, evaluated } = &*self.lock();
+        let Pools { loaded, evaluated } = &*self.lock();
         (loaded.texts.len() + evaluated.texts.len(), loaded.bytes + evaluated.bytes)
     }
 
-    /// Forgets all.
+    /// Empties the cache.
     pub fn flush(&self) {
-        *self.lock() = Known::default();
+        *self.lock() = Pools::default();
     }
 
-    /// `EVAL` as it is, and what `EVALSHA` stands for; other commands as they are.
+    /// Rewrites `EVALSHA` as `EVAL`, and caches the script of an `EVAL`. Other commands are unchanged.
     ///
     /// # Errors
-    /// `NOSCRIPT`
-    pub fn spell_out(
+    /// `NOSCRIPT` if the script is not cached.
+    pub fn resolve_sha(
         &self,
         command: &'static Command,
         arguments: &mut [Bytes],
@@ -138,8 +139,8 @@ impl Scripts {
             "evalsha" => "eval",
             "evalsha_ro" => "eval_ro",
             "eval" | "eval_ro" => {
-                if arguments[1].len() <= consort_data::script::LONGEST {
-                    self.learn(&arguments[1], Origin::Eval);
+                if arguments[1].len() <= consort_data::script::MAX_SCRIPT_BYTES {
+                    self.insert(&arguments[1], Origin::Eval);
                 }
                 return Ok(command);
             }
@@ -151,8 +152,8 @@ impl Scripts {
         Ok(Command::lookup(full.as_bytes()).expect("it is a command"))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    fn lock(&self) -> MutexGuard<'_, Pools> {
+        self.pools.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 }
 
@@ -160,56 +161,56 @@ impl Scripts {
 mod tests {
     use super::*;
 
-    fn spelt_out(scripts: &Scripts, name: &str, script: &str) -> Result<Vec<Bytes>, Value> {
+    fn resolved(scripts: &Scripts, name: &str, script: &str) -> Result<Vec<Bytes>, Value> {
         let mut arguments = [name, script, "0"].map(|word| Bytes::from(word.to_owned())).to_vec();
         let command = Command::lookup(name.as_bytes()).expect("a command");
-        scripts.spell_out(command, &mut arguments).map(|_| arguments)
+        scripts.resolve_sha(command, &mut arguments).map(|_| arguments)
     }
 
     #[test]
-    fn a_script_that_was_run_is_known_by_its_name() {
+    fn evaluated_script_is_cached() {
         let scripts = Scripts::default();
         let name = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
-        assert!(spelt_out(&scripts, "EVALSHA", name).is_err_and(|error| error.is_error()));
-        spelt_out(&scripts, "EVAL", "return 1").expect("it needs no name");
+        assert!(resolved(&scripts, "EVALSHA", name).is_err_and(|error| error.is_error()));
+        resolved(&scripts, "EVAL", "return 1").expect("it needs no name");
         for name in [name.to_owned(), name.to_uppercase()] {
             let full = ["eval", "return 1", "0"].map(Bytes::from);
-            assert_eq!(spelt_out(&scripts, "EVALSHA", &name), Ok(full.to_vec()));
-            assert!(scripts.knows(name.as_bytes()));
+            assert_eq!(resolved(&scripts, "EVALSHA", &name), Ok(full.to_vec()));
+            assert!(scripts.contains(name.as_bytes()));
         }
         scripts.flush();
-        assert!(!scripts.knows(name.as_bytes()));
+        assert!(!scripts.contains(name.as_bytes()));
     }
 
     #[test]
-    fn a_text_that_is_too_long_for_a_script_makes_none_forgotten() {
+    fn oversized_script_evicts_nothing() {
         let scripts = Scripts::default();
-        let name = scripts.learn(b"return 1", Origin::Eval);
-        spelt_out(&scripts, "EVAL", &"x".repeat(EVALUATED_BYTES)).expect("whoever runs it refuses it");
-        assert!(scripts.knows(name.as_bytes()));
+        let name = scripts.insert(b"return 1", Origin::Eval);
+        resolved(&scripts, "EVAL", &"x".repeat(EVALUATED_BYTES)).expect("whoever runs it refuses it");
+        assert!(scripts.contains(name.as_bytes()));
     }
 
     #[test]
-    fn the_oldest_scripts_are_evicted_and_eval_evicts_no_loaded_one() {
+    fn oldest_scripts_are_evicted_and_eval_spares_loaded_ones() {
         let scripts = Scripts::default();
-        let loaded = scripts.learn(b"return 1", Origin::Load);
+        let loaded = scripts.insert(b"return 1", Origin::Load);
         for (origin, limit) in
             [(Origin::Eval, EVALUATED_BYTES), (Origin::Load, EVALUATED_BYTES + LOADED_BYTES)]
         {
-            let learn = |number: u8| scripts.learn(&vec![number + 64 * origin as u8; 1 << 20], origin);
-            let names: Vec<String> = (0..40).map(learn).collect();
+            let insert = |number: u8| scripts.insert(&vec![number + 64 * origin as u8; 1 << 20], origin);
+            let names: Vec<String> = (0..40).map(insert).collect();
             assert!(scripts.size().1 <= limit);
-            assert!(!scripts.knows(names[0].as_bytes()));
-            assert!(names[25..].iter().all(|name| scripts.knows(name.as_bytes())));
-            assert_eq!(scripts.knows(loaded.as_bytes()), origin == Origin::Eval);
+            assert!(!scripts.contains(names[0].as_bytes()));
+            assert!(names[25..].iter().all(|name| scripts.contains(name.as_bytes())));
+            assert_eq!(scripts.contains(loaded.as_bytes()), origin == Origin::Eval);
         }
     }
 
     #[test]
     fn pages_list_every_loaded_script_once() {
         let scripts = Scripts::default();
-        scripts.learn(b"return 'evaluated'", Origin::Eval);
-        let load = |number| scripts.learn(format!("return {number}").as_bytes(), Origin::Load);
+        scripts.insert(b"return 'evaluated'", Origin::Eval);
+        let load = |number| scripts.insert(format!("return {number}").as_bytes(), Origin::Load);
         let mut names: Vec<String> = (0..10).map(load).collect();
         names.sort();
         let mut listed: Vec<String> = Vec::new();

@@ -1,4 +1,4 @@
-//! A client that waits for each answer.
+//! A blocking RESP client.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -8,7 +8,6 @@ use consort_resp::{Limits, Value, ValueDecoder};
 
 use super::{LIMIT, request, request_of};
 
-/// A connection.
 pub struct Client {
     pub stream: TcpStream,
     decoder: ValueDecoder,
@@ -16,7 +15,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to a port of this machine.
+    /// Connects to a port on loopback.
     pub fn connect(port: u16) -> io::Result<Client> {
         let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_nodelay(true)?;
@@ -25,7 +24,7 @@ impl Client {
         Ok(Client { stream, decoder: ValueDecoder::new(Limits::default()), buffer: BytesMut::new() })
     }
 
-    /// The next answer; an error at the end of the stream.
+    /// Reads the next reply. The end of the stream is an error.
     pub fn read(&mut self) -> io::Result<Value> {
         loop {
             let decoded = self.decoder.decode(&mut self.buffer);
@@ -41,43 +40,43 @@ impl Client {
         }
     }
 
-    /// Does something more come soon?
+    /// Whether more data arrives within a short time.
     pub fn has_more(&mut self) -> bool {
         let soon = Some(std::time::Duration::from_millis(200));
         self.stream.set_read_timeout(soon).expect("a socket takes options");
-        let comes = !self.buffer.is_empty() || self.stream.peek(&mut [0]).is_ok_and(|count| count > 0);
+        let has_data = !self.buffer.is_empty() || self.stream.peek(&mut [0]).is_ok_and(|count| count > 0);
         self.stream.set_read_timeout(Some(LIMIT)).expect("a socket takes options");
-        comes
+        has_data
     }
 
-    /// Sends bytes as they are.
+    /// Sends raw bytes.
     pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes)
     }
 
-    /// Sends a command and reads its answer.
+    /// Sends a command and reads its reply.
     pub fn try_call(&mut self, text: &str) -> io::Result<Value> {
         self.send(&request(text))?;
         self.read()
     }
 
-    /// Sends a command and reads its answer.
+    /// Sends a command and reads its reply.
     ///
     /// # Panics
-    /// The connection broke.
+    /// If the connection fails.
     pub fn call(&mut self, text: &str) -> Value {
         self.try_call(text).unwrap_or_else(|error| panic!("{text}: {error}"))
     }
 
-    /// As [`Client::call`], with words that may hold blanks.
-    pub fn call_of(&mut self, words: &[&[u8]]) -> Value {
+    /// Like [`Client::call`], for arguments that may contain spaces.
+    pub fn call_args(&mut self, words: &[&[u8]]) -> Value {
         self.send(&request_of(words)).and_then(|()| self.read()).expect("the connection holds")
     }
 
-    /// Sends all commands at once, then reads all answers.
+    /// Sends all commands at once, then reads all replies.
     ///
     /// # Panics
-    /// The connection broke.
+    /// If the connection fails.
     pub fn pipeline(&mut self, commands: &[String]) -> Vec<Value> {
         let bytes: Vec<u8> = commands.iter().flat_map(|command| request(command)).collect();
         self.send(&bytes).expect("the connection holds");
@@ -85,15 +84,14 @@ impl Client {
     }
 }
 
-/// A bulk string.
 pub fn bulk(text: &str) -> Value {
     Value::bulk(text.as_bytes().to_vec())
 }
 
-/// A field of a map (or of the flat array that RESP2 makes of it).
+/// A field of a map, or of its flat RESP2 form.
 ///
 /// # Panics
-/// There is none of this name.
+/// If there is no such field.
 pub fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
     let named = |key: &Value| matches!(key, Value::Bulk(bytes) if bytes.as_ref() == name.as_bytes());
     let found = match value {
@@ -107,7 +105,7 @@ pub fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
 /// The elements of an array.
 ///
 /// # Panics
-/// It is none.
+/// If the value is not an array.
 pub fn elements(value: &Value) -> &[Value] {
     match value {
         Value::Array(elements) => elements,

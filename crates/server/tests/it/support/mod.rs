@@ -1,4 +1,4 @@
-//! Clusters of child processes, and a plain client.
+//! Clusters of child processes, and a simple client.
 
 pub mod client;
 pub mod process;
@@ -9,31 +9,31 @@ use std::time::{Duration, Instant};
 pub use client::Client;
 pub use process::Cluster;
 
-/// The longest that anything here may take. Long, since the machine may be busy; nothing depends on its length.
+/// The timeout for any wait. It is long because the machine may be busy; no test depends on its value.
 pub const LIMIT: Duration = Duration::from_secs(60);
 
-/// Tries until `attempt` gives something.
+/// Retries until `attempt` returns a value.
 ///
 /// # Panics
-/// It does not for [`LIMIT`].
-pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+/// If that takes longer than [`LIMIT`].
+pub fn eventually<T>(description: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(value) = attempt() {
             return value;
         }
-        assert!(start.elapsed() < LIMIT, "{what} did not happen in {LIMIT:?}");
+        assert!(start.elapsed() < LIMIT, "{description} did not happen in {LIMIT:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// `text` as the bytes of a request: words are separated by blanks.
+/// Encodes `text` as a request, splitting it at spaces.
 pub fn request(text: &str) -> Vec<u8> {
     let words: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
     request_of(&words)
 }
 
-/// The bytes of a request.
+/// Encodes a request.
 pub fn request_of(words: &[&[u8]]) -> Vec<u8> {
     let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
     for word in words {

@@ -7,28 +7,28 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use consort_resp::Value;
-use consort_server::Start;
+use consort_server::StartMode;
 use consort_server::config::{Address, Sources, load};
 
 use super::client::{elements, field};
 use super::{Client, eventually};
 
-/// What a child is told through its environment.
+/// Environment variables that configure a child.
 const CONFIG: &str = "CLUSTER_TEST_CONFIG";
 const START: &str = "CLUSTER_TEST_START";
 
-/// The life of a node: runs until SIGTERM. Does nothing if it is not started by [`Node::start`].
+/// Runs a node until SIGTERM. Does nothing unless the process was started by [`Node::start`].
 pub fn run() {
     let (Ok(path), Ok(start)) = (std::env::var(CONFIG), std::env::var(START)) else { return };
     let text = fs::read_to_string(&path).expect("the configuration is there");
     let sources = Sources { file: Some((&path, &text)), ..Sources::default() };
     let config = load(sources).expect("the configuration is valid").config;
     let start = match start.as_str() {
-        "bootstrap" => Start::Bootstrap,
-        "rebuild" => Start::Rebuild(None),
+        "bootstrap" => StartMode::Bootstrap,
+        "rebuild" => StartMode::Rebuild(None),
         start => match start.strip_prefix("join ") {
-            Some(address) => Start::Join(Address::parse(address).expect("an address")),
-            None => Start::Normal,
+            Some(address) => StartMode::Join(Address::parse(address).expect("an address")),
+            None => StartMode::Normal,
         },
     };
     let log = tracing_subscriber::fmt().with_max_level(tracing::Level::INFO).with_ansi(false);
@@ -51,7 +51,7 @@ pub fn run() {
     }
 }
 
-/// A node's place: its ports, its folder, and its process while it runs.
+/// A node's ports and folder, and its process while it runs.
 pub struct Node {
     pub name: String,
     pub port: u16,
@@ -65,13 +65,13 @@ pub struct Node {
 
 impl Node {
     /// Starts the process.
-    pub fn start(&mut self, start: Start) {
+    pub fn start(&mut self, start: StartMode) {
         assert!(self.child.is_none(), "it runs already");
         let start = match start {
-            Start::Normal => "normal".to_string(),
-            Start::Bootstrap => "bootstrap".to_string(),
-            Start::Rebuild(_) => "rebuild".to_string(),
-            Start::Join(address) => format!("join {address}"),
+            StartMode::Normal => "normal".to_string(),
+            StartMode::Bootstrap => "bootstrap".to_string(),
+            StartMode::Rebuild(_) => "rebuild".to_string(),
+            StartMode::Join(address) => format!("join {address}"),
         };
         let log = fs::OpenOptions::new().create(true).append(true).open(self.log_path()).expect("a log file");
         let child = Command::new(std::env::current_exe().expect("this program has a path"))
@@ -87,12 +87,11 @@ impl Node {
         self.child = Some(child);
     }
 
-    /// The id of its process.
     pub fn pid(&self) -> u32 {
         self.child.as_ref().expect("it runs").id()
     }
 
-    /// `kill -9`.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
@@ -100,18 +99,18 @@ impl Node {
         }
     }
 
-    /// SIGTERM.
+    /// Sends SIGTERM.
     pub fn terminate(&mut self) {
         self.signal("-TERM");
     }
 
-    /// It stands still until it goes on, or is killed.
+    /// Suspends the process until it is resumed or killed.
     pub fn pause(&self) {
         self.signal("-STOP");
     }
 
-    /// It goes on.
-    pub fn go_on(&self) {
+    /// Resumes a paused process.
+    pub fn resume(&self) {
         self.signal("-CONT");
     }
 
@@ -121,30 +120,30 @@ impl Node {
         assert!(sent.success());
     }
 
-    /// Waits for the process to end by itself.
+    /// Waits for the process to exit by itself.
     pub fn wait(&mut self) -> ExitStatus {
         let mut child = self.child.take().expect("it runs");
         eventually("the end of the process", || child.try_wait().expect("it can be waited for"))
     }
 
-    /// Where its data is.
+    /// The data folder.
     pub fn data(&self) -> PathBuf {
         self.folder.join("data")
     }
 
-    /// What it logged so far.
+    /// The node's log so far.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
-    /// Changes a piece of its configuration file.
+    /// Replaces text in the node's configuration file.
     pub fn reconfigure(&self, from: &str, to: &str) {
         let text = fs::read_to_string(&self.config).expect("the configuration is there");
         assert!(text.contains(from), "{from} is not in {text}");
         fs::write(&self.config, text.replace(from, to)).expect("it can be written");
     }
 
-    /// Lists the nodes in its configuration file the other way round.
+    /// Reverses the node list in the configuration file.
     pub fn reverse_nodes(&self) {
         let text = fs::read_to_string(&self.config).expect("the configuration is there");
         let mut parts: Vec<&str> = text.split("[[nodes]]").collect();
@@ -152,7 +151,7 @@ impl Node {
         fs::write(&self.config, parts.join("[[nodes]]")).expect("it can be written");
     }
 
-    /// A connection to it; waits until it listens.
+    /// Connects to the node, waiting until it listens.
     pub fn client(&self) -> Client {
         eventually("a connection", || Client::connect(self.port).ok())
     }
@@ -162,7 +161,7 @@ impl Node {
     }
 }
 
-/// A cluster on loopback. The folder stays behind if a test fails.
+/// A cluster on loopback. Its folder is kept if the test fails.
 pub struct Cluster {
     pub nodes: Vec<Node>,
     folder: PathBuf,
@@ -171,11 +170,11 @@ pub struct Cluster {
 static CLUSTERS: AtomicU64 = AtomicU64::new(0);
 
 impl Cluster {
-    /// A cluster of nodes that do not run yet. `extra` is added to each one's configuration.
+    /// Prepares nodes without starting them. `extra` is added to each node's configuration.
     pub fn prepare(count: usize, extra: &str) -> Cluster {
         let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
         let folder = std::env::temp_dir().join(format!("consort-cluster-{}-{number}", std::process::id()));
-        // One that was killed may have left it, and numbers of processes come again.
+        // A killed test may have left the folder behind, and process ids are reused.
         let _ = std::fs::remove_dir_all(&folder);
         let ports = free_ports(count * 2);
         let list: String = (0..count)
@@ -207,7 +206,7 @@ impl Cluster {
         Cluster { nodes: nodes.collect(), folder }
     }
 
-    /// Adds a node that does not run yet, and lists itself alone. Returns its number.
+    /// Prepares another node, whose configuration lists only itself. Returns its index.
     pub fn add(&mut self, extra: &str) -> usize {
         let index = self.nodes.len();
         let name = format!("n{index}");
@@ -234,17 +233,17 @@ impl Cluster {
         index
     }
 
-    /// Starts a node that is to join through another.
+    /// Starts a node that joins through another.
     pub fn join(&mut self, node: usize, through: usize) {
         let seed = Address::loopback(self.nodes[through].peer);
-        self.nodes[node].start(Start::Join(seed));
+        self.nodes[node].start(StartMode::Join(seed));
     }
 
-    /// A new cluster that serves. `extra` is added to each node's configuration.
+    /// Starts a new cluster and waits until it serves. `extra` is added to each node's configuration.
     pub fn start(count: usize, extra: &str) -> Cluster {
         let mut cluster = Cluster::prepare(count, extra);
         for node in &mut cluster.nodes {
-            node.start(Start::Bootstrap);
+            node.start(StartMode::Bootstrap);
         }
         for index in 0..count {
             cluster.wait_until_serving(index);
@@ -256,9 +255,9 @@ impl Cluster {
     pub fn start_unfinalized(count: usize, extra: &str) -> Cluster {
         assert!(count > 1, "a single node founds the cluster before it can be stopped");
         let mut cluster = Cluster::prepare(count, extra);
-        // Alone, a founder formats its folder but has no majority to found the catalogue with.
+        // Alone, a founder formats its folder but has no majority to create the catalogue.
         for node in &mut cluster.nodes {
-            node.start(Start::Bootstrap);
+            node.start(StartMode::Bootstrap);
             eventually("formatting", || node.log().contains("data folder formatted").then_some(()));
             node.kill();
             let path = node.data().join("node.toml");
@@ -266,7 +265,7 @@ impl Cluster {
             fs::write(&path, identity.replace("version = 3", "version = 2")).expect("it can be written");
         }
         for node in &mut cluster.nodes {
-            node.start(Start::Normal);
+            node.start(StartMode::Normal);
         }
         for index in 0..count {
             cluster.wait_until_serving(index);
@@ -274,10 +273,10 @@ impl Cluster {
         cluster
     }
 
-    /// Waits until a node answers for every partition.
+    /// Waits until a node serves every partition.
     pub fn wait_until_serving(&mut self, node: usize) {
-        let what = format!("node {node} serving every partition; see {}", self.folder.display());
-        eventually(&what, || {
+        let description = format!("node {node} serving every partition; see {}", self.folder.display());
+        eventually(&description, || {
             let node = &mut self.nodes[node];
             let ended = node.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
             assert!(ended.is_none(), "{} ended: {}", node.name, node.log());
@@ -286,7 +285,7 @@ impl Cluster {
         });
     }
 
-    /// Waits until a node, in its present identity, has a vote in every partition, and no change is left under way.
+    /// Waits until a node's current id is a voter in every partition and no membership change is in progress.
     pub fn wait_until_member(&self, node: usize) {
         let status = self.client(node).call("CONSORT STATUS");
         let id = field(&status, "id");
@@ -302,7 +301,7 @@ impl Cluster {
         });
     }
 
-    /// Waits until each replica of a node answers reads below `strong` by itself.
+    /// Waits until each of a node's replicas serves weak reads itself.
     pub fn wait_until_caught_up(&self, node: usize) {
         let is_true = |flag: &Value| matches!(flag, Value::Boolean(true) | Value::Integer(1));
         eventually("the node's replicas catching up", || {
@@ -310,20 +309,19 @@ impl Cluster {
         });
     }
 
-    /// Of each replica of a node: they are others once another node has led.
+    /// The role and term of each of a node's replicas. They change with every leader change.
     pub fn roles_and_terms(&self, node: usize) -> Vec<[Value; 2]> {
-        let of = |replica: &Value| ["role", "term"].map(|name| field(replica, name).clone());
-        self.replicas(node).iter().map(of).collect()
+        let role_and_term = |replica: &Value| ["role", "term"].map(|name| field(replica, name).clone());
+        self.replicas(node).iter().map(role_and_term).collect()
     }
 
-    /// What a node says of each of its replicas.
+    /// The status of each of a node's replicas.
     fn replicas(&self, node: usize) -> Vec<Value> {
         let status = self.client(node).call("CONSORT STATUS");
         let all = ["partitions", "groups"].into_iter().flat_map(|name| elements(field(&status, name)));
-        all.map(|of| field(of, "replica").clone()).filter(|replica| *replica != Value::Null).collect()
+        all.map(|group| field(group, "replica").clone()).filter(|replica| *replica != Value::Null).collect()
     }
 
-    /// A connection to a node.
     pub fn client(&self, node: usize) -> Client {
         self.nodes[node].client()
     }
@@ -347,17 +345,17 @@ impl Drop for Cluster {
     }
 }
 
-/// Ports for a test's nodes. Not those that the system gives to whoever asks for any: it would give them to others, too,
-/// until a node listens there. Each process of tests has some of its own.
+/// Free ports for a test's nodes. Ephemeral ports are avoided, because the system could reassign one before
+/// the node listens on it. Each test process has its own range.
 pub fn free_ports(count: usize) -> Vec<u16> {
     const FIRST: u32 = 12_000;
     const PROCESSES: u32 = 1_250;
-    const EACH: u32 = 16;
-    static GIVEN: AtomicU32 = AtomicU32::new(0);
+    const PORTS_PER_PROCESS: u32 = 16;
+    static ALLOCATED: AtomicU32 = AtomicU32::new(0);
     let next = || {
-        let given = GIVEN.fetch_add(1, Ordering::Relaxed);
-        let process = (std::process::id() + given / EACH * 617) % PROCESSES;
-        (FIRST + process * EACH + given % EACH) as u16
+        let allocated = ALLOCATED.fetch_add(1, Ordering::Relaxed);
+        let process = (std::process::id() + allocated / PORTS_PER_PROCESS * 617) % PROCESSES;
+        (FIRST + process * PORTS_PER_PROCESS + allocated % PORTS_PER_PROCESS) as u16
     };
     let free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
     std::iter::repeat_with(next).filter(free).take(count).collect()

@@ -1,5 +1,5 @@
-//! A real Redis beside the cluster, and what both hold in a form that can be compared. Without a `redis-server` on the PATH a test says so and passes,
-//! unless `CONSORT_REQUIRE_CLIENTS` is set.
+//! A real Redis beside the cluster, and a comparable dump of either one's data. Without `redis-server` on the
+//! PATH a test prints a notice and passes, unless `CONSORT_REQUIRE_CLIENTS` is set.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -16,9 +16,9 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// `None`: there is none, and the test is to be skipped.
+    /// Returns `None` if Redis is not installed and the test should be skipped.
     pub fn start(arguments: &[&str]) -> Option<Redis> {
-        // A port that was free a moment ago may be another test's by now: then Redis ends, and the next is tried.
+        // Another test may have taken the port meanwhile; Redis then exits and the next port is tried.
         let redis = (0..20).find_map(|_| {
             let port = super::process::free_ports(1)[0];
             let spawned = Command::new("redis-server")
@@ -48,8 +48,8 @@ impl Redis {
                 _ => Some(false),
             });
             std::thread::sleep(Duration::from_millis(100));
-            let lives = is_up && matches!(redis.process.try_wait(), Ok(None));
-            lives.then_some(Some(redis))
+            let is_running = is_up && matches!(redis.process.try_wait(), Ok(None));
+            is_running.then_some(Some(redis))
         });
         let redis = redis.expect("a port for redis-server");
         if redis.is_none() {
@@ -80,7 +80,8 @@ impl Drop for Redis {
     }
 }
 
-/// What all keys of the prefix hold, and whether they expire. An error stands in the place of what it was the answer for.
+/// The value of each key with the prefix, and whether it expires. An error reply takes the place of the
+/// value.
 pub fn content(client: &mut Client, prefix: &str) -> BTreeMap<Vec<u8>, (Value, bool)> {
     let keys = match client.call(&format!("KEYS {prefix}*")) {
         Value::Array(keys) => keys,
@@ -88,26 +89,26 @@ pub fn content(client: &mut Client, prefix: &str) -> BTreeMap<Vec<u8>, (Value, b
     };
     let entry = |key: Value| {
         let Value::Bulk(key) = key else { panic!("a key") };
-        let kind = client.call_of(&[b"TYPE", &key]);
+        let kind = client.call_args(&[b"TYPE", &key]);
         let is = |name: &str| kind == Value::Simple(name.to_owned().into());
         let value = match () {
-            () if is("list") => client.call_of(&[b"LRANGE", &key, b"0", b"-1"]),
-            () if is("zset") => scores(client.call_of(&[b"ZRANGE", &key, b"0", b"-1", b"WITHSCORES"])),
-            () if is("set") => sorted(client.call_of(&[b"SMEMBERS", &key]), 1),
-            () if is("hash") => sorted(client.call_of(&[b"HGETALL", &key]), 2),
+            () if is("list") => client.call_args(&[b"LRANGE", &key, b"0", b"-1"]),
+            () if is("zset") => scores(client.call_args(&[b"ZRANGE", &key, b"0", b"-1", b"WITHSCORES"])),
+            () if is("set") => sorted(client.call_args(&[b"SMEMBERS", &key]), 1),
+            () if is("hash") => sorted(client.call_args(&[b"HGETALL", &key]), 2),
             () if is("stream") => Value::Array(vec![
-                client.call_of(&[b"XRANGE", &key, b"-", b"+"]),
-                client.call_of(&[b"XPENDING", &key, b"g"]),
+                client.call_args(&[b"XRANGE", &key, b"-", b"+"]),
+                client.call_args(&[b"XPENDING", &key, b"g"]),
             ]),
-            () => client.call_of(&[b"GET", &key]),
+            () => client.call_args(&[b"GET", &key]),
         };
-        let expires = client.call_of(&[b"PTTL", &key]) != Value::Integer(-1);
+        let expires = client.call_args(&[b"PTTL", &key]) != Value::Integer(-1);
         (key.to_vec(), (value, expires))
     };
     keys.into_iter().map(entry).collect()
 }
 
-/// What has no order in an order.
+/// Sorts an unordered reply, in chunks of `step`.
 fn sorted(reply: Value, step: usize) -> Value {
     let Value::Array(elements) = reply else { return reply };
     let mut parts: Vec<Vec<Value>> = elements.chunks(step).map(<[Value]>::to_vec).collect();
@@ -115,7 +116,7 @@ fn sorted(reply: Value, step: usize) -> Value {
     Value::Array(parts.concat())
 }
 
-/// Scores are written with other digits by other versions.
+/// Parses scores, which Redis versions format differently.
 fn scores(reply: Value) -> Value {
     let Value::Array(elements) = reply else { return reply };
     let number = |value: Value| match value {
@@ -125,5 +126,5 @@ fn scores(reply: Value) -> Value {
         other => panic!("{other:?} is no score"),
     };
     let each = elements.into_iter().enumerate();
-    Value::Array(each.map(|(place, value)| if place % 2 == 1 { number(value) } else { value }).collect())
+    Value::Array(each.map(|(index, value)| if index % 2 == 1 { number(value) } else { value }).collect())
 }

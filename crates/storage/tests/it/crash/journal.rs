@@ -1,4 +1,4 @@
-//! The journal after a crash at any point.
+//! Crash-consistency tests of the journal.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
@@ -6,14 +6,14 @@ use std::io::ErrorKind;
 use bytes::Bytes;
 use consort_core::{Batch, Entry, EntryKind, PartitionId, Random, SnapshotWrite, Write};
 use consort_data::Table;
-use consort_replication::contract::recovered::Content;
+use consort_replication::contract::recovered::SnapshotContent;
 use consort_replication::shard::Recovered;
 use consort_storage::journal::Options;
-use consort_storage::{AppendError, File, Journal, MemoryDisk, SnapshotError, Unwritten};
+use consort_storage::{AppendError, File, Journal, MemoryDisk, PreparedWrite, SnapshotError};
 
 use crate::crash::payload;
 
-/// The plain model of one partition.
+/// Reference model of one partition.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Partition {
     state: Option<Bytes>,
@@ -27,7 +27,7 @@ impl Partition {
         self.entries.last().map_or(self.start, |entry| entry.index)
     }
 
-    /// What the snapshot holds: its meta begins with an index.
+    /// Last index that the snapshot covers, stored at the start of its metadata.
     fn covered(&self) -> u64 {
         let first = |meta: &Bytes| u64::from_le_bytes(meta[..8].try_into().expect("8 bytes"));
         self.snapshot.as_ref().map_or(0, first)
@@ -37,29 +37,29 @@ impl Partition {
 type Model = BTreeMap<u32, Partition>;
 
 fn apply(model: &mut Model, write: &Write) {
-    let of = |partition: &PartitionId| partition.0;
+    let id_of = |partition: &PartitionId| partition.0;
     match write {
         Write::Append { partition, entry } => {
-            let known = model.entry(of(partition)).or_default();
-            known.entries.retain(|before| before.index < entry.index);
-            known.entries.push(entry.clone());
+            let expected = model.entry(id_of(partition)).or_default();
+            expected.entries.retain(|before| before.index < entry.index);
+            expected.entries.push(entry.clone());
         }
         Write::State { partition, state } => {
-            model.entry(of(partition)).or_default().state = Some(state.clone())
+            model.entry(id_of(partition)).or_default().state = Some(state.clone())
         }
         Write::Reset { partition, index } => {
-            let known = model.entry(of(partition)).or_default();
-            known.entries.clear();
-            known.start = *index;
+            let expected = model.entry(id_of(partition)).or_default();
+            expected.entries.clear();
+            expected.start = *index;
         }
         Write::Trim { partition, index } => {
-            let known = model.entry(of(partition)).or_default();
-            known.entries.retain(|entry| entry.index > *index);
-            known.start = known.start.max(*index);
+            let expected = model.entry(id_of(partition)).or_default();
+            expected.entries.retain(|entry| entry.index > *index);
+            expected.start = expected.start.max(*index);
         }
         Write::Lost { .. } => {}
         Write::Forget { partition } => {
-            model.remove(&of(partition));
+            model.remove(&id_of(partition));
         }
     }
 }
@@ -68,15 +68,15 @@ struct World {
     random: Random,
     disk: MemoryDisk,
     options: Options,
-    /// What recovery may find, oldest first; the last is what was written.
+    /// States that recovery may find, oldest first. The last includes every write.
     candidates: VecDeque<Model>,
     number: u64,
     stopped: u64,
     forgotten: u64,
     finished: u64,
-    written_past: u64,
+    written_directly: u64,
     refused: u64,
-    refused_past: u64,
+    refused_directly: u64,
 }
 
 impl World {
@@ -98,13 +98,13 @@ impl World {
             stopped: 0,
             forgotten: 0,
             finished: 0,
-            written_past: 0,
+            written_directly: 0,
             refused: 0,
-            refused_past: 0,
+            refused_directly: 0,
         }
     }
 
-    fn now(&self) -> &Model {
+    fn current(&self) -> &Model {
         self.candidates.back().expect("never empty")
     }
 
@@ -117,7 +117,9 @@ impl World {
             if self.random.one_in(4) {
                 self.disk.stop_after(self.random.below(15));
             }
-            match Journal::open(self.disk.clone(), self.options.clone(), |_| Content::Table(Table::new())) {
+            match Journal::open(self.disk.clone(), self.options.clone(), |_| {
+                SnapshotContent::Table(Table::new())
+            }) {
                 Ok((journal, found)) => {
                     self.disk.stop_after(u64::MAX);
                     self.compare(found);
@@ -141,22 +143,23 @@ impl World {
                 Partition { state, start: log_start, entries: entries.iter().collect(), snapshot },
             );
         }
-        // A partition of which nothing is known may be found or not: the model does not tell.
+        // An empty partition may or may not be recovered, so ignore those.
         let strip = |model: &Model| -> Model {
             model
                 .iter()
-                .filter(|(_, known)| **known != Partition::default())
-                .map(|(id, known)| (*id, known.clone()))
+                .filter(|(_, expected)| **expected != Partition::default())
+                .map(|(id, expected)| (*id, expected.clone()))
                 .collect()
         };
         let found = strip(&model);
         let brief = |model: &Model| {
-            let line = |(id, known): (&u32, &Partition)| {
-                let entries: Vec<_> = known.entries.iter().map(|entry| (entry.index, entry.term)).collect();
-                let state = known.state.as_ref().map(Bytes::len);
+            let line = |(id, expected): (&u32, &Partition)| {
+                let entries: Vec<_> =
+                    expected.entries.iter().map(|entry| (entry.index, entry.term)).collect();
+                let state = expected.state.as_ref().map(Bytes::len);
                 format!(
                     "{id}: start {} state {state:?} snapshot {:?} {entries:?}",
-                    known.start, known.snapshot
+                    expected.start, expected.snapshot
                 )
             };
             strip(model).iter().map(line).collect::<Vec<_>>()
@@ -170,23 +173,26 @@ impl World {
         self.candidates = VecDeque::from([model]);
     }
 
-    /// A write as replication would make it: nothing is trimmed that no snapshot holds.
+    /// Generates a write as replication would: only entries covered by a snapshot are trimmed.
     fn write(&mut self, model: &Model) -> Write {
         let id = self.random.below(3) as u32;
         let partition = PartitionId(id);
-        let known = model.get(&id).cloned().unwrap_or_default();
+        let expected = model.get(&id).cloned().unwrap_or_default();
         match self.random.below(40) {
             0..24 => {
-                let last = known.last();
-                let back = if self.random.one_in(10) { self.random.below(last - known.start + 1) } else { 0 };
-                let index = (last + 1 - back).max(known.start + 1);
+                let last = expected.last();
+                let back =
+                    if self.random.one_in(10) { self.random.below(last - expected.start + 1) } else { 0 };
+                let index = (last + 1 - back).max(expected.start + 1);
                 let term = self.random.below(100);
                 let payload = payload(&mut self.random, index, term);
                 Write::Append { partition, entry: Entry { index, term, kind: EntryKind::Normal, payload } }
             }
             24..30 => Write::State { partition, state: payload(&mut self.random, 1, 2) },
-            30..36 => Write::Trim { partition, index: known.covered().min(known.last()) },
-            36..38 if known.covered() > known.start => Write::Reset { partition, index: known.covered() },
+            30..36 => Write::Trim { partition, index: expected.covered().min(expected.last()) },
+            36..38 if expected.covered() > expected.start => {
+                Write::Reset { partition, index: expected.covered() }
+            }
             38 if self.random.one_in(2) => {
                 self.forgotten += 1;
                 Write::Forget { partition }
@@ -196,13 +202,13 @@ impl World {
     }
 
     fn batch(&mut self, journal: &mut Journal<MemoryDisk>) -> Result<(), ()> {
-        let mut model = self.now().clone();
+        let mut model = self.current().clone();
         let mut writes = Vec::new();
         let mut parts = Vec::new();
         for _ in 0..1 + self.random.below(5) {
             let write = self.write(&model);
             if !matches!(write, Write::Forget { .. }) {
-                // The batch may be split behind a Forget.
+                // The batch may be split after a `Forget`.
                 parts.push(model.clone());
             }
             apply(&mut model, &write);
@@ -215,12 +221,12 @@ impl World {
         self.candidates.extend(parts);
         self.candidates.push_back(model);
         let batch = Batch { number: self.number, writes, ..Batch::default() };
-        if self.random.one_in(2) && self.write_past_the_journal(journal, &batch)? {
+        if self.random.one_in(2) && self.write_directly(journal, &batch)? {
             return Ok(());
         }
-        self.limit_room(8000);
+        self.maybe_limit_space(8000);
         let mut result = journal.append(&batch);
-        self.disk.limit_room(None);
+        self.disk.limit_space(None);
         if let Err(AppendError::Full) = result {
             self.refused += 1;
             journal.try_reclaim().map_err(drop)?;
@@ -233,48 +239,46 @@ impl World {
         }
     }
 
-    /// Sometimes there is no room even where the log has some.
-    fn limit_room(&mut self, most: u64) {
-        let room = if self.random.one_in(8) { Some(self.random.below(most)) } else { None };
+    /// Sometimes makes the disk full, even for space that the log has preallocated.
+    fn maybe_limit_space(&mut self, max_bytes: u64) {
+        let free_bytes = if self.random.one_in(8) { Some(self.random.below(max_bytes)) } else { None };
         self.disk.copy_on_write(true);
-        self.disk.limit_room(room);
+        self.disk.limit_space(free_bytes);
     }
 
-    /// As the server has the kernel do it. False: the journal wants to write this batch itself.
-    fn write_past_the_journal(
-        &mut self,
-        journal: &mut Journal<MemoryDisk>,
-        batch: &Batch,
-    ) -> Result<bool, ()> {
-        let unwritten = journal.append_unwritten(std::iter::once(batch)).map_err(drop)?;
-        let Some(Unwritten { file, offset, bytes, .. }) = unwritten else { return Ok(false) };
-        self.limit_room(bytes.len() as u64);
+    /// Writes the batch externally, as the server's direct I/O does. Returns false if it must go through the
+    /// journal instead.
+    fn write_directly(&mut self, journal: &mut Journal<MemoryDisk>, batch: &Batch) -> Result<bool, ()> {
+        let unwritten = journal.prepare_write(std::iter::once(batch)).map_err(drop)?;
+        let Some(PreparedWrite { file, offset, bytes, .. }) = unwritten else { return Ok(false) };
+        self.maybe_limit_space(bytes.len() as u64);
         let written = file.write_at(offset, &bytes);
-        self.disk.limit_room(None);
+        self.disk.limit_space(None);
         if written.as_ref().is_err_and(|error| error.kind() == ErrorKind::StorageFull) {
-            self.refused_past += 1;
-            // A part of it may be there for good.
+            self.refused_directly += 1;
+            // Part of the failed write may become durable.
             if self.random.one_in(2) {
                 file.sync().map_err(drop)?;
             }
             return Ok(false);
         }
         written.and_then(|()| file.sync()).map_err(drop)?;
-        assert_eq!(journal.note_written(), batch.number);
+        assert_eq!(journal.complete_write(), batch.number);
         self.candidates.drain(..self.candidates.len() - 1).for_each(drop);
-        self.written_past += 1;
+        self.written_directly += 1;
         if self.random.one_in(3) {
-            journal.keep_house(self.random.one_in(2)).map_err(drop)?;
+            journal.housekeeping(self.random.one_in(2)).map_err(drop)?;
         }
         Ok(true)
     }
 
     fn finish(&mut self, journal: &mut Journal<MemoryDisk>) -> Result<(), ()> {
         let id = self.random.below(3) as u32;
-        let known = self.now().get(&id).cloned().unwrap_or_default();
-        // Of our own, or one from elsewhere that is ahead of the log.
-        let index =
-            known.covered().max(known.last() + if self.random.one_in(4) { self.random.below(50) } else { 0 });
+        let expected = self.current().get(&id).cloned().unwrap_or_default();
+        // Either a local snapshot, or a received one that is ahead of the log.
+        let index = expected
+            .covered()
+            .max(expected.last() + if self.random.one_in(4) { self.random.below(50) } else { 0 });
         let mut meta = index.to_le_bytes().to_vec();
         meta.extend_from_slice(&self.random.draw().to_le_bytes());
         let meta = Bytes::from(meta);
@@ -286,17 +290,17 @@ impl World {
             meta: meta.clone(),
         };
         let result = journal.snapshot(finish);
-        let mut with = self.candidates.clone();
-        with.iter_mut().for_each(|model| model.entry(id).or_default().snapshot = Some(meta.clone()));
+        let mut with_snapshot = self.candidates.clone();
+        with_snapshot.iter_mut().for_each(|model| model.entry(id).or_default().snapshot = Some(meta.clone()));
         match result {
             Ok(_) => {
                 self.finished += 1;
-                self.candidates = with;
+                self.candidates = with_snapshot;
                 Ok(())
             }
             Err(SnapshotError::Full) => panic!("there is room"),
             Err(SnapshotError::Failed(_)) => {
-                self.candidates.extend(with);
+                self.candidates.extend(with_snapshot);
                 Err(())
             }
         }
@@ -329,9 +333,9 @@ impl World {
 }
 
 #[test]
-fn log_and_snapshots_fit_together_after_every_crash() {
+fn log_and_snapshots_are_consistent_after_any_crash() {
     let (mut stopped, mut forgotten, mut finished) = (0, 0, 0);
-    let (mut written_past, mut refused, mut refused_past) = (0, 0, 0);
+    let (mut written_directly, mut refused, mut refused_directly) = (0, 0, 0);
     for seed in crate::crash::seeds(300) {
         let mut world = World::new(seed);
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
@@ -346,11 +350,11 @@ fn log_and_snapshots_fit_together_after_every_crash() {
         stopped += world.stopped;
         forgotten += world.forgotten;
         finished += world.finished;
-        written_past += world.written_past;
+        written_directly += world.written_directly;
         refused += world.refused;
-        refused_past += world.refused_past;
+        refused_directly += world.refused_directly;
     }
     assert!(stopped > 300 && forgotten > 300 && finished > 1000, "{stopped} {forgotten} {finished}");
-    assert!(written_past > 1000, "{written_past}");
-    assert!(refused > 300 && refused_past > 300, "{refused} {refused_past}");
+    assert!(written_directly > 1000, "{written_directly}");
+    assert!(refused > 300 && refused_directly > 300, "{refused} {refused_directly}");
 }

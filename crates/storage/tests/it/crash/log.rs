@@ -1,4 +1,4 @@
-//! The log after a crash at any point.
+//! Crash-consistency tests of the log.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,9 +7,9 @@ use consort_core::Random;
 use consort_storage::log::{Entry, Options, PartitionLog};
 use consort_storage::{AppendError, Disk, Log, MemoryDisk, Record};
 
-use crate::crash::{Met, payload};
+use crate::crash::{Coverage, payload};
 
-/// The plain model of a log.
+/// Reference model of a log.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Model(pub BTreeMap<u32, PartitionLog>);
 
@@ -21,32 +21,32 @@ impl Model {
             return;
         }
         let empty = PartitionLog { partition, state: None, start: 0, entries: Vec::new() };
-        let known = self.0.entry(partition).or_insert(empty);
+        let expected = self.0.entry(partition).or_insert(empty);
         match record {
             Record::Append { entry, .. } => {
-                known.entries.retain(|before| before.position < entry.position);
-                known.entries.push(entry.clone());
+                expected.entries.retain(|before| before.position < entry.position);
+                expected.entries.push(entry.clone());
             }
-            Record::State { bytes, .. } => known.state = Some(bytes.clone()),
+            Record::State { bytes, .. } => expected.state = Some(bytes.clone()),
             Record::Reset { position, .. } => {
-                known.entries.clear();
-                known.start = *position;
+                expected.entries.clear();
+                expected.start = *position;
             }
             Record::Trim { position, .. } => {
-                known.entries.retain(|entry| entry.position > *position);
-                known.start = known.start.max(*position);
+                expected.entries.retain(|entry| entry.position > *position);
+                expected.start = expected.start.max(*position);
             }
             Record::Forget { .. } => {}
         }
     }
 
     pub fn last(&self, partition: u32) -> (u64, u64) {
-        let Some(known) = self.0.get(&partition) else { return (0, 0) };
-        (known.start, known.entries.last().map_or(known.start, |entry| entry.position))
+        let Some(expected) = self.0.get(&partition) else { return (0, 0) };
+        (expected.start, expected.entries.last().map_or(expected.start, |entry| entry.position))
     }
 }
 
-/// A random record that fits the state. Partition 0 writes most, partition 3 seldom: it is the slow one.
+/// Generates a record that is valid for `model`. Partition 0 is written most often and partition 3 rarely.
 fn record(random: &mut Random, model: &Model) -> Record {
     let partition =
         [0, 0, 0, 0, 0, 1, 1, 2, 2, if random.one_in(10) { 3 } else { 0 }][random.below(10) as usize];
@@ -74,9 +74,9 @@ struct World {
     random: Random,
     disk: MemoryDisk,
     options: Options,
-    /// What recovery may find, oldest first. The last is what was written.
+    /// States that recovery may find, oldest first. The last includes every write.
     candidates: VecDeque<Model>,
-    met: Met,
+    coverage: Coverage,
 }
 
 impl World {
@@ -88,7 +88,7 @@ impl World {
             maintain_bytes: 512 << random.below(6),
         };
         let candidates = VecDeque::from([Model::default()]);
-        World { random, disk: MemoryDisk::new(), options, candidates, met: Met::default() }
+        World { random, disk: MemoryDisk::new(), options, candidates, coverage: Coverage::default() }
     }
 
     fn crash(&mut self) {
@@ -96,15 +96,15 @@ impl World {
             0 => self.disk.kill(),
             _ => self.disk.crash(self.random.draw()),
         }
-        let room = if self.random.one_in(4) {
+        let free_bytes = if self.random.one_in(4) {
             Some(self.random.below(8 * self.options.segment_bytes))
         } else {
             None
         };
-        self.disk.limit_room(room);
+        self.disk.limit_space(free_bytes);
     }
 
-    /// Opens the log, perhaps with a crash or two on the way; compares what it finds.
+    /// Opens the log, possibly crashing during recovery, and checks the recovered state.
     fn open(&mut self) -> Log<MemoryDisk> {
         loop {
             if self.random.one_in(4) {
@@ -115,18 +115,18 @@ impl World {
                     self.disk.stop_after(u64::MAX);
                     let found =
                         Model(found.into_iter().map(|found| (found.partition, found.unpacked())).collect());
-                    let place = self.candidates.iter().rposition(|candidate| *candidate == found);
-                    let place = place.unwrap_or_else(|| self.explain(&found));
-                    self.met.lost_batches += (self.candidates.len() - 1 - place) as u64;
-                    self.met.kept_unsynced += place as u64;
+                    let index = self.candidates.iter().rposition(|candidate| *candidate == found);
+                    let index = index.unwrap_or_else(|| self.explain(&found));
+                    self.coverage.lost_batches += (self.candidates.len() - 1 - index) as u64;
+                    self.coverage.kept_unsynced += index as u64;
                     self.candidates = VecDeque::from([found]);
                     return log;
                 }
                 Err(_) if self.disk.is_stopped() => {
-                    self.met.stopped_in_open += 1;
+                    self.coverage.stopped_in_open += 1;
                     self.crash();
                 }
-                Err(error) if error.to_string().contains("first segment") => self.disk.limit_room(None),
+                Err(error) if error.to_string().contains("first segment") => self.disk.limit_space(None),
                 Err(error) => panic!("{error}; files {:?}", self.disk.list()),
             }
         }
@@ -134,10 +134,10 @@ impl World {
 
     fn explain(&self, found: &Model) -> usize {
         let brief = |model: &Model| {
-            let line = |(id, known): (&u32, &PartitionLog)| {
+            let line = |(id, expected): (&u32, &PartitionLog)| {
                 let positions: Vec<_> =
-                    known.entries.iter().map(|entry| (entry.position, entry.epoch)).collect();
-                (*id, known.start, known.state.as_ref().map(Bytes::len), positions)
+                    expected.entries.iter().map(|entry| (entry.position, entry.epoch)).collect();
+                (*id, expected.start, expected.state.as_ref().map(Bytes::len), positions)
             };
             model.0.iter().map(line).collect::<Vec<_>>()
         };
@@ -145,7 +145,7 @@ impl World {
         panic!("found {:?}\nwhich is none of {candidates:#?}", brief(found));
     }
 
-    /// Works until the process is stopped, or for a while.
+    /// Runs random operations until the process is stopped or the round ends.
     fn work(&mut self, log: &mut Log<MemoryDisk>) {
         if self.random.one_in(2) {
             self.disk.stop_after(self.random.below(120));
@@ -159,15 +159,15 @@ impl World {
             }
             match log.append(&records) {
                 Ok(()) => self.candidates.push_back(model),
-                Err(AppendError::Full) => self.met.full += 1,
+                Err(AppendError::Full) => self.coverage.full += 1,
                 Err(_) => {
-                    // It may have been written.
+                    // The group may have been written.
                     self.candidates.push_back(model);
                     return self.stopped();
                 }
             }
             match log.maintain() {
-                Ok(bytes) => self.met.rewritten += bytes,
+                Ok(bytes) => self.coverage.rewritten += bytes,
                 Err(_) => return self.stopped(),
             }
             if self.random.one_in(3) {
@@ -181,25 +181,25 @@ impl World {
             }
         }
         self.disk.stop_after(u64::MAX);
-        self.met.segments = self.met.segments.max(log.bytes() / self.options.segment_bytes);
+        self.coverage.segments = self.coverage.segments.max(log.bytes() / self.options.segment_bytes);
     }
 
     fn stopped(&mut self) {
         assert!(self.disk.is_stopped(), "nothing fails of itself");
-        self.met.stopped_in_work += 1;
+        self.coverage.stopped_in_work += 1;
     }
 
     fn check_reads(&mut self, log: &Log<MemoryDisk>) {
-        for (partition, known) in &self.candidates[self.candidates.len() - 1].0 {
-            let read = log.read(*partition, known.start + 1, u64::MAX, usize::MAX).unwrap();
-            assert_eq!(read, known.entries);
+        for (partition, expected) in &self.candidates[self.candidates.len() - 1].0 {
+            let read = log.read(*partition, expected.start + 1, u64::MAX, usize::MAX).unwrap();
+            assert_eq!(read, expected.entries);
         }
     }
 }
 
 #[test]
-fn what_was_synced_is_found_and_the_rest_is_a_prefix() {
-    let mut total = Met::default();
+fn recovery_finds_synced_data_and_a_prefix_of_the_rest() {
+    let mut total = Coverage::default();
     for seed in crate::crash::seeds(400) {
         let mut world = World::new(seed);
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
@@ -212,21 +212,21 @@ fn what_was_synced_is_found_and_the_rest_is_a_prefix() {
             }
         }));
         assert!(result.is_ok(), "seed {seed}");
-        let met = &world.met;
-        total.stopped_in_open += met.stopped_in_open;
-        total.stopped_in_work += met.stopped_in_work;
-        total.lost_batches += met.lost_batches;
-        total.kept_unsynced += met.kept_unsynced;
-        total.full += met.full;
-        total.rewritten += met.rewritten;
-        total.segments = total.segments.max(met.segments);
+        let coverage = &world.coverage;
+        total.stopped_in_open += coverage.stopped_in_open;
+        total.stopped_in_work += coverage.stopped_in_work;
+        total.lost_batches += coverage.lost_batches;
+        total.kept_unsynced += coverage.kept_unsynced;
+        total.full += coverage.full;
+        total.rewritten += coverage.rewritten;
+        total.segments = total.segments.max(coverage.segments);
     }
     println!("{total:?}");
     assert!(total.stopped_in_open > 100 && total.stopped_in_work > 500 && total.full > 100, "{total:?}");
     assert!(total.lost_batches > 500 && total.kept_unsynced > 500 && total.rewritten > 10_000, "{total:?}");
 }
 
-/// A little of everything: rolls, trims, recycles, moves what a slow partition holds.
+/// A workload that rolls, trims and recycles segments, and rewrites a slow partition's records.
 fn scenario(log: &mut Log<MemoryDisk>, synced: &mut u64) -> Result<(), ()> {
     let entry = |position, length| Entry {
         position,
@@ -248,7 +248,7 @@ fn scenario(log: &mut Log<MemoryDisk>, synced: &mut u64) -> Result<(), ()> {
 }
 
 #[test]
-fn it_may_stop_at_any_change() {
+fn log_survives_a_stop_at_every_change() {
     let options = Options { segment_bytes: 4096, rewrite_segments: 2, maintain_bytes: 4096 };
     for changes in 0.. {
         let disk = MemoryDisk::new();

@@ -1,8 +1,9 @@
-//! Crash consistency: random work on a disk that loses power, or a process that is killed, at any point, also in
-//! the middle of opening, recycling and finishing. What recovery finds is compared with a plain model.
+//! Crash-consistency tests. Random workloads are interrupted by a power loss or kill at any point, including
+//! during recovery, segment recycling and snapshot completion. The recovered state is compared with a
+//! reference model.
 //!
-//! The model keeps every state that recovery may find: the one at the last sync, and one more for each batch
-//! written since (a batch is found whole or not at all, and not without those before it).
+//! The model keeps every state that recovery may find: the one at the last sync, plus one for each later
+//! batch. A batch is recovered atomically, and only with all earlier ones.
 
 mod journal;
 mod log;
@@ -11,14 +12,13 @@ mod snapshot;
 use bytes::Bytes;
 use consort_core::Random;
 
-/// The seeds of a loop; the environment variable `CRASH_SEEDS` asks for more of them than every test run can
-/// afford.
-fn seeds(usual: u64) -> std::ops::Range<u64> {
-    let asked = std::env::var("CRASH_SEEDS").ok().and_then(|count| count.parse().ok());
-    0..asked.unwrap_or(usual)
+/// The seeds to run. Set `CRASH_SEEDS` to run more than a regular test run can afford.
+fn seeds(default_count: u64) -> std::ops::Range<u64> {
+    let requested = std::env::var("CRASH_SEEDS").ok().and_then(|count| count.parse().ok());
+    0..requested.unwrap_or(default_count)
 }
 
-/// Bytes that tell where they belong.
+/// A random payload derived from its position and epoch.
 fn payload(random: &mut Random, position: u64, epoch: u64) -> Bytes {
     let length = match random.below(40) {
         0 => random.below(12_000),
@@ -30,9 +30,9 @@ fn payload(random: &mut Random, position: u64, epoch: u64) -> Bytes {
     bytes.into()
 }
 
-/// What a loop met, so that one that tests nothing is noticed.
+/// Counts the situations exercised, so that a vacuous run is noticed.
 #[derive(Debug, Default)]
-struct Met {
+struct Coverage {
     stopped_in_open: u64,
     stopped_in_work: u64,
     lost_batches: u64,

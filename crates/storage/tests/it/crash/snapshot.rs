@@ -1,4 +1,4 @@
-//! Snapshots after a crash at any point.
+//! Crash-consistency tests of snapshots.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +8,13 @@ use consort_storage::{MemoryDisk, SnapshotError, Snapshots, snapshot};
 
 type Content = (u64, Vec<Vec<u8>>, Vec<u8>);
 
-/// A snapshot under way: what was written so far.
+/// The chunks written so far for each unfinished snapshot.
 type Unfinished = BTreeMap<(u32, u64), Vec<Vec<u8>>>;
 
 struct World {
     random: Random,
     disk: MemoryDisk,
-    /// What each partition may be found to have: one thing, or two if a finish was interrupted.
+    /// Snapshots that recovery may find for each partition: one, or two after an interrupted finish.
     candidates: BTreeMap<u32, Vec<Option<Content>>>,
     next_number: u64,
     interrupted: u64,
@@ -29,8 +29,8 @@ impl World {
         } else {
             self.disk.crash(self.random.draw())
         }
-        let room = if self.random.one_in(3) { Some(self.random.below(10_000)) } else { None };
-        self.disk.limit_room(room);
+        let free_bytes = if self.random.one_in(3) { Some(self.random.below(10_000)) } else { None };
+        self.disk.limit_space(free_bytes);
     }
 
     fn open(&mut self) -> Snapshots<MemoryDisk> {
@@ -146,7 +146,7 @@ fn read(disk: &MemoryDisk, finished: Finished) -> Content {
 }
 
 #[test]
-fn the_last_finished_snapshot_is_found_whole() {
+fn last_finished_snapshot_is_recovered_intact() {
     let (mut interrupted, mut finished, mut full) = (0, 0, 0);
     for seed in crate::crash::seeds(300) {
         let mut world = World {

@@ -1,4 +1,4 @@
-//! Random commands, right and wrong.
+//! Generates random commands, both valid and invalid.
 
 use bytes::Bytes;
 
@@ -6,10 +6,10 @@ use super::ours::command;
 
 mod streams;
 
-/// A generator that gives the same numbers for the same seed (SplitMix64).
+/// A deterministic random number generator (SplitMix64).
 pub struct Random {
     state: u64,
-    /// The milliseconds of the last entry of a stream.
+    /// Milliseconds part of the latest stream id.
     last_id: u64,
 }
 
@@ -41,39 +41,39 @@ impl Random {
 
 pub const KEYS: &[&str] = &["a", "b", "c", "{a}x", "{a}y", "long", ""];
 
-/// Keys that hold collections for the most part: of each type, two in one slot, and one.
+/// Keys that mostly hold collections. Each type has two keys in one slot and a third elsewhere.
 pub const HASHES: &[&str] = &["{c}h", "{c}h2", "h3"];
 pub const LISTS: &[&str] = &["{c}l", "{c}l2", "l3"];
 pub const SETS: &[&str] = &["{c}s", "{c}s2", "s3"];
 pub const SORTED_SETS: &[&str] = &["{c}z", "{c}z2", "z3"];
-/// Those of members whose scores are all the same, for ranges by member.
-pub const EVEN: &[&str] = &["{c}e", "e2"];
+/// Sorted sets whose members all have the same score, for lexicographic ranges.
+pub const EQUAL_SCORES: &[&str] = &["{c}e", "e2"];
 
 pub const STREAMS: &[&str] = &["{c}x", "{c}x2", "x3"];
 pub const GROUPS: &[&str] = &["g", "g", "g", "h", ""];
 pub const CONSUMERS: &[&str] = &["one", "two", "three"];
 
-/// Strings that are looked at as bits.
+/// Strings used as bitmaps.
 pub const BITMAPS: &[&str] = &["{b}m", "{b}m2", "m3"];
 pub const WIDTHS: &[&str] =
     &["i8", "u8", "i16", "u1", "i1", "u63", "i64", "u5", "i13", "u64", "i65", "u0", "x", "I8", ""];
 pub const OFFSETS: &[&str] =
     &["0", "1", "7", "8", "#0", "#1", "#3", "100", "-1", "#-1", "4294967296", "#x", "x", ""];
 
-/// Places, as members of sorted sets.
-pub const MAPS: &[&str] = &["{g}g", "{g}g2", "g3"];
+/// Geospatial sorted sets.
+pub const GEO_SETS: &[&str] = &["{g}g", "{g}g2", "g3"];
 
-/// What is found on them, for some with distances as scores.
+/// Destinations of geospatial searches, sometimes with distances as scores.
 pub const DISTANCES: &[&str] = &["{g}d"];
 
 pub const ALL_KEYS: &[&[&str]] =
-    &[KEYS, BITMAPS, HASHES, LISTS, SETS, SORTED_SETS, EVEN, MAPS, DISTANCES, STREAMS];
+    &[KEYS, BITMAPS, HASHES, LISTS, SETS, SORTED_SETS, EQUAL_SCORES, GEO_SETS, DISTANCES, STREAMS];
 
-/// HyperLogLogs, whose strings differ: Redis keeps the last count in them.
-pub const SKETCHES: &[&str] = &["{p}p", "{p}p2", "{p}p3"];
-/// Short texts.
+/// HyperLogLogs. Their raw strings differ, because Redis caches the last count in them.
+pub const HYPERLOGLOGS: &[&str] = &["{p}p", "{p}p2", "{p}p3"];
+/// Short strings for `LCS`.
 pub const TEXTS: &[&str] = &["{t}a", "{t}b", "{t}none"];
-/// A list of numbers, and what its elements are to be sorted by.
+/// A list of numbers, followed by the weight keys to sort it by.
 pub const NUMBERED: &[&str] = &["{w}l"];
 pub const WEIGHTS: &[&str] = &["{w}1", "{w}2", "{w}3", "{w}-1.5"];
 pub const UNITS: &[&str] = &["m", "km", "KM", "mi", "ft", "km", "km", "x"];
@@ -146,8 +146,8 @@ pub const VALUES: &[&str] = &[
     " 1",
 ];
 
-/// When keys end: long ago, far off, or nonsense. [`draw`] adds numbers that differ from one another, so that no two
-/// relative ones lie so close together that a tick of the clock could decide which is later.
+/// Expiry times: long past, far in the future, or invalid. [`draw`] adds widely spread numbers, so that a
+/// clock tick cannot change the order of two relative expiries.
 pub const TIMES: &[&str] = &[
     "-1",
     "0",
@@ -166,9 +166,9 @@ pub const OPTIONS: &[&str] = &[
     "BYTE", "bit", "REPLACE", "DB", "what",
 ];
 
-/// What an argument of a command is drawn from.
+/// The distribution of one command argument.
 #[derive(Clone, Copy)]
-pub enum Draw {
+pub enum ArgSpec {
     Key,
     Number,
     Float,
@@ -177,56 +177,57 @@ pub enum Draw {
     Word(&'static str),
     /// One of the options, or nothing.
     Choice,
-    /// An option and a time.
-    Ending,
+    /// An expiry option and its time.
+    Expiry,
     Bit,
-    /// A key of a collection, of its own type mostly.
+    /// A collection key, usually of the given type.
     KeyOf(&'static [&'static str]),
-    /// Of the two that lie in one slot, mostly.
+    /// Usually one of the two keys that share a slot.
     Pair(&'static [&'static str]),
-    /// A field, a member or a value of a list: few different ones.
+    /// A field, member or list value from a small set.
     Member,
-    /// Up to three hundred of what is inside, so that some collections are long.
-    Many(&'static [Draw]),
+    /// Up to 300 repetitions, so that some collections become long.
+    Many(&'static [ArgSpec]),
     Score,
     Bound,
     MemberBound,
     Index,
-    /// Longitude, latitude and a member that nobody else has there, since nothing says which of two that are as far is the first.
-    Place,
+    /// Longitude, latitude and a member. Each member has its own coordinates, because the order of
+    /// equidistant results is unspecified.
+    GeoMember,
     /// One of these words, or nothing.
     Maybe(&'static [&'static str]),
     /// One of these words.
     OneOf(&'static [&'static str]),
-    /// The id of an entry that is to come: greater than all before, mostly.
+    /// A new stream id, usually greater than all earlier ones.
     NewId,
-    /// One of those that came lately, or close to one.
+    /// A recent stream id, or one close to it.
     Id,
-    /// The same as the bound of a range.
+    /// A recent stream id as a range bound.
     IdBound,
-    /// The number of a database; those that only Redis has are left out.
+    /// A database index, excluding those that only Redis has.
     Database,
 }
 
-use Draw::*;
+use ArgSpec::*;
 
-/// What is sent to both: the shape of each command, which the generator then varies.
-pub const SHAPES: &[(&str, &[Draw])] = &[
+/// Command templates, which the generator fills in and varies.
+pub const SHAPES: &[(&str, &[ArgSpec])] = &[
     ("get", &[Key]),
     ("set", &[Key, Value]),
     ("set", &[Key, Number]),
     ("set", &[Key, Value, Choice]),
     ("set", &[Key, Value, Choice, Choice]),
-    ("set", &[Key, Value, Ending]),
-    ("set", &[Key, Value, Choice, Ending]),
-    ("set", &[Key, Value, Ending, Choice, Choice]),
+    ("set", &[Key, Value, Expiry]),
+    ("set", &[Key, Value, Choice, Expiry]),
+    ("set", &[Key, Value, Expiry, Choice, Choice]),
     ("setnx", &[Key, Value]),
     ("setex", &[Key, Time, Value]),
     ("psetex", &[Key, Time, Value]),
     ("getset", &[Key, Value]),
     ("getdel", &[Key]),
     ("getex", &[Key]),
-    ("getex", &[Key, Ending]),
+    ("getex", &[Key, Expiry]),
     ("getex", &[Key, Choice]),
     ("mget", &[Key, Key, Key]),
     ("mset", &[Key, Value, Key, Number]),
@@ -412,7 +413,7 @@ pub const SHAPES: &[(&str, &[Draw])] = &[
     ),
     ("zadd", &[KeyOf(SORTED_SETS), Maybe(&["NX", "XX", "GT", "LT"]), Word("INCR"), Score, Member]),
     ("zadd", &[KeyOf(SORTED_SETS), Word("INCR"), Score, Member, Score]),
-    ("zadd", &[KeyOf(EVEN), Word("7"), Member, Word("7"), Member]),
+    ("zadd", &[KeyOf(EQUAL_SCORES), Word("7"), Member, Word("7"), Member]),
     ("zincrby", &[KeyOf(SORTED_SETS), Score, Member]),
     ("zrem", &[KeyOf(SORTED_SETS), Member, Member]),
     ("zrem", &[KeyOf(SORTED_SETS), Many(&[Member])]),
@@ -420,7 +421,7 @@ pub const SHAPES: &[(&str, &[Draw])] = &[
     ("zmscore", &[KeyOf(SORTED_SETS), Member, Member]),
     ("zcard", &[KeyOf(SORTED_SETS)]),
     ("zcount", &[KeyOf(SORTED_SETS), Bound, Bound]),
-    ("zlexcount", &[KeyOf(EVEN), MemberBound, MemberBound]),
+    ("zlexcount", &[KeyOf(EQUAL_SCORES), MemberBound, MemberBound]),
     ("zrank", &[KeyOf(SORTED_SETS), Member]),
     ("zrevrank", &[KeyOf(SORTED_SETS), Member]),
     ("zrange", &[KeyOf(SORTED_SETS), Index, Index, Maybe(&["WITHSCORES", "REV", "rev", "what"])]),
@@ -441,7 +442,10 @@ pub const SHAPES: &[(&str, &[Draw])] = &[
         "zrange",
         &[KeyOf(SORTED_SETS), Bound, Bound, Word("BYSCORE"), Maybe(&["REV"]), Word("LIMIT"), Index, Index],
     ),
-    ("zrange", &[KeyOf(EVEN), MemberBound, MemberBound, Word("BYLEX"), Maybe(&["REV", "WITHSCORES"])]),
+    (
+        "zrange",
+        &[KeyOf(EQUAL_SCORES), MemberBound, MemberBound, Word("BYLEX"), Maybe(&["REV", "WITHSCORES"])],
+    ),
     ("zrange", &[KeyOf(SORTED_SETS), Index, Index, Word("LIMIT"), Index, Index]),
     ("zrevrange", &[KeyOf(SORTED_SETS), Index, Index, Maybe(&["WITHSCORES", "REV"])]),
     ("zrangebyscore", &[KeyOf(SORTED_SETS), Bound, Bound, Maybe(&["WITHSCORES", "REV"])]),
@@ -450,9 +454,9 @@ pub const SHAPES: &[(&str, &[Draw])] = &[
         "zrevrangebyscore",
         &[KeyOf(SORTED_SETS), Bound, Bound, Word("LIMIT"), Index, Index, Word("WITHSCORES")],
     ),
-    ("zrangebylex", &[KeyOf(EVEN), MemberBound, MemberBound]),
-    ("zrangebylex", &[KeyOf(EVEN), MemberBound, MemberBound, Word("LIMIT"), Index, Index]),
-    ("zrevrangebylex", &[KeyOf(EVEN), MemberBound, MemberBound]),
+    ("zrangebylex", &[KeyOf(EQUAL_SCORES), MemberBound, MemberBound]),
+    ("zrangebylex", &[KeyOf(EQUAL_SCORES), MemberBound, MemberBound, Word("LIMIT"), Index, Index]),
+    ("zrevrangebylex", &[KeyOf(EQUAL_SCORES), MemberBound, MemberBound]),
     ("zrangestore", &[Pair(SORTED_SETS), Pair(SORTED_SETS), Index, Index]),
     (
         "zrangestore",
@@ -460,7 +464,7 @@ pub const SHAPES: &[(&str, &[Draw])] = &[
     ),
     ("zremrangebyrank", &[KeyOf(SORTED_SETS), Index, Index]),
     ("zremrangebyscore", &[KeyOf(SORTED_SETS), Bound, Bound]),
-    ("zremrangebylex", &[KeyOf(EVEN), MemberBound, MemberBound]),
+    ("zremrangebylex", &[KeyOf(EQUAL_SCORES), MemberBound, MemberBound]),
     ("zpopmin", &[KeyOf(SORTED_SETS)]),
     ("zpopmax", &[KeyOf(SORTED_SETS), Index]),
     ("zmpop", &[OneOf(&["2", "2", "0", "x"]), Pair(SORTED_SETS), Pair(SORTED_SETS), OneOf(&["MIN", "MAX"])]),
@@ -496,23 +500,23 @@ pub const SHAPES: &[(&str, &[Draw])] = &[
     ("zdiffstore", &[Pair(SORTED_SETS), Word("2"), Pair(SORTED_SETS), Pair(SORTED_SETS)]),
     ("zintercard", &[Word("2"), Pair(SORTED_SETS), Pair(SORTED_SETS), Word("LIMIT"), Index]),
     ("zscan", &[KeyOf(SORTED_SETS), Word("0"), Word("COUNT"), Word("100000")]),
-    ("pfadd", &[OneOf(SKETCHES)]),
-    ("pfadd", &[OneOf(SKETCHES), Member]),
-    ("pfadd", &[OneOf(SKETCHES), Many(&[Number, Member])]),
-    ("pfcount", &[OneOf(SKETCHES)]),
-    ("pfcount", &[OneOf(SKETCHES), OneOf(SKETCHES), KeyOf(SETS)]),
-    ("pfmerge", &[OneOf(SKETCHES), OneOf(SKETCHES), OneOf(SKETCHES)]),
-    ("pfmerge", &[OneOf(SKETCHES), KeyOf(LISTS)]),
-    ("geoadd", &[KeyOf(MAPS), Place]),
-    ("geoadd", &[KeyOf(MAPS), Maybe(&["NX", "XX", "ch"]), Maybe(&["CH", "XX"]), Many(&[Place])]),
-    ("geoadd", &[KeyOf(MAPS), OneOf(&["181", "x", "nan", "-inf"]), Score, Member]),
-    ("geopos", &[KeyOf(MAPS), OneOf(&["g1", "g2", "none"]), OneOf(&["g3", "g30"])]),
-    ("geohash", &[KeyOf(MAPS), OneOf(&["g1", "g2", "none"]), OneOf(&["g3", "g30"])]),
-    ("geodist", &[KeyOf(MAPS), OneOf(&["g1", "g2", "g3"]), OneOf(&["g4", "g5", "none"]), OneOf(UNITS)]),
+    ("pfadd", &[OneOf(HYPERLOGLOGS)]),
+    ("pfadd", &[OneOf(HYPERLOGLOGS), Member]),
+    ("pfadd", &[OneOf(HYPERLOGLOGS), Many(&[Number, Member])]),
+    ("pfcount", &[OneOf(HYPERLOGLOGS)]),
+    ("pfcount", &[OneOf(HYPERLOGLOGS), OneOf(HYPERLOGLOGS), KeyOf(SETS)]),
+    ("pfmerge", &[OneOf(HYPERLOGLOGS), OneOf(HYPERLOGLOGS), OneOf(HYPERLOGLOGS)]),
+    ("pfmerge", &[OneOf(HYPERLOGLOGS), KeyOf(LISTS)]),
+    ("geoadd", &[KeyOf(GEO_SETS), GeoMember]),
+    ("geoadd", &[KeyOf(GEO_SETS), Maybe(&["NX", "XX", "ch"]), Maybe(&["CH", "XX"]), Many(&[GeoMember])]),
+    ("geoadd", &[KeyOf(GEO_SETS), OneOf(&["181", "x", "nan", "-inf"]), Score, Member]),
+    ("geopos", &[KeyOf(GEO_SETS), OneOf(&["g1", "g2", "none"]), OneOf(&["g3", "g30"])]),
+    ("geohash", &[KeyOf(GEO_SETS), OneOf(&["g1", "g2", "none"]), OneOf(&["g3", "g30"])]),
+    ("geodist", &[KeyOf(GEO_SETS), OneOf(&["g1", "g2", "g3"]), OneOf(&["g4", "g5", "none"]), OneOf(UNITS)]),
     (
         "geosearch",
         &[
-            KeyOf(MAPS),
+            KeyOf(GEO_SETS),
             Word("FROMLONLAT"),
             OneOf(&["0", "10.5", "-179", "x"]),
             OneOf(&["0", "45.25", "-80"]),
@@ -526,7 +530,7 @@ pub const SHAPES: &[(&str, &[Draw])] = &[
     (
         "geosearch",
         &[
-            KeyOf(MAPS),
+            KeyOf(GEO_SETS),
             Word("FROMMEMBER"),
             OneOf(&["g1", "g2", "g3", "none"]),
             Word("BYBOX"),
@@ -542,13 +546,13 @@ pub const SHAPES: &[(&str, &[Draw])] = &[
     ),
     (
         "geosearch",
-        &[KeyOf(MAPS), OneOf(&["BYRADIUS", "ASC"]), Word("100"), Word("km"), Word("ASC"), Word("ASC")],
+        &[KeyOf(GEO_SETS), OneOf(&["BYRADIUS", "ASC"]), Word("100"), Word("km"), Word("ASC"), Word("ASC")],
     ),
     (
         "geosearchstore",
         &[
             OneOf(DISTANCES),
-            Pair(MAPS),
+            Pair(GEO_SETS),
             Word("FROMMEMBER"),
             OneOf(&["g1", "g2", "g3", "none"]),
             Word("BYRADIUS"),
@@ -560,7 +564,7 @@ pub const SHAPES: &[(&str, &[Draw])] = &[
     (
         "georadius",
         &[
-            Pair(MAPS),
+            Pair(GEO_SETS),
             OneOf(&["0", "10.5", "-179"]),
             OneOf(&["0", "45.25", "-80", "91"]),
             OneOf(&["100", "9000"]),
@@ -572,7 +576,7 @@ pub const SHAPES: &[(&str, &[Draw])] = &[
     (
         "georadius",
         &[
-            Pair(MAPS),
+            Pair(GEO_SETS),
             Word("10.5"),
             Word("45.25"),
             OneOf(&["100", "9000"]),
@@ -582,12 +586,18 @@ pub const SHAPES: &[(&str, &[Draw])] = &[
             Maybe(&["WITHDIST"]),
         ],
     ),
-    ("georadiusbymember", &[KeyOf(MAPS), OneOf(&["g1", "none"]), Word("9000"), Word("km"), OneOf(ORDERS)]),
-    ("georadius_ro", &[KeyOf(MAPS), Word("1"), Word("1"), Word("9000"), Word("km"), Maybe(ORDERS)]),
-    ("georadiusbymember_ro", &[KeyOf(MAPS), Word("g2"), Word("9000"), Word("km"), Maybe(&["ASC", "STORE"])]),
-    ("sort", &[KeyOf(EVEN), Word("ALPHA"), Maybe(ORDERS), Maybe(&["what"])]),
-    ("sort_ro", &[KeyOf(EVEN), Word("ALPHA"), Word("LIMIT"), Index, Index]),
-    ("sort", &[KeyOf(EVEN), Word("BY"), Word("nosort"), Maybe(ORDERS), Word("GET"), Word("#")]),
+    (
+        "georadiusbymember",
+        &[KeyOf(GEO_SETS), OneOf(&["g1", "none"]), Word("9000"), Word("km"), OneOf(ORDERS)],
+    ),
+    ("georadius_ro", &[KeyOf(GEO_SETS), Word("1"), Word("1"), Word("9000"), Word("km"), Maybe(ORDERS)]),
+    (
+        "georadiusbymember_ro",
+        &[KeyOf(GEO_SETS), Word("g2"), Word("9000"), Word("km"), Maybe(&["ASC", "STORE"])],
+    ),
+    ("sort", &[KeyOf(EQUAL_SCORES), Word("ALPHA"), Maybe(ORDERS), Maybe(&["what"])]),
+    ("sort_ro", &[KeyOf(EQUAL_SCORES), Word("ALPHA"), Word("LIMIT"), Index, Index]),
+    ("sort", &[KeyOf(EQUAL_SCORES), Word("BY"), Word("nosort"), Maybe(ORDERS), Word("GET"), Word("#")]),
     ("sort", &[Pair(LISTS), Word("ALPHA"), Word("STORE"), Pair(LISTS), Maybe(ORDERS)]),
     ("set", &[OneOf(WEIGHTS), OneOf(&["1", "2.5", "-3", "0", ""])]),
     ("rpush", &[OneOf(NUMBERED), OneOf(&["1", "2", "3", "-1.5", "1.0", "inf"])]),
@@ -628,11 +638,11 @@ pub const SHAPES: &[(&str, &[Draw])] = &[
     ("mget", &[KeyOf(LISTS), Key]),
 ];
 
-pub fn draw(random: &mut Random, what: Draw, out: &mut Vec<Bytes>) {
+pub fn draw(random: &mut Random, spec: ArgSpec, out: &mut Vec<Bytes>) {
     let mut push = |text: &str| out.push(Bytes::copy_from_slice(text.as_bytes()));
-    match what {
+    match spec {
         Key => push(random.pick(KEYS)),
-        // Long offsets are drawn seldom: each makes a long string.
+        // Large offsets are rare, because each creates a long string.
         Number => push(random.pick(NUMBERS)),
         Float => push(random.pick(FLOATS)),
         Value if random.below(20) == 0 => push(&"long value ".repeat(random.below(1000))),
@@ -646,13 +656,13 @@ pub fn draw(random: &mut Random, what: Draw, out: &mut Vec<Bytes>) {
         Database => push(random.pick(&["0", "0", "0", "16", "-1", "x", "2147483648", "9223372036854775807"])),
         Choice if random.below(4) > 0 => push(random.pick(OPTIONS)),
         Choice => {}
-        Ending => {
+        Expiry => {
             push(random.pick(&["EX", "PX", "EXAT", "PXAT", "px"]));
             draw(random, Time, out);
         }
         KeyOf(keys) | Pair(keys) if random.below(25) == 0 => {
-            // Ranges by member are told of equal scores only.
-            let others = if keys == EVEN { HASHES } else { random.pick(&ALL_KEYS[..5]) };
+            // Lexicographic ranges are defined only when all scores are equal.
+            let others = if keys == EQUAL_SCORES { HASHES } else { random.pick(&ALL_KEYS[..5]) };
             let from = if random.below(2) == 0 { others } else { keys };
             push(random.pick(from));
         }
@@ -660,22 +670,22 @@ pub fn draw(random: &mut Random, what: Draw, out: &mut Vec<Bytes>) {
         Pair(keys) => push(random.pick(&keys[..2])),
         Member if random.below(60) == 0 => push(&"a long member ".repeat(random.below(80))),
         Member => {
-            let different = random.pick(&[8, 8, 8, 300]);
-            push(&format!("m{}", random.below(different)));
+            let distinct = random.pick(&[8, 8, 8, 300]);
+            push(&format!("m{}", random.below(distinct)));
         }
         Many(inner) => {
-            let most = random.pick(&[5, 5, 5, 5, 300]);
-            for _ in 0..random.below(most) + 1 {
-                inner.iter().for_each(|what| draw(random, *what, out));
+            let max = random.pick(&[5, 5, 5, 5, 300]);
+            for _ in 0..random.below(max) + 1 {
+                inner.iter().for_each(|spec| draw(random, *spec, out));
             }
         }
-        // Most scores are such, or nearly no ZADD of many would succeed.
+        // Keep most scores valid, or a `ZADD` with many members would almost never succeed.
         Score if random.below(40) > 0 => push(random.pick(&SCORES[..13])),
         Score => push(random.pick(SCORES)),
         Bound => push(random.pick(BOUNDS)),
         MemberBound => push(random.pick(MEMBER_BOUNDS)),
         Index => push(random.pick(INDICES)),
-        Place => {
+        GeoMember => {
             let (number, turn) = (random.below(40), random.below(4));
             push(&format!("{}.{number:02}", (number * 47 + turn * 91) as i64 % 360 - 180));
             push(&format!("{}.{number:02}", (number * 23 + turn * 37) as i64 % 168 - 84));
@@ -704,7 +714,7 @@ pub fn draw(random: &mut Random, what: Draw, out: &mut Vec<Bytes>) {
     }
 }
 
-/// The commands that are generated.
+/// Names of all generated commands.
 pub fn names() -> impl Iterator<Item = &'static str> {
     SHAPES.iter().chain(streams::SHAPES).map(|(name, _)| *name)
 }
@@ -714,26 +724,27 @@ pub fn name_of(arguments: &[Bytes]) -> &'static str {
 }
 
 pub fn generate(random: &mut Random) -> Vec<Bytes> {
-    let place = random.below(SHAPES.len() + streams::SHAPES.len());
-    let (name, shape) = *SHAPES.get(place).unwrap_or_else(|| &streams::SHAPES[place - SHAPES.len()]);
+    let index = random.below(SHAPES.len() + streams::SHAPES.len());
+    let (name, shape) = *SHAPES.get(index).unwrap_or_else(|| &streams::SHAPES[index - SHAPES.len()]);
     let name = if random.below(2) == 0 { name.to_uppercase() } else { name.to_owned() };
     let mut arguments = vec![Bytes::from(name)];
-    for what in shape {
-        draw(random, *what, &mut arguments);
+    for spec in shape {
+        draw(random, *spec, &mut arguments);
     }
-    // One in thirty is cut short or gets something more.
+    // One command in thirty loses or gains an argument.
     match random.below(60) {
         0 => {
             arguments.pop();
         }
-        // Ranks take one more argument since 7.2.
+        // Since Redis 7.2, `ZRANK` and `ZREVRANK` accept one more argument.
         1 if !name_of(&arguments).ends_with("rank") => draw(random, Value, &mut arguments),
         _ => {}
     }
-    // What a single SPOP takes is left to chance, and what follows depends on it.
-    let is_chance =
+    // `SPOP` without a count removes a random member, so the two states would diverge.
+    let is_random =
         arguments.first().is_some_and(|name| name.eq_ignore_ascii_case(b"spop")) && arguments.len() == 2;
-    // A stream that is named twice in one XREADGROUP is read as it was before, in both places.
-    let is_twice = name_of(&arguments) == "xreadgroup" && arguments.len() > 7 && arguments[5] == arguments[6];
-    if arguments.is_empty() || is_chance || is_twice { generate(random) } else { arguments }
+    // If `XREADGROUP` names a stream twice, we read its initial state both times.
+    let repeats_stream =
+        name_of(&arguments) == "xreadgroup" && arguments.len() > 7 && arguments[5] == arguments[6];
+    if arguments.is_empty() || is_random || repeats_stream { generate(random) } else { arguments }
 }

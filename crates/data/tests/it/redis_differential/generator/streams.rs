@@ -1,9 +1,9 @@
-//! Commands about streams.
+//! Templates for stream commands.
 
-use super::Draw::{self, *};
+use super::ArgSpec::{self, *};
 use super::{CONSUMERS, GROUPS, STREAMS};
 
-pub const SHAPES: &[(&str, &[Draw])] = &[
+pub const SHAPES: &[(&str, &[ArgSpec])] = &[
     ("xadd", &[KeyOf(STREAMS), NewId, Member, Value]),
     ("xadd", &[KeyOf(STREAMS), NewId, Member, Value]),
     ("xadd", &[KeyOf(STREAMS), NewId, Many(&[Member, Member])]),

@@ -1,72 +1,74 @@
-//! What a node holds for members of a group that cannot be reached, though it has no replica of it itself: *hints* (DeCandia et al., Dynamo, SOSP
-//! 2007, section 4.6).
+//! Hint storage on a fallback node: mutations kept for unreachable members of a group of which the node has
+//! no replica (DeCandia et al., Dynamo, SOSP 2007, section 4.6).
 //!
-//! A member tells it its log from where all members are ([`stand_ins`](super::causal)). It holds mutations as they are, in the order of their causes, each
-//! durably before it says so, and never looks into them; so all that it holds, or all members have, is one vector.
+//! A member sends its log from the point that all members have reached. The fallback node stores the
+//! mutations uninterpreted and in causal order, and acknowledges them once they are durable. One vector
+//! therefore covers everything that it or all members hold.
 //!
-//! - It asks all members again and again what they hold. What one of them has lacked for a while it gets from here, a little at a time; what all hold
-//!   goes, and nothing else ever does: not for its age, and not for its size.
-//! - So there is a bound on what is taken instead: with so many bytes it takes no more, says so, and members do not count on it. Their
-//!   writes are refused then, and what could not be hinted comes by anti-entropy, as in any other keyspace.
-//! - Members that are away, as the catalogue says, are not waited for: they take a state.
+//! - It polls the members for their vectors, and gradually hands off the hints that a member has lacked for a
+//!   while. A hint is deleted only when all members hold it, never because of its age or size.
+//! - Intake is limited instead: at the size limit the node reports that it is full, and members stop counting
+//!   on it. Writes that need it are then refused, and mutations that were not hinted arrive by anti-entropy,
+//!   as in any merged keyspace.
+//! - Excluded members are not waited for; they fetch a full state.
 //!
-//! No I/O, no clock, no chance: see the crate.
+//! This module does no I/O and uses no clock or randomness.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{Entry, EntryKind, NodeId, Now, PartitionId, PersistToken, Time, Write};
-use consort_data::crdt::{Dot, Merge, VersionVector};
+use consort_core::{Entry, EntryKind, NodeId, Now, PartitionId, PersistToken, Time, Write, planted};
+use consort_data::crdt::{CrdtMutation, Dot, VersionVector};
 
 use crate::causal;
 use crate::causal::{Message, Round};
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::contract::wire;
-use crate::model::replica_set::Primaries;
+use crate::model::replica_set::ReplicaSet;
 use crate::shard::{Options, Recovered};
 
-/// How often members are asked what they hold.
-const ASK_EVERY: Duration = Duration::from_millis(500);
-/// The same while something is handed over.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
-/// What a member lacks for so long it does not get from others.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// So much is handed over to a member at a time; with [`ASK_AGAIN`] that is a rate.
-const HANDED_OVER_AT_ONCE: usize = 512 << 10;
-/// Members that were not heard for so long do not count on what is here.
-const GUEST_FOR: Duration = Duration::from_secs(10);
-/// Bytes of mutations that came before their causes.
-const MOST_HELD: usize = 8 << 20;
-/// All entries are of this term: nobody is elected.
+/// The interval at which members are polled for their vectors.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The polling interval during a handoff.
+const HANDOFF_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A member that lacks a hint for this long is not getting it from its peers.
+const HANDOFF_DELAY: Duration = Duration::from_secs(1);
+/// The size of one handoff batch; together with [`HANDOFF_POLL_INTERVAL`] it limits the rate.
+const HANDOFF_BATCH_BYTES: usize = 512 << 10;
+/// A member that has sent nothing for this long no longer relies on this node.
+const SENDER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The size limit for mutations that arrived before their dependencies.
+const MAX_BUFFERED_BYTES: usize = 8 << 20;
+/// The term of all entries, since there are no elections.
 const TERM: u64 = 1;
 
-/// What tells questions that are asked for hints from those of a replica in the same process.
-pub(crate) fn life(incarnation: u64) -> u64 {
+/// Returns an incarnation that distinguishes the hint store's rounds from those of a replica in the same
+/// process.
+pub(crate) fn hint_incarnation(incarnation: u64) -> u64 {
     incarnation.rotate_left(1) ^ 0x6869_6e74
 }
 
-/// What a node holds for others, for one group, as a look at it says.
+/// The status of a node's hints for one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HintsStatus {
-    /// The group.
     pub group: PartitionId,
-    /// Mutations that some member has not got.
+    /// The number of mutations that some member lacks.
     pub hints: u64,
-    /// Their bytes.
+    /// Their total size.
     pub bytes: u64,
-    /// The bytes with which no more are taken.
+    /// The size at which no more hints are accepted.
     pub limit: u64,
-    /// How long the oldest of them is here, in milliseconds.
+    /// The age of the oldest hint.
     pub oldest_ms: u64,
-    /// Mutations that were handed over to members, since the process began.
+    /// The mutations handed off to members since the process started.
     pub handed_over: u64,
-    /// Mutations that were not taken for want of room, since the process began; they may have come again.
+    /// The mutations refused for lack of room since the process started. They may have been resent later.
     pub refused: u64,
 }
 
-/// A mutation that is held.
+/// A stored mutation.
 #[derive(Debug)]
 struct Hint {
     index: u64,
@@ -75,70 +77,70 @@ struct Hint {
     since: Time,
 }
 
-/// A member, as it said last.
+/// A member's last reported progress.
 #[derive(Debug)]
 struct Member {
     origin: u64,
-    holds: VersionVector,
-    /// It has answered since something was handed over to it last.
+    durable: VersionVector,
+    /// Whether it has replied since the last handoff batch.
     has_answered: bool,
-    heard_at: Option<Time>,
-    /// Since when it lacks something without any progress, or gets it from here.
+    last_message_at: Option<Time>,
+    /// Since when it has lacked hints without progress, and whether a handoff to it is in progress.
     lacking_since: Option<Time>,
-    gets: bool,
-    /// When it was sent something last since a client of it asked.
+    in_handoff: bool,
+    /// The time of the last read repair sent to it.
     repaired_at: Option<Time>,
 }
 
-/// A member that counts on what is here.
+/// A member that sends hints to this node.
 #[derive(Debug, Default)]
-struct Guest {
-    heard_at: Time,
-    /// What it was told to be here.
-    told: VersionVector,
-    /// It is to be told again.
-    owed: bool,
+struct HintSender {
+    last_message_at: Time,
+    /// The vector last acknowledged to it.
+    acknowledged: VersionVector,
+    /// Whether an acknowledgement is due.
+    ack_due: bool,
 }
 
-/// See the module.
+/// A fallback node's hints for one group.
 #[derive(Debug)]
 pub(crate) struct Hints {
     group: PartitionId,
-    /// Under which it is stored.
+    /// The partition id under which the hints are stored.
     partition: PartitionId,
     options: Options,
     members: BTreeMap<NodeId, Member>,
-    guests: BTreeMap<NodeId, Guest>,
-    /// All of this is here, or with all members; and durably so.
+    senders: BTreeMap<NodeId, HintSender>,
+    /// The mutations stored here or held by all members, and the durable part of them.
     vector: VersionVector,
     durable: VersionVector,
-    /// In the order of causes.
+    /// In causal order.
     hints: VecDeque<Hint>,
     bytes: u64,
-    /// The bytes of all of the log.
+    /// The size of the whole log.
     log_bytes: u64,
-    /// What came before its causes.
-    early: BTreeMap<(u64, u64), Bytes>,
-    early_bytes: usize,
+    /// Mutations that arrived before their dependencies.
+    buffered: BTreeMap<(u64, u64), Bytes>,
+    buffered_bytes: usize,
     last_index: u64,
     persisted: u64,
-    under_way: VecDeque<(u64, Dot)>,
+    unpersisted: VecDeque<(u64, Dot)>,
     writes: Vec<Write>,
     events: Vec<causal::Event>,
     is_full: bool,
     disk_full: bool,
-    /// The node is to go.
+    /// Whether the node is leaving.
     is_refusing: bool,
-    ask_at: Time,
+    poll_at: Time,
     round: u64,
     idle_since: Time,
-    looked_at: Time,
+    last_batch_at: Time,
     handed_over: u64,
     refused: u64,
 }
 
 impl Hints {
-    /// What storage found, or nothing.
+    /// Creates the store from its recovered log, which may be empty.
     pub fn new(options: Options, recovered: Recovered, group: PartitionId, now: Now) -> Hints {
         let last_index = recovered.log_start + recovered.entries.count();
         let mut hints = Hints {
@@ -146,115 +148,115 @@ impl Hints {
             partition: recovered.partition,
             options,
             members: BTreeMap::new(),
-            guests: BTreeMap::new(),
+            senders: BTreeMap::new(),
             vector: VersionVector::new(),
             durable: VersionVector::new(),
             hints: VecDeque::new(),
             bytes: 0,
             log_bytes: 0,
-            early: BTreeMap::new(),
-            early_bytes: 0,
+            buffered: BTreeMap::new(),
+            buffered_bytes: 0,
             last_index,
             persisted: last_index,
-            under_way: VecDeque::new(),
+            unpersisted: VecDeque::new(),
             writes: Vec::new(),
             events: Vec::new(),
             is_full: false,
             disk_full: false,
             is_refusing: false,
-            ask_at: now.time,
+            poll_at: now.time,
             round: 0,
             idle_since: now.time,
-            looked_at: now.time,
+            last_batch_at: now.time,
             handed_over: 0,
             refused: 0,
         };
         for entry in recovered.entries.into_entries() {
-            let Ok(merge) = Merge::decode(&entry.payload) else {
+            let Ok(mutation) = CrdtMutation::decode(&entry.payload) else {
                 panic!("the hints of group {:08x} hold something else", group.0);
             };
-            // What came before it was here, or with all members, when it came.
-            hints.vector.raise(merge.dot.origin, merge.dot.counter);
+            // When it arrived, its predecessors were stored here or held by all members.
+            hints.vector.raise(mutation.dot.origin, mutation.dot.counter);
             hints.bytes += entry.payload.len() as u64;
-            let hint = Hint { index: entry.index, dot: merge.dot, bytes: entry.payload, since: now.time };
+            let hint = Hint { index: entry.index, dot: mutation.dot, bytes: entry.payload, since: now.time };
             hints.hints.push_back(hint);
         }
         (hints.durable, hints.log_bytes) = (hints.vector.clone(), hints.bytes);
         hints
     }
 
-    /// The catalogue says who takes part.
-    pub fn set_members(&mut self, primaries: &Primaries) {
-        let takes_part = |node: NodeId, origin: u64| {
-            primaries
-                .seats
-                .get(&node)
-                .is_some_and(|seat| seat.origin == origin && origin != 0 && !seat.leaving && !seat.away)
+    /// Updates the active members from the replica set.
+    pub fn set_members(&mut self, replica_set: &ReplicaSet) {
+        let is_active = |node: NodeId, origin: u64| {
+            replica_set.members.get(&node).is_some_and(|entry| {
+                entry.origin == origin && origin != 0 && !entry.leaving && !entry.excluded
+            })
         };
-        self.members.retain(|node, member| takes_part(*node, member.origin));
-        for (node, origin) in primaries.members().filter(|(node, origin)| takes_part(*node, *origin)) {
+        self.members.retain(|node, member| is_active(*node, member.origin));
+        for (node, origin) in replica_set.origins().filter(|(node, origin)| is_active(*node, *origin)) {
             self.members.entry(node).or_insert(Member {
                 origin,
-                holds: VersionVector::new(),
+                durable: VersionVector::new(),
                 has_answered: false,
-                heard_at: None,
+                last_message_at: None,
                 lacking_since: None,
-                gets: false,
+                in_handoff: false,
                 repaired_at: None,
             });
         }
     }
 
-    /// The disk ran full, or has space again.
     pub fn set_disk_full(&mut self, full: bool) {
         self.disk_full = full;
     }
 
-    /// A node that is to go takes no more.
+    /// Makes a leaving node refuse new hints.
     pub fn set_refusing(&mut self, refuses: bool) {
         self.is_refusing = refuses;
     }
 
-    /// Is nothing held?
     pub fn is_empty(&self) -> bool {
-        self.hints.is_empty() && self.under_way.is_empty()
+        self.hints.is_empty() && self.unpersisted.is_empty()
     }
 
-    /// A message of a member.
+    /// Handles a member's message.
     pub fn receive(&mut self, from: NodeId, message: Message, now: Now, outbox: &mut Outbox) {
         match message {
             Message::Hint { base, mutations } => {
-                let guest = self.guests.entry(from).or_default();
-                (guest.heard_at, guest.owed) = (now.time, true);
+                let sender = self.senders.entry(from).or_default();
+                (sender.last_message_at, sender.ack_due) = (now.time, true);
                 self.vector.merge(&base);
                 self.durable.merge(&base);
-                mutations.into_iter().for_each(|bytes| self.take(from, bytes, now));
-                self.take_early(now);
+                mutations.into_iter().for_each(|bytes| self.on_hint(from, bytes, now));
+                self.drain_buffered(now);
             }
-            Message::Told { round, vector } if round.life == life(self.options.incarnation) => {
+            Message::QuorumReply { round, vector }
+                if round.incarnation == hint_incarnation(self.options.incarnation) =>
+            {
                 let Some(member) = self.members.get_mut(&from) else { return };
-                (member.heard_at, member.has_answered) = (Some(now.time), true);
-                let is_more = !member.holds.includes(&vector);
-                member.holds.merge(&vector);
-                let lacks = !member.holds.includes(&self.durable);
+                (member.last_message_at, member.has_answered) = (Some(now.time), true);
+                let is_more = !member.durable.includes(&vector);
+                member.durable.merge(&vector);
+                let lacks = !member.durable.includes(&self.durable);
                 if !lacks {
-                    (member.lacking_since, member.gets) = (None, false);
-                } else if is_more && !member.gets {
+                    (member.lacking_since, member.in_handoff) = (None, false);
+                } else if is_more && !member.in_handoff {
                     member.lacking_since = Some(now.time);
                 } else {
                     member.lacking_since.get_or_insert(now.time);
                 }
             }
-            Message::Ask { round, vector } => {
-                let told = Message::Told { round, vector: self.durable.clone() };
-                self.send(from, told, outbox);
+            Message::QuorumQuery { round, vector } => {
+                let reply = Message::QuorumReply { round, vector: self.durable.clone() };
+                self.send(from, reply, outbox);
                 let Some(member) = self.members.get_mut(&from) else { return };
-                // A client waits for it, and it is asked again and again. (What that one has applied may not be durable there: it is not held.)
-                if member.repaired_at.is_some_and(|at| at + ASK_AGAIN > now.time) {
+                // A client is waiting, so the query is repeated often. Its vector may not be durable there,
+                // and so does not count as progress.
+                if member.repaired_at.is_some_and(|at| at + HANDOFF_POLL_INTERVAL > now.time) {
                     return;
                 }
                 member.repaired_at = Some(now.time);
-                let batch = self.lacking(&vector, HANDED_OVER_AT_ONCE);
+                let batch = self.lacking(&vector, HANDOFF_BATCH_BYTES);
                 if !batch.is_empty() {
                     self.send(from, Message::Mutations(batch), outbox);
                 }
@@ -267,24 +269,24 @@ impl Hints {
         outbox.send(to, wire::Message::Causal { partition: self.group, message: Box::new(message) });
     }
 
-    /// The first of what is here and not covered by that vector.
-    fn lacking(&self, vector: &VersionVector, most: usize) -> Vec<Bytes> {
+    /// Returns the first durable hints that `vector` does not cover, up to about `max_bytes` bytes.
+    fn lacking(&self, vector: &VersionVector, max_bytes: usize) -> Vec<Bytes> {
         let mut bytes = 0;
         let lacking =
             self.hints.iter().filter(|hint| hint.index <= self.persisted && !vector.covers(hint.dot));
         let fits = |hint: &&Hint| {
-            let has_room = bytes < most;
+            let has_room = bytes < max_bytes;
             bytes += hint.bytes.len();
             has_room
         };
         lacking.take_while(fits).map(|hint| hint.bytes.clone()).collect()
     }
 
-    fn take(&mut self, from: NodeId, bytes: Bytes, now: Now) {
-        let Ok(merge) = Merge::decode(&bytes) else {
+    fn on_hint(&mut self, from: NodeId, bytes: Bytes, now: Now) {
+        let Ok(mutation) = CrdtMutation::decode(&bytes) else {
             return self.events.push(causal::Event::Malformed { from });
         };
-        if self.vector.covers(merge.dot) {
+        if self.vector.covers(mutation.dot) {
             return;
         }
         let is_full = self.log_bytes + bytes.len() as u64 > self.options.hint_bytes;
@@ -296,36 +298,37 @@ impl Hints {
             }
             return;
         }
-        if self.is_next(&merge) {
-            return self.push(merge.dot, bytes, now);
+        if self.is_next(&mutation) {
+            return self.push(mutation.dot, bytes, now);
         }
-        let name = (merge.dot.origin, merge.dot.counter);
-        if self.early_bytes + bytes.len() <= MOST_HELD && !self.early.contains_key(&name) {
-            self.early_bytes += bytes.len();
-            self.early.insert(name, bytes);
+        let name = (mutation.dot.origin, mutation.dot.counter);
+        if self.buffered_bytes + bytes.len() <= MAX_BUFFERED_BYTES && !self.buffered.contains_key(&name) {
+            self.buffered_bytes += bytes.len();
+            self.buffered.insert(name, bytes);
         }
     }
 
-    fn is_next(&self, merge: &Merge) -> bool {
-        merge.dot.counter == self.vector.get(merge.dot.origin) + 1 && self.vector.includes(&merge.vector)
+    fn is_next(&self, mutation: &CrdtMutation) -> bool {
+        mutation.dot.counter == self.vector.get(mutation.dot.origin) + 1
+            && self.vector.includes(&mutation.vector)
     }
 
-    /// What waits for nothing any more.
-    fn take_early(&mut self, now: Now) {
+    /// Stores the buffered mutations whose dependencies have arrived.
+    fn drain_buffered(&mut self, now: Now) {
         let mut is_more = true;
         while is_more {
             is_more = false;
             let mut after = 0;
-            // Of each origin the first that is left.
-            while let Some((&(origin, counter), bytes)) = self.early.range((after, 0)..).next() {
+            // Visit the first remaining mutation of each origin replica.
+            while let Some((&(origin, counter), bytes)) = self.buffered.range((after, 0)..).next() {
                 let dot = Dot { origin, counter };
                 let is_known = self.vector.covers(dot);
-                if !is_known && !Merge::decode(bytes).is_ok_and(|merge| self.is_next(&merge)) {
+                if !is_known && !CrdtMutation::decode(bytes).is_ok_and(|mutation| self.is_next(&mutation)) {
                     after = origin + 1;
                     continue;
                 }
-                let bytes = self.early.remove(&(origin, counter)).unwrap_or_default();
-                self.early_bytes -= bytes.len();
+                let bytes = self.buffered.remove(&(origin, counter)).unwrap_or_default();
+                self.buffered_bytes -= bytes.len();
                 if !is_known {
                     self.push(dot, bytes, now);
                     is_more = true;
@@ -342,142 +345,137 @@ impl Hints {
         self.vector.raise(dot.origin, dot.counter);
         self.bytes += bytes.len() as u64;
         self.log_bytes += bytes.len() as u64;
-        self.under_way.push_back((index, dot));
+        self.unpersisted.push_back((index, dot));
         self.hints.push_back(Hint { index, dot, bytes, since: now.time });
     }
 
-    /// What the token stands for is durable.
+    /// Records that the writes up to `token` are durable.
     pub fn persisted(&mut self, token: PersistToken) {
         self.persisted = self.persisted.max(token.0);
-        while let Some((_, dot)) = self.under_way.pop_front_if(|(index, _)| *index <= self.persisted) {
+        while let Some((_, dot)) = self.unpersisted.pop_front_if(|(index, _)| *index <= self.persisted) {
             self.durable.raise(dot.origin, dot.counter);
         }
     }
 
-    /// Is nothing here, and does nobody count on it?
+    /// Returns true if there are no hints and no member relies on this node.
     pub fn is_done(&self, now: Now) -> bool {
-        self.hints.is_empty() && self.guests.is_empty() && self.idle_since + GUEST_FOR <= now.time
+        self.hints.is_empty() && self.senders.is_empty() && self.idle_since + SENDER_TIMEOUT <= now.time
     }
 
-    /// When [`Hints::finish`] is to be called.
+    /// Returns when to call [`Hints::finish`].
     pub fn wake_at(&self) -> Time {
-        let guests = self.guests.values().map(|guest| guest.heard_at + GUEST_FOR).min();
-        let idle_at = if self.hints.is_empty() { self.idle_since + GUEST_FOR } else { self.ask_at };
-        idle_at.min(guests.unwrap_or(Time::NEVER))
+        let senders = self.senders.values().map(|sender| sender.last_message_at + SENDER_TIMEOUT).min();
+        let idle_at = if self.hints.is_empty() { self.idle_since + SENDER_TIMEOUT } else { self.poll_at };
+        idle_at.min(senders.unwrap_or(Time::NEVER))
     }
 
     /// Ends a batch.
     pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {
-        self.looked_at = now.time;
-        self.guests.retain(|_, guest| guest.heard_at + GUEST_FOR > now.time);
-        self.drop_what_all_hold();
-        if !self.hints.is_empty() || !self.guests.is_empty() {
+        self.last_batch_at = now.time;
+        self.senders.retain(|_, sender| sender.last_message_at + SENDER_TIMEOUT > now.time);
+        self.drop_delivered();
+        if !self.hints.is_empty() || !self.senders.is_empty() {
             self.idle_since = now.time;
         }
-        let last = self.under_way.back().map(|(index, _)| PersistToken(*index));
+        let last = self.unpersisted.back().map(|(index, _)| PersistToken(*index));
         let is_new = self.writes.iter().any(|write| matches!(write, Write::Append { .. }));
         if !self.writes.is_empty() {
             outbox.persist(self.partition, &mut self.writes, last.filter(|_| is_new));
         }
-        #[cfg(any(test, feature = "planted-bugs"))]
-        if self.options.planted == Some(causal::Bug::HintedBeforeDurable) {
+        if planted!(self.options, causal::Bug::HintedBeforeDurable) {
             self.durable.merge(&self.vector.clone());
         }
-        self.answer_guests(outbox);
+        self.send_acks(outbox);
         if !self.hints.is_empty() {
             self.hand_over(now, outbox);
-            self.ask(now, outbox);
+            self.poll_members(now, outbox);
         }
         for event in std::mem::take(&mut self.events) {
             outbox.event(Event::Causal { partition: self.group, event });
         }
     }
 
-    fn drop_what_all_hold(&mut self) {
+    fn drop_delivered(&mut self) {
         if self.members.is_empty() {
             return;
         }
-        #[cfg(any(test, feature = "planted-bugs"))]
-        let early = self.options.planted == Some(causal::Bug::HintsDroppedEarly);
-        #[cfg(not(any(test, feature = "planted-bugs")))]
-        let early = false;
+        let drops_early = planted!(self.options, causal::Bug::HintsDroppedEarly);
         while let Some(hint) = self.hints.front() {
-            let mut hold = self.members.values().map(|member| member.holds.covers(hint.dot));
-            let all_hold = if early { hold.any(|holds| holds) } else { hold.all(|holds| holds) };
+            let mut hold = self.members.values().map(|member| member.durable.covers(hint.dot));
+            let all_hold = if drops_early { hold.any(|holds| holds) } else { hold.all(|holds| holds) };
             if hint.index > self.persisted || !all_hold {
                 break;
             }
             self.bytes -= hint.bytes.len() as u64;
             self.hints.pop_front();
         }
-        if self.hints.is_empty() && self.last_index > 0 && self.under_way.is_empty() {
-            // A log has no beginning but a snapshot's or the first entry: it goes when all of it can.
+        if self.hints.is_empty() && self.last_index > 0 && self.unpersisted.is_empty() {
+            // A log can start only at its first entry or after a snapshot, so it is deleted only as a whole.
             self.writes.push(Write::Forget { partition: self.partition });
             (self.last_index, self.persisted, self.log_bytes, self.is_full) = (0, 0, 0, false);
         }
     }
 
-    fn answer_guests(&mut self, outbox: &mut Outbox) {
-        let takes = !self.is_full && !self.disk_full && !self.is_refusing;
-        for (&node, guest) in &mut self.guests {
-            if !guest.owed && guest.told == self.durable {
+    fn send_acks(&mut self, outbox: &mut Outbox) {
+        let accepts_more = !self.is_full && !self.disk_full && !self.is_refusing;
+        for (&node, sender) in &mut self.senders {
+            if !sender.ack_due && sender.acknowledged == self.durable {
                 continue;
             }
-            guest.owed = false;
-            guest.told.clone_from(&self.durable);
-            let message = Message::Hinted { vector: self.durable.clone(), takes };
+            sender.ack_due = false;
+            sender.acknowledged.clone_from(&self.durable);
+            let message = Message::HintAck { vector: self.durable.clone(), accepts_more };
             outbox.send(node, wire::Message::Causal { partition: self.group, message: Box::new(message) });
         }
     }
 
-    /// Members that lack something get some of it.
+    /// Sends lagging members their next batch of hints.
     fn hand_over(&mut self, now: Now, outbox: &mut Outbox) {
         let is_late = |member: &Member| {
-            member.gets || member.lacking_since.is_some_and(|since| since + PATIENCE <= now.time)
+            member.in_handoff || member.lacking_since.is_some_and(|since| since + HANDOFF_DELAY <= now.time)
         };
         let late = self.members.iter().filter(|(_, member)| member.has_answered && is_late(member));
         let late: Vec<NodeId> = late.map(|(node, _)| *node).collect();
         for node in late {
-            let Some(holds) = self.members.get(&node).map(|member| member.holds.clone()) else { continue };
-            let batch = self.lacking(&holds, HANDED_OVER_AT_ONCE);
+            let Some(holds) = self.members.get(&node).map(|member| member.durable.clone()) else { continue };
+            let batch = self.lacking(&holds, HANDOFF_BATCH_BYTES);
             let Some(member) = self.members.get_mut(&node) else { continue };
-            (member.has_answered, member.gets) = (false, !batch.is_empty());
+            (member.has_answered, member.in_handoff) = (false, !batch.is_empty());
             if !batch.is_empty() {
                 self.handed_over += batch.len() as u64;
-                self.ask_at = self.ask_at.min(now.time + ASK_AGAIN);
+                self.poll_at = self.poll_at.min(now.time + HANDOFF_POLL_INTERVAL);
                 self.send(node, Message::Mutations(batch), outbox);
             }
         }
     }
 
-    fn ask(&mut self, now: Now, outbox: &mut Outbox) {
-        if self.ask_at > now.time {
+    fn poll_members(&mut self, now: Now, outbox: &mut Outbox) {
+        if self.poll_at > now.time {
             return;
         }
-        let hands_over = self.members.values().any(|member| member.gets);
-        self.ask_at = now.time + if hands_over { ASK_AGAIN } else { ASK_EVERY };
+        let hands_over = self.members.values().any(|member| member.in_handoff);
+        self.poll_at = now.time + if hands_over { HANDOFF_POLL_INTERVAL } else { POLL_INTERVAL };
         self.round += 1;
-        let round = Round { life: life(self.options.incarnation), number: self.round };
+        let round = Round { incarnation: hint_incarnation(self.options.incarnation), number: self.round };
         for &node in self.members.keys() {
-            self.send(node, Message::Ask { round, vector: self.durable.clone() }, outbox);
+            self.send(node, Message::QuorumQuery { round, vector: self.durable.clone() }, outbox);
         }
     }
 
-    /// A look at it.
     pub fn status(&self) -> HintsStatus {
-        let since = self.hints.front().map_or(self.looked_at, |hint| hint.since);
+        let since = self.hints.front().map_or(self.last_batch_at, |hint| hint.since);
         HintsStatus {
             group: self.group,
             hints: self.hints.len() as u64,
             bytes: self.bytes,
             limit: self.options.hint_bytes,
-            oldest_ms: self.looked_at.since(since).as_millis() as u64,
+            oldest_ms: self.last_batch_at.since(since).as_millis() as u64,
             handed_over: self.handed_over,
             refused: self.refused,
         }
     }
 
-    /// The mutations that are here durably.
+    /// Returns the dots of the durable hints.
     pub fn dots(&self) -> impl Iterator<Item = Dot> {
         self.hints.iter().filter(|hint| hint.index <= self.persisted).map(|hint| hint.dot)
     }

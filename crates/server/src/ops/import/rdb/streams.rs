@@ -1,67 +1,71 @@
-//! Streams in a snapshot: nodes of some dozens of entries each, then what is known of the whole, then groups with what their consumers have.
-//! They come out as the elements of which a stream is made here, names and values in turn.
+//! Reads streams from a snapshot: nodes of a few dozen entries each, then the stream's metadata, then the
+//! consumer groups with their pending entries. The output is Consort's stream elements, as alternating names
+//! and values.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use consort_data::collection::stream;
-use consort_data::collection::stream::{Consumer, Delivery, Facts, Group, Id, Numbers};
+use consort_data::collection::stream::{Consumer, Delivery, Group, Id, StreamMetadata, VarintFields};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::{Error, Reader, malformed, unpacked};
+use super::{Error, RdbReader, malformed, unpack_parts};
 
-/// The versions that streams are written in, by what each added.
-const WITH_FACTS: u8 = 19;
+/// The RDB type codes of streams, named after the feature that each added.
+const WITH_METADATA: u8 = 19;
 const WITH_ACTIVE_TIMES: u8 = 21;
 const WITH_PRODUCERS: u8 = 26;
 const WITH_RETURNED: u8 = 27;
 
-/// Of an entry: it was deleted; its fields are those of the first one.
+/// Entry flags: deleted, and having the same fields as the node's master entry.
 const IS_DELETED: i64 = 1;
 const HAS_SAME_FIELDS: i64 = 2;
 
-const WRONG_NODE: &str = "a node of a stream that is none";
+const MALFORMED_NODE: &str = "a node of a stream that is none";
 
-impl<R: AsyncRead + Unpin> Reader<R> {
-    /// The entries of a node.
+impl<R: AsyncRead + Unpin> RdbReader<R> {
+    /// Reads the entries of one node.
     pub(super) async fn stream_node(&mut self) -> Result<Vec<Bytes>, Error> {
         let (first, node) = (self.string().await?, self.string().await?);
-        let parts = unpacked(crate::ops::import::rdb::packed::listpack, &node)?;
-        entries(Id::of_name(&first), parts).map_or_else(|| malformed(WRONG_NODE), Ok)
+        let parts = unpack_parts(crate::ops::import::rdb::packed::listpack, &node)?;
+        entries(Id::from_name(&first), parts).map_or_else(|| malformed(MALFORMED_NODE), Ok)
     }
 
-    /// All that comes behind the nodes.
+    /// Reads everything after the nodes.
     pub(super) async fn stream_tail(&mut self, code: u8) -> Result<Vec<Bytes>, Error> {
-        let mut facts =
-            Facts { length: self.length().await?, last: self.stream_id().await?, ..Facts::default() };
-        facts.added = facts.length;
-        if code >= WITH_FACTS {
-            // The first id, which is found without being told.
+        let mut metadata = StreamMetadata {
+            length: self.length().await?,
+            last: self.stream_id().await?,
+            ..StreamMetadata::default()
+        };
+        metadata.added = metadata.length;
+        if code >= WITH_METADATA {
+            // Skip the first id, which can be derived from the entries.
             self.stream_id().await?;
-            (facts.deleted, facts.added) = (self.stream_id().await?, self.length().await?);
+            (metadata.deleted, metadata.added) = (self.stream_id().await?, self.length().await?);
         }
         let mut parts = Vec::new();
         for _ in 0..self.length().await? {
-            self.stream_group(code, &mut facts, &mut parts).await?;
+            self.stream_group(code, &mut metadata, &mut parts).await?;
         }
         if code >= WITH_PRODUCERS {
-            self.producers().await?;
+            self.skip_producers().await?;
         }
-        parts.extend([Bytes::from_static(stream::FACTS), facts.pack()]);
+        parts.extend([Bytes::from_static(stream::METADATA), metadata.pack()]);
         Ok(parts)
     }
 
     async fn stream_group(
         &mut self,
         code: u8,
-        facts: &mut Facts,
+        metadata: &mut StreamMetadata,
         parts: &mut Vec<Bytes>,
     ) -> Result<(), Error> {
         let name = self.string().await?;
-        let (number, last) = (facts.next_number, self.stream_id().await?);
-        facts.next_number += 1;
-        // A number below 0 is written as a great one, and says that it is not known.
-        let read = if code >= WITH_FACTS { self.length().await? } else { u64::MAX };
+        let (number, last) = (metadata.next_number, self.stream_id().await?);
+        metadata.next_number += 1;
+        // A negative count, stored as a large number, means unknown.
+        let read = if code >= WITH_METADATA { self.length().await? } else { u64::MAX };
         let read = Some(read).filter(|read| i64::try_from(*read).is_ok());
         parts.extend([stream::group(&name).into(), Group { number, last, read }.pack()]);
         let mut delivered = BTreeMap::new();
@@ -73,10 +77,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             let name = self.string().await?;
             let seen_ms = self.input.read_u64_le().await?;
             let active_ms = if code >= WITH_ACTIVE_TIMES { self.input.read_u64_le().await? } else { seen_ms };
-            // Never is written as -1.
+            // -1 means never.
             let active_ms = if i64::try_from(active_ms).is_ok() { active_ms } else { 0 };
-            let consumer = facts.next_number;
-            facts.next_number += 1;
+            let consumer = metadata.next_number;
+            metadata.next_number += 1;
             let state = Consumer { number: consumer, seen_ms, active_ms };
             parts.extend([stream::consumer(number, &name).into(), state.pack()]);
             for _ in 0..self.length().await? {
@@ -84,21 +88,26 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 let Some((at_ms, times)) = delivered.remove(&id) else {
                     return malformed("a consumer that has what its group does not know of");
                 };
-                parts.extend(held(number, id, Delivery { consumer, at_ms, times }));
+                parts.extend(pending_elements(number, id, Delivery { consumer, at_ms, count: times }));
             }
         }
-        // What consumers gave back nobody has there. Here somebody does, for others to take over.
+        // In Redis, returned entries have no owner. Here they go to a placeholder consumer, from which others
+        // can claim them.
         if !delivered.is_empty() {
-            let consumer = Consumer { number: facts.next_number, ..Consumer::default() };
-            facts.next_number += 1;
+            let consumer = Consumer { number: metadata.next_number, ..Consumer::default() };
+            metadata.next_number += 1;
             parts.extend([stream::consumer(number, b"(returned)").into(), consumer.pack()]);
             for (id, (at_ms, times)) in delivered {
-                parts.extend(held(number, id, Delivery { consumer: consumer.number, at_ms, times }));
+                parts.extend(pending_elements(
+                    number,
+                    id,
+                    Delivery { consumer: consumer.number, at_ms, count: times },
+                ));
             }
         }
         if code >= WITH_RETURNED {
-            // Those once more.
-            self.identifiers().await?;
+            // The ids of the returned entries again.
+            self.skip_ids().await?;
         }
         Ok(())
     }
@@ -107,34 +116,34 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Ok(Id::new(self.length().await?, self.length().await?))
     }
 
-    /// What producers sent, so that it is not taken twice.
-    async fn producers(&mut self) -> Result<(), Error> {
-        self.lengths(2).await?;
+    /// Skips the producers' deduplication state.
+    async fn skip_producers(&mut self) -> Result<(), Error> {
+        self.skip_lengths(2).await?;
         for _ in 0..self.length().await? {
-            self.strings(1).await?;
+            self.skip_strings(1).await?;
             for _ in 0..self.length().await? {
-                self.strings(1).await?;
-                self.lengths(2).await?;
+                self.skip_strings(1).await?;
+                self.skip_lengths(2).await?;
             }
         }
-        self.lengths(2).await
+        self.skip_lengths(2).await
     }
 
-    /// Those of entries of a stream.
-    async fn identifiers(&mut self) -> Result<(), Error> {
+    /// Skips a list of entry ids.
+    async fn skip_ids(&mut self) -> Result<(), Error> {
         let count = self.length().await?;
         self.skip(count.saturating_mul(16)).await
     }
 }
 
-/// The elements that say who has an entry, names and values in turn.
-fn held(group: u64, id: Id, delivery: Delivery) -> [Bytes; 4] {
+/// The elements that record a pending entry and its owner, as alternating names and values.
+fn pending_elements(group: u64, id: Id, delivery: Delivery) -> [Bytes; 4] {
     let pending = Bytes::from(stream::pending(group, id));
-    let held = Bytes::from(stream::held(delivery.consumer, id));
-    [pending, delivery.pack(), held, Bytes::new()]
+    let owned = Bytes::from(stream::consumer_pending(delivery.consumer, id));
+    [pending, delivery.pack(), owned, Bytes::new()]
 }
 
-/// The entries of a node whose first one had this id, from the parts of its listpack; `None` if that is none of a node.
+/// Decodes a node's entries from its listpack parts and master id; `None` if it is malformed.
 fn entries(first: Id, parts: Vec<Bytes>) -> Option<Vec<Bytes>> {
     let mut parts = parts.into_iter();
     fn number(parts: &mut std::vec::IntoIter<Bytes>) -> Option<i64> {
@@ -144,7 +153,7 @@ fn entries(first: Id, parts: Vec<Bytes>) -> Option<Vec<Bytes>> {
         let count = usize::try_from(count).ok().filter(|count| *count <= parts.len())?;
         Some(parts.take(count).collect())
     }
-    // How many there are, and were.
+    // The counts of live and deleted entries.
     number(&mut parts)?;
     number(&mut parts)?;
     let count = number(&mut parts)?;
@@ -153,8 +162,9 @@ fn entries(first: Id, parts: Vec<Bytes>) -> Option<Vec<Bytes>> {
     let mut entries = Vec::new();
     while parts.len() > 0 {
         let flags = number(&mut parts)?;
-        let (ms, behind) = (number(&mut parts)?, number(&mut parts)?);
-        let id = Id::new(first.ms().wrapping_add_signed(ms), first.number().wrapping_add_signed(behind));
+        let (ms, sequence_delta) = (number(&mut parts)?, number(&mut parts)?);
+        let id =
+            Id::new(first.ms().wrapping_add_signed(ms), first.number().wrapping_add_signed(sequence_delta));
         let fields = if flags & HAS_SAME_FIELDS != 0 {
             let values = take(&mut parts, count)?;
             names.iter().cloned().zip(values).flat_map(|(name, value)| [name, value]).collect()
@@ -162,7 +172,7 @@ fn entries(first: Id, parts: Vec<Bytes>) -> Option<Vec<Bytes>> {
             let count = number(&mut parts)?;
             take(&mut parts, count.checked_mul(2)?)?
         };
-        // So many parts it has, for those who go backwards.
+        // The entry's part count, used for reverse iteration.
         number(&mut parts)?;
         if flags & IS_DELETED == 0 {
             entries.extend([stream::entry(id).into(), stream::fields(&fields)]);
