@@ -48,7 +48,7 @@ fn compare(first_seed: u64, seeds: u64, tally: &mut Tally) -> Result<(), String>
                         format!("a panic: {}", text.unwrap_or_default())
                     }
                 };
-                return Err(format!("{name}, seed {seed}, time {time}: {failure}"));
+                return Err(format!("{name}, seed {seed}, case {time}: {failure}"));
             }
         }
     }
@@ -56,7 +56,7 @@ fn compare(first_seed: u64, seeds: u64, tally: &mut Tally) -> Result<(), String>
 }
 
 fn bug_named(name: &str) -> Result<Bug, String> {
-    let error = || format!("there is no bug {name}; there are {:?}", Bug::ALL);
+    let error = || format!("unknown bug {name}; accepted: {:?}", Bug::ALL);
     Bug::ALL.into_iter().find(|bug| format!("{bug:?}") == name).ok_or_else(error)
 }
 
@@ -70,7 +70,7 @@ fn arguments() -> Result<(u64, u64, Option<Bug>), String> {
             "--seeds" => seeds = number()?,
             "--first-seed" => first_seed = number()?,
             "--bug" => bug = Some(bug_named(&value)?),
-            _ => return Err(format!("{word}: accepted are --seeds N, --first-seed S, --bug NAME")),
+            _ => return Err(format!("unknown option {word}; accepted: --seeds N, --first-seed S, --bug NAME")),
         }
     }
     Ok((seeds, first_seed, bug))
@@ -99,7 +99,7 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
         (Ok(()), Some(bug)) => {
-            println!("{bug:?} went unseen in {seeds} seeds");
+            println!("{bug:?} was not detected in {seeds} seeds");
             ExitCode::FAILURE
         }
         (Err(difference), bug) => {
@@ -139,7 +139,7 @@ mod tests {
                 compare(1, 60, &mut Tally::default())
             };
             let found = std::thread::spawn(search).join().expect("panics are caught");
-            assert!(found.is_err(), "{bug:?} went unseen");
+            assert!(found.is_err(), "{bug:?} was not detected");
         }
     }
 }

@@ -107,7 +107,7 @@ impl Ours {
                 self.log.push(entry);
             }
             Write::State { state, .. } => {
-                self.state = HardState::decode(&state).expect("it was just encoded");
+                self.state = HardState::decode(&state).expect("the state was just encoded");
             }
             Write::Reset { .. } => self.log.clear(),
             Write::Trim { .. } | Write::Forget { .. } | Write::Lost { .. } => {}

@@ -105,14 +105,14 @@ pub fn run(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
             let won = (ours.campaign(id), theirs.campaign(id));
             tally.count("campaign", won.0);
             if won.0 != won.1 {
-                return Err(format!("another outcome of an election: {won:?}\n  {story}"));
+                return Err(format!("different election outcome: {won:?}\n  {story}"));
             }
         }
         for number in 0..random.below(4) {
             let id = random.between(1, count);
             let content = format!("{step}.{number}");
             let accepted = (ours.propose(id, &content), theirs.propose(id, &content));
-            story.push_str(&format!(", {id} is asked to write {content}"));
+            story.push_str(&format!(", {id} proposes {content}"));
             tally.count("proposal", accepted.0);
             if accepted.0 != accepted.1 {
                 return Err(format!("a proposal: {accepted:?}\n  {story}"));
@@ -150,7 +150,7 @@ fn heal(
         let won = (ours.campaign(id), theirs.campaign(id));
         story.push_str(&format!(", {id} campaigns"));
         if won.0 != won.1 {
-            return Err(format!("another outcome of an election: {won:?}\n  {story}"));
+            return Err(format!("different election outcome: {won:?}\n  {story}"));
         }
         if won.0 {
             ours.propose(id, "last");
@@ -161,7 +161,7 @@ fn heal(
             return compare(ours, theirs, story, true);
         }
     }
-    Err(format!("nobody can be elected\n  {story}"))
+    Err(format!("no node can be elected\n  {story}"))
 }
 
 fn compare(
@@ -179,7 +179,7 @@ fn compare(
         }
     }
     if converged && ours.iter().any(|one| one.0 != ours[0].0 || one.1 != ours[0].0.len() as u64) {
-        return Err(format!("not all hold the same, committed: {ours:?}\n  {story}"));
+        return Err(format!("the logs are not identical and fully committed: {ours:?}\n  {story}"));
     }
     Ok(())
 }

@@ -70,7 +70,7 @@ fn differ(
 
 fn compare(ours: &Ours, theirs: &Theirs, case: impl Fn() -> String) -> Result<(), String> {
     let (ours, theirs) = (ours.seen(), theirs.seen());
-    if ours == theirs { Ok(()) } else { differ("another state", &ours, &theirs, case()) }
+    if ours == theirs { Ok(()) } else { differ("different state", &ours, &theirs, case()) }
 }
 
 /// Compares the handling of an append request.
@@ -89,7 +89,7 @@ pub fn append(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let their_answer = theirs.append(&after_commit(&message, &start, tally));
     tally.count("append", matches!(answer, Answer::Accepted(_)));
     if answer != their_answer {
-        return differ("another answer to an append", &answer, &their_answer, case());
+        return differ("different response to an append", &answer, &their_answer, case());
     }
     compare(&ours, &theirs, case)
 }
@@ -122,7 +122,7 @@ pub fn vote(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let (answer, their_answer) = (ours.vote(&message), theirs.vote(&message));
     tally.count("vote", answer == Answer::Granted);
     if answer != their_answer {
-        return differ("another answer to a candidate", &answer, &their_answer, case());
+        return differ("different response to a vote request", &answer, &their_answer, case());
     }
     compare(&ours, &theirs, case)?;
     // The vote must survive a restart.
@@ -133,7 +133,7 @@ pub fn vote(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     tally.count("vote after a restart", answer == Answer::Granted);
     if answer != their_answer {
         return differ(
-            "another answer after a restart",
+            "different response after a restart",
             &answer,
             &their_answer,
             format!("{start:?}\n  {again:?}"),
@@ -161,7 +161,7 @@ pub fn snapshot(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     match ours == theirs {
         true => Ok(()),
         false => {
-            differ("another state after a snapshot", &ours, &theirs, format!("{start:?}\n  {message:?}"))
+            differ("different state after a snapshot", &ours, &theirs, format!("{start:?}\n  {message:?}"))
         }
     }
 }
@@ -185,11 +185,11 @@ pub fn lead(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let (mut ours, mut theirs) = (Ours::start(&start), Theirs::start(&start));
     ours.lead_with(&granting);
     theirs.lead_with(&granting);
-    let mut story = format!("{start:?}\n  votes of {granting:?}");
+    let mut story = format!("{start:?}\n  votes from {granting:?}");
     let leads = (ours.seen().leads, theirs.seen().leads);
     tally.count("election", leads.0);
     if leads.0 != leads.1 {
-        return differ("another outcome of an election", &leads.0, &leads.1, story);
+        return differ("different election outcome", &leads.0, &leads.1, story);
     }
     if !leads.0 {
         return Ok(());
@@ -205,7 +205,7 @@ pub fn lead(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
                 }
             }
             1 => {
-                story.push_str(", its own disk");
+                story.push_str(", local sync");
                 ours.release();
                 theirs.release();
                 ours.hold();
@@ -214,7 +214,7 @@ pub fn lead(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
             _ => {
                 let from = *random.pick(&[&others[..], &[6]].concat());
                 let index = random.below(ours.seen().terms.len() as u64 + 1);
-                story.push_str(&format!(", {from} holds {index}"));
+                story.push_str(&format!(", {from} acknowledges {index}"));
                 ours.acknowledge(from, index);
                 theirs.acknowledge(from, index);
             }
@@ -229,7 +229,7 @@ pub fn lead(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
         tally.count("commit", seen.commit > start.commit);
         let pair = ((seen.commit, &seen.terms, seen.leads), (theirs.commit, &theirs.terms, theirs.leads));
         if pair.0 != pair.1 {
-            return differ("another commit or log of a leader", &pair.0, &pair.1, story);
+            return differ("different commit index or log on the leader", &pair.0, &pair.1, story);
         }
     }
     Ok(())

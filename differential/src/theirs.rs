@@ -37,7 +37,7 @@ fn id_of(vote: u64) -> Option<Id> {
 impl Theirs {
     fn make(config: &Config, storage: MemStorage) -> Raft<MemStorage> {
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        Raft::new(config, storage, &logger).expect("the state is sound")
+        Raft::new(config, storage, &logger).expect("the initial state is valid")
     }
 
     fn message(&self, kind: MessageType, from: Id, term: u64) -> Message {
@@ -73,7 +73,7 @@ impl Theirs {
         let snapshot = self.raft.raft_log.unstable_snapshot().clone();
         if let Some(snapshot) = snapshot {
             let index = snapshot.get_metadata().index;
-            self.raft.mut_store().wl().apply_snapshot(snapshot).expect("it is newer");
+            self.raft.mut_store().wl().apply_snapshot(snapshot).expect("the snapshot is newer than the log");
             self.raft.raft_log.stable_snap(index);
             self.raft.on_persist_snap(index);
         }

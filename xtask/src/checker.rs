@@ -83,5 +83,5 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
         "{} operations on {} keys by {} clients: {verdict} in {seconds:.2} s",
         arguments.operations, arguments.keys, arguments.clients
     );
-    if verdict.is_valid() { Ok(()) } else { Err("a history of perfect registers is linearizable".into()) }
+    if verdict.is_valid() { Ok(()) } else { Err("the checker did not accept a linearizable history".into()) }
 }

@@ -108,9 +108,9 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     let frames: Vec<Vec<u8>> = messages().iter().map(encoded).collect();
     type Decoder = fn(&[u8], &mut Random) -> (u64, bool);
     let targets: [(&str, &[Vec<u8>], Decoder, usize); 3] = [
-        ("requests of clients", &requests, decode_requests, STREAM_ALLOWANCE),
+        ("client requests", &requests, decode_requests, STREAM_ALLOWANCE),
         ("values", &requests, decode_values, STREAM_ALLOWANCE),
-        ("frames of peers", &frames, decode_frame, FRAME_ALLOWANCE),
+        ("peer frames", &frames, decode_frame, FRAME_ALLOWANCE),
     ];
     for (name, samples, decoder, allowance) in targets {
         let started = Instant::now();
@@ -120,7 +120,8 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
             feed(&input, decoder, allowance, &mut random, &mut tally)?;
         }
         println!(
-            "{name}: {} bytes in {} inputs, {} understood, {} refused, at most {} bytes allocated (for {}), {:.0} s",
+            "{name}: {} bytes in {} inputs, {} decoded, {} rejected, at most {} bytes allocated (for {} \
+             bytes of input), {:.0} s",
             tally.bytes,
             tally.inputs,
             tally.decoded,
@@ -148,7 +149,10 @@ fn feed(
     tally.max_allocated = tally.max_allocated.max((allocated, input.len()));
     if allocated > allowance + ALLOC_PER_INPUT_BYTE * input.len() {
         let text = input.escape_ascii();
-        return Err(format!("{allocated} bytes were allocated for these {}: {text}", input.len()));
+        return Err(format!(
+            "{allocated} bytes were allocated for this input of {} bytes: {text}",
+            input.len()
+        ));
     }
     Ok(())
 }

@@ -45,9 +45,13 @@ pub struct Arguments {
 /// # Errors
 /// Valgrind is not installed, or its output cannot be parsed.
 pub fn run(arguments: &Arguments) -> Result<(), String> {
-    let events = if arguments.cache { "instructions, misses for code, for data" } else { "instructions" };
+    let events = if arguments.cache {
+        "instructions, instruction cache misses, data cache misses"
+    } else {
+        "instructions"
+    };
     if !arguments.counted {
-        println!("of all three nodes together, for each write: {events}");
+        println!("per write, summed over all three nodes: {events}");
     }
     for &partitions in &arguments.partitions {
         for &writes in &arguments.writes {
@@ -58,7 +62,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
                 continue;
             }
             let counts = count(partitions, writes, arguments.cache)?;
-            println!("{partitions:>3} partitions, {writes:>4} writes at once: {}", counts.join(", "));
+            println!("{partitions:>3} partitions, {writes:>4} concurrent writes: {}", counts.join(", "));
         }
     }
     Ok(())
@@ -66,7 +70,8 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
 
 /// Runs this program under valgrind, and divides the counts by the number of completed writes.
 fn count(partitions: u32, writes: u64, cache: bool) -> Result<Vec<String>, String> {
-    let program = env::current_exe().map_err(|error| format!("the path of this program: {error}"))?;
+    let program =
+        env::current_exe().map_err(|error| format!("cannot find the current executable: {error}"))?;
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--tool=callgrind", "--callgrind-out-file=/dev/null", "--toggle-collect=*write_for*"]);
     if cache {
@@ -84,10 +89,12 @@ fn count(partitions: u32, writes: u64, cache: bool) -> Result<Vec<String>, Strin
         digits.replace(',', "").parse::<u64>().ok()
     };
     let done =
-        number("done ").filter(|done| *done > 0).ok_or_else(|| format!("no write was done:\n{text}"))?;
+        number("done ").filter(|done| *done > 0).ok_or_else(|| format!("no write completed:\n{text}"))?;
     let names: &[&str] = if cache { &["I   refs:", "I1  misses:", "D1  misses:"] } else { &["I   refs:"] };
     let counts = names.iter().map(|name| Some((number(name)? / done).to_string()));
-    counts.collect::<Option<_>>().ok_or_else(|| format!("valgrind did not say what it counted:\n{text}"))
+    counts
+        .collect::<Option<_>>()
+        .ok_or_else(|| format!("cannot find the counts in valgrind's output:\n{text}"))
 }
 
 /// Three nodes, and closed-loop clients that write again as soon as they get a reply.
@@ -156,7 +163,7 @@ impl Cluster {
         let arguments: Vec<Bytes> = words.into_iter().map(Bytes::from).collect();
         let partition = self.placement.partition_of(consort_data::slot::key_slot(&arguments[1]));
         let command = consort_data::Command::lookup(&arguments[0]).expect("a command");
-        let leader = self.shards[0].leader(partition).expect("all partitions have leaders by now");
+        let leader = self.shards[0].leader(partition).expect("all partitions have leaders");
         self.inputs[node_index(leader)].push(Input::Request(Request {
             id: RequestId(self.requests),
             connection: self.requests,
@@ -193,7 +200,7 @@ impl Cluster {
                         self.inputs[node_index(to)].push(Input::Message {
                             from: NODES[index],
                             incarnation: NODES[index].0,
-                            message: message.expect("it was encoded just now"),
+                            message: message.expect("the message was just encoded"),
                         });
                     }
                     Output::Persist(batch) => {

@@ -35,8 +35,8 @@ impl Phase {
     fn print(&self, label: &str, nodes: u64) {
         let per_node = |number: u64| number as f64 / self.seconds / nodes as f64;
         println!(
-            "{label}: {:.1} s, {:.0} messages and {:.1} kB a second and node ({:.0} of them signs of life), \
-             {} changes of the catalogue, {} readings of it, {:.2} ms of processor a second and node",
+            "{label}: {:.1} s, {:.0} messages and {:.1} kB per second per node ({:.0} of them heartbeats), \
+             {} catalogue changes, {} catalogue reads, {:.2} ms of CPU per second per node",
             self.seconds,
             per_node(self.counts.messages),
             per_node(self.counts.bytes) / 1000.0,
@@ -71,7 +71,7 @@ fn run_until(
             return Ok(Phase { seconds: f64::from(step) / 4.0, cpu_time: started.elapsed(), counts });
         }
     }
-    Err(format!("not within {max_seconds} virtual seconds"))
+    Err(format!("timed out after {max_seconds} virtual seconds"))
 }
 
 fn settled(large: &LargeCluster) -> bool {
@@ -88,27 +88,29 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     let Arguments { nodes, partitions, moves_at_once, seconds } = *arguments;
     let settings =
         Settings { replication_factor: 3, replace_after_ms: 10_000, moves_at_once, move_bytes_per_second: 0 };
-    println!("{nodes} nodes, {partitions} partitions of three replicas, {moves_at_once} moves at a time");
+    println!(
+        "{nodes} nodes, {partitions} partitions with three replicas each, {moves_at_once} concurrent moves"
+    );
     let mut large = LargeCluster::new(nodes, partitions, settings);
     let all = nodes as usize;
     let phase = run_until(&mut large, 120, |large| {
         large.up_to_date_nodes() == all && large.led_partitions() == partitions as usize
     })?;
-    phase.print("every node knows the first catalogue and every partition has a leader", nodes);
+    phase.print("every node has loaded the catalogue and every partition has a leader", nodes);
 
     let phase = run_until(&mut large, 60, settled)?;
-    phase.print("everything is where it ought to be", nodes);
+    phase.print("placement has settled", nodes);
     large.run_for(Duration::from_secs(5));
     let started = Instant::now();
     let counts = large.run_for(Duration::from_secs(u64::from(seconds)));
     let phase = Phase { seconds: f64::from(seconds), cpu_time: started.elapsed(), counts };
-    phase.print("nothing happens", nodes);
+    phase.print("idle", nodes);
 
     let epoch = large.catalogue().epoch;
     let new = large.join();
     let phase =
         run_until(&mut large, 3600, |large| large.catalogue().members.contains_key(&new) && settled(large))?;
-    phase.print("a node joined and has its share", nodes);
+    phase.print("a node joined and received its share", nodes);
     println!("  in {} changes", large.catalogue().epoch - epoch);
 
     let (epoch, gone) = (large.catalogue().epoch, consort_core::NodeId(nodes / 2));
@@ -117,9 +119,9 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
         large.catalogue().members.get(&gone).is_some_and(|member| member.state == MemberState::Silent)
     };
     let phase = run_until(&mut large, 120, is_silent)?;
-    phase.print("a node died and was given up", nodes);
+    phase.print("a node died and was declared failed", nodes);
     let phase = run_until(&mut large, 3600, settled)?;
-    phase.print("its share is with the others", nodes);
+    phase.print("its replicas have moved to other nodes", nodes);
     println!("  in {} changes", large.catalogue().epoch - epoch);
     Ok(())
 }

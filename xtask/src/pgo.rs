@@ -29,13 +29,13 @@ pub fn run() -> Result<(), String> {
     }
     let bolt = Bolt::find();
     let steps = if bolt.is_some() { 5 } else { 3 };
-    println!("1 of {steps}: a build that counts");
+    println!("1 of {steps}: instrumented build");
     let flags = format!("-Cprofile-generate={}", profiles.display());
     let program = build(root, &folder.join("counting"), &host, &flags)?;
-    println!("2 of {steps}: clusters under load");
+    println!("2 of {steps}: training workload");
     bench::train(&program, &folder)?;
     run_checked(Command::new(&tool).arg("merge").arg("-o").arg(&profile).arg(&profiles))?;
-    println!("3 of {steps}: a build by what was counted");
+    println!("3 of {steps}: optimised build");
     // Generic code is instantiated per crate and the copies can differ, so silence mismatch warnings. BOLT
     // needs relocations to move code.
     let flags = format!(
@@ -48,7 +48,8 @@ pub fn run() -> Result<(), String> {
         Some(bolt) => bolt.optimise_layout(&guided, &folder, &program)?,
         None => {
             println!(
-                "LLVM's BOLT (llvm-bolt) is not installed: the code is not laid out anew, which would take a tenth off"
+                "LLVM's BOLT (llvm-bolt) is not installed: skipping layout optimisation, which would save \
+                 about 10%"
             );
             fs::copy(&guided, &program).map_err(|error| format!("{}: {error}", program.display()))?;
         }
@@ -77,7 +78,7 @@ impl Bolt {
 
     /// Profiles `guided`, and writes a copy with its hot code grouped together to `program`.
     fn optimise_layout(&self, guided: &Path, folder: &Path, program: &Path) -> Result<(), String> {
-        println!("4 of 5: clusters under load once more");
+        println!("4 of 5: training workload for BOLT");
         let (instrumented, profiles) = (folder.join("laid-out-counting"), folder.join("laid-out-counts"));
         if profiles.exists() {
             fs::remove_dir_all(&profiles).map_err(|error| format!("{}: {error}", profiles.display()))?;
@@ -88,7 +89,7 @@ impl Bolt {
         let instrument = ["--instrument", "--instrumentation-file-append-pid", "-o"];
         run_quietly(Command::new(&self.bolt).arg(guided).args(instrument).arg(&instrumented).arg(file))?;
         bench::train(&instrumented, folder)?;
-        println!("5 of 5: the code is laid out by what was counted");
+        println!("5 of 5: layout optimisation");
         let files = fs::read_dir(&profiles).map_err(|error| format!("{}: {error}", profiles.display()))?;
         let files: Vec<PathBuf> = files.flatten().map(|file| file.path()).collect();
         let merged = folder.join("consort.fdata");
@@ -138,7 +139,7 @@ fn build(root: &Path, folder: &Path, host: &str, flags: &str) -> Result<PathBuf,
 fn rustc_info(heading: &str) -> Result<String, String> {
     let version = stdout_of("rustc", &["-vV"])?;
     let found = version.lines().find_map(|line| line.strip_prefix(heading)?.strip_prefix(": "));
-    found.map(str::to_owned).ok_or_else(|| format!("rustc -vV names no {heading}: {version}"))
+    found.map(str::to_owned).ok_or_else(|| format!("rustc -vV has no {heading}: {version}"))
 }
 
 /// Finds `llvm-profdata`: the toolchain's, or the distribution's for the same LLVM version.

@@ -152,7 +152,7 @@ fn report(total: &Total, arguments: &Arguments, elapsed: Duration) -> ExitCode {
     println!("\nexercised:\n{}", total.counters);
     let missing = total.counters.missing();
     if !missing.is_empty() && total.done >= ENOUGH_SEEDS {
-        println!("WEAK: never happened: {}", missing.join(", "));
+        println!("WEAK: never exercised: {}", missing.join(", "));
     }
     println!(
         "{} seeds from {}: {:.2} simulated hours in {:.0} s, {} failed",
@@ -163,7 +163,7 @@ fn report(total: &Total, arguments: &Arguments, elapsed: Duration) -> ExitCode {
         total.failures.len()
     );
     let speed = total.simulated.as_secs_f64() / elapsed.as_secs_f64().max(1e-9);
-    println!("{speed:.0} times as fast as time: {:.1} simulated years a day", speed / 365.25);
+    println!("{speed:.0} times real time: {:.1} simulated years per day", speed / 365.25);
     let mut failures: Vec<&(u64, Outcome)> = total.failures.iter().collect();
     failures.sort_by_key(|(seed, _)| *seed);
     if arguments.story && arguments.seeds == 1 {
@@ -199,7 +199,7 @@ fn run_file(path: &Path, arguments: &Arguments) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     match &scenario.alarm {
-        Some(expected) => println!("FAILED: the alarm of {expected:?} was expected"),
+        Some(expected) => println!("FAILED: expected an alarm from {expected:?}"),
         None => explain(&scenario, arguments),
     }
     ExitCode::FAILURE
@@ -219,15 +219,16 @@ fn explain(scenario: &Scenario, arguments: &Arguments) {
     let show = std::io::stderr().is_terminal();
     let smallest = consort_sim::shrink(scenario, ShrinkBudget::default(), |runs, faults| {
         if show {
-            eprint!("looking for the least that fails: {runs} runs, {faults} faults left\r");
+            eprint!("shrinking: {runs} runs, {faults} faults left\r");
         }
     });
     let Some(smallest) = smallest else { return print_events(scenario, lines) };
     println!(
-        "\n---- the least scenario found that fails in this way; keep it in crates/sim/scenarios/NAME.toml,"
+        "\n---- the smallest scenario found with this failure; save it as crates/sim/scenarios/NAME.toml,"
     );
     println!(
-        "---- without its line `alarm` once it is mended; again: cargo xtask sim --scenario FILE --story"
+        "---- and remove its `alarm` line once the bug is fixed; rerun: cargo xtask sim --scenario FILE \
+         --story"
     );
     print!("{}", smallest.to_text());
     print_events(&smallest, lines);
@@ -237,7 +238,7 @@ fn explain(scenario: &Scenario, arguments: &Arguments) {
 fn print_events(scenario: &Scenario, lines: usize) {
     let outcome = consort_sim::run(scenario, true);
     let skipped = outcome.story.len().saturating_sub(lines);
-    println!("\n---- the story ({skipped} earlier lines left out)");
+    println!("\n---- event log ({skipped} earlier lines omitted)");
     for line in outcome.story.iter().skip(skipped) {
         println!("{line}");
     }
@@ -257,6 +258,6 @@ fn list_failures(failures: &[&(u64, Outcome)], arguments: &Arguments) {
         println!("\nFAILED seed {seed}: {text}");
         let focus =
             arguments.focus.map(|focus| format!("--focus {focus:?} ").to_lowercase()).unwrap_or_default();
-        println!("    again: cargo xtask sim {focus}--seeds 1 --first-seed {seed} --story");
+        println!("    rerun: cargo xtask sim {focus}--seeds 1 --first-seed {seed} --story");
     }
 }

@@ -36,10 +36,7 @@ fn files() -> Vec<File> {
             Some(File { path: path.into(), text: fs::read_to_string(root().join(path)).ok()? })
         })
         .collect();
-    assert!(
-        files.iter().any(|file| file.path == "Cargo.toml"),
-        "the list of files is that of this repository"
-    );
+    assert!(files.iter().any(|file| file.path == "Cargo.toml"), "the file list belongs to this repository");
     files
 }
 
@@ -56,13 +53,16 @@ fn expect_none(rule: &str, violations: Vec<String>) {
 fn files_are_not_too_long() {
     let long = rust_files().map(|file| (file.text.lines().count(), file.path));
     let long = long.filter(|(lines, _)| *lines > MAX_FILE_LINES);
-    expect_none("split by theme", long.map(|(lines, path)| format!("{path}: {lines} lines")).collect());
+    expect_none(
+        "file too long; split it by topic",
+        long.map(|(lines, path)| format!("{path}: {lines} lines")).collect(),
+    );
 }
 
 #[test]
 fn modules_start_with_a_doc_comment() {
     let undocumented = rust_files().filter(|file| !file.text.starts_with("//!"));
-    expect_none("the first line of a module begins with //!", undocumented.map(|file| file.path).collect());
+    expect_none("a module must begin with //!", undocumented.map(|file| file.path).collect());
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn no_unfinished_work_markers() {
     // The markers are split so that this file does not match itself.
     let marks = [["TO", "DO"], ["FIX", "ME"], ["XX", "X:"], ["to", "do!("], ["unimplem", "ented!("]];
     expect_none(
-        "do it, or say what is deliberately absent",
+        "finish the work, or document the omission as deliberate",
         lines_with(&marks, |path| !path.ends_with(".json")),
     );
 }
@@ -78,7 +78,7 @@ fn no_unfinished_work_markers() {
 #[test]
 fn no_machine_specific_paths_or_hosts() {
     let paths = [["/wo", "rk/"], ["/ro", "ot/"], ["/home", "/"]];
-    expect_none("a path of one machine", lines_with(&paths, |_| true));
+    expect_none("machine-specific path", lines_with(&paths, |_| true));
     let hosts = [
         ["artif", "actory"],
         ["index.crates", ".io"],
@@ -88,10 +88,10 @@ fn no_machine_specific_paths_or_hosts() {
         ["python", "hosted"],
         ["deb.deb", "ian.org"],
     ];
-    expect_none("a host of a package registry", lines_with(&hosts, |_| true));
+    expect_none("package registry host", lines_with(&hosts, |_| true));
     let resolved = [["\"resol", "ved\""]];
     expect_none(
-        "a lock file that names hosts",
+        "lock file with registry URLs",
         lines_with(&resolved, |path| path.ends_with("package-lock.json")),
     );
 }
@@ -128,7 +128,7 @@ fn documentation_links_resolve() {
             }
         }
     }
-    expect_none("a link to nothing", broken);
+    expect_none("broken link", broken);
 }
 
 /// The targets of links to repository files, excluding code blocks.

@@ -34,7 +34,7 @@ pub fn monotonic(history: &History<CounterInput, CounterOutput>) -> Finding {
         if let (CounterInput::Add(amount), true) = (&operation.input, operation.outcome != Outcome::Refused) {
             if *amount < 0 {
                 return Finding::Unknown(format!(
-                    "key {:?} is reduced: it does not only grow",
+                    "key {:?} is decremented, so it is not a grow-only counter",
                     operation.key
                 ));
             }
@@ -55,11 +55,11 @@ pub fn monotonic(history: &History<CounterInput, CounterOutput>) -> Finding {
         let invoked = totals.partition_point(|(invoked, _)| invoked <= at);
         let max = invoked.checked_sub(1).map_or(0, |last| totals[last].1);
         let violation = if *sum < seen.sum {
-            Some(("a counter went down", format!("{} had been seen", seen.sum)))
+            Some(("a counter went down", format!("the session had already observed {}", seen.sum)))
         } else if *sum < seen.own {
             Some(("an own addition is missing", format!("the session had added {} itself", seen.own)))
         } else if *sum > max {
-            Some(("more than was added", format!("all together had added {max} at the most")))
+            Some(("more than was added", format!("all sessions together had added at most {max}")))
         } else {
             None
         };
@@ -90,7 +90,9 @@ pub fn never_negative(
     }
     match sums.iter().find(|(_, sum)| **sum < 0) {
         None => Finding::Valid,
-        Some((key, sum)) => Finding::invalid(PATTERN, Vec::new(), format!("key {key:?} is {sum} in the end")),
+        Some((key, sum)) => {
+            Finding::invalid(PATTERN, Vec::new(), format!("the final value of key {key:?} is {sum}"))
+        }
     }
 }
 
@@ -115,7 +117,8 @@ pub fn final_sums(history: &History<CounterInput, CounterOutput>, sums: &BTreeMa
         let sum = sums.get(key).copied().unwrap_or_default();
         if !(min..=max).contains(&sum) {
             let text = format!(
-                "key {key:?} is {sum} in the end; acknowledged additions alone make {min}, with those of unknown outcome {max}"
+                "the final value of key {key:?} is {sum}; expected {min} to {max}, allowing for additions \
+                 with unknown outcome"
             );
             let pattern = if sum < min { "an addition is missing" } else { "added more than once" };
             return Finding::invalid(pattern, Vec::new(), text);

@@ -51,12 +51,13 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_valid() {
             return match self.listed.len() {
-                0 => write!(f, "durable: all {} acknowledged writes are there", self.acknowledged),
+                0 => write!(f, "durable: all {} acknowledged writes are present", self.acknowledged),
                 lost => {
                     let present = self.acknowledged - lost;
                     write!(
                         f,
-                        "accounted for: of {} acknowledged writes {present} are there, {lost} are listed as lost",
+                        "accounted for: of {} acknowledged writes {present} are present, {lost} are listed \
+                         as lost",
                         self.acknowledged
                     )
                 }

@@ -100,7 +100,9 @@ fn check_expiry(
         let Some(set) = sets.get_mut(operation.key.as_str()) else {
             match found {
                 None => continue,
-                Some(_) => return Ok(violation(history, "thin air read", vec![read], "nobody set that")),
+                Some(_) => {
+                    return Ok(violation(history, "thin air read", vec![read], "this value was never set"));
+                }
             }
         };
         let was_acknowledged =
@@ -109,8 +111,7 @@ fn check_expiry(
             None if was_acknowledged => {
                 let allowed = tolerance + set.leeway.early;
                 if at.saturating_add(allowed) < set.invoked_at + set.lives {
-                    let reason =
-                        format!("gone before the {} that it was to live, {allowed} allowed", set.lives);
+                    let reason = format!("expired before its TTL of {}, with tolerance {allowed}", set.lives);
                     return Ok(violation(history, "gone too early", vec![set.index, read], &reason));
                 }
                 let end = set.gone.map_or(*at, |(end, _)| end.min(*at));
@@ -124,7 +125,7 @@ fn check_expiry(
                     history,
                     "thin air read",
                     vec![set.index, read],
-                    "that is not what was set",
+                    "a different value was set",
                 ));
             }
             Some(_) => {
@@ -132,11 +133,11 @@ fn check_expiry(
                 let late = |acknowledged| operation.invoked_at > acknowledged + set.lives + allowed;
                 if set.acknowledged_at.is_some_and(late) {
                     let reason =
-                        format!("there after the {} that it was to live, {allowed} allowed", set.lives);
+                        format!("still present after its TTL of {}, with tolerance {allowed}", set.lives);
                     return Ok(violation(history, "outlived", vec![set.index, read], &reason));
                 }
                 if let Some((_, gone)) = set.gone.filter(|(end, _)| *end < operation.invoked_at) {
-                    let reason = "it had been seen to be gone";
+                    let reason = "the key had already been observed as expired";
                     return Ok(violation(history, "came back", vec![set.index, gone, read], reason));
                 }
             }

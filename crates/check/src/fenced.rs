@@ -59,8 +59,9 @@ pub fn fenced(writes: &[Write<'_>]) -> Finding {
         if let Some(&kept) = earliest.filter(|kept| writes[**kept].acknowledged_at < writes[late].sent_at) {
             let [first_key, kept_key, late_key] = [first, kept, late].map(|index| writes[index].key);
             let text = format!(
-                "{first_key:?} was acknowledged, and lost with reign {term} of its log; {kept_key:?} was sent after that, is there, and so was \
-                 acknowledged by a successor; {late_key:?} was sent {} us after this was answered, acknowledged, and lost with reign {term}",
+                "{first_key:?} was acknowledged and lost with term {term} of its log; {kept_key:?} was \
+                 sent after that and survived, so a successor acknowledged it; {late_key:?} was sent {} us \
+                 after that reply, acknowledged, and also lost with term {term}",
                 writes[late].sent_at - writes[kept].acknowledged_at
             );
             return Finding::invalid("acknowledged after fencing", vec![first, kept, late], text);
@@ -85,7 +86,7 @@ mod tests {
             assert!(fenced(&writes).is_invalid(), "{writes:?}");
         }
         let Finding::Invalid(example) = fenced(&[late, write("a", 0, 9, None), first, kept]) else {
-            panic!("it is one still");
+            panic!("expected a violation");
         };
         assert_eq!(example.operations, [2, 3, 0]);
     }

@@ -85,7 +85,7 @@ fn measure(history: &Registers) -> Result<Staleness, Finding> {
         let line = |index: usize| operation_line::<Register>(&operations[index], true);
         let after = match source {
             Source::ThinAir => {
-                let text = format!("{}: nobody wrote that", line(index));
+                let text = format!("{}: this value was never written", line(index));
                 return Err(Finding::invalid("thin air read", vec![index], text));
             }
             Source::Write(write) if operations[write].invoked_at > at => {
@@ -124,7 +124,7 @@ pub fn bounded(history: &Registers, bound: u64) -> (Finding, Staleness) {
         |index: &usize| format!("  {}", operation_line::<Register>(&history.operations()[*index], true));
     let lines: Vec<String> = operations.iter().map(line).collect();
     let text = format!(
-        "a value was read {age} after a newer one had been acknowledged, {bound} are allowed:\n{}",
+        "a value was read {age} after a newer one had been acknowledged, but the bound is {bound}:\n{}",
         lines.join("\n")
     );
     (Finding::invalid("stale read", operations, text), staleness)

@@ -26,7 +26,7 @@ pub struct InvalidHistory {
 
 impl fmt::Display for InvalidHistory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the history cannot be judged: {}", self.reason)
+        write!(f, "the history cannot be checked: {}", self.reason)
     }
 }
 
@@ -71,7 +71,7 @@ impl<'a> Values<'a> {
                     Entry::Occupied(_) => {
                         let (key, value) = (&operation.key, value.as_str());
                         return Err(InvalidHistory {
-                            reason: format!("key {key:?} is given {value:?} twice"),
+                            reason: format!("key {key:?} is written with {value:?} twice"),
                         });
                     }
                 },

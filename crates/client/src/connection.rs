@@ -34,7 +34,7 @@ impl Connection {
     pub async fn open(address: &str, login: &Login, timeout: Duration) -> Result<Connection, String> {
         if address.contains('@') {
             return Err(format!(
-                "{} is no host:port; a login goes in --user and --password",
+                "{} is not a valid host:port; pass credentials with --user and --password",
                 redact::value(address)
             ));
         }
@@ -42,7 +42,7 @@ impl Connection {
         let stream = match connecting.await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => return Err(format!("cannot connect to {address}: {error}")),
-            Err(_) => return Err(format!("cannot connect to {address}: no answer within {timeout:?}")),
+            Err(_) => return Err(format!("cannot connect to {address}: timed out after {timeout:?}")),
         };
         let _ = stream.set_nodelay(true);
         let (decoder, buffer) = (ValueDecoder::new(Limits::default()), BytesMut::new());
@@ -66,12 +66,12 @@ impl Connection {
     pub async fn request(&mut self, command: &[&str], timeout: Duration) -> Result<Value, String> {
         match tokio::time::timeout(timeout, self.exchange(command)).await {
             Ok(result) => result,
-            Err(_) => Err(format!("no answer to {} within {timeout:?}", command[0])),
+            Err(_) => Err(format!("no reply to {} within {timeout:?}", command[0])),
         }
     }
 
     async fn exchange(&mut self, command: &[&str]) -> Result<Value, String> {
-        let broken = |error: std::io::Error| format!("the connection broke: {error}");
+        let broken = |error: std::io::Error| format!("connection lost: {error}");
         let mut request = BytesMut::new();
         encode_request(command, &mut request);
         self.stream.write_all(&request).await.map_err(broken)?;
@@ -79,7 +79,7 @@ impl Connection {
             match self.decoder.decode(&mut self.buffer) {
                 Ok(Some(value)) => return Ok(value),
                 Ok(None) => {}
-                Err(error) => return Err(format!("the answer is not RESP: {error}")),
+                Err(error) => return Err(format!("the reply is not valid RESP: {error}")),
             }
             if self.stream.read_buf(&mut self.buffer).await.map_err(broken)? == 0 {
                 return Err("the connection was closed".into());

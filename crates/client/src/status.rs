@@ -139,9 +139,9 @@ pub async fn query<T>(
 ) -> Result<T, String> {
     let reply = connection.request(&["CONSORT", subcommand], timeout).await?;
     if let Value::Error(text) = &reply {
-        return Err(format!("CONSORT {subcommand} is answered with: {text}"));
+        return Err(format!("CONSORT {subcommand} failed: {text}"));
     }
-    parse(&reply).ok_or_else(|| format!("the answer to CONSORT {subcommand} is not understood"))
+    parse(&reply).ok_or_else(|| format!("cannot parse the reply to CONSORT {subcommand}"))
 }
 
 impl Status {

@@ -33,7 +33,7 @@ pub fn run(options: &Options) -> Result<ExitCode, String> {
         let findings = run_checks(&text, budget).map_err(|error| format!("{}: {error}", path.display()))?;
         if let Some(line) = truncated_line(&text) {
             terminal::error(format_args!(
-                "{}: warning: line {line} is cut off and was left out",
+                "{}: warning: line {line} is truncated and was skipped",
                 path.display()
             ));
         }

@@ -5,7 +5,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 #[cfg(all(feature = "planted-bugs", not(debug_assertions)))]
-compile_error!("planted bugs are not for release builds");
+compile_error!("planted bugs must not be enabled in release builds");
 
 mod check;
 mod ctl;
@@ -71,6 +71,6 @@ fn in_runtime(work: impl Future<Output = Result<ExitCode, String>>) -> Result<Ex
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| format!("cannot start: {error}"))?;
+        .map_err(|error| format!("cannot start the async runtime: {error}"))?;
     runtime.block_on(work)
 }

@@ -95,7 +95,7 @@ fn configuration(sources: &ConfigArgs) -> Result<Config, String> {
     };
     let file = file.as_ref().map(|(name, text)| (name.as_str(), text.as_str()));
     let loaded = load(Sources { file, environment: &environment, flags: &flags })
-        .map_err(|error| format!("the configuration is wrong\n{error}"))?;
+        .map_err(|error| format!("invalid configuration\n{error}"))?;
     for warning in &loaded.warnings {
         terminal::error(format_args!("warning: {warning}"));
     }
@@ -160,14 +160,14 @@ fn stop_signal(with_stdin: bool) -> Result<impl Future<Output = ()>, String> {
                 }
             } => "end of standard input",
         };
-        tracing::info!(why, "stopping: handing leadership over");
+        tracing::info!(why, "stopping: transferring leadership");
         tokio::spawn(async move {
             tokio::select! {
                 _ = interrupt.recv() => {}
                 _ = terminate.recv() => {}
                 _ = quit.recv() => {}
             }
-            tracing::warn!("second signal: stopping at once");
+            tracing::warn!("second signal: stopping immediately");
             std::process::exit(1);
         });
     })

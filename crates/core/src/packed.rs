@@ -239,7 +239,7 @@ mod tests {
                 [one] => one.payload.clone().into(),
                 _ => {
                     group.iter().for_each(|entry| assert!(packer.try_push(&entry.payload)));
-                    packer.take().expect("there are some")
+                    packer.take().expect("payloads were pushed")
                 }
             };
             Run { first: group[0].index, term: group[0].term, kind: EntryKind::Normal, payloads }

@@ -151,7 +151,7 @@ impl<'a> Entry<'a> {
     pub(crate) fn read(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
         let tag = reader.byte()?;
         if tag & !(HAS_EXPIRY | TYPE_MASK) != VERSION {
-            return Err(Malformed("an entry of an unknown version"));
+            return Err(Malformed("an entry with an unknown version"));
         }
         let kind = match tag & TYPE_MASK {
             TYPE_STRING => None,
@@ -289,6 +289,10 @@ mod tests {
         let parts = (0..3).fold(0, |sum: Digest, i| sum.wrapping_add(chunk_digest(b"k", &value, i..i + 1)));
         assert_eq!(all, parts);
         let zeros = vec![0; 2 * DIGEST_CHUNK_BYTES];
-        assert_ne!(chunk_digest(b"k", &zeros, 0..1), chunk_digest(b"k", &zeros, 1..2), "places differ");
+        assert_ne!(
+            chunk_digest(b"k", &zeros, 0..1),
+            chunk_digest(b"k", &zeros, 1..2),
+            "the index affects the digest"
+        );
     }
 }

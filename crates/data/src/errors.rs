@@ -31,28 +31,33 @@ pub(crate) const OUT_OF_RANGE: Value = text("ERR value is out of range");
 pub(crate) const LONG_RANGE: Value =
     text("ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807");
 pub(crate) const NOT_A_POSITION: Value =
-    text("ERR a position has at least 16 hexadecimal digits, as KEYSPACE LOST gives it");
+    text("ERR a position has at least 16 hexadecimal digits, as listed by KEYSPACE LOST");
 pub(crate) const COLLECTION_TOO_LARGE: Value =
-    text("ERR a collection holds 512MB at the most, nothing was written");
+    text("ERR a collection is limited to 512MB, nothing was written");
 pub(crate) const REPLY_TOO_LARGE: Value =
     text("ERR the reply would hold more than 512MB, nothing was done: ask for less at once");
 pub(crate) const TOO_MANY_REPEATS: Value =
-    text("ERR the command would go through the same data too many times, nothing was done");
+    text("ERR the command would process the same data too many times, nothing was done");
 pub(crate) const INFINITE_INCREMENT: Value = text("ERR value is NaN or Infinity");
 pub(crate) const COMMAND_TOO_LARGE: Value =
-    text("ERR the command would change more than 512MB, nothing was done: do less at once");
+    text("ERR the command would change more than 512MB, nothing was done: split it into smaller commands");
 pub(crate) const UNDECODABLE_MUTATION: Value = text(
-    "ERR no replica could read what the command would change, nothing was done: this is a fault of Consort, please report the command",
+    "ERR the command produced a mutation that replicas cannot decode, nothing was done: this is a bug in \
+     Consort, please report the command",
 );
-pub(crate) const CHANGES_TOO_LARGE: Value =
-    text("ERR the transaction would change more than 2GB, nothing was done: make several of it");
+pub(crate) const CHANGES_TOO_LARGE: Value = text(
+    "ERR the transaction would change more than 2GB, nothing was done: split it into smaller \
+         transactions",
+);
 pub(crate) const SCRIPT_TOO_LARGE: Value =
-    text("ERR the script would change more than 512MB, nothing was done: do less at once");
+    text("ERR the script would change more than 512MB, nothing was done: change less data per call");
 pub(crate) const TOO_LARGE_TO_MERGE: Value = text(
-    "ERR increment would overflow: where changes merge numbers and sums stay below 10^21, nothing was done",
+    "ERR increment would overflow: in merged keyspaces numbers and sums must stay below 10^21, nothing was \
+     done",
 );
 pub(crate) const NO_MERGED_STREAMS: Value = text(
-    "ERR there are no streams in multi-primary and leaderless keyspaces, whose replicas would give the same ids and the same entries twice: use a keyspace of the strategy raft or primary-replica",
+    "ERR streams are not supported in multi-primary and leaderless keyspaces, whose replicas would assign \
+     duplicate ids and deliver entries twice: use a raft or primary-replica keyspace",
 );
 pub(crate) const STREAM_ID: Value = text("ERR Invalid stream ID specified as stream command argument");
 pub(crate) const ID_ZERO: Value = text("ERR The ID specified in XADD must be greater than 0-0");
@@ -80,7 +85,7 @@ pub(crate) const SETID_ADDED: Value = text("ERR entries_added must be positive")
 pub(crate) const SETID_LENGTH: Value =
     text("ERR The entries_added specified in XSETID is smaller than the target stream length");
 pub(crate) const INVALID_STREAM_ELEMENT: Value =
-    text("ERR a stream cannot have this: XPUT takes what KEYSPACE LOST gives");
+    text("ERR invalid stream element: XPUT takes elements as listed by KEYSPACE LOST");
 pub(crate) const ENTRIESREAD: Value = text("ERR value for ENTRIESREAD must be positive or -1");
 pub(crate) const BUSY_GROUP: Value = text("BUSYGROUP Consumer Group name already exists");
 pub(crate) const GROUP_NEEDS_KEY: Value = text(
@@ -137,13 +142,14 @@ pub const CROSS_KEYSPACE: Value =
     text("CROSSSLOT Keys in request are in keyspaces that are not replicated together");
 /// For `SORT ... BY` and `GET`, whose keys are not known in advance.
 pub const SORT_CROSS_SLOT: Value = text(
-    "CROSSSLOT BY and GET of SORT need keys that are surely where the sorted one is: begin the patterns with its hash tag, as in '{tag}weight_*', or use a keyspace with GROUPS 1",
+    "CROSSSLOT BY and GET of SORT need keys in the same slot as the sorted key: begin the patterns with \
+     its hash tag, as in '{tag}weight_*', or use a keyspace with GROUPS 1",
 );
 pub(crate) const SORT_NOT_FLOAT: Value = text("ERR One or more scores can't be converted into double");
 pub(crate) const LCS_TYPE: Value = text("ERR The specified keys must contain string values");
 pub(crate) const LCS_BOTH: Value = text("ERR If you want both the length and indexes, please just use IDX.");
 pub(crate) const LCS_TOO_LONG: Value =
-    text("ERR the strings are too long for LCS: their lengths multiplied may be 512 million");
+    text("ERR the strings are too long for LCS: the product of their lengths is limited to 512 million");
 pub(crate) const COMPARISON: Value = text("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
 pub(crate) const COMPARISON_TYPE: Value =
     text("ERR Key should be of string type if conditions are specified");

@@ -349,7 +349,7 @@ mod tests {
                     .map(|event| format!("{} {}", event.name, String::from_utf8_lossy(&event.key))),
             );
             if let Some(mutation) = prepared.mutation {
-                table.apply(&mutation).expect("it was prepared");
+                table.apply(&mutation).expect("the mutation is well formed");
             }
         }
         emitted
@@ -426,6 +426,6 @@ mod tests {
     #[test]
     fn unselected_events_are_not_emitted() {
         assert_eq!(emitted("Eg", &["set k v EX 5", "lpush l a", "del k l"]), ["expire k", "del k", "del l"]);
-        assert!(emitted("A", &["set k v"]).is_empty(), "there is nowhere to tell it");
+        assert!(emitted("A", &["set k v"]).is_empty(), "no channel type is selected");
     }
 }

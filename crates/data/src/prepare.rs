@@ -358,6 +358,6 @@ fn check_allowed_in_transaction(command: &Command, arguments: &[Bytes]) -> Resul
     command.check_arity(arguments)?;
     match route::route(command, arguments, &SingleLocation, 0)? {
         Route::Location(_) if command.spread != Spread::Cursor => Ok(()),
-        _ => Err(Value::error(format!("ERR '{}' is not possible in a transaction", command.name))),
+        _ => Err(Value::error(format!("ERR '{}' is not allowed in a transaction", command.name))),
     }
 }

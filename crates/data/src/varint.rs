@@ -59,14 +59,14 @@ impl<'a> Reader<'a> {
     }
 
     pub fn byte(&mut self) -> Result<u8, Malformed> {
-        let (&first, rest) = self.bytes.split_first().ok_or(Malformed("the bytes end early"))?;
+        let (&first, rest) = self.bytes.split_first().ok_or(Malformed("unexpected end of input"))?;
         self.bytes = rest;
         Ok(first)
     }
 
     pub fn take(&mut self, length: usize) -> Result<&'a [u8], Malformed> {
         let (taken, rest) =
-            self.bytes.split_at_checked(length).ok_or(Malformed("a length goes past the end"))?;
+            self.bytes.split_at_checked(length).ok_or(Malformed("length exceeds the remaining input"))?;
         self.bytes = rest;
         Ok(taken)
     }
@@ -113,14 +113,14 @@ impl<'a> Reader<'a> {
                 return Ok(number);
             }
         }
-        Err(Malformed("a number is too long"))
+        Err(Malformed("varint is too long"))
     }
 
     /// Reads a length-prefixed byte string.
     #[inline]
     pub fn block(&mut self) -> Result<&'a [u8], Malformed> {
         let length = self.varint()?;
-        self.take(usize::try_from(length).map_err(|_| Malformed("a length goes past the end"))?)
+        self.take(usize::try_from(length).map_err(|_| Malformed("length exceeds the remaining input"))?)
     }
 }
 
@@ -147,7 +147,7 @@ mod tests {
     fn malformed_input_is_rejected() {
         assert!(Reader::new(&[0xff; 10]).varint().is_err(), "more than 64 bits");
         assert!(Reader::new(&[0xff; 11]).varint().is_err(), "more than ten bytes");
-        assert!(Reader::new(&[0x80]).varint().is_err(), "ends early");
+        assert!(Reader::new(&[0x80]).varint().is_err(), "truncated");
         assert!(Reader::new(&[0xff, 0xff, 0xff, 0xff, 0x0f, 1]).block().is_err(), "claims 4 GiB");
     }
 }

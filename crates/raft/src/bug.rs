@@ -1,5 +1,5 @@
-//! Planted bugs, enabled one at a time to prove that the tests and the simulator detect them. Absent from
-//! normal builds.
+//! Planted bugs, enabled one at a time to prove that the tests and the simulator detect them. A normal
+//! build cannot run them.
 
 use serde::{Deserialize, Serialize};
 

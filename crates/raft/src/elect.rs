@@ -313,7 +313,7 @@ impl Raft {
     }
 
     fn set_ballot(&mut self, term: u64, vote: Option<NodeId>) {
-        assert!(term > self.term(), "terms only rise");
+        assert!(term > self.term(), "terms must increase");
         self.ballot = Ballot { term, vote };
         self.outbox.role_changed = true;
     }

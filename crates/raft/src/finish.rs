@@ -154,7 +154,7 @@ impl Raft {
         while self.handed_out < to {
             self.handed_out += 1;
             let entry = self.log.get(self.handed_out);
-            effects.committed.push(entry.expect("entries that are not applied are in memory").clone());
+            effects.committed.push(entry.expect("unapplied entries are in memory").clone());
         }
     }
 

@@ -151,7 +151,7 @@ impl Raft {
         let commit = initial.committed().end - 1;
         let Initial { hard_state, snapshot, entries, applied } = initial;
         let applied = applied.max(snapshot.index);
-        assert!(applied <= commit, "applied {applied}, known to be committed {commit}");
+        assert!(applied <= commit, "applied index {applied} exceeds commit index {commit}");
         // A replica that has never persisted anything has made no promise.
         let is_new = hard_state == HardState::default() && entries.is_empty();
         let diverged = primary::divergence::divergent_entries(&snapshot, &entries);

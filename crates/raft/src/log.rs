@@ -209,7 +209,7 @@ impl Log {
 
     /// Drops the entries starting at `from`, which must not have been applied.
     pub fn truncate(&mut self, from: u64) {
-        assert!(from > self.applied, "an applied entry is never dropped");
+        assert!(from > self.applied, "cannot truncate applied entries");
         while self.memory.back().is_some_and(|entry| entry.index >= from) {
             self.memory.pop_back();
         }
@@ -360,9 +360,9 @@ impl Log {
 
 /// Records the term of the entry that follows `last`.
 fn extend(runs: &mut VecDeque<Run>, last: u64, index: u64, term: u64) {
-    assert_eq!(index, last + 1, "a log has no gaps");
+    assert_eq!(index, last + 1, "log indexes must be consecutive");
     let before = runs.back().map_or(0, |run| run.term);
-    assert!(term >= before, "terms in a log never fall");
+    assert!(term >= before, "log terms must not decrease");
     if term > before {
         runs.push_back(Run { first: index, term });
     }

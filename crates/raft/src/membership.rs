@@ -24,8 +24,7 @@ impl Memberships {
             entries.runs().iter().filter(|run| run.kind == EntryKind::Membership).flat_map(Run::entries)
         {
             let membership = Membership::decode(&entry.payload);
-            memberships
-                .push(entry.index, membership.expect("the log holds only memberships that can be read"));
+            memberships.push(entry.index, membership.expect("membership entries in the log are valid"));
         }
         memberships
     }
@@ -112,7 +111,7 @@ impl Raft {
         }
         let target = validate(target)?;
         if target == *current {
-            return Err(ProposeRefused::Invalid("that is the membership already"));
+            return Err(ProposeRefused::Invalid("the membership is unchanged"));
         }
         let next = if target.voters == current.voters {
             target
@@ -213,13 +212,13 @@ fn validate(mut membership: Membership) -> Result<Membership, ProposeRefused> {
     membership.learners.sort_unstable();
     membership.learners.dedup();
     if membership.voters.is_empty() {
-        return Err(ProposeRefused::Invalid("a membership needs a voter"));
+        return Err(ProposeRefused::Invalid("a membership needs at least one voter"));
     }
     if !membership.outgoing.is_empty() {
-        return Err(ProposeRefused::Invalid("a change is asked for by its end, not by its joint membership"));
+        return Err(ProposeRefused::Invalid("the target membership must not be joint"));
     }
     if membership.learners.iter().any(|learner| membership.voters.contains(learner)) {
-        return Err(ProposeRefused::Invalid("a voter cannot be a learner, too"));
+        return Err(ProposeRefused::Invalid("a voter cannot also be a learner"));
     }
     Ok(membership)
 }

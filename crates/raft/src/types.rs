@@ -157,7 +157,7 @@ fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
 
 fn encode_as<T: Serialize>(version: u8, value: &T) -> Bytes {
     let bytes = postcard::to_extend(value, vec![version]);
-    Bytes::from(bytes.expect("plain data of numbers and lists always has an encoding"))
+    Bytes::from(bytes.expect("encoding integers and lists cannot fail"))
 }
 
 fn decode_as<T: for<'a> Deserialize<'a>>(version: u8, bytes: &[u8]) -> Option<T> {

@@ -114,7 +114,9 @@ impl Raft {
         let (index, term) = theirs.find(conflicts)?;
         assert!(
             self.is_appointed(),
-            "entry {index} is committed here as one of term {:?}, and the leader has one of term {term}: a node was started from a copy of its data folder that was older than what it had acknowledged. Start this one with --rebuild to have the leader's state",
+            "entry {index} is committed here with term {:?}, but the leader has it with term {term}: a \
+             node was started from a copy of its data folder that was older than what it had acknowledged. \
+             Start this one with --rebuild to copy the leader's state",
             self.log.term_at(index)
         );
         Some(index)
@@ -141,7 +143,7 @@ impl Raft {
     fn truncate(&mut self, from: u64) {
         assert!(
             from > self.commit,
-            "truncation from {from} would drop what is committed, up to {}",
+            "truncating from {from} would drop committed entries (commit index {})",
             self.commit
         );
         self.record_truncated(from);
@@ -214,7 +216,7 @@ impl Raft {
         if index <= self.commit {
             return;
         }
-        assert!(index <= self.log.last_index(), "what is committed here is in the log here");
+        assert!(index <= self.log.last_index(), "the commit index must not exceed the last index");
         for (changed_at, membership) in self.memberships.between(self.commit, index) {
             self.outbox.memberships.push((*changed_at, membership.clone(), true));
         }

@@ -11,7 +11,7 @@ pub struct Folder(PathBuf);
 impl Folder {
     pub fn new() -> Folder {
         let path = std::env::temp_dir().join(format!("consort-test-{:016x}", crate::base::random::number()));
-        std::fs::create_dir_all(&path).expect("a temporary folder can be made");
+        std::fs::create_dir_all(&path).expect("create a temporary folder");
         Folder(path)
     }
 

@@ -23,7 +23,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .map_or_else(|| std::env::temp_dir().join("consort-throughput"), PathBuf::from);
     if folder.exists() {
         return Err(format!(
-            "{} is there already; name a folder that can be made and removed",
+            "{} already exists; choose a folder that can be created and removed",
             folder.display()
         )
         .into());

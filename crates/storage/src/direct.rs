@@ -127,11 +127,14 @@ impl DirectWriter {
     pub fn submit(&mut self, unwritten: &PreparedWrite<impl File>) -> io::Result<()> {
         let PreparedWrite { segment, file, offset, bytes } = unwritten;
         assert!(self.in_flight_bytes == 0, "one write at a time");
-        assert!(offset.is_multiple_of(BLOCK as u64) && bytes.len().is_multiple_of(BLOCK), "whole blocks");
+        assert!(
+            offset.is_multiple_of(BLOCK as u64) && bytes.len().is_multiple_of(BLOCK),
+            "write must be block-aligned"
+        );
         if self.file.as_ref().is_none_or(|(open_segment, _)| open_segment != segment) {
             self.file = Some((*segment, file.open_direct()?));
         }
-        let (_, direct) = self.file.as_ref().expect("it is open");
+        let (_, direct) = self.file.as_ref().expect("file was just opened");
         self.buffer.clear();
         self.buffer.reserve(bytes.len() + BLOCK);
         let start = self.buffer.as_ptr().align_offset(BLOCK);
@@ -225,14 +228,14 @@ mod tests {
                 return fs::remove_dir_all(folder).unwrap();
             }
         };
-        assert!(writer.is_done(true).unwrap(), "nothing is under way");
+        assert!(writer.is_done(true).unwrap(), "no write is in flight");
         for round in 1..=20_u8 {
             let (segment, file) = if round < 10 { (1, &first) } else { (2, &second) };
             let (offset, length) = (u64::from(round % 8) * BLOCK as u64, usize::from(round % 3 + 1) * BLOCK);
             let bytes = vec![round; length];
             writer.submit(&PreparedWrite { segment, file: file.clone(), offset, bytes }).unwrap();
             wait_for(&writer);
-            assert!(writer.is_done(false).unwrap(), "it was told");
+            assert!(writer.is_done(false).unwrap(), "completion was signalled");
             let mut found = vec![0; length];
             file.read_at(offset, &mut found).unwrap();
             assert!(found.iter().all(|byte| *byte == round), "round {round}");
@@ -247,7 +250,7 @@ mod tests {
         // SAFETY: the pointer refers to one `pollfd`, matching the count.
         #[allow(unsafe_code)]
         let count = unsafe { libc::poll(&raw mut ready, 1, 60_000) };
-        assert_eq!(count, 1, "within a minute");
+        assert_eq!(count, 1, "no completion within a minute");
         // An edge-triggered waiter would not need this read.
         fs::File::from(event).read_exact(&mut [0; 8]).unwrap();
     }

@@ -59,7 +59,7 @@ impl<D: Disk> Journal<D> {
         let disk = Arc::new(disk);
         let names = disk.list().map_err(Failure::during("list", "folder"))?;
         if names.iter().any(|name| name == DESTROYING) {
-            let reason = "an earlier rebuild was interrupted when some files were gone; it must be run again";
+            let reason = "an earlier rebuild was interrupted after removing some files; it must be run again";
             return Err(Damage::new(DESTROYING, 0, reason).into());
         }
         let (mut log, partitions) = Log::open(Arc::clone(&disk), options)?;
@@ -94,7 +94,7 @@ impl<D: Disk> Journal<D> {
         if let Some(incomplete) = found.values().find(lacks_snapshot) {
             let PartitionId(partition) = incomplete.partition;
             let reason = format!(
-                "the log begins after {}, but the snapshot of what was before is missing",
+                "the log begins after {}, but the snapshot of earlier entries is missing",
                 incomplete.log_start
             );
             return Err(Damage::new(format!("snap-{partition:08x}"), 0, reason).into());
@@ -339,7 +339,7 @@ impl<D: Disk> Journal<D> {
                     return Err(SnapshotError::Full);
                 }
                 Err(AppendError::Failed(failure)) => return Err(SnapshotError::Failed(failure)),
-                Err(AppendError::Corrupt(_)) => unreachable!("appending reads nothing"),
+                Err(AppendError::Corrupt(_)) => unreachable!("appending does not read"),
             }
             self.forgotten.remove(&partition);
         }
@@ -429,7 +429,7 @@ fn record(write: &Write) -> Option<Record<&[u8]>> {
 fn kind_of<P>(partition: u32, entry: &Entry<P>) -> Result<EntryKind, Damage> {
     let Entry { position, kind, .. } = entry;
     EntryKind::from_byte(*kind).ok_or_else(|| {
-        let reason = format!("entry {position} of partition {partition} is of the unknown kind {kind}");
+        let reason = format!("entry {position} of partition {partition} has unknown kind {kind}");
         Damage::new("the log", 0, reason)
     })
 }

@@ -157,7 +157,7 @@ pub(crate) fn read_all<D: Disk>(disk: &D) -> Result<Vec<(u32, Vec<Lost>)>, OpenE
         let mut bytes = vec![0; length as usize];
         read_exact_at(&file, 0, &mut bytes).map_err(Failure::during("read", &name))?;
         let Some(entries) = decode(bytes.into()) else {
-            return Err(Damage::new(name, 0, "the writes that it keeps are not as they were written").into());
+            return Err(Damage::new(name, 0, "the lost-write records are corrupt").into());
         };
         found.push((partition, entries));
     }
@@ -202,7 +202,11 @@ mod tests {
         let found = read_all(&disk).unwrap();
         assert_eq!(found, [(9, entries), (10, vec![lost(1, None)])]);
         write(&disk, 9, &[lost(20, None)]).unwrap();
-        assert_eq!(read_all(&disk).unwrap()[0], (9, vec![lost(20, None)]), "in the place of those before");
+        assert_eq!(
+            read_all(&disk).unwrap()[0],
+            (9, vec![lost(20, None)]),
+            "a write replaces earlier entries"
+        );
         write(&disk, 9, &[]).unwrap();
         assert_eq!(read_all(&disk).unwrap(), [(10, vec![lost(1, None)])]);
     }

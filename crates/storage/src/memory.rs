@@ -556,7 +556,7 @@ mod tests {
                 [1, 1] => gone += 1,
                 _ => torn += 1,
             }
-            assert!(file.sync().is_err(), "the handle is dead");
+            assert!(file.sync().is_err(), "handle is invalid after a crash");
         }
         assert!(kept > 10 && gone > 10 && torn > 10, "{kept} {gone} {torn}");
     }
@@ -591,15 +591,15 @@ mod tests {
         assert!(file.sync().is_err());
         disk.fail_syncs(false);
         file.sync().unwrap();
-        assert_eq!(read(&disk, "a"), [2; 512], "the cache still has it");
+        assert_eq!(read(&disk, "a"), [2; 512], "data is still cached");
         disk.copy().crash(1);
         let copy = disk.copy();
         copy.crash(1);
-        assert_eq!(read(&copy, "a"), [1; 512], "the disk has not");
+        assert_eq!(read(&copy, "a"), [1; 512], "data is not on disk");
         file.write_at(0, &[2; 512]).unwrap();
         file.sync().unwrap();
         disk.crash(1);
-        assert_eq!(read(&disk, "a"), [2; 512], "written again, it is");
+        assert_eq!(read(&disk, "a"), [2; 512], "rewritten data is durable");
     }
 
     #[test]
@@ -640,7 +640,11 @@ mod tests {
         file.write_at(0, &[2; 2048]).unwrap();
         disk.copy_on_write(true);
         assert_eq!(file.write_at(0, &[3; 2048]).unwrap_err().kind(), io::ErrorKind::StorageFull);
-        assert_eq!(read(&disk, "a"), [[3; 1024], [2; 1024]].concat(), "what there was room for");
+        assert_eq!(
+            read(&disk, "a"),
+            [[3; 1024], [2; 1024]].concat(),
+            "only the sectors that fit are written"
+        );
         file.write_at(0, &[4; 76]).unwrap();
         assert!(file.write_at(0, &[4; 1]).is_err());
         disk.limit_space(None);

@@ -41,7 +41,7 @@ impl Deref for Handle {
     type Target = fs::File;
 
     fn deref(&self) -> &fs::File {
-        self.0.as_ref().expect("open until it is dropped")
+        self.0.as_ref().expect("file is open until dropped")
     }
 }
 
@@ -352,14 +352,14 @@ mod tests {
     fn basic_file_operations_work() {
         let folder = Folder::new("file");
         let disk = RealDisk::open(&folder.0.join("deep/er")).unwrap();
-        assert!(disk.open("a", false).is_err(), "not there and not asked to be made");
+        assert!(disk.open("a", false).is_err(), "missing file must not be created");
         let file = disk.open("a", true).unwrap();
         file.allocate(100_000).unwrap();
         assert_eq!(file.length().unwrap(), 100_000);
         file.write_at(99_998, b"xyz").unwrap();
         file.sync().unwrap();
         let mut buffer = [9; 8];
-        assert_eq!(file.read_at(99_996, &mut buffer).unwrap(), 5, "fewer only at the end");
+        assert_eq!(file.read_at(99_996, &mut buffer).unwrap(), 5, "short read at the end of the file");
         assert_eq!(&buffer, b"\0\0xyz\x09\x09\x09");
         file.allocate(10).unwrap();
         assert_eq!(file.length().unwrap(), 100_001, "allocating never shortens");

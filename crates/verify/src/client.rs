@@ -304,7 +304,7 @@ impl Process {
                     return CommandOutcome::Refused(text);
                 }
                 CommandOutcome::Unknown => {
-                    return CommandOutcome::Refused("the connection broke before EXEC".into());
+                    return CommandOutcome::Refused("connection lost before EXEC".into());
                 }
             }
         }

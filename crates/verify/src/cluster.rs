@@ -224,14 +224,13 @@ impl Cluster {
         let open = || fs::OpenOptions::new().create(true).append(true).open(node.folder.join("log"));
         let mut command = Command::new(binary);
         command.args(["server", "--stop-with-stdin", "--config"]).arg(node.folder.join("consort.toml"));
+        let join = seed.iter().flat_map(|at| ["--join", at]);
         match mode {
-            StartMode::Bootstrap => drop(command.arg("--bootstrap")),
-            StartMode::Normal => {}
-            StartMode::Rebuild => {
-                drop(command.arg("--rebuild").args(seed.iter().flat_map(|at| ["--join", at])))
-            }
-            StartMode::Join => drop(command.args(seed.iter().flat_map(|at| ["--join", at]))),
-        }
+            StartMode::Bootstrap => command.arg("--bootstrap"),
+            StartMode::Normal => &mut command,
+            StartMode::Rebuild => command.arg("--rebuild").args(join),
+            StartMode::Join => command.args(join),
+        };
         // A node must be configured by its own file: an inherited CONSORT_NAME would apply to all nodes.
         let variables = std::env::vars_os().map(|(name, _)| name);
         variables.filter(|name| name.to_string_lossy().starts_with("CONSORT_")).for_each(|name| {
@@ -419,7 +418,7 @@ impl Node {
     /// The node has no simulated machine, or its disk cannot be copied.
     pub async fn lose_power(&mut self) -> Result<(), String> {
         self.pause().await;
-        let lost = self.machine.as_ref().ok_or("its machine cannot lose power")?.lose_power();
+        let lost = self.machine.as_ref().ok_or("power cuts are not enabled for this node")?.lose_power();
         self.kill().await;
         lost.and_then(|()| self.machine.as_mut().map_or(Ok(()), Machine::reboot))
     }

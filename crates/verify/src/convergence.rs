@@ -138,7 +138,7 @@ async fn wait_until<F: Future<Output = Vec<Status>>>(
         let found = statuses().await;
         let mut remaining = match found.len() == nodes {
             true => problems(&before, &found),
-            false => vec![format!("{} of {nodes} nodes answer", found.len())],
+            false => vec![format!("{} of {nodes} nodes respond", found.len())],
         };
         if remaining.is_empty() {
             return Ok(found);
@@ -210,8 +210,8 @@ mod tests {
         let moving = statuses([(12, "l"), (10, "j"), (9, "i")]);
         assert_eq!(problems_since(&before, &moving), [""; 0]);
         assert_eq!(problems_at_rest(&moving).len(), 1);
-        assert_eq!(problems_since(&moving, &moving).len(), 1, "the third one does not catch up");
-        assert_eq!(problems_since(&[], &moving).len(), 1, "nothing is known of before");
+        assert_eq!(problems_since(&moving, &moving).len(), 1, "the third replica does not catch up");
+        assert_eq!(problems_since(&[], &moving).len(), 1, "there is no earlier poll");
     }
 
     #[test]

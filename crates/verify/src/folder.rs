@@ -20,7 +20,8 @@ pub fn recreate(folder: &Path) -> Result<FolderLock, String> {
     let is_nonempty = fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_some());
     if is_nonempty && !folder.join(MARKER).exists() {
         return Err(format!(
-            "{} is not empty and not of an earlier run of consort verify, which would empty it: move it away, or choose another --out",
+            "{} is not empty and was not created by consort verify, which would erase it: move it away, or \
+             choose another --out",
             folder.display()
         ));
     }
@@ -47,18 +48,18 @@ mod tests {
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir_all(&folder).expect("a folder");
         fs::write(&user_file, "text").expect("a file");
-        let refused = recreate(&folder).expect_err("it holds what is not ours");
+        let refused = recreate(&folder).expect_err("the folder holds foreign files");
         assert!(refused.contains("choose another --out"), "{refused}");
-        assert_eq!(fs::read_to_string(&user_file).expect("it is still there"), "text");
+        assert_eq!(fs::read_to_string(&user_file).expect("the file still exists"), "text");
 
         fs::remove_file(&user_file).expect("a file");
-        let lock = recreate(&folder).expect("it is empty");
+        let lock = recreate(&folder).expect("the folder is empty");
         fs::write(folder.join("n1"), "").expect("a file");
-        let refused = recreate(&folder).expect_err("somebody is there");
+        let refused = recreate(&folder).expect_err("the folder is locked");
         assert!(refused.contains("another consort verify"), "{refused}");
         assert!(folder.join("n1").exists());
         drop(lock);
-        recreate(&folder).expect("it is ours");
+        recreate(&folder).expect("the folder is marked");
         assert!(!folder.join("n1").exists());
         let _ = fs::remove_dir_all(&folder);
     }

@@ -91,8 +91,9 @@ impl Keyspace {
     pub fn foreign() -> Keyspace {
         Keyspace {
             prefix: String::new(),
-            kind: "not a Consort".into(),
-            guarantee: "linearizable; nothing acknowledged is lost (as asked for on the command line)".into(),
+            kind: "not Consort".into(),
+            guarantee: "linearizable; no acknowledged write is lost (as requested on the command line)"
+                .into(),
             loss: Loss::None,
             max_lag_ms: 0,
             relaxed: false,
@@ -193,7 +194,8 @@ fn parse_list(reply: &Value, user_has_level: bool) -> Result<Option<Vec<Keyspace
     match reply {
         Value::Error(text) if text.to_ascii_lowercase().contains("unknown command") => Ok(None),
         Value::Error(text) => Err(format!(
-            "KEYSPACE LIST, which says what is promised, is answered with: {text}. If that is a matter of rights, name a user who has them with --user"
+            "cannot read the keyspaces' guarantees: KEYSPACE LIST failed: {text}. If permissions are \
+             missing, pass a user that has them with --user"
         )),
         value => list(value, |row| match field(row, "prefix")? {
             Value::Bulk(prefix) if std::str::from_utf8(prefix).is_err() => {
@@ -206,7 +208,7 @@ fn parse_list(reply: &Value, user_has_level: bool) -> Result<Option<Vec<Keyspace
             _ => Keyspace::parse(row, user_has_level).map(Some),
         })
         .map(|keyspaces| Some(keyspaces.into_iter().flatten().collect()))
-        .ok_or_else(|| "KEYSPACE LIST is not understood".into()),
+        .ok_or_else(|| "cannot parse the reply to KEYSPACE LIST".into()),
     }
 }
 
@@ -265,18 +267,18 @@ pub async fn lost(address: &str, login: &Login, prefix: &str) -> Result<Vec<Lost
         Value::Error(text) => return Err(text.to_string()),
         value => value,
     };
-    let Value::Array(entries) = value else { return Err("KEYSPACE LOST is not understood".into()) };
+    let Value::Array(entries) = value else { return Err("cannot parse the reply to KEYSPACE LOST".into()) };
     let mut lost = Vec::new();
     for entry in &entries {
         if let Some(node) = field(entry, "unreachable").and_then(text) {
-            return Err(format!("{node} could not be asked what it keeps"));
+            return Err(format!("cannot fetch the lost writes of {node}"));
         }
         let words = |value: &Value| list(value, text);
         let keys = field(entry, "keys").and_then(words).unwrap_or_default();
         let (Some(group), Some(Value::Integer(term))) =
             (field(entry, "group").and_then(text), field(entry, "term"))
         else {
-            return Err("KEYSPACE LOST names no group and term".into());
+            return Err("KEYSPACE LOST entry lacks a group or term".into());
         };
         let group_term = format!("{group}/{term}");
         let commands =
@@ -331,7 +333,11 @@ mod tests {
         assert_eq!(freshness("strategy=multi-primary, read=session"), None);
         assert_eq!(freshness("strategy=multi-primary, read=eventual"), Some(Freshness::Eventual));
         let any = "strategy=leaderless, r_plus_w_above_n=no, read=bounded 100";
-        assert_eq!(freshness(any), Some(Freshness::Session), "nobody knows which write is the last");
+        assert_eq!(
+            freshness(any),
+            Some(Freshness::Session),
+            "without intersecting quorums the last write is unknown"
+        );
         let is_regular = |level: &str| {
             row(&format!("strategy=leaderless, r_plus_w_above_n=yes, read={level}"), false).regular
         };

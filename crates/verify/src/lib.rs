@@ -155,11 +155,11 @@ pub async fn run(options: Options, framing: PeerFraming) -> Result<ExitCode, Str
                 screen.print("interrupted");
                 // An external cluster must be restored to its previous state.
                 if !is_local {
-                    screen.print("what is in force is undone, and our keys are deleted; interrupted again, both stay as they are");
+                    screen.print("undoing active faults and deleting the test keys; interrupt again to skip this");
                     interrupt.send_replace(true);
                     tokio::select! {
                         _ = &mut test => {}
-                        _ = signals.next() => screen.print(&format!("faults may be in force, and keys that begin with verify-{seed}: are there")),
+                        _ = signals.next() => screen.print(&format!("faults may still be active, and keys that begin with verify-{seed}: remain")),
                     }
                 }
                 Err(code)
@@ -226,13 +226,15 @@ async fn start_local(
     let preload = match faultfile::compile(&folder) {
         Ok(library) => Some(library),
         Err(reason) => {
-            left_out.push(format!("faults of disk and clocks: {reason}"));
+            left_out.push(format!("disk and clock faults: {reason}"));
             None
         }
     };
     let binary = match &options.binary {
         Some(binary) => binary.clone(),
-        None => std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?,
+        None => {
+            std::env::current_exe().map_err(|error| format!("cannot find the current executable: {error}"))?
+        }
     };
     // Small limits, so that snapshots, splits and moves happen within minutes.
     let mut settings: Vec<String> =
@@ -319,7 +321,7 @@ async fn test(
     keyspaces.iter_mut().for_each(|keyspace| keyspace.on_every_node = keyspace.replicas >= addresses.len());
     keyspaces.retain(|keyspace| is_wanted(&options.keyspaces, &keyspace.prefix));
     if keyspaces.is_empty() {
-        return Err("there is no such keyspace; --keyspaces takes prefixes, and default".into());
+        return Err("no such keyspace; --keyspaces accepts prefixes and 'default'".into());
     }
     let length = Duration::from_secs_f64(options.minutes.max(0.05) * 60.0);
     let mut plan = load_plan(options, seed, length, cluster.as_deref())?;
@@ -368,7 +370,7 @@ async fn test(
         }
         tokio::time::sleep(TICK).await;
     }
-    screen.print(&format!("{:>7.1} s  all is healed", target.now() as f64 / 1e6));
+    screen.print(&format!("{:>7.1} s  healing all faults", target.now() as f64 / 1e6));
     director.heal(&mut |line| screen.print(&line)).await;
     let mut fault_records = std::mem::take(&mut director.records);
     let listed = std::mem::take(&mut director.saved_lost_writes);
@@ -384,7 +386,7 @@ async fn test(
         let heal_start = Instant::now();
         let end = end_state(cluster.as_deref(), &target, is_consort).await;
         let healed_in = heal_start.elapsed().as_millis() as u64;
-        screen.print("reading what is left");
+        screen.print("reading the final state");
         (end, healed_in, read_final_state(&target, &loads, seed, local, &listed).await)
     };
     let read_result = tokio::select! {
@@ -490,7 +492,7 @@ fn load_plan(
         let text = std::fs::read_to_string(path)
             .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         return serde_json::from_str(text.trim_start_matches('\u{feff}'))
-            .map_err(|error| format!("{} is no plan: {error}", path.display()));
+            .map_err(|error| format!("{} is not a valid plan: {error}", path.display()));
     }
     let pair = |text: &String| {
         let (name, command) = text
@@ -666,7 +668,7 @@ async fn check_all(
         threads.push(ended);
     }
     for ended in threads {
-        ended.await.map_err(|_| "a check panicked; the message is above")?;
+        ended.await.map_err(|_| "a checker panicked; see the message above")?;
     }
     let mut results = std::mem::take(&mut *results.lock().unwrap_or_else(PoisonError::into_inner));
     results.sort_by_key(|(index, _)| *index);
@@ -680,7 +682,7 @@ async fn clean_up(target: &Arc<Target>, loads: &[RunningLoad], seed: u64, screen
         screen.print(&format!("deleting {} keys of {}", keys.len(), load.keyspace.name()));
         if let Err(reason) = workload::delete(target, &keys).await {
             screen.print(&format!(
-                "keys that begin with {} are left: {reason}",
+                "cannot delete the keys that begin with {}: {reason}",
                 test_prefix(&load.keyspace, seed)
             ));
         }
@@ -747,5 +749,5 @@ fn summarise(run: &Run, out: &Path) {
     for (keyspace, verdict) in run.verdicts().filter(|(_, verdict)| !verdict.finding.is_valid()) {
         terminal::lines(format_args!("\n{keyspace}, {}: {}", verdict.workload, verdict.finding));
     }
-    terminal::lines(format_args!("\n{}; the report is {}", run.summary(), out.join("report.html").display()));
+    terminal::lines(format_args!("\n{}; report: {}", run.summary(), out.join("report.html").display()));
 }

@@ -20,12 +20,12 @@ pub async fn addresses(given: &[String], login: &Login) -> Result<Vec<String>, S
     while let Some(node) = discovery.missing() {
         let reply = status(&node.client, login).await.and_then(|status| match status.id == node.id {
             true => Ok(status),
-            false => Err(format!("{} is there instead", status.node)),
+            false => Err(format!("found {} at that address instead", status.node)),
         });
         let reply = reply.map_err(|reason| {
             format!(
-                "the cluster has a node {name} at {client}, and all have to be there: {reason}. Start it, or remove it (NODE REMOVE {name}); if it \
-                 is to be reached at another address, name that one with --cluster, too",
+                "all nodes must be reachable, but {name} at {client} is not: {reason}. Start it or remove \
+                 it (NODE REMOVE {name}); if it has another address, add that to --cluster",
                 name = node.name,
                 client = node.client
             )
@@ -100,7 +100,7 @@ mod tests {
         discovery.add("localhost:7001", status("1", &["1", "2", "3"]));
         discovery.add("127.0.0.1:7001", status("1", &["1", "2", "3"]));
         discovery.add("b:7000", status("2", &["1", "2", "3"]));
-        let missing = discovery.missing().expect("the third");
+        let missing = discovery.missing().expect("the third node is missing");
         assert_eq!((missing.id.as_str(), missing.client.as_str()), ("3", "10.0.0.3:7000"));
         discovery.add(&missing.client, status("3", &["1", "2", "3"]));
         assert!(discovery.missing().is_none());

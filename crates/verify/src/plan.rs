@@ -265,63 +265,87 @@ impl fmt::Display for Fault {
         match self {
             Fault::Kill { node } => write!(f, "{} is killed", n(node)),
             Fault::KillAhead { node, other } => {
-                write!(f, "{} is killed when {} has not heard it for a moment", n(node), n(other))
+                write!(f, "{} is killed just after its link to {} is cut", n(node), n(other))
             }
             Fault::KillAll => f.write_str("all nodes are killed"),
             Fault::PowerCut { node } => write!(f, "the machine of {} loses power", n(node)),
             Fault::PowerCutAll => f.write_str("all machines lose power"),
-            Fault::Pause { node } => write!(f, "{} is frozen", n(node)),
+            Fault::Pause { node } => write!(f, "{} is paused", n(node)),
             Fault::Stutter { node, frozen_ms, between_ms } => {
-                write!(f, "{} is frozen for {frozen_ms} ms every {} ms", n(node), frozen_ms + between_ms)
+                write!(f, "{} is paused for {frozen_ms} ms every {} ms", n(node), frozen_ms + between_ms)
             }
             Fault::Overlap { node, late_ms, power, .. } => {
                 let how = if *power { "loses power" } else { "is killed" };
-                write!(f, "{} is cut off, then another one, and who is in both majorities {how}", n(node))?;
+                write!(
+                    f,
+                    "{} is isolated, then another node, and the node in both majorities {how}",
+                    n(node)
+                )?;
                 if *late_ms > 0 { write!(f, "; messages take {late_ms} ms") } else { Ok(()) }
             }
             Fault::KillSlow { node, every_ms, milliseconds } => {
                 write!(
                     f,
-                    "{} is killed and started again every {every_ms} ms; fsync takes {milliseconds} ms longer",
+                    "{} is killed and restarted every {every_ms} ms; fsync takes {milliseconds} ms longer",
                     n(node)
                 )
             }
             Fault::KillGiver { node, .. } => {
                 write!(
                     f,
-                    "{} is cut off, and who hands over what it missed is killed; then the next one",
+                    "{} is isolated, and the node that catches it up is killed; repeats with the next node",
                     n(node)
                 )
             }
             Fault::LateEars { node, late_ms } => {
                 write!(
                     f,
-                    "from {} on, one after the other hears {late_ms} ms late, and is not heard",
+                    "starting at {}, each node in turn receives messages {late_ms} ms late, then cannot send",
                     n(node)
                 )
             }
             Fault::LateFailover { node, other, late_ms } => {
-                write!(f, "leaderships are handed to {} while {} hears {late_ms} ms late", n(node), n(other))
+                write!(
+                    f,
+                    "leaderships are transferred to {} while {} receives messages {late_ms} ms late",
+                    n(node),
+                    n(other)
+                )
             }
-            Fault::Stop { node } => write!(f, "{} is stopped in order", n(node)),
+            Fault::Stop { node } => write!(f, "{} is stopped gracefully", n(node)),
             Fault::Wipe { node } => write!(f, "{} loses its disk", n(node)),
             Fault::WipeOverlap { .. } => f.write_str(
-                "one node is cut off, then another one, and who is in both majorities loses its disk",
+                "one node is isolated, then another, and the node in both majorities loses its disk",
             ),
-            Fault::Isolate { node } => write!(f, "{} is cut off", n(node)),
-            Fault::Mute { node } => write!(f, "{} is not heard", n(node)),
-            Fault::Deaf { node } => write!(f, "{} hears nobody", n(node)),
-            Fault::Halves { node, size } => write!(f, "cut in halves, {size} nodes from {} on", n(node)),
-            Fault::Ring => f.write_str("only neighbours hear each other"),
-            Fault::CutPair { node, other } => write!(f, "{} and {} are cut off", n(node), n(other)),
-            Fault::Delay { node, milliseconds, jitter } => {
-                write!(f, "{} is {milliseconds} to {} ms away", n(node), milliseconds + jitter)
+            Fault::Isolate { node } => write!(f, "{} is isolated", n(node)),
+            Fault::Mute { node } => write!(f, "{} cannot send to its peers", n(node)),
+            Fault::Deaf { node } => write!(f, "{} cannot receive from its peers", n(node)),
+            Fault::Halves { node, size } => {
+                write!(f, "network partition: {size} nodes starting at {} are cut off from the rest", n(node))
             }
-            Fault::Throttle { node, kilobytes } => write!(f, "{} gets {kilobytes} kB a second", n(node)),
-            Fault::Drop { node } => write!(f, "connections of {} break", n(node)),
-            Fault::Corrupt { node, one_of } => write!(f, "bits turn at {}, one piece of {one_of}", n(node)),
+            Fault::Ring => f.write_str("nodes can reach only their neighbours in a ring"),
+            Fault::CutPair { node, other } => {
+                write!(f, "the link between {} and {} is cut", n(node), n(other))
+            }
+            Fault::Delay { node, milliseconds, jitter } => {
+                write!(
+                    f,
+                    "the links of {} are delayed by {milliseconds} to {} ms",
+                    n(node),
+                    milliseconds + jitter
+                )
+            }
+            Fault::Throttle { node, kilobytes } => write!(f, "{} is throttled to {kilobytes} kB/s", n(node)),
+            Fault::Drop { node } => write!(f, "the connections of {} are reset", n(node)),
+            Fault::Corrupt { node, one_of } => {
+                write!(f, "bits are flipped on the links of {}, in 1 of {one_of} chunks", n(node))
+            }
             Fault::Mix { node, one_of } => {
-                write!(f, "one message of {one_of} to and from {} is lost, doubled or late", n(node))
+                write!(
+                    f,
+                    "1 in {one_of} messages to and from {} is dropped, duplicated or reordered",
+                    n(node)
+                )
             }
             Fault::Jump { node, milliseconds } => {
                 write!(f, "the wall clock of {} jumps by {milliseconds} ms", n(node))
@@ -329,42 +353,44 @@ impl fmt::Display for Fault {
             Fault::ClocksApart { node, apart_ms, late_ms } => {
                 write!(
                     f,
-                    "wall clocks are {apart_ms} ms apart, that of {} is ahead; messages take {late_ms} ms",
+                    "wall clocks are {apart_ms} ms apart, with {} ahead; messages take {late_ms} ms",
                     n(node)
                 )
             }
             Fault::Drift { node, millionths } => {
-                write!(f, "the clocks of {} run faster by {millionths} millionths", n(node))
+                write!(f, "the clocks of {} drift by {millionths} ppm", n(node))
             }
             Fault::DiskFull { node } => write!(f, "the disk of {} is full", n(node)),
-            Fault::SyncFails { node } => write!(f, "fsync fails at {}", n(node)),
+            Fault::SyncFails { node } => write!(f, "fsync fails on {}", n(node)),
             Fault::SyncSlow { node, milliseconds } => {
-                write!(f, "fsync takes {milliseconds} ms longer at {}", n(node))
+                write!(f, "fsync takes {milliseconds} ms longer on {}", n(node))
             }
             Fault::SyncSlowAll { milliseconds } => {
-                write!(f, "fsync takes {milliseconds} ms longer everywhere")
+                write!(f, "fsync takes {milliseconds} ms longer on all nodes")
             }
-            Fault::Failover { node } => write!(f, "leaderships are handed to {}", n(node)),
+            Fault::Failover { node } => write!(f, "leaderships are transferred to {}", n(node)),
             Fault::Split { partition } => write!(f, "partition {partition} is split"),
             Fault::Member => f.write_str("a node joins and is removed"),
             Fault::CutMove { late_ms } => {
                 write!(
                     f,
-                    "a node joins, leaders are cut off while partitions move; messages take {late_ms} ms"
+                    "a node joins, and leaders are isolated while partitions move; messages take {late_ms} \
+                     ms"
                 )
             }
             Fault::Drain { node, other } => {
-                write!(f, "partitions move away from {} and {}, and back", n(node), n(other))
+                write!(f, "{} and {} are drained, then reactivated", n(node), n(other))
             }
             Fault::MoveBack { node, .. } => {
                 write!(
                     f,
-                    "partitions move away from {} and back, and one that missed it hears it alone",
+                    "partitions move away from {} and back, and a node that missed this can reach only \
+                     that node",
                     n(node)
                 )
             }
-            Fault::Alter => f.write_str("a keyspace is altered, and back"),
-            Fault::Keyspaces => f.write_str("keyspaces come and go"),
+            Fault::Alter => f.write_str("a keyspace is altered, then restored"),
+            Fault::Keyspaces => f.write_str("keyspaces are created and dropped"),
             Fault::Swap { node, upgrades: true } => write!(f, "{} is upgraded", n(node)),
             Fault::Swap { node, upgrades: false } => write!(f, "{} is rolled back", n(node)),
             Fault::Finalize => f.write_str("the upgrade is finalized"),

@@ -144,7 +144,8 @@ pub fn check(keyspace: &str, records: &[FaultRecord], samples: &[Sample]) -> Opt
                 if is_wrong && violation.is_none() {
                     let kind = if writes { "writes" } else { "reads" };
                     violation = Some(format!(
-                        "{}: {kind} at nodes {:?} were to be {predicted:?}, and {done} of {total} were done ({:.1} to {:.1} s)",
+                        "{}: {kind} at nodes {:?} were predicted as {predicted:?}, but {done} of {total} \
+                         succeeded ({:.1} to {:.1} s)",
                         fault.what,
                         side.nodes,
                         from as f64 / 1e6,
@@ -160,11 +161,11 @@ pub fn check(keyspace: &str, records: &[FaultRecord], samples: &[Sample]) -> Opt
     }
     let finding = match violation {
         None => Finding::Valid,
-        Some(text) => crate::checker::invalid("not as foretold", text),
+        Some(text) => crate::checker::invalid("prediction failed", text),
     };
     let verdict =
-        simple_verdict("each side does what KEYSPACE EXPLAIN foretold", "sides", finding, operations);
-    Some(Verdict { note: Some(format!("of {faults} faults")), ..verdict })
+        simple_verdict("each side behaves as KEYSPACE EXPLAIN predicted", "sides", finding, operations);
+    Some(Verdict { note: Some(format!("over {faults} faults")), ..verdict })
 }
 
 #[cfg(test)]
@@ -204,10 +205,10 @@ mod tests {
         let faults = [fault(1_000_000, 9_000_000, cut())];
         let checked = |samples: &[Vec<Sample>]| check("k:", &faults, &samples.concat());
         let good = [operations(0, true, 0), operations(0, false, 10), operations(1, true, 9)];
-        let verdict = checked(&good).expect("there is something to compare");
+        let verdict = checked(&good).expect("the fault is comparable");
         assert!(verdict.finding.is_valid() && verdict.operations == 30, "{verdict:?}");
         for bad in [operations(0, true, 1), operations(0, false, 4), operations(2, true, 0)] {
-            let verdict = checked(std::slice::from_ref(&bad)).expect("there is something to compare");
+            let verdict = checked(std::slice::from_ref(&bad)).expect("the fault is comparable");
             assert!(!verdict.finding.is_valid(), "{bad:?}");
         }
         assert!(check("other:", &faults, &good.concat()).is_none());

@@ -168,7 +168,7 @@ impl Proxies {
     /// # Errors
     /// The port is in use.
     pub fn listen(&self, backend: Backend) -> Result<(), String> {
-        let failed = |error: std::io::Error| format!("cannot listen at port {}: {error}", backend.listen);
+        let failed = |error: std::io::Error| format!("cannot listen on port {}: {error}", backend.listen);
         let listener = std::net::TcpListener::bind(("127.0.0.1", backend.listen)).map_err(failed)?;
         listener.set_nonblocking(true).map_err(failed)?;
         let (shared, name, to) = (self.shared.clone(), backend.name.clone(), backend.clone());
@@ -429,7 +429,7 @@ mod tests {
             let expected = [&frame(4, b"hello"), &frame(4, b""), a, twice, twice, late, last]
                 .map(Vec::as_slice)
                 .concat();
-            assert_eq!(out, expected, "in pieces of {step}");
+            assert_eq!(out, expected, "in chunks of {step}");
         }
     }
 }

@@ -245,7 +245,7 @@ mod tests {
         near(measured.predicted(2_000.0, 3), 1.0 - 0.75_f64.sqrt());
         near(measured.predicted(3_000.0, 3), 0.0);
         near(measured.predicted(2_000.0, 2), 0.25);
-        assert_eq!(measured.predicted(0.0, 1), None, "nobody else has it");
+        assert_eq!(measured.predicted(0.0, 1), None, "there is no other replica");
         assert_eq!(Measurements::default().predicted(0.0, 3), None);
     }
 

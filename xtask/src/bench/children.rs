@@ -45,7 +45,8 @@ impl Supervisor {
     pub fn new(parent: &Path) -> Result<Self, String> {
         let folder = parent.join(format!("run-{}", std::process::id()));
         fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-        let program = env::current_exe().map_err(|error| format!("own path: {error}"))?;
+        let program =
+            env::current_exe().map_err(|error| format!("cannot find the current executable: {error}"))?;
         let mut child = Command::new(program)
             .arg("bench-keeper")
             .stdin(Stdio::piped())
@@ -101,7 +102,7 @@ impl Server {
     pub fn check(&mut self) -> Result<(), String> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
-            Ok(Some(status)) => Err(format!("{} ended ({status}):\n{}", self.name, tail(&self.log))),
+            Ok(Some(status)) => Err(format!("{} exited ({status}):\n{}", self.name, tail(&self.log))),
             Err(error) => Err(format!("{}: {error}", self.name)),
         }
     }
@@ -130,7 +131,7 @@ impl Server {
                 Err(error) => return Err(format!("{}: {error}", self.name)),
             }
         }
-        Err(format!("{} does not stop:\n{}", self.name, tail(&self.log)))
+        Err(format!("{} did not stop:\n{}", self.name, tail(&self.log)))
     }
 }
 
@@ -169,7 +170,7 @@ pub fn run_reaper() -> Result<(), String> {
             Some(("process", id)) => processes.insert(id.to_string()),
             Some(("gone", id)) => processes.remove(id),
             Some(("folder", path)) => folders.insert(PathBuf::from(path)),
-            _ => return Err(format!("keeper: what is {line:?}?")),
+            _ => return Err(format!("keeper: unexpected line {line:?}")),
         };
     }
     for id in &processes {

@@ -64,7 +64,7 @@ fn write(address: SocketAddr, killed: &OnceLock<Instant>) -> Result<Instant, Str
             (None, Some(_)) => return Ok(Instant::now()),
             (None, None) => {}
             (Some(failure), Some(since)) if since.elapsed() > TIMEOUT => {
-                return Err(format!("writes do not go on: {failure:?}"));
+                return Err(format!("writes did not resume: {failure:?}"));
             }
             (Some(_), _) => thread::sleep(RETRY_PAUSE),
         }

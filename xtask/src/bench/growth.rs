@@ -48,8 +48,8 @@ pub fn measure(
         "\nGrowing from three nodes to six: SET of 64 bytes, {CONNECTIONS} connections, pipeline {pipeline}, {KEYS} keys, to {route:?}"
     );
     match node_share {
-        0 => println!("all nodes share the processors: six of them at rest do less than three"),
-        share => println!("each node has {share} % of a processor"),
+        0 => println!("all nodes share the CPUs, so six nodes are slower than three even without moves"),
+        share => println!("each node has {share} % of a CPU"),
     }
     let mut shares = CpuLimits::new(node_share);
     let supervisor = Supervisor::new(folder)?;
@@ -65,10 +65,10 @@ pub fn measure(
         let poll = scope.spawn(|| poll_slots(first, &stop, &polls));
         let result = rounds(&supervisor, &mut system, &mut shares, program, pipeline, route);
         stop.store(true, Relaxed);
-        poll.join().map_err(|_| "the one who asked for slots panicked")??;
+        poll.join().map_err(|_| "the slot poller panicked")??;
         result
     })?;
-    println!("  CLUSTER SLOTS was asked for {} times, and covered every slot each time", polls.load(Relaxed));
+    println!("  CLUSTER SLOTS was polled {} times and always covered every slot", polls.load(Relaxed));
     Ok(())
 }
 
@@ -109,7 +109,7 @@ fn rounds(
             return Err("the partitions are still moving".into());
         }
     }
-    println!("{}", Row::new("all of these", &during)?.line(Some(&base)));
+    println!("{}", Row::new("during", &during)?.line(Some(&base)));
     let after = (0..ROUNDS).map(|seed| round(system, seed as u64)).collect::<Result<Vec<_>, _>>()?;
     println!("{}", Row::new("after", &after)?.line(Some(&base)));
     Ok(())
@@ -153,7 +153,7 @@ impl Row {
             format!("  {:3.0} %, p99 x {:.1}", 100.0 * self.per_second / base.per_second, self.p99 / base.p99)
         });
         let failures = match &self.failure {
-            Some(failure) => format!("  {} not done: {failure}", self.failures),
+            Some(failure) => format!("  {} failed: {failure}", self.failures),
             None => String::new(),
         };
         format!(
@@ -196,7 +196,7 @@ fn poll_slots(address: SocketAddr, stop: &AtomicBool, polls: &AtomicU64) -> Resu
                     [Value::Integer(from), Value::Integer(to), Value::Array(_), ..] if from == next => {
                         next = to + 1;
                     }
-                    _ => return Err(format!("slot {next} is not covered once: {reply:?}")),
+                    _ => return Err(format!("slot {next} is not covered exactly once: {reply:?}")),
                 },
                 _ => return Err(format!("CLUSTER SLOTS: {reply:?}")),
             }

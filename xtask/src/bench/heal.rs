@@ -45,7 +45,7 @@ pub struct Rates {
 /// A node cannot be started, a write fails, or the replicas do not converge.
 pub fn measure(folder: &Path, program: &Path, cut_for: Duration, rates: Rates) -> Result<(), String> {
     println!(
-        "\nOne of three replicas cut off for {cut_for:?}: {} writes a second to all of them, multi-primary",
+        "\nOne of three multi-primary replicas isolated for {cut_for:?}, under {} writes/s in total",
         rates.isolated
     );
     let supervisor = Supervisor::new(folder)?;
@@ -85,13 +85,13 @@ fn cut_and_heal(
     while started.elapsed() < cut_for {
         thread::sleep(Duration::from_secs(10).min(cut_for.saturating_sub(started.elapsed())));
         let per_second = (written.load(Relaxed) - before) as f64 / started.elapsed().as_secs_f64();
-        println!("  {:4.0} s cut off, {per_second:5.0} writes a second", started.elapsed().as_secs_f64());
+        println!("  {:4.0} s isolated, {per_second:5.0} writes/s", started.elapsed().as_secs_f64());
     }
     rate.store(rates.healing, Relaxed);
     let applied_at_heal = applied(&mut clients)?;
     system.heal_last()?;
     let healed = Instant::now();
-    println!("  applied when it healed: {applied_at_heal:?}");
+    println!("  applied at the end of the isolation: {applied_at_heal:?}");
     loop {
         let now = applied(&mut clients)?;
         let (least, most) = (now.iter().min().copied(), now.iter().max().copied());
@@ -99,13 +99,13 @@ fn cut_and_heal(
         let elapsed = healed.elapsed();
         if most - least <= rates.healing / IN_FLIGHT_DIVISOR {
             println!(
-                "  all the same, but for what is on its way, after {:.2} s: {now:?}",
+                "  converged, except for writes in flight, after {:.2} s: {now:?}",
                 elapsed.as_secs_f64()
             );
             return Ok(());
         }
         if elapsed > TIMEOUT {
-            return Err(format!("the replicas do not become the same: {now:?}"));
+            return Err(format!("the replicas did not converge: {now:?}"));
         }
         thread::sleep(POLL_INTERVAL);
     }

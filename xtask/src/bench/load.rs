@@ -212,7 +212,7 @@ impl Generator {
         let waiting: Vec<_> = connections.iter().filter(|connection| connection.outstanding > 0).collect();
         let address = waiting.first().map(|connection| connection.plan.address.to_string());
         format!(
-            "{} connections got no answer, one of them from {}",
+            "{} connections got no reply, including one to {}",
             waiting.len(),
             address.unwrap_or_default()
         )

@@ -88,7 +88,7 @@ fn rebuild(supervisor: &Supervisor, system: &mut System) -> Result<Duration, Str
         };
         system.check()?;
         if started.elapsed() > TIMEOUT {
-            return Err(format!("{} is not rebuilt: {reason}", system.name));
+            return Err(format!("{} was not rebuilt: {reason}", system.name));
         }
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -103,7 +103,7 @@ fn check_rebuilt(address: SocketAddr) -> Result<(), String> {
     let votes = votes.count();
     match votes == rows.len() && votes > 0 && keys == u64::from(KEYS) {
         true => Ok(()),
-        false => Err(format!("a vote in {votes} of {} partitions, {keys} keys", rows.len())),
+        false => Err(format!("voter in {votes} of {} partitions, {keys} keys", rows.len())),
     }
 }
 

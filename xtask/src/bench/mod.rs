@@ -189,7 +189,7 @@ fn build(root: &Path) -> Result<PathBuf, String> {
     command.current_dir(root).args(["build", "--release", "--package", "consort"]);
     let status = command.status().map_err(|error| format!("cargo: {error}"))?;
     if !status.success() {
-        return Err("consort could not be built".into());
+        return Err("cannot build consort".into());
     }
     Ok(target_folder(root).join("release").join("consort"))
 }

@@ -19,7 +19,7 @@ pub fn cpu_time(id: u32) -> Result<Duration, String> {
         let number = |index: usize| fields.get(index)?.parse::<u32>().ok();
         Some(number(11)? + number(12)?)
     });
-    ticks.map(|ticks| TICK * ticks).ok_or_else(|| format!("{path} is not understood"))
+    ticks.map(|ticks| TICK * ticks).ok_or_else(|| format!("cannot parse {path}"))
 }
 
 /// The resident memory of a process, in bytes.

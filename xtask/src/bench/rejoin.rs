@@ -45,7 +45,9 @@ struct Writes {
 /// # Errors
 /// A node cannot be started, or the replica does not get in sync and stay in sync.
 pub fn measure(folder: &Path, program: &Path, cut_for: Duration) -> Result<(), String> {
-    println!("\nOne of three nodes cut off for {cut_for:?}: 20 MB a second to the others, ACK async");
+    println!(
+        "\nOne of three nodes isolated for {cut_for:?}, with 20 MB/s of writes to the others, ACK async"
+    );
     let supervisor = Supervisor::new(folder)?;
     let system = System::consort(
         &supervisor,
@@ -74,7 +76,7 @@ fn cut(system: &System, cut_for: Duration, writes: &Writes) -> Result<(), String
         thread::sleep(PROGRESS_INTERVAL.min(cut_for.saturating_sub(started.elapsed())));
         let megabytes: Vec<u64> = system.resident_bytes()?.iter().map(|bytes| bytes / 1_000_000).collect();
         println!(
-            "  {:4.0} s cut off, {:.1} MB a second, {} writes failed so far; MB of memory: {megabytes:?}",
+            "  {:4.0} s isolated, {:.1} MB/s, {} writes failed so far; memory in MB: {megabytes:?}",
             started.elapsed().as_secs_f64(),
             megabytes_per_second(writes.done.load(Relaxed) - before, started),
             writes.failed.load(Relaxed),
@@ -87,7 +89,7 @@ fn heal(system: &System, writes: &Writes) -> Result<(), String> {
     let mut clients = system.addresses().into_iter().map(Client::connect).collect::<Result<Vec<_>, _>>()?;
     let last = clients.len() - 1;
     if groups_in_sync(&mut clients)?.is_some() {
-        return Err("the node that is cut off still counts as in sync: cut it off for longer".into());
+        return Err("the isolated node still counts as in sync: isolate it for longer".into());
     }
     let snapshots = snapshots_installed(&mut clients[last])?;
     let (done, failed) = (writes.done.load(Relaxed), writes.failed.load(Relaxed));
@@ -107,7 +109,8 @@ fn heal(system: &System, writes: &Writes) -> Result<(), String> {
         thread::sleep(POLL_INTERVAL);
     };
     println!(
-        "  in sync after {:.1} s and for {STABLE_FOR:?} since, by {} full copies for {groups} groups; meanwhile {:.1} MB a second, {} writes failed",
+        "  in sync after {:.1} s and stable for {STABLE_FOR:?}, using {} snapshots for {groups} groups; \
+         meanwhile {:.1} MB/s, {} writes failed",
         (since - healed).as_secs_f64(),
         snapshots_installed(&mut clients[last])? - snapshots,
         megabytes_per_second(writes.done.load(Relaxed) - done, healed),
@@ -127,7 +130,7 @@ fn groups_in_sync(clients: &mut [Client]) -> Result<Option<u64>, String> {
         let info = client.info()?;
         let number = |name| info.lines().find_map(|row| field(row, name)?.parse::<u64>().ok());
         let (Some(led), Some(in_sync)) = (number("groups_led"), number("in_sync_at_least")) else {
-            return Err(format!("INFO does not tell who is in sync: {info}"));
+            return Err(format!("INFO lacks the in-sync fields: {info}"));
         };
         if led > 0 && in_sync < nodes {
             return Ok(None);
@@ -140,7 +143,7 @@ fn groups_in_sync(clients: &mut [Client]) -> Result<Option<u64>, String> {
 fn snapshots_installed(client: &mut Client) -> Result<u64, String> {
     let info = client.info()?;
     let count = info.lines().find_map(|row| row.strip_prefix("snapshots_installed:")?.parse().ok());
-    count.ok_or_else(|| format!("INFO does not count snapshots: {info}"))
+    count.ok_or_else(|| format!("INFO lacks snapshots_installed: {info}"))
 }
 
 /// Writes to one node until `stop` is set.

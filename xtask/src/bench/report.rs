@@ -214,7 +214,7 @@ impl Footprint {
     pub fn line(&self) -> String {
         let bytes: Vec<String> = self.bytes_per_key.iter().map(|bytes| format!("{bytes:.0}")).collect();
         format!(
-            "  {:15} {} bytes per key (one figure for each process), serves all of {} keys {:.0} ms after a restart{}\n",
+            "  {:15} {} bytes per key (per process), serves all {} keys {:.0} ms after a restart{}\n",
             self.system,
             bytes.join(", "),
             self.keys,

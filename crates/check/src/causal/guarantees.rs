@@ -58,7 +58,7 @@ pub fn session(history: &Registers, guarantee: Guarantee) -> Finding {
     let order = match Values::new(history).map_err(OrderError::InvalidHistory).and_then(Order::new) {
         Ok(order) => order,
         Err(OrderError::Cycle(_)) => {
-            return Finding::Unknown("causality is cyclic: see the check of causal consistency".to_owned());
+            return Finding::Unknown("causality is cyclic: see the causal consistency check".to_owned());
         }
         Err(error) => return error.finding(history),
     };
@@ -190,7 +190,7 @@ impl<'w, 'a> SessionChecker<'w, 'a> {
         operations.extend([newer, read]);
         operations.sort_by_key(|&index| self.order.values.operations[index].invoked_at);
         let text = format!(
-            "the last of these returned less than the session had to see:\n{}",
+            "the last read returned an older value than the session must observe:\n{}",
             format_operations(&self.order.values, &operations)
         );
         Finding::invalid(self.guarantee.name(), operations, text)

@@ -90,7 +90,7 @@ impl<'a> Order<'a> {
             if let Outcome::Done { at, .. } = operation.outcome
                 && ends.insert(process, at).is_some_and(|end| end > operation.invoked_at)
             {
-                let reason = format!("process {process} has two operations under way at once");
+                let reason = format!("process {process} has overlapping operations");
                 return Err(OrderError::InvalidHistory(InvalidHistory { reason }));
             }
             self.sessions[session as usize].push(index);

@@ -50,7 +50,7 @@ pub fn causal(history: &Registers, level: Level) -> Finding {
         Ok(_) => Finding::Valid,
         Err(Cycle(cycle)) => {
             let steps = format_operations(&order.values, &cycle);
-            let text = format!("no order of the writes explains which of them won:\n{steps}");
+            let text = format!("no order of the writes is consistent with the observed winners:\n{steps}");
             Finding::invalid("cyclic conflicts", cycle, text)
         }
     }
@@ -61,14 +61,14 @@ impl OrderError {
         match self {
             OrderError::InvalidHistory(invalid) => Finding::Unknown(invalid.to_string()),
             OrderError::ThinAir(read) => {
-                let text = format!("{}: nobody wrote that", line(history.operations(), read));
+                let text = format!("{}: this value was never written", line(history.operations(), read));
                 Finding::invalid("thin air read", vec![read], text)
             }
             OrderError::Cycle(Cycle(cycle)) => {
                 let lines: Vec<String> =
                     cycle.iter().map(|&index| line(history.operations(), index)).collect();
                 let text = format!(
-                    "each of these depends on the one before, and the first on the last:\n  {}",
+                    "each of these depends on the previous one, and the first on the last:\n  {}",
                     lines.join("\n  ")
                 );
                 Finding::invalid("cyclic causality", cycle, text)
@@ -81,7 +81,7 @@ fn init_read(order: &Order<'_>, newer: usize, read: usize) -> Finding {
     let edges: Vec<_> = order.edges().collect();
     let chain = shortest_path(&edges, newer, read).unwrap_or_else(|| vec![newer, read]);
     let text = format!(
-        "nothing was read, though the reader knew of a write:\n{}",
+        "the read returned no value, although a write causally precedes it:\n{}",
         format_operations(&order.values, &chain)
     );
     Finding::invalid("write co init read", chain, text)
@@ -92,7 +92,8 @@ fn co_read(order: &Order<'_>, older: usize, newer: usize, read: usize) -> Findin
     let mut chain = shortest_path(&edges, older, newer).unwrap_or_else(|| vec![older, newer]);
     chain.extend(shortest_path(&edges, newer, read).unwrap_or_else(|| vec![newer, read]).into_iter().skip(1));
     let text = format!(
-        "the value of the first was read in the end, though the reader knew of a write that replaced it:\n{}",
+        "the last read returned the first write's value, although a write that replaced it causally \
+         precedes the read:\n{}",
         format_operations(&order.values, &chain)
     );
     Finding::invalid("write co read", chain, text)

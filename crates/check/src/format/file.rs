@@ -79,10 +79,10 @@ impl fmt::Display for Check {
             Check::Bounded(bound) => write!(f, "no read staler than {bound}"),
             Check::Monotonic => f.write_str("sums only grow"),
             Check::Expiring(tolerance) => {
-                write!(f, "keys live as long as they should, give or take {tolerance}")
+                write!(f, "keys expire on time, within {tolerance}")
             }
-            Check::Durable => f.write_str("nothing acknowledged is lost unlisted"),
-            Check::Convergent => f.write_str("replicas hold the same"),
+            Check::Durable => f.write_str("no acknowledged write is silently lost"),
+            Check::Convergent => f.write_str("replicas converge"),
         }
     }
 }
@@ -141,7 +141,7 @@ pub fn run_checks(text: &str, budget: Budget) -> Result<Vec<(Check, Finding)>, R
             (finding, _) => finding,
         };
         let run_one = |check: Check| {
-            let reason = || format!("{check} is no check of the model {:?}", header.model);
+            let reason = || format!("the check \"{check}\" does not apply to the model {:?}", header.model);
             one(check)
                 .map(|finding| (check, unless_empty(finding)))
                 .ok_or_else(|| ReadError { line: 1, reason: reason() })

@@ -59,7 +59,7 @@ fn read_event(
         (":ok", ":cas", _) => log.history.done(id, at, RegisterOutput::Swapped(true)),
         (":fail", ":cas", _) => log.history.done(id, at, RegisterOutput::Swapped(false)),
         (":fail", ":read" | ":write", _) => log.history.refused(id),
-        _ => return Err(format!("not the end of an operation: {event}")),
+        _ => return Err(format!("not a completion: {event}")),
     }
     Ok(())
 }

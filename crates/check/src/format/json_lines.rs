@@ -179,7 +179,7 @@ fn read_event<I, O>(
     ids: &mut BTreeMap<u64, OperationId>,
     event: Event<I, O>,
 ) -> Result<(), String> {
-    let mut end = |id: u64| ids.remove(&id).ok_or_else(|| format!("operation {id} is not under way"));
+    let mut end = |id: u64| ids.remove(&id).ok_or_else(|| format!("operation {id} is not in flight"));
     match event {
         Event::Done { id, time, output } => {
             let operation = end(id)?;
@@ -193,7 +193,7 @@ fn read_event<I, O>(
         Event::Unknown { id, .. } => drop(end(id)?),
         Event::Invoke { id, process, time, key, input } => {
             if ids.insert(id, history.invoke(process, key, input, time)).is_some() {
-                return Err(format!("operation {id} is under way already"));
+                return Err(format!("operation {id} is already in flight"));
             }
         }
     }

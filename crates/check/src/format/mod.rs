@@ -47,13 +47,15 @@ impl<I, O> HistoryBuilder<I, O> {
         let id = self.history.invoke(process, key, input, line as u64);
         match self.in_flight.insert(process, id) {
             None => Ok(()),
-            Some(_) => Err(format!("process {process} invokes while its last operation is under way")),
+            Some(_) => {
+                Err(format!("process {process} invokes an operation while its previous one is in flight"))
+            }
         }
     }
 
     fn end(&mut self, process: u64) -> Result<OperationId, String> {
         self.in_flight
             .remove(&process)
-            .ok_or_else(|| format!("process {process} ends what it did not invoke"))
+            .ok_or_else(|| format!("process {process} completes an operation that it did not invoke"))
     }
 }

@@ -48,7 +48,7 @@ pub(super) fn failure<M: Model>(
     event: usize,
 ) -> Failure {
     let Event::Return(blocked) = problem.events[event] else {
-        unreachable!("only a return stops the search");
+        unreachable!("only a return can block the search");
     };
     let quiescent = last_quiescent_position(problem, event);
     let mut split = WindowSplit::new(problem, quiescent, event);
@@ -162,7 +162,7 @@ fn pending<M: Model>(problem: &Problem<'_, M::Input, M::Output>, earlier: &[usiz
         .collect();
     match pending.as_slice() {
         [] => String::new(),
-        _ => format!("Of earlier operations these may have taken effect late: {}.\n", list(&pending, "; ")),
+        _ => format!("These earlier operations may have taken effect late: {}.\n", list(&pending, "; ")),
     }
 }
 
@@ -172,7 +172,7 @@ fn table<M: Model>(
     blocked: usize,
 ) -> String {
     let mut lines =
-        vec!["No order explains these answers (> could not be placed before its end):".to_owned()];
+        vec!["No order explains these replies (> could not be placed before it returned):".to_owned()];
     let hidden = window.len().saturating_sub(MAX_PRINTED);
     if hidden > 0 {
         lines.push(format!("  ... {hidden} before"));

@@ -104,7 +104,7 @@ fn assert_smallest_prefix<M: Model>(
     // The prefix becomes linearizable if every operation that ends at or after the blocked one has an unknown
     // outcome.
     let Outcome::Done { at: end, .. } = operations[failure.blocked].outcome else {
-        panic!("only an answer blocks")
+        panic!("only a completed operation can block")
     };
     let before: Vec<_> = prefix
         .iter()

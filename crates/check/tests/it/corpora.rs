@@ -58,6 +58,6 @@ fn corpora() {
         assert_verdict(&folder.join(file), expected);
         checked += 1;
     }
-    println!("{checked} verdicts are right");
+    println!("{checked} verdicts match");
     assert!(checked > 0);
 }

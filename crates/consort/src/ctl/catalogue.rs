@@ -125,7 +125,7 @@ impl Catalogue {
         let rows: Vec<Vec<String>> = self.partitions.iter().map(row).collect();
         lines.extend(table::table(&["partition", "slots", "nodes", "moving to"], &rows));
         let row = |reader: &ReadReplica| {
-            let state = if reader.ready { "answers reads" } else { "is filled" };
+            let state = if reader.ready { "serving reads" } else { "catching up" };
             // A keyspace's group has the keyspace number in the upper half of its id.
             vec![
                 reader.partition.to_string(),
@@ -136,7 +136,7 @@ impl Catalogue {
         if !self.read_replicas.is_empty() {
             lines.push(String::new());
             let rows: Vec<Vec<String>> = self.read_replicas.iter().map(row).collect();
-            lines.extend(table::table(&["partition or group", "copy for reads", "state"], &rows));
+            lines.extend(table::table(&["partition or group", "read replica", "state"], &rows));
         }
         lines
     }
@@ -157,9 +157,7 @@ impl Catalogue {
         lines.extend(self.members.iter().filter_map(Member::drain_status));
         lines.extend(self.split.as_ref().map(|split| {
             let Split { partition, child, first_slot } = split;
-            format!(
-                "partition {partition} is being split: slots from {first_slot} on become partition {child}"
-            )
+            format!("partition {partition} is splitting: slots from {first_slot} on become partition {child}")
         }));
         let present = self.partitions.len() as u64;
         if present < self.partitions_wanted {
@@ -214,7 +212,7 @@ impl Member {
         let is_draining = ["draining", "leaving"].contains(&state) && [partitions, groups] != ["0"; 2];
         is_draining.then(|| {
             format!(
-                "{} is {state} and holds {partitions} partitions and {groups} groups of keyspaces",
+                "{} is {state} and still holds {partitions} partitions and {groups} keyspace groups",
                 self.name
             )
         })

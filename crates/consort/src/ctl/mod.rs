@@ -107,7 +107,7 @@ async fn moves(connection: &mut Connection, wait: bool) -> Result<ExitCode, Stri
         idle_polls = if lines.is_empty() { idle_polls + 1 } else { 0 };
         if idle_polls >= IDLE_POLLS || !wait {
             if lines.is_empty() {
-                terminal::line(format_args!("nothing is under way (epoch {epoch})"));
+                terminal::line(format_args!("no moves in progress (epoch {epoch})"));
             }
             return Ok(ExitCode::SUCCESS);
         }
@@ -125,7 +125,7 @@ async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, Conn
             Err(failure) => failures.push(failure),
         }
     }
-    let hint = if requested.is_none() { "\nsay where the cluster is with --addr HOST:PORT" } else { "" };
+    let hint = if requested.is_none() { "\nspecify a node of the cluster with --addr HOST:PORT" } else { "" };
     Err(failures.join("\n") + hint)
 }
 
@@ -206,7 +206,7 @@ impl Report {
             }
             tokio::time::sleep(Duration::from_millis(150)).await;
         }
-        report.ok_or_else(|| "nobody answered".into())
+        report.ok_or_else(|| "no node replied".into())
     }
 
     /// `answers` holds each node's status, or the error from fetching it.
@@ -220,7 +220,7 @@ impl Report {
         for (name, reply) in replies {
             match reply {
                 Ok(status) => drop(statuses.insert(name, status)),
-                Err(reason) => alarms.push(format!("node {name} cannot be asked: {reason}")),
+                Err(reason) => alarms.push(format!("node {name} cannot be queried: {reason}")),
             }
         }
         let partitions: Vec<PartitionReport> =
@@ -228,12 +228,10 @@ impl Report {
         for partition in &partitions {
             let number = partition.partition;
             if partition.digests == Digests::Alarm {
-                alarms.push(format!(
-                    "partition {number}: replicas hold different states; save the data folders"
-                ));
+                alarms.push(format!("partition {number}: replicas have diverged; back up the data folders"));
             }
             if partition.leader.is_none() {
-                alarms.push(format!("partition {number} has no leader that answers"));
+                alarms.push(format!("partition {number} has no reachable leader"));
             }
         }
         alarms.extend(incomplete_copies(&statuses));
@@ -253,7 +251,7 @@ impl Report {
     }
 
     fn lines(&self) -> Vec<String> {
-        let mut lines = vec![format!("cluster {}, asked {}", self.cluster, self.asked), String::new()];
+        let mut lines = vec![format!("cluster {}, via {}", self.cluster, self.asked), String::new()];
         let headings =
             ["NODE", "ID", "CLIENTS AT", "STATE", "LEADS", "KEYS", "MEMORY", "FSYNCS", "OPS/S", "UP FOR"];
         let rows: Vec<_> = self.nodes.iter().map(|(name, node)| node.row(name)).collect();
@@ -286,7 +284,7 @@ impl Report {
             lines.push("an upgrade is not finalized; see NODE UPGRADE STATUS".into());
         }
         match self.alarms.as_slice() {
-            [] => lines.push("no alarm".into()),
+            [] => lines.push("no alarms".into()),
             alarms => lines.extend(alarms.iter().map(|alarm| format!("ALARM: {alarm}"))),
         }
         lines
@@ -363,7 +361,7 @@ impl NodeReport {
                 table::duration(status.uptime_ms),
             ],
             None => {
-                let state = if self.alive { "alive" } else { "no answer" };
+                let state = if self.alive { "alive" } else { "no reply" };
                 [state, "-", "-", "-", "-", "-", "-"].map(str::to_string)
             }
         };

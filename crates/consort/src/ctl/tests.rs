@@ -78,7 +78,7 @@ fn healthy_cluster_has_no_alarms() {
         lines.contains(&"0          0-16383  n1      4     n1 n2 n3  n1:9 n2:9 n3:9  equal".to_string()),
         "{lines:#?}"
     );
-    assert_eq!(lines.last().map(String::as_str), Some("no alarm"));
+    assert_eq!(lines.last().map(String::as_str), Some("no alarms"));
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn different_digests_at_the_same_index_raise_an_alarm() {
         status(3, Some(1), replica("follower", 4, 8, "cc")),
     ]);
     assert_eq!(report.partitions[0].digests, Digests::Alarm);
-    assert_eq!(report.alarms, ["partition 0: replicas hold different states; save the data folders"]);
+    assert_eq!(report.alarms, ["partition 0: replicas have diverged; back up the data folders"]);
 }
 
 #[test]
@@ -114,8 +114,8 @@ fn dead_leader_is_reported() {
     assert_eq!(
         report.alarms,
         [
-            "node n1 cannot be asked: cannot connect to 127.0.0.1:7001: refused",
-            "partition 0 has no leader that answers"
+            "node n1 cannot be queried: cannot connect to 127.0.0.1:7001: refused",
+            "partition 0 has no reachable leader"
         ]
     );
 }
@@ -125,7 +125,7 @@ fn node_that_rejects_the_password_is_still_shown_as_leader() {
     let others = [2, 3].map(|number| status(number, Some(1), replica("follower", 4, 9, "aa")));
     let reason = "127.0.0.1:7001 answers: WRONGPASS invalid username-password pair or user is disabled.";
     let report = report_with_failures(others.to_vec(), &[("n1", reason)]);
-    assert_eq!(report.alarms, [format!("node n1 cannot be asked: {reason}")]);
+    assert_eq!(report.alarms, [format!("node n1 cannot be queried: {reason}")]);
     assert_eq!(report.partitions[0].leader.as_deref(), Some("n1"));
     assert!(report.lines().iter().any(|line| line.starts_with("n1") && line.contains("alive")));
 }
@@ -194,7 +194,7 @@ fn moves_wait_outlasts_gaps_between_moves() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     let node = std::thread::spawn(move || {
-        let (mut stream, _) = listener.accept().expect("somebody comes");
+        let (mut stream, _) = listener.accept().expect("a client connects");
         let states = [(true, 0), (false, 0), (true, 0), (false, 0), (false, 2)];
         let moving = states.map(|(is_moving, held)| [status_reply(false), catalogue(is_moving, held)]);
         let [incomplete, settled] = [true, false].map(|copy| [status_reply(copy), catalogue(false, 0)]);
@@ -204,11 +204,11 @@ fn moves_wait_outlasts_gaps_between_moves() {
         while stream.read(&mut [0; 1000]).is_ok_and(|length| length > 0) {
             let mut reply = bytes::BytesMut::new();
             consort_resp::encode(
-                &replies.next().expect("there are more"),
+                &replies.next().expect("the replies repeat forever"),
                 consort_resp::Protocol::Resp3,
                 &mut reply,
             );
-            stream.write_all(&reply).expect("it listens");
+            stream.write_all(&reply).expect("the client is connected");
             requests += 1;
         }
         requests - 1

@@ -50,7 +50,7 @@ impl Children {
     pub fn kill(&mut self, index: usize) -> Result<(), String> {
         match self.state(index) {
             Some(ChildState::Running(_)) => {}
-            _ => return Err("it does not run, or was not started here".into()),
+            _ => return Err("the node is not running, or was started externally".into()),
         }
         let (name, child) = &mut self.children[index];
         child.start_kill().map_err(|error| format!("cannot kill {name}: {error}"))
@@ -62,7 +62,7 @@ impl Children {
     /// The node is still running, or cannot be started.
     pub fn restart(&mut self, layout: &Layout, index: usize) -> Result<(), String> {
         if matches!(self.state(index), Some(ChildState::Running(_))) {
-            return Err("it runs".into());
+            return Err("the node is already running".into());
         }
         self.children[index].1 = start(layout, &layout.nodes[index])?;
         Ok(())

@@ -96,7 +96,7 @@ impl Control {
             .layer(axum::middleware::from_fn_with_state(control.clone(), guard));
         tokio::spawn(async move {
             if let Err(error) = axum::serve(listener, router).await {
-                tracing::error!(%error, "the page can do nothing any more");
+                tracing::error!(%error, "the dashboard's control endpoint failed");
             }
         });
         Ok((control, receiver))
@@ -139,7 +139,10 @@ impl Control {
     fn find(&self, name: &str) -> Result<usize, (StatusCode, String)> {
         let found = self.names.iter().position(|known| known == name);
         found.ok_or_else(|| {
-            (StatusCode::BAD_REQUEST, format!("no node '{name}'; there are {}\n", self.names.join(", ")))
+            (
+                StatusCode::BAD_REQUEST,
+                format!("unknown node '{name}'; the nodes are {}\n", self.names.join(", ")),
+            )
         })
     }
 
@@ -173,12 +176,12 @@ async fn guard(Shared(control): Shared<Control>, request: Request, next: Next) -
         |host: &str, port: u16| host == format!("127.0.0.1:{port}") || host == format!("localhost:{port}");
     let host = text(request.headers(), header::HOST);
     if !host.is_some_and(|host| is_local(&host, control.port)) {
-        return (StatusCode::FORBIDDEN, "only for this machine\n").into_response();
+        return (StatusCode::FORBIDDEN, "only requests to localhost are allowed\n").into_response();
     }
     let Some(origin) = text(request.headers(), header::ORIGIN) else { return next.run(request).await };
     let page = origin.strip_prefix("http://").unwrap_or_default();
     if !control.dashboard_ports.iter().any(|port| is_local(page, *port)) {
-        return (StatusCode::FORBIDDEN, "only for the pages of this cluster\n").into_response();
+        return (StatusCode::FORBIDDEN, "only this cluster's dashboards are allowed\n").into_response();
     }
     let mut response = match *request.method() {
         Method::OPTIONS => StatusCode::NO_CONTENT.into_response(),

@@ -85,7 +85,8 @@ impl Layout {
     pub fn prepare(data: &Path, count: u16, base_port: u16, settings: &[String]) -> Result<Layout, String> {
         if base_port > u16::MAX - 2000 - count {
             return Err(format!(
-                "--base-port is {base_port}; accepted: 1 to {}, since pages take ports up to P + 2000 + {count}",
+                "--base-port is {base_port}; accepted: 1 to {}, since HTTP uses ports up to P + 2000 + \
+                 {count}",
                 u16::MAX - 2000 - count
             ));
         }
@@ -93,7 +94,7 @@ impl Layout {
             |path: &Path, error: std::io::Error| format!("cannot write {}: {error}", path.display());
         let lock = FolderLock::acquire(data).map_err(|error| match error.kind() {
             ErrorKind::WouldBlock => format!(
-                "a consort dev is running in {}: stop it, or choose another --data ({error})",
+                "another consort dev is running in {}: stop it, or choose another --data ({error})",
                 data.display()
             ),
             _ => write_error(data, error),
@@ -106,8 +107,8 @@ impl Layout {
                 data.display()
             ));
         }
-        let program =
-            std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
+        let program = std::env::current_exe()
+            .map_err(|error| format!("cannot find the current executable: {error}"))?;
         let nodes: Vec<NodeLayout> =
             (1..=count).map(|number| node(number, base_port, &folder, &program)).collect();
         let control_port = base_port + 2000;
@@ -117,7 +118,7 @@ impl Layout {
             let text = configuration(node, &nodes, control_port, settings)?;
             // Report an invalid --set once here, instead of in every node's log.
             let loaded = load(Sources { file: Some(("--set", &text)), ..Sources::default() });
-            let config = loaded.map_err(|error| format!("the configuration is wrong\n{error}"))?.config;
+            let config = loaded.map_err(|error| format!("invalid configuration\n{error}"))?.config;
             config.check_founding()?;
             password = config.password;
             fs::create_dir_all(&node.folder).map_err(|error| write_error(&node.folder, error))?;
@@ -138,13 +139,13 @@ impl Layout {
         let ports: Vec<String> = self.nodes.iter().map(|node| node.client_port.to_string()).collect();
         let first = &self.nodes[0];
         let mut lines = vec![
-            format!("{} nodes on this machine, clients at ports {}", ports.len(), ports.join(", ")),
+            format!("{} local nodes, client ports {}", ports.len(), ports.join(", ")),
             format!("data in {}", self.folder.display()),
             String::new(),
-            format!("  redis-cli -p {}           any node takes any command", first.client_port),
+            format!("  redis-cli -p {}           any node accepts any command", first.client_port),
             format!("  redis-cli -c -p {}        a cluster client", first.client_port),
             format!(
-                "  http://127.0.0.1:{}      the cluster in a browser: cut links, kill nodes, watch",
+                "  http://127.0.0.1:{}      dashboard: watch the cluster, cut links, kill nodes",
                 first.admin_port
             ),
             format!(
@@ -153,7 +154,7 @@ impl Layout {
                 first.client()
             ),
             String::new(),
-            "kill -9 any node; these start it again:".into(),
+            "you can kill -9 any node; restart it with:".into(),
         ];
         lines.extend(self.nodes.iter().map(|node| format!("  {}", node.restart)));
         lines.push(String::new());
@@ -204,7 +205,7 @@ fn check_ports(nodes: &[NodeLayout], control_port: u16) -> Result<(), String> {
                 (node, node.admin_port, "HTTP"),
             ]
         })
-        .chain([(&nodes[0], control_port, "buttons of the page")])
+        .chain([(&nodes[0], control_port, "dashboard control")])
         .filter(|(_, port, _)| TcpListener::bind(("127.0.0.1", *port)).is_err())
         .map(|(node, port, purpose)| format!("{port} ({purpose} of {})", node.name))
         .collect();
@@ -212,7 +213,8 @@ fn check_ports(nodes: &[NodeLayout], control_port: u16) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "ports are taken: {}. Is another consort dev running? Stop it, or choose others with --base-port",
+        "ports are taken: {}. Is another consort dev running? Stop it, or choose other ports with \
+         --base-port",
         taken.join(", ")
     ))
 }
@@ -339,16 +341,16 @@ mod tests {
     fn running_cluster_keeps_its_files() {
         let data = std::env::temp_dir().join(format!("consort-dev-layout-{}", std::process::id()));
         let _ = fs::remove_dir_all(&data);
-        let running = Layout::prepare(&data, 1, 28_100, &[]).expect("nothing is there");
+        let running = Layout::prepare(&data, 1, 28_100, &[]).expect("the folder is empty");
         running.write_nodes_json("[]").expect("a file");
         let files = || ["n1/consort.toml", "nodes.json"].map(|name| fs::read_to_string(data.join(name)).ok());
         let before = files();
-        let refused = Layout::prepare(&data, 1, 28_200, &[]).expect_err("it is running");
+        let refused = Layout::prepare(&data, 1, 28_200, &[]).expect_err("the folder is locked");
         assert!(refused.contains("choose another --data"), "{refused}");
         assert_eq!(files(), before);
         drop(running);
         // Nodes may outlive `consort dev`.
-        let _node = TcpListener::bind(("127.0.0.1", 28_101)).expect("was free");
+        let _node = TcpListener::bind(("127.0.0.1", 28_101)).expect("the port is free");
         let refused = Layout::prepare(&data, 1, 28_100, &[]).expect_err("a port is taken");
         assert!(refused.contains("ports are taken: 28101 (clients of n1)"), "{refused}");
         assert_eq!(files(), before);

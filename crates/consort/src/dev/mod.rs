@@ -85,11 +85,14 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
         }
         screen.show(&layout, &watch);
     }
-    screen.print(&["stopping: leadership is handed over, logs are flushed".into()]);
+    screen.print(&["stopping: transferring leadership and flushing logs".into()]);
     for (node, view) in layout.nodes.iter().zip(watch.nodes()) {
         if view.state == watch::State::External {
             let pid = view.pid.unwrap_or_default();
-            screen.print(&[format!("{} was started elsewhere and goes on: kill {pid} stops it", node.name)]);
+            screen.print(&[format!(
+                "{} was started externally and keeps running; stop it with: kill {pid}",
+                node.name
+            )]);
         }
     }
     layout.remove_nodes_json();

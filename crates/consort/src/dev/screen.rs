@@ -76,7 +76,7 @@ impl Screen {
             }
         }
         if watch.is_ready() && !self.ready {
-            out.push_str("ready: every partition has a leader and answers\n");
+            out.push_str("ready: every partition has a leader and serves requests\n");
         }
         self.last_lines = current;
         if !out.is_empty() {
@@ -95,8 +95,8 @@ fn describe(state: &State) -> String {
     match state {
         State::Starting => "starting".into(),
         State::Up => "up".into(),
-        State::External => "running elsewhere".into(),
-        State::Unresponsive => "does not answer".into(),
+        State::External => "running externally".into(),
+        State::Unresponsive => "not responding".into(),
         State::Down(reason) => format!("down ({reason})"),
     }
 }
@@ -118,15 +118,15 @@ fn lines(layout: &Layout, watch: &Watch) -> Vec<String> {
         table::table(&["NODE", "CLIENTS AT", "PID", "STATE", "KEYS", "OPS/S", "MEMORY", "LEADS"], &rows);
     lines.push(String::new());
     if !watch.is_ready() {
-        lines.push("waiting until every partition has a leader and answers".into());
+        lines.push("waiting until every partition has a leader and serves requests".into());
     }
     for (node, view) in layout.nodes.iter().zip(watch.nodes()) {
         if matches!(view.state, State::Down(_)) {
-            lines.push(format!("{} is down. Its log: {}", node.name, node.log().display()));
-            lines.push(format!("  start it again: {}", node.restart));
+            lines.push(format!("{} is down; see {}", node.name, node.log().display()));
+            lines.push(format!("  restart it with: {}", node.restart));
         }
     }
-    lines.push("Ctrl-C stops all nodes; the data stays".into());
+    lines.push("Ctrl-C stops all nodes and keeps the data".into());
     lines
 }
 

@@ -72,7 +72,7 @@ fn local_cluster_keeps_its_guarantees_under_faults() {
     ]);
     let text = output_text(&output);
     assert!(output.status.success(), "{text}");
-    assert!(text.contains("every promise held"), "{text}");
+    assert!(text.contains("every guarantee held"), "{text}");
     let report = folder.report();
     assert_eq!(report["held"], true, "{text}");
     assert!(report["operations"].as_u64().expect("a number") > 5_000, "{text}");
@@ -80,9 +80,9 @@ fn local_cluster_keeps_its_guarantees_under_faults() {
     assert!(report["verdicts"]["valid"].as_u64().expect("a number") > 60, "{text}");
     let page = fs::read_to_string(folder.0.join("report.html")).expect("a page");
     assert!(
-        page.contains("every promise held") && page.contains("<svg") && !page.contains("http://localhost")
+        page.contains("every guarantee held") && page.contains("<svg") && !page.contains("http://localhost")
     );
-    assert!(!folder.0.join("nodes").exists(), "the nodes' folders are removed if all is well");
+    assert!(!folder.0.join("nodes").exists(), "the nodes' folders are removed after a successful run");
 
     // Checking the history files gives the same verdicts. They omit keys with permitted write loss.
     let files = histories(&folder.0.join("histories"));
@@ -118,7 +118,7 @@ fn network_partition_matches_the_prediction() {
     ]);
     let text = output_text(&output);
     assert!(output.status.success(), "{text}");
-    let compared = text.lines().filter(|line| line.contains("foretold (of 1 faults)"));
+    let compared = text.lines().filter(|line| line.contains("predicted (over 1 faults)"));
     assert_eq!(compared.count(), 5, "{text}");
 }
 

@@ -32,7 +32,7 @@ impl<'a> Element<'a> {
     fn read(reader: &mut Reader<'a>) -> Self {
         #[cfg(test)]
         super::looked_at::record();
-        let mut block = || reader.block().expect("a run holds elements that we wrote");
+        let mut block = || reader.block().expect("the run is well formed");
         Element { name: block(), value: block() }
     }
 }

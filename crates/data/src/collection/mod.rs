@@ -58,7 +58,7 @@ impl Kind {
             3 => Ok(Kind::List),
             4 => Ok(Kind::SortedSet),
             5 => Ok(Kind::Stream),
-            _ => Err(Malformed("an unknown type of value")),
+            _ => Err(Malformed("unknown value type")),
         }
     }
 
@@ -98,7 +98,7 @@ impl Kind {
             Kind::SortedSet => score::is_score(element.value),
             Kind::Stream => return stream::check(element),
         };
-        if fits { Ok(()) } else { Err(Malformed("an element that its type cannot have")) }
+        if fits { Ok(()) } else { Err(Malformed("invalid element for its type")) }
     }
 
     /// Validates the packed elements of a value of this type.
@@ -122,7 +122,7 @@ impl Kind {
         }
         match names.is_sorted_by(|one, next| one < next) {
             true => Ok(()),
-            false => Err(Malformed("elements out of order, or twice")),
+            false => Err(Malformed("elements out of order or duplicated")),
         }
     }
 }

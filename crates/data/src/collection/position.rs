@@ -109,7 +109,7 @@ mod tests {
             let position = match (at.checked_sub(1).map(|low| &list[low]), list.get(at)) {
                 (Some(low), Some(high)) => between(low, high),
                 (Some(low), None) => after(low),
-                (None, high) => before(high.expect("there are some")),
+                (None, high) => before(high.expect("the list is not empty")),
             };
             let position = [position, tail()].concat();
             assert!(is_position(&position), "{position:?}");

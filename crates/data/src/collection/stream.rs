@@ -135,7 +135,7 @@ pub trait VarintFields<const N: usize>: Sized {
 
     /// Decodes the value of a validated element.
     fn unpack(bytes: &[u8]) -> Self {
-        Self::from_numbers(read(bytes).expect("elements were looked at when they came"))
+        Self::from_numbers(read(bytes).expect("elements are validated on arrival"))
     }
 }
 
@@ -144,7 +144,7 @@ fn read<const N: usize>(bytes: &[u8]) -> Result<[u64; N], Malformed> {
     for number in &mut numbers {
         *number = reader.varint()?;
     }
-    if reader.is_empty() { Ok(numbers) } else { Err(Malformed("more numbers than a value has")) }
+    if reader.is_empty() { Ok(numbers) } else { Err(Malformed("trailing bytes in a stream element")) }
 }
 
 /// A stream's metadata.
@@ -255,7 +255,7 @@ pub(crate) fn check(element: &Element<'_>) -> Result<(), Malformed> {
             Ok(())
         }
         (Some(ENTRY), length) if length == 1 + ID_BYTES => block::checked(value).map(drop),
-        _ => Err(Malformed("an element that a stream cannot have")),
+        _ => Err(Malformed("invalid stream element")),
     }
 }
 

@@ -121,7 +121,7 @@ fn queues_fill_their_runs() {
         }
         assert!(tree.runs() < tree.bytes() / 1300, "{} runs for {} bytes", tree.runs(), tree.bytes());
         for _ in 0..19_000 {
-            let first = tree.at(0).map(|element| element.name.to_vec()).expect("there are more");
+            let first = tree.at(0).map(|element| element.name.to_vec()).expect("the tree is not empty");
             tree.remove(&first);
         }
         assert!(tree.runs() < 40, "{} runs for a thousand elements", tree.runs());
@@ -169,7 +169,7 @@ fn sorted_set_is_ordered_by_score() {
     }
     let by_score = members.by_score().expect("it is a sorted set");
     assert_eq!((by_score.len(), members.elements().len()), (450, 450));
-    let lowest = by_score.at(0).expect("there are some").name;
+    let lowest = by_score.at(0).expect("the index is not empty").name;
     assert_eq!((score::decode(&lowest[..8]), &lowest[8..]), (-249.0, &b"m249"[..]));
 }
 

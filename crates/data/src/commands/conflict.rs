@@ -13,10 +13,10 @@ use crate::errors;
 use crate::view::Found;
 
 const NOT_MERGED: Value = Value::Error(std::borrow::Cow::Borrowed(
-    "ERR no value of this keyspace has siblings: only those of multi-primary keyspaces can be written at the same time",
+    "ERR no value of this keyspace has siblings: only multi-primary keyspaces allow concurrent writes",
 ));
 const CHANGED: Value = Value::Error(std::borrow::Cow::Borrowed(
-    "CONFLICT the value has been written since its siblings were read, nothing was done: read them again",
+    "CONFLICT the value has been written since its siblings were read, nothing was changed: read them again",
 ));
 
 /// The element named by a key and an optional field.
@@ -80,7 +80,8 @@ pub(crate) fn siblings(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
 /// `RIGHTS key`: returns the amount that each replica may subtract from the counter, by replica id.
 pub(crate) fn rights(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let table = context.merged().ok_or(Value::Error(std::borrow::Cow::Borrowed(
-        "ERR nobody needs rights to the counters of this keyspace: only those of multi-primary keyspaces with COUNTERS bounded do",
+        "ERR the counters of this keyspace have no escrow: only multi-primary keyspaces with COUNTERS \
+         bounded use it",
     )))?;
     let all = bounded::escrow(&arguments[1], table).into_iter();
     let all =
@@ -143,7 +144,7 @@ pub(crate) fn conflicts(context: &mut Context<'_>, arguments: &[Bytes]) -> Resul
     let table = context.merged().ok_or(NOT_MERGED)?;
     let id = &arguments[2];
     let Some(conflict) = table.conflicts().iter().find(|conflict| conflict.id() == *id) else {
-        return Err(Value::error("ERR this replica keeps no conflict of this id: see CONFLICTS LOG"));
+        return Err(Value::error("ERR this replica has no conflict with this id: see CONFLICTS LOG"));
     };
     let Conflict { key, crdt_kind, name, lost, .. } = conflict.clone();
     let found = context.find(&key);

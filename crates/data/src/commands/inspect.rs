@@ -31,8 +31,8 @@ pub(crate) fn object(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
             "OBJECT",
             &[
                 ("ENCODING <key>", "Return the kind of internal representation of the value."),
-                ("FREQ <key>", "Return an error: how often keys are used is not counted."),
-                ("IDLETIME <key>", "Return 0: when keys were used last is not kept."),
+                ("FREQ <key>", "Return an error: access frequency is not tracked."),
+                ("IDLETIME <key>", "Return 0: access times are not tracked."),
                 ("REFCOUNT <key>", "Return 1: values are not shared."),
             ],
         ));
@@ -52,13 +52,14 @@ pub(crate) fn object(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
 
 pub(crate) fn memory(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     if is_word(&arguments[1], "HELP") {
-        let usage = "Return the memory that the key and its value take, in bytes. SAMPLES is accepted and not needed.";
+        let usage =
+            "Return the memory usage of the key and its value, in bytes. SAMPLES is accepted and ignored.";
         let doctor = "Return a report of memory problems.";
-        let purge = "The allocator gives memory back by itself; nothing is done.";
+        let purge = "Do nothing: the allocator releases memory automatically.";
         let rows = [
             ("DOCTOR", doctor),
             ("PURGE", purge),
-            ("STATS", "Return what takes memory."),
+            ("STATS", "Return memory usage statistics."),
             ("USAGE <key> [SAMPLES <count>]", usage),
         ];
         return Ok(help("MEMORY", &rows));

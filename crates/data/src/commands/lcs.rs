@@ -225,7 +225,7 @@ mod tests {
                 (0..length).map(|_| b'a' + draw(letters) as u8).collect()
             };
             let (one, other) = (text(), text());
-            let rows = Rows::new(&one, &other).expect("they are short");
+            let rows = Rows::new(&one, &other).expect("the strings are short");
             assert_eq!(rows.common(), reference_lcs(&one, &other), "{one:?} {other:?}");
             assert_eq!(rows.length(rows.count(), rows.columns.len()), rows.common().len());
         }
@@ -235,7 +235,7 @@ mod tests {
     fn oversized_inputs_are_refused() {
         let (long, short) = (vec![0; 9 << 20], vec![0; 100]);
         assert!(Rows::new(&long, &short).is_none() && Rows::new(&short, &long).is_none());
-        assert!(Rows::new(&long, &[]).is_some(), "that takes nothing");
-        assert!(Rows::new(&long[..12_000], &long[..12_000]).is_some(), "Redis takes these");
+        assert!(Rows::new(&long, &[]).is_some(), "an empty string needs no rows");
+        assert!(Rows::new(&long[..12_000], &long[..12_000]).is_some(), "Redis accepts these");
     }
 }

@@ -14,7 +14,7 @@ fn expect(lines: &[(&str, &str)]) {
     for (line, expected) in lines {
         let arguments: Vec<Bytes> =
             line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        let command = Command::lookup(&arguments[0]).expect("it is a command");
+        let command = Command::lookup(&arguments[0]).expect("a known command");
         let stamp = Stamp { time_ms: NOW_MS, ..Stamp::default() };
         let prepared = prepare(command, &arguments, &View::new(&table, Some(&pending), NOW_MS), &stamp);
         let apply = |mutation: &Mutation| table.apply(mutation).expect("well formed");
@@ -50,7 +50,7 @@ fn conditional_set_and_delete() {
         ("DELEX k", ":1"),
     ]);
     let hash = xxhash_rust::xxh3::xxh3_64(b"Hello world");
-    assert_eq!(format!("{hash:016x}"), "b6acb9d84a38ff74", "as the documentation of DIGEST has it");
+    assert_eq!(format!("{hash:016x}"), "b6acb9d84a38ff74", "the example in the documentation of DIGEST");
 }
 
 #[test]

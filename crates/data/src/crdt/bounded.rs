@@ -87,8 +87,9 @@ pub fn check(changes: &[Change], table: &MergedTable, origin: u64) -> Result<(),
     let is_put = |change: &&Change| matches!(change, Change::Put { crdt_kind: CrdtKind::String, .. });
     if changes.iter().any(|change| is_put(&change)) {
         return Err(EscrowError::Unsupported(
-            "ERR a string of a keyspace with COUNTERS bounded is changed by INCR, INCRBY, DECR and DECRBY alone: what is put at two \
-             replicas at the same time could be taken off twice. Use INCRBY to begin with",
+            "ERR a string in a keyspace with COUNTERS bounded can only be changed by INCR, INCRBY, DECR \
+             and DECRBY: a value set concurrently on two replicas could be subtracted twice. Use INCRBY to \
+             initialize it",
         ));
     }
     let sets_expiry = |change: &Change| match change {
@@ -97,8 +98,8 @@ pub fn check(changes: &[Change], table: &MergedTable, origin: u64) -> Result<(),
     };
     if changes.iter().any(sets_expiry) {
         return Err(EscrowError::Unsupported(
-            "ERR a key of a keyspace with COUNTERS bounded does not expire: clocks differ, and one replica could still take off what is gone \
-             at another",
+            "ERR a key in a keyspace with COUNTERS bounded does not expire: clocks differ, so one replica \
+             could still subtract from a counter that has expired on another",
         ));
     }
     let mut balances: BTreeMap<&Bytes, i128> = BTreeMap::new();

@@ -204,7 +204,7 @@ impl CrdtMutation {
     pub fn decode(bytes: &Bytes) -> Result<CrdtMutation, Malformed> {
         let reader = &mut Reader::new(bytes);
         if reader.byte()? != VERSION {
-            return Err(Malformed("a mutation of an unknown version"));
+            return Err(Malformed("a mutation with an unknown version"));
         }
         let dot = Dot { origin: reader.varint()?, counter: reader.varint()? };
         let (ms, logical) = (reader.varint()?, reader.varint()?);

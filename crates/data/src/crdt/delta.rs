@@ -317,7 +317,7 @@ impl EncodedEntries {
     }
 }
 
-const VALID_ENCODING: &str = "it was written here";
+const VALID_ENCODING: &str = "locally encoded entries are valid";
 
 /// Entries that a peer may lack.
 pub(super) enum MissingEntries<'a> {
@@ -363,7 +363,7 @@ impl KeyEntries {
     ) {
         if let Some(elements) = &mut self.elements {
             while let Some(entry) = entries.next_if(|entry| entry.change.element().is_some()) {
-                let (crdt_kind, name) = entry.change.element().expect("it is of one");
+                let (crdt_kind, name) = entry.change.element().expect("the entry affects one element");
                 let element = (crdt_kind, name.clone());
                 let element_entries = match elements.get_mut(&element) {
                     Some(element_entries) => element_entries,
@@ -403,7 +403,8 @@ impl KeyEntries {
             let split_at = all.iter().rposition(is_whole_key).map_or(0, |last| last + 1);
             let mut elements: BTreeMap<_, Vec<DeltaEntry>> = BTreeMap::new();
             for entry in all.split_off(split_at) {
-                let (crdt_kind, name) = entry.change.element().expect("it stands behind the last of all");
+                let (crdt_kind, name) =
+                    entry.change.element().expect("the entry follows the last whole-key entry");
                 elements.entry((crdt_kind, copy(name))).or_default().push(entry);
             }
             let encoded = elements.into_iter().map(|(element, entries)| {

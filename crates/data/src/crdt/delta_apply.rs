@@ -53,7 +53,7 @@ impl DeltaChunk {
     /// The input is malformed.
     pub fn read(bytes: Bytes) -> Result<DeltaChunk, Malformed> {
         if bytes.first() != Some(&DeltaChunk::TAG) {
-            return Err(Malformed("not a piece of steps"));
+            return Err(Malformed("not a delta chunk"));
         }
         let (mut len, mut latest, mut begins) = (0, HybridTime::default(), SmallVec::<[Dot; 4]>::new());
         for entry in DeltaEntryReader::borrowing(&bytes[1..]) {
@@ -73,7 +73,7 @@ impl DeltaChunk {
         let (mut out, mut writer) = (BytesMut::new(), DeltaEntryWriter::default());
         out.put_u8(DeltaChunk::TAG);
         entries.iter().for_each(|entry| writer.write(entry, &mut out));
-        DeltaChunk::read(out.freeze()).expect("it was written just now")
+        DeltaChunk::read(out.freeze()).expect("locally encoded entries are valid")
     }
 
     /// The encoded chunk.
@@ -99,13 +99,13 @@ impl DeltaChunk {
     /// The entries, in order.
     pub fn entries(&self) -> impl Iterator<Item = DeltaEntry> {
         DeltaEntryReader::new(&self.bytes[1..], &self.bytes)
-            .map(|entry| entry.expect("a piece was read when it was made"))
+            .map(|entry| entry.expect("chunks are validated on construction"))
     }
 
     /// The entries, borrowed.
     pub fn borrowed_entries(&self) -> impl Iterator<Item = DeltaEntry<&[u8]>> {
         DeltaEntryReader::borrowing(&self.bytes[1..])
-            .map(|entry| entry.expect("a piece was read when it was made"))
+            .map(|entry| entry.expect("chunks are validated on construction"))
     }
 
     /// The entries whose first mutation `known` covers, with their indexes. Usually there are none and

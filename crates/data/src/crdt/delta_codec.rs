@@ -108,7 +108,7 @@ impl<'a, B: Block<'a>> DeltaEntryReader<'a, B> {
         let (reader, last) = (&mut self.reader, &mut self.last);
         let flags = reader.byte()?;
         if flags & !ALL_FLAGS != 0 {
-            return Err(Malformed("a step of an unknown kind"));
+            return Err(Malformed("a delta entry with unknown flags"));
         }
         if flags & FIRST != 0 {
             *last = Previous::default();
@@ -127,7 +127,9 @@ impl<'a, B: Block<'a>> DeltaEntryReader<'a, B> {
         }
         let counter = last.dot.counter;
         let distance = if flags & HAS_BEGIN == 0 { 0 } else { reader.varint()? };
-        let begin = counter.checked_sub(distance).ok_or(Malformed("a step that begins before all"))?;
+        let begin = counter
+            .checked_sub(distance)
+            .ok_or(Malformed("a delta entry that begins before counter zero"))?;
         let change = read_change(reader, self.buffer, (flags & SAME_KEY != 0).then_some(&last.key))?;
         if flags & SAME_KEY == 0 {
             last.key.clone_from(change.key());
@@ -219,7 +221,7 @@ mod tests {
         assert!(DeltaEntry::read_all(&Bytes::from_static(&[ALL_FLAGS + 1])).is_err(), "an unknown flag");
         assert!(
             DeltaEntry::read_all(&Bytes::from_static(&[SAME_MUTATION | HAS_BEGIN, 1])).is_err(),
-            "begins before all"
+            "begins before counter zero"
         );
     }
 }

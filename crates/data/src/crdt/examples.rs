@@ -344,6 +344,6 @@ fn bitfield_makes_a_single_change() {
     let mut replica = Replica { origin: 1, ..Replica::default() };
     replica.run("SET k abcdefghijklmnop", 1);
     let (_, mutation) = replica.run("BITFIELD k SET u8 0 65 SET u8 64 66 SET u8 136 67", 2);
-    assert_eq!(mutation.expect("it changes something").changes.len(), 1);
+    assert_eq!(mutation.expect("the command writes").changes.len(), 1);
     assert_eq!(replica.query("GET k", 3), "AbcdefghBjklmnop\0C");
 }

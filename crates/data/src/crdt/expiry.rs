@@ -40,7 +40,7 @@ fn write_after_expiry_survives_a_late_delivered_expiry() {
             from_one.extend(one.run(recreate, 9_000).1);
             from_other.iter().for_each(|mutation| one.apply(mutation));
             from_one.iter().for_each(|mutation| other.apply(mutation));
-            let description = format!("{before}; {remote} | {recreate}; taken away: {was_purged}");
+            let description = format!("{before}; {remote} | {recreate}; purged: {was_purged}");
             assert_eq!(
                 [one.query(query, 10_000), other.query(query, 10_000)],
                 [expected; 2],
@@ -96,7 +96,7 @@ fn expired_collection_is_scanned_only_once() {
     let count = crate::collection::looked_at::count_during(|| {
         (0..100).for_each(|_| assert_eq!(one.query("ZSCORE z m1", 6_000), "nothing"));
     });
-    assert!((MANY..2 * MANY).contains(&count), "{count} elements were looked at");
+    assert!((MANY..2 * MANY).contains(&count), "{count} elements were examined");
     // A write from a replica that has not received the expiry is visible immediately.
     one.apply(&other.run("ZADD z 5 late", 7_000).1.unwrap());
     assert_eq!(one.query("ZSCORE z late", 8_000), "Double(5.0)");
@@ -247,13 +247,13 @@ impl World {
                     // Increments from before the expiry may add to the value.
                     let found = replica.query(query, FAR_FUTURE_MS);
                     let number = |text: &str| text.parse::<u64>().unwrap_or(0);
-                    assert!(number(&found) >= number(value), "{query} is {found}, and {value} was put");
+                    assert!(number(&found) >= number(value), "{query} is {found}, but {value} was written");
                 }
             }
             for (query, added) in ["GET c", "ZSCORE z a"].into_iter().zip(self.added) {
                 let found = replica.query(query, FAR_FUTURE_MS).replace("Double(", "").replace(')', "");
                 let found = found.parse::<f64>().unwrap_or(0.0);
-                assert!(found >= added as f64, "{query} is {found}, and {added} were added");
+                assert!(found >= added as f64, "{query} is {found}, but {added} were added");
             }
         }
     }

@@ -101,7 +101,7 @@ impl CrdtKind {
             CrdtKind::Hash | CrdtKind::Set | CrdtKind::SortedSet => true,
             CrdtKind::Escrow => name.len() == size_of::<u64>(),
         };
-        if fits { Ok(()) } else { Err(Malformed("an element of a name that its kind cannot have")) }
+        if fits { Ok(()) } else { Err(Malformed("an element name that is invalid for its kind")) }
     }
 
     /// Validates a written value.
@@ -116,7 +116,7 @@ impl CrdtKind {
             CrdtKind::Expiry => value.len() == size_of::<u64>(),
             CrdtKind::Escrow => false,
         };
-        if fits { Ok(()) } else { Err(Malformed("an element with a value that its kind cannot have")) }
+        if fits { Ok(()) } else { Err(Malformed("an element value that is invalid for its kind")) }
     }
 
     /// Decodes a kind from its number.

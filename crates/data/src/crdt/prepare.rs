@@ -42,7 +42,7 @@ impl Prepared {
         let mut operations = prepared.mutation.iter().flat_map(|mutation| mutation.operations()).peekable();
         while let Some(operation) = operations.next() {
             draft.is_last = operations.peek().is_none();
-            draft.push_operation(&operation.expect("it was prepared just now"));
+            draft.push_operation(&operation.expect("the mutation was just prepared"));
             if draft.refusal.is_some() {
                 break;
             }

@@ -569,13 +569,13 @@ fn remove_if_empty(table: &mut Table, key: &[u8]) {
 }
 
 fn read(bytes: &[u8]) -> Element {
-    Element::read(bytes).expect("the table holds what we wrote")
+    Element::read(bytes).expect("stored elements are well formed")
 }
 
 /// Validates an entry for the table of this kind.
 fn check(crdt_kind: CrdtKind, entry: &Entry<'_>) -> Result<(), Malformed> {
     let element = |bytes: &[u8]| match Element::read(bytes)?.is_absent() {
-        true => Err(Malformed("an element that is not there")),
+        true => Err(Malformed("an empty element")),
         false => Ok(()),
     };
     match (entry.value, crdt_kind.container()) {
@@ -593,6 +593,6 @@ fn check(crdt_kind: CrdtKind, entry: &Entry<'_>) -> Result<(), Malformed> {
             }
             kind.check_names(&elements)
         }
-        _ => Err(Malformed("an entry of another facet")),
+        _ => Err(Malformed("an entry of another CRDT kind")),
     }
 }

@@ -190,7 +190,7 @@ impl World {
             index => sender.log[index - 1].1.clone(),
         };
         let index = (0..=sender.log.len()).rev().find(|index| receiver.vector.includes(&before(*index)));
-        let index = index.expect("whoever has nothing may begin at the beginning").saturating_sub(earlier);
+        let index = index.expect("the empty prefix is always covered").saturating_sub(earlier);
         // Compact all of the retained log, or its older half.
         let (compacted, recent) =
             sender.log[index..].split_at((sender.log.len() - index) / (1 + earlier % 2));
@@ -213,7 +213,7 @@ impl World {
         delta.for_each(|step| missing.push(step.to_owned_entry()));
         missing.extend(recent);
         missing.retain(|step| !receiver.vector.covers(step.dot()) || step.has_observed());
-        assert_eq!(steps, missing, "what is copied unread is what is lacked");
+        assert_eq!(steps, missing, "the entries copied without decoding are exactly the missing ones");
         let vector = sender.vector.clone();
         let receiver = &mut self.replicas[to];
         let known = receiver.vector.clone();
@@ -221,7 +221,7 @@ impl World {
         let others: Vec<delta::DeltaEntry> =
             receiver.log.iter().flat_map(|(applied, _)| applied.entries()).collect();
         let new = super::resolve(steps, &receiver.table, |_, _| &known, &|| others.clone())
-            .expect("it is known who took it away");
+            .expect("the removal is known");
         receiver.table.apply_entries(&new, |_, _| &known);
         receiver.vector.merge(&vector);
         receiver.log.push((Applied::Entries(new), receiver.vector.clone()));
@@ -469,7 +469,7 @@ fn most_of_a_large_delta_is_copied_without_decoding() {
         delta::MissingEntries::All(_) => copied += 1,
         delta::MissingEntries::Maybe(_) => decoded += 1,
     });
-    assert!(copied > 200 && decoded < 30, "{copied} copied, {decoded} looked at");
+    assert!(copied > 200 && decoded < 30, "{copied} copied, {decoded} decoded");
 }
 
 /// Compaction runs between requests. Comparing each entry with all others of its key would take hours.
@@ -513,7 +513,7 @@ proptest! {
         world.deliver_all();
         world.replicas.iter().for_each(|replica| world.check(replica));
         let digests = world.replicas.each_ref().map(|replica| replica.table.digest());
-        prop_assert!(digests.iter().all(|digest| *digest == digests[0]), "the bytes are the same, too");
+        prop_assert!(digests.iter().all(|digest| *digest == digests[0]), "the encodings are identical too");
     }
 
     /// The fast path for `SET` on a plain string or a missing key produces the same changes as the general
@@ -585,7 +585,7 @@ fn check_with_repairs(steps: &[Step], last: usize) {
     world.deliver_all();
     world.replicas.iter().for_each(|replica| world.check(replica));
     let digests = world.replicas.each_ref().map(|replica| replica.table.digest());
-    assert!(digests.iter().all(|digest| *digest == digests[0]), "the bytes are the same, too");
+    assert!(digests.iter().all(|digest| *digest == digests[0]), "the encodings are identical too");
 }
 
 /// Whether any of many random histories exposes the planted bug.

@@ -65,7 +65,7 @@ pub(crate) fn visible_value<'a>(crdt_kind: CrdtKind, bytes: &'a [u8], scratch: &
         _ => match element::plain_winner(bytes) {
             Some(value) => value,
             None => {
-                let element = Element::read(bytes).expect("the table holds what we wrote");
+                let element = Element::read(bytes).expect("stored elements are well formed");
                 scratch.alloc(value_of(crdt_kind, &element).unwrap_or_default())
             }
         },
@@ -91,7 +91,7 @@ impl CrdtKind {
             Kind::Set => CrdtKind::Set,
             Kind::List => CrdtKind::List,
             Kind::SortedSet => CrdtKind::SortedSet,
-            Kind::Stream => unreachable!("no command finds or makes one where changes merge"),
+            Kind::Stream => unreachable!("commands never access streams in a merged keyspace"),
         }
     }
 }

@@ -131,7 +131,7 @@ mod tests {
         ];
         for (pattern, text, expected) in table {
             assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), *expected, "{pattern} on {text}");
-            let parsed = Pattern::parse(pattern.as_bytes()).expect("it is short");
+            let parsed = Pattern::parse(pattern.as_bytes()).expect("the pattern is short");
             assert_eq!(parsed.matches(text.as_bytes()), *expected, "{pattern} on {text}");
         }
     }

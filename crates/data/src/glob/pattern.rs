@@ -259,8 +259,9 @@ mod tests {
             format!("{}b", "*a?a".repeat(5000)),
         ] {
             let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
-            let parsed =
-                steps::count(|| assert!(!Pattern::parse(pattern).expect("it is accepted").matches(text)));
+            let parsed = steps::count(|| {
+                assert!(!Pattern::parse(pattern).expect("the pattern is accepted").matches(text))
+            });
             let stored = steps::count(|| assert!(!matches(pattern, text)));
             assert!(parsed.max(stored) < 25 * text.len(), "{parsed} and {stored} steps");
         }

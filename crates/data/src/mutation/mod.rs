@@ -229,7 +229,7 @@ impl<'a> Operations<'a> {
         let mut reader = Reader::new(bytes);
         let failed = match reader.byte() {
             Ok(MUTATION_VERSION) => None,
-            Ok(_) => Some(Malformed("a mutation of an unknown version")),
+            Ok(_) => Some(Malformed("a mutation with an unknown version")),
             Err(error) => Some(error),
         };
         Operations { reader, failed, done: false }
@@ -308,7 +308,7 @@ fn read_set_range<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malforme
     let (key, offset, bytes) = (reader.block()?, reader.varint()?, reader.block()?);
     match offset.checked_add(bytes.len() as u64) {
         Some(end) if end <= MAX_STRING_BYTES => Ok(Operation::SetRange { key, offset, bytes }),
-        _ => Err(Malformed("a range beyond the longest string")),
+        _ => Err(Malformed("a range beyond the maximum string length")),
     }
 }
 

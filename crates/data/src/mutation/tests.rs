@@ -50,7 +50,7 @@ fn an_unknown_version_or_kind_is_refused() {
     for bytes in [&b""[..], b"\x02\x07", b"\x01\x08", b"\x01\x00"] {
         assert!(Mutation(Bytes::copy_from_slice(bytes)).check().is_err(), "{bytes:?}");
     }
-    assert_eq!(Mutation(Bytes::from_static(b"\x01")).check(), Ok(()), "no operations are well formed");
+    assert_eq!(Mutation(Bytes::from_static(b"\x01")).check(), Ok(()), "an empty mutation is well formed");
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn range_beyond_the_maximum_string_length_is_refused() {
 fn truncation_is_detected() {
     let mutation = encode(&[Operation::Set { key: b"key", value: b"value", expire_at_ms: Some(1) }]);
     for end in 2..mutation.0.len() {
-        assert!(Mutation(mutation.0.slice(..end)).check().is_err(), "cut at {end}");
+        assert!(Mutation(mutation.0.slice(..end)).check().is_err(), "truncated at {end}");
     }
 }
 

@@ -186,7 +186,7 @@ pub(crate) fn read(bytes: &[u8], positions: &mut dyn Iterator<Item = Vec<u8>>) -
     }
     let (&code, content) = value.split_first().ok_or(errors::DUMP_FORMAT)?;
     if let Some(other) = unsupported_type(code) {
-        return Err(Value::error(format!("ERR Bad data format: it is {other}, which there is not here")));
+        return Err(Value::error(format!("ERR Bad data format: it is {other}, which is not supported")));
     }
     read_value(code, content, positions).map_err(|error| match error {
         TOO_LARGE => errors::COLLECTION_TOO_LARGE,
@@ -197,9 +197,9 @@ pub(crate) fn read(bytes: &[u8], positions: &mut dyn Iterator<Item = Vec<u8>>) -
 /// Describes the known type codes that cannot be restored.
 fn unsupported_type(code: u8) -> Option<&'static str> {
     match code {
-        6 | 7 => Some("something of a module"),
+        6 | 7 => Some("a module value"),
         15 | 19 | 21 | 26 | 27 => Some("a stream"),
-        22 | 24 | 25 => Some("a hash with fields that end"),
+        22 | 24 | 25 => Some("a hash with field expiry"),
         28 => Some("an array"),
         _ => None,
     }
@@ -220,15 +220,15 @@ fn read_value(
         for _ in 0..count {
             read_part(code, &mut rest, &mut elements)?;
         }
-        let Elements { content, name: None, .. } = elements else { return Err("half a pair") };
+        let Elements { content, name: None, .. } = elements else { return Err("an incomplete pair") };
         // Rejects duplicate names.
-        kind.check_content(&content).map_err(|_| "elements that there cannot be")?;
+        kind.check_content(&content).map_err(|_| "invalid or duplicate elements")?;
         if content.is_empty() {
-            return Err("a collection without elements");
+            return Err("an empty collection");
         }
         Restored::Collection(kind, content)
     };
-    if rest.0.is_empty() { Ok(restored) } else { Err("more than a value") }
+    if rest.0.is_empty() { Ok(restored) } else { Err("trailing bytes after the value") }
 }
 
 /// Reads one element, pair or packed node.
@@ -324,12 +324,12 @@ fn length_or_encoding(rest: &mut Input<'_>) -> Result<Result<u64, u8>, DecodeErr
         0x80 => number(rest.take(4)?),
         0x81 => number(rest.take(8)?),
         0xc0.. => return Ok(Err(first & 0x3f)),
-        _ => return Err("a length that is none"),
+        _ => return Err("an invalid length"),
     }))
 }
 
 fn length(rest: &mut Input<'_>) -> Result<u64, DecodeError> {
-    length_or_encoding(rest)?.map_err(|_| "a string in place of a length")
+    length_or_encoding(rest)?.map_err(|_| "a string encoding instead of a length")
 }
 
 fn string<'a>(rest: &mut Input<'a>) -> Result<Cow<'a, [u8]>, DecodeError> {
@@ -361,7 +361,7 @@ fn string_up_to<'a>(rest: &mut Input<'a>, max_bytes: usize) -> Result<Cow<'a, [u
             let packed = rest.take(usize::try_from(packed).unwrap_or(usize::MAX))?;
             packed::lzf(packed, plain).map(Cow::Owned)
         }
-        Err(_) => Err("a string of an unknown encoding"),
+        Err(_) => Err("a string with an unknown encoding"),
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 /// A description of malformed input.
 pub type DecodeError = &'static str;
 
-const TRUNCATED: DecodeError = "a packed collection that ends too early";
+const TRUNCATED: DecodeError = "a truncated packed collection";
 
 /// Receives each entry. An `Err` stops decoding.
 pub type EntryVisitor<'e> = &'e mut dyn FnMut(Bytes) -> Result<(), DecodeError>;
@@ -73,7 +73,7 @@ pub fn listpack(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError
             0xf2 => digits(rest.number(3)?),
             0xf3 => digits(rest.number(4)?),
             0xf4 => digits(rest.number(8)?),
-            _ => return Err("a listpack with an entry of an unknown encoding"),
+            _ => return Err("a listpack entry with an unknown encoding"),
         };
         visit(entry)?;
         // Skip the back-length (seven bits per byte). Its size differs between versions (16383 takes three
@@ -87,7 +87,7 @@ pub fn listpack(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError
             }
         }
         if back_length != length {
-            return Err("a listpack with an entry of another length than it says");
+            return Err("a listpack entry with a wrong back-length");
         }
     }
 }
@@ -123,7 +123,7 @@ pub fn ziplist(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError>
             0xf0 => digits(rest.number(3)?),
             0xfe => digits(rest.number(1)?),
             0xf1..=0xfd => digits(i64::from(first & 0x0f) - 1),
-            _ => return Err("a ziplist with an entry of an unknown encoding"),
+            _ => return Err("a ziplist entry with an unknown encoding"),
         })?;
     }
 }
@@ -138,7 +138,7 @@ pub fn intset(bytes: &[u8], visit: EntryVisitor<'_>) -> Result<(), DecodeError> 
     let count = rest.number(4)? & 0xffff_ffff;
     let width = match width {
         2 | 4 | 8 => width as usize,
-        _ => return Err("a set of numbers of an unknown width"),
+        _ => return Err("an intset with an unknown width"),
     };
     (0..count).try_for_each(|_| visit(digits(rest.number(width)?)))
 }
@@ -160,12 +160,17 @@ pub fn lzf(packed: &[u8], length: usize) -> Result<Vec<u8>, DecodeError> {
             run += usize::from(rest.byte()?);
         }
         let back = ((control & 0x1f) << 8 | usize::from(rest.byte()?)) + 1;
-        let from = plain.len().checked_sub(back).ok_or("a packed string that refers to what is before it")?;
+        let from =
+            plain.len().checked_sub(back).ok_or("a compressed string with an out-of-range back-reference")?;
         for index in from..from + run + 2 {
             plain.push(plain[index]);
         }
     }
-    if plain.len() == length { Ok(plain) } else { Err("a packed string that is longer than it says") }
+    if plain.len() == length {
+        Ok(plain)
+    } else {
+        Err("a compressed string that exceeds its declared length")
+    }
 }
 
 #[cfg(test)]
@@ -227,7 +232,7 @@ mod tests {
                 [&[0; 6], &b"\xf0"[..], &size, text.as_bytes(), back_length, b"\x81a\x02\xff"].concat();
             assert_eq!(texts(listpack, &pack), [&text, "a"], "{back_length:x?}");
         }
-        assert!(read(listpack, b"\0\0\0\0\0\0\x81a\x03\x81b\x02\xff").is_err(), "it has another length");
+        assert!(read(listpack, b"\0\0\0\0\0\0\x81a\x03\x81b\x02\xff").is_err(), "the back-length is wrong");
     }
 
     #[test]

@@ -66,7 +66,7 @@ fn redis_and_valkey_payloads_decode() {
         }
     }
     let stream = "130110000000000000000100000000000000011d1d0000000a0001010001010181660200010201000100018176020401ff0101010101000001000a00ff55ab626ac035db";
-    let Err(Value::Error(reason)) = decode(&unhex(stream)) else { panic!("it is a stream") };
+    let Err(Value::Error(reason)) = decode(&unhex(stream)) else { panic!("streams are refused") };
     assert!(reason.contains("a stream"), "{reason}");
 }
 
@@ -146,5 +146,5 @@ fn mutated_payloads_decode_or_are_refused() {
             Err(_) => bad += 1,
         }
     }
-    assert!(good > 100 && bad > 100, "{good} could be read, {bad} not");
+    assert!(good > 100 && bad > 100, "{good} decoded, {bad} refused");
 }

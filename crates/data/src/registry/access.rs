@@ -161,8 +161,8 @@ mod tests {
     fn accesses(line: &str) -> Vec<Access> {
         let arguments: Vec<Bytes> =
             line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        let command = Command::lookup(&arguments[0]).expect("it is a command");
-        let keys = crate::route::keys_of(command, &arguments).expect("it has keys");
+        let command = Command::lookup(&arguments[0]).expect("a known command");
+        let keys = crate::route::keys_of(command, &arguments).expect("the command has keys");
         (0..keys.len()).map(|nth| access(command, &arguments, nth)).collect()
     }
 
@@ -202,7 +202,7 @@ mod tests {
         let returns = |line: &str| {
             let arguments: Vec<Bytes> =
                 line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-            returns_values(Command::lookup(&arguments[0]).expect("it is a command"), &arguments)
+            returns_values(Command::lookup(&arguments[0]).expect("a known command"), &arguments)
         };
         for line in
             ["GET a", "GETEX a EX 9", "GETSET a 1", "GETDEL a", "SET a 1 XX GET", "LPOP a 9", "SPOP a"]

@@ -128,7 +128,7 @@ impl Command {
         let rows = Command::all();
         let number =
             (std::ptr::from_ref(self) as usize).wrapping_sub(rows.as_ptr() as usize) / size_of::<Command>();
-        assert!(number < rows.len(), "'{}' is a row of the table of commands", self.name);
+        assert!(number < rows.len(), "'{}' is not a top-level row of the command table", self.name);
         number
     }
 

@@ -16,7 +16,7 @@ fn lookup_is_case_insensitive() {
     for row in Command::all() {
         for name in [row.name.to_owned(), row.name.to_uppercase()] {
             let found = Command::lookup(name.as_bytes()).expect("a row");
-            assert!(std::ptr::eq(found, row), "{name} stands in the table once");
+            assert!(std::ptr::eq(found, row), "{name} appears once in the table");
         }
     }
     for name in ["", "nosuch", "gett", "object|encoding"] {
@@ -36,7 +36,7 @@ fn rows_are_complete() {
         assert_eq!(
             row.handler.is_some() || runs_others,
             row.kind != Kind::Server,
-            "{} has code here or in the server",
+            "{} has a handler or is a server command",
             row.name
         );
         assert_eq!(
@@ -67,7 +67,7 @@ fn arity_errors_match_redis() {
     let sub = Value::error("ERR wrong number of arguments for 'object|encoding' command");
     assert_eq!(check("OBJECT ENCODING"), Err(sub));
     assert_eq!(check("OBJECT what k"), Err(Value::error("ERR unknown subcommand 'what'. Try OBJECT HELP.")));
-    assert_eq!(check("CLIENT NOSUCH"), Ok(()), "the server checks its own");
+    assert_eq!(check("CLIENT NOSUCH"), Ok(()), "the server validates its own subcommands");
 }
 
 #[test]

@@ -85,7 +85,7 @@ impl<'c, 'v> Caller<'c, 'v> {
             Err(reason) => {
                 self.fatal.replace(Some(reason));
                 self.meter.stop();
-                return Err(mlua::Error::runtime("the script cannot go on"));
+                return Err(mlua::Error::runtime("the script was aborted"));
             }
         };
         self.meter.spend(CALL_STEPS).map_err(mlua::Error::runtime)?;
@@ -96,7 +96,7 @@ impl<'c, 'v> Caller<'c, 'v> {
     fn run(&mut self, words: &[mlua::Value]) -> Result<Value, Value> {
         let length = |word: &mlua::Value| word.as_string().map_or(0, |text| text.as_bytes().len());
         if words.iter().map(length).sum::<usize>() > MAX_MEMORY_BYTES {
-            return refused("the arguments hold more than 64 MB");
+            return refused("the arguments exceed 64 MB");
         }
         let Some(arguments) = words.iter().map(argument).collect::<Option<Vec<Bytes>>>() else {
             return refused("Lua redis lib command arguments must be strings or integers");
@@ -157,7 +157,7 @@ impl<'c, 'v> Caller<'c, 'v> {
             }
         }
         if !crate::key_prefixes(row.name, &arguments).is_empty() {
-            return refused("BY and GET patterns of SORT name keys that a script was not given");
+            return refused("BY and GET patterns of SORT name keys that the script did not declare");
         }
         self.transaction.run(command, &arguments)
     }
@@ -166,11 +166,11 @@ impl<'c, 'v> Caller<'c, 'v> {
     /// keys.
     fn location_error(&self, key: &[u8]) -> Option<&'static str> {
         let Some(location) = self.environment.location else {
-            return Some("and was given none that says where it runs");
+            return Some("but declared no key that determines where it runs");
         };
         let other = self.transaction.location_of(key);
         if other.keyspace != location.keyspace {
-            Some("in a keyspace that is not replicated together with that of the others")
+            Some("which is in a keyspace that is not replicated together with that of its other keys")
         } else if other.slot != location.slot {
             Some(
                 "which is not in the slot of the others: a hash tag in them, as in '{user:7}:name', or a keyspace with GROUPS 1 keeps keys together",

@@ -163,7 +163,7 @@ fn reply_within(
         _ => return Ok(Value::Null),
     };
     let Some(depth) = depth.checked_sub(1) else {
-        return Err(Value::error("ERR the tables of the reply lie too deep in each other"));
+        return Err(Value::error("ERR the tables of the reply are nested too deeply"));
     };
     for name in ["err", "ok"] {
         let Ok(mlua::Value::String(text)) = table.raw_get::<mlua::Value>(name) else { continue };
@@ -240,6 +240,6 @@ pub fn text_of(value: &mlua::Value) -> String {
         mlua::Value::Nil => "nil".into(),
         mlua::Value::Boolean(flag) => flag.to_string(),
         mlua::Value::Error(error) => super::error_message(error),
-        other => format!("the script has failed with a {}", other.type_name()),
+        other => format!("the script raised an error of type {}", other.type_name()),
     }
 }

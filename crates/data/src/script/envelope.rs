@@ -162,7 +162,7 @@ mod tests {
         assert_eq!(
             ScriptEnvelope { text: text.clone(), ..ScriptEnvelope::default() }.encode(),
             text,
-            "mostly that is all"
+            "a plain script has no header"
         );
     }
 }

@@ -62,7 +62,7 @@ impl<'t> Shebang<'t> {
         let engine = words.next().unwrap_or_default();
         if !engine.eq_ignore_ascii_case("lua") {
             return Err(Value::error(match line.contains("name=") {
-                true => format!("ERR Engine '{engine}' not found: there is lua"),
+                true => format!("ERR Engine '{engine}' not found: only lua is supported"),
                 false => format!("ERR Unexpected engine in script shebang: #!{engine}"),
             }));
         }
@@ -102,7 +102,7 @@ impl<'t> Shebang<'t> {
             _ if !self.is_present => refuse("ERR Missing library metadata"),
             None => refuse("ERR Library name was not given"),
             _ if self.may_write.is_some() => {
-                refuse("ERR Invalid metadata value given: flags are those of functions")
+                refuse("ERR Invalid metadata value given: flags are set per function")
             }
             Some(name) if !is_valid_name(name.as_bytes()) => refuse(
                 "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long",
@@ -159,7 +159,7 @@ fn functions_of(registered: &Table) -> mlua::Result<Vec<Function>> {
         let description = metadata.get::<Option<LuaString>>("description")?;
         bytes += name.as_bytes().len() + description.as_ref().map_or(0, |text| text.as_bytes().len());
         if bytes > MAX_SCRIPT_BYTES {
-            let text = "the names and descriptions of a library have 64 KB at the most";
+            let text = "the names and descriptions of a library are limited to 64 KB";
             return Err(mlua::Error::runtime(text));
         }
         let description = description.map(|text| text.to_string_lossy());
@@ -189,7 +189,7 @@ mod tests {
     fn library_reports_its_functions() {
         let text = "#!lua name=lib\nlocal function one(keys) return 1 end\nredis.register_function('one', one)\n\
                     redis.register_function{function_name = 'two', callback = one, description = 'Reads.', flags = {'no-writes'}}";
-        let library = load_library(text.as_bytes(), true).expect("it is one");
+        let library = load_library(text.as_bytes(), true).expect("a valid library");
         let (one, two) = (&library.functions[0], &library.functions[1]);
         assert_eq!((&library.name[..], library.functions.len()), ("lib", 2));
         assert_eq!((&one.name[..], one.is_read_only(), one.description.as_deref()), ("one", false, None));
@@ -208,7 +208,7 @@ mod tests {
             ("#!lua name=a\nwhile true do end", "takes too long"),
             (
                 "#!lua name=a\nlocal s = string.rep('x', 1e5) redis.register_function{function_name='f', callback=function() end, description=s}",
-                "64 KB at the most",
+                "limited to 64 KB",
             ),
             ("#!js name=a\nreturn 1", "Engine 'js' not found"),
         ] {

@@ -285,7 +285,7 @@ impl Writer<'_> {
         // A table can be referenced many times.
         self.meter.spend(4).map_err(mlua::Error::runtime)?;
         if self.out.len() > MAX_OUTPUT_BYTES {
-            return fail("so much: it would be longer than 32 MB");
+            return fail("value: the output would be longer than 32 MB");
         }
         match value {
             Value::Nil => self.out.extend_from_slice(b"null"),
@@ -302,7 +302,7 @@ impl Writer<'_> {
             },
             Value::String(text) => self.write_text(&text.as_bytes())?,
             Value::Table(table) => {
-                let Some(depth) = depth.checked_sub(1) else { return fail("tables that lie so deep") };
+                let Some(depth) = depth.checked_sub(1) else { return fail("table: nested too deeply") };
                 return match self.length_of(table)? {
                     Some(length) => self.write_list(table, length, depth),
                     None => self.write_object(table, depth),
@@ -318,7 +318,7 @@ impl Writer<'_> {
         self.out.push(b'"');
         for chunk in text.chunks(4096) {
             if self.out.len() + remaining > MAX_OUTPUT_BYTES {
-                return fail("so much: it would be longer than 32 MB");
+                return fail("value: the output would be longer than 32 MB");
             }
             self.meter.spend(chunk.len() as u64 / 4).map_err(mlua::Error::runtime)?;
             escape(chunk, &mut self.out);

@@ -517,7 +517,8 @@ fn replacement(
         Value::Table(table) => table.get(captures()?[0].clone())?,
         Value::Function(function) => function.call::<Value>(MultiValue::from(captures()?))?,
         other => {
-            let by = lua.coerce_string(other.clone())?.ok_or_else(|| mlua::Error::runtime("no string"))?;
+            let by =
+                lua.coerce_string(other.clone())?.ok_or_else(|| mlua::Error::runtime("string expected"))?;
             return expand_template(meter, &by.as_bytes(), found, out);
         }
     };

@@ -317,14 +317,14 @@ impl Engine {
         if !self.meter.is_exhausted() {
             return Ok(());
         }
-        let text = format!("ERR {}, nothing was done: do less at once", meter::EXHAUSTED);
+        let text = format!("ERR {}, nothing was done: do less work per call", meter::EXHAUSTED);
         Err(Failure::Error(Value::error(text)))
     }
 
     /// Compiles a script, or takes it from the cache, and parses its shebang.
     fn compile<'t>(&mut self, text: &'t [u8]) -> Result<(Function, Shebang<'t>), Failure> {
         if text.len() > MAX_SCRIPT_BYTES {
-            return Err(Failure::Error(Value::error("ERR a script has 64 KB at the most")));
+            return Err(Failure::Error(Value::error("ERR a script is limited to 64 KB")));
         }
         let (text, shebang) = Shebang::strip(text).map_err(Failure::Error)?;
         let hash = xxh3_128(text);
@@ -332,7 +332,7 @@ impl Engine {
             return Ok((compiled.clone(), shebang));
         }
         if JUMPS.iter().map(|word| memchr::memmem::find_iter(text, word).count()).sum::<usize>() > MAX_JUMPS {
-            let text = "ERR a script has 5000 times 'and', 'or', 'elseif' and 'break' at the most";
+            let text = "ERR a script is limited to 5000 occurrences of 'and', 'or', 'elseif' and 'break'";
             return Err(Failure::Error(Value::error(text)));
         }
         // This Lua version can collect the chunk name during parsing (CVE-2025-49844).
@@ -401,9 +401,8 @@ fn error_of(text: &str) -> Value {
     }
 }
 
-const OUT_OF_MEMORY: Value = Value::Error(Cow::Borrowed(
-    "ERR the script takes more memory than the 64 MB that it may, nothing was done",
-));
+const OUT_OF_MEMORY: Value =
+    Value::Error(Cow::Borrowed("ERR the script exceeded its memory limit of 64 MB, nothing was done"));
 
 fn failure_of(error: &mlua::Error) -> Failure {
     let text = error_message(error);

@@ -58,7 +58,7 @@ fn write(value: &Value, depth: usize, meter: &Meter, out: &mut Vec<u8>) -> mlua:
         _ => out.push(0xc0),
     }
     match out.len() > MAX_OUTPUT_BYTES {
-        true => Err(mlua::Error::runtime("it would be longer than 32 MB")),
+        true => Err(mlua::Error::runtime("the output would be longer than 32 MB")),
         false => Ok(()),
     }
 }
@@ -249,5 +249,5 @@ impl<'r> Reader<'r> {
 }
 
 fn descend(depth: usize) -> mlua::Result<usize> {
-    depth.checked_sub(1).ok_or_else(|| mlua::Error::runtime("Bad data format in input: it lies too deep"))
+    depth.checked_sub(1).ok_or_else(|| mlua::Error::runtime("Bad data format in input: nested too deeply"))
 }

@@ -149,7 +149,7 @@ pub fn pack(lua: &Lua, meter: &Meter, format: &[u8], values: MultiValue) -> mlua
             }
         }
         if out.len() > MAX_OUTPUT_BYTES {
-            return fail("it would be longer than 32 MB");
+            return fail("the output would be longer than 32 MB");
         }
     }
     Ok(out)

@@ -11,7 +11,7 @@ fn words(words: &[&str]) -> Vec<Bytes> {
 
 fn prepare(table: &Table, line: &[&str]) -> Prepared {
     let arguments = words(line);
-    let command = Command::lookup(&arguments[0]).expect("it is a command");
+    let command = Command::lookup(&arguments[0]).expect("a known command");
     let pending = Pending::default();
     crate::prepare(
         command,
@@ -24,7 +24,7 @@ fn prepare(table: &Table, line: &[&str]) -> Prepared {
 fn run(table: &mut Table, line: &[&str]) -> Value {
     let prepared = prepare(table, line);
     if let Some(mutation) = prepared.mutation {
-        table.apply(&mutation).expect("it is well formed");
+        table.apply(&mutation).expect("the mutation is well formed");
     }
     prepared.reply
 }
@@ -32,7 +32,7 @@ fn run(table: &mut Table, line: &[&str]) -> Value {
 fn error_of(reply: Value) -> String {
     match reply {
         Value::Error(text) => text.into_owned(),
-        other => panic!("no error: {other:?}"),
+        other => panic!("expected an error: {other:?}"),
     }
 }
 
@@ -48,7 +48,7 @@ fn failed_script_has_no_effect() {
     }
     let answered = "redis.call('SET', KEYS[1], 'x') return redis.error_reply('MINE no')";
     assert_eq!(run(&mut table, &["EVAL", answered, "1", "{k}1"]), Value::error("MINE no"));
-    assert_eq!(run(&mut table, &["GET", "{k}1"]), Value::bulk("x"), "it ran to its end");
+    assert_eq!(run(&mut table, &["GET", "{k}1"]), Value::bulk("x"), "the script completed");
 }
 
 #[test]
@@ -71,12 +71,12 @@ fn failed_script_in_a_transaction_rolls_back_only_itself() {
     let Value::Array(replies) = prepared.reply else { panic!("an array") };
     assert!(replies[1].is_error() && replies[3].is_error());
     assert_eq!(replies[4], Value::bulk("first-kept"));
-    table.apply(&prepared.mutation.expect("something changed")).expect("it is well formed");
+    table.apply(&prepared.mutation.expect("something changed")).expect("the mutation is well formed");
     assert_eq!(run(&mut table, &["GET", "k"]), Value::bulk("first-kept"));
 }
 
 /// The time since the first call.
-#[expect(clippy::disallowed_methods, reason = "a test has a clock to lend")]
+#[expect(clippy::disallowed_methods, reason = "the test supplies the script clock")]
 fn clock() -> std::time::Duration {
     static START: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
     START.get_or_init(std::time::Instant::now).elapsed()
@@ -196,7 +196,7 @@ fn scripts_in_a_transaction_share_one_time_limit() {
     assert!(replies.iter().all(Value::is_error));
     assert!(
         clock() - started < std::time::Duration::from_secs(3),
-        "50 times a tenth of a second would be five"
+        "separate limits of 100 ms would take five seconds"
     );
 }
 
@@ -253,10 +253,10 @@ fn errors_from_callbacks_propagate_unchanged() {
 fn slow_to_compile_scripts_are_refused() {
     let table = Table::new();
     let reason = |script: &str| error_of(prepare(&table, &["EVAL", script, "0"]).reply);
-    assert_eq!(reason(&"x() ".repeat(20_000)), "ERR a script has 64 KB at the most");
+    assert_eq!(reason(&"x() ".repeat(20_000)), "ERR a script is limited to 64 KB");
     for (script, word) in [("while 1 do {} end", "do break end "), ("return 1 {}", "or a ")] {
         let script = script.replace("{}", &word.repeat(5001));
-        assert!(reason(&script).starts_with("ERR a script has 5000 times"), "{word}");
+        assert!(reason(&script).starts_with("ERR a script is limited to 5000 occurrences"), "{word}");
     }
 }
 
@@ -268,10 +268,7 @@ fn exceeding_the_memory_limit_is_reported() {
         "local s = ('x'):rep(3e7) local t = {s .. 1, s .. 2, s .. 3}",
     ] {
         let reply = prepare(&table, &["EVAL", script, "0"]).reply;
-        assert_eq!(
-            error_of(reply),
-            "ERR the script takes more memory than the 64 MB that it may, nothing was done"
-        );
+        assert_eq!(error_of(reply), "ERR the script exceeded its memory limit of 64 MB, nothing was done");
     }
     assert_eq!(prepare(&table, &["EVAL", "return #('x'):rep(2e7)", "0"]).reply, Value::Integer(20_000_000));
 }
@@ -353,7 +350,7 @@ impl KeyLocator for TwoKeyspaces {
 
 fn prepare_in_two_keyspaces(line: &[&str], change: impl Fn(&mut Vec<Bytes>)) -> Value {
     let (mut arguments, table) = (words(line), Table::new());
-    let command = Command::lookup(&arguments[0]).expect("it is a command");
+    let command = Command::lookup(&arguments[0]).expect("a known command");
     change(&mut arguments);
     let mut view = View::new(&table, None, 0);
     view.locator = &TwoKeyspaces;
@@ -391,11 +388,11 @@ fn keyless_script_is_routed_by_its_first_key() {
     let arguments = with_inferred_key(&["EVAL", gets, "0", "{a}"]);
     assert_eq!(arguments[2..], ["1", "{a}7", "{a}"].map(Bytes::from));
     let reply = prepare_in_two_keyspaces(&["EVAL", gets, "0", "{a}"], |actual| actual.clone_from(&arguments));
-    assert_eq!(reply, Value::Array(vec![Value::Null, Value::Integer(0)]), "it was given none");
+    assert_eq!(reply, Value::Array(vec![Value::Null, Value::Integer(0)]), "the inferred key is not in KEYS");
     for line in
         [&["EVAL", "return 1", "0"][..], &["EVAL", gets, "1", "k", "x"], &["GET", "k"], &["EVAL", "?", "0"]]
     {
-        assert_eq!(with_inferred_key(line), words(line), "as it was");
+        assert_eq!(with_inferred_key(line), words(line), "unchanged");
     }
 }
 

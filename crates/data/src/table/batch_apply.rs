@@ -60,7 +60,7 @@ impl Table {
             if let Some(Change { bytes, .. }) = changes.get(index + PREFETCH_DISTANCE) {
                 prefetch_all(&[&bytes[..bytes.len().min(PREFETCH_BYTES)]]);
             }
-            match Operation::read(change.bytes).expect("it was read before") {
+            match Operation::read(change.bytes).expect("operation was already decoded once") {
                 Operation::Set { key, value, expire_at_ms } => {
                     let value = ValueRef::String(value);
                     self.put_at(change.position, &Entry { key, value, expire_at_ms });

@@ -227,7 +227,7 @@ impl Leaf {
             return None;
         }
         let mut reader = Reader::new(buffer);
-        let old = Entry::read(&mut reader).expect("the arena holds entries that we wrote");
+        let old = Entry::read(&mut reader).expect("arena entries are well formed");
         let is_string = old.value.as_string().is_some() && entry.value.as_string().is_some();
         if !is_string || !old.has_layout_of(entry) || old.key != entry.key {
             return None;
@@ -250,7 +250,7 @@ impl Leaf {
         }
         let mut copy = Vec::new();
         self.entry(index).write(&mut copy);
-        let entry = Entry::read(&mut Reader::new(&copy)).expect("it was written just now");
+        let entry = Entry::read(&mut Reader::new(&copy)).expect("entry was just encoded");
         self.replace(index, &entry);
     }
 
@@ -262,7 +262,7 @@ impl Leaf {
         }
         let mut copy = Vec::new();
         self.packed(index).0.write(&mut copy);
-        let entry = Entry::read(&mut Reader::new(&copy)).expect("it was written just now");
+        let entry = Entry::read(&mut Reader::new(&copy)).expect("entry was just encoded");
         self.replace(index, &Entry { expire_at_ms, ..entry });
     }
 
@@ -355,7 +355,7 @@ impl Leaf {
     }
 
     fn out_of_line(&self, number: usize) -> &OutOfLine {
-        self.out_of_line[number].as_deref().expect("a stub names an entry that is there")
+        self.out_of_line[number].as_deref().expect("stub refers to an existing entry")
     }
 
     /// Returns the out-of-line index if the entry at `index` is a stub.
@@ -364,7 +364,7 @@ impl Leaf {
         if stub[0] & OUT_OF_LINE == 0 {
             return None;
         }
-        let number = Reader::new(&stub[1..]).varint().expect("a stub holds a number");
+        let number = Reader::new(&stub[1..]).varint().expect("stub contains an index");
         Some(number as usize)
     }
 
@@ -379,7 +379,7 @@ impl Leaf {
     fn packed(&self, index: usize) -> (Entry<'_>, usize) {
         let bytes = self.arena.tail(self.start(index));
         let mut reader = Reader::new(bytes);
-        let entry = Entry::read(&mut reader).expect("the arena holds entries that we wrote");
+        let entry = Entry::read(&mut reader).expect("arena entries are well formed");
         (entry, bytes.len() - reader.remaining())
     }
 

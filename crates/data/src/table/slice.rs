@@ -227,7 +227,7 @@ fn read_piece<'a>(reader: &mut Reader<'a>) -> Result<Piece<'a>, Malformed> {
     let end = entry.value.as_string().map_or(0, |bytes| offset.saturating_add(bytes.len() as u64));
     match end <= length && length <= MAX_STRING_BYTES {
         true => Ok((entry, Some((offset as usize, length as usize)))),
-        false => Err(Malformed("a part beyond the end of its string")),
+        false => Err(Malformed("part extends past the end of its string")),
     }
 }
 

@@ -300,11 +300,7 @@ fn check(table: &Table, model: &Model) {
     let bytes: usize = model.iter().map(|(key, (stored, _))| key.len() + stored.content().len()).sum();
     assert_eq!(table.bytes(), bytes as u64);
     assert_eq!(table.digest(), table.recompute_digest());
-    assert_eq!(
-        table.digest(),
-        table_of(model).digest(),
-        "the digest is that of the state, not of the history"
-    );
+    assert_eq!(table.digest(), table_of(model).digest(), "digest depends only on the state");
     let expiries = model.iter().filter_map(|(key, (_, expiry))| Some((expiry.as_ref()?, position_of(key))));
     assert_eq!(table.expiring(), expiries.collect::<std::collections::BTreeSet<_>>().len());
     assert_eq!(table.next_expiry_ms(), model.values().filter_map(|(_, expiry)| *expiry).min());
@@ -338,17 +334,20 @@ fn inverse_stores_a_long_value_once() {
     let names: Vec<[u8; 4]> = (0..1000u32).map(u32::to_be_bytes).collect();
     let fields = names.iter().map(|name| put(b"string", name, b"1"));
     for (case, operations) in [
-        ("it is written again and again", vec![set(b"1"); 100]),
-        ("it becomes a hash", std::iter::once(Operation::Delete { key: b"string" }).chain(fields).collect()),
-        ("an element is written again and again", vec![put(b"hash", b"field", b"1"); 100]),
-        ("all goes", (0..100).flat_map(|_| [set(b"1"), Operation::Flush]).collect()),
+        ("repeated overwrite", vec![set(b"1"); 100]),
+        (
+            "string replaced by a hash",
+            std::iter::once(Operation::Delete { key: b"string" }).chain(fields).collect(),
+        ),
+        ("repeated element overwrite", vec![put(b"hash", b"field", b"1"); 100]),
+        ("repeated flush", (0..100).flat_map(|_| [set(b"1"), Operation::Flush]).collect()),
     ] {
         let mutation = operations.into_iter().collect::<MutationBuilder>().finish().unwrap();
         let (stored, estimate) =
             (table.inverse_of(&mutation).unwrap().bytes(), table.displaced_bytes(&mutation));
         assert!(
             stored.max(estimate) < 4 * LONG as u64,
-            "{case}: {stored} bytes are held, {estimate} were foretold"
+            "{case}: inverse has {stored} bytes, estimate was {estimate}"
         );
     }
 }
@@ -461,7 +460,7 @@ proptest! {
             let Some(from) = cursor.take() else { return };
             let mut slice = BytesMut::new();
             *cursor = table.slice(&from, max_bytes, &mut slice);
-            assert!(cursor.as_ref().is_none_or(|next| *next > from), "it goes on");
+            assert!(cursor.as_ref().is_none_or(|next| *next > from), "cursor must advance");
             // A slice may exceed the limit by a few elements, which can be long.
             assert!(slice.len() <= 2 * max_bytes.max(1024) + 80_000, "{} of {max_bytes} bytes", slice.len());
             slices.push(slice);
@@ -649,7 +648,7 @@ fn bulk_loaded_table_is_compact() {
         cursor = table.slice(&from, 10_000, &mut slice);
         loaded.load(&slice).expect("a slice");
     }
-    replayed.apply_all(bytes_of(&log), log.len()).expect("they are mutations");
+    replayed.apply_all(bytes_of(&log), log.len()).expect("mutations are well formed");
     assert_eq!(replayed.digest(), table.digest());
     for mut copy in [loaded, replayed] {
         assert!(copy.leaves.len() <= table.leaves.len(), "{} leaves", copy.leaves.len());
@@ -726,7 +725,7 @@ fn slices_are_nonempty_and_can_be_concatenated() {
     }
     assert_eq!(slices, 50);
     let mut copy = Table::new();
-    copy.load(&all).expect("slices joined are a slice");
+    copy.load(&all).expect("concatenated slices are a valid slice");
     assert_eq!(copy.digest(), table.digest());
     let nothing = Table::new().slice(&Cursor::default(), 100, &mut BytesMut::new());
     assert_eq!(nothing, None, "an empty table has one empty slice");
@@ -759,7 +758,7 @@ fn long_value_spans_many_slices() {
     assert!((40..70).contains(&slices), "{slices} slices");
     assert_eq!((copy.digest(), copy.recompute_digest()), (table.digest(), table.digest()));
     assert!(copy.entries_from(0).eq(table.entries_from(0)));
-    assert_eq!(copy.memory_bytes(b"string"), table.memory_bytes(b"string"), "no room is wasted");
+    assert_eq!(copy.memory_bytes(b"string"), table.memory_bytes(b"string"), "no excess capacity");
 }
 
 #[test]

@@ -129,7 +129,7 @@ impl Table {
     /// Undoes the most recent mutation that has not been undone yet.
     pub fn undo(&mut self, inverse: &Inverse) {
         if let Some(changes) = &inverse.changes {
-            self.apply(changes).expect("an own mutation is well formed");
+            self.apply(changes).expect("locally built mutation is well formed");
         }
         for (key, length) in &inverse.lengths {
             self.truncate(key, *length);

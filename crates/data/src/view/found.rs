@@ -73,7 +73,7 @@ impl<'a> FoundString<'a> {
     pub(super) fn push_layer(&mut self, patches: &'a VecDeque<Patch>, end: u64) {
         if !patches.is_empty() {
             let free = self.patches.iter_mut().find(|layer| layer.is_none());
-            *free.expect("there are no more layers than this") = Some(patches);
+            *free.expect("too many layers") = Some(patches);
         }
         self.len = self.len.max(end);
     }

@@ -48,12 +48,12 @@ type Call = (&'static Command, Vec<Bytes>);
 
 fn call<'w>(words: impl IntoIterator<Item = &'w str>) -> Call {
     let arguments: Vec<_> = words.into_iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-    (Command::lookup(&arguments[0]).expect("it is a command"), arguments)
+    (Command::lookup(&arguments[0]).expect("known command"), arguments)
 }
 
 fn run(table: &mut Table, (command, arguments): &Call) -> Value {
     let prepared = consort_data::prepare(command, arguments, &View::new(table, None, 0), &Stamp::default());
-    prepared.mutation.iter().for_each(|mutation| table.apply(mutation).expect("it is well formed"));
+    prepared.mutation.iter().for_each(|mutation| table.apply(mutation).expect("mutation is well formed"));
     prepared.reply
 }
 
@@ -66,7 +66,10 @@ fn table_of(lines: &[String]) -> Table {
 }
 
 fn assert_refused(label: &str, reply: &Value, reason: &str) {
-    assert!(matches!(reply, Value::Error(text) if text.contains(reason)), "{label:.200} was not refused so");
+    assert!(
+        matches!(reply, Value::Error(text) if text.contains(reason)),
+        "{label:.200} was not refused with the expected error"
+    );
 }
 
 #[test]
@@ -125,7 +128,7 @@ fn oversized_transaction_or_script_reply_uses_little_memory() {
     let (reply, peak) = with_peak(|| transaction(1000));
     assert_refused("EXEC", &reply, "more than 512MB");
     assert!(peak < 20 * MB, "EXEC took {peak} bytes");
-    assert!(is_whole(transaction(40)), "one that fits is built again");
+    assert!(is_whole(transaction(40)), "a reply within the limit is rebuilt in full");
 
     let mut script = |element: &str, count: usize| {
         let text =

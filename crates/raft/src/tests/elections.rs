@@ -131,7 +131,7 @@ fn promise_blocks_votes_except_for_a_transfer() {
     assert!(!got_vote(&mut group, 2));
     assert_eq!(group.raft(3).term(), term, "not even the term changes");
     group.deliver(2, 3, vote(term + 1, last, term, true));
-    assert!(got_vote(&mut group, 2), "the leader gave up its lease for this one");
+    assert!(got_vote(&mut group, 2), "the leader released its lease for this transfer");
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn dead_leader_is_replaced_sooner_if_suspected() {
         }
         // The promise lasts 300 ms, followed by jitter of up to 300 ms, or 75 ms if the leader is suspected.
         group.advance_ms(299);
-        assert!(group.leaders().iter().all(|&leader| leader == 1), "nobody breaks its promise");
+        assert!(group.leaders().iter().all(|&leader| leader == 1), "no replica breaks its promise");
         group.advance_ms(if suspected { 80 } else { 1_500 });
         assert!(group.leaders().iter().any(|&leader| leader != 1), "suspected: {suspected}");
     }
@@ -224,7 +224,7 @@ fn a_transfer_makes_the_successor_lead_without_waiting() {
         Err(ProposeRefused::Invalid("leadership can only be handed to another voter"))
     );
     group.raft(1).transfer(NodeId(3), now).expect("3 is a voter");
-    assert!(!group.raft(1).has_lease(now), "the lease is given up before the successor is told");
+    assert!(!group.raft(1).has_lease(now), "the lease is released before the successor is notified");
     group.settle();
     assert_eq!(group.leaders(), [3]);
     group.propose(3, "b").expect("it leads");
@@ -239,7 +239,7 @@ fn failed_transfer_is_aborted() {
     group.raft(1).transfer(NodeId(3), now).expect("3 is a voter");
     assert_eq!(group.propose(1, "a"), Err(ProposeRefused::Transferring));
     group.advance_ms(301);
-    group.propose(1, "b").expect("it leads on");
+    group.propose(1, "b").expect("it still leads");
     assert_eq!(group.applied(2), ["b"]);
 }
 
@@ -259,7 +259,7 @@ fn transfer_that_fails_late_voids_the_lease_for_the_term() {
     assert!(group.raft(1).is_leader() && !group.raft(1).has_lease(now));
     group.read(1, 5);
     let commit = group.raft(1).commit();
-    assert_eq!(group.replicas[&1].reads, [(5, Ok(commit))], "reads go on with rounds");
+    assert_eq!(group.replicas[&1].reads, [(5, Ok(commit))], "reads fall back to rounds");
 }
 
 #[test]

@@ -50,7 +50,7 @@ fn learner_added_by_a_lost_entry_learns_of_its_removal() {
     group.raft(4).query_removal(&[NodeId(2), NodeId(3)]);
     group.settle();
     assert!(group.raft(4).is_removed() && !group.raft(4).may_be_counted_on());
-    assert!(group.raft(leader).is_leader(), "it disturbs nobody");
+    assert!(group.raft(leader).is_leader(), "the leader is undisturbed");
     // Once added back, it is a member again.
     change(&mut group, leader, with_learner).expect("it leads");
     group.advance_ms(500);
@@ -66,9 +66,9 @@ fn change_requires_a_live_majority_of_new_voters() {
     group.advance_ms(400);
     assert_eq!(change(&mut group, 1, voters(&[1, 3])), Err(ProposeRefused::NotReady));
     assert_eq!(group.raft(1).membership(), &voters(&[1, 2, 3]));
-    group.propose(1, "b").expect("two of three go on");
+    group.propose(1, "b").expect("two of three suffice");
     assert_eq!(group.applied(2), ["a", "b"]);
-    change(&mut group, 1, voters(&[1, 2])).expect("both are there");
+    change(&mut group, 1, voters(&[1, 2])).expect("both are up");
     // A member that was up when the group quiesced may be down by now.
     let mut group = Group::led_by_1(3);
     group.advance_ms(10_000);
@@ -77,7 +77,7 @@ fn change_requires_a_live_majority_of_new_voters() {
     assert_eq!(change(&mut group, 1, voters(&[1, 3])), Err(ProposeRefused::NotReady));
     group.heal();
     group.advance_ms(200);
-    change(&mut group, 1, voters(&[1, 3])).expect("it is heard of again");
+    change(&mut group, 1, voters(&[1, 3])).expect("node 3 replies again");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn invalid_changes_are_refused() {
         matches!(change(group, 1, target), Err(ProposeRefused::Invalid(_)))
     };
     assert!(refused(voters(&[]), &mut group));
-    assert!(refused(voters(&[3, 2, 1, 1]), &mut group), "it is that already");
+    assert!(refused(voters(&[3, 2, 1, 1]), &mut group), "the membership is unchanged");
     assert!(refused(Membership { learners: ids(&[1]), ..voters(&[1, 2]) }, &mut group));
     assert!(refused(Membership { outgoing: ids(&[1]), ..voters(&[1, 2]) }, &mut group));
     assert_eq!(change(&mut group, 2, voters(&[1])), Err(ProposeRefused::NotLeader(Some(NodeId(1)))));
@@ -150,13 +150,13 @@ fn replica_that_missed_its_removal_is_notified_without_disruption() {
     group.isolate(3);
     change(&mut group, 1, voters(&[1, 2])).expect("it leads");
     group.advance_ms(10_000);
-    assert!(group.raft(1).is_quiesced(), "the group rests without it");
+    assert!(group.raft(1).is_quiesced(), "the group quiesces without it");
     let term = group.raft(1).term();
     group.heal();
     group.advance_ms(2_000);
     assert!(group.raft(1).is_quiesced(), "it did not wake the group");
     assert_eq!(group.raft(1).term(), term);
-    assert_eq!(group.raft(3).wake_at(), Time::NEVER, "it knows");
+    assert_eq!(group.raft(3).wake_at(), Time::NEVER, "it has learned of its removal");
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn idle_group_quiesces_and_wakes_on_activity() {
     }
     group.take_sent();
     group.advance_ms(60_000);
-    assert_eq!(group.take_sent(), [], "and costs nothing");
+    assert_eq!(group.take_sent(), [], "a quiesced group sends nothing");
     let now = group.now;
     assert!(!group.raft(1).has_lease(now));
     group.propose(1, "b").expect("it still leads");
@@ -216,7 +216,7 @@ fn restarted_follower_finds_its_quiesced_leader() {
     group.restart(3);
     group.advance_ms(700);
     assert_eq!(group.raft(3).leader(), Some(NodeId(1)));
-    assert_eq!((group.leaders(), group.raft(1).term()), (vec![1], term), "nobody else is elected");
+    assert_eq!((group.leaders(), group.raft(1).term()), (vec![1], term), "no new leader is elected");
     group.advance_ms(5_000);
     assert!(group.raft(3).is_quiesced());
 }
@@ -275,11 +275,7 @@ fn membership_and_hard_state_round_trip_and_reject_invalid_bytes() {
     assert_eq!(state.encode().as_ref(), [1, 5, 1, 3, 70], "version 1");
     let appointed = HardState { version: 300, ..state };
     assert_eq!(HardState::decode(&appointed.encode()), Some(appointed));
-    assert_eq!(
-        appointed.encode()[0],
-        3,
-        "a version of its own, which nodes of before do not take for theirs"
-    );
+    assert_eq!(appointed.encode()[0], 3, "a separate format version, which older nodes reject");
     let unadmitted = HardState { unadmitted: true, ..state };
     assert_eq!(HardState::decode(&unadmitted.encode()), Some(unadmitted));
     assert_eq!(unadmitted.encode().as_ref(), [2, 5, 1, 3, 70], "version 2");

@@ -80,7 +80,7 @@ impl Harness {
                     _ => None,
                 }
             });
-        rounds.max().expect("it was asked something")
+        rounds.max().expect("a round was sent")
     }
 
     /// Delivers an acknowledgement of `match_index` from `from`.
@@ -91,7 +91,8 @@ impl Harness {
     }
 
     fn propose(&mut self, text: &'static str) -> u64 {
-        let index = self.raft.propose(Bytes::from_static(text.as_bytes()), self.now).expect("it is taken");
+        let index =
+            self.raft.propose(Bytes::from_static(text.as_bytes()), self.now).expect("proposal is accepted");
         self.finish();
         index
     }
@@ -134,7 +135,7 @@ fn restarted_primary_requests_a_new_term() {
     let mut requests = Vec::new();
     for _ in 0..10 {
         requests.extend(harness.advance_ms(200).reconfigurations.clone());
-        assert!(!harness.raft.is_leader(), "it may have sent entries that it forgot");
+        assert!(!harness.raft.is_leader(), "it may have lost entries that it sent");
     }
     assert!(requests.contains(&Reconfiguration::Renew), "{requests:?}");
     harness.appoint(&group(6, 4, 1, &[1], Acknowledgement::Sync));
@@ -154,7 +155,7 @@ fn candidate_yields_to_a_member_that_is_ahead() {
     appointed.configuration.consult = 2;
     appointed.configuration.handed_over = false;
     harness.appoint(&appointed);
-    assert!(!harness.raft.is_leader(), "two of three have to say that they hold no more");
+    assert!(!harness.raft.is_leader(), "two of three witnesses must vote");
     harness.step(3, Message::Ahead { term: 2, last_index: 9, last_term: 1 });
     let mut requests = harness.effects.reconfigurations.clone();
     for _ in 0..10 {
@@ -183,7 +184,7 @@ fn joining_member_counts_once_admission_is_requested() {
     let index = harness.propose("x");
     let sent = harness.effects.send.clone();
     harness.acknowledge(3, index);
-    assert_eq!(harness.raft.commit(), 1, "the one that is to come in does not hold it");
+    assert_eq!(harness.raft.commit(), 1, "the joining member lacks the entry");
     harness.effects.send = sent;
     harness.acknowledge(2, index);
     assert_eq!(harness.raft.commit(), index);
@@ -208,9 +209,9 @@ fn admission_requires_the_current_configuration_version() {
         }
         requests.contains(&Reconfiguration::Admit(NodeId(2)))
     };
-    assert!(!is_admitted_with(current - 1, 1), "it will hear that it is not wanted");
-    assert!(!is_admitted_with(0, 1), "it takes itself for one in sync, which it was in an earlier one");
-    assert!(!is_admitted_with(current, 0), "and began anew: what the former one held is gone");
+    assert!(!is_admitted_with(current - 1, 1), "a stale configuration could make it drop its log");
+    assert!(!is_admitted_with(0, 1), "it considers itself in sync by an earlier configuration");
+    assert!(!is_admitted_with(current, 0), "it restarted empty and lost what it had acknowledged");
     assert!(is_admitted_with(current, 1));
 }
 
@@ -218,7 +219,7 @@ fn admission_requires_the_current_configuration_version() {
 fn deposed_primary_rolls_back_and_reports_lost_writes() {
     let mut harness = leading(&[1, 2, 3], Acknowledgement::Async);
     let index = harness.propose("mine");
-    assert_eq!((harness.raft.commit(), harness.raft.stable()), (index, 1), "acknowledged, and not stable");
+    assert_eq!((harness.raft.commit(), harness.raft.stable()), (index, 1), "acknowledged but not stable");
     harness.raft.applied(index);
     let append = |entries| Message::Append {
         term: 2,
@@ -245,12 +246,12 @@ fn async_acknowledgement_requires_a_lease() {
     let mut harness = leading(&[1, 2, 3], Acknowledgement::Async);
     harness.now = harness.now + std::time::Duration::from_millis(290);
     let index = harness.propose("late");
-    assert_eq!(harness.raft.commit(), 1, "another may have been appointed");
+    assert_eq!(harness.raft.commit(), 1, "another primary may have been appointed");
     let sent = harness.effects.send.clone();
     harness.acknowledge(2, index);
     harness.effects.send = sent;
     harness.acknowledge(3, index);
-    assert_eq!(harness.raft.commit(), index, "all who could be appointed hold it");
+    assert_eq!(harness.raft.commit(), index, "every possible successor holds the entry");
 }
 
 #[test]
@@ -334,7 +335,7 @@ fn votes_in_doubt_do_not_suffice_to_lead() {
     harness.step(3, Message::GrantedInDoubt { term: 2 });
     for _ in 0..10 {
         harness.advance_ms(100);
-        assert!(!harness.raft.is_leader(), "the second may hold more");
+        assert!(!harness.raft.is_leader(), "node 2 may hold more");
     }
     harness.step(2, Message::VoteGranted { term: 2 });
     assert!(harness.raft.is_leader() && !harness.raft.is_in_doubt());
@@ -378,7 +379,7 @@ fn doubt_ends_after_reaching_the_leaders_log_end() {
             _ => None,
         })
     };
-    let batch = log_end_request(harness.step(2, heartbeat(1))).expect("it asks where the log ends");
+    let batch = log_end_request(harness.step(2, heartbeat(1))).expect("it requests the log end");
     let entry = |index| Entry { index, term: 1, kind: EntryKind::Normal, payload: Bytes::from_static(b"x") };
     let append = |round, prev_index, entries| Message::Append {
         term: 1,
@@ -391,10 +392,10 @@ fn doubt_ends_after_reaching_the_leaders_log_end() {
     };
     harness.step(2, append(2, 0, vec![entry(1)]));
     harness.step(2, Message::LogEndOk { term: 1, batch: batch + 1, index: 0 });
-    assert!(harness.raft.is_in_doubt(), "an answer to another question");
+    assert!(harness.raft.is_in_doubt(), "the reply is for another request");
     harness.step(2, Message::LogEndOk { term: 1, batch, index: 2 });
     assert!(harness.raft.is_in_doubt(), "the second entry is missing");
-    assert_eq!(log_end_request(harness.step(2, heartbeat(3))), None, "it knows what it lacks");
+    assert_eq!(log_end_request(harness.step(2, heartbeat(3))), None, "it already has the log end");
     harness.step(2, append(4, 1, vec![entry(2)]));
     assert!(!harness.raft.is_in_doubt());
 }
@@ -414,15 +415,15 @@ fn held_entries_commit_and_durable_entries_are_stable() {
     assert_eq!(
         (effects.urgency, effects.waits_for_write),
         (Urgency::Relaxed, true),
-        "nobody waits for the disk"
+        "the write does not wait for a sync"
     );
     let (token, round) = (effects.persist_token.unwrap(), effects.send.iter().find_map(round_of).unwrap());
     harness.raft.step(NodeId(2), Message::Held { term: 1, round, index, version: 0 }, harness.now);
     harness.raft.finish(harness.now, &mut effects);
-    assert_eq!(harness.raft.commit(), 1, "it is not written here");
+    assert_eq!(harness.raft.commit(), 1, "the entry is not written locally yet");
     harness.raft.written(token);
     harness.raft.finish(harness.now, &mut effects);
-    assert_eq!((harness.raft.commit(), harness.raft.stable()), (index, 1), "acknowledged, and not stable");
+    assert_eq!((harness.raft.commit(), harness.raft.stable()), (index, 1), "acknowledged but not stable");
     assert_eq!((harness.raft.copies_of(index, false), harness.raft.copies_of(index, true)), (1, 0));
     harness.raft.persisted(token, harness.now);
     harness.raft.finish(harness.now, &mut effects);
@@ -460,7 +461,7 @@ fn async_members_defer_syncs_until_a_client_waits() {
     let now = member.now;
     let (written, urgency) = deliver(2, append(2, EntryKind::Normal), now);
     assert_eq!((written.is_some(), urgency), (true, Urgency::Soon));
-    assert_eq!(deliver(3, Message::Wake { term: 1 }, now).0, None, "it is not the primary who says so");
+    assert_eq!(deliver(3, Message::Wake { term: 1 }, now).0, None, "the sender is not the primary");
     let (synced, urgency) = deliver(2, Message::Wake { term: 1 }, now);
     assert_eq!((synced.is_some(), urgency), (true, Urgency::Immediate));
     member.raft.persisted(synced.unwrap(), now);
@@ -469,7 +470,7 @@ fn async_members_defer_syncs_until_a_client_waits() {
         member.raft.finish(now, &mut effects);
         effects.persist_token
     };
-    assert_eq!(deliver(2, Message::Wake { term: 1 }), None, "all of it is durable");
+    assert_eq!(deliver(2, Message::Wake { term: 1 }), None, "everything is already durable");
 }
 
 #[test]
@@ -480,7 +481,7 @@ fn primary_requests_a_sync_when_a_client_waits() {
     };
     let mut harness = leading(&[1, 2, 3], Acknowledgement::Async);
     let index = harness.propose("x");
-    assert_eq!(woken(&harness), [0; 0], "nobody waits");
+    assert_eq!(woken(&harness), [0; 0], "no client is waiting");
     harness.acknowledge(3, index);
     harness.raft.request_sync();
     harness.finish();
@@ -489,12 +490,12 @@ fn primary_requests_a_sync_when_a_client_waits() {
     harness.propose("y");
     harness.raft.request_sync();
     harness.finish();
-    assert_eq!(woken(&harness), [0; 0], "nobody waits for a disk");
+    assert_eq!(woken(&harness), [0; 0], "relaxed durability needs no sync");
     let mut harness = leading(&[1, 2, 3], Acknowledgement::Sync);
     harness.propose("x");
     harness.raft.request_sync();
     harness.finish();
-    assert_eq!(woken(&harness), [0; 0], "they hurry anyway");
+    assert_eq!(woken(&harness), [0; 0], "members sync at once anyway");
 }
 
 fn round_of((_, message): &(NodeId, Message)) -> Option<u64> {
@@ -520,7 +521,7 @@ fn primary_with_silent_members_does_not_quiesce() {
     let mut requests = Vec::new();
     for _ in 0..100 {
         requests.extend(harness.advance_ms(100).reconfigurations.clone());
-        assert!(!harness.raft.is_quiesced(), "its requests wait for those two");
+        assert!(!harness.raft.is_quiesced(), "its requests wait for the silent members");
     }
     assert!(harness.raft.is_suspended());
     assert!(requests.contains(&Reconfiguration::Remove(nodes(&[2, 3]))), "{requests:?}");
@@ -603,7 +604,7 @@ fn diverged_replica_refuses_reads() {
             Message::ReadIndex { batch, .. } => Some(*batch),
             _ => None,
         });
-        let batch = requests.expect("the primary is asked");
+        let batch = requests.expect("a read index is requested");
         let reads = &harness.step(2, Message::ReadIndexOk { term: 2, batch, index: committed }).reads;
         assert_eq!(*reads, [(5, answer)]);
     }
@@ -626,7 +627,7 @@ fn fetched_entries_are_sent_while_shipping_is_deferred() {
     let mut harness = leading(&[1], Acknowledgement::Async);
     let round = harness.round_to(2);
     let payload = Bytes::from(vec![0; 2 * Options::default().memory_tail_bytes]);
-    let index = harness.raft.propose(payload.clone(), harness.now).expect("it is taken");
+    let index = harness.raft.propose(payload.clone(), harness.now).expect("proposal is accepted");
     harness.finish();
     harness.raft.applied(index);
     assert!(

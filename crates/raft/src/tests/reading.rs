@@ -46,7 +46,7 @@ fn read_without_a_lease_needs_a_new_round() {
     group.isolate(1);
     group.advance_ms(290);
     group.read(1, 7);
-    assert_eq!(reads(&mut group, 1), [], "the lease is over, and nobody answers");
+    assert_eq!(reads(&mut group, 1), [], "the lease has expired and no member replies");
     group.heal();
     group.read(1, 8);
     assert_eq!(reads(&mut group, 1), [(7, Ok(2)), (8, Ok(2))], "a later round confirms both");
@@ -66,14 +66,14 @@ fn reply_to_an_earlier_round_confirms_nothing() {
         Message::Heartbeat { round, .. } => Some(*round),
         _ => None,
     });
-    let requested = requested.expect("the read began a round");
+    let requested = requested.expect("the read started a round");
     let ok = |round| Message::HeartbeatOk { term, round, commit: 2, quiesced: false, disk_full: false };
     group.deliver(2, 1, ok(1));
     group.settle();
-    assert_eq!(reads(&mut group, 1), [], "that one began too long ago even for a lease");
+    assert_eq!(reads(&mut group, 1), [], "that round is too old even for a lease");
     group.deliver(2, 1, ok(requested + 50));
     group.settle();
-    assert_eq!(reads(&mut group, 1), [], "a round that never was confirms nothing");
+    assert_eq!(reads(&mut group, 1), [], "a round that was never started confirms nothing");
     group.deliver(2, 1, ok(requested));
     group.settle();
     assert_eq!(reads(&mut group, 1), [(7, Ok(2))]);
@@ -115,7 +115,7 @@ fn lost_read_index_request_is_retried_and_duplicate_reply_ignored() {
         group.deliver(1, 3, answer);
     }
     group.settle();
-    assert_eq!(reads(&mut group, 3), [], "the answer to an earlier question");
+    assert_eq!(reads(&mut group, 3), [], "the reply is for an earlier request");
 }
 
 #[test]

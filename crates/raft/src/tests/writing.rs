@@ -66,7 +66,7 @@ fn duplicate_or_late_append_changes_nothing() {
     group.deliver(3, 2, late.clone());
     group.deliver(3, 2, late);
     replies(&mut group);
-    assert_eq!(group.raft(2).last_index(), 5, "what follows is kept");
+    assert_eq!(group.raft(2).last_index(), 5, "later entries are kept");
     assert_eq!(group.raft(2).commit(), 3);
 }
 
@@ -113,12 +113,12 @@ fn token_does_not_cover_entries_rewritten_after_it() {
     let mut effects = Effects::default();
     raft.step(NodeId(1), append(1, (0, 0), 0, vec![entry(1, 1, "a"), entry(2, 1, "b")]), now);
     raft.finish(now, &mut effects);
-    let first = effects.persist_token.expect("entries were given out");
+    let first = effects.persist_token.expect("entries were submitted");
     raft.step(NodeId(3), append(2, (1, 1), 0, vec![entry(2, 2, "c"), entry(3, 2, "d")]), now);
     raft.finish(now, &mut effects);
-    let second = effects.persist_token.expect("entries were given out");
+    let second = effects.persist_token.expect("entries were submitted");
     raft.persisted(first, now);
-    assert_eq!(raft.durable_index(), 1, "entry 2 as it is now is not durable yet");
+    assert_eq!(raft.durable_index(), 1, "the new entry 2 is not durable yet");
     raft.persisted(second, now);
     assert_eq!(raft.durable_index(), 3);
 }
@@ -183,7 +183,7 @@ fn pipelining_respects_the_window() {
             .map(|(_, _, m)| if let Message::Append { entries, .. } = m { entries.len() } else { 0 })
             .sum()
     };
-    assert_eq!(to_2(group.take_sent()), 5, "the one that passes the limit is the last");
+    assert_eq!(to_2(group.take_sent()), 5, "sending stops after the append that exceeds the limit");
     group.replicas.get_mut(&2).expect("a replica").slow_disk = false;
     group.settle();
     assert_eq!(group.applied(2).len(), 50);
@@ -235,11 +235,11 @@ fn follower_behind_the_log_gets_one_snapshot_and_resumes() {
     let meta = group.raft(1).meta_at(9).expect("it is in the log");
     let now = group.now;
     assert!(group.raft(3).restore(&meta, now));
-    assert!(!group.raft(3).restore(&meta, now), "it is here already");
+    assert!(!group.raft(3).restore(&meta, now), "the snapshot is already installed");
     group.raft(1).snapshot_delivered(NodeId(3), Some(9), now);
     group.settle();
     assert_eq!(group.raft(3).commit(), 11);
-    assert_eq!(group.applied(3), ["a", "a"], "what follows the snapshot");
+    assert_eq!(group.applied(3), ["a", "a"], "only entries after the snapshot are applied");
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn snapshot_keeps_a_matching_longer_log() {
     assert!(group.raft(2).restore(&contradicting, now));
     assert_eq!((group.raft(2).commit(), group.raft(2).last_index()), (5, 5));
     group.settle();
-    assert!(group.replicas[&2].log.is_empty(), "the log on disk begins anew");
+    assert!(group.replicas[&2].log.is_empty(), "the log on disk is reset");
 }
 
 #[test]
@@ -304,7 +304,7 @@ fn replication_pauses_while_the_followers_disk_is_full() {
     let has_appends = |sent: &[(u64, u64, Message)]| {
         sent.iter().any(|(_, to, message)| *to == 3 && matches!(message, Message::Append { .. }))
     };
-    assert!(!has_appends(&group.take_sent()), "no entries are pushed at it");
+    assert!(!has_appends(&group.take_sent()), "no entries are sent to it");
     group.raft(3).set_disk_full(false);
     group.advance_ms(130);
     assert_eq!(group.applied(3), ["a"]);
@@ -403,7 +403,7 @@ fn restarted_replica_recovers_a_recent_commit_index() {
         let raft = group.raft(id);
         // Without any contact with a leader, the commit index may lag.
         let known = raft.commit();
-        assert!((committed - 600..=committed).contains(&known), "{id} knows of {known}");
+        assert!((committed - 600..=committed).contains(&known), "{id} recovered commit index {known}");
         let (mut effects, mut applied) = (Effects::default(), 0);
         while raft.has_more_to_apply() {
             raft.finish(now, &mut effects);
@@ -450,7 +450,7 @@ fn persisted_commit_index_never_exceeds_the_durable_index() {
         })
     };
     assert_eq!(written(0, 300, false), Some(0), "the term goes to disk, and nothing is durable yet");
-    assert_eq!(written(300, 600, true), None, "nothing was durable when it was handed out");
+    assert_eq!(written(300, 600, true), None, "nothing was durable when the batch was submitted");
     assert_eq!(written(600, 900, false), Some(600));
 }
 

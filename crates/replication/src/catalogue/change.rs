@@ -131,12 +131,12 @@ impl Change {
     pub fn apply(&self, before: &Catalogue) -> Result<(Catalogue, BTreeSet<Record>), Refusal> {
         if let Change::Found(first) = self {
             if before.epoch > 0 {
-                return refuse("there is a catalogue already");
+                return refuse("the catalogue already exists");
             }
             return Ok(((**first).clone(), Record::all(first).into_iter().collect()));
         }
         if before.epoch == 0 {
-            return refuse("there is no catalogue yet");
+            return refuse("the catalogue does not exist yet");
         }
         let mut after = before.clone();
         let mut touched = BTreeSet::new();
@@ -178,7 +178,7 @@ impl Change {
         touched: &mut BTreeSet<Record>,
     ) -> Result<(), Refusal> {
         match self {
-            Change::Found(_) => unreachable!("handled before"),
+            Change::Found(_) => unreachable!("handled in apply"),
             Change::Join { node, member, replaces } => join(catalogue, touched, *node, member, *replaces),
             Change::Introduce { node, client, peer, zone, format } => {
                 let member = edit_member(catalogue, touched, *node)?;
@@ -211,7 +211,7 @@ impl Change {
             Change::Abandon { node } => super::copies::abandon(catalogue, touched, *node),
             Change::Voters(voters) => {
                 if voters.is_empty() || voters.iter().any(|voter| !catalogue.members.contains_key(voter)) {
-                    return refuse("who votes on the catalogue has to be a member");
+                    return refuse("catalogue voters must be members");
                 }
                 catalogue.voters.clone_from(voters);
                 catalogue.voters.sort_unstable();
@@ -226,7 +226,8 @@ impl Change {
                 let present = catalogue.partitions.len() as u32 + u32::from(catalogue.split.is_some());
                 if *wanted < present || *wanted > MAX_PARTITIONS {
                     return refuse(format!(
-                        "there are {present} partitions; they can be made more, up to {MAX_PARTITIONS}, but not fewer"
+                        "there are {present} partitions; the count can be raised up to {MAX_PARTITIONS}, \
+                         but not lowered"
                     ));
                 }
                 catalogue.partitions_wanted = *wanted;
@@ -236,7 +237,9 @@ impl Change {
             Change::Split { partition, first_slot } => split(catalogue, touched, *partition, *first_slot),
             Change::Settings(settings) => {
                 if settings.replication_factor == 0 || settings.moves_at_once == 0 {
-                    return refuse("replication factor and moves at once are at least 1");
+                    return refuse(
+                        "the replication factor and the number of concurrent moves must be at least 1",
+                    );
                 }
                 let former = std::mem::replace(&mut catalogue.settings, settings.clone()).replication_factor;
                 touched.insert(Record::Settings);
@@ -287,7 +290,8 @@ impl Change {
                 let Some(keyspace) = catalogue.keyspaces.get_mut(prefix) else { return no_keyspace(prefix) };
                 if keyspace.policy.strategy() != policy.strategy() {
                     return refuse(format!(
-                        "the keyspace is replicated by {}, and that cannot be changed: make another keyspace, copy, and drop this one",
+                        "the keyspace uses the {} strategy, which cannot be changed: create another \
+                         keyspace, copy the keys, and drop this one",
                         keyspace.policy.strategy().name()
                     ));
                 }
@@ -304,7 +308,8 @@ impl Change {
                     if matches!(former, Policy::MultiPrimary { options: previous, .. } if previous.counters != options.counters)
                     {
                         return refuse(
-                            "COUNTERS cannot be changed: what counters may be taken from is decided with each of their writes; make another keyspace, copy, and drop this one",
+                            "COUNTERS cannot be changed, because every write to a counter determines its \
+                             escrow; create another keyspace, copy the keys, and drop this one",
                         );
                     }
                     *number = former.number();
@@ -323,7 +328,7 @@ impl Change {
             }
             Change::DropKeyspace { prefix } => {
                 if prefix.is_empty() {
-                    return refuse("the keyspace of all other keys cannot be dropped");
+                    return refuse("the default keyspace cannot be dropped");
                 }
                 let Some(dropped) = catalogue.keyspaces.remove(prefix) else { return no_keyspace(prefix) };
                 let groups: Vec<PartitionId> =
@@ -371,7 +376,7 @@ fn fingerprint_of_epoch(catalogue: &Catalogue) -> u128 {
         let mut mutation = MutationBuilder::new();
         mutation.push(&Operation::Set { key: &key, value: &value, expire_at_ms: None });
         if let Some(mutation) = mutation.finish() {
-            table.apply(&mutation).expect("an own mutation is well formed");
+            table.apply(&mutation).expect("a locally built mutation is well formed");
         }
     }
     consort_data::fingerprint(&key, &View::new(&table, None, 0))
@@ -383,7 +388,7 @@ fn edit_member<'a>(
     node: NodeId,
 ) -> Result<&'a mut Member, Refusal> {
     let Some(member) = catalogue.members.get_mut(&node) else {
-        return refuse(format!("node {:016x} is no member", node.0));
+        return refuse(format!("node {:016x} is not a member", node.0));
     };
     touched.insert(Record::Member(node));
     Ok(member)
@@ -401,21 +406,21 @@ fn set_users(
             continue;
         };
         if name.is_empty() || name.len() > MAX_USER_NAME_BYTES {
-            return refuse(format!("the name of a user has 1 to {MAX_USER_NAME_BYTES} bytes"));
+            return refuse(format!("a user name must be 1 to {MAX_USER_NAME_BYTES} bytes long"));
         }
         if rules.len() > MAX_RULES_BYTES {
-            return refuse(format!("the rules of a user have at most {MAX_RULES_BYTES} bytes"));
+            return refuse(format!("a user's rules must not exceed {MAX_RULES_BYTES} bytes"));
         }
         catalogue.users.insert(name.clone(), rules.clone());
     }
     if catalogue.users.len() > MAX_USERS {
-        return refuse(format!("{MAX_USERS} users are the most"));
+        return refuse(format!("the limit of {MAX_USERS} users has been reached"));
     }
     Ok(())
 }
 
 fn with_keyspace_context(prefix: &[u8], Refusal(reason): Refusal) -> Refusal {
-    Refusal(format!("the keyspace '{}': {reason}", consort_resp::Escaped(prefix)))
+    Refusal(format!("keyspace '{}': {reason}", consort_resp::Escaped(prefix)))
 }
 
 /// Checks that enough active nodes remain for the required replicas. Silent nodes do not count.
@@ -425,14 +430,15 @@ fn check_enough_nodes(catalogue: &Catalogue) -> Result<(), Refusal> {
     let copies = catalogue.settings.replication_factor as usize;
     if eligible < copies {
         return refuse(format!(
-            "{eligible} nodes would be left to hold partitions, and each partition lives on {copies}: add a node first"
+            "{eligible} nodes would be left to hold partitions, but each partition needs {copies}: add a \
+             node first"
         ));
     }
     for (prefix, keyspace) in &catalogue.keyspaces {
         if let Policy::Leaderless { options, .. } = &keyspace.policy
             && options.replicas as usize > eligible
         {
-            let reason = format!("{eligible} nodes would be left, and it has REPLICAS {}", options.replicas);
+            let reason = format!("{eligible} nodes would be left, but it has REPLICAS {}", options.replicas);
             return Err(with_keyspace_context(prefix, Refusal(reason)));
         }
     }
@@ -447,26 +453,26 @@ fn join(
     replaces: Option<NodeId>,
 ) -> Result<(), Refusal> {
     if let Some(name) = catalogue.removed.get(&node) {
-        return refuse(format!("node {:016x} ('{name}') was removed or replaced, and stays so", node.0));
+        return refuse(format!("node {:016x} ('{name}') was removed or replaced and cannot rejoin", node.0));
     }
     if let Some(known) = catalogue.members.get(&node) {
         if known.format == member.format {
             return Ok(());
         }
         return refuse(format!(
-            "node {:016x} was formatted as {:016x} and comes as {:016x}: its disk was replaced or emptied",
+            "node {:016x} was formatted as {:016x} but presents {:016x}: its disk was replaced or emptied",
             node.0, known.format, member.format
         ));
     }
     if catalogue.members.len() >= MAX_MEMBERS {
-        return refuse(format!("{MAX_MEMBERS} members are the most"));
+        return refuse(format!("the limit of {MAX_MEMBERS} members has been reached"));
     }
     let mut member = member.clone();
     if let Some(old) = replaces {
         rebuild::replace_member(catalogue, touched, old, (node, &mut member))?;
     }
     if let Some((other, _)) = catalogue.member_named(&member.name) {
-        return refuse(format!("the name '{}' is that of node {:016x}", member.name, other.0));
+        return refuse(format!("the name '{}' is already used by node {:016x}", member.name, other.0));
     }
     catalogue.members.insert(node, member);
     touched.insert(Record::Member(node));
@@ -475,13 +481,13 @@ fn join(
 
 fn remove(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, node: NodeId) -> Result<(), Refusal> {
     if catalogue.voters.contains(&node) {
-        return refuse(format!("node {:016x} votes on the catalogue", node.0));
+        return refuse(format!("node {:016x} is a catalogue voter", node.0));
     }
     if catalogue.has_replicas(node) {
         return refuse(format!("node {:016x} holds partitions", node.0));
     }
     let Some(member) = catalogue.members.remove(&node) else {
-        return refuse(format!("node {:016x} is no member", node.0));
+        return refuse(format!("node {:016x} is not a member", node.0));
     };
     touched.insert(Record::Member(node));
     catalogue.removed.insert(node, member.name);
@@ -497,10 +503,10 @@ fn place(
 ) -> Result<(), Refusal> {
     let distinct: BTreeSet<NodeId> = to.iter().copied().collect();
     if to.is_empty() || distinct.len() != to.len() {
-        return refuse("a partition lives on at least one node, and on each once");
+        return refuse("a partition needs at least one node, and each node may appear only once");
     }
     if let Some(non_member) = to.iter().find(|node| !catalogue.members.contains_key(node)) {
-        return refuse(format!("node {:016x} is no member", non_member.0));
+        return refuse(format!("node {:016x} is not a member", non_member.0));
     }
     let Some(record) = catalogue.partitions.get_mut(partition.0 as usize) else {
         return refuse(format!("there is no partition {}", partition.0));
@@ -524,7 +530,10 @@ fn split(
     first_slot: u16,
 ) -> Result<(), Refusal> {
     if let Some(Split { parent, .. }) = catalogue.split {
-        return refuse(format!("partition {} is being split, and one is at a time", parent.0));
+        return refuse(format!(
+            "partition {} is being split, and only one split can run at a time",
+            parent.0
+        ));
     }
     let Some(record) = catalogue.partitions.get(parent.0 as usize) else {
         return refuse(format!("there is no partition {}", parent.0));
@@ -596,13 +605,13 @@ fn create_keyspace(
     policy: &Policy,
 ) -> Result<(), Refusal> {
     if prefix.len() > MAX_PREFIX_BYTES {
-        return refuse(format!("a prefix has at most {MAX_PREFIX_BYTES} bytes"));
+        return refuse(format!("a prefix must not exceed {MAX_PREFIX_BYTES} bytes"));
     }
     if catalogue.keyspaces.contains_key(prefix) {
-        return refuse("there is a keyspace of this prefix already");
+        return refuse("a keyspace with this prefix already exists");
     }
     if catalogue.keyspaces.len() >= MAX_KEYSPACES {
-        return refuse(format!("{MAX_KEYSPACES} keyspaces are the most"));
+        return refuse(format!("the limit of {MAX_KEYSPACES} keyspaces has been reached"));
     }
     let mut policy = policy.clone();
     match &mut policy {
@@ -679,7 +688,7 @@ fn create_groups(
 fn next_number(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Result<u16, Refusal> {
     if catalogue.keyspaces_numbered >= MAX_KEYSPACE_NUMBER {
         return refuse(format!(
-            "{MAX_KEYSPACE_NUMBER} keyspaces with groups of their own were made, which are the most"
+            "the lifetime limit of {MAX_KEYSPACE_NUMBER} keyspaces with their own groups has been reached"
         ));
     }
     catalogue.keyspaces_numbered += 1;
@@ -730,13 +739,15 @@ fn alter_leaderless_sets(
     let previous = catalogue.replica_sets_of(number).find_map(|(_, group)| group.leaderless);
     if previous.is_some_and(|previous| previous.replicas != options.replicas) {
         return refuse(
-            "REPLICAS of a leaderless keyspace cannot be changed: reads and writes under way would miss one another; make another keyspace, copy, and drop this one",
+            "REPLICAS of a leaderless keyspace cannot be changed, because the quorums of in-flight reads \
+             and writes would not intersect; create another keyspace, copy the keys, and drop this one",
         );
     }
     for (partition, group) in catalogue.replica_sets.range_mut(PartitionId::all_of_keyspace(number)) {
         if group.former_quorums.len() >= MAX_FORMER_QUORUMS {
             return refuse(
-                "R and W were changed often while a replica was away, and not all replicas are known to go by what holds now: wait until it is back",
+                "R and W were changed too often while a replica was unreachable, and not all replicas have \
+                 confirmed the current values: wait until it is back",
             );
         }
         group.alter(*options);
@@ -749,10 +760,7 @@ fn alter_leaderless_sets(
 fn check_quorums(catalogue: &Catalogue, options: &Leaderless) -> Result<(), Refusal> {
     let members = catalogue.members.len();
     if options.replicas as usize > members {
-        return refuse(format!(
-            "REPLICAS {} is more than the {members} nodes that there are",
-            options.replicas
-        ));
+        return refuse(format!("REPLICAS {} exceeds the {members} nodes of the cluster", options.replicas));
     }
     let copies = options.copies(catalogue.settings.replication_factor);
     for (name, level) in [("R", options.read), ("W", options.write)] {
@@ -760,7 +768,8 @@ fn check_quorums(catalogue: &Catalogue, options: &Leaderless) -> Result<(), Refu
             && (count == 0 || count as usize > copies)
         {
             return refuse(format!(
-                "{name} {count} is out of range: there are {copies} replicas; {name} is from 1 to {copies}, or ONE, QUORUM, ALL, LOCAL-QUORUM"
+                "{name} {count} is out of range: there are {copies} replicas; {name} must be from 1 to \
+                 {copies}, or ONE, QUORUM, ALL or LOCAL-QUORUM"
             ));
         }
     }
@@ -770,7 +779,7 @@ fn check_quorums(catalogue: &Catalogue, options: &Leaderless) -> Result<(), Refu
 fn check_replicas(members: usize, options: &MultiPrimary) -> Result<(), Refusal> {
     match options.replicas {
         Replicas::Count(count) if count as usize > members => {
-            refuse(format!("REPLICAS {count} is more than the {members} nodes that there are"))
+            refuse(format!("REPLICAS {count} exceeds the {members} nodes of the cluster"))
         }
         _ => Ok(()),
     }
@@ -783,13 +792,10 @@ fn update_replica_set(
     next: &ReplicaSet,
 ) -> Result<(), Refusal> {
     let Some(record) = catalogue.replica_sets.get_mut(&partition) else {
-        return refuse(format!(
-            "there is no group {:08x} that takes writes on all its replicas",
-            partition.0
-        ));
+        return refuse(format!("there is no merged group {:08x}", partition.0));
     };
     if next.version != record.version + 1 {
-        return refuse("the group's replicas are others by now");
+        return refuse("the group's replica set has changed in the meantime");
     }
     record.clone_from(next);
     touched.insert(Record::ReplicaSet(partition));
@@ -801,7 +807,8 @@ fn check_options(catalogue: &Catalogue, options: &PrimaryReplica) -> Result<(), 
     let copies = catalogue.settings.replication_factor;
     if options.replicas > copies {
         return refuse(format!(
-            "REPLICAS {} is more than the {copies} copies that each partition has; NODE SETTING replication-factor changes that",
+            "REPLICAS {} exceeds the replication factor of {copies}; change it with NODE SETTING \
+             replication-factor",
             options.replicas
         ));
     }
@@ -810,19 +817,20 @@ fn check_options(catalogue: &Catalogue, options: &PrimaryReplica) -> Result<(), 
         && (needed == 0 || needed >= copies)
     {
         return refuse(format!(
-            "ACK semi-sync {needed} makes no sense with {copies} copies: from 1 to {} beside the primary",
+            "ACK semi-sync {needed} is out of range for {copies} copies: it must be from 1 to {}, not \
+             counting the primary",
             copies.saturating_sub(1)
         ));
     }
     let partitions = catalogue.partitions.len();
     if options.groups as usize > partitions {
-        return refuse(format!("GROUPS is from 1 to the number of partitions, which is {partitions}"));
+        return refuse(format!("GROUPS must be from 1 to the number of partitions, which is {partitions}"));
     }
     if options.min_in_sync == 0 || options.min_in_sync > copies {
-        return refuse(format!("MIN-IN-SYNC is from 1 to the number of copies, which is {copies}"));
+        return refuse(format!("MIN-IN-SYNC must be from 1 to the number of copies, which is {copies}"));
     }
     if options.max_lag_bytes == 0 || options.max_lag_ms == 0 {
-        return refuse("a bound of lag is at least 1");
+        return refuse("a lag limit must be at least 1");
     }
     Ok(())
 }
@@ -855,7 +863,7 @@ fn configure(
         return refuse(format!("there is no group {:08x}", partition.0));
     };
     if configuration.version != record.version + 1 {
-        return refuse("the group's configuration is another by now");
+        return refuse("the group's configuration has changed in the meantime");
     }
     record.clone_from(configuration);
     touched.insert(Record::Group(partition));
@@ -863,5 +871,5 @@ fn configure(
 }
 
 pub(super) fn no_keyspace(prefix: &Bytes) -> Result<(), Refusal> {
-    refuse(format!("there is no keyspace of the prefix '{}'", consort_resp::Escaped(prefix)))
+    refuse(format!("there is no keyspace with the prefix '{}'", consort_resp::Escaped(prefix)))
 }

@@ -506,9 +506,9 @@ mod tests {
                 hot_read_rate: 0,
             };
             let Some(change) = next_change(&input) else { return };
-            let Ok((next, _)) = change.apply(catalogue) else { panic!("{change:?} is refused") };
+            let Ok((next, _)) = change.apply(catalogue) else { panic!("{change:?} was refused") };
             *catalogue = next;
-            assert!(index < 10_000, "the steward finds no end");
+            assert!(index < 10_000, "the controller did not converge");
         }
     }
 
@@ -542,11 +542,11 @@ mod tests {
             Change::Place(vec![(PartitionId(0), to)]),
             Change::Split { partition: PartitionId(0), first_slot },
         ] {
-            catalogue = change.apply(&catalogue).expect("it can be").0;
+            catalogue = change.apply(&catalogue).expect("the change is valid").0;
         }
         run(&mut catalogue, &[target]);
         assert!(catalogue.partitions[0].moving_to.is_empty(), "{:?}", catalogue.partitions[0]);
-        assert!(catalogue.split.is_some(), "now it can be split");
+        assert!(catalogue.split.is_some(), "the split can proceed now");
     }
 
     /// Fallback nodes may hold acknowledged writes.
@@ -559,13 +559,14 @@ mod tests {
             Policy::Leaderless { number: 0, options }
         };
         let create = Change::CreateKeyspace { prefix: "p:".into(), policy: policy(true), read: None };
-        catalogue = create.apply(&catalogue).expect("there are four").0;
+        catalogue = create.apply(&catalogue).expect("there are four nodes").0;
         for (node, set_member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
             (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);
         }
         let alter = Change::AlterKeyspace { prefix: "p:".into(), policy: policy(false), read: None };
-        catalogue = alter.apply(&catalogue).expect("it can be").0;
-        let (&partition, record) = catalogue.replica_sets.first_key_value().expect("it has one group");
+        catalogue = alter.apply(&catalogue).expect("the change is valid").0;
+        let (&partition, record) =
+            catalogue.replica_sets.first_key_value().expect("the keyspace has one group");
         let is_settled = |released: &[u64]| {
             let release =
                 released.iter().map(|node| (*node, Reconfiguration::Release { shard: 0, shard_count: 1 }));
@@ -602,11 +603,12 @@ mod tests {
             MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(3), counters: Counters::Sum };
         let policy = Policy::MultiPrimary { number: 0, options };
         let create = Change::CreateKeyspace { prefix: "m:".into(), policy, read: None };
-        catalogue = create.apply(&catalogue).expect("there are three").0;
+        catalogue = create.apply(&catalogue).expect("there are three nodes").0;
         for (node, set_member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
             (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);
         }
-        let (&partition, record) = catalogue.replica_sets.first_key_value().expect("it has one group");
+        let (&partition, record) =
+            catalogue.replica_sets.first_key_value().expect("the keyspace has one group");
         let is_excluded = |requesters: &[u64]| {
             let reconfiguration = Reconfiguration::Exclude(NodeId(3));
             let request = |from: &u64| ReconfigurationRequest {
@@ -627,8 +629,8 @@ mod tests {
             });
             matches!(change, Some(Change::ReplicaSets(decided)) if decided[0].1.members[&NodeId(3)].excluded)
         };
-        assert!(!is_excluded(&[1, 2]), "they may be cut off from it");
-        assert!(!is_excluded(&[3]), "nobody keeps much for it");
+        assert!(!is_excluded(&[1, 2]), "they may merely be cut off from it");
+        assert!(!is_excluded(&[3]), "no peer retains much for it");
         assert!(is_excluded(&[3, 1]) && is_excluded(&[1, 3]));
     }
 
@@ -649,7 +651,7 @@ mod tests {
     fn silent_node_is_reactivated_only_after_a_heartbeat() {
         let mut catalogue = founded(4, 1, 1000);
         let (node, state) = (NodeId(4), MemberState::Silent);
-        catalogue = Change::State { node, state }.apply(&catalogue).expect("it can be").0;
+        catalogue = Change::State { node, state }.apply(&catalogue).expect("the change is valid").0;
         assert_eq!(next_after_restart(&catalogue, &[1, 2, 3]), None);
         let back = Change::State { node, state: MemberState::Active };
         assert_eq!(next_after_restart(&catalogue, &[1, 2, 3, 4]), Some(back));
@@ -686,7 +688,7 @@ mod tests {
             MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(4), counters: Counters::Sum };
         let policy = Policy::MultiPrimary { number: 0, options };
         let create = Change::CreateKeyspace { prefix: "m:".into(), policy, read: None };
-        catalogue = create.apply(&catalogue).expect("there are four").0;
+        catalogue = create.apply(&catalogue).expect("there are four nodes").0;
         for (node, set_member) in catalogue.replica_sets.values_mut().flat_map(|set| &mut set.members) {
             (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);
         }

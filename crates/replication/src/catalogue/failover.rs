@@ -41,7 +41,8 @@ pub(super) fn failover(
     let number = keyspace.policy.number();
     if catalogue.groups_of(number).next().is_none() {
         return refuse(format!(
-            "a keyspace of {} has no primaries that could be others; CONSORT TRANSFER hands the leadership of a partition over",
+            "a {} keyspace has no primaries to fail over; use CONSORT TRANSFER to move the leadership of a \
+             partition",
             keyspace.policy.strategy().name()
         ));
     }
@@ -54,7 +55,7 @@ pub(super) fn failover(
                 let others = group.replicas.iter().copied();
                 let mut others = others.filter(|node| *node != group.primary && group.in_sync.contains(node));
                 let Some(other) = others.next() else {
-                    return refuse(format!("group {:08x} has nobody else in sync", partition.0));
+                    return refuse(format!("group {:08x} has no other in-sync replica", partition.0));
                 };
                 group.pinned = Some(other);
             }
@@ -154,8 +155,8 @@ mod tests {
         let policy = Policy::PrimaryReplica { number: 0, options };
         let create = Change::CreateKeyspace { prefix: Bytes::from_static(b"p:"), policy, read: None };
         let (mut catalogue, _) =
-            create.apply(&Catalogue::genesis(members, 1, settings)).expect("it can be made");
-        let group = catalogue.groups.get_mut(&GROUP).expect("there is one");
+            create.apply(&Catalogue::genesis(members, 1, settings)).expect("the keyspace is valid");
+        let group = catalogue.groups.get_mut(&GROUP).expect("the group exists");
         (group.primary, group.replicas) = (ONE, vec![ONE, TWO, THREE]);
         change(group);
         catalogue
@@ -165,7 +166,7 @@ mod tests {
     fn forced(catalogue: &Catalogue, node: NodeId, dead: &[NodeId], except: &[PartitionId]) -> Configuration {
         let target = Target::Forced { node, dead: dead.to_vec(), except: except.to_vec() };
         let command = Change::Failover { prefix: Bytes::from_static(b"p:"), target };
-        let (after, _) = command.apply(catalogue).expect("it holds a copy");
+        let (after, _) = command.apply(catalogue).expect("the node holds a replica");
         after.groups[&GROUP].clone()
     }
 
@@ -182,7 +183,7 @@ mod tests {
         assert_eq!(forced(&alone, THREE, &[ONE], &[]), *before);
         let dead = forced(&alone, THREE, &[ONE, TWO], &[]);
         assert_eq!((dead.primary, dead.in_sync.as_slice()), (THREE, &[THREE][..]));
-        assert_eq!(dead.settling, [ONE, TWO], "what they have is listed when they come back");
+        assert_eq!(dead.settling, [ONE, TWO], "their lost writes are listed when they return");
         let itself = forced(&alone, TWO, &[ONE], &[]);
         assert_eq!((itself.primary, itself.term, itself.witnesses.len()), (TWO, before.term + 1, 0));
     }
@@ -199,7 +200,11 @@ mod tests {
         }
         let all = with_group(|_| {});
         let after = forced(&all, TWO, &[ONE], &[]);
-        assert_eq!((after.primary, after.pinned), (ONE, Some(TWO)), "the third may hold what this one lacks");
+        assert_eq!(
+            (after.primary, after.pinned),
+            (ONE, Some(TWO)),
+            "the third replica may hold writes that this one lacks"
+        );
         assert_eq!(forced(&all, TWO, &[ONE, THREE], &[]).primary, TWO);
     }
 
@@ -218,7 +223,7 @@ mod tests {
         assert_eq!(
             (alone.holders(), alone.witnesses.len()),
             ((&[TWO][..], 1), 0),
-            "nobody is left to be asked"
+            "no witness is left to consult"
         );
     }
 

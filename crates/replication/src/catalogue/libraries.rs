@@ -36,7 +36,8 @@ pub fn check_libraries<'t>(texts: impl Iterator<Item = &'t Bytes>) -> Result<(),
     let (count, bytes) = texts.fold((0, 0), |(count, bytes), text| (count + 1, bytes + text.len()));
     if count > MAX_LIBRARIES || bytes > MAX_LIBRARY_BYTES {
         return refuse(format!(
-            "there can be {MAX_LIBRARIES} libraries of functions, with {MAX_LIBRARY_BYTES} bytes together"
+            "function libraries are limited to {MAX_LIBRARIES} libraries and {MAX_LIBRARY_BYTES} bytes in \
+             total"
         ));
     }
     Ok(())

@@ -43,7 +43,7 @@ pub(super) fn set(
             catalogue.members.contains_key(node) && !holds
         };
         if distinct.len() != read_replicas.len() || !distinct.iter().all(is_eligible) {
-            return refuse(format!("partition {} cannot be read there", partition.0));
+            return refuse(format!("invalid read replicas for partition {}", partition.0));
         }
         match read_replicas.is_empty() {
             true => catalogue.read_replicas.remove(partition),
@@ -183,9 +183,9 @@ mod tests {
                 hot_read_rate: HOT,
             };
             let Some(change) = next(&input) else { return };
-            *catalogue = change.apply(catalogue).expect("it makes sense").0;
+            *catalogue = change.apply(catalogue).expect("the change is valid").0;
         }
-        panic!("it comes to no rest: {:?}", catalogue.read_replicas);
+        panic!("did not converge: {:?}", catalogue.read_replicas);
     }
 
     fn ready_nodes(catalogue: &Catalogue) -> Vec<u64> {
@@ -197,17 +197,17 @@ mod tests {
     fn read_replicas_follow_the_load_with_hysteresis() {
         let mut catalogue = catalogue(6);
         run(&mut catalogue, Some(3 * HOT), true);
-        assert!(ready_nodes(&catalogue).is_empty(), "as many as three are to answer");
+        assert!(ready_nodes(&catalogue).is_empty(), "three replicas can serve this rate");
         run(&mut catalogue, Some(3 * HOT + 1), true);
         assert_eq!(ready_nodes(&catalogue), [4]);
         run(&mut catalogue, Some(5 * HOT + 1), true);
         assert_eq!(ready_nodes(&catalogue), [4, 5, 6], "there are no more nodes");
         run(&mut catalogue, Some(5 * HOT / 2), true);
-        assert_eq!(ready_nodes(&catalogue).len(), 3, "half of what five answer: it stays");
+        assert_eq!(ready_nodes(&catalogue).len(), 3, "half the capacity of five copies removes none");
         run(&mut catalogue, Some(5 * HOT / 2 - 1), true);
         assert_eq!(ready_nodes(&catalogue).len(), 2);
         run(&mut catalogue, None, true);
-        assert_eq!(ready_nodes(&catalogue).len(), 2, "who has just begun to lead knows nothing yet");
+        assert_eq!(ready_nodes(&catalogue).len(), 2, "a new controller has no load reports yet");
         run(&mut catalogue, Some(0), true);
         assert!(catalogue.read_replicas.is_empty());
     }
@@ -233,7 +233,7 @@ mod tests {
         // Its node leaves, is drained or falls silent.
         for state in [MemberState::Leaving, MemberState::Draining, MemberState::Silent] {
             let mut catalogue = all.clone();
-            catalogue.members.get_mut(&NodeId(5)).expect("it is there").state = state;
+            catalogue.members.get_mut(&NodeId(5)).expect("the node is a member").state = state;
             run(&mut catalogue, hot, true);
             assert_eq!(ready_nodes(&catalogue), [4], "{state:?}");
             assert!(!catalogue.has_replicas(NodeId(5)));
@@ -259,8 +259,8 @@ mod tests {
             read_load: Some(&read_load),
             hot_read_rate: 0,
         };
-        let change = next(&input).expect("they go");
-        catalogue = change.apply(&catalogue).expect("it makes sense").0;
+        let change = next(&input).expect("the read replicas are removed");
+        catalogue = change.apply(&catalogue).expect("the change is valid").0;
         assert!(catalogue.read_replicas.is_empty());
     }
 

@@ -18,7 +18,7 @@ pub(super) fn replace_member(
     (node, member): (NodeId, &mut Member),
 ) -> Result<(), Refusal> {
     let Some(former) = catalogue.members.remove(&old) else {
-        return refuse(format!("node {:016x}, which is to be replaced, is no member", old.0));
+        return refuse(format!("node {:016x} cannot be replaced because it is not a member", old.0));
     };
     // Operator decisions carry over; the silent state does not.
     member.weight = former.weight;
@@ -73,7 +73,7 @@ mod tests {
     }
 
     fn after(catalogue: &Catalogue, change: Change) -> Catalogue {
-        change.apply(catalogue).expect("it can be").0
+        change.apply(catalogue).expect("the change is valid").0
     }
 
     /// Node `number` rejoins under a new id.
@@ -89,18 +89,18 @@ mod tests {
     #[test]
     fn second_rebuild_waits_until_the_first_has_its_copies() {
         let healthy = founded(3, 3);
-        assert_eq!(needs(&healthy, 2), None, "the two others are a majority");
+        assert_eq!(needs(&healthy, 2), None, "the other two are a majority");
         let is_reachable = |node| node != NodeId(1);
-        assert!(healthy.needs_copies_of(NodeId(2), &is_reachable).is_some(), "one of them is away");
+        assert!(healthy.needs_copies_of(NodeId(2), &is_reachable).is_some(), "one of them is unreachable");
         let mut catalogue = rebuilt(&healthy, 3);
         assert_eq!(needs(&catalogue, 2).as_deref(), Some("partition 0"));
         for partition in [0, 1].map(PartitionId) {
-            assert!(needs(&catalogue, 2).is_some(), "{partition:?} is still on its way");
+            assert!(needs(&catalogue, 2).is_some(), "{partition:?} is still moving");
             let voters = vec![NodeId(1), NodeId(2), NodeId(13)];
             catalogue = after(&catalogue, Change::Settle(Report { partition, index: 5, voters }));
         }
         assert_eq!(needs(&catalogue, 2), None);
-        assert!(needs(&founded(2, 2), 1).is_some(), "one of two is no majority");
+        assert!(needs(&founded(2, 2), 1).is_some(), "one of two is not a majority");
     }
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
         let options = PrimaryReplica::new(Acknowledgement::SemiSync(1));
         let founded = founded(5, 3);
         let mut catalogue = after(&founded, create(Policy::PrimaryReplica { number: 0, options }));
-        let group = catalogue.groups.values_mut().next().expect("it has one");
+        let group = catalogue.groups.values_mut().next().expect("the keyspace has a group");
         let replicas = group.in_sync.clone();
         let needs_first = |catalogue: &Catalogue| needs(catalogue, replicas[0].0);
         assert_eq!(needs_first(&catalogue), None);
@@ -135,7 +135,7 @@ mod tests {
         for set_member in catalogue.replica_sets.values_mut().flat_map(|group| group.members.values_mut()) {
             (set_member.origin, set_member.joined) = (1, true);
         }
-        let group = catalogue.replica_sets.values().next().expect("it has one");
+        let group = catalogue.replica_sets.values().next().expect("the keyspace has a group");
         let nodes: Vec<NodeId> = group.members.keys().copied().collect();
         assert_eq!(needs(&catalogue, nodes[0].0), None);
         let last = |group: &mut crate::model::replica_set::ReplicaSet| {

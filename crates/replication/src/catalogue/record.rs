@@ -242,7 +242,7 @@ fn encode<T: Serialize>(value: &T) -> Bytes {
 
 fn encode_as<T: Serialize>(version: u8, value: &T) -> Bytes {
     let bytes = postcard::to_extend(value, vec![version]);
-    Bytes::from(bytes.expect("plain data of numbers, texts and lists always has an encoding"))
+    Bytes::from(bytes.expect("numbers, strings and lists can always be encoded"))
 }
 
 fn encode_keyspace(keyspace: &Keyspace) -> Bytes {
@@ -288,7 +288,7 @@ fn decode_as<T: DeserializeOwned>(version: u8, record: &Record, bytes: &[u8]) ->
     };
     match value {
         Some((value, [])) => Ok(value),
-        _ => Err(RecordError(format!("the catalogue's record {record:?} was written by another version"))),
+        _ => Err(RecordError(format!("catalogue record {record:?} was written by another version"))),
     }
 }
 
@@ -299,7 +299,9 @@ fn decode_as<T: DeserializeOwned>(version: u8, record: &Record, bytes: &[u8]) ->
 pub fn epoch_of(table: &Table) -> Result<u64, RecordError> {
     match table.get(b"epoch").map(|entry| entry.value) {
         Some(ValueRef::String(bytes)) => decode(&Record::Epoch, bytes),
-        Some(ValueRef::Collection(_)) => Err(RecordError("the catalogue's epoch is no record".into())),
+        Some(ValueRef::Collection(_)) => {
+            Err(RecordError("the catalogue's epoch is not a valid record".into()))
+        }
         _ => Ok(0),
     }
 }
@@ -374,7 +376,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
         }
     }
     if partitions.keys().copied().ne(0..partitions.len() as u32) {
-        return Err(RecordError("the catalogue's partitions are not numbered without gaps".into()));
+        return Err(RecordError("the catalogue's partition numbers have gaps".into()));
     }
     catalogue.partitions = partitions.into_values().collect();
     Ok(catalogue)

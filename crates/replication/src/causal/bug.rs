@@ -1,5 +1,5 @@
 //! Planted bugs, enabled one at a time to prove that the tests, the simulator and `consort verify` detect
-//! them. Absent from normal builds.
+//! them. A normal build cannot run them.
 
 use serde::{Deserialize, Serialize};
 

@@ -121,7 +121,7 @@ impl Causal {
                         bytes = 0;
                     }
                     bytes += entry.bytes.len();
-                    batches.last_mut().expect("one was begun").push(entry.bytes.clone());
+                    batches.last_mut().expect("a batch was started").push(entry.bytes.clone());
                 }
             }
             let is_due = fallback

@@ -153,7 +153,10 @@ mod tests {
         let transmit_time = [1, 5, 40, 200, 400, 1000, 3000];
         let sent = transmit_time.map(|ms| send(Duration::from_millis(ms), Duration::ZERO));
         assert!(sent.iter().all(|(transmissions, ..)| *transmissions <= 130), "{sent:?}");
-        assert!(sent[0].1 > 20 && sent[4].1 <= 20, "much on a fast line, and little on a slow one: {sent:?}");
+        assert!(
+            sent[0].1 > 20 && sent[4].1 <= 20,
+            "a large window on a fast link and a small one on a slow link: {sent:?}"
+        );
     }
 
     #[test]
@@ -163,7 +166,7 @@ mod tests {
             let most = Duration::from_millis(500 + 10 * latency_ms);
             assert!(
                 transmissions <= 130 && took <= most,
-                "{latency_ms} ms away: {transmissions} pieces, {took:?}"
+                "{latency_ms} ms latency: {transmissions} pieces, {took:?}"
             );
         }
     }

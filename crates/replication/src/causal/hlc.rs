@@ -119,7 +119,7 @@ mod tests {
             MedianClock::from_offsets(others.to_vec()).at(now) - 5_000
         };
         assert_eq!(median(70, &[]), 70);
-        assert_eq!((median(70, &[10]), median(10, &[70])), (10, 10), "of two the earlier one");
+        assert_eq!((median(70, &[10]), median(10, &[70])), (10, 10), "the earlier of two clocks");
         assert_eq!((median(70, &[20, 10]), median(15, &[20, 10]), median(0, &[20, 10])), (20, 15, 10));
         assert_eq!((median(70, &[10, 90, 20]), median(15, &[10, 90, 20])), (20, 15));
     }

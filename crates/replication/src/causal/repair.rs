@@ -79,7 +79,7 @@ impl DeltaEnd {
     /// # Errors
     /// The entry is malformed.
     pub fn decode(mut bytes: Bytes) -> Result<DeltaEnd, Malformed> {
-        const TRUNCATED: Malformed = Malformed("the end of steps is cut off");
+        const TRUNCATED: Malformed = Malformed("a delta's end marker is truncated");
         bytes.try_get_u8().map_err(|_| TRUNCATED)?;
         let pieces = bytes.try_get_u32_le().map_err(|_| TRUNCATED)? as usize;
         Ok(DeltaEnd { pieces, vector: VersionVector::decode(&mut bytes)? })

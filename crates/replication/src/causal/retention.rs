@@ -413,7 +413,7 @@ fn entries_of(entry: &LoggedMutation) -> impl Iterator<Item = DeltaEntry> {
 }
 
 fn decode(entry: &LoggedMutation) -> CrdtMutation {
-    CrdtMutation::decode(&entry.bytes).expect("it was encoded or decoded here")
+    CrdtMutation::decode(&entry.bytes).expect("the mutation was already encoded or decoded locally")
 }
 
 #[cfg(test)]
@@ -446,7 +446,7 @@ mod tests {
         retained.discard_stable(&stable, 30, None);
         assert_eq!((retained.len(), retained.bytes()), (0, 0));
         let is_free = |memory: &&Bytes| memory.is_unique();
-        assert_eq!(memory.iter().filter(is_free).count(), 10, "a fold has memory of its own");
+        assert_eq!(memory.iter().filter(is_free).count(), 10, "a delta owns its memory");
         retained.shrink(7);
         assert_eq!(memory.iter().filter(is_free).count(), 17);
         assert_eq!(retained.discarded.len(), 1);

@@ -134,7 +134,8 @@ impl Causal {
                 Some(&DeltaEnd::TAG) => {
                     let end = DeltaEnd::decode(bytes).map_err(|malformed| malformed.0)?;
                     // Earlier pieces may lack their end marker, if the replica crashed while writing them.
-                    let begin = pieces.len().checked_sub(end.pieces).ok_or("pieces of steps are missing")?;
+                    let begin =
+                        pieces.len().checked_sub(end.pieces).ok_or("pieces of a delta are missing")?;
                     self.recover_delta(pieces.split_off(begin), &end.vector, &mut slices);
                     pieces.clear();
                 }
@@ -143,7 +144,7 @@ impl Causal {
         }
         match self.vector.includes(&slices.all()) {
             true => Ok(()),
-            false => Err("a state lacks the entries of the log that belong to it"),
+            false => Err("log entries that belong to a snapshot are missing"),
         }
     }
 
@@ -172,7 +173,7 @@ impl Causal {
     fn recover_mutation(&mut self, bytes: Bytes, slices: &Slices, now: Now) -> Result<(), &'static str> {
         let mutation = CrdtMutation::decode(&bytes).map_err(|malformed| malformed.0)?;
         if !self.vector.includes(&mutation.vector) {
-            return Err("a mutation stands before what it depends on");
+            return Err("a mutation precedes its dependencies in the log");
         }
         let dot = mutation.dot;
         self.table.apply_where(&mutation, |crdt_kind, key| {

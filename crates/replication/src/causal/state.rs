@@ -165,9 +165,9 @@ impl Meta {
     /// # Errors
     /// The metadata is malformed.
     pub fn decode(mut bytes: Bytes) -> Result<Meta, Malformed> {
-        const TRUNCATED: Malformed = Malformed("the description of a state is cut off");
+        const TRUNCATED: Malformed = Malformed("the snapshot metadata is truncated");
         if bytes.try_get_u8().map_err(|_| TRUNCATED)? != VERSION {
-            return Err(Malformed("a state of an unknown version"));
+            return Err(Malformed("a snapshot of an unknown version"));
         }
         let base = VersionVector::decode(&mut bytes)?;
         let from = VersionVector::decode(&mut bytes)?;

@@ -116,19 +116,25 @@ pub enum End {
 impl std::fmt::Display for End {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            End::Behind => "a leader does not know all keys that were written since it was asked last: they were flushed, or too many",
-            End::RolledBack => "a failover has lost writes that the replica may have",
-            End::Keyspaces => "a keyspace was made or dropped",
-            End::TooLarge => "a key holds more than 128 MiB, which would keep its leader from all else for too long",
-            End::Merged => "its user may read keys of a multi-primary or leaderless keyspace, which cannot be followed: give it one that may read only others (masteruser)",
-            End::TooSlow => "it is too far behind: more keys have changed than limits.output_buffer_bytes has room for",
+            End::Behind => {
+                "a leader cannot list all keys written since the last poll: they were flushed, or there \
+                 were too many"
+            }
+            End::RolledBack => "a failover lost writes that the replica may have received",
+            End::Keyspaces => "a keyspace was created or dropped",
+            End::TooLarge => "a value exceeds 128 MiB, and exporting it would block its leader for too long",
+            End::Merged => {
+                "its user may read keys of a multi-primary or leaderless keyspace, which cannot be \
+                 exported: configure a user that can read only other keys (masteruser)"
+            }
+            End::TooSlow => "it is too far behind: the changed keys exceed limits.output_buffer_bytes",
         })
     }
 }
 
 impl ExportRequest {
     pub(crate) fn encode(&self) -> Bytes {
-        postcard::to_allocvec(self).expect("it has nothing that cannot be written").into()
+        postcard::to_allocvec(self).expect("all fields are serializable").into()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<ExportRequest> {
@@ -138,7 +144,7 @@ impl ExportRequest {
 
 impl ExportReply {
     pub(crate) fn encode(&self) -> Bytes {
-        postcard::to_allocvec(self).expect("it has nothing that cannot be written").into()
+        postcard::to_allocvec(self).expect("all fields are serializable").into()
     }
 
     /// Decodes a shard's reply; `None` if the request failed.
@@ -224,7 +230,7 @@ impl Export {
         (placement, placed_at): (Arc<Placement>, Time),
     ) -> Result<Export, End> {
         let followed = |id: PartitionId| {
-            let (first_slot, last_slot) = placement.slots_of(id).expect("it is in this placement");
+            let (first_slot, last_slot) = placement.slots_of(id).expect("the group is in this placement");
             let to_list = Some(Listing { from: first_position(first_slot), last_slot });
             (id, FollowedGroup { to_list, ..FollowedGroup::default() })
         };
@@ -322,7 +328,7 @@ impl Export {
     fn group_at(&mut self, location: KeyLocation) -> &mut FollowedGroup {
         self.groups
             .get_mut(&self.placement.group_at(location))
-            .expect("all groups with keys that are wanted are followed")
+            .expect("every group with matching keys is followed")
     }
 
     fn is_wanted(&self, key: &[u8]) -> bool {

@@ -156,7 +156,7 @@ impl Work {
     pub fn timeout_reply(&self, default_text: &str) -> Reply {
         match self.options.consistency.filter(|_| is_read(&self.call)) {
             Some(Consistency::Bounded(bound)) => Reply::Refused(format!(
-                "STALE no replica that could be asked is known to be at most {bound} ms old, nothing was done"
+                "STALE no reachable replica is known to be at most {bound} ms old, nothing was done"
             )),
             _ => Reply::Refused(default_text.into()),
         }
@@ -337,7 +337,7 @@ pub(crate) struct Released {
 impl DurabilityBarrier {
     /// Records that all batches up to `number` are written.
     pub fn written(&mut self, number: u64) -> Released {
-        assert!(number <= self.last_number, "a batch is written that was never given out");
+        assert!(number <= self.last_number, "written batch was never issued");
         let mut released = Released::default();
         let from = self.waiting.partition_point(|waiting| waiting.number <= self.written);
         for waiting in self.waiting.range_mut(from..).take_while(|waiting| waiting.number <= number) {
@@ -350,7 +350,7 @@ impl DurabilityBarrier {
 
     /// Records that all batches up to `number` are durable.
     pub fn persisted(&mut self, number: u64) -> Released {
-        assert!(number <= self.last_number, "a batch is durable that was never given out");
+        assert!(number <= self.last_number, "durable batch was never issued");
         self.persisted = self.persisted.max(number);
         self.written = self.written.max(number);
         let mut released = Released::default();

@@ -101,7 +101,8 @@ impl Replica {
         let counter = self.escrow_waits.counters.entry(key.clone()).or_default();
         if counter.waiting.len() >= MAX_WAITING {
             let text = format!(
-                "NORIGHTS {MAX_WAITING} requests wait for rights to this counter, nothing was written"
+                "NORIGHTS {MAX_WAITING} requests are already waiting for escrow of this counter, nothing \
+                 was written"
             );
             return outbox.answers.push((work.requester, Reply::Refused(text)));
         }
@@ -122,14 +123,14 @@ impl Replica {
         if missing != ALL && missing > held {
             let value = all.iter().fold(0i128, |sum, (_, rights)| sum.saturating_add(*rights));
             return Some(format!(
-                "OUTOFBOUNDS the counter is {}, and would fall below 0; nothing was written",
+                "OUTOFBOUNDS the counter is {} and would fall below 0; nothing was written",
                 print(value)
             ));
         }
         let needed = missing.min(held);
         (needed > in_reach).then(|| {
             format!(
-                "NORIGHTS {} of the counter may be taken off by replicas alone that cannot be reached; nothing was written",
+                "NORIGHTS {} of the counter is in the escrow of unreachable replicas; nothing was written",
                 print(held.saturating_sub(in_reach))
             )
         })
@@ -173,7 +174,8 @@ impl Replica {
             counter.waiting.retain(|waiting| {
                 let keeps_waiting = waiting.until > now.time;
                 if !keeps_waiting {
-                    let text = "NORIGHTS others did not hand over their rights to the counter in time; nothing was written";
+                    let text = "NORIGHTS other replicas did not transfer their escrow for the counter in time; \
+                         nothing was written";
                     outbox.answers.push((waiting.work.requester, Reply::Refused(text.into())));
                 }
                 keeps_waiting

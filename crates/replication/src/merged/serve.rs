@@ -166,7 +166,7 @@ impl PendingReplies {
 }
 
 fn behind_session() -> Reply {
-    let text = "TRYAGAIN the replica that was asked has not yet what the session has seen, nothing was done";
+    let text = "TRYAGAIN this replica has not yet caught up with the session, nothing was done";
     Reply::Refused(text.into())
 }
 
@@ -196,7 +196,7 @@ fn parts_of(call: &Call, changes: Vec<Change>, max_bytes: usize) -> Vec<Vec<Chan
             parts.push(Vec::new());
             bytes = weight(&change);
         }
-        parts.last_mut().expect("there is one").push(change);
+        parts.last_mut().expect("parts is not empty").push(change);
     }
     parts
 }
@@ -232,7 +232,8 @@ impl Replica {
             Call::Command { command, .. } if command.is_read() => self.read(work, now, outbox),
             Call::Fingerprint { .. } => self.read(work, now, outbox),
             Call::Command { token: Some(_), .. } => {
-                let text = "ERR a keyspace whose replicas all take writes remembers no idempotency tokens: another replica would not know them";
+                let text = "ERR a multi-primary or leaderless keyspace does not support idempotency tokens, \
+                     because other replicas would not know them";
                 outbox.answers.push((work.requester, Reply::Refused(text.into())));
             }
             Call::Command { .. } | Call::Transaction { .. } => self.write(work, now, outbox),
@@ -244,7 +245,7 @@ impl Replica {
             | Call::Quorum { .. }
             | Call::WithConsistency { .. }
             | Call::After { .. } => {
-                unreachable!("the shard takes wishes apart")
+                unreachable!("the shard unwraps request options")
             }
         }
     }
@@ -253,7 +254,7 @@ impl Replica {
     /// replica.
     fn run_at_position(&mut self, mut work: Work, now: Now, outbox: &mut Outbox) {
         let Some(SessionPosition::Vector(vector)) = work.options.position.take() else {
-            let text = "ERR the session token is of another keyspace, nothing was done";
+            let text = "ERR the session token belongs to another keyspace, nothing was done";
             return outbox.answers.push((work.requester, Reply::Refused(text.into())));
         };
         // No request may overtake a parked one.
@@ -306,9 +307,11 @@ impl Replica {
     fn admin(&mut self, requester: Requester, admin: &Admin, now: Now, outbox: &mut Outbox) {
         let refuse = |text: &str| Reply::Refused(text.into());
         let reply = match admin {
-            Admin::Wait { .. } => unreachable!("it needs to know what its session has seen"),
+            Admin::Wait { .. } => unreachable!("WAIT is handled with its session position"),
             Admin::Await { .. } => refuse(
-                "ERR a command does not wait for elements in a keyspace whose replicas all take writes: several replicas might give the same one; ask again, or use a keyspace of another strategy",
+                "ERR blocking commands do not wait in a multi-primary or leaderless keyspace, because \
+                 several replicas might return the same element; poll instead, or use a keyspace of another \
+                 strategy",
             ),
             Admin::SessionPosition => {
                 let Some(causal) = &self.causal else { return };
@@ -320,11 +323,11 @@ impl Replica {
                 return;
             }
             Admin::Transfer { .. } => {
-                refuse("ERR a keyspace whose replicas all take writes has no leader to hand over")
+                refuse("ERR a multi-primary or leaderless keyspace has no leadership to transfer")
             }
-            Admin::Export(_) => {
-                refuse("ERR a keyspace whose replicas all take writes has no log that a Redis could follow")
-            }
+            Admin::Export(_) => refuse(
+                "ERR a multi-primary or leaderless keyspace has no log that a Redis replica could follow",
+            ),
             Admin::Lost { .. } => Reply::Done(Value::Array(Vec::new())),
             Admin::ForgetLost { .. }
             | Admin::Epoch { .. }
@@ -455,7 +458,8 @@ impl Replica {
         {
             let needed = ack_level.copies(others);
             let text = format!(
-                "NOREPLICAS there are {others} other replicas, and {needed} are asked for; nothing was written"
+                "NOREPLICAS there are {others} other replicas, and {needed} are required; nothing was \
+                 written"
             );
             return refuse(work, text, outbox);
         }
@@ -470,8 +474,9 @@ impl Replica {
                     if prepared.changes.len() > MAX_CHANGES_FOR_ESCROW =>
                 {
                     let text = format!(
-                        "ERR more than {MAX_CHANGES_FOR_ESCROW} keys would go, with counters among them to which others have rights: DEL a few at a \
-                         time, or KEYSPACE DROP; nothing was written"
+                        "ERR more than {MAX_CHANGES_FOR_ESCROW} keys would be deleted, including counters \
+                         with escrow on other replicas: DEL a few at a time, or use KEYSPACE DROP; nothing \
+                         was written"
                     );
                     return refuse(work, text, outbox);
                 }
@@ -495,7 +500,8 @@ impl Replica {
             Err(bytes) => {
                 let limit = self.options.max_payload_bytes;
                 let text = format!(
-                    "ERR the write takes {bytes} bytes in the log, and {limit} is the most, nothing was done"
+                    "ERR the write takes {bytes} bytes in the log, but the limit is {limit}; nothing was \
+                     done"
                 );
                 refuse(work, text, outbox);
             }
@@ -596,16 +602,16 @@ impl Replica {
         {
             let reply = match waiting.written {
                 Some(_) => {
-                    Reply::Unknown("the write is not on the disk yet: it may or may not happen".into())
+                    Reply::Unknown("the write is not yet on disk: it may or may not take effect".into())
                 }
-                None => Reply::Refused("TIMEOUT what would be answered is not on the disk yet".into()),
+                None => Reply::Refused("TIMEOUT the data for the reply is not yet on disk".into()),
             };
             outbox.answers.push((waiting.requester, reply));
         }
         replies.durable.retain(|_, waiting| !waiting.is_empty());
         for (.., waiting) in replies.awaiting_peers.extract_if(.., |(.., waiting)| late(waiting)) {
-            let text =
-                "the write is done here, and is not known to be held by as many replicas as are asked for";
+            let text = "the write was applied here, but is not known to have reached the required number of \
+                 replicas";
             outbox.answers.push((waiting.requester, Reply::Unknown(text.into())));
         }
         for (_, work) in replies.parked.extract_if(.., |(_, work)| has_timed_out(work, now)) {

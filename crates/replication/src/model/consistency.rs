@@ -69,18 +69,20 @@ impl Consistency {
     pub fn refusal(self, strategy: StrategyKind, is_sloppy: bool) -> Option<&'static str> {
         match (strategy, self) {
             (StrategyKind::MultiPrimary, Consistency::Strong) => Some(
-                "ERR a multi-primary keyspace has no strong reads: every replica takes writes; it can session, eventual",
+                "ERR a multi-primary keyspace has no strong reads, because every replica accepts writes; \
+                 it supports session, eventual",
             ),
             (StrategyKind::MultiPrimary, Consistency::Bounded(_)) => Some(
-                "ERR a multi-primary keyspace has no bound: a replica that cannot be reached takes writes, too; it can session, eventual",
+                "ERR a multi-primary keyspace has no bounded reads, because unreachable replicas also \
+                 accept writes; it supports session, eventual",
             ),
             (StrategyKind::Leaderless, Consistency::Strong) => Some(
-                "ERR a leaderless keyspace has no strong reads: with R + W > N it is regular, not linearizable; it can its own R, bounded <ms>, \
-                 session, eventual",
+                "ERR a leaderless keyspace has no strong reads: with R + W > N it is regular, not \
+                 linearizable; it supports its own R, bounded <ms>, session, eventual",
             ),
             (StrategyKind::Leaderless, Consistency::Bounded(_)) if is_sloppy => Some(
-                "ERR a leaderless keyspace with SLOPPY yes has no bound: nodes that cannot be reached may hold what was acknowledged; it can its \
-                 own R, session, eventual",
+                "ERR a leaderless keyspace with SLOPPY yes has no bounded reads, because unreachable nodes \
+                 may hold acknowledged writes; it supports its own R, session, eventual",
             ),
             _ => None,
         }

@@ -544,11 +544,11 @@ mod tests {
         replica_set.claim(other, 200);
         assert_eq!(replica_set.origins().collect::<Vec<_>>(), [(one, 1), (other, 2)]);
         replica_set.claim(one, 100);
-        assert_eq!(replica_set.members[&one].origin, 1, "it asked twice");
+        assert_eq!(replica_set.members[&one].origin, 1, "a repeated claim keeps the id");
         replica_set.claim(one, 101);
         assert_eq!(replica_set.members[&one].origin, 3, "its disk was lost");
         replica_set.claim(NodeId(8), 300);
-        assert_eq!(replica_set.members.len(), 2, "who has no seat gets no origin");
+        assert_eq!(replica_set.members.len(), 2, "a non-member gets no replica id");
     }
 
     #[test]
@@ -556,7 +556,7 @@ mod tests {
         let nodes = [NodeId(1), NodeId(2), NodeId(3), NodeId(4), NodeId(5)];
         let mut replica_set = ReplicaSet::founding(&nodes, Counters::Sum);
         replica_set.exclude(nodes[0]);
-        assert!(!replica_set.members[&nodes[0]].excluded, "nobody else takes part yet");
+        assert!(!replica_set.members[&nodes[0]].excluded, "no other member has a replica id yet");
         nodes.iter().for_each(|node| replica_set.claim(*node, node.0));
         nodes.iter().for_each(|node| replica_set.exclude(*node));
         let excluded =
@@ -565,7 +565,7 @@ mod tests {
         replica_set.reactivate(nodes[0]);
         assert_eq!(excluded(&replica_set), 1);
         replica_set.claim(nodes[1], 77);
-        assert_eq!(excluded(&replica_set), 0, "one that begins anew is none that comes back");
+        assert_eq!(excluded(&replica_set), 0, "a replica with a new id is not excluded");
     }
 
     #[test]
@@ -574,14 +574,14 @@ mod tests {
         let mut replica_set = ReplicaSet::founding(&[one], Counters::Sum);
         replica_set.claim(one, 100);
         replica_set.set_wanted(&[other]);
-        assert!(!replica_set.members[&one].leaving, "nobody else takes part yet");
+        assert!(!replica_set.members[&one].leaving, "no other member has a replica id yet");
         replica_set.claim(other, 200);
         replica_set.set_wanted(&[other]);
         assert!(replica_set.members[&one].leaving);
         replica_set.set_wanted(&[other, next]);
         replica_set.set_wanted(&[one, other]);
         assert!(!replica_set.members[&one].leaving, "it is wanted again");
-        assert!(!replica_set.members.contains_key(&next), "it never had an origin");
+        assert!(!replica_set.members.contains_key(&next), "it never had a replica id");
     }
 
     const QUORUMS: Leaderless = Leaderless {
@@ -617,22 +617,22 @@ mod tests {
         assert_eq!(
             replica_set.needed(replica_set.covering_quorum()),
             2,
-            "two hold what was acknowledged before"
+            "earlier writes are held by two replicas"
         );
         replica_set.alter(read_all);
         assert_eq!(
             (levels(&replica_set), replica_set.former_quorums.len()),
             ([3, 3], 2),
-            "a replica may go by any of them"
+            "a replica may use any of them"
         );
         assert_eq!(replica_set.needed(replica_set.covering_quorum()), 3);
         replica_set.alter(read_all);
-        assert_eq!(replica_set.former_quorums.len(), 2, "nothing is other than it was");
+        assert_eq!(replica_set.former_quorums.len(), 2, "the options did not change");
         replica_set.settle();
         assert_eq!((levels(&replica_set), replica_set.unsettled_version), ([3, 1], 0));
         let by_zone = Leaderless { read: Level::LocalQuorum, write: Level::LocalQuorum, ..QUORUMS };
         replica_set.alter(by_zone);
-        assert_eq!(replica_set.effective_options(), Some(by_zone), "it promises nothing that had to be kept");
+        assert_eq!(replica_set.effective_options(), Some(by_zone), "a local quorum takes effect at once");
         assert_eq!(replica_set.covering_quorum(), Level::All);
     }
 
@@ -644,12 +644,16 @@ mod tests {
         replica_set.alter(sloppy);
         assert!(
             !replica_set.awaits_hints() && replica_set.unsettled_version == 0,
-            "less is promised, at once"
+            "a weaker guarantee takes effect at once"
         );
         replica_set.alter(QUORUMS);
         assert!(replica_set.awaits_hints() && replica_set.unsettled_version == replica_set.version);
-        assert_eq!(replica_set.effective_options(), Some(QUORUMS), "and no more are asked than a quorum");
-        assert_eq!(replica_set.needed(replica_set.covering_quorum()), 3, "but where all is to be there");
+        assert_eq!(replica_set.effective_options(), Some(QUORUMS), "requests still need only a quorum");
+        assert_eq!(
+            replica_set.needed(replica_set.covering_quorum()),
+            3,
+            "seeing every acknowledged write needs all replicas"
+        );
         replica_set.alter(sloppy);
         assert!(!replica_set.awaits_hints());
         replica_set.alter(QUORUMS);
@@ -677,7 +681,11 @@ mod tests {
         assert_eq!(go(Level::Quorum, Level::Quorum), Some(2));
         assert_eq!(go(Level::Count(1), Level::All), Some(3));
         assert_eq!(go(Level::All, Level::Count(1)), Some(1));
-        assert_eq!(go(Level::LocalQuorum, Level::Quorum), Some(3), "a read may ask any one of a zone");
+        assert_eq!(
+            go(Level::LocalQuorum, Level::Quorum),
+            Some(3),
+            "a read may consult any single replica of a zone"
+        );
         assert_eq!(ReplicaSet::founding(&nodes, Counters::Sum).needed_to_leave(nodes[0]), None);
     }
 
@@ -700,7 +708,7 @@ mod tests {
             let joins_from = replica_set.needed_to_join(nodes[4]);
             assert!(
                 joins_from + write.required(3) > 4,
-                "{read:?} {write:?}: it has what three copies acknowledged"
+                "{read:?} {write:?}: it must hold what three replicas acknowledged"
             );
             replica_set.join(nodes[4]);
             assert_eq!(
@@ -735,13 +743,17 @@ mod tests {
         replica_set.set_wanted(&wanted);
         replica_set.claim(nodes[3], 44);
         replica_set.set_wanted(&wanted);
-        assert_eq!(needed(&replica_set), [1, 2, 3], "who has not caught up does not count");
-        assert!(!replica_set.members[&nodes[2]].leaving, "nor does anybody go for it");
+        assert_eq!(needed(&replica_set), [1, 2, 3], "a replica that has not caught up does not count");
+        assert!(!replica_set.members[&nodes[2]].leaving, "and no replica leaves for it");
         replica_set.join(nodes[3]);
         replica_set.set_wanted(&wanted);
         replica_set.resize(3);
         assert!(replica_set.members[&nodes[2]].leaving);
-        assert_eq!(needed(&replica_set), [2, 3, 4], "of four any two of these meet, and those of three");
+        assert_eq!(
+            needed(&replica_set),
+            [2, 3, 4],
+            "quorums of four intersect each other and those of three"
+        );
         replica_set.members.remove(&nodes[2]);
         assert_eq!(needed(&replica_set), [1, 2, 3]);
         // A replica that lost its disk counts again once it has caught up.
@@ -765,13 +777,17 @@ mod tests {
         let fifth = NodeId(5);
         replica_set.set_wanted(&[&nodes[..], &[fifth]].concat());
         replica_set.claim(fifth, 5);
-        assert_eq!(replica_set.needed_to_join(fifth), 3, "one that goes by three may acknowledge with two");
+        assert_eq!(
+            replica_set.needed_to_join(fifth),
+            3,
+            "a replica that assumes three may acknowledge with two"
+        );
         replica_set.join(fifth);
         replica_set.resize(5);
         assert_eq!(
             (replica_set.copies, replica_set.needed(Level::Quorum)),
             (4, 4),
-            "some may go by three still"
+            "some replicas may still assume three"
         );
         replica_set.unsettled_version = 0;
         replica_set.resize(5);
@@ -788,7 +804,7 @@ mod tests {
         assert_eq!((replica_set.copies, replica_set.needed(Level::Quorum)), (3, 2));
         replica_set.members.remove(&nodes[1]);
         replica_set.resize(3);
-        assert_eq!(replica_set.copies, 3, "one is lost, and there are to be three");
+        assert_eq!(replica_set.copies, 3, "one is lost, but the target stays three");
     }
 
     #[test]
@@ -797,18 +813,18 @@ mod tests {
         let needed = |replica_set: &ReplicaSet, node: usize| replica_set.needed_to_join(nodes[node]);
         replica_set.set_wanted(&[nodes[0], nodes[1], nodes[3]]);
         replica_set.claim(nodes[3], 44);
-        assert_eq!(needed(&replica_set, 3), 2, "of three of which two hold a write: one of them may be dead");
+        assert_eq!(needed(&replica_set, 3), 2, "two of three hold each write, and one may be dead");
         replica_set.members.remove(&nodes[2]);
-        assert_eq!(needed(&replica_set, 3), 2, "one is gone, with what it held");
+        assert_eq!(needed(&replica_set, 3), 2, "one replica is gone with its data");
         replica_set.join(nodes[3]);
         replica_set.claim(nodes[0], 55);
-        assert_eq!(needed(&replica_set, 0), 2, "what was held here is lost");
+        assert_eq!(needed(&replica_set, 0), 2, "this node's data is lost");
         replica_set.members.remove(&nodes[1]);
         assert_eq!(needed(&replica_set, 0), 1, "there is only one");
         let (_, mut eventual) = leaderless_group();
         eventual.leaderless = Some(Leaderless { read: Level::Count(1), ..QUORUMS });
         eventual.claim(nodes[0], 55);
-        assert_eq!(eventual.needed_to_join(nodes[0]), 1, "no more is promised");
+        assert_eq!(eventual.needed_to_join(nodes[0]), 1, "the quorums are not strict");
     }
 
     #[test]

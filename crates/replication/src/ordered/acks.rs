@@ -40,7 +40,8 @@ impl Replica {
         let policy = group.policy.acknowledgement;
         if ack_level.rank() < policy.rank() {
             return Some(
-                "ERR the keyspace asks for more than CLIENT ACK says, and that cannot be weakened; nothing was written"
+                "ERR CLIENT ACK is weaker than the keyspace's acknowledgement level, which cannot be \
+                 weakened; nothing was written"
                     .into(),
             );
         }
@@ -48,7 +49,8 @@ impl Replica {
         let needed = ack_level.copies(others);
         (needed > others).then(|| {
             format!(
-                "NOREPLICAS {others} replicas are in sync beside the primary, and {needed} are asked for; nothing was written"
+                "NOREPLICAS {others} replicas are in sync besides the primary, but {needed} are required; \
+                 nothing was written"
             )
         })
     }
@@ -146,6 +148,7 @@ impl Replica {
 }
 
 fn too_few_copies() -> Reply {
-    let text = "the write is done as the keyspace asks, and is not known to be held by as many as CLIENT ACK asks for";
+    let text =
+        "the write meets the keyspace's acknowledgement level, but is not known to meet that of CLIENT ACK";
     Reply::Unknown(text.into())
 }

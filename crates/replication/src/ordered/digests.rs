@@ -112,7 +112,11 @@ mod tests {
         assert_eq!(digests.on_peer_digest(256, 7, peer, (300, 1), u64::MAX), None);
         let mismatch = Mismatch { index: 256, ours: 7, theirs: 8, peer };
         assert_eq!(digests.on_peer_digest(256, 8, peer, (300, 1), u64::MAX), Some(mismatch));
-        assert_eq!(digests.on_peer_digest(290, 5, peer, (300, 1), u64::MAX), None, "not known any more");
+        assert_eq!(
+            digests.on_peer_digest(290, 5, peer, (300, 1), u64::MAX),
+            None,
+            "no digest is kept for that index"
+        );
         assert_eq!(digests.on_peer_digest(300, 1, peer, (300, 1), u64::MAX), None);
         assert_eq!(
             digests.on_peer_digest(300, 2, peer, (300, 1), u64::MAX).map(|mismatch| mismatch.ours),

@@ -173,7 +173,7 @@ mod tests {
     fn mutation(operation: &Operation<'_>) -> Mutation {
         let mut mutation = MutationBuilder::new();
         mutation.push(operation);
-        mutation.finish().expect("it does something")
+        mutation.finish().expect("the mutation is not empty")
     }
 
     #[test]
@@ -188,12 +188,12 @@ mod tests {
         );
         let later = now + 2 * RETENTION;
         changes.record(3, &write(b"c"), later);
-        assert_eq!(changes.after, 1, "for its age");
+        assert_eq!(changes.after, 1, "evicted by age");
         for index in 4..6 {
             changes.record(index, &write(&vec![0; MAX_TRACKED_BYTES / 2]), later);
         }
-        assert_eq!((changes.after, changes.keys.len()), (4, 1), "for its size");
+        assert_eq!((changes.after, changes.keys.len()), (4, 1), "evicted by size");
         changes.record(6, &mutation(&Operation::Flush), later);
-        assert_eq!(changes.after, 6, "nobody knows what was flushed");
+        assert_eq!(changes.after, 6, "flushed keys are unknown");
     }
 }

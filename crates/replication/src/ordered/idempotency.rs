@@ -184,7 +184,7 @@ mod tests {
         tokens.encode(&BTreeSet::new(), &mut out);
         tokens = Tokens::decode(&mut out.freeze()).expect("decodes");
         tokens.insert(&token(9), &reply, 1, 100, 9);
-        assert_eq!(tokens.reply(&token(2)).map(Bytes::len), Some(0), "the oldest that was kept");
+        assert_eq!(tokens.reply(&token(2)).map(Bytes::len), Some(0), "the oldest retained reply is evicted");
         assert_eq!((tokens.len(), tokens.bytes), (6, MAX_REPLY_BYTES));
     }
 

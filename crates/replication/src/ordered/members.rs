@@ -49,7 +49,9 @@ impl Replica {
             Call::Admin(Admin::Transfer { to }) => {
                 let reply = match self.raft.transfer(*to, now.time) {
                     Ok(()) => Reply::Done(Value::OK),
-                    Err(error) => Reply::Refused(format!("ERR leadership cannot go there: {error:?}")),
+                    Err(error) => {
+                        Reply::Refused(format!("ERR cannot transfer leadership to that node: {error:?}"))
+                    }
                 };
                 outbox.answers.push((work.requester, reply));
             }
@@ -60,14 +62,14 @@ impl Replica {
                 self.confirm(work, Value::Bulk(position.encode()), 0, now, outbox);
             }
             Call::Admin(Admin::Export(_)) if !self.is_serving() => {
-                let text = "TRYAGAIN the leader is new or hands over, nothing was done";
+                let text = "TRYAGAIN the leader is new or is transferring leadership, nothing was done";
                 outbox.answers.push((work.requester, Reply::Refused(text.into())));
             }
             Call::Admin(Admin::Export(request)) => {
                 let answer = self.export(request, now);
                 self.confirm(work, Value::Bulk(answer.encode()), 0, now, outbox);
             }
-            _ => unreachable!("not an order to a leader"),
+            _ => unreachable!("not an admin command for a leader"),
         }
     }
 

@@ -286,7 +286,7 @@ impl Replica {
             | Call::Quorum { .. }
             | Call::WithConsistency { .. }
             | Call::After { .. } => {
-                unreachable!("the shard takes wishes apart")
+                unreachable!("the shard unwraps request options")
             }
         }
     }
@@ -765,7 +765,6 @@ impl Replica {
 }
 
 fn retry_unknown() -> Reply {
-    let text =
-        "the write with this token was asked for before, and what became of it cannot be told now; ask again";
+    let text = "a write with this token was submitted before and its outcome cannot be determined now; retry";
     Reply::Unknown(text.into())
 }

@@ -219,7 +219,10 @@ mod tests {
                 assert_eq!(Payload::decode(payload.encode()), Some(payload));
             }
         }
-        assert!(kept.iter().all(|bytes| Payload::decode(bytes.clone()).is_some()), "they stay as they are");
+        assert!(
+            kept.iter().all(|bytes| Payload::decode(bytes.clone()).is_some()),
+            "earlier payloads are unchanged"
+        );
         let child = PartitionId(7);
         for split_record in
             [SplitRecord::Split { child, first_slot: 300, slots: (2, 400) }, SplitRecord::Settled { child }]

@@ -533,7 +533,9 @@ impl Replica {
                 outbox.answers.push((waiting.work.requester, Reply::Done(reply)));
                 false
             }
-            Stage::NeedsIndex | Stage::Confirm { .. } => unreachable!("those wait for the consensus"),
+            Stage::NeedsIndex | Stage::Confirm { .. } => {
+                unreachable!("these stages wait for Raft, not for an index")
+            }
         }
     }
 

@@ -134,7 +134,7 @@ impl Replica {
         }
         for proposal in self.proposals.drain(..) {
             if let Some(requester) = proposal.requester {
-                let text = "the partition moved to other nodes, and what became of the write cannot be told";
+                let text = "the partition moved to other nodes, and the outcome of the write is unknown";
                 outbox.answers.push((requester, Reply::Unknown(text.into())));
             }
         }

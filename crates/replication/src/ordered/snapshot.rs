@@ -380,7 +380,7 @@ impl Replica {
         let settled = self.proposals.partition_point(|proposal| proposal.index <= index);
         for proposal in self.proposals.drain(..settled) {
             if let Some(requester) = proposal.requester {
-                let text = "the leader changed, and what became of the write cannot be told";
+                let text = "the leader changed, and the outcome of the write is unknown";
                 outbox.answers.push((requester, crate::model::request::Reply::Unknown(text.into())));
             }
         }
@@ -422,7 +422,7 @@ mod tests {
             [(&[][..], &b"\x01"[..]), (&b"\x05\0\x2c\x01\x09\0\0\0\x0b\0\0\0\0\0\0\0\x01"[..], &b"\x02"[..])]
         {
             let bytes = Bytes::from([head, split_state, rest].concat());
-            let trailer = Trailer::decode(bytes.clone()).expect("it is read");
+            let trailer = Trailer::decode(bytes.clone()).expect("decodes");
             assert_eq!((&trailer.meta, trailer.last_stamp_ms), (&meta(), 10));
             assert_eq!(trailer.tokens.reply(b"t"), Some(&Bytes::from_static(b"+OK\r\n")));
             assert_eq!(
@@ -441,8 +441,8 @@ mod tests {
     fn corrupt_trailer_is_rejected() {
         let whole = Trailer::encode(&meta(), &SplitState::default(), 10, (&tokens(), &BTreeSet::new()));
         for length in 0..whole.len() {
-            assert!(Trailer::decode(whole.slice(..length)).is_none(), "{length} bytes of it");
+            assert!(Trailer::decode(whole.slice(..length)).is_none(), "truncated to {length} bytes");
         }
-        assert!(Trailer::decode(Bytes::from_static(b"\x04")).is_none(), "a version that is not known");
+        assert!(Trailer::decode(Bytes::from_static(b"\x04")).is_none(), "unknown version");
     }
 }

@@ -287,7 +287,7 @@ impl Replica {
             }
             SplitRecord::Split { child, first_slot, slots } => {
                 self.splitting = None;
-                let meta = self.raft.meta_at(index).expect("the entry that is applied is in the log");
+                let meta = self.raft.meta_at(index).expect("the entry being applied is in the log");
                 // Ignore a duplicate from a leader that did not know of the first split, and a split that
                 // would include departing members.
                 if child.0 >= self.split_state.partition_count && !meta.membership.is_joint() {
@@ -307,7 +307,7 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        assert!(self.applied >= self.exact_at, "a split divides an exact state");
+        assert!(self.applied >= self.exact_at, "a split requires an exact state");
         if self.snapshot_in_progress.as_ref().is_some_and(|taking| !taking.is_finishing()) {
             self.abort_snapshot(outbox);
         }

@@ -50,7 +50,7 @@ impl Replica {
         }
         let mutation = payload.and_then(|payload| payload.mutation.as_ref());
         let inverse = mutation.map_or_else(Inverse::default, |mutation| {
-            self.table.inverse_of(mutation).expect("what stands in the log is a mutation")
+            self.table.inverse_of(mutation).expect("log entries hold valid mutations")
         });
         self.undo_bytes += inverse.bytes();
         self.undo_log.push_back(UndoRecord {

@@ -75,7 +75,7 @@ mod tests {
     fn write(key: &'static str) -> Mutation {
         let mut mutation = MutationBuilder::new();
         mutation.push(&Operation::Delete { key: key.as_bytes() });
-        mutation.finish().expect("it does something")
+        mutation.finish().expect("the mutation is not empty")
     }
 
     #[test]
@@ -88,7 +88,11 @@ mod tests {
         assert_eq!(watched.mark(&key, u64::MAX), before);
         watched.record(12, &write("key"));
         assert_ne!(watched.mark(&key, u64::MAX), before);
-        assert_ne!(watched.mark(&key, 11), watched.mark(&key, u64::MAX), "it was read before that write");
+        assert_ne!(
+            watched.mark(&key, 11),
+            watched.mark(&key, u64::MAX),
+            "the key was read before that write"
+        );
         let before = watched.mark(&key, 12);
         watched.forget();
         watched.watch(std::slice::from_ref(&key));
@@ -96,7 +100,7 @@ mod tests {
         let many: Vec<Bytes> = (0..MAX_KEYS).map(|number| Bytes::from(number.to_string())).collect();
         let before = watched.mark(&key, 12);
         watched.watch(&many);
-        assert_ne!(watched.mark(&key, u64::MAX), before, "there is no end to it else");
+        assert_ne!(watched.mark(&key, u64::MAX), before, "the table must stay bounded");
         assert_eq!(watched.written.len(), MAX_KEYS);
     }
 }

@@ -57,7 +57,7 @@ impl Replica {
     fn answer_known_token(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<Work> {
         let Call::Command { token: Some(token), .. } = &work.call else { return Some(work) };
         if token.is_empty() || token.len() > TOKEN_BYTES {
-            let text = format!("ERR an idempotency token has 1 to {TOKEN_BYTES} bytes");
+            let text = format!("ERR an idempotency token must be 1 to {TOKEN_BYTES} bytes long");
             outbox.answers.push((work.requester, Reply::Refused(text)));
             return None;
         }
@@ -66,7 +66,7 @@ impl Replica {
                 // A new primary may have inherited the write with too few copies.
                 Reply::Done(_) if self.raft.may_acknowledge().is_err() => {
                     let text =
-                        "the write with this token is done, and held by fewer than the keyspace asks for";
+                        "the write with this token is done, but has fewer copies than the keyspace requires";
                     outbox.answers.push((work.requester, Reply::Unknown(text.into())));
                 }
                 // Another node may be primary by now and lack the write.
@@ -105,7 +105,8 @@ impl Replica {
             return Some(DISK_FULL.into());
         }
         if self.is_undo_log_full() {
-            let text = "NOREPLICAS the replicas in sync are behind and do not catch up, and to keep more of what a failover would have to take back takes too much memory; nothing was written";
+            let text = "NOREPLICAS the replicas in sync are behind and do not catch up, and the undo log for a \
+                 failover has reached its memory limit; nothing was written";
             return Some(text.into());
         }
         self.check_ack_level(ack_level?)
@@ -202,7 +203,7 @@ impl Replica {
         if bytes.len() > self.options.max_payload_bytes {
             let limit = self.options.max_payload_bytes;
             let text = format!(
-                "ERR the write takes {} bytes in the log, and {limit} is the most, nothing was done",
+                "ERR the write takes {} bytes in the log, but the limit is {limit}, nothing was done",
                 bytes.len()
             );
             return outbox.answers.push((work.requester, Reply::Refused(text)));
@@ -239,7 +240,8 @@ impl Replica {
             }
             Err(ProposeRefused::NotInSync { have, need }) => {
                 let text = format!(
-                    "NOREPLICAS {have} replicas are in sync, the primary among them, and the keyspace asks for {need}; nothing was written"
+                    "NOREPLICAS {have} replicas are in sync, including the primary, but the keyspace \
+                     requires {need}; nothing was written"
                 );
                 outbox.answers.push((work.requester, Reply::Refused(text)));
             }
@@ -304,7 +306,7 @@ impl Replica {
         if planted!(self.options.raft, consort_raft::Bug::ExpiryByFollower) && !self.raft.is_leader() {
             let expired = self.table.expired(now.wall_ms, MAX_EXPIRY_BATCH);
             if let Some(mutation) = (consort_data::Answer { reply: Value::Null, expired }).expire() {
-                self.table.apply(&mutation).expect("an own mutation is well formed");
+                self.table.apply(&mutation).expect("a locally built mutation is well formed");
             }
         }
         let is_due = self.may_delete() && self.table.next_expiry_ms().is_some_and(|at| at <= clock_ms);
@@ -322,6 +324,8 @@ impl Replica {
 fn known_reply(reply: &Bytes) -> Reply {
     match decode_value(reply) {
         Some(value) => Reply::Done(value),
-        None => Reply::Unknown("the write with this token was done, its reply is not kept any more".into()),
+        None => {
+            Reply::Unknown("the write with this token was done, but its reply is no longer stored".into())
+        }
     }
 }

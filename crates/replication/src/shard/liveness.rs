@@ -307,7 +307,7 @@ mod tests {
         peers.replace(&BTreeSet::from([NodeId(3)]), &BTreeSet::from([NodeId(3)]), Time(2));
         let mut outbox = Outbox::default();
         peers.wake(at(Time(3)), &mut outbox);
-        assert_eq!(outbox.outputs.len(), 1, "nothing is sent to who is gone");
+        assert_eq!(outbox.outputs.len(), 1, "nothing is sent to a removed node");
         peers.on_message(node, 7, Time(4));
         assert!(!peers.accept_forward(node, 7, 0x200) && !peers.accept_forward(node, 7, 0x100));
     }
@@ -355,7 +355,10 @@ mod tests {
         let mut now = Time(0) + Duration::from_millis(100) + second;
         let mut outbox = Outbox::default();
         late.on_message(node, 7, Time(1));
-        assert!(late.wake(at(now), &mut outbox).is_empty(), "it could hear nobody meanwhile");
+        assert!(
+            late.wake(at(now), &mut outbox).is_empty(),
+            "its own stall does not count as the peer's silence"
+        );
         let [crate::contract::Output::Send { message: Message::NodeHeartbeat { stalled_ms, .. }, .. }] =
             outbox.outputs[..]
         else {
@@ -367,7 +370,7 @@ mod tests {
         other.record_stall(node, stalled_ms, now);
         assert_eq!(other.update_grace_period(now), Some(second * 3 / 2));
         assert_eq!(other.update_grace_period(now), None);
-        assert!(other.is_alive(node, now + second), "though it would be dead otherwise");
+        assert!(other.is_alive(node, now + second), "alive only because of the grace period");
         now = now + STALL_TTL;
         assert_eq!(other.update_grace_period(now), Some(Duration::ZERO));
     }
@@ -381,10 +384,10 @@ mod tests {
         assert!(!peers.accept_forward(node, 7, 0x100), "a duplicate");
         assert!(peers.accept_forward(node, 7, 0x300));
         assert!(!peers.accept_forward(node, 7, 0x200), "overtaken");
-        assert!(peers.accept_forward(node, 7, 0x101), "another lane");
+        assert!(peers.accept_forward(node, 7, 0x101), "another shard");
         assert_eq!(peers.on_message(node, 8, Time(2)), SenderState::Restarted);
-        assert!(peers.accept_forward(node, 8, 0x100), "another process counts anew");
+        assert!(peers.accept_forward(node, 8, 0x100), "a new incarnation has its own sequences");
         assert_eq!(peers.on_message(node, 7, Time(3)), SenderState::Restarted);
-        assert!(!peers.accept_forward(node, 7, 0x100), "a late copy from the former process");
+        assert!(!peers.accept_forward(node, 7, 0x100), "a late duplicate from the previous incarnation");
     }
 }

@@ -84,7 +84,7 @@ impl Shard {
     pub(super) fn on_request_for_node(&mut self, partition: PartitionId, work: Work, node: NodeId, now: Now) {
         if node != self.options.node {
             if let Requester::Remote { .. } = work.requester {
-                let text = "ERR another node was asked";
+                let text = "ERR the request was meant for another node";
                 return self.outbox.answers.push((work.requester, Reply::Refused(text.into())));
             }
             return self.forwards.forward(partition, work, node, &self.peers, now.time, &mut self.outbox);

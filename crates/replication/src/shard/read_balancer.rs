@@ -114,7 +114,7 @@ mod tests {
     fn picks(loads: &mut Loads, zones: &BTreeMap<NodeId, u16>, now: Time) -> [usize; 3] {
         let mut picked = [0; 3];
         for _ in 0..300 {
-            let node = loads.pick(NodeId(9), NODES.to_vec(), zones, now).expect("there are some");
+            let node = loads.pick(NodeId(9), NODES.to_vec(), zones, now).expect("there are candidates");
             picked[node.0 as usize - 1] += 1;
         }
         picked
@@ -129,9 +129,9 @@ mod tests {
             loads.sent(NodeId(node));
             loads.answered(NodeId(node), Duration::from_millis(latency), now);
         }
-        assert_eq!(picks(&mut loads, &BTreeMap::new(), now)[0], 0, "the other one is always better");
+        assert_eq!(picks(&mut loads, &BTreeMap::new(), now)[0], 0, "the other choice is always better");
         now = now + Duration::from_secs(12);
-        assert!(picks(&mut loads, &BTreeMap::new(), now)[0] > 0, "perhaps it is fast again");
+        assert!(picks(&mut loads, &BTreeMap::new(), now)[0] > 0, "the node may be fast again");
     }
 
     #[test]
@@ -140,7 +140,7 @@ mod tests {
         (0..50).for_each(|_| loads.sent(NodeId(2)));
         assert_eq!(picks(&mut loads, &BTreeMap::new(), Time(1))[1], 0);
         loads.lost(NodeId(2));
-        assert!(picks(&mut loads, &BTreeMap::new(), Time(1))[1] > 60, "a new process");
+        assert!(picks(&mut loads, &BTreeMap::new(), Time(1))[1] > 60, "a new process starts without load");
     }
 
     #[test]
@@ -149,6 +149,9 @@ mod tests {
         let picked = picks(&mut Loads::default(), &zones, Time(1));
         assert!(picked[0] == 0 && picked[1] > 60 && picked[2] > 60, "{picked:?}");
         let far = BTreeMap::from([(NodeId(9), 7)]);
-        assert!(picks(&mut Loads::default(), &far, Time(1)).iter().all(|count| *count > 60), "none is near");
+        assert!(
+            picks(&mut Loads::default(), &far, Time(1)).iter().all(|count| *count > 60),
+            "no candidate is in the local zone"
+        );
     }
 }

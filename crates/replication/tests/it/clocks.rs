@@ -68,7 +68,7 @@ fn stream_ids_follow_cluster_time() {
     cluster.set_wall_error(leader, HOURS_8);
     cluster.run_for(Duration::from_secs(1));
     let Reply::Done(Value::Bulk(id)) = cluster.execute(leader, &["XADD", "stream", "*", "a", "1"]) else {
-        panic!("XADD answers an id")
+        panic!("XADD should return an id")
     };
     assert!(id.starts_with(b"170000000"), "{id:?}");
 }

@@ -129,7 +129,7 @@ fn lost_writes_that_cannot_be_listed_are_counted() {
         Event::LostUnlisted { entries, .. } => Some(*entries as usize),
         _ => None,
     });
-    assert!(unlisted.is_some_and(|unlisted| unlisted > 0), "its log begins later");
+    assert!(unlisted.is_some_and(|unlisted| unlisted > 0), "the old log was trimmed past the divergence");
     assert_eq!(unlisted.map(|unlisted| unlisted + listed(&cluster)), Some(UNREPLICATED));
 }
 
@@ -193,7 +193,7 @@ fn node_lists_recently_heard_members() {
     let heard = |cluster: &mut Cluster, after: u64| {
         cluster.run_for(Duration::from_secs(after));
         let Reply::Done(Value::Array(heard)) = run_admin(cluster, Admin::LiveNodes { node: NEW }) else {
-            panic!("no list");
+            panic!("expected a list");
         };
         heard
     };

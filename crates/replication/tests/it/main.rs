@@ -63,12 +63,12 @@ fn write_is_acknowledged_only_when_durable_on_a_majority() {
     }
     let write = cluster.send_command(leader, &["SET", "key", "after"]);
     cluster.run_for(Duration::from_millis(200));
-    assert_eq!(cluster.reply(write), None, "nobody has synced it");
-    assert_eq!(cluster.execute(leader, &["GET", "key"]), bulk("before"), "and nobody may see it");
+    assert_eq!(cluster.reply(write), None, "no replica has synced it");
+    assert_eq!(cluster.execute(leader, &["GET", "key"]), bulk("before"), "it must not be visible");
     let follower = cluster.follower();
     cluster.set_disk_stuck(leader, false);
     cluster.run_for(Duration::from_millis(200));
-    assert_eq!(cluster.reply(write), None, "one of three is no majority");
+    assert_eq!(cluster.reply(write), None, "one of three is not a majority");
     cluster.set_disk_stuck(follower, false);
     assert_eq!(cluster.wait(write), ok());
 }
@@ -119,12 +119,12 @@ fn isolated_leader_serves_no_stale_read_and_its_write_is_refused() {
     assert_eq!(cluster.execute(new, &["SET", "key", "new"]), ok());
     let read = cluster.send_command(old, &["GET", "key"]);
     cluster.run_for(Duration::from_millis(300));
-    assert_eq!(cluster.reply(read), None, "a replica that hears nobody cannot know what is current");
+    assert_eq!(cluster.reply(read), None, "an isolated replica cannot know the current value");
     cluster.heal();
     assert_eq!(cluster.wait(read), bulk("new"));
     match cluster.wait(lost) {
         Reply::Refused(text) => assert!(text.starts_with("TRYAGAIN "), "{text}"),
-        other => panic!("another write stands in its place, so it is known not to have happened: {other:?}"),
+        other => panic!("the entry was overwritten, so the write must be refused: {other:?}"),
     }
 }
 
@@ -142,9 +142,9 @@ fn without_a_majority_reads_are_refused_and_writes_time_out_as_unknown() {
     cluster.run_for(Duration::from_secs(1));
     let read = cluster.send_command(leader, &["GET", "key"]);
     let late = cluster.send_command(leader, &["SET", "key", "late"]);
-    assert!(matches!(cluster.wait(write), Reply::Unknown(_)), "it stands in a log that may yet win");
+    assert!(matches!(cluster.wait(write), Reply::Unknown(_)), "the entry may still be committed");
     assert!(matches!(cluster.wait(read), Reply::Refused(_)));
-    assert!(matches!(cluster.wait(late), Reply::Refused(_)), "by then the node knew that it cannot lead");
+    assert!(matches!(cluster.wait(late), Reply::Refused(_)), "the node had stepped down by then");
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn token_runs_its_write_once_across_nodes_failover_and_restart() {
     let first = cluster.send(leader, call(), false);
     let again = cluster.send(leader, call(), false);
     assert_eq!(cluster.wait(first), integer(1));
-    assert_eq!(cluster.wait(again), integer(1), "while the first one was under way");
+    assert_eq!(cluster.wait(again), integer(1), "retried while the first was in flight");
     for id in cluster.ids() {
         let again = cluster.send(id, call(), false);
         assert_eq!(cluster.wait(again), integer(1));
@@ -236,7 +236,7 @@ fn transaction_is_atomic_and_aborts_on_a_changed_watch() {
     let expected = Value::Array(vec![Value::Integer(6), Value::Integer(4), four]);
     assert_eq!(cluster.wait(id), Reply::Done(expected));
     let id = cluster.send(follower, transaction(moves, vec![watch]), false);
-    assert_eq!(cluster.wait(id), Reply::Done(Value::NullArray), "the watched key is another one now");
+    assert_eq!(cluster.wait(id), Reply::Done(Value::NullArray), "the watched key has changed");
     assert_eq!(cluster.execute(follower, &["GET", "{a}balance"]), bulk("6"));
 }
 
@@ -265,7 +265,7 @@ fn watched_key_changed_and_restored_aborts_the_transaction() {
     let keys = vec![Bytes::from_static(b"stock")];
     let watching = cluster.send(leader, Call::Fingerprint { keys }, false);
     cluster.run_for(Duration::from_millis(50));
-    assert_eq!(cluster.reply(watching), None, "it would be of before");
+    assert_eq!(cluster.reply(watching), None, "the fingerprint must wait for the writes in flight");
     for id in cluster.ids() {
         cluster.set_disk_stuck(id, false);
     }
@@ -302,7 +302,7 @@ fn full_disk_refuses_writes_serves_reads_and_recovers() {
         assert_eq!(cluster.execute(id, &["GET", "key"]), bulk("value"));
         let read = cluster.send(id, transaction(reads, Vec::new()), false);
         let values = ["value", "lived"].map(Value::bulk).to_vec();
-        assert_eq!(cluster.wait(read), Reply::Done(Value::Array(values)), "nobody can write that it ended");
+        assert_eq!(cluster.wait(read), Reply::Done(Value::Array(values)), "the expiry cannot be logged");
     }
     for id in cluster.ids() {
         cluster.set_disk_full(id, false);
@@ -333,7 +333,7 @@ fn long_absent_replica_catches_up_during_writes() {
     let taken = |cluster: &Cluster| {
         cluster.events.iter().any(|(_, event)| matches!(event, Event::SnapshotTaken { .. }))
     };
-    assert!(taken(&cluster), "the log was cut");
+    assert!(taken(&cluster), "the log was trimmed");
     cluster.restart(absent);
     for round in 0..3 {
         fill(&mut cluster, leader, round);
@@ -341,7 +341,7 @@ fn long_absent_replica_catches_up_during_writes() {
     cluster.converge();
     let installed =
         |(node, event): &(NodeId, Event)| *node == absent && matches!(event, Event::SnapshotInstalled { .. });
-    assert!(cluster.events.iter().any(installed), "the log no longer reached back");
+    assert!(cluster.events.iter().any(installed), "the replica needed a snapshot");
     cluster.assert_no_digest_mismatch();
     for id in cluster.ids() {
         cluster.restart(id);
@@ -369,7 +369,7 @@ fn replica_reports_caught_up_after_a_snapshot_without_reads() {
             *node == absent && matches!(event, Event::SnapshotInstalled { .. })
         };
         assert!(cluster.events.iter().any(installed));
-        assert!(cluster.shard(absent).status()[0].caught_up, "started again after {milliseconds} ms");
+        assert!(cluster.shard(absent).status()[0].caught_up, "restarted after {milliseconds} ms");
     }
 }
 
@@ -396,7 +396,7 @@ fn large_value_is_transferred_in_many_chunks() {
     cluster.converge();
     let installed =
         |(node, event): &(NodeId, Event)| *node == absent && matches!(event, Event::SnapshotInstalled { .. });
-    assert!(cluster.events.iter().any(installed), "the log no longer reached back");
+    assert!(cluster.events.iter().any(installed), "the replica needed a snapshot");
     assert!((1..700_000).contains(&cluster.largest_chunk_bytes), "{} bytes", cluster.largest_chunk_bytes);
     cluster.assert_no_digest_mismatch();
     for id in cluster.ids() {
@@ -451,7 +451,7 @@ fn absolute_deadlines_use_the_wall_clock_after_it_was_ahead() {
         }
     }
     assert_eq!(cluster.execute(leader, &["SET", "key", "value", "EXAT", "1700000000"]), ok());
-    assert_eq!(cluster.execute(leader, &["GET", "key"]), Reply::Done(Value::Null), "that is over");
+    assert_eq!(cluster.execute(leader, &["GET", "key"]), Reply::Done(Value::Null), "the deadline has passed");
 }
 
 #[test]
@@ -487,7 +487,7 @@ fn bulk_replay_matches_applying_entries_one_by_one() {
 
         cluster.ids().into_iter().for_each(|id| cluster.restart(id));
         let at_once = cluster.shard(leader).status().remove(0).applied;
-        assert_eq!(at_once > 1_000, replay_from == 1, "{at_once} entries are applied by the start itself");
+        assert_eq!(at_once > 1_000, replay_from == 1, "{at_once} entries were applied during startup");
         // The absent replica needs entries that the others have only on disk.
         let leader = cluster.leader();
         cluster.converge();
@@ -502,7 +502,7 @@ fn bulk_replay_matches_applying_entries_one_by_one() {
         assert!(!taken(&cluster));
         fill(&mut cluster, leader, 4);
         cluster.run_for(Duration::from_millis(500));
-        assert!(taken(&cluster), "what was replayed counts for the size of the log");
+        assert!(taken(&cluster), "replayed entries count towards the log size");
         cluster.assert_no_digest_mismatch();
     }
 }
@@ -579,7 +579,7 @@ fn replaced_node_forwards_requests() {
         placed.settled_at = 1_000;
     });
     cluster.run_for(Duration::from_secs(1));
-    assert!(cluster.shard(old).status().is_empty(), "it gave its replica up");
+    assert!(cluster.shard(old).status().is_empty(), "the replica was dropped");
     assert_eq!(cluster.execute(old, &["SET", "key", "value"]), ok());
     assert_eq!(cluster.execute(old, &["GET", "key"]), bulk("value"));
     cluster.run_for(Duration::from_secs(10));
@@ -609,9 +609,9 @@ fn leadership_transfer_serves_every_request() {
     assert_eq!(
         cluster.execute(to, &["GET", "counter"]),
         bulk(&done.to_string()),
-        "each that was done ran once"
+        "each completed write ran once"
     );
-    assert!(done >= 39, "a transfer refuses next to nothing: {done}");
+    assert!(done >= 39, "a transfer should refuse almost nothing: {done} done");
 }
 
 #[test]
@@ -642,7 +642,7 @@ fn stopping_node_gives_up_leadership() {
     }
     assert!(cluster.shard(leader).leads_none());
     assert_ne!(cluster.leader(), leader);
-    assert_eq!(cluster.execute(leader, &["GET", "key"]), bulk("value"), "it still serves until it is gone");
+    assert_eq!(cluster.execute(leader, &["GET", "key"]), bulk("value"), "it serves until it exits");
 }
 
 /// A request for a dead leader waits for the next one, instead of being sent anyway and reported as unknown.
@@ -706,7 +706,7 @@ fn preferred_node_leads_first_after_a_full_restart() {
         let mut cluster = Cluster::new(3);
         cluster.run_for(Duration::from_secs(8));
         let preferred = cluster.ids()[0];
-        assert_eq!(cluster.leader(), preferred, "it was handed over to it");
+        assert_eq!(cluster.leader(), preferred, "leadership was transferred to it");
         let leader = cluster.leader();
         assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok());
         cluster.ids().into_iter().for_each(|id| cluster.kill(id));
@@ -763,7 +763,7 @@ fn replica_receiving_a_snapshot_forwards_reads_to_the_leader() {
     cluster.run_for(Duration::from_millis(3));
     let read = cluster.send_command(absent, &["GET", "key"]);
     cluster.run_for(Duration::from_millis(8));
-    assert!(!cluster.events.iter().any(is_installed), "it is under way");
+    assert!(!cluster.events.iter().any(is_installed), "the transfer is still running");
     assert_eq!(cluster.reply(read), Some(&bulk("value")));
 }
 
@@ -805,7 +805,7 @@ fn writes_wait_while_members_receive_a_large_write() {
     cluster.set_disk_stuck(NEW, true);
     assert_eq!(cluster.execute(OLD, &["SET", "long", &whole]), ok());
     let write = cluster.send_command(OLD, &["SET", "key", "value"]);
-    let Reply::Refused(text) = cluster.wait(write) else { panic!("it was written") };
+    let Reply::Refused(text) = cluster.wait(write) else { panic!("the write was accepted") };
     assert!(text.starts_with("NOREPLICAS the replicas in sync are"), "{text}");
 }
 

@@ -125,5 +125,5 @@ fn lagging_replica_forwards_reads_to_the_leader() {
         assert_eq!(cluster.reply(read), Some(&bulk("value")));
     }
     let applied = |id| cluster.shard(id).status()[0].applied;
-    assert!(applied(absent) < applied(leader), "it still does");
+    assert!(applied(absent) < applied(leader), "it is still catching up");
 }

@@ -218,7 +218,7 @@ impl Cluster {
     pub fn alter(&mut self, change: impl FnOnce(&mut Group)) {
         let mut placement = (*self.placement).clone();
         placement.epoch += 1;
-        let group = placement.groups.get_mut(&GROUP).expect("there is a group");
+        let group = placement.groups.get_mut(&GROUP).expect("cluster has a group");
         group.configuration.version += 1;
         change(group);
         self.placement = Arc::new(placement);
@@ -389,7 +389,7 @@ impl Cluster {
             self.largest_chunk_bytes = self.largest_chunk_bytes.max(bytes.len());
         }
         for _ in 0..if self.duplicate { 2 } else { 1 } {
-            let message = wire::decode(bytes.clone()).expect("what was encoded can be decoded");
+            let message = wire::decode(bytes.clone()).expect("encoded message decodes");
             self.node(to).inputs.push_back(Input::Message { from, incarnation, message });
         }
     }
@@ -415,7 +415,7 @@ impl Cluster {
     pub fn retire(&mut self, id: NodeId) {
         let now = self.now;
         let node = self.node(id);
-        node.shard.as_mut().expect("the node runs").hand_over(now);
+        node.shard.as_mut().expect("node is running").hand_over(now);
         node.inputs.push_back(Input::Wake);
     }
 
@@ -425,7 +425,7 @@ impl Cluster {
     }
 
     pub fn shard(&self, id: NodeId) -> &Shard {
-        self.nodes[&id].shard.as_ref().expect("the node runs")
+        self.nodes[&id].shard.as_ref().expect("node is running")
     }
 
     /// Advances time until a majority of the nodes agrees on a running leader, and returns it.

@@ -119,7 +119,7 @@ proptest! {
                 .into_iter()
                 .map(|frame| match frame {
                     Frame2::BulkString(bytes) => bytes,
-                    other => panic!("we took {other:?} for an argument"),
+                    other => panic!("we accepted {other:?} as an argument"),
                 })
                 .collect();
             prop_assert_eq!(ours, theirs);

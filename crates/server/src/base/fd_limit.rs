@@ -17,8 +17,7 @@ pub fn raise_limit(clients: usize) -> Option<usize> {
     let wanted = maximum.unwrap_or(needed as u64);
     if current.is_some_and(|current| current < wanted) {
         let raised = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum });
-        let _ =
-            raised.inspect_err(|error| tracing::warn!(%error, "the limit of open files cannot be raised"));
+        let _ = raised.inspect_err(|error| tracing::warn!(%error, "cannot raise the open file limit"));
     }
     let allowed = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |allowed| allowed as usize);
     (allowed < needed).then(|| allowed.saturating_sub(RESERVED).max(1))
@@ -30,7 +29,7 @@ pub fn cap_max_clients(max_clients: &mut usize) {
         tracing::warn!(
             clients,
             wanted = *max_clients,
-            "fewer clients are let in than limits.max_clients says: that needs more file descriptors (ulimit -Hn)"
+            "accepting fewer clients than limits.max_clients: it needs more file descriptors (ulimit -Hn)"
         );
         *max_clients = clients;
     }
@@ -50,7 +49,7 @@ mod tests {
         assert_eq!(
             (clients, getrlimit(Resource::Nofile).current),
             (100, Some(reserved + 400)),
-            "the log may grow"
+            "the limit is raised so that the log can grow"
         );
         clients = 10_000;
         cap_max_clients(&mut clients);

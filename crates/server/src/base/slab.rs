@@ -54,11 +54,11 @@ mod tests {
         let mut slab = Slab::new();
         let (one, two) = (slab.insert("one"), slab.insert("two"));
         assert_eq!(slab.remove(one), Some("one"));
-        assert_eq!(slab.remove(one), None, "it is gone");
+        assert_eq!(slab.remove(one), None, "the value was removed");
         let three = slab.insert("three");
-        assert_eq!(three & 0xff_ffff, one & 0xff_ffff, "the place is used again");
+        assert_eq!(three & 0xff_ffff, one & 0xff_ffff, "the index is reused");
         assert_ne!(three, one);
-        assert_eq!(slab.remove(one), None, "the old number does not mean the new value");
+        assert_eq!(slab.remove(one), None, "a stale id does not match the new value");
         assert_eq!((slab.remove(two), slab.remove(three)), (Some("two"), Some("three")));
         assert_eq!(slab.remove(u64::MAX), None);
         assert!(slab.has_room(1 << 20) && !slab.has_room(1 << 25));

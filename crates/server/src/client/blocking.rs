@@ -135,7 +135,7 @@ impl BlockedCommand {
     async fn resolve_ids(&mut self, worker: &Worker) -> Result<(), Reply> {
         let Call::Command { command, arguments, .. } = &mut self.call else { return Ok(()) };
         let Some((query, indexes)) = consort_data::last_ids_query(command, arguments) else { return Ok(()) };
-        let query_command = Command::lookup(&query[0]).expect("it is a command");
+        let query_command = Command::lookup(&query[0]).expect("known command");
         let query = Call::Command { command: query_command, arguments: query, token: None };
         let blocked = Call::Command { command, arguments: arguments.clone(), token: None };
         let last = match attempt(worker, &blocked, &query).await {
@@ -176,6 +176,9 @@ async fn attempt(worker: &Worker, blocked: &Call, request: &Call) -> Reply {
         Some(Ok(Route::Location(route))) => {
             worker.request(placement.group_at(route), request.clone(), worker.deadline()).await
         }
-        _ => Reply::Refused("TRYAGAIN its keys came to live apart while it waited, nothing was done".into()),
+        _ => Reply::Refused(
+            "TRYAGAIN the keys moved to different partitions while the command was blocked, nothing was done"
+                .into(),
+        ),
     }
 }

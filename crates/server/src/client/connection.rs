@@ -96,7 +96,7 @@ pub async fn serve(worker: Rc<Worker>, stream: TcpStream, session: Session, pipe
     let guard = ConnectionGuard { worker, client, pipeline };
     match tokio::net::TcpStream::from_std(stream) {
         Ok(stream) => run(&guard.worker, stream, session, &guard.pipeline).await,
-        Err(error) => tracing::warn!(client, %error, "a connection cannot be served"),
+        Err(error) => tracing::warn!(client, %error, "cannot serve a connection"),
     }
 }
 
@@ -141,7 +141,7 @@ async fn run(
         CloseReason::Killed | CloseReason::Broken => {}
         CloseReason::TooSlow => {
             context.stats.output_buffer_disconnections.add(1);
-            tracing::info!(client = client.id, peer = %client.peer, "cut off: it does not read its replies");
+            tracing::info!(client = client.id, peer = %client.peer, "disconnected a client that does not read its replies");
         }
         CloseReason::Protocol => {
             pipeline.borrow_mut().detach();

@@ -156,7 +156,7 @@ impl Transaction {
     ) -> Result<Value, Value> {
         self.bytes += arguments.iter().map(|argument| argument.len() + 32).sum::<usize>();
         if self.bytes > limit {
-            return Err(Value::error("ERR the transaction is longer than a request may be"));
+            return Err(Value::error("ERR the transaction exceeds the request size limit"));
         }
         if command.kind == Kind::Server {
             if !LOCAL.contains(&command.name) && command.name != "unwatch" {
@@ -335,11 +335,11 @@ mod tests {
         let refusal = transaction.take(&u32::from).unwrap_err();
         assert!(matches!(&refusal, Value::Error(text) if text.starts_with("EXECABORT ")), "{refusal:?}");
         transaction.open().unwrap();
-        assert!(transaction.take(&u32::from).is_ok(), "EXEC ended that");
+        assert!(transaction.take(&u32::from).is_ok(), "EXEC cleared the failure");
         assert!(transaction.watch(&keys, &u32::from).is_err());
         transaction.unwatch();
         transaction.open().unwrap();
-        assert!(transaction.take(&u32::from).is_ok(), "so does UNWATCH");
+        assert!(transaction.take(&u32::from).is_ok(), "UNWATCH clears it too");
     }
 
     #[test]
@@ -353,11 +353,11 @@ mod tests {
         refused(&mut transaction);
         transaction.on_replies_received();
         transaction.open().unwrap();
-        assert!(transaction.take(&u32::from).is_ok(), "this may be somebody else's");
+        assert!(transaction.take(&u32::from).is_ok(), "this transaction may be unrelated");
         refused(&mut transaction);
         transaction.open().unwrap();
         transaction.on_replies_received();
-        assert!(transaction.take(&u32::from).is_err(), "MULTI stood behind the WATCH already");
+        assert!(transaction.take(&u32::from).is_err(), "MULTI was pipelined behind the WATCH");
     }
 
     #[test]
@@ -395,7 +395,7 @@ mod tests {
         assert_eq!(watches.len(), keys.len());
         assert!(
             watches.iter().all(|watch| watch.fingerprint == u128::from_le_bytes([7; 16])),
-            "the first holds"
+            "the first fingerprint is kept"
         );
     }
 

@@ -17,36 +17,43 @@ use crate::state::session::Session;
 pub(super) const ACL: Container = Container {
     name: "acl",
     subcommands: &[
-        row("cat", -2, "CAT [<category>]", "List the categories of commands, or the commands of one.", cat),
+        row(
+            "cat",
+            -2,
+            "CAT [<category>]",
+            "List the command categories, or the commands in one category.",
+            cat,
+        ),
         row(
             "deluser",
             -3,
             "DELUSER <username> [<username> ...]",
-            "Delete users everywhere; their connections end.",
+            "Delete users on all nodes and close their connections.",
             |call| edit(Edit::Delete(call.arguments[2..].to_vec())),
         ),
         row(
             "dryrun",
             -4,
             "DRYRUN <username> <command> [<arg> ...]",
-            "Say whether the user may run the command, without running it.",
+            "Check whether the user may run the command, without running it.",
             dry_run,
         ),
         row(
             "genpass",
             -2,
             "GENPASS [<bits>]",
-            "Generate a random password in hexadecimal digits: of 256 bits, or of so many.",
+            "Generate a random hexadecimal password of <bits> bits (default 256).",
             generate,
         ),
         row("getuser", 3, "GETUSER <username>", "Get the rules of a user.", get_user),
-        row("list", 2, "LIST", "List the users with their rules, as SETUSER takes them.", list),
-        row("log", -2, "LOG [<count> | RESET]", "List what was refused by this node, or forget it.", log),
+        row("list", 2, "LIST", "List the users and their rules in SETUSER format.", list),
+        row("log", -2, "LOG [<count> | RESET]", "List or clear this node's log of denials.", log),
         row(
             "setuser",
             -3,
             "SETUSER <username> [<rule> ...]",
-            "Make or change a user, everywhere. Rules as in Redis 7, and: consistency=<level> ack=<how> r=<replicas> w=<replicas>.",
+            "Create or change a user on all nodes. Rules are those of Redis 7, plus: consistency=<level> \
+             ack=<level> r=<replicas> w=<replicas>.",
             set_user,
         ),
         row("users", 2, "USERS", "List the names of the users.", |call| {
@@ -58,8 +65,8 @@ pub(super) const ACL: Container = Container {
         }),
     ],
     unsupported: &[
-        ("load", "users are kept by the catalogue, not in a file"),
-        ("save", "users are kept by the catalogue, and are so from the moment of SETUSER on"),
+        ("load", "users are stored in the catalogue, not in a file"),
+        ("save", "SETUSER already stores users in the catalogue"),
     ],
 };
 
@@ -298,7 +305,7 @@ fn get_user(call: &mut Call<'_>) -> Action {
             ("channels", Value::Bulk(set.channels_text())),
         ]
     });
-    let [commands, keys, channels] = permissions.next().expect("each user has its own");
+    let [commands, keys, channels] = permissions.next().expect("every user has root permissions");
     map([
         ("flags", Value::Set(user.flags().into_iter().map(simple).collect())),
         ("passwords", Value::Array(user.passwords().into_iter().map(bulk).collect())),

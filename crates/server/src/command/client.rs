@@ -22,35 +22,39 @@ pub(super) const CLIENT: Container = Container {
             "ack",
             -3,
             "ACK (ASYNC|SEMI-SYNC <replicas>|SYNC|DEFAULT)",
-            "Have writes of the connection acknowledged by more than their primary-replica keyspaces ask for.",
+            "Require more acknowledgements for this connection's writes than their primary-replica \
+             keyspaces do.",
             ack,
         ),
         row(
             "quorum",
             -3,
             "QUORUM ([R <replicas>] [W <replicas>]|DEFAULT)",
-            "Ask so many replicas of leaderless keyspaces: a number, ONE, QUORUM, ALL or LOCAL-QUORUM.",
+            "Set this connection's quorums in leaderless keyspaces: a number, ONE, QUORUM, ALL or \
+             LOCAL-QUORUM.",
             quorum,
         ),
         row(
             "session",
             -3,
             "SESSION (TOKEN|RESUME <token>)",
-            "Return what the connection has seen; see no less than that from now on, at level session or bounded.",
+            "Return the session position as a token, or resume from one so that session and bounded reads \
+             are at least as fresh.",
             session,
         ),
         row(
             "consistency",
             -2,
             "CONSISTENCY [STRONG|BOUNDED <milliseconds>|SESSION|EVENTUAL|DEFAULT]",
-            "How fresh the connection's reads are to be, whatever their keyspace says; without a level: what was said last.",
+            "Set this connection's read consistency, overriding the keyspace's. Without a level, return \
+             the current one.",
             consistency,
         ),
         row(
             "caching",
             3,
             "CACHING (YES|NO)",
-            "Have the keys of the next command tracked, in OPTIN mode, or not, in OPTOUT mode.",
+            "Enable (OPTIN mode) or disable (OPTOUT mode) tracking of the next command's keys.",
             tracking::caching,
         ),
         row("getname", 2, "GETNAME", "Return the name of the current connection.", getname),
@@ -58,7 +62,7 @@ pub(super) const CLIENT: Container = Container {
             "getredir",
             2,
             "GETREDIR",
-            "Return the client ID that tracking redirects to: 0 if to none, -1 without tracking.",
+            "Return the client ID that tracking redirects to: 0 without redirection, -1 without tracking.",
             tracking::getredir,
         ),
         row("id", 2, "ID", "Return the ID of the current connection.", id),
@@ -77,8 +81,20 @@ pub(super) const CLIENT: Container = Container {
             "Return information about client connections.",
             list,
         ),
-        row("no-evict", 3, "NO-EVICT (ON|OFF)", "Nothing is evicted here; the flag is kept.", no_evict),
-        row("no-touch", 3, "NO-TOUCH (ON|OFF)", "Keys keep no access time here; the flag is kept.", no_touch),
+        row(
+            "no-evict",
+            3,
+            "NO-EVICT (ON|OFF)",
+            "Set the flag. It has no effect, because clients are never evicted.",
+            no_evict,
+        ),
+        row(
+            "no-touch",
+            3,
+            "NO-TOUCH (ON|OFF)",
+            "Set the flag. It has no effect, because keys have no access time.",
+            no_touch,
+        ),
         row("reply", 3, "REPLY (ON|OFF|SKIP)", "Control the replies sent to the current connection.", reply),
         row("setinfo", 4, "SETINFO <option> <value>", "Set LIB-NAME or LIB-VER of the connection.", setinfo),
         row("setname", 3, "SETNAME <name>", "Assign the name <name> to the current connection.", setname),
@@ -86,27 +102,27 @@ pub(super) const CLIENT: Container = Container {
             "tracking",
             -3,
             "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> [...]] [OPTIN] [OPTOUT] [NOLOOP]",
-            "Be told when keys change that the connection has read, or that begin so.",
+            "Receive invalidations for keys that the connection has read, or that match a prefix.",
             tracking::tracking,
         ),
         row(
             "trackinginfo",
             2,
             "TRACKINGINFO",
-            "Report of which keys the connection is told.",
+            "Report the tracking status of the current connection.",
             tracking::trackinginfo,
         ),
         row(
             "unblock",
             -3,
             "UNBLOCK <id> [TIMEOUT|ERROR]",
-            "End the wait of a connection to this node, as if its time were over or with an error.",
+            "Unblock a connection to this node, as if it had timed out or with an error.",
             unblock,
         ),
     ],
     unsupported: &[
-        ("pause", "it would hold back writes of one node out of many"),
-        ("unpause", "CLIENT PAUSE is not there"),
+        ("pause", "it would pause writes on only one node of the cluster"),
+        ("unpause", "CLIENT PAUSE is not supported"),
     ],
 };
 
@@ -145,7 +161,8 @@ fn quorum(call: &mut Call<'_>) -> Action {
     for [name, word] in pairs {
         let Some(level) = Level::parse(word) else {
             return error(format!(
-                "ERR '{}' is no number of replicas: a number from 1 on, ONE, QUORUM, ALL or LOCAL-QUORUM",
+                "ERR '{}' is not a number of replicas: expected a positive number, ONE, QUORUM, ALL or \
+                 LOCAL-QUORUM",
                 lossy(word)
             ))
             .into();
@@ -197,7 +214,7 @@ fn session(call: &mut Call<'_>) -> Action {
                 token,
                 &crate::ops::session_token::key(&call.context.config),
             ) else {
-                return error("ERR that is no token of CLIENT SESSION TOKEN in this cluster").into();
+                return error("ERR not a CLIENT SESSION TOKEN of this cluster").into();
             };
             // Accepted even if this node lags: commands on keys are then refused until it has caught up.
             call.session.resumed_at = Some(call.session.resumed_at.unwrap_or_default().advanced_to(&token));

@@ -12,7 +12,7 @@ use crate::config::ScanScope;
 use crate::state::cluster_view::ClusterState;
 
 const AUTOMATIC_PLACEMENT: &str =
-    "slots are placed and leaders elected by the cluster itself; see CONSORT HELP";
+    "the cluster places slots and elects leaders automatically; see CONSORT HELP";
 
 pub(super) const CLUSTER: Container = Container {
     name: "cluster",
@@ -57,35 +57,36 @@ pub(super) const CLUSTER: Container = Container {
             name: "myshardid",
             arity: 2,
             usage: "MYSHARDID",
-            about: "Return the node's shard id, which is its node id: a node leads its own slots.",
+            about: "Return the node's shard id, which equals its node id.",
             run: myid,
         },
         Subcommand {
             name: "nodes",
             arity: 2,
             usage: "NODES",
-            about: "Return the cluster as this node sees it, a line for each node.",
+            about: "Return this node's view of the cluster, one line per node.",
             run: nodes,
         },
         Subcommand {
             name: "replicas",
             arity: 3,
             usage: "REPLICAS <node-id>",
-            about: "Return the nodes that hold what <node-id> leads.",
+            about: "Return the nodes that replicate the slots led by <node-id>.",
             run: replicas,
         },
         Subcommand {
             name: "partitions",
             arity: 2,
             usage: "PARTITIONS",
-            about: "Return which nodes cannot be reached from here, and what becomes of each keyspace on this side.",
+            about: "Report network partitions: the unreachable nodes and each keyspace's availability on this \
+                 side.",
             run: super::explain::partitions,
         },
         Subcommand {
             name: "shards",
             arity: 2,
             usage: "SHARDS",
-            about: "Return slots and the nodes that hold them, grouped by the nodes.",
+            about: "Return the slots and their nodes, grouped by set of nodes.",
             run: shards,
         },
         Subcommand {
@@ -99,7 +100,7 @@ pub(super) const CLUSTER: Container = Container {
             name: "slots",
             arity: 2,
             usage: "SLOTS",
-            about: "Return ranges of slots and the nodes that hold them, the leader first.",
+            about: "Return the slot ranges and their nodes, leader first.",
             run: slots,
         },
     ],
@@ -107,19 +108,16 @@ pub(super) const CLUSTER: Container = Container {
         ("addslots", AUTOMATIC_PLACEMENT),
         ("addslotsrange", AUTOMATIC_PLACEMENT),
         ("bumpepoch", AUTOMATIC_PLACEMENT),
-        (
-            "count-failure-reports",
-            "failures are not reported between nodes; each watches its own connections",
-        ),
+        ("count-failure-reports", "nodes do not exchange failure reports; each monitors its own links"),
         ("delslots", AUTOMATIC_PLACEMENT),
         ("delslotsrange", AUTOMATIC_PLACEMENT),
         ("failover", "use CONSORT TRANSFER"),
         ("flushslots", AUTOMATIC_PLACEMENT),
         ("forget", "use NODE REMOVE"),
-        ("meet", "a node joins by itself: consort server --join <address>"),
+        ("meet", "start the new node with: consort server --join <address>"),
         ("replicate", AUTOMATIC_PLACEMENT),
         ("reset", AUTOMATIC_PLACEMENT),
-        ("saveconfig", "nothing is unsaved"),
+        ("saveconfig", "the cluster configuration is saved automatically"),
         ("set-config-epoch", AUTOMATIC_PLACEMENT),
         ("setslot", AUTOMATIC_PLACEMENT),
     ],

@@ -54,10 +54,10 @@ enum Setter {
 }
 
 const SET_IN_FILE: &str = "it is set in the configuration file";
-const ALWAYS_DURABLE: &str = "every acknowledged write is on disk; that is not for sale";
-const NO_EVICTION: &str = "nothing is evicted";
-const ONE_DATABASE: &str = "there is one database";
-const NOT_APPLICABLE: &str = "there is no such thing here";
+const ALWAYS_DURABLE: &str = "every acknowledged write is stored on disk; this cannot be turned off";
+const NO_EVICTION: &str = "keys are never evicted";
+const ONE_DATABASE: &str = "there is only one database";
+const NOT_APPLICABLE: &str = "it does not apply to Consort";
 
 const fn fixed(name: &'static str, get: fn(&Context) -> String, reason: &'static str) -> Parameter {
     Parameter { name, get, setter: Setter::Never(reason) }
@@ -180,7 +180,7 @@ pub(super) const CONFIG: Container = Container {
             run: set,
         },
     ],
-    unsupported: &[("rewrite", "change the configuration file, which CONFIG SET leaves alone")],
+    unsupported: &[("rewrite", "CONFIG SET is not persisted; edit the configuration file instead")],
 };
 
 pub(super) fn config(call: &mut Call<'_>) -> Action {
@@ -315,7 +315,7 @@ impl Parameter {
                     .ok_or("argument(s) must be one of the following: never, aware, always")?,
             )),
             Setter::Password if context.users.has_default_record() => {
-                Err("the user 'default' is one of ACL SETUSER, and so is its password".into())
+                Err("the user 'default' is managed by ACL SETUSER; set its password there".into())
             }
             Setter::Password => Ok(Checked::Password((!value.is_empty()).then(|| value.to_string()))),
         }

@@ -23,14 +23,15 @@ pub(super) const CONSORT: Container = Container {
             name: "catalogue",
             arity: 2,
             usage: "CATALOGUE",
-            about: "Return the catalogue as this node knows it: members, keyspaces, where partitions live.",
+            about: "Return this node's copy of the catalogue: members, keyspaces and placement.",
             run: catalogue,
         },
         Subcommand {
             name: "fault",
             arity: -2,
             usage: "FAULT [CUT <node> [...] [IN | OUT] | DELAY <milliseconds> <node> [...] | HEAL [<node> ...]]",
-            about: "Throw away what goes to nodes and comes from them, or let it come late; list what is so. Needs development.faults.",
+            about: "Drop or delay traffic to and from nodes, or list the injected faults. Requires \
+                 development.faults.",
             run: fault,
         },
         Subcommand {
@@ -44,7 +45,7 @@ pub(super) const CONSORT: Container = Container {
             name: "transfer",
             arity: 4,
             usage: "TRANSFER <partition> <node>",
-            about: "Hand the leadership of a partition to a node, by name or id.",
+            about: "Transfer the leadership of a partition to a node, given by name or id.",
             run: transfer,
         },
     ],
@@ -67,7 +68,8 @@ fn transfer(call: &mut Call<'_>) -> Action {
 fn fault(call: &mut Call<'_>) -> Action {
     if !call.context.config.development.faults {
         return error(
-            "ERR this node makes no faults: development.faults in its configuration allows that, for clusters to try out",
+            "ERR fault injection is disabled: set development.faults in this node's configuration (for \
+             test clusters only)",
         )
         .into();
     }
@@ -75,7 +77,7 @@ fn fault(call: &mut Call<'_>) -> Action {
     let others = |from: usize, to: usize| -> Result<Vec<NodeId>, Value> {
         let named: Vec<NodeId> = (from..to).map(|at| node(call, at, &state)).collect::<Result<_, Value>>()?;
         match named.contains(&state.myself) {
-            true => Err(error("ERR this node is never cut off from itself")),
+            true => Err(error("ERR a node cannot inject faults on a link to itself")),
             false => Ok(named),
         }
     };
@@ -91,7 +93,8 @@ fn fault(call: &mut Call<'_>) -> Action {
         }
         () if call.is(2, "delay") && end > 4 => {
             let delay = call.text(3).parse().ok().filter(|milliseconds| *milliseconds <= 60_000);
-            let delay = delay.ok_or_else(|| error("ERR a delay is a number of milliseconds up to 60000"))?;
+            let delay =
+                delay.ok_or_else(|| error("ERR the delay must be a number of milliseconds up to 60000"))?;
             let nodes = others(4, end)?;
             nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).delay(delay));
             Ok(nodes)

@@ -16,25 +16,29 @@ pub(super) const MEMORY: Container = Container {
             usage: "DOCTOR",
             about: "Return a report of memory problems.",
             run: |_| {
-                text("Keys, values and what waits for slow clients is all that takes memory here; see INFO memory.").into()
+                text(
+                    "Memory is used mainly by keys, values and the output buffers of slow clients; see \
+                     INFO memory.",
+                )
+                .into()
             },
         },
         Subcommand {
             name: "purge",
             arity: 2,
             usage: "PURGE",
-            about: "The allocator gives memory back by itself; nothing is done.",
+            about: "Do nothing: the allocator releases memory automatically.",
             run: |_| Value::OK.into(),
         },
         Subcommand {
             name: "stats",
             arity: 2,
             usage: "STATS",
-            about: "Return what takes memory.",
+            about: "Return memory usage statistics.",
             run: memory_stats,
         },
     ],
-    unsupported: &[("malloc-stats", "the allocator is not asked")],
+    unsupported: &[("malloc-stats", "allocator statistics are not collected")],
 };
 
 pub(super) fn memory(call: &mut Call<'_>) -> Action {
@@ -63,7 +67,7 @@ pub(super) const SLOWLOG: Container = Container {
             name: "get",
             arity: -2,
             usage: "GET [<count>]",
-            about: "Return entries of the slow log, which records nothing.",
+            about: "Return the slow log, which is always empty.",
             run: |_| Value::Array(Vec::new()).into(),
         },
         Subcommand {
@@ -97,14 +101,14 @@ pub(super) const LATENCY: Container = Container {
             name: "latest",
             arity: 2,
             usage: "LATEST",
-            about: "Return the latest latency samples of all events, of which none are recorded.",
+            about: "Return the latest latency samples. None are recorded.",
             run: |_| Value::Array(Vec::new()).into(),
         },
         Subcommand {
             name: "reset",
             arity: -2,
             usage: "RESET [<event> ...]",
-            about: "Reset latency data, and return how many events were reset: none.",
+            about: "Reset latency data and return the number of events reset, which is always 0.",
             run: |_| Value::Integer(0).into(),
         },
     ],

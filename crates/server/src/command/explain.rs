@@ -23,7 +23,7 @@ pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
     match parse_fault(&words, catalogue, &state) {
         Ok((fault, text)) => match explain(catalogue, &state, prefix, &fault) {
             Some(explained) => reply(catalogue, prefix, &explained, text).into(),
-            None => error(format!("ERR there is no keyspace of the prefix '{}'", lossy(prefix))).into(),
+            None => error(format!("ERR no keyspace with prefix '{}'", lossy(prefix))).into(),
         },
         Err(text) => error(text).into(),
     }
@@ -116,7 +116,7 @@ fn resolve_nodes(
                 Some(false) => "node",
                 None => "node or zone",
             };
-            return Err(format!("ERR no {kind} '{name}'; there are {}", accepted.join(", ")));
+            return Err(format!("ERR no {kind} '{name}'; accepted: {}", accepted.join(", ")));
         }
     }
     Ok(found)

@@ -14,14 +14,18 @@ use crate::state::functions::{Edit, RestorePolicy};
 pub(super) const FUNCTION: Container = Container {
     name: "function",
     subcommands: &[
-        row("delete", 3, "DELETE <library-name>", "Delete a library, everywhere.", |call| {
+        row("delete", 3, "DELETE <library-name>", "Delete a library on all nodes.", |call| {
             Action::Functions(Edit::Delete(call.arguments[2].clone()))
         }),
-        row("dump", 2, "DUMP", "Return all libraries as RESTORE takes them, here or in Redis.", |call| {
-            Value::Bulk(call.context.functions.registry().dump()).into()
-        }),
-        row("flush", -2, "FLUSH [ASYNC|SYNC]", "Delete all libraries, everywhere.", flush),
-        row("kill", 2, "KILL", "Say that no function is busy: each ends by itself.", |_| {
+        row(
+            "dump",
+            2,
+            "DUMP",
+            "Return all libraries in a format that RESTORE accepts, in Consort or Redis.",
+            |call| Value::Bulk(call.context.functions.registry().dump()).into(),
+        ),
+        row("flush", -2, "FLUSH [ASYNC|SYNC]", "Delete all libraries on all nodes.", flush),
+        row("kill", 2, "KILL", "Always reply NOTBUSY: functions terminate on their own.", |_| {
             error("NOTBUSY No scripts in execution right now.").into()
         }),
         row(
@@ -35,17 +39,18 @@ pub(super) const FUNCTION: Container = Container {
             "load",
             -3,
             "LOAD [REPLACE] <library-code>",
-            "Make a library, everywhere, and return its name.",
+            "Create a library on all nodes and return its name.",
             load,
         ),
         row(
             "restore",
             -3,
             "RESTORE <dump> [FLUSH|APPEND|REPLACE]",
-            "Make the libraries of a dump: in the place of all, beside those that there are (so it is if nothing is said), or in the place of those of the same names.",
+            "Restore libraries from a dump. FLUSH deletes all existing ones first, APPEND (the default) \
+             fails on a name conflict, REPLACE overwrites on a name conflict.",
             restore,
         ),
-        row("stats", 2, "STATS", "Say how many libraries and functions there are.", stats),
+        row("stats", 2, "STATS", "Return the number of libraries and functions.", stats),
     ],
     unsupported: &[],
 };

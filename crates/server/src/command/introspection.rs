@@ -27,7 +27,7 @@ pub(super) const COMMAND: Container = Container {
             name: "docs",
             arity: -2,
             usage: "DOCS [<command-name> [<command-name> ...]]",
-            about: "Return documentation details about the commands, all of them without a name.",
+            about: "Return documentation for the named commands, or for all commands.",
             run: docs,
         },
         Subcommand {
@@ -48,7 +48,7 @@ pub(super) const COMMAND: Container = Container {
             name: "info",
             arity: -2,
             usage: "INFO [<command-name> ...]",
-            about: "Return details about the commands, all of them without a name.",
+            about: "Return details about the named commands, or about all commands.",
             run: info,
         },
         Subcommand {

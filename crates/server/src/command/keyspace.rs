@@ -34,43 +34,46 @@ pub(super) const KEYSPACE: Container = Container {
             arity: -5,
             usage: "CREATE <prefix> STRATEGY raft|primary-replica|multi-primary|leaderless [<option> ...] \
                     [LITERAL]",
-            about: "Make a keyspace of all keys with this prefix. A key belongs to the longest prefix \
-                    that it has. LITERAL allows a * in the prefix.",
+            about: "Create a keyspace for all keys with this prefix. A key belongs to the longest matching \
+                 prefix. LITERAL allows a * in the prefix.",
             run: create,
         },
         Subcommand {
             name: "drop",
             arity: 4,
             usage: "DROP <prefix> <prefix>",
-            about: "Drop a keyspace and delete its keys. It is named twice so that it is meant.",
+            about: "Drop a keyspace and delete its keys. Repeat the prefix to confirm.",
             run: drop,
         },
         Subcommand {
             name: "explain",
             arity: -3,
             usage: "EXPLAIN <prefix> [IF NODE|ZONE <name> [...] FAILS | IF <name> [...] | <name> [...] PARTED]",
-            about: "Return what each side of a fault accepts, refuses or may answer from what is old, and what could be lost; without IF: now.",
+            about: "Report what each side of a fault accepts, refuses or may serve stale, and what could be \
+                 lost. Without IF, explain the current state.",
             run: super::explain::keyspace,
         },
         Subcommand {
             name: "failover",
             arity: -3,
             usage: "FAILOVER <prefix> [TO <node> [FORCE] | BACK]",
-            about: "Hand the groups of a primary-replica keyspace over to other primaries. FORCE: of groups that nobody who lives goes on with, whatever the node lacks.",
+            about: "Switch the groups of a primary-replica keyspace to other primaries. For groups that no \
+                 live replica can take over, FORCE promotes the node even if it lacks acknowledged writes.",
             run: failover,
         },
         Subcommand {
             name: "import",
             arity: -3,
             usage: "IMPORT <prefix> [FROM redis://[user:password@]host[:port][/database] [SKIP-OTHER-TYPES] | STOP [NOW]]",
-            about: "Follow a Redis or Valkey and take its keys of this prefix over; how far that is; or end it once all is here. NOW: whatever is missing.",
+            about: "Import the keys with this prefix by replicating from Redis or Valkey, or show the \
+                 progress. STOP ends the import once it has caught up; STOP NOW ends it immediately.",
             run: import,
         },
         Subcommand {
             name: "info",
             arity: 3,
             usage: "INFO <prefix>",
-            about: "Return the policy of a keyspace. The empty prefix is the keyspace of all other keys.",
+            about: "Return the policy of a keyspace. The empty prefix names the default keyspace.",
             run: info,
         },
         Subcommand {
@@ -84,7 +87,8 @@ pub(super) const KEYSPACE: Container = Container {
             name: "lost",
             arity: -3,
             usage: "LOST <prefix> [<key>] [REPLAY|DISCARD]",
-            about: "Return the writes that failovers lost, do them again where the keys have not changed since, or drop them.",
+            about: "List the writes lost in failovers, replay those whose keys have not changed since, or \
+                 discard them.",
             run: lost,
         },
         Subcommand {
@@ -111,7 +115,7 @@ fn mistaken_pattern(call: &Call<'_>) -> Option<Value> {
     let prefix = call.arguments.get(2).filter(|_| verbs.iter().any(|verb| call.is(1, verb)))?;
     let exists = call.context.cluster.state().catalogue.as_ref()?.keyspaces.contains_key(prefix)
         || call.is(1, "import") && call.context.imports.get(prefix).is_some();
-    pattern_error(prefix, "; there is no keyspace of the prefix as written").filter(|_| !exists)
+    pattern_error(prefix, "; no keyspace has this literal prefix").filter(|_| !exists)
 }
 
 /// Each option's keyword and the strategies that accept it.
@@ -145,7 +149,7 @@ fn policy(arguments: &[Bytes], current: Option<&Policy>) -> Result<Policy, Value
         rest = after;
     }
     let strategy = strategy
-        .ok_or_else(|| error("ERR STRATEGY comes first: KEYSPACE CREATE <prefix> STRATEGY <strategy>"))?;
+        .ok_or_else(|| error("ERR STRATEGY must come first: KEYSPACE CREATE <prefix> STRATEGY <strategy>"))?;
     check_option(rest.first(), strategy)?;
     match strategy {
         StrategyKind::Raft => Ok(Policy::Raft),
@@ -187,7 +191,8 @@ fn read_level(arguments: &[Bytes]) -> Result<(Vec<Bytes>, Option<Option<Consiste
             Some((level, consumed)) => (Some(level), consumed),
             None => {
                 return Err(error(format!(
-                    "ERR READ is one of strong, bounded <ms> (from 1 to {MAX_BOUND_MS}), session, eventual, default"
+                    "ERR READ must be one of strong, bounded <ms> (from 1 to {MAX_BOUND_MS}), session, \
+                     eventual, default"
                 )));
             }
         },
@@ -202,12 +207,12 @@ fn check_option(word: Option<&Bytes>, strategy: StrategyKind) -> Result<(), Valu
     match OPTIONS.iter().find(|(name, _)| *name == word) {
         None => {
             let names: Vec<String> = OPTIONS.iter().map(|(name, _)| name.to_uppercase()).collect();
-            Err(error(format!("ERR no option '{}'; there are READ, {}", lossy(option), names.join(", "))))
+            Err(error(format!("ERR no option '{}'; accepted: READ, {}", lossy(option), names.join(", "))))
         }
         Some((_, strategies)) if !strategies.contains(&strategy) => {
             let names: Vec<&str> = strategies.iter().map(|kind| kind.name()).collect();
             Err(error(format!(
-                "ERR {} makes no sense for {}; it is an option of {}",
+                "ERR {} does not apply to {}; it is an option of {}",
                 word.to_uppercase(),
                 strategy.name(),
                 names.join(", ")
@@ -245,15 +250,15 @@ fn primary_replica(mut rest: &[Bytes], current: Option<PrimaryReplica>) -> Resul
             }
             "durability" if value.eq_ignore_ascii_case(b"durable") => options.relaxed = false,
             "durability" if value.eq_ignore_ascii_case(b"relaxed") => options.relaxed = true,
-            "durability" => return Err(error("ERR DURABILITY is one of durable, relaxed")),
+            "durability" => return Err(error("ERR DURABILITY must be one of durable, relaxed")),
             "min-in-sync" => options.min_in_sync = number_u32(value)?,
             "groups" if !is_new => {
                 return Err(error(
-                    "ERR GROUPS cannot be changed: make another keyspace, copy, and drop this one",
+                    "ERR GROUPS cannot be changed: create another keyspace, copy the keys, and drop this one",
                 ));
             }
             "groups" => match number_u32(value)? {
-                0 => return Err(error("ERR GROUPS is at least 1")),
+                0 => return Err(error("ERR GROUPS must be at least 1")),
                 groups => options.groups = groups,
             },
             "replicas" => options.replicas = number_u32(value)?,
@@ -264,14 +269,16 @@ fn primary_replica(mut rest: &[Bytes], current: Option<PrimaryReplica>) -> Resul
     }
     if is_new && !has_ack {
         return Err(error(
-            "ERR when is a write acknowledged? ACK async, ACK semi-sync <replicas> or ACK sync",
+            "ERR an acknowledgement level is required: ACK async, ACK semi-sync <replicas> or ACK sync",
         ));
     }
     Ok(options)
 }
 
 /// The guarantee that `KEYSPACE INFO` reports for every `multi-primary` keyspace.
-const MULTI_PRIMARY_PROMISE: &str = "causal: every replica takes reads and writes, in any partition of the network; effects are never seen before their causes; replicas that have the same writes are the same; nothing acknowledged is lost while the replica that acknowledged it, or another one that has it, survives";
+const MULTI_PRIMARY_PROMISE: &str = "causal: every replica accepts reads and writes, even during a network partition; effects are never \
+     seen before their causes; replicas with the same writes converge; nothing acknowledged is lost while a \
+     replica that has it survives";
 
 fn multi_primary(mut rest: &[Bytes], current: Option<MultiPrimary>) -> Result<MultiPrimary, Value> {
     let new = MultiPrimary { conflict: Conflict::Lww, replicas: Replicas::Count(0), counters: Counters::Sum };
@@ -284,14 +291,14 @@ fn multi_primary(mut rest: &[Bytes], current: Option<MultiPrimary>) -> Result<Mu
         match (name.as_str(), value.as_str()) {
             ("conflict", "lww") => options.conflict = Conflict::Lww,
             ("conflict", "siblings") => options.conflict = Conflict::Siblings,
-            ("conflict", _) => return Err(error("ERR CONFLICT is one of lww, siblings")),
+            ("conflict", _) => return Err(error("ERR CONFLICT must be one of lww, siblings")),
             ("counters", "sum") => options.counters = Counters::Sum,
             ("counters", "bounded") => options.counters = Counters::Bounded,
-            ("counters", _) => return Err(error("ERR COUNTERS is one of sum, bounded")),
+            ("counters", _) => return Err(error("ERR COUNTERS must be one of sum, bounded")),
             ("replicas", "all-zones") => options.replicas = Replicas::AllZones,
             _ => match value.parse::<u32>() {
                 Ok(count) => options.replicas = Replicas::Count(count),
-                Err(_) => return Err(error("ERR REPLICAS is a number, or ALL-ZONES")),
+                Err(_) => return Err(error("ERR REPLICAS must be a number or ALL-ZONES")),
             },
         }
         rest = &rest[2..];
@@ -315,7 +322,7 @@ fn leaderless(mut rest: &[Bytes], current: Option<Leaderless>) -> Result<Leaderl
             Level::parse(value).ok_or_else(|| {
                 let name = name.to_uppercase();
                 error(format!(
-                    "ERR {name} is a number of replicas from 1 on, or ONE, QUORUM, ALL, LOCAL-QUORUM"
+                    "ERR {name} must be a positive number of replicas, or ONE, QUORUM, ALL, LOCAL-QUORUM"
                 ))
             })
         };
@@ -325,13 +332,13 @@ fn leaderless(mut rest: &[Bytes], current: Option<Leaderless>) -> Result<Leaderl
             ("w", _) => options.write = level()?,
             ("conflict", "lww") => options.conflict = Conflict::Lww,
             ("conflict", "siblings") => options.conflict = Conflict::Siblings,
-            ("conflict", _) => return Err(error("ERR CONFLICT is one of lww, siblings")),
+            ("conflict", _) => return Err(error("ERR CONFLICT must be one of lww, siblings")),
             ("sloppy", "no") => options.sloppy = false,
             ("sloppy", "yes") => options.sloppy = true,
-            ("sloppy", _) => return Err(error("ERR SLOPPY is one of yes, no")),
+            ("sloppy", _) => return Err(error("ERR SLOPPY must be one of yes, no")),
             _ => match word.parse::<u32>() {
                 Ok(count) => options.replicas = count,
-                Err(_) => return Err(error("ERR REPLICAS is a number")),
+                Err(_) => return Err(error("ERR REPLICAS must be a number")),
             },
         }
         rest = &rest[2..];
@@ -343,33 +350,40 @@ fn leaderless(mut rest: &[Bytes], current: Option<Leaderless>) -> Result<Leaderl
 /// N.
 fn quorum_promise(options: &Leaderless, copies: usize) -> String {
     let (read, write) = (options.read.required(copies), options.write.required(copies));
-    let or_hints = if options.sloppy { ", or nodes that stand in for them," } else { "" };
+    let or_hints = if options.sloppy { ", or their fallback nodes," } else { "" };
     let survives = format!(
         "nothing acknowledged is lost while fewer than {write} of the {copies} replicas of its key{or_hints} lose their disks"
     );
     if options.sloppy && options.is_strict(copies) != Some(false) {
         return format!(
-            "eventual: while replicas cannot be reached other nodes stand in for them, so a read may miss what was acknowledged elsewhere meanwhile (at other times R {} and W {} of {copies} hold as without SLOPPY); causes are seen before their effects, and replicas that have the same writes are the same; {survives}",
+            "eventual: fallback nodes replace unreachable replicas, so a read may miss writes acknowledged \
+             elsewhere meanwhile (at other times R {} and W {} of {copies} hold as without SLOPPY); causes \
+             are seen before their effects, and replicas with the same writes converge; {survives}",
             options.read.name(),
             options.write.name()
         );
     }
     match options.is_strict(copies) {
         Some(true) => format!(
-            "regular: R + W > N ({read} + {write} > {copies}), so a read sees the last write that was acknowledged before it began, or a later one; not linearizable: of two reads during a write the second may see less; {survives}"
+            "regular: R + W > N ({read} + {write} > {copies}), so a read sees the last write that was \
+             acknowledged before it began, or a later one; not linearizable: of two reads during a write, \
+             the second may see the older value; {survives}"
         ),
         Some(false) => format!(
-            "eventual: R + W <= N ({read} + {write} <= {copies}), so a read may miss what was acknowledged before it began; causes are seen before their effects, and replicas that have the same writes are the same; {survives}"
+            "eventual: R + W <= N ({read} + {write} <= {copies}), so a read may miss writes acknowledged \
+             before it began; causes are seen before their effects, and replicas with the same writes \
+             converge; {survives}"
         ),
         None => format!(
-            "regular in each zone for what was written there with LOCAL-QUORUM; eventual between zones; {survives}"
+            "regular in each zone for writes made there with LOCAL-QUORUM; eventual between zones; \
+             {survives}"
         ),
     }
 }
 
 /// Parses `async`, `semi-sync <n>` or `sync`, and returns the number of words consumed.
 pub(crate) fn parse_ack_level(words: &[Bytes]) -> Result<(Acknowledgement, usize), Value> {
-    let invalid = || error("ERR ACK is one of async, semi-sync <replicas>, sync");
+    let invalid = || error("ERR ACK must be one of async, semi-sync <replicas>, sync");
     let word = words.first().ok_or_else(invalid)?;
     if word.eq_ignore_ascii_case(b"async") {
         return Ok((Acknowledgement::Async, 1));
@@ -382,7 +396,7 @@ pub(crate) fn parse_ack_level(words: &[Bytes]) -> Result<(Acknowledgement, usize
     }
     let copies = words.get(1).and_then(|bytes| std::str::from_utf8(bytes).ok()?.parse::<u32>().ok());
     let copies = copies.filter(|copies| *copies > 0).ok_or_else(|| {
-        error("ERR ACK semi-sync takes the number of replicas beside the primary: at least 1")
+        error("ERR ACK semi-sync takes the number of replicas besides the primary: at least 1")
     })?;
     Ok((Acknowledgement::SemiSync(copies), 2))
 }
@@ -476,7 +490,7 @@ fn import(call: &mut Call<'_>) -> Action {
     let imports = &call.context.imports;
     let running = imports.get(&prefix);
     let no_import =
-        || error("ERR this node imports nothing into that keyspace; ask the node that was told to");
+        || error("ERR this node has no import into that keyspace; ask the node on which it was started");
     match lower.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => running.map_or_else(no_import, |import| import.status()).into(),
         ["stop"] | ["stop", "now"] => match running {
@@ -502,7 +516,8 @@ fn import(call: &mut Call<'_>) -> Action {
             if let Some((other, kind)) = nested.find(|(_, kind)| is_merged(*kind)) {
                 let (other, kind) = (lossy(other), kind.name());
                 return error(format!(
-                    "ERR keys of this prefix may belong to the keyspace '{other}', and into one of the strategy {kind} nothing can be imported"
+                    "ERR keys with this prefix may belong to the keyspace '{other}', whose strategy {kind} \
+                     does not support imports"
                 ))
                 .into();
             }
@@ -525,7 +540,7 @@ fn prefix(call: &Call<'_>) -> Bytes {
 }
 
 fn no_such_keyspace(prefix: &[u8]) -> Value {
-    error(format!("ERR there is no keyspace of the prefix '{}'", lossy(prefix)))
+    error(format!("ERR no keyspace with prefix '{}'", lossy(prefix)))
 }
 
 fn info(call: &mut Call<'_>) -> Action {
@@ -596,7 +611,8 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue) -> Value {
             let is_settled = groups().all(|group| group.former_quorums.is_empty());
             let promise = match groups().any(|group| group.awaits_hints()) {
                 true => format!(
-                    "eventual until quorums_settled is yes, since nodes that stood in hold what was acknowledged meanwhile; then {}",
+                    "eventual until quorums_settled is yes, because fallback nodes still hold acknowledged \
+                     writes; then {}",
                     quorum_promise(options, copies)
                 ),
                 false => quorum_promise(options, copies),
@@ -689,7 +705,8 @@ fn promise(options: &PrimaryReplica) -> String {
     match options.relaxed {
         false => promise,
         true => format!(
-            "{promise}; a machine that loses power loses what was written in the second before, so that is lost if the machines of all who hold it do"
+            "{promise}; a power failure loses a machine's last second of writes, so those are lost if all \
+             machines that hold them lose power"
         ),
     }
 }
@@ -697,13 +714,14 @@ fn promise(options: &PrimaryReplica) -> String {
 fn ack_promise(level: Acknowledgement) -> String {
     match level {
         Acknowledgement::Sync => {
-            "linearizable; nothing acknowledged is lost while one replica that is in sync survives".into()
+            "linearizable; nothing acknowledged is lost while one in-sync replica survives".into()
         }
         Acknowledgement::SemiSync(copies) => format!(
             "linearizable, and nothing acknowledged is lost, until a failover loses the primary and the {copies} replicas that acknowledged a write"
         ),
         Acknowledgement::Async => {
-            "linearizable until a failover, which may lose what the replicas had not received; that is kept and listed"
+            "linearizable until a failover, which may lose writes that the replicas had not received; lost \
+             writes are retained and listed"
                 .into()
         }
     }

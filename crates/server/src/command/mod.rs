@@ -139,7 +139,7 @@ impl Context {
             let user = self.users.find(&client.names().user);
             let is_allowed = |(kind, name): crate::state::pubsub::Topic| {
                 let arguments = [Bytes::from_static(kind.confirmations()[0].as_bytes()), name];
-                let command = Command::lookup(&arguments[0]).expect("it is a command");
+                let command = Command::lookup(&arguments[0]).expect("known command");
                 match user.as_ref().map(|user| user.permits(command, &arguments)) {
                     Some(Err(Denied::Channel(_))) => false,
                     // Losing permission for the command ends `MONITOR`, but not existing subscriptions.
@@ -350,7 +350,7 @@ pub fn run(
 ) -> Action {
     match COMMANDS.iter().find(|(name, _)| *name == command.name) {
         Some((_, run)) => run(&mut Call { arguments, session, context }),
-        None => error(format!("ERR command '{}' is not one that the server answers", command.name)).into(),
+        None => error(format!("ERR command '{}' is not a server command", command.name)).into(),
     }
 }
 

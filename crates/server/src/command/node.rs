@@ -24,21 +24,21 @@ pub(super) const NODE: Container = Container {
             name: "activate",
             arity: 3,
             usage: "ACTIVATE <node>",
-            about: "Let a node that was drained, or was to be removed, take part again. Nodes by name or id.",
+            about: "Reactivate a node that was drained or is being removed. Nodes are given by name or id.",
             run: |call| set_state(call, MemberState::Active),
         },
         Subcommand {
             name: "drain",
             arity: 3,
             usage: "DRAIN <node>",
-            about: "Move all partitions of a node to others. It stays a member.",
+            about: "Move all of a node's replicas to other nodes. It remains a member.",
             run: |call| set_state(call, MemberState::Draining),
         },
         Subcommand {
             name: "list",
             arity: 2,
             usage: "LIST",
-            about: "Return the members, what they hold and what is to become of them.",
+            about: "Return the members with their state and replica counts.",
             run: list,
         },
         Subcommand {
@@ -52,21 +52,21 @@ pub(super) const NODE: Container = Container {
             name: "remove",
             arity: -3,
             usage: "REMOVE <node> [FORCE]",
-            about: "Move a node's copies away, then remove it. FORCE gives up a dead node's last copies.",
+            about: "Move a node's copies away, then remove it. FORCE discards a dead node's last copies.",
             run: remove,
         },
         Subcommand {
             name: "setting",
             arity: -2,
             usage: "SETTING [<name> <value>]",
-            about: "Return what holds for the whole cluster, or change it.",
+            about: "Return the cluster-wide settings, or change one.",
             run: setting,
         },
         Subcommand {
             name: "split",
             arity: -3,
             usage: "SPLIT <partition> [<slot>]",
-            about: "Make two partitions of one: the second begins at the slot, by default in the middle.",
+            about: "Split a partition in two. The second begins at <slot>, by default in the middle.",
             run: split,
         },
         Subcommand {
@@ -80,13 +80,13 @@ pub(super) const NODE: Container = Container {
             name: "weight",
             arity: 4,
             usage: "WEIGHT <node> <weight>",
-            about: "Change a node's share of partitions and leaderships, relative to the others; 0: none.",
+            about: "Set a node's relative share of partitions and leaderships; 0 means none.",
             run: weight,
         },
     ],
     unsupported: &[(
         "join",
-        "a node joins by being started with --join and the peer address of any member (consort server --join)",
+        "start the new node with consort server --join and the peer address of any member",
     )],
 };
 
@@ -125,8 +125,8 @@ fn remove(call: &mut Call<'_>) -> Action {
         }
         (false, true, _) => Action::Change(Change::Abandon { node }),
         (false, false, Some(needed)) => error(format!(
-            "ERR the node is unreachable, and without it too few complete copies of {needed} remain. Start \
-             it or the other replicas again, or add FORCE to give up what only it holds"
+            "ERR the node is unreachable, and without it too few complete copies of {needed} remain. \
+             Restart it or the other replicas, or add FORCE to discard the data that only it holds"
         ))
         .into(),
         (true, false, _) | (false, false, None) => {
@@ -173,7 +173,7 @@ const SETTINGS: &[Setting] = &[
     Setting {
         name: "replace-after",
         get: |settings| settings.replace_after_ms,
-        accepts: "milliseconds, or a time such as 5min, from 3s on; 0 for never",
+        accepts: "milliseconds, or a duration such as 5min, of at least 3s; 0 for never",
         parse: |text| whole_number(text).or_else(|| Some(parse_duration(text)?.as_millis() as u64)),
         set: |settings, value| {
             let is_long_enough = value == 0 || Duration::from_millis(value) >= LIVENESS_WINDOW;
@@ -218,7 +218,9 @@ fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
         let value = value.and_then(|value| parse_integer(value));
         return match value.and_then(|value| u32::try_from(value).ok()) {
             Some(wanted) => Ok(Change::Partitions(wanted)),
-            None => Err(error("ERR partitions takes one value: a number, not less than there are")),
+            None => {
+                Err(error("ERR partitions takes one value: a number, at least the current partition count"))
+            }
         };
     }
     let Some(setting) = SETTINGS.iter().find(|setting| setting.name == name) else {
@@ -261,7 +263,7 @@ fn split(call: &mut Call<'_>) -> Action {
         (Some(partition), Some(first_slot)) => {
             Action::Change(Change::Split { partition: PartitionId(partition as u32), first_slot })
         }
-        _ => error("ERR the slot to split at is a number from 1 to 16383").into(),
+        _ => error("ERR the slot to split at must be a number from 1 to 16383").into(),
     }
 }
 

@@ -10,27 +10,31 @@ use crate::state::pubsub::ChannelKind;
 pub(super) const PUBSUB: Container = Container {
     name: "pubsub",
     subcommands: &[
-        row("channels", -2, "CHANNELS [<pattern>]", "List the channels that somebody listens to.", |call| {
+        row("channels", -2, "CHANNELS [<pattern>]", "List the channels that have subscribers.", |call| {
             names(call, ChannelKind::Channels)
         }),
         row("numpat", 2, "NUMPAT", "Return the number of patterns.", |call| {
             integer(call.context.channels.names(ChannelKind::Patterns).len()).into()
         }),
-        row("numsub", -2, "NUMSUB [<channel> ...]", "Return how many listen to each channel.", |call| {
-            subscriber_counts(call, ChannelKind::Channels)
-        }),
+        row(
+            "numsub",
+            -2,
+            "NUMSUB [<channel> ...]",
+            "Return the number of subscribers of each channel.",
+            |call| subscriber_counts(call, ChannelKind::Channels),
+        ),
         row(
             "shardchannels",
             -2,
             "SHARDCHANNELS [<pattern>]",
-            "List the shard channels that somebody listens to.",
+            "List the shard channels that have subscribers.",
             |call| names(call, ChannelKind::Shards),
         ),
         row(
             "shardnumsub",
             -2,
             "SHARDNUMSUB [<shardchannel> ...]",
-            "Return how many listen to each shard channel.",
+            "Return the number of subscribers of each shard channel.",
             |call| subscriber_counts(call, ChannelKind::Shards),
         ),
     ],

@@ -10,14 +10,20 @@ use crate::state::scripts::{Origin, exchange};
 pub(super) const SCRIPT: Container = Container {
     name: "script",
     subcommands: &[
-        row("exists", -3, "EXISTS <sha1> [<sha1> ...]", "Say which of these scripts are known.", exists),
-        row("flush", -2, "FLUSH [ASYNC|SYNC]", "Forget all scripts, on all nodes.", flush),
-        row("kill", 2, "KILL", "Say that no script is busy: each ends by itself.", |_| {
+        row(
+            "exists",
+            -3,
+            "EXISTS <sha1> [<sha1> ...]",
+            "Report which of these scripts are in the cache.",
+            exists,
+        ),
+        row("flush", -2, "FLUSH [ASYNC|SYNC]", "Flush the script cache on all nodes.", flush),
+        row("kill", 2, "KILL", "Always reply NOTBUSY: scripts terminate on their own.", |_| {
             error("NOTBUSY No scripts in execution right now.").into()
         }),
         row("load", 3, "LOAD <script>", "Load a script on all nodes without running it.", load),
     ],
-    unsupported: &[("debug", "a script runs where its keys are led")],
+    unsupported: &[("debug", "scripts run on the leader of their keys")],
 };
 
 pub(super) fn script(call: &mut Call<'_>) -> Action {

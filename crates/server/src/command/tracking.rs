@@ -116,7 +116,8 @@ fn add_prefixes(existing: Vec<Bytes>, added: Vec<Bytes>) -> Result<TrackingMode,
         || added.iter().any(|prefix| prefix.len() > MAX_PREFIX_BYTES)
     {
         return Err(error(format!(
-            "ERR a client may name {MAX_PREFIXES} prefixes of up to {MAX_PREFIX_BYTES} bytes: name shorter ones that cover more keys"
+            "ERR a client may track at most {MAX_PREFIXES} prefixes of up to {MAX_PREFIX_BYTES} bytes: use \
+             shorter ones that cover more keys"
         )));
     }
     let mut prefixes = existing;

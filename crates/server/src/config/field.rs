@@ -71,7 +71,8 @@ const ADDRESS: &str = "an address such as 127.0.0.1:7000, [::1]:7000 or host.exa
 pub const FIELDS: &[Field] = &[
     Field {
         path: "cluster",
-        about: "The name of the cluster. Nodes talk only to nodes of the same name, so that two clusters on one network cannot mix.",
+        about: "The name of the cluster. Nodes connect only to peers with the same cluster name, so two \
+             clusters on one network cannot mix.",
         accepts: NAME,
         set: |draft, text| put(&mut draft.config.cluster, name(text)?),
         get: |config| quoted(&config.cluster),
@@ -79,7 +80,7 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "name",
-        about: "The name of this node: one of the names under [[nodes]]. May be left out if [[nodes]] has one entry.",
+        about: "The name of this node: one of the names under [[nodes]]. Optional if [[nodes]] has one entry.",
         accepts: NAME,
         set: |draft, text| put(&mut draft.node, Some(name(text)?)),
         get: |config| quoted(&config.node),
@@ -87,7 +88,8 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "data",
-        about: "The folder for log, snapshots and identity; relative to the folder that the process was started in. It belongs to one node alone: a node that lost it is a new node.",
+        about: "The folder for the log, snapshots and node identity, relative to the working directory. It \
+             belongs to exactly one node; a node that loses it becomes a new node.",
         accepts: "a path",
         set: |draft, text| put(&mut draft.config.data, PathBuf::from((!text.is_empty()).then_some(text)?)),
         get: |config| quoted(&config.data.to_string_lossy()),
@@ -95,7 +97,10 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "partitions",
-        about: "Into how many groups the 16384 slots are cut; each elects its own leader. More spread load more evenly and fail over independently, each costs a little memory and a heartbeat while busy. Only the founders' first start looks at it; `NODE SETTING partitions` makes them more later, never fewer.",
+        about: "The number of partitions that the 16384 slots are divided into. Each elects its own leader. \
+             More partitions spread load more evenly and fail over independently, but each costs some \
+             memory and, while busy, heartbeats. Used only when the cluster is founded; `NODE SETTING \
+             partitions` can raise it later, but never lower it.",
         accepts: "a number from 1 to 16384",
         set: |draft, text| put(&mut draft.config.partitions, between(text.parse().ok()?, 1, 16384)?),
         get: |config| config.partitions.to_string(),
@@ -103,7 +108,10 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "replication_factor",
-        about: "On how many nodes each partition lives. A write is answered once a majority holds it on disk: with 3 copies 1 node may fail, with 5 copies 2. Even numbers cost a copy and survive no more. Default: 3, or the number of nodes if that is less. Only the founders' first start looks at it; `NODE SETTING replication-factor` changes it later.",
+        about: "The number of replicas of each partition. A write is acknowledged once a majority has it on \
+             disk, so 3 replicas tolerate 1 failed node and 5 tolerate 2. An even number costs a replica \
+             without tolerating more failures. Default: 3, or the number of nodes if that is less. Used \
+             only when the cluster is founded; `NODE SETTING replication-factor` changes it later.",
         accepts: "a number from 1 to 9",
         set: |draft, text| put(&mut draft.replication_factor, Some(between(text.parse().ok()?, 1, 9)?)),
         get: |config| config.replication_factor.to_string(),
@@ -111,7 +119,8 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "workers",
-        about: "Threads that serve clients and partitions. Each owns its share of the partitions, so more than there are partitions or processors gain nothing.",
+        about: "The number of threads that serve clients and partitions. Each owns a share of the partitions, \
+             so more workers than partitions or processors gain nothing.",
         accepts: "a number from 1 to 256",
         set: |draft, text| put(&mut draft.config.workers, between(text.parse().ok()?, 1, 256)?),
         get: |config| config.workers.to_string(),
@@ -119,15 +128,22 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "password",
-        about: "What clients must say in AUTH or HELLO before any other command. Empty: this node accepts the passwords of the other members, and is open only if the cluster has none. Removing the setting does not open the cluster.",
-        accepts: "a text, empty for none",
+        about: "The password that clients must give in AUTH or HELLO before any other command. If empty, this \
+             node accepts the passwords of the other members, and is open only if the cluster has none. \
+             Removing the setting does not open the cluster.",
+        accepts: "a string, empty for none",
         set: |draft, text| put(&mut draft.config.password, secret(text)?),
         get: |config| quoted(config.password.as_deref().unwrap_or_default()),
         secret: true,
     },
     Field {
         path: "redirect",
-        about: "Which connections are told who leads a slot (MOVED) when they ask a node that does not; all others are served through the node that they asked, which costs a hop. aware: those on which CLUSTER SLOTS, CLUSTER SHARDS, READONLY, READWRITE or ASKING came. always: all, as in Redis Cluster, for clients that are cluster clients without exception; only reads of what the node has a copy of are served there, as strongly as by who leads. never: none. CONFIG SET cluster-redirect changes it.",
+        about: "Which connections get MOVED when they ask a node that does not lead the slot. Requests of all \
+             other connections are forwarded, which costs a hop. aware: connections that have sent CLUSTER \
+             SLOTS, CLUSTER SHARDS, READONLY, READWRITE or ASKING. always: all connections, as in Redis \
+             Cluster; use it only if every client is a cluster client. A node then still serves reads from \
+             its own replicas, with the same consistency as the leader. never: no connections. CONFIG SET \
+             cluster-redirect changes it.",
         accepts: "never, aware or always",
         set: |draft, text| put(&mut draft.config.redirect, Redirect::parse(text)?),
         get: |config| quoted(config.redirect.name()),
@@ -146,15 +162,17 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "peer_secret",
-        about: "What nodes must prove to one another that they know before they talk. The same on all nodes. Empty: whoever reaches a peer port is trusted.",
-        accepts: "a text, empty for none",
+        about: "The shared secret with which nodes authenticate each other. It must be the same on all nodes. \
+             If empty, any connection to the peer port is trusted.",
+        accepts: "a string, empty for none",
         set: |draft, text| put(&mut draft.config.peer_secret, secret(text)?),
         get: |config| quoted(config.peer_secret.as_deref().unwrap_or_default()),
         secret: true,
     },
     Field {
         path: "log",
-        about: "What is logged to standard error: off, error, warn, info, debug or trace, or directives such as \"info,server=debug\".",
+        about: "The filter for the log on standard error: off, error, warn, info, debug or trace, or \
+             directives such as \"info,server=debug\".",
         accepts: "off, error, warn, info, debug, trace, or directives such as info,server=debug",
         set: |draft, text| put(&mut draft.config.log, parse_log_filter(text)?),
         get: |config| quoted(&config.log),
@@ -162,7 +180,9 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "listen.client",
-        about: "Where clients are listened for, if that is another address than the one under [[nodes]] (0.0.0.0, a container's own address). Clients are told the one under [[nodes]].",
+        about: "The address to listen on for clients, if it differs from the one under [[nodes]] (for example \
+             0.0.0.0 or a container's own address). The one under [[nodes]] is still advertised to \
+             clients.",
         accepts: ADDRESS,
         set: |draft, text| put(&mut draft.listen_client, Some(Address::parse(text)?)),
         get: |config| quoted(&config.listen_client.to_string()),
@@ -170,7 +190,7 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "listen.peer",
-        about: "Where peers are listened for, if that is another address than the one under [[nodes]].",
+        about: "The address to listen on for peers, if it differs from the one under [[nodes]].",
         accepts: ADDRESS,
         set: |draft, text| put(&mut draft.listen_peer, Some(Address::parse(text)?)),
         get: |config| quoted(&config.listen_peer.to_string()),
@@ -178,7 +198,9 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "admin.listen",
-        about: "Where HTTP is answered: a page that shows the cluster, /metrics for Prometheus, /health/live and /health/ready. Nothing can be changed through it, and nobody is asked for a password: keep it where only operators get.",
+        about: "The HTTP address for the status page, /metrics for Prometheus, /health/live and \
+             /health/ready. It is read-only but has no authentication, so make it reachable only by \
+             operators.",
         accepts: "off, or host:port",
         set: |draft, text| {
             let address = if text == "off" { None } else { Some(Address::parse(text)?) };
@@ -189,7 +211,8 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "development.faults",
-        about: "Allows CONSORT FAULT, with which whoever may run commands cuts this node off from others or makes what they say come late. For clusters to try out; consort dev says yes.",
+        about: "Enables CONSORT FAULT, which lets any client that may run it cut or delay this node's peer \
+             links. For test clusters only; consort dev enables it.",
         accepts: "no or yes",
         set: |draft, text| {
             put(
@@ -202,7 +225,8 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "development.control",
-        about: "Where the process answers HTTP that started this node and can kill and start nodes: the page shows buttons for what it can do. Set by consort dev.",
+        about: "The HTTP address of the process that started this node and can kill and start nodes. The \
+             status page shows buttons for its controls. Set by consort dev.",
         accepts: "off, or host:port",
         set: |draft, text| {
             let address = if text == "off" { None } else { Some(Address::parse(text)?) };
@@ -215,8 +239,12 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "select.profiles",
-        about: "For clients that can send no command of Consort's own: what holds for a connection that selects a database number (`SELECT 1`, `redis://host/1`), in the words of ACL SETUSER, as with CLIENT CONSISTENCY, CLIENT ACK and CLIENT QUORUM. All numbers are the one database; for 0 all is as keyspaces say. Numbers that are not named here are refused.",
-        accepts: "none, or numbers from 1 to 1000 with words of a profile, such as 1 consistency=session, 2 consistency=bounded:100 ack=semi-sync:1, 3 r=1 w=all",
+        about: "Request options for connections that select a database number (`SELECT 1`, `redis://host/1`), \
+             for clients that cannot send Consort's own commands. Profiles use the syntax of ACL SETUSER \
+             and act like CLIENT CONSISTENCY, CLIENT ACK and CLIENT QUORUM. All numbers refer to the same \
+             database; 0 uses the keyspaces' defaults. Unlisted numbers are refused.",
+        accepts: "none, or numbers from 1 to 1000 each followed by a profile, such as 1 consistency=session, 2 \
+             consistency=bounded:100 ack=semi-sync:1, 3 r=1 w=all",
         set: |draft, text| put(&mut draft.config.select_profiles, select_profiles(text)?),
         get: |config| {
             let pairs = config.select_profiles.iter().map(|(number, profile)| {
@@ -230,7 +258,10 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "reads.hot",
-        about: "From so many reads a second for each copy of a partition on, other nodes get copies for reads alone, one after the other; they go when half of that would do without them. What counts is what more than one replica may answer: reads at the levels bounded, session and eventual of keyspaces with leaders. 0: never.",
+        about: "The reads per second and replica at which a partition gets read replicas on other nodes, one \
+             at a time. They are removed when the load without them would be below half of this. Only reads \
+             that several replicas may serve count: bounded, session and eventual reads in keyspaces with \
+             leaders. 0 disables read replicas.",
         accepts: "a number from 0 to 1000000000",
         set: |draft, text| put(&mut draft.config.hot_reads, between(text.parse().ok()?, 0, 1_000_000_000)?),
         get: |config| config.hot_reads.to_string(),
@@ -250,7 +281,9 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "limits.max_clients",
-        about: "Client connections at once; one more is told so and closed. Each takes a file descriptor, and the process needs about 350 more: where the system gives it fewer (ulimit -Hn), fewer clients are let in. Each segment of the log takes one beside these.",
+        about: "The maximum number of client connections; further ones get an error and are closed. Each uses \
+             a file descriptor, and the process needs about 350 more, plus one for each log segment. If the \
+             system allows fewer (ulimit -Hn), the limit is lowered.",
         accepts: "a number from 1 to 1000000",
         set: |draft, text| {
             put(&mut draft.config.limits.max_clients, between(text.parse().ok()?, 1, 1_000_000)?)
@@ -260,7 +293,10 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "limits.bulk_bytes",
-        about: "The longest key or value. A longer one gets an error and its connection is closed. A write travels to the followers in one piece and heartbeats wait behind it: at 1 Gbit/s 32MiB take as long as the default election timeout, and every partition of the node would elect another leader.",
+        about: "The maximum size of a key or value. A longer one gets an error and its connection is closed. \
+             A write is sent to followers in one piece and delays the heartbeats behind it: at 1 Gbit/s, \
+             32MiB take as long as the default election timeout, which would trigger an election in every \
+             partition that the node leads.",
         accepts: "a size from 1KiB to 512MiB",
         set: |draft, text| put(&mut draft.config.limits.bulk_bytes, size(text, 1 << 10, 512 << 20)? as usize),
         get: |config| quoted(&format_bytes(config.limits.bulk_bytes as u64)),
@@ -268,7 +304,8 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "limits.request_bytes",
-        about: "The longest command, all arguments together (MSET with many values). At least limits.bulk_bytes + 64KiB.",
+        about: "The maximum size of a command with all its arguments, such as MSET with many values. At least \
+             limits.bulk_bytes + 64KiB.",
         accepts: "a size from 65KiB to 1GiB",
         set: |draft, text| {
             put(&mut draft.config.limits.request_bytes, size(text, 65 << 10, 1 << 30)? as usize)
@@ -278,7 +315,10 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "limits.output_buffer_bytes",
-        about: "Replies that wait for a client that sends and does not read. If it then reads nothing for 30 s it is cut off, so that it cannot take the memory of others. At least limits.bulk_bytes, or the longest value could not be read. The names of the keys that a replica (PSYNC) has yet to be given may take as much.",
+        about: "The maximum size of the replies buffered for a client that sends without reading. If it then \
+             reads nothing for 30 s, it is disconnected to protect the node's memory. At least \
+             limits.bulk_bytes, or the longest value could not be read. The same limit applies to the names \
+             of the keys queued for a Redis replica (PSYNC).",
         accepts: "a size from 64KiB to 16GiB",
         set: |draft, text| {
             put(&mut draft.config.limits.output_buffer_bytes, size(text, 64 << 10, 16 << 30)? as usize)
@@ -288,7 +328,10 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "limits.in_flight",
-        about: "Commands of one connection that are under way at once. What a longer pipeline sends beyond that waits unread in the network. All connections together have about 4096 requests under way in a node; beyond that each has an equal share, so that no crowd of pipelines keeps a node busy for longer than a leader may be silent.",
+        about: "The maximum number of commands in flight per connection. The rest of a longer pipeline is not \
+             read until there is room. A node has about 4096 requests in flight in total; beyond that each \
+             connection gets an equal share, so that many pipelines cannot keep the node busy for longer \
+             than an election timeout.",
         accepts: "a number from 1 to 1000000",
         set: |draft, text| {
             put(&mut draft.config.limits.in_flight, between(text.parse().ok()?, 1, 1_000_000)?)
@@ -298,7 +341,8 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "limits.idle_timeout",
-        about: "A connection on which nothing comes or goes for this long is closed, unless it waits for elements. 0: never.",
+        about: "A connection without traffic for this long is closed, unless it is in a blocking command. 0 \
+             means never.",
         accepts: "a duration such as 5m, or 0",
         set: |draft, text| put(&mut draft.config.limits.idle_timeout, parse_duration(text)?),
         get: |config| quoted(&format_duration(config.limits.idle_timeout)),
@@ -306,7 +350,10 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "timing.election_timeout",
-        about: "The shortest silence of a leader after which a follower asks for an election; the longest is twice this. So after a crash writes wait up to about 2 x election_timeout. Shorter fails over sooner and takes slow disks and networks for dead. At least 3 x timing.heartbeat.",
+        about: "The minimum time without hearing from the leader before a follower starts an election; the \
+             maximum is twice this. After a crash, writes therefore wait up to about 2 x election_timeout. \
+             A shorter timeout fails over sooner, but mistakes slow disks and networks for failures. At \
+             least 3 x timing.heartbeat.",
         accepts: "a duration from 30ms to 60s",
         set: |draft, text| put(&mut draft.config.timing.election_timeout, duration(text, 30, 60_000)?),
         get: |config| quoted(&format_duration(config.timing.election_timeout)),
@@ -314,7 +361,8 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "timing.heartbeat",
-        about: "How often a leader that has nothing else to say says that it is there. At most a third of timing.election_timeout, so that two lost heartbeats in a row cost nothing.",
+        about: "The interval between the heartbeats of an otherwise idle leader. At most a third of \
+             timing.election_timeout, so that two consecutive lost heartbeats do not trigger an election.",
         accepts: "a duration from 5ms to 20s",
         set: |draft, text| put(&mut draft.config.timing.heartbeat, duration(text, 5, 20_000)?),
         get: |config| quoted(&format_duration(config.timing.heartbeat)),
@@ -322,7 +370,11 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "timing.request_timeout",
-        about: "How long a command may wait for leader, disk and majority. Then a write that was under way is answered UNKNOWN, anything else is refused. Below 2 x timing.election_timeout commands give up during an election that would have ended in time. Keep it below what clients wait, which is 5s with redis-py: whoever gives up first does not hear UNKNOWN, and its library may write again by itself.",
+        about: "How long a command may wait for the leader, the disk and a majority. After that, a write in \
+             progress gets UNKNOWN and any other command is refused. Below 2 x timing.election_timeout, \
+             commands may time out during a normal election. Keep it below the clients' timeout (5s in \
+             redis-py): a client that times out first never sees UNKNOWN, and its library may retry the \
+             write.",
         accepts: "a duration from 10ms to 10m",
         set: |draft, text| put(&mut draft.config.timing.request_timeout, duration(text, 10, 600_000)?),
         get: |config| quoted(&format_duration(config.timing.request_timeout)),
@@ -330,7 +382,10 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "timing.commit_delay",
-        about: "How long a write to a raft or primary-replica keyspace waits at the most for other clients that are about to write again, so that all share one sync. A client that is alone never waits, and a node stops waiting while the others do not come. 0: never, which gives the shortest tail of latencies where writes come independently of each other.",
+        about: "The maximum time that a write to a raft or primary-replica keyspace waits for other clients \
+             that are about to write again, so that all share one sync. A lone client never waits, and a \
+             node stops waiting when the other clients do not return. 0 disables the delay, which gives the \
+             lowest tail latency when writes arrive independently.",
         accepts: "a duration from 0 to 50ms",
         set: |draft, text| put(&mut draft.config.timing.commit_delay, duration(text, 0, 50)?),
         get: |config| quoted(&format_duration(config.timing.commit_delay)),
@@ -338,7 +393,11 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "timing.ship_interval",
-        about: "Primaries of ACK async keyspaces send new writes to their replicas no more often than this, unless a client waits for it (WAIT, CLIENT ACK). A worker that has sent none for so long sends at once. Under load a failover may lose what was acknowledged in this time, beside what is on its way; it counts as lag, so keep MAX-LAG-MS well above it. Shorter takes more processor time.",
+        about: "The minimum interval at which primaries of ACK async keyspaces send new writes to their \
+             replicas, unless a client waits for them (WAIT, CLIENT ACK). A worker that has sent nothing \
+             for this long sends immediately. Under load, a failover may lose the writes acknowledged in \
+             this interval, besides those in flight. It counts as lag, so keep MAX-LAG-MS well above it. \
+             Shorter intervals use more CPU.",
         accepts: "a duration from 0 to 50ms",
         set: |draft, text| put(&mut draft.config.timing.ship_interval, duration(text, 0, 50)?),
         get: |config| quoted(&format_duration(config.timing.ship_interval)),
@@ -346,7 +405,10 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "storage.snapshot_log_bytes",
-        about: "A partition takes a snapshot when its log holds more than this (or than its data, if that is more). Smaller restarts faster and writes snapshots more often. The log takes up to about partitions x this on disk. Replicas that all take writes keep up to four times this in memory for one that is silent.",
+        about: "A partition takes a snapshot when its log exceeds this size, or the size of its data if that \
+             is larger. Smaller values give faster restarts and more frequent snapshots. The log uses up to \
+             about partitions x this on disk. Multi-primary and leaderless replicas retain up to four times \
+             this in memory for a silent peer.",
         accepts: "a size from 4KiB to 64GiB",
         set: |draft, text| put(&mut draft.config.storage.snapshot_log_bytes, size(text, 4 << 10, 64 << 30)?),
         get: |config| quoted(&format_bytes(config.storage.snapshot_log_bytes)),
@@ -354,7 +416,8 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "storage.segment_bytes",
-        about: "The size of the files that the log is cut into. They are preallocated and used again, so up to 16 of them stay on the disk when the log has become shorter, until that is full.",
+        about: "The size of the log's segment files. They are preallocated and reused, so up to 16 remain \
+             after the log shrinks, unless the disk fills up.",
         accepts: "a multiple of 4KiB from 64KiB to 4GiB",
         set: |draft, text| {
             let bytes = size(text, 64 << 10, 4 << 30)?;
@@ -365,7 +428,8 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "tokens.retention",
-        about: "How long the token of an IDEMPOTENT write is remembered. A retry after that runs again, so it must be longer than clients go on retrying.",
+        about: "How long the token of an IDEMPOTENT write is retained. A later retry runs again, so this must \
+             be longer than the clients' retry period.",
         accepts: "a duration from 1s to 168h",
         set: |draft, text| put(&mut draft.config.tokens.retention, duration(text, 1_000, 168 * 3_600_000)?),
         get: |config| quoted(&format_duration(config.tokens.retention)),
@@ -373,7 +437,8 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "tokens.limit",
-        about: "How many tokens a partition remembers at the most; then the oldest go before their time. limit / retention is the rate that is covered: 100000 in 10m are 166 a second for each partition.",
+        about: "The maximum number of tokens per partition; beyond it the oldest are evicted early. limit / \
+             retention is the write rate that is covered: 100000 in 10m is 166 per second and partition.",
         accepts: "a number from 1 to 100000000",
         set: |draft, text| put(&mut draft.config.tokens.limit, between(text.parse().ok()?, 1, 100_000_000)?),
         get: |config| config.tokens.limit.to_string(),
@@ -381,7 +446,9 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "hints.bytes",
-        about: "How much a node holds at the most for replicas that cannot be reached, for each group of a keyspace with SLOPPY yes. It is in memory and on disk. With more, writes that count on it are refused.",
+        about: "The maximum size of the hints that a node stores for unreachable replicas, for each group of \
+             a keyspace with SLOPPY yes. Hints are held in memory and on disk. At the limit, writes that \
+             depend on them are refused.",
         accepts: "a size from 4KiB to 64GiB",
         set: |draft, text| put(&mut draft.config.hints.bytes, size(text, 4 << 10, 64 << 30)?),
         get: |config| quoted(&format_bytes(config.hints.bytes)),
@@ -389,7 +456,8 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "hints.window",
-        about: "For how long other nodes stand in for a replica that cannot be reached, in keyspaces with SLOPPY yes. What they hold for it then they go on holding until it is back.",
+        about: "How long fallback nodes accept hints for an unreachable replica, in keyspaces with SLOPPY \
+             yes. Hints already stored are retained until the replica returns.",
         accepts: "a duration from 1s to 168h",
         set: |draft, text| put(&mut draft.config.hints.window, duration(text, 1_000, 168 * 3_600_000)?),
         get: |config| quoted(&format_duration(config.hints.window)),
@@ -397,7 +465,10 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "membership.replace_after",
-        about: "A node that no one has heard of for this long is given up: its copies are made anew on other nodes, if there are enough others. If it comes back it takes part again. It is not given up sooner than after 3s, since whoever was heard of in that time counts as there. 0 never gives a node up. Only the founders' first start looks at it; `NODE SETTING` changes it later.",
+        about: "A node that is silent to all others for this long is replaced: its replicas are rebuilt on \
+             other nodes, if there are enough. If it returns, it becomes active again. The minimum is 3s, \
+             because a node heard within that time counts as up. 0 disables replacement. Used only when the \
+             cluster is founded; `NODE SETTING` changes it later.",
         accepts: "a duration of 3s or more, 0 for never",
         set: |draft, text| {
             let after = parse_duration(text).filter(|after| after.is_zero() || *after >= LIVENESS_WINDOW)?;
@@ -408,7 +479,9 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "membership.moves_at_once",
-        about: "How many partitions are moved to other nodes at a time when the cluster changes its shape. More moves end sooner and cost clients more meanwhile. Only the founders' first start looks at it; `NODE SETTING` changes it later.",
+        about: "The maximum number of concurrent moves when the cluster rebalances. More moves finish sooner \
+             but slow clients down more. Used only when the cluster is founded; `NODE SETTING` changes it \
+             later.",
         accepts: "a number from 1 to 1000",
         set: |draft, text| {
             put(&mut draft.config.membership.moves_at_once, between(text.parse().ok()?, 1, 1000)?)
@@ -418,7 +491,10 @@ pub const FIELDS: &[Field] = &[
     },
     Field {
         path: "membership.move_bytes_per_second",
-        about: "How fast each partition that is moved is copied at the most, as snapshot or as log, so that clients have the rest of disk and network; twice what they write to it meanwhile comes on top. Times moves_at_once it is what a change of shape may take. 0: as fast as it goes. Only the founders' first start looks at it; `NODE SETTING` changes it later.",
+        about: "The rate limit for copying each moved partition, as a snapshot or as log entries, which \
+             leaves the rest of the disk and network to clients. Twice the partition's current write rate \
+             is added to it. Rebalancing may use this times moves_at_once in total. 0 means unlimited. Used \
+             only when the cluster is founded; `NODE SETTING` changes it later.",
         accepts: "a size, 0 for no limit",
         set: |draft, text| put(&mut draft.config.membership.move_bytes_per_second, parse_bytes(text)?),
         get: |config| quoted(&format_bytes(config.membership.move_bytes_per_second)),
@@ -537,39 +613,40 @@ const DERIVED_DEFAULTS: [&str; 4] = ["name", "replication_factor", "listen.clien
 const INTRODUCTION: &str = "\
 # Configuration
 
-<!-- Made from the table of fields in crates/server/src/config/field.rs. After a change there run
+<!-- Generated from the table of fields in crates/server/src/config/field.rs. After changing it, run
      CONSORT_WRITE_DOCS=1 cargo test -p server reference -->
 
-A node is told what to do by a TOML file (`--config FILE`), by environment variables over that, and by flags
-(`--set FIELD=VALUE`, `--name`, `--data`) over both. `consort config` with the same sources prints what they come to,
-`consort config --explain` with the meaning of each field.
+A node is configured by a TOML file (`--config FILE`), environment variables, which override the file, and
+flags (`--set FIELD=VALUE`, `--name`, `--data`), which override both. `consort config` with the same sources
+prints the resulting configuration; `consort config --explain` adds the meaning of each field.
 
-A wrong value stops the start with a message that names the field, the value and what is accepted; all problems are told at
-once. An unknown field is an error too and the nearest one is named; an unknown `CONSORT_` variable is only a warning, since
-container platforms set such variables by themselves.
+An invalid value prevents the start, with a message that names the field, the value and what is accepted.
+All problems are reported at once. An unknown field is also an error, and the nearest name is suggested. An
+unknown `CONSORT_` variable is only a warning, because container platforms set such variables themselves.
 
 Durations are written `300ms`, `5s`, `10m`, `1h`; sizes `4KiB`, `64MiB`, `1GiB` or in bytes.
 
 ## Nodes
 
-The file of every founder of a cluster lists all founders. A node that joins later lists itself alone.
+Each founder's file lists all founders of the cluster. A node that joins later lists only itself.
 
     [[nodes]]
     name = \"a\"
-    client = \"192.0.2.1:6379\"      # told to cluster clients as it stands here: they must be able to reach it
+    client = \"192.0.2.1:6379\"      # advertised to cluster clients, which must be able to reach it
     peer = \"192.0.2.1:7379\"
-    zone = \"rack-1\"                # what fails together; copies of a partition go to different zones. May be left out
-    weight = 1                       # its share of partitions and leaderships; 0: none. May be left out
+    zone = \"rack-1\"                # optional failure domain; replicas are spread over zones
+    weight = 1                     # optional share of partitions and leaderships; 0 means none
 
-In the environment and in flags the list is one line: `CONSORT_NODES=a=192.0.2.1:6379/192.0.2.1:7379,b=...`. Without a list
-the node is a cluster of one, on ports 7000 and 17000 of the loopback interface.
+In the environment and in flags the list is one line: `CONSORT_NODES=a=192.0.2.1:6379/192.0.2.1:7379,b=...`.
+Without a list the node forms a single-node cluster on ports 7000 and 17000 of the loopback interface.
 
 ## Changing a running node
 
-`CONFIG SET` changes `maxclients`, `timeout`, `proto-max-bulk-len`, `client-output-buffer-limit`, `requirepass` and
-`request-timeout` until the node stops; a cluster that has had a password keeps asking for one (`docs/operations.md`). Everything else needs a restart; `cluster`, `name` and `workers` are fixed when the
-data folder is made, and `partitions` when the cluster is. `NODE SETTING` changes what holds for the whole cluster, and so does
-`CONFIG SET notify-keyspace-events`, at any node and for good.
+`CONFIG SET` changes `maxclients`, `timeout`, `proto-max-bulk-len`, `client-output-buffer-limit`,
+`requirepass` and `request-timeout` until the node stops; a cluster that has had a password keeps requiring
+one (`docs/operations.md`). Everything else needs a restart. `cluster`, `name` and `workers` are fixed when
+the data folder is created, and `partitions` when the cluster is founded. `NODE SETTING` and
+`CONFIG SET notify-keyspace-events` make permanent, cluster-wide changes and can be run on any node.
 
 ## Fields
 ";

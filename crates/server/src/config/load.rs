@@ -193,7 +193,7 @@ fn read_environment(
             let names: Vec<String> = FIELDS.iter().map(Field::env_name).collect();
             let near = nearest(name, names.iter().map(String::as_str)).unwrap_or("CONSORT_NAME");
             warnings.push(format!(
-                "environment variable {name} is no field and was ignored; the nearest is {near}"
+                "environment variable {name} is not a field and was ignored; the nearest is {near}"
             ));
         }
     }

@@ -276,7 +276,7 @@ impl Config {
         self.nodes
             .iter()
             .find(|node| node.name == self.node)
-            .expect("a validated configuration names its node")
+            .expect("a validated configuration lists this node")
     }
 
     /// Prints the configuration as TOML that [`load()`] reads back unchanged. `explained` adds a comment

@@ -34,7 +34,7 @@ mod tests {
     use crate::config::{Sources, load};
 
     fn problems(sources: Sources<'_>) -> String {
-        let text = load(sources).expect_err("it is wrong").to_string();
+        let text = load(sources).expect_err("the configuration is invalid").to_string();
         assert!(!text.contains("hunter2") && !text.contains("4711") && !text.contains('\x1b'), "{text}");
         text
     }

@@ -28,7 +28,7 @@ fn load_with(extra: &str) -> Result<Loaded, ConfigError> {
 }
 
 fn problem(extra: &str) -> String {
-    load_with(extra).expect_err("is wrong").to_string()
+    load_with(extra).expect_err("the configuration is invalid").to_string()
 }
 
 fn pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
@@ -72,13 +72,13 @@ fn error_names_field_value_and_accepted_values() {
     let environment = pairs(&[("CONSORT_TIMING_HEARTBEAT", "60")]);
     let error = load(Sources { file: Some(("f", THREE_NODES)), environment: &environment, flags: &[] });
     assert_eq!(
-        error.expect_err("has no unit").to_string(),
+        error.expect_err("the unit is missing").to_string(),
         "CONSORT_TIMING_HEARTBEAT is \"60\"; accepted: a duration from 5ms to 20s"
     );
     let flags = pairs(&[("limits.bulk_bytes", "1TB")]);
     let error = load(Sources { file: Some(("f", THREE_NODES)), environment: &[], flags: &flags });
     assert_eq!(
-        error.expect_err("is too much").to_string(),
+        error.expect_err("the size is too large").to_string(),
         "--set limits.bulk_bytes is \"1TB\"; accepted: a size from 1KiB to 512MiB"
     );
     assert_eq!(problem("workers = [1]"), "consort.toml: workers is [1]; accepted: a number from 1 to 256");
@@ -153,7 +153,7 @@ fn replication_factor_is_checked_only_when_founding() {
     let alone = "replication_factor = 3\n[[nodes]]\nname = \"n4\"\nclient = \"a:1\"\npeer = \"a:2\"";
     let joiner = load(Sources { file: Some(("f", alone)), ..Sources::default() }).expect("valid").config;
     assert_eq!(
-        joiner.check_founding().expect_err("it has no others"),
+        joiner.check_founding().expect_err("too few nodes"),
         "replication_factor is 3, but [[nodes]] has 1 entries; accepted: 1 to 1, or more nodes"
     );
 }
@@ -161,7 +161,9 @@ fn replication_factor_is_checked_only_when_founding() {
 #[test]
 fn nodes_are_checked() {
     let file = |text: &str| {
-        load(Sources { file: Some(("f", text)), ..Sources::default() }).expect_err("is wrong").to_string()
+        load(Sources { file: Some(("f", text)), ..Sources::default() })
+            .expect_err("the configuration is invalid")
+            .to_string()
     };
     assert_eq!(
         file(&THREE_NODES.replacen("name = \"n2\"", "name = \"n4\"", 1)),
@@ -202,7 +204,7 @@ fn printed_configuration_round_trips() {
     for explained in [false, true] {
         let printed = config.to_toml(explained, true);
         let again = load(Sources { file: Some(("printed", &printed)), ..Sources::default() });
-        assert_eq!(again.expect("is valid").config, config, "{printed}");
+        assert_eq!(again.expect("valid").config, config, "{printed}");
     }
     assert!(!config.to_toml(true, false).contains("a\\\"b"), "secrets stay hidden");
 }
@@ -222,8 +224,8 @@ fn the_reference_in_the_docs_is_up_to_date() {
     let defaults = load(Sources::default()).expect("valid").config;
     let reference = crate::config::field::reference(&defaults);
     if std::env::var_os("CONSORT_WRITE_DOCS").is_some() {
-        std::fs::write(path, &reference).expect("can be written");
+        std::fs::write(path, &reference).expect("write the reference");
     }
     let written = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(written == reference, "write it again with CONSORT_WRITE_DOCS=1 cargo test -p server reference");
+    assert!(written == reference, "regenerate it with CONSORT_WRITE_DOCS=1 cargo test -p server reference");
 }

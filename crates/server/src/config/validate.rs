@@ -95,8 +95,8 @@ fn check_timing(config: &Config, problems: &mut Vec<String>, warnings: &mut Vec<
     }
     if config.timing.request_timeout < election * 2 {
         warnings.push(format!(
-            "timing.request_timeout is {}, less than 2 x timing.election_timeout = {}: commands give up during an \
-             election that would have ended in time",
+            "timing.request_timeout is {}, less than 2 x timing.election_timeout = {}: commands may time \
+             out during a normal election",
             format_duration(config.timing.request_timeout),
             format_duration(election * 2),
         ));

@@ -200,7 +200,7 @@ mod tests {
             HardState::decode(found[0].state.as_ref().unwrap()).unwrap().commit
         };
         assert_eq!(committed(&[3, 3, 4]), 2);
-        assert_eq!(committed(&[3, 4]), 1, "that entry is another one");
-        assert_eq!(committed(&[3]), 1, "it is gone");
+        assert_eq!(committed(&[3, 4]), 1, "the entry has another term");
+        assert_eq!(committed(&[3]), 1, "the entry is missing");
     }
 }

@@ -62,7 +62,7 @@ pub async fn open(config: &Config, start: StartMode) -> Result<DataFolder, Strin
     // A rebuild does not need these files, and their damage may be the reason for it.
     let ignore_if_rebuilding = |reason: String| match start {
         StartMode::Rebuild(_) => {
-            tracing::warn!(reason, "going on without this file, since the node is rebuilt");
+            tracing::warn!(reason, "ignoring this file because the node is being rebuilt");
             Ok(())
         }
         _ => Err(reason),
@@ -83,7 +83,7 @@ pub async fn open(config: &Config, start: StartMode) -> Result<DataFolder, Strin
         (found, StartMode::Bootstrap) => bootstrap(config, &roster, found)?,
         (Some(_), StartMode::Normal) => {
             return Err(format!(
-                "formatting {} was begun and not finished: start this node again with the flag that it was started with \
+                "formatting {} was begun and not finished: start this node again with the same flag \
                  (--bootstrap, --join or --rebuild)",
                 folder.display()
             ));
@@ -98,10 +98,10 @@ pub async fn open(config: &Config, start: StartMode) -> Result<DataFolder, Strin
 
 fn unformatted_error(folder: &Path) -> String {
     format!(
-        "{} holds no node. If this is the first start of a new cluster, start every node of it with --bootstrap. If this \
-         node is to join a cluster, start it with --join and the peer address of any member. If it was in a cluster and \
-         lost its disk, start it with --rebuild: it comes back under a new identity and fetches its data from the other \
-         nodes",
+        "{} holds no node. To found a new cluster, start each of its nodes with --bootstrap. To join a \
+         cluster, start this node with --join and the peer address of any member. If it was in a cluster \
+         and lost its disk, start it with --rebuild: it returns under a new identity and fetches its data \
+         from the other nodes",
         folder.display()
     )
 }
@@ -147,8 +147,9 @@ fn bootstrap(config: &Config, roster: &Roster, found: Option<Identity>) -> Resul
         let shard = shard_folder(&config.data, index);
         if found.is_none() && !shard_marker::is_unused(&shard)? {
             return Err(format!(
-                "{} is in use, but there is no node.toml beside it: this is not an empty data folder. Use another one, or \
-                 start with --rebuild to throw it away and fetch everything from the other nodes",
+                "{} is in use, but there is no node.toml beside it: this is not an empty data folder. Use \
+                 another one, or start with --rebuild to discard it and fetch everything from the other \
+                 nodes",
                 shard.display()
             ));
         }
@@ -236,7 +237,7 @@ async fn join_cluster(
     Identity::remove_pending(&config.data);
     roster.replace(members)?;
     let id = format!("{:016x}", identity.node);
-    tracing::info!(node = config.node, id, rebuilds, "this node is a member of the cluster now");
+    tracing::info!(node = config.node, id, rebuilds, "joined the cluster");
     finish_format(config, identity, vec![(CATALOGUE, HardState::default().after_drop())])
 }
 
@@ -259,13 +260,13 @@ async fn request_admission(
                 Ok(joined) => return Ok(joined),
                 Err(handshake) => match handshake {
                     crate::peer::handshake::Rejection::TheyRefused(reason) if !is_temporary(&reason) => {
-                        return Err(format!("the member at {seed} does not let this node in: {reason}"));
+                        return Err(format!("the member at {seed} refused to admit this node: {reason}"));
                     }
                     other => reasons.push(format!("{seed}: {other}")),
                 },
             }
         }
-        tracing::warn!(reasons = reasons.join("; "), "no member lets this node in yet");
+        tracing::warn!(reasons = reasons.join("; "), "no member has admitted this node yet");
         tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
     }
 }
@@ -396,7 +397,7 @@ mod tests {
         // Nothing listens on this port.
         let attempt = open(&config, StartMode::Rebuild(Some(Address::loopback(1))));
         assert!(tokio::time::timeout(Duration::from_millis(300), attempt).await.is_err());
-        let pending = Identity::load_pending(folder.path()).unwrap().expect("it goes on with that");
+        let pending = Identity::load_pending(folder.path()).unwrap().expect("the pending identity is saved");
         assert_ne!(pending.node, identity.node);
         assert_eq!(open(&config, StartMode::Normal).await.unwrap().identity, identity);
         assert_eq!(Identity::load_pending(folder.path()), Ok(None));
@@ -432,7 +433,7 @@ mod tests {
         // Nothing listens on this port.
         let attempt = open(&config, StartMode::Rebuild(Some(Address::loopback(1))));
         let attempt = tokio::time::timeout(Duration::from_millis(300), attempt).await;
-        assert!(attempt.is_err(), "it goes on asking: {attempt:?}");
+        assert!(attempt.is_err(), "the node keeps retrying: {attempt:?}");
         assert!(shard_marker::check(&config, &identity).is_ok());
         assert!(open(&config, StartMode::Normal).await.unwrap_err().contains("node.toml is damaged"));
 

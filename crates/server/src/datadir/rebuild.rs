@@ -48,9 +48,9 @@ pub fn check_replicated(data: &Path) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "this node may have multi-primary or leaderless writes that no other replica holds, and a \
-         rebuild would lose them. Start it without --rebuild until the file {} is gone, and stop it with \
-         SIGTERM. If it cannot start, remove that file to give those writes up",
+        "this node may have multi-primary or leaderless writes that no other replica holds, and a rebuild \
+         would lose them. Start it without --rebuild until the file {} is gone, and stop it with SIGTERM. \
+         If it cannot start, remove that file to discard those writes",
         data.join(UNREPLICATED).display()
     ))
 }
@@ -174,7 +174,7 @@ fn record_unreplicated(data: &Path, unreplicated: Option<bool>) {
         None => Ok(()),
     };
     if let Err(error) = recorded {
-        tracing::warn!(%error, file = %path.display(), "cannot note whether all writes are replicated");
+        tracing::warn!(%error, file = %path.display(), "cannot record whether all writes are replicated");
     }
 }
 

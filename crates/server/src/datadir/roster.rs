@@ -166,13 +166,13 @@ impl Roster {
         let (name, id) = (&peer.name, hexadecimal_text(peer.node));
         if content.removed.contains(&id) {
             return Err(IdentityMismatch::Removed(format!(
-                "node '{name}' with id {id} was removed from the cluster or replaced by a rebuilt node; to come back it \
-                 has to join again with an empty data folder"
+                "node '{name}' with id {id} was removed from the cluster or replaced by a rebuilt node; to \
+                 come back it must join again with an empty data folder"
             )));
         }
         let Some(record) = content.nodes.get(name).filter(|record| record.node == peer.node) else {
             return Err(IdentityMismatch::Unknown(format!(
-                "node '{name}' with id {id} is no member of the cluster, as far as is known here"
+                "node '{name}' with id {id} is not a known member of the cluster"
             )));
         };
         if record.format == peer.format {
@@ -180,8 +180,8 @@ impl Roster {
         }
         if record.format != 0 {
             return Err(IdentityMismatch::Wiped(format!(
-                "node '{name}' (id {id}) was known with format {:016x} and comes with format {:016x}: its data folder was \
-                 replaced or emptied. Start it with --rebuild",
+                "node '{name}' (id {id}) was known with format {:016x} but now has format {:016x}: its \
+                 data folder was replaced or emptied. Start it with --rebuild",
                 record.format, peer.format
             )));
         }
@@ -235,7 +235,7 @@ impl Roster {
         let saved = self.save(content);
         self.is_unsaved.store(saved.is_err(), Ordering::Relaxed);
         if let Err(reason) = saved {
-            tracing::warn!(reason, "the members cannot be noted now; that is tried again");
+            tracing::warn!(reason, "cannot save the member list; will retry");
         }
     }
 
@@ -280,7 +280,7 @@ mod tests {
         assert_eq!(
             roster.admit(&identity("n2", id, 5)),
             Ok(Admission::Recognized),
-            "nothing was remembered of it"
+            "the rejected format was not recorded"
         );
         for (name, node) in [("nobody", 1), ("n2", 1), ("n3", id)] {
             assert!(
@@ -313,7 +313,7 @@ mod tests {
         assert_eq!(
             roster.admit(&identity("n2", id, 5)),
             Ok(Admission::Recognized),
-            "who was met stays known"
+            "learned format ids are kept"
         );
         assert_eq!(roster.admit(&identity("n9", 9, 3)), Ok(Admission::New));
         assert!(matches!(roster.admit(&identity("n3", 7, 1)), Err(IdentityMismatch::Removed(_))));
@@ -323,9 +323,9 @@ mod tests {
         // A peer's list is adopted only if it is newer and includes this node.
         let mut later = before.clone();
         later.nodes.remove("n9");
-        assert!(!roster.learn(later.clone(), NodeId(id)), "as old as what is known");
+        assert!(!roster.learn(later.clone(), NodeId(id)), "the list is not newer");
         later.epoch = 5;
-        assert!(!roster.learn(later.clone(), NodeId(9)), "without this node");
+        assert!(!roster.learn(later.clone(), NodeId(9)), "the list lacks this node");
         assert!(roster.learn(later.clone(), NodeId(id)));
         assert_eq!(Roster::load(folder.path()).unwrap().content(), later);
     }

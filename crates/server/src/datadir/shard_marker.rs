@@ -34,7 +34,8 @@ const NAMES: [&str; 2] = ["shard.toml", "shard.new"];
 pub fn write(config: &Config, identity: &Identity) -> Result<(), String> {
     for shard in 0..identity.workers {
         let folder = shard_folder(&config.data, shard as usize);
-        fs::create_dir_all(&folder).map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
+        fs::create_dir_all(&folder)
+            .map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
         let marker = Marker { format: identity.format, shard };
         let text = toml::to_string(&marker).map_err(|error| format!("cannot encode a marker: {error}"))?;
         replace_file(&path(&folder), text.as_bytes())?;
@@ -55,8 +56,9 @@ pub fn check(config: &Config, identity: &Identity) -> Result<(), String> {
         let folder = shard_folder(&config.data, shard as usize);
         check_one(&folder, &Marker { format: identity.format, shard }).map_err(|reason| {
             format!(
-                "{} does not belong to the node.toml beside it: {reason}. Going on without it would forget votes and \
-                 acknowledged writes. Put the folder back as it was; if it is lost, start this node with --rebuild",
+                "{} does not belong to the node.toml beside it: {reason}. Starting without it would lose \
+                 votes and acknowledged writes. Restore the folder; if it is lost, start this node with \
+                 --rebuild",
                 folder.display()
             )
         })?;
@@ -85,7 +87,7 @@ fn check_one(folder: &Path, expected: &Marker) -> Result<(), String> {
     // Formatting creates a log for every shard.
     match files.flatten().any(|file| file.file_name().to_str().is_some_and(is_segment)) {
         true => Ok(()),
-        false => Err("its log is missing, the files wal-*".into()),
+        false => Err("its log is missing (the wal-* files)".into()),
     }
 }
 
@@ -155,6 +157,9 @@ mod tests {
         assert_eq!(is_unused(&second), Ok(true));
 
         write(&config, &Identity::new(&config, NodeId(1), 5)).unwrap();
-        assert!(check(&config, &identity).unwrap_err().contains("of format"), "another formatting's");
+        assert!(
+            check(&config, &identity).unwrap_err().contains("of format"),
+            "the marker has another format id"
+        );
     }
 }

@@ -101,14 +101,14 @@ fn record_start_on(data: &Path, current_boot: String) -> Result<u64, String> {
         (before.stopped || (!current_boot.is_empty() && before.boot == current_boot)) && !marker.exists();
     let losses = before.losses + u64::from(!is_intact);
     if !is_intact {
-        tracing::warn!(losses, "the machine died while this node ran: what was not on the disk is gone");
+        tracing::warn!(losses, "the machine crashed while this node was running; unsynced writes are lost");
     }
     write(data, &BootRecord::new(current_boot, false, losses))?;
     if let Err(error) = fs::remove_file(&marker)
         && error.kind() != io::ErrorKind::NotFound
     {
         // The next start then counts another loss, which costs only time.
-        tracing::warn!(%error, file = %marker.display(), "a note that the log failed cannot be removed");
+        tracing::warn!(%error, file = %marker.display(), "cannot remove the failed-sync marker");
     }
     Ok(losses)
 }
@@ -127,7 +127,7 @@ pub fn record_failed_sync(data: &Path, losses: u64) {
     let marked = fs::write(failed_sync_marker(data), b"");
     let boot = BootRecord::new(String::new(), false, losses);
     if let (Err(error), Err(_)) = (write(data, &boot), marked) {
-        tracing::error!(error, "it could not be noted that the log failed");
+        tracing::error!(error, "cannot record the failed sync");
     }
 }
 
@@ -145,19 +145,19 @@ mod tests {
     fn only_machine_crashes_count_as_losses() {
         let folder = Folder::new();
         let start = |boot: &str| record_start_on(folder.path(), boot.into()).unwrap();
-        assert_eq!(start("one"), 0, "nothing was there to lose");
-        assert_eq!(start("one"), 0, "only the process died");
-        assert_eq!(start("two"), 1, "the machine died");
+        assert_eq!(start("one"), 0, "first start");
+        assert_eq!(start("one"), 0, "only the process crashed");
+        assert_eq!(start("two"), 1, "the machine crashed");
         record_clean_shutdown(folder.path(), 1).unwrap();
-        assert_eq!(start("three"), 1, "it had stopped in order");
+        assert_eq!(start("three"), 1, "clean shutdown");
         record_failed_sync(folder.path(), 1);
-        assert_eq!(start("three"), 2, "a sync had failed");
+        assert_eq!(start("three"), 2, "a sync failed");
         record_failed_sync(folder.path(), 2);
         write(folder.path(), &BootRecord::new("three".into(), false, 2)).unwrap();
-        assert_eq!(start("three"), 3, "the disk did not take that");
+        assert_eq!(start("three"), 3, "only the in-memory marker was written");
         write(folder.path(), &BootRecord::new("three".into(), false, 2)).unwrap();
-        assert_eq!(start("three"), 2, "it is said once");
-        assert_eq!(start(""), 3, "nobody knows");
+        assert_eq!(start("three"), 2, "the marker counts once");
+        assert_eq!(start(""), 3, "unknown boot id");
         assert_eq!(start(""), 4);
     }
 

@@ -56,14 +56,14 @@ pub async fn accept(node: &Arc<Node>, workers: &mut Workers, clients: &TcpListen
                 let Some(permit) = preauth.admit() else { return };
                 match stream.into_std() {
                     Ok(stream) => workers.assign_peer(stream, permit),
-                    Err(error) => tracing::warn!(%error, "a peer's connection was lost"),
+                    Err(error) => tracing::warn!(%error, "lost a peer connection while accepting it"),
                 }
             }),
         };
         let is_new = !std::mem::replace(&mut was_failing, accepted.is_err());
         if let Err(error) = accepted {
             if is_new {
-                tracing::warn!(%error, "cannot accept connections; they wait until that is possible again");
+                tracing::warn!(%error, "cannot accept connections; retrying");
             }
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
         }
@@ -93,7 +93,7 @@ fn accept_client(node: &Node, workers: &mut Workers, stream: TcpStream, peer: So
             let session = context.clients.register(peer, local, &context.users);
             workers.assign_client(stream, session);
         }
-        Err(error) => tracing::debug!(%error, "a client was gone before it was served"),
+        Err(error) => tracing::debug!(%error, "client disconnected before it was served"),
     }
 }
 

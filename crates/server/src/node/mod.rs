@@ -113,7 +113,7 @@ pub struct Node {
 impl Node {
     /// Creates a node without starting it.
     pub fn new(config: Config, opened: DataFolder) -> Node {
-        assert!(planted::is_known(), "CONSORT_PLANTED names no fault");
+        assert!(planted::is_known(), "CONSORT_PLANTED names an unknown bug");
         let DataFolder { identity, roster, founding, losses, checkpoint: record, lock } = opened;
         let content = roster.content();
         let views = content.nodes.iter().map(|(name, record)| NodeView {
@@ -196,7 +196,7 @@ impl Node {
     pub fn learn_members(&self, members: MemberList) {
         let epoch = members.epoch;
         if self.roster.learn(members, self.identity.node()) {
-            tracing::info!(epoch, "heard of other members from one of them");
+            tracing::info!(epoch, "received a newer member list from a peer");
             self.open_new_links();
         }
     }
@@ -243,7 +243,7 @@ impl Node {
         self.context.cluster.set_catalogue(catalogue.clone(), placement.clone(), views);
         self.open_new_links();
         for (index, inbox) in self.inboxes.iter().enumerate().filter(|(index, _)| *index != worker) {
-            tracing::debug!(index, epoch = catalogue.epoch, "a worker is told the placement");
+            tracing::debug!(index, epoch = catalogue.epoch, "sending the placement to a worker");
             inbox.push(Delivery::Input(Input::Placement(placement.clone())));
         }
         Some(placement)
@@ -338,7 +338,7 @@ impl Node {
 
     /// Records a fatal error, which stops the node.
     pub fn fail(&self, reason: String) {
-        tracing::error!(reason, "this node cannot go on");
+        tracing::error!(reason, "fatal error, stopping this node");
         self.lock_failure().get_or_insert(reason);
         self.failed.notify_one();
     }
@@ -437,12 +437,15 @@ impl Workers {
             self.broadcast(|| Delivery::HandOver);
             let handed_over = || self.node.handed_over.iter().all(|worker| worker.load(Ordering::Acquire));
             if !wait_for(HAND_OVER_TIMEOUT, handed_over).await {
-                tracing::warn!("leadership could not be handed over in time");
+                tracing::warn!("leadership transfer timed out");
             }
         }
         self.broadcast(|| Delivery::Drain);
         if !wait_for(DRAIN_TIMEOUT, || self.node.context.clients.is_empty()).await {
-            tracing::warn!(clients = self.node.context.clients.len(), "clients were cut off");
+            tracing::warn!(
+                clients = self.node.context.clients.len(),
+                "closing clients that did not drain in time"
+            );
         }
         self.broadcast(|| Delivery::Finish);
         let join = move || -> Result<(), String> {
@@ -457,7 +460,10 @@ impl Workers {
         failure.map_or(stopped, Err)?;
         crate::datadir::rebuild::record_stop(&node);
         if let Err(reason) = unclean_shutdown::record_clean_shutdown(&node.context.config.data, node.losses) {
-            tracing::warn!(reason, "if the machine is booted now, the next start takes it for one that died");
+            tracing::warn!(
+                reason,
+                "cannot record a clean shutdown; after a reboot, the next start will assume a crash"
+            );
         }
         Ok(())
     }
@@ -488,7 +494,7 @@ fn run_worker(index: usize, node: &Arc<Node>, started: oneshot::Sender<Result<Lo
     let (log, mut recovered, runtime) = match (opened, runtime) {
         (Ok((log, recovered)), Ok(runtime)) => (log, recovered, runtime),
         (Err(error), _) => return drop(started.send(Err(error))),
-        (_, Err(error)) => return drop(started.send(Err(format!("cannot make a runtime: {error}")))),
+        (_, Err(error)) => return drop(started.send(Err(format!("cannot create a runtime: {error}")))),
     };
     node.checkpoint.restore_commit(&mut recovered);
     let shard = make_shard(index, node, recovered);
@@ -542,7 +548,7 @@ async fn fetch_startup_epoch(worker: Rc<Worker>) {
                     node.context.stats.serving_from_checkpoint.set(0);
                     return node.startup_epoch.store(epoch, Ordering::Release);
                 }
-                Err(error) => tracing::error!(reason = error.0, "the catalogue's epoch"),
+                Err(error) => tracing::error!(reason = error.0, "cannot decode the catalogue's epoch"),
             }
         }
         if grace_end <= Instant::now()
@@ -552,7 +558,7 @@ async fn fetch_startup_epoch(worker: Rc<Worker>) {
             node.context.stats.serving_from_checkpoint.set(1);
             tracing::warn!(
                 epoch,
-                "the catalogue has no majority here: going by what was known before the start"
+                "no catalogue majority is reachable: serving from the catalogue checkpoint"
             );
         }
         tokio::time::sleep(CATALOGUE_RETRY_DELAY).await;
@@ -573,7 +579,7 @@ async fn flush_checkpoint_periodically(node: Arc<Node>) {
         .await;
         if let Ok(Err(reason)) = flushed {
             // The next start may have to wait for the catalogue.
-            tracing::warn!(reason, "it could not be noted up to where the catalogue was read");
+            tracing::warn!(reason, "cannot write the catalogue checkpoint");
         }
     }
 }
@@ -610,7 +616,7 @@ async fn introduce(worker: Rc<Worker>) {
         let (client, peer, zone) = (client.clone(), peer.clone(), myself.zone.clone());
         let change = Change::Introduce { node: id, client, peer, zone, format };
         if let Err(reason) = worker.change_catalogue(&|_| Ok(change.clone())).await {
-            tracing::warn!(reason, "the catalogue does not know this node's addresses yet");
+            tracing::warn!(reason, "cannot register this node's addresses in the catalogue yet");
         }
     }
 }

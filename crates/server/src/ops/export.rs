@@ -101,17 +101,17 @@ pub(crate) fn replconf(call: &mut Call<'_>) -> Action {
 /// `SYNC` and `PSYNC replicationid offset`. The arguments are ignored.
 pub(crate) fn psync(call: &mut Call<'_>) -> Action {
     let (options, user) = (call.session.greeting, call.session.user.clone());
-    let command = Command::lookup(&call.arguments[0]).expect("it was looked up to get here");
+    let command = Command::lookup(&call.arguments[0]).expect("dispatch already looked up the command");
     let patterns = user.readable_patterns(command, call.arguments);
     let replica_count =
         call.context.clients.all().iter().filter(|client| client.export_progress().is_some()).count();
     let refusal = if !options.supports_eof {
-        "the length of a snapshot is not known before it ends: say REPLCONF capa eof first".into()
+        "the snapshot length is not known in advance: send REPLCONF capa eof first".into()
     } else if patterns.is_empty() {
         // The replica would discard all its data and get nothing.
-        "a replica is given the keys that its user may read, and this one may read none".into()
+        "a replica receives the keys that its user may read, and this user may read none".into()
     } else if replica_count >= MAX_REPLICAS {
-        format!("{MAX_REPLICAS} replicas follow this node already")
+        format!("this node already has {MAX_REPLICAS} replicas")
     } else {
         call.session.client.set_export_progress(Progress { port: options.port, ..Progress::default() });
         return Action::Export(RedisReplica {
@@ -141,7 +141,7 @@ pub async fn serve(
         |placed| Export::new(replica.patterns.clone(), max_bytes, placed).map_err(|end| format!("ERR {end}"));
     let reason = match confirmed_placement(worker.clone(), Duration::ZERO).await.and_then(begin) {
         Ok(export) => {
-            tracing::info!(peer = %client.peer, "a replica is given a whole copy");
+            tracing::info!(peer = %client.peer, "starting a full sync to a replica");
             worker.node.context.stats.full_syncs.add(1);
             match run_export(worker, client, &replica, export, (&mut reader, &mut writer)).await {
                 Ok(()) => return,
@@ -156,7 +156,7 @@ pub async fn serve(
             refusal
         }
     };
-    tracing::warn!(peer = %client.peer, reason, "a replica does not follow any more");
+    tracing::warn!(peer = %client.peer, reason, "export to a replica ended");
 }
 
 /// Waits for `pause`, then returns the placement and a time at which it was current.
@@ -239,7 +239,7 @@ async fn run_export(
             }
             read = reader.read_buf(&mut input) => {
                 if read.map_err(|error| error.to_string())? == 0 {
-                    return Err("it has closed the connection".into());
+                    return Err("the replica closed the connection".into());
                 }
                 received_at = Instant::now();
                 while let Some(command) = decoder.decode(&mut input).map_err(|error| error.to_string())? {
@@ -260,9 +260,9 @@ fn check_continue(
 ) -> Result<(), &'static str> {
     let user = worker.node.context.users.find(&client.names().user);
     match () {
-        () if worker.is_draining() => Err("this node stops"),
-        () if user.is_none_or(|user| user != replica.user) => Err("its user was changed"),
-        () if active_at.elapsed() > REPLICA_TIMEOUT => Err("it has been silent for a minute"),
+        () if worker.is_draining() => Err("this node is stopping"),
+        () if user.is_none_or(|user| user != replica.user) => Err("the replica's user was changed"),
+        () if active_at.elapsed() > REPLICA_TIMEOUT => Err("the replica was silent for a minute"),
         () => Ok(()),
     }
 }
@@ -394,7 +394,10 @@ mod tests {
         stream.key(b"gone", None);
         let after_key = stream.progress.offset;
         stream.checkpoint(second);
-        assert!(stream.unsent.ends_with(stream.eof_marker.as_bytes()), "nothing follows before it is loaded");
+        assert!(
+            stream.unsent.ends_with(stream.eof_marker.as_bytes()),
+            "nothing follows until the snapshot is loaded"
+        );
         assert_eq!(stream.progress.complete_at, None);
         assert_eq!(acknowledge(&mut stream, 0), Some(first));
         assert_eq!(acknowledge(&mut stream, after_key - 1), Some(first));

@@ -36,13 +36,14 @@ pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<()
     };
     let dead = dead_members(worker, &catalogue).await.map_err(|unresponsive| {
         format!(
-            "ERR {} was heard of a moment ago and does not answer, nothing was done: ask again in some seconds, or ask another node",
+            "ERR {} was reachable a moment ago but does not answer, nothing was done: retry in a few \
+             seconds, or ask another node",
             name(&unresponsive)
         )
     })?;
     let to = name(&node);
     if dead.contains(&node) {
-        return Err(format!("ERR {to} does not answer, nothing was done: name a node that runs"));
+        return Err(format!("ERR {to} does not answer, nothing was done: name a running node"));
     }
     let failover = |except: Vec<PartitionId>| {
         let target = Target::Forced { node, dead: dead.iter().copied().collect(), except };
@@ -71,7 +72,7 @@ pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<()
             }
             Reply::Refused(reason) | Reply::Unknown(reason) => {
                 return Err(format!(
-                    "ERR {to} does not say what its copies hold, nothing was done; ask again: {reason}"
+                    "ERR {to} did not report the state of its replicas, nothing was done; retry: {reason}"
                 ));
             }
         }
@@ -86,19 +87,21 @@ pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<()
     let mut skipped = Vec::new();
     if !incomplete_slots.is_empty() {
         skipped.push(format!(
-            "{to} was being brought up when the primary died, and holds nothing or only part of {}: start the former primary again (in brackets), or name another node for these",
+            "{to} was still catching up when the primary died, and holds nothing or only part of {}: \
+             restart the former primary (in parentheses), or name another node for these",
             incomplete_slots.join(", ")
         ));
     }
     if !led_slots.is_empty() {
         skipped.push(format!(
-            "{to} is not in sync in {}, with which others go on that live (in brackets): if they have just died ask again in some seconds",
+            "{to} is not in sync in {}, where live in-sync members (in parentheses) can continue: if they \
+             have just died, retry in a few seconds",
             led_slots.join(", ")
         ));
     }
     match skipped.is_empty() {
         true => Ok(()),
-        false if changes_something => Err(format!("UNKNOWN {}. All else is done", skipped.join("; "))),
+        false if changes_something => Err(format!("UNKNOWN {}. The rest was done", skipped.join("; "))),
         false => Err(format!("ERR {}. Nothing was changed", skipped.join("; "))),
     }
 }

@@ -205,7 +205,7 @@ async fn discard(worker: &Rc<Worker>, writes: &[ReportedWrite]) -> Result<i64, R
 async fn discard_replayed(worker: &Rc<Worker>, done: &mut Vec<ReportedWrite>) -> Option<String> {
     match discard(worker, &std::mem::take(done)).await {
         Err(Reply::Refused(text) | Reply::Unknown(text)) => {
-            Some(format!("done again, but still listed: {}", partial::cause(&text)))
+            Some(format!("replayed, but still listed: {}", partial::cause(&text)))
         }
         _ => None,
     }
@@ -281,7 +281,8 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<ReportedWrite>, unreachable
         };
         let placement = worker.placement();
         if keys.iter().any(|key| placement.group_at(placement.location_of(key)) != partition) {
-            failed.push("a keyspace was made that some of its keys belong to: it stays listed".to_owned());
+            failed
+                .push("some of the write's keys now belong to a newer keyspace: it stays listed".to_owned());
             continue;
         }
         let call = Call::Transaction { commands, watches };

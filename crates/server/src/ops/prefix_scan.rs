@@ -74,12 +74,12 @@ pub async fn change(
     match hidden {
         Ok(None) => Ok(()),
         Ok(Some(key)) => Err(format!(
-            "UNKNOWN the keyspace is made, but keys with this prefix were written meanwhile, such as \
-             '{key}', and it hides them: drop it to see them again, and stop writing them before you \
-             make it"
+            "UNKNOWN the keyspace was created, but it hides keys with this prefix that were written \
+             meanwhile, such as '{key}': drop it to see them again, and stop writing them before you create \
+             it"
         )),
         Err(reason) => Err(failed_after(
-            "the keyspace is made, but whether it hides keys that were written meanwhile is not known",
+            "the keyspace was created, but it is unknown whether it hides keys that were written meanwhile",
             &reason,
         )),
     }
@@ -156,7 +156,7 @@ async fn prepare(
                     // or this one may have been dropped and recreated.
                     let catalogue = worker.confirmed_catalogue().await?;
                     if since(&catalogue) != Some(dropped) {
-                        return Err("ERR somebody else has dropped the keyspace meanwhile".into());
+                        return Err("ERR the keyspace was dropped concurrently".into());
                     }
                     let is_own =
                         |key: &&Bytes| catalogue.keyspace_of(key).is_some_and(|(owner, _)| owner == prefix);
@@ -205,13 +205,13 @@ async fn for_each_page(
         // Route each page afresh, since partitions may split during the scan.
         let (placement, routed) = (worker.placement(), worker.routed());
         let Ok(Route::Location(location)) = consort_data::route(command, &arguments, &*placement, 0) else {
-            unreachable!("SCAN goes where its cursor stands")
+            unreachable!("SCAN is routed by its cursor")
         };
         let target = (placement.group_at(location), routed);
         let reply = submit(worker, target, command, arguments).await?;
         let Value::Array(parts) = reply else { return Err(unexpected_reply(&reply)) };
         let [Value::Bulk(next), Value::Array(keys)] = &parts[..] else {
-            return Err("ERR the keys could not be looked through".into());
+            return Err("ERR cannot scan the keys".into());
         };
         let keys = keys.iter().filter_map(|key| match key {
             Value::Bulk(key) => Some(key.clone()),
@@ -256,7 +256,7 @@ async fn submit(
 fn unexpected_reply(reply: &Value) -> String {
     match reply {
         Value::Error(text) => text.clone().into_owned(),
-        other => format!("ERR the keys could not be looked through: {other:?}"),
+        other => format!("ERR cannot scan the keys: {other:?}"),
     }
 }
 

@@ -37,7 +37,7 @@ pub fn key(config: &Config) -> Vec<u8> {
 }
 
 fn mac(key: &[u8], bytes: &[u8]) -> Hmac<Sha256> {
-    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("a key of any length will do");
+    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
     mac.update(b"consort session");
     mac.update(bytes);
     mac
@@ -157,7 +157,7 @@ pub async fn token(
             other => return other,
         };
         let Some(position) = position else {
-            return Reply::Refused("ERR a replica's answer cannot be read".into());
+            return Reply::Refused("ERR cannot decode a replica's reply".into());
         };
         let position = match positions.remove(&partition) {
             Some(former) => former.merge(position),
@@ -198,7 +198,7 @@ mod tests {
             let groups = Token { partition_count, keyspaces, positions: seen };
             let token = encode(&groups, b"a");
             prop_assert_eq!(parse(token.as_bytes(), b"a"), Some(groups.clone()));
-            prop_assert_eq!(parse(token.as_bytes(), b"b"), None, "of another cluster");
+            prop_assert_eq!(parse(token.as_bytes(), b"b"), None, "a token of another cluster");
             prop_assert_eq!(parse(&token.as_bytes()[..token.len() - 1], b"a"), None);
             let mut forged = token.clone().into_bytes();
             let at = index.index(forged.len());

@@ -112,11 +112,11 @@ impl Inner {
             for node in has.difference(had) {
                 self.record(
                     now_ms,
-                    format!("{slots} are read at {} as well, since many reads come", name(node)),
+                    format!("{slots} have a new read replica at {} because of high read load", name(node)),
                 );
             }
             for node in had.difference(has) {
-                self.record(now_ms, format!("{slots} are no more read at {}", name(node)));
+                self.record(now_ms, format!("{slots} no longer have a read replica at {}", name(node)));
             }
         }
     }

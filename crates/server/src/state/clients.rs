@@ -393,6 +393,9 @@ mod tests {
         client.set_waiting(true);
         assert!(!client.is_idle(later, 1000));
         client.set_waiting(false);
-        assert!(client.is_idle(later, 1000) && !client.is_idle(monotonic_ms(), 1000), "it heard the answer");
+        assert!(
+            client.is_idle(later, 1000) && !client.is_idle(monotonic_ms(), 1000),
+            "the reply resets the idle timer"
+        );
     }
 }

@@ -200,7 +200,7 @@ mod tests {
         let finish = Finisher::Transaction { local: Vec::new(), publishes: Some(Box::new(publishes())) };
         let slot = pipeline.wait(NORMAL, finish, 1, true, 0);
         pipeline.complete(slot, 0, Reply::Done(Value::NullArray));
-        assert!(received.texts().is_empty(), "it was not done");
+        assert!(received.texts().is_empty(), "the transaction was aborted");
     }
 
     #[test]
@@ -209,10 +209,10 @@ mod tests {
         let slot = pipeline.wait(NORMAL, Finisher::Plain, 1, true, 0);
         let message = || Value::Push(vec![Value::bulk("message")]);
         pipeline.push_message(Protocol::Resp3, message(), false, true);
-        assert_eq!(pipeline.len(), 1, "it is on its way");
+        assert_eq!(pipeline.len(), 1, "the message was encoded at once");
         pipeline.ready(NORMAL, Value::Push(vec![Value::bulk("subscribe")]));
         pipeline.push_message(Protocol::Resp3, message(), false, true);
-        assert_eq!(pipeline.len(), 3, "nothing is told before the client knows that it listens");
+        assert_eq!(pipeline.len(), 3, "a message must not overtake the subscription's confirmation");
         pipeline.complete(slot, 0, Reply::Done(Value::Null));
         assert!(pipeline.is_empty());
     }

@@ -23,7 +23,7 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
             tracing::error!(
                 partition = partition.0,
                 entries,
-                "this node had writes that the present primary has not: they are kept, see KEYSPACE LOST"
+                "this node had writes that the current primary lacks; they are retained, see KEYSPACE LOST"
             );
             true
         }
@@ -32,7 +32,8 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
             tracing::error!(
                 partition = partition.0,
                 entries,
-                "this node had writes that a primary appointed by force has not, from before the beginning of its log: they are lost, and KEYSPACE LOST cannot show them"
+                "this node had writes that a forcibly appointed primary lacks, from before the start of \
+                 its log; they are lost, and KEYSPACE LOST cannot show them"
             );
             true
         }
@@ -85,7 +86,7 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
         }
         Event::SnapshotInstalled { partition, index } => {
             stats.snapshots_installed.add(1);
-            tracing::info!(partition = partition.0, index, "snapshot of a peer installed");
+            tracing::info!(partition = partition.0, index, "installed a snapshot from a peer");
             false
         }
         Event::Catalogue(catalogue, _) => {
@@ -95,11 +96,11 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
         Event::ControllerProposed(change) => {
             let change = format!("{change:?}");
             let change = change.get(..MAX_CHANGE_BYTES).unwrap_or(&change);
-            tracing::info!(change, "the catalogue is to be changed");
+            tracing::info!(change, "the controller proposed a catalogue change");
             false
         }
         Event::Opened { partition } => {
-            tracing::info!(partition = partition.0, "a partition comes to this node");
+            tracing::info!(partition = partition.0, "opened a replica");
             true
         }
         Event::Hedged { .. } => {
@@ -111,16 +112,16 @@ pub fn record(event: &Event, stats: &Stats) -> bool {
             false
         }
         Event::Dropped { partition } => {
-            tracing::info!(partition = partition.0, "a partition has left this node");
+            tracing::info!(partition = partition.0, "dropped a replica");
             true
         }
         Event::Split { partition, child, index } => {
             stats.splits.add(1);
-            tracing::info!(partition = partition.0, child = child.0, index, "a partition is split");
+            tracing::info!(partition = partition.0, child = child.0, index, "split a partition");
             true
         }
         Event::ChildCreated { partition } => {
-            tracing::info!(partition = partition.0, "a partition has come about by a split");
+            tracing::info!(partition = partition.0, "a split created a partition");
             true
         }
         Event::SnapshotTaken { partition, index } => {
@@ -141,22 +142,27 @@ fn log_causal(PartitionId(group): PartitionId, event: &causal::Event) {
             "applied a write with a timestamp in the future: clocks are or were ahead"
         ),
         causal::Event::Malformed { from } => {
-            tracing::error!(group, from = format!("{:016x}", from.0), "a replica sent what cannot be read");
+            tracing::error!(group, from = format!("{:016x}", from.0), "a replica sent a malformed message");
         }
         causal::Event::DigestMismatch { from, ours, theirs } => tracing::error!(
             group,
             from = format!("{:016x}", from.0),
             ours = format!("{ours:032x}"),
             theirs = format!("{theirs:032x}"),
-            "two replicas that have applied the same hold different states"
+            "two replicas that applied the same mutations hold different states"
         ),
         causal::Event::HintsFull { bytes } => tracing::warn!(
             group,
             bytes,
-            "this node holds as much as it may (hints.bytes) for replicas that cannot be reached, and takes no more"
+            "the hints for unreachable replicas have reached hints.bytes; no more are accepted"
         ),
         causal::Event::Repaired { from, with_state } => {
-            tracing::info!(group, from = format!("{:016x}", from.0), with_state, "took over what was missed")
+            tracing::info!(
+                group,
+                from = format!("{:016x}", from.0),
+                with_state,
+                "caught up on missed mutations"
+            )
         }
     }
 }

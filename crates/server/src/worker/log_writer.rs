@@ -213,7 +213,7 @@ pub fn open(node: Arc<Node>, index: usize, folder: &Path) -> Result<(LogHandle, 
     let shared = Arc::new(Shared::default());
     let folder = folder.display().to_string();
     let direct = DirectWriter::new(&journal.newest_file());
-    let direct = direct.inspect_err(|error| tracing::info!(folder, %error, "a thread writes all of the log"));
+    let direct = direct.inspect_err(|error| tracing::info!(folder, %error, "asynchronous writes are unavailable; the log thread does all writes"));
     let writer =
         Arc::new(Writer { node, folder, journal: Mutex::new(journal), direct: Mutex::new(direct.ok()) });
     let log = LogThread::new(index, shared.clone(), writer.clone());
@@ -227,7 +227,7 @@ fn open_error(folder: &Path, error: &OpenError) -> String {
     // Copy-on-write file systems need free space even to overwrite.
     let advice = match error.is_full() {
         true => "The disk is full: make room and start again",
-        false => "If it cannot be mended, start with --rebuild",
+        false => "If it cannot be repaired, start with --rebuild",
     };
     format!("{}: {error}. {advice}", folder.display())
 }
@@ -320,7 +320,7 @@ impl<D: Disk> Writer<D> {
             return None;
         }
         let is_done = self.direct().as_mut().map(|direct| direct.is_done(block));
-        match is_done.expect("it has something of ours") {
+        match is_done.expect("a kernel write is in flight") {
             Ok(true) => {}
             Ok(false) => return None,
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
@@ -614,11 +614,11 @@ impl<D: Disk> LogThread<D> {
             full_logs.add(1);
             tracing::error!(
                 folder,
-                "the disk is full, or no more files can be open: writes are refused, reads go on"
+                "the disk is full or no more files can be opened: writes are refused, reads continue"
             );
         } else {
             full_logs.sub(1);
-            tracing::info!(folder, "the disk has room again: writes are taken");
+            tracing::info!(folder, "the disk has space again: writes are accepted");
         }
         self.deliver(Delivery::Input(Input::Disk { full }));
     }
@@ -629,7 +629,7 @@ impl<D: Disk> LogThread<D> {
 }
 
 fn exit_process(folder: &str, error: &dyn std::fmt::Display) -> ! {
-    tracing::error!(folder, %error, "the log failed; this process stops");
+    tracing::error!(folder, %error, "the log failed; exiting");
     Stderr::line(&format!("consort: {folder}: {error}: the log failed, so this process stops at once"));
     std::process::exit(EXIT_CODE);
 }
@@ -759,13 +759,13 @@ mod tests {
             }
             if mixed(number) % 7 == 0 {
                 wait_for(&handle, &node, number);
-                assert_eq!(last_in_files(&folder), number, "it is durable, so it is there");
+                assert_eq!(last_in_files(&folder), number, "a durable batch is in the files");
             }
         }
         handle.push(&mut vec![Job::Persist(batch(401, 77))]);
         handle.stop().unwrap();
         drop(handle);
-        assert_eq!(last_in_files(&folder), 401, "stopping finishes what is queued");
+        assert_eq!(last_in_files(&folder), 401, "stopping finishes the queued batches");
     }
 
     /// Runs in its own process, because other tests could not open files meanwhile.
@@ -816,8 +816,8 @@ mod tests {
             told
         };
         assert_eq!(write(1, Urgency::Soon), ["Persisted(1)"]);
-        assert_eq!(write(2, Urgency::Soon), [""; 0], "it waits for others");
-        assert_eq!(write(3, Urgency::Immediate), ["Persisted(3)"], "somebody waits for this one");
+        assert_eq!(write(2, Urgency::Soon), [""; 0], "the sync is deferred");
+        assert_eq!(write(3, Urgency::Immediate), ["Persisted(3)"], "an urgent batch is synced at once");
         assert_eq!(write(4, Urgency::Relaxed), [""; 0]);
     }
 

@@ -269,7 +269,8 @@ impl Worker {
     /// Forwards completions of the kernel's log writes to the inbox.
     pub async fn watch_log(self: Rc<Self>, log: LogHandle) {
         let event = log.completion_fd().and_then(|event| event.map(readable).transpose());
-        let event = event.unwrap_or_else(|error| panic!("the log's event cannot be waited for: {error}"));
+        let event =
+            event.unwrap_or_else(|error| panic!("cannot wait for the log's completion event: {error}"));
         let Some(event) = event else { return };
         while let Ok(mut ready) = event.readable().await {
             ready.clear_ready();
@@ -369,7 +370,7 @@ impl Worker {
         self.enqueue(None, route, call, deadline, false, ReplyTo::Task(sender));
         receiver
             .await
-            .unwrap_or_else(|_| Reply::Unknown("the node stopped before there was an answer".into()))
+            .unwrap_or_else(|_| Reply::Unknown("the node stopped before the request was answered".into()))
     }
 
     /// Changes the catalogue. `change_catalogue` builds the change from the current catalogue, and is called
@@ -403,7 +404,9 @@ impl Worker {
             let is_done = match self.request(CATALOGUE, call, deadline).await {
                 Reply::Done(Value::Array(_)) => true,
                 Reply::Done(Value::NullArray) => false,
-                Reply::Done(other) => return Err(format!("UNKNOWN the catalogue answered {other:?}")),
+                Reply::Done(other) => {
+                    return Err(format!("UNKNOWN unexpected reply from the catalogue: {other:?}"));
+                }
                 Reply::Refused(reason) => return Err(reason),
                 Reply::Unknown(reason) => return Err(format!("UNKNOWN {reason}")),
             };
@@ -450,11 +453,7 @@ impl Worker {
                 }
             }
             if is_late() {
-                tracing::warn!(
-                    epoch,
-                    node = node.0,
-                    "a node that can be reached has not read the catalogue yet"
-                );
+                tracing::warn!(epoch, node = node.0, "a reachable node has not applied the catalogue yet");
                 return;
             }
         }
@@ -776,7 +775,7 @@ impl Worker {
             Some(ReplyTo::Worker { worker, id }) => {
                 state.for_workers[worker].replies.push((id, reply, position))
             }
-            None => tracing::error!(id, "a reply to a request that nobody made"),
+            None => tracing::error!(id, "reply to an unknown request"),
         }
     }
 
@@ -828,7 +827,7 @@ pub async fn or_fail(node: Arc<Node>, task: impl Future<Output = ()>) {
     impl Drop for Guard {
         fn drop(&mut self) {
             if std::thread::panicking() {
-                self.0.fail("a task of a worker panicked: a broken invariant, see the message above".into());
+                self.0.fail("a worker task panicked; see the message above".into());
             }
         }
     }
@@ -861,9 +860,12 @@ mod tests {
     fn every_connection_gets_a_share_under_load() {
         let own = |requests, bytes| InFlight { requests, bytes };
         let calm = own(MAX_IN_FLIGHT.requests - 1, MAX_IN_FLIGHT.bytes - 1);
-        assert!(calm.has_room_for(own(4000, 1 << 20), 10_000), "there is room");
+        assert!(calm.has_room_for(own(4000, 1 << 20), 10_000), "below the total limit");
         let crowded = own(MAX_IN_FLIGHT.requests, 0);
-        assert!(crowded.has_room_for(own(3, 0), 1000) && !crowded.has_room_for(own(4, 0), 1000), "its share");
+        assert!(
+            crowded.has_room_for(own(3, 0), 1000) && !crowded.has_room_for(own(4, 0), 1000),
+            "limited to an equal share"
+        );
         assert!(crowded.has_room_for(own(0, 0), 1_000_000) && !crowded.has_room_for(own(1, 0), 1_000_000));
         let full = own(1, MAX_IN_FLIGHT.bytes);
         assert!(full.has_room_for(own(0, 0), 1_000_000_000) && !full.has_room_for(own(1, 1 << 20), 1000));

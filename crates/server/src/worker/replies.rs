@@ -51,7 +51,7 @@ const MAX_GATHERED_BYTES: usize = 1 << 30;
 const VALUE_BYTES: usize = size_of::<Value>();
 
 const TOO_LARGE: Value = Value::Error(std::borrow::Cow::Borrowed(
-    "ERR the reply would hold more than 1GB, nothing was done: ask for less at once",
+    "ERR the reply would hold more than 1GB, nothing was done: request less at once",
 ));
 
 /// How to turn the reply of a shard, or of several, into the client's reply.
@@ -643,7 +643,7 @@ mod tests {
         let fourth = pipeline.wait(NORMAL, Finisher::Plain, 1, false, 10);
         assert_eq!((pipeline.in_flight(), pipeline.in_flight_bytes()), (3, 30));
         pipeline.complete(second, 0, done(2));
-        assert_eq!(text(&mut pipeline), "", "the first is missing");
+        assert_eq!(text(&mut pipeline), "", "the first reply is missing");
         pipeline.complete(first, 0, done(1));
         assert_eq!(text(&mut pipeline), ":1\r\n:2\r\n:3\r\n");
         pipeline.complete(fourth, 0, done(4));
@@ -656,15 +656,15 @@ mod tests {
     fn connection_is_idle_only_when_all_replies_are_sent() {
         let mut pipeline = Pipeline::default();
         let next_poll = |pipeline: &mut Pipeline| pipeline.begin_poll(Waker::noop());
-        assert!(!next_poll(&mut pipeline), "it may have said more than was read");
+        assert!(!next_poll(&mut pipeline), "there may be unread input");
         pipeline.await_input();
         assert!(next_poll(&mut pipeline));
         let slot = pipeline.wait(NORMAL, Finisher::Plain, 1, false, 0);
         pipeline.await_input();
-        assert!(!next_poll(&mut pipeline), "there is no answer yet");
+        assert!(!next_poll(&mut pipeline), "there is no reply yet");
         pipeline.complete(slot, 0, done(1));
         pipeline.await_input();
-        assert!(!next_poll(&mut pipeline), "it was not sent");
+        assert!(!next_poll(&mut pipeline), "the reply has not been sent");
     }
 
     #[test]
@@ -795,7 +795,7 @@ mod tests {
             pipeline.reply_bytes()
         );
         pipeline.complete(silent, 0, large());
-        assert!(pipeline.reply_bytes() < 1 << 10, "nobody wants it");
+        assert!(pipeline.reply_bytes() < 1 << 10, "a suppressed reply holds no memory");
         pipeline.ready(NORMAL, Value::bulk(vec![b'v'; 1000]));
         let last = pipeline.wait(NORMAL, Finisher::Plain, 1, false, 0);
         pipeline.complete(last, 0, large());
@@ -804,7 +804,7 @@ mod tests {
         pipeline.complete(missing, 0, done(1));
         assert_eq!((pipeline.len(), pipeline.reply_bytes()), (0, pipeline.output.len()));
         pipeline.output.clear();
-        assert_eq!(pipeline.reply_bytes(), 0, "what left is counted no more");
+        assert_eq!(pipeline.reply_bytes(), 0, "sent replies are no longer counted");
     }
 
     #[test]
@@ -813,7 +813,7 @@ mod tests {
         let value = bytes::Bytes::from(vec![b'v'; 64 << 20]);
         let slot = pipeline.wait(NORMAL, Finisher::Gather(Gather::Concatenate), 20, false, 0);
         for part in 0..20 {
-            assert!(pipeline.reply_bytes() <= MAX_GATHERED_BYTES + 20 * 200, "{part} have come");
+            assert!(pipeline.reply_bytes() <= MAX_GATHERED_BYTES + 20 * 200, "after {part} parts");
             pipeline.complete(slot, part, Reply::Done(Value::Array(vec![Value::Bulk(value.clone())])));
         }
         assert!(text(&mut pipeline).starts_with("-ERR the reply would hold more than 1GB"));
@@ -868,17 +868,17 @@ mod tests {
             pipeline.complete_in_batch(slots[index], 0, done(index as i64), has_room).1
         };
         assert!(!complete(&mut pipeline, 0, true));
-        assert_eq!(times_woken(), 1, "it has something else to do");
+        assert_eq!(times_woken(), 1, "the connection is busy");
         pipeline.await_input();
-        assert!(!complete(&mut pipeline, 2, true), "not before its turn");
+        assert!(!complete(&mut pipeline, 2, true), "an earlier reply is missing");
         assert!(complete(&mut pipeline, 1, true));
-        assert!(!complete(&mut pipeline, 3, true), "it is on the list already");
+        assert!(!complete(&mut pipeline, 3, true), "the connection is already scheduled");
         pipeline.send(&stats);
         let mut received = [0; 16];
         client.read_exact(&mut received).await.unwrap();
         assert_eq!((&received, times_woken()), (b":0\r\n:1\r\n:2\r\n:3\r\n", 1));
         assert!(!complete(&mut pipeline, 4, false));
-        assert_eq!(times_woken(), 2, "the driver has enough to do");
+        assert_eq!(times_woken(), 2, "the worker has no room");
         // A client that does not read needs its connection woken.
         let large = Reply::Done(Value::Bulk(vec![b'v'; 64 << 20].into()));
         assert!(pipeline.complete_in_batch(slots[5], 0, large, true).1);

@@ -9,7 +9,7 @@ use crate::support::{Client, Cluster, eventually};
 fn error_of(reply: &Value) -> &str {
     match reply {
         Value::Error(text) => text,
-        other => panic!("no error: {other:?}"),
+        other => panic!("expected an error: {other:?}"),
     }
 }
 
@@ -37,7 +37,7 @@ fn users_are_cluster_wide_and_survive_restarts() {
         error_of(&reply),
         "ERR Error in ACL SETUSER modifier '+nosuch': Unknown command or category name in ACL"
     );
-    assert_eq!(admin.call("ACL GETUSER bob"), Value::Null, "nothing was made of a wrong rule");
+    assert_eq!(admin.call("ACL GETUSER bob"), Value::Null, "an invalid rule creates no user");
     call_until_ok(&mut admin, "SET a:1 x");
     call_until_ok(&mut admin, "SET shared s");
 
@@ -73,7 +73,7 @@ fn users_are_cluster_wide_and_survive_restarts() {
     assert_eq!(alice.call("MULTI"), Value::OK);
     assert_eq!(alice.call("SET a:1 z"), Value::Simple("QUEUED".into()));
     call_until_ok(&mut admin, "ACL SETUSER alice -set");
-    eventually("the rule at the other node", || {
+    eventually("the rule to reach the other node", || {
         let users = cluster.client(2).call("ACL GETUSER alice");
         matches!(field(&users, "commands"), Value::Bulk(text) if text.ends_with(b"-set")).then_some(())
     });
@@ -99,12 +99,12 @@ fn users_are_cluster_wide_and_survive_restarts() {
     // A deleted user is disconnected on every node.
     let mut admin = cluster.client(0);
     assert_eq!(
-        eventually("the user is gone", || Some(admin.call("ACL DELUSER alice nobody"))
+        eventually("the user to be deleted", || Some(admin.call("ACL DELUSER alice nobody"))
             .filter(|reply| !reply.is_error())),
         Value::Integer(1)
     );
-    eventually("its connection ends", || alice.try_call("PING").is_err().then_some(()));
-    eventually("nobody comes in", || cluster.client(1).call("AUTH alice pw").is_error().then_some(()));
+    eventually("the user's connection to close", || alice.try_call("PING").is_err().then_some(()));
+    eventually("the login to fail", || cluster.client(1).call("AUTH alice pw").is_error().then_some(()));
     assert_eq!(error_of(&admin.call("ACL DELUSER default")), "ERR The 'default' user cannot be removed");
 }
 
@@ -118,7 +118,7 @@ fn default_user_can_be_disabled() {
     assert_eq!(early.call("PING"), Value::Simple("PONG".into()));
     call_until_ok(&mut root, "ACL SETUSER default off");
     let wait_for_noauth = |node: usize| {
-        eventually("a stranger is out", || {
+        eventually("anonymous clients to be refused", || {
             let reply = cluster.client(node).call("GET a");
             matches!(&reply, Value::Error(text) if text.starts_with("NOAUTH")).then_some(())
         });
@@ -134,13 +134,14 @@ fn default_user_can_be_disabled() {
     assert_eq!(early.call("PING"), Value::Simple("PONG".into()));
     cluster.nodes[1].kill();
     cluster.nodes[1].start(StartMode::Normal);
-    let mut first = eventually("the node is there", || Client::connect(cluster.nodes[1].port).ok());
-    let reply = eventually("an answer", || first.try_call("GET a").ok());
+    let mut first =
+        eventually("the node to accept connections", || Client::connect(cluster.nodes[1].port).ok());
+    let reply = eventually("a reply", || first.try_call("GET a").ok());
     assert!(error_of(&reply).starts_with("NOAUTH"), "{reply:?}");
     let mut root = login(&cluster, 1, "root", "pw");
     call_until_ok(&mut root, "ACL SETUSER default on nopass");
     assert_eq!(
-        eventually("everybody is in", || Some(cluster.client(1).call("GET a"))
+        eventually("anonymous clients to be admitted", || Some(cluster.client(1).call("GET a"))
             .filter(|reply| !reply.is_error())),
         Value::Null
     );
@@ -160,7 +161,7 @@ fn user_profile_sets_levels() {
     let mut fresh = login(&cluster, 1, "fresh", "pw");
     assert_eq!(fresh.call("CLIENT CONSISTENCY"), bulk("strong"));
     eventually("the keyspace", || (fresh.call("SET p:a 1") == Value::OK).then_some(()));
-    eventually("its reads", || (fresh.call("GET p:a") == bulk("1")).then_some(()));
+    eventually("the write to be readable", || (fresh.call("GET p:a") == bulk("1")).then_some(()));
     // A user's level that the strategy does not support fails just as a connection's does.
     let reply = fresh.call("GET m:a");
     assert!(error_of(&reply).starts_with("ERR a multi-primary keyspace has no strong reads"), "{reply:?}");
@@ -185,12 +186,12 @@ fn revoked_permission_applies_to_blocked_commands() {
     call_until_ok(&mut admin, "ACL SETUSER worker on >pw ~q* +@all");
     let mut worker = login(&cluster, 1, "worker", "pw");
     worker.send(&crate::support::request("BLPOP q 0")).unwrap();
-    eventually("it waits", || {
+    eventually("the client to block", || {
         let Value::Bulk(list) = cluster.client(1).call("CLIENT LIST") else { panic!("a text") };
         String::from_utf8_lossy(&list).contains("flags=b").then_some(())
     });
     call_until_ok(&mut admin, "ACL SETUSER worker -blpop");
-    eventually("its node to know it", || {
+    eventually("the rule to reach the client's node", || {
         let rules = cluster.client(1).call("ACL GETUSER worker");
         (field(&rules, "commands") == &bulk("+@all -blpop")).then_some(())
     });
@@ -201,7 +202,7 @@ fn revoked_permission_applies_to_blocked_commands() {
     let mut former = login(&cluster, 1, "worker", "pw");
     assert_eq!(admin.call("ACL DELUSER worker"), Value::Integer(1));
     call_until_ok(&mut admin, "ACL SETUSER worker on >other ~* +@all");
-    eventually("the end of the connection", || former.try_call("PING").is_err().then_some(()));
+    eventually("the connection to close", || former.try_call("PING").is_err().then_some(()));
 }
 
 /// The node's copy of the users may be stale.

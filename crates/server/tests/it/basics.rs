@@ -19,7 +19,7 @@ fn every_node_serves_every_command() {
     }
     for client in &mut clients {
         assert_eq!(client.call("DBSIZE"), Value::Integer(60));
-        let Value::Array(keys) = client.call("KEYS key:*") else { panic!("KEYS gives an array") };
+        let Value::Array(keys) = client.call("KEYS key:*") else { panic!("KEYS returns an array") };
         assert_eq!(keys.len(), 60);
     }
     assert_eq!(clients[1].call("MSET a 1 b 2 c 3 d 4"), Value::OK);
@@ -73,7 +73,7 @@ fn pipelines_keep_order_and_read_their_writes() {
         }
         let replies = client.pipeline(&commands);
         for (index, (reply, expected)) in replies.iter().zip(&expected).enumerate() {
-            assert_eq!(reply, expected, "answer {index} to {}", commands[index]);
+            assert_eq!(reply, expected, "reply {index} to {}", commands[index]);
         }
     }
 }
@@ -125,7 +125,7 @@ fn killing_a_client_does_not_affect_others() {
     assert_eq!(other.call(&format!("CLIENT KILL ID {id}")), Value::Integer(1));
     assert!(victim.read().is_err(), "closed");
     assert_eq!(other.call("PING"), Value::Simple("PONG".into()));
-    eventually("the victim's row to go", || {
+    eventually("the killed client to leave CLIENT LIST", || {
         let Value::Bulk(list) = other.call("CLIENT LIST") else { panic!("text") };
         (String::from_utf8_lossy(&list).lines().count() == 1).then_some(())
     });
@@ -183,7 +183,7 @@ fn only_cluster_aware_clients_are_redirected() {
         eventually(command, || holds(&ask_all(prepare, command)).then_some(()));
     };
     // Only the leader serves; the others redirect to it.
-    eventually("one node that leads", || {
+    eventually("a single leader", || {
         let replies = ask_all(&["CLUSTER SLOTS"], "SET key value");
         let leader = replies.iter().position(|reply| *reply == Value::OK)?;
         let addresses: Vec<String> = replies

@@ -154,12 +154,12 @@ fn resumed_leader_answers_no_stale_read(extra: &str, control: Control) {
     std::thread::sleep(Duration::from_millis(100));
     let stopped_at = Instant::now();
     call_until_ok(&mut rig.cluster.client(others[0]), "SET key new");
-    client.send(&request("GET key")).expect("the socket takes it");
+    client.send(&request("GET key")).expect("send");
     rig.set(leader, control, stopped_at.elapsed().as_millis() as i64);
     rig.cluster.nodes[leader].resume();
     std::thread::sleep(Duration::from_millis(300));
     call_until_ok(&mut rig.cluster.client(leader), "CONSORT FAULT HEAL");
-    assert_ne!(client.read().expect("an answer"), bulk("old"));
+    assert_ne!(client.read().expect("a reply"), bulk("old"));
 }
 
 #[test]

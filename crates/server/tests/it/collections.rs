@@ -76,7 +76,7 @@ fn collections_match_on_every_node_and_survive_a_full_crash() {
         node.start(StartMode::Normal);
     }
     (0..3).for_each(|node| cluster.wait_until_serving(node));
-    check_all(&cluster, &prefixes, "after all died");
+    check_all(&cluster, &prefixes, "after a full crash");
     // RESP3 uses its own types for collections, on any node.
     for node in 0..3 {
         let mut client = cluster.client(node);
@@ -93,13 +93,13 @@ fn collections_match_on_every_node_and_survive_a_full_crash() {
     client.call("ZRANGE r:z 0 1 WITHSCORES");
     client.call("BLPOP {r:z}none 0");
     let flat = Value::Array(["m0", "0", "m1", "1"].map(bulk).into());
-    assert_eq!(elements(&client.call("EXEC"))[0], flat, "flat in RESP2, in a transaction, too");
+    assert_eq!(elements(&client.call("EXEC"))[0], flat, "flat in RESP2, even in a transaction");
 }
 
 /// Waits until `count` clients of a node are blocked.
 pub fn wait_until_blocked(cluster: &Cluster, node: usize, count: usize) {
     let mut client = cluster.client(node);
-    eventually("clients wait", || {
+    eventually("clients to block", || {
         let Value::Bulk(list) = client.call("CLIENT LIST") else { panic!("a list") };
         let list = String::from_utf8_lossy(&list).into_owned();
         (list.lines().filter(|row| row.contains("flags=b")).count() == count).then_some(())
@@ -136,7 +136,7 @@ fn blocked_clients_receive_pushed_elements() {
     assert_eq!(client.call("BRPOP q 0"), popped("one"));
     let started = Instant::now();
     assert_eq!(client.call("BLPOP q 0.2"), Value::NullArray);
-    assert!(started.elapsed() >= Duration::from_millis(200), "not before its time");
+    assert!(started.elapsed() >= Duration::from_millis(200), "the timeout fired early");
     client.send(&crate::support::request("BLMOVE q {q}target LEFT RIGHT 0")).unwrap();
     client.send(&crate::support::request("LLEN {q}target")).unwrap();
     wait_until_blocked(&cluster, 2, 1);
@@ -180,7 +180,7 @@ fn disconnected_blocked_client_loses_no_element() {
     }
     pusher.call("ZADD z 1 a");
     std::thread::sleep(Duration::from_millis(500));
-    assert_eq!(pusher.call("ZCARD z"), Value::Integer(1), "those who waited are gone");
+    assert_eq!(pusher.call("ZCARD z"), Value::Integer(1), "disconnected clients pop nothing");
     assert_eq!(cluster.client(1).call("BZPOPMIN z 0"), Value::Array(["z", "a", "1"].map(bulk).into()));
 
     // `CLIENT UNBLOCK`, as a timeout or with an error.
@@ -202,7 +202,7 @@ fn disconnected_blocked_client_loses_no_element() {
     client.send(&ask).unwrap();
     wait_until_blocked(&cluster, 0, 1);
     cluster.nodes[2].kill();
-    eventually("somebody takes the write", || {
+    eventually("the write to succeed", || {
         matches!(pusher.call("ZADD z 1 b"), Value::Integer(_)).then_some(())
     });
     assert_eq!(client.read().unwrap(), Value::Array(["z", "b", "1"].map(bulk).into()));

@@ -18,7 +18,7 @@ fn client_at_level(cluster: &Cluster, node: usize, level: &str) -> Client {
 fn error_of(reply: &Value) -> String {
     match reply {
         Value::Error(text) => text.to_string(),
-        other => panic!("no error: {other:?}"),
+        other => panic!("expected an error: {other:?}"),
     }
 }
 
@@ -75,7 +75,11 @@ fn each_level_keeps_its_promise_without_a_majority() {
         let key = format!("{prefix}key");
         let [strong, bounded, session, eventual] = &mut readers;
         assert_eq!(eventual.call(&format!("GET {key}")), bulk("first"), "{key}");
-        assert_eq!(session.call(&format!("GET {key}")), bulk("first"), "{key}: it has seen nothing yet");
+        assert_eq!(
+            session.call(&format!("GET {key}")),
+            bulk("first"),
+            "{key}: the session has seen nothing yet"
+        );
         assert_eq!(
             session.pipeline(&[format!("GET {key}"), format!("STRLEN {key}"), format!("EXISTS {key}")]),
             [bulk("first"), Value::Integer(5), Value::Integer(1)]
@@ -83,7 +87,7 @@ fn each_level_keeps_its_promise_without_a_majority() {
         let started = Instant::now();
         let refused = error_of(&bounded.call(&format!("GET {key}")));
         assert!(refused.starts_with("STALE no replica"), "{key}: {refused}");
-        assert!(started.elapsed() >= Duration::from_millis(250), "it waits for as long as it may");
+        assert!(started.elapsed() >= Duration::from_millis(250), "the read waits for its full bound");
         let refused = error_of(&strong.call(&format!("GET {key}")));
         assert!(refused.starts_with("CLUSTERDOWN") || refused.starts_with("TIMEOUT"), "{key}: {refused}");
     }
@@ -314,7 +318,7 @@ fn explain_predicts_node_failures() {
             call_until_ok(&mut client, &format!("GET {prefix}key{node}"));
         }
     }
-    eventually("all to take part", || {
+    eventually("all replicas to be active", || {
         let mut all = |prefix: &str| {
             let info = client.call(&format!("KEYSPACE INFO {prefix}"));
             *field(&info, "take_part_at_least") == Value::Integer(3)
@@ -324,7 +328,7 @@ fn explain_predicts_node_failures() {
     for (killed, fault) in [(2, "IF NODE n2 FAILS"), (1, "IF NODE n1 n2 FAILS")] {
         let predicted = EXPLAINED.map(|(prefix, _)| explain(&mut client, prefix, fault));
         cluster.nodes[killed].kill();
-        eventually("it to be noticed", || {
+        eventually("the failure to be detected", || {
             let response = client.call("CLUSTER PARTITIONS");
             let Value::Array(gone) = field(&response, "unreachable") else { panic!("{response:?}") };
             (gone.len() == 3 - killed).then_some(())
@@ -426,7 +430,7 @@ fn explain_predicts_both_sides_of_a_network_partition() {
             call_until_ok(&mut client, &format!("GET {prefix}key{node}"));
         }
     }
-    eventually("all to take part", || {
+    eventually("all replicas to be active", || {
         let mut all = |prefix: &str| {
             let info = client.call(&format!("KEYSPACE INFO {prefix}"));
             *field(&info, "take_part_at_least") == Value::Integer(3)
@@ -453,14 +457,14 @@ fn explain_predicts_both_sides_of_a_network_partition() {
     cut_links(&cluster, &[0, 1], &[2]);
     for (node, unreachable) in [(0, 1), (1, 1), (2, 2)] {
         let mut client = cluster.client(node);
-        eventually("it to be noticed", || {
+        eventually("the network partition to be detected", || {
             let response = client.call("CLUSTER PARTITIONS");
             let Value::Array(gone) = field(&response, "unreachable") else { panic!("{response:?}") };
             (gone.len() == unreachable).then_some(())
         });
     }
     let mut isolated = cluster.client(2);
-    eventually("it is told what happened", || {
+    eventually("the availability log to show the network partition", || {
         let response = isolated.call("CLUSTER PARTITIONS");
         let events = format!("{:?}", field(&response, "events"));
         let availability = format!("{:?}", field(&response, "keyspaces"));
@@ -541,7 +545,7 @@ fn explain_predicts_both_sides_of_a_network_partition() {
             call_until_ok(&mut cluster.client(2), &format!("SET {key} healed"));
             for node in 0..3 {
                 let mut reader = cluster.client(node);
-                eventually("all sides", || {
+                eventually("all sides to converge", || {
                     (reader.call(&format!("GET {key}")) == bulk("healed")).then_some(())
                 });
             }
@@ -565,5 +569,5 @@ fn reset_starts_a_new_session() {
     assert_eq!(client.call("RESET"), Value::Simple("RESET".into()));
     assert_eq!(token(&mut client), "", "nothing was seen since");
     assert_eq!(client.call("SET k 2"), Value::OK);
-    assert_ne!(token(&mut client), "", "it has seen what it wrote");
+    assert_ne!(token(&mut client), "", "the session has seen its write");
 }

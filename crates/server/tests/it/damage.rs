@@ -39,7 +39,7 @@ fn assert_round(cluster: &Cluster, node: usize, round: usize) {
         let replies = client.pipeline(&commands);
         let wrong =
             replies.iter().zip(&expected).find(|(reply, expected)| !reply.is_error() && reply != expected);
-        assert!(wrong.is_none(), "a wrong answer from node {node}: {wrong:?}");
+        assert!(wrong.is_none(), "a wrong reply from node {node}: {wrong:?}");
         (replies == expected).then_some(())
     });
 }
@@ -47,7 +47,7 @@ fn assert_round(cluster: &Cluster, node: usize, round: usize) {
 /// The files in `folder` whose names start with `prefix`, sorted.
 fn files(folder: &Path, prefix: &str) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = fs::read_dir(folder)
-        .expect("the shard's folder is there")
+        .expect("the shard's folder exists")
         .map(|file| file.expect("a file").path())
         .filter(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix)))
         .filter(|path| path.extension().is_none())
@@ -67,9 +67,9 @@ fn logs_with_records(folder: &Path) -> Vec<PathBuf> {
 }
 
 fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
-    let mut bytes = fs::read(path).expect("the file is there");
+    let mut bytes = fs::read(path).expect("read the file");
     change(&mut bytes);
-    fs::write(path, bytes).expect("it can be written");
+    fs::write(path, bytes).expect("write the file");
 }
 
 type Damage = fn(&Path);
@@ -82,28 +82,28 @@ const DAMAGES: [(&str, Damage); 6] = [
         let logs = logs_with_records(folder);
         change(&logs[logs.len() - 2], |bytes| bytes[HEADER_BYTES + 100] ^= 4);
     }),
-    ("a log file that is cut", |folder| {
+    ("a truncated log file", |folder| {
         let logs = files(folder, "wal-");
         change(&logs[0], |bytes| bytes.truncate(30_000));
     }),
-    ("a log file that is missing", |folder| {
+    ("a missing log file", |folder| {
         let logs = logs_with_records(folder);
-        fs::remove_file(logs.last().expect("a log")).expect("it can be removed");
+        fs::remove_file(logs.last().expect("a log")).expect("remove the file");
     }),
-    ("a log file in the place of another", |folder| {
+    ("a log file replaced by another", |folder| {
         let logs = files(folder, "wal-");
-        let other = fs::read(&logs[0]).expect("the file is there");
-        fs::write(&logs[1], other).expect("it can be written");
+        let other = fs::read(&logs[0]).expect("read the file");
+        fs::write(&logs[1], other).expect("write the file");
     }),
-    ("pieces of a snapshot that are swapped", |folder| {
+    ("swapped blocks in a snapshot", |folder| {
         change(&files(folder, "snap-")[0], |bytes| {
             let middle = bytes.len() / 2;
             let (one, other) = bytes.split_at_mut(middle);
             one[1000..1512].swap_with_slice(&mut other[..512]);
         });
     }),
-    ("a snapshot that is missing", |folder| {
-        fs::remove_file(&files(folder, "snap-")[0]).expect("it can be removed");
+    ("a missing snapshot", |folder| {
+        fs::remove_file(&files(folder, "snap-")[0]).expect("remove the file");
     }),
 ];
 
@@ -114,7 +114,7 @@ fn damage_is_detected_at_startup_and_repaired_by_a_rebuild() {
     write_round(&cluster, 0, 1);
     for (round, (description, damage)) in (2..).zip(DAMAGES) {
         let folder = cluster.nodes[VICTIM].data().join("shard-0");
-        eventually("several files of the log, and a snapshot", || {
+        eventually("several log segments and a snapshot", || {
             write_round(&cluster, 0, round);
             (logs_with_records(&folder).len() > 2 && !files(&folder, "snap-").is_empty()).then_some(())
         });
@@ -125,7 +125,10 @@ fn damage_is_detected_at_startup_and_repaired_by_a_rebuild() {
         assert_eq!(cluster.nodes[VICTIM].wait().code(), Some(1), "{description}");
         let log = cluster.nodes[VICTIM].log()[before..].to_owned();
         assert!(log.contains("damaged at offset"), "{description}: {log}");
-        assert!(log.contains("wal-") || log.contains("snap-"), "{description}: which file? {log}");
+        assert!(
+            log.contains("wal-") || log.contains("snap-"),
+            "{description}: the message names no file: {log}"
+        );
         // The other nodes keep serving.
         assert_round(&cluster, 1, round);
         cluster.nodes[VICTIM].start(StartMode::Rebuild(None));

@@ -16,7 +16,7 @@ const SLOW_ELECTIONS: &str = "[timing]\nelection_timeout = \"2s\"";
 
 /// A number from `INFO replication`, either on its own line or in the first export's row.
 fn replication_info(client: &mut Client, name: &str) -> Option<i64> {
-    let Value::Bulk(text) = client.call("INFO replication") else { panic!("INFO gives a text") };
+    let Value::Bulk(text) = client.call("INFO replication") else { panic!("INFO returns a string") };
     let text = String::from_utf8_lossy(&text);
     let mut parts = text.lines().filter(|line| line.starts_with("export")).flat_map(|line| line.split(','));
     parts.find_map(|part| part.strip_prefix(name)?.get(1..)?.parse().ok())
@@ -25,7 +25,7 @@ fn replication_info(client: &mut Client, name: &str) -> Option<i64> {
 /// Waits as a cut-over does: until the replica's lag is less than the age of the last write.
 fn wait_until_followed(cluster: &Cluster) {
     let (stopped, mut client) = (Instant::now(), cluster.client(0));
-    eventually("the replica has all", || {
+    eventually("the replica to catch up", || {
         let since = stopped.elapsed().as_millis() as i64;
         replication_info(&mut client, "lag_ms").filter(|lag_ms| (0..=since).contains(lag_ms))
     });
@@ -39,7 +39,7 @@ fn follow(redis: &Redis, cluster: &Cluster) {
 /// Retries until all commands succeed. They may run twice, so an election in between is harmless.
 fn run_all(client: &mut Client, commands: &[String]) {
     for batch in commands.chunks(500) {
-        eventually("they are done", || {
+        eventually("the commands to succeed", || {
             client.pipeline(batch).iter().all(|reply| !reply.is_error()).then_some(())
         });
     }
@@ -82,7 +82,7 @@ fn redis_follows_through_failovers_and_takes_over() {
         let strings: Vec<_> = (0..3000).map(|number| format!("SET {prefix}{number} {number:0200}")).collect();
         run_all(&mut client, &strings);
         // Retry until the group exists.
-        eventually("the group is made", || {
+        eventually("the group to exist", || {
             let reply = client.call(&format!("XGROUP CREATE {prefix}stream g 0 MKSTREAM"));
             matches!(reply, Value::Error(text) if text.starts_with("BUSYGROUP")).then_some(())
         });
@@ -108,7 +108,7 @@ fn redis_follows_through_failovers_and_takes_over() {
             cluster.nodes[victim].start(StartMode::Normal);
             cluster.wait_until_serving(victim);
             cluster.wait_until_caught_up(victim);
-            eventually("all are in sync", || {
+            eventually("all replicas to be in sync", || {
                 let in_sync = |prefix| {
                     let info = cluster.client(0).call(&format!("KEYSPACE INFO {prefix}"));
                     !info.is_error()
@@ -132,7 +132,7 @@ fn redis_follows_through_failovers_and_takes_over() {
     assert_eq!(on_redis.call("REPLICAOF NO ONE"), Value::OK);
     let redis_content = content(&mut on_redis, "");
     assert!(redis_content.len() > 3 * 400, "{} keys", redis_content.len());
-    eventually("the cluster tells what the replica has", || {
+    eventually("the cluster and the replica to match", || {
         (content(&mut client, "") == redis_content).then_some(())
     });
     let expiry_minute = |client: &mut Client| match client.call("PEXPIRETIME raft:ends0") {
@@ -140,12 +140,12 @@ fn redis_follows_through_failovers_and_takes_over() {
         _ => None,
     };
     let (on_consort, on_redis) =
-        (eventually("it tells", || expiry_minute(&mut client)), expiry_minute(&mut on_redis));
+        (eventually("the expiry time", || expiry_minute(&mut client)), expiry_minute(&mut on_redis));
     assert!(
         on_redis.is_some_and(|on_redis| on_redis.abs_diff(on_consort) <= 1),
         "minute {on_redis:?} for {on_consort}"
     );
-    eventually("the export has ended", || {
+    eventually("the export to end", || {
         replication_info(&mut client, "exports").filter(|exports| *exports == 0)
     });
 }
@@ -166,7 +166,7 @@ fn full_sync_is_repeated_only_when_necessary() {
     run(&mut client, "SET short 1 PX 200");
     cluster.nodes[1].kill();
     run_all(&mut client, &keys("after:"));
-    eventually("the key has ended", || (client.call("EXISTS short") == Value::Integer(0)).then_some(()));
+    eventually("the key to expire", || (client.call("EXISTS short") == Value::Integer(0)).then_some(()));
     wait_until_followed(&cluster);
     assert_eq!(
         (on_redis.call("DBSIZE"), replication_info(&mut client, "exports_begun")),
@@ -210,7 +210,7 @@ fn replica_receives_only_keys_its_user_may_read() {
     assert_eq!(content(&mut on_redis, ""), content(&mut client, "a:"));
 
     run(&mut client, "ACL SETUSER leaving resetkeys ~b:*");
-    eventually("it has the others in their place", || {
+    eventually("the replica to hold the newly permitted keys", || {
         (on_redis.call("EXISTS b:1 b:2") == Value::Integer(2)).then_some(())
     });
     assert_eq!(on_redis.call("DBSIZE"), Value::Integer(2));
@@ -234,14 +234,14 @@ fn stalled_or_malformed_replica_is_disconnected() {
     let begin = |client: &mut Client| {
         let mut replica = cluster.client(0);
         assert_eq!(replica.call("REPLCONF capa eof"), Value::OK);
-        replica.send(&request("PSYNC ? -1")).expect("it is sent");
+        replica.send(&request("PSYNC ? -1")).expect("send");
         assert!(matches!(replica.read(), Ok(Value::Simple(text)) if text.starts_with("FULLRESYNC")));
         assert_eq!(replication_info(client, "exports"), Some(1));
         replica
     };
     let _silent = begin(&mut client);
     let mut round = 0;
-    eventually("it is cut off", || {
+    eventually("the replica to be disconnected", || {
         round += 1;
         run_all(
             &mut client,
@@ -249,10 +249,12 @@ fn stalled_or_malformed_replica_is_disconnected() {
         );
         replication_info(&mut client, "exports").filter(|exports| *exports == 0)
     });
-    eventually("the log says why", || cluster.nodes[0].log().contains("too far behind").then_some(()));
+    eventually("the reason to be logged", || cluster.nodes[0].log().contains("too far behind").then_some(()));
     let mut talking = begin(&mut client);
-    talking.send(b"*1\r\n$999999999\r\n").expect("it is sent");
-    eventually("it is cut off", || replication_info(&mut client, "exports").filter(|exports| *exports == 0));
+    talking.send(b"*1\r\n$999999999\r\n").expect("send");
+    eventually("the replica to be disconnected", || {
+        replication_info(&mut client, "exports").filter(|exports| *exports == 0)
+    });
 }
 
 #[test]
@@ -268,7 +270,9 @@ fn redis_loads_a_snapshot_fetched_by_redis_cli() {
     let fetched = fetch.output().expect("redis-cli comes with redis-server");
     assert!(fetched.status.success(), "{fetched:?}");
     let arguments = ["--dir", folder.to_str().expect("a name"), "--dbfilename", "copy.rdb"];
-    let redis = Redis::start(&arguments).expect("there is one");
-    eventually("it has loaded", || matches!(redis.client().call("DBSIZE"), Value::Integer(_)).then_some(()));
+    let redis = Redis::start(&arguments).expect("Redis is installed");
+    eventually("Redis to load the snapshot", || {
+        matches!(redis.client().call("DBSIZE"), Value::Integer(_)).then_some(())
+    });
     assert_eq!(content(&mut redis.client(), ""), content(&mut client, ""));
 }

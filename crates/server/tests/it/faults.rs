@@ -54,7 +54,7 @@ fn no_acknowledged_write_is_lost_when_nodes_are_killed_under_load() {
             cluster.wait_until_serving(victim);
         }
         stop.store(true, Ordering::Relaxed);
-        writers.into_iter().map(|writer| writer.join().expect("the writer is well")).collect()
+        writers.into_iter().map(|writer| writer.join().expect("the writer does not panic")).collect()
     });
     for node in 0..3 {
         let mut client = cluster.client(node);
@@ -111,7 +111,7 @@ fn restarted_node_catches_up() {
     });
     for key in 0..500 {
         let expected = bulk(&format!("19{filler}"));
-        eventually("an answer", || (client.call(&format!("GET k{key}")) == expected).then_some(()));
+        eventually("a reply", || (client.call(&format!("GET k{key}")) == expected).then_some(()));
     }
 }
 
@@ -125,14 +125,14 @@ fn stopping_node_transfers_leadership_and_drains() {
         assert_eq!(cluster.nodes[victim].wait().code(), Some(0));
         assert!(idle.read().is_err(), "closed");
         let log = cluster.nodes[victim].log();
-        assert!(!log.contains("could not be handed over"), "{log}");
+        assert!(!log.contains("leadership transfer timed out"), "{log}");
         cluster.nodes[victim].start(StartMode::Normal);
         cluster.wait_until_serving(victim);
     }
     // SHUTDOWN does the same.
     let mut client = cluster.client(1);
     client.send(b"SHUTDOWN\r\n").unwrap();
-    assert!(client.read().is_err(), "it closes without an answer");
+    assert!(client.read().is_err(), "the connection closes without a reply");
     assert_eq!(cluster.nodes[1].wait().code(), Some(0));
     assert_eq!(cluster.client(0).call("GET before"), bulk("1"));
 }
@@ -150,5 +150,5 @@ fn reads_and_writes_fail_without_a_majority() {
     }
     assert_eq!(client.call("PING"), Value::Simple("PONG".into()));
     cluster.nodes[1].start(StartMode::Normal);
-    eventually("an answer again", || matches!(client.call("GET a"), Value::Bulk(_)).then_some(()));
+    eventually("reads to work again", || matches!(client.call("GET a"), Value::Bulk(_)).then_some(()));
 }

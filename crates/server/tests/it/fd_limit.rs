@@ -46,7 +46,7 @@ fn catalogue_changes_reach_a_node_without_descriptors() {
     let before = read("catalogue.toml");
     assert_eq!(other.call("KEYSPACE CREATE new: STRATEGY multi-primary"), Value::OK);
     call_until_ok(&mut starved, "SET new:k 2");
-    assert_ne!(read("catalogue.toml"), before, "a keyspace is used only once it is noted durably");
+    assert_ne!(read("catalogue.toml"), before, "a keyspace is used only once it is checkpointed");
 
     // Dropping a group removes its files.
     call_until_ok(&mut other, "KEYSPACE DROP old: old:");

@@ -19,7 +19,7 @@ fn status(cluster: &Cluster, node: usize, prefix: &str) -> Value {
 fn phase(status: &Value) -> String {
     match field(status, "phase") {
         Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
-        other => panic!("{other:?} is no phase"),
+        other => panic!("{other:?} is not a phase"),
     }
 }
 
@@ -80,9 +80,12 @@ fn live_redis_is_imported_without_loss_or_duplication() {
         cluster.client(0).call("KEYSPACE CREATE in: STRATEGY primary-replica ACK semi-sync 1"),
         Value::OK
     );
-    assert!(status(&cluster, 0, "in:").is_error(), "nothing is imported");
+    assert!(status(&cluster, 0, "in:").is_error(), "no import has started");
     assert_eq!(cluster.client(0).call(&format!("KEYSPACE IMPORT in: {from}")), Value::OK);
-    assert!(cluster.client(0).call(&format!("KEYSPACE IMPORT in: {from}")).is_error(), "one at a time");
+    assert!(
+        cluster.client(0).call(&format!("KEYSPACE IMPORT in: {from}")).is_error(),
+        "only one import at a time"
+    );
 
     // The source is written continuously, the other two nodes crash, and the source drops the connection.
     let stop = AtomicBool::new(false);
@@ -121,7 +124,7 @@ fn live_redis_is_imported_without_loss_or_duplication() {
                 std::thread::sleep(Duration::from_millis(25));
             }
         });
-        eventually("the snapshot is here", || {
+        eventually("the snapshot to be imported", || {
             (phase(&status(&cluster, 0, "in:")) == "following").then_some(())
         });
         for victim in [1, 2] {
@@ -132,31 +135,31 @@ fn live_redis_is_imported_without_loss_or_duplication() {
             std::thread::sleep(Duration::from_millis(300));
             cluster.nodes[victim].start(StartMode::Normal);
             cluster.wait_until_serving(victim);
-            eventually("all are in sync", || {
+            eventually("all replicas to be in sync", || {
                 let info = cluster.client(0).call("KEYSPACE INFO in:");
                 (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
             });
         }
         stop.store(true, Ordering::Relaxed);
-        writer.join().expect("the writer is well");
+        writer.join().expect("the writer does not panic");
     });
 
     // Cut-over: everything written before `STOP` arrives, even though writes to one key are slow.
     let last: Vec<String> = (0..500).map(|number| format!("RPUSH in:last {number}")).collect();
     assert!(redis.client().pipeline(&last).iter().all(|reply| !reply.is_error()));
     assert_eq!(cluster.client(0).call("KEYSPACE IMPORT in: STOP"), Value::OK);
-    eventually("it has ended", || (phase(&status(&cluster, 0, "in:")) == "stopped").then_some(()));
+    eventually("the import to stop", || (phase(&status(&cluster, 0, "in:")) == "stopped").then_some(()));
     let (on_redis, on_consort) = (content(&mut source, "in:"), content(&mut cluster.client(2), "in:"));
     assert!(on_redis.len() > 1000, "{}", on_redis.len());
     for (key, expected) in &on_redis {
         assert_eq!(on_consort.get(key), Some(expected), "{}", key.escape_ascii());
     }
     assert_eq!(on_consort.len(), on_redis.len());
-    assert_eq!(cluster.client(0).call("GET in:elsewhere"), Value::Null, "of another database");
+    assert_eq!(cluster.client(0).call("GET in:elsewhere"), Value::Null, "the key is in another database");
     assert_eq!(
         cluster.client(1).call("DBSIZE"),
         Value::Integer(on_consort.len() as i64),
-        "nothing else was taken"
+        "nothing else was imported"
     );
 }
 
@@ -171,21 +174,23 @@ fn dropping_the_keyspace_on_any_node_ends_its_import() {
     let import = format!("KEYSPACE IMPORT d: FROM redis://127.0.0.1:{}", redis.port);
     assert_eq!(client.call(create), Value::OK);
     assert_eq!(client.call(&import), Value::OK);
-    eventually("it follows", || (phase(&status(&cluster, 0, "d:")) == "following").then_some(()));
+    eventually("the import to follow the source", || {
+        (phase(&status(&cluster, 0, "d:")) == "following").then_some(())
+    });
     assert_eq!(client.call("GET d:n"), bulk("41"));
     assert_eq!(cluster.client(1).call("KEYSPACE DROP d: d:"), Value::OK);
     assert_eq!(source.call("INCR d:n"), Value::Integer(42));
-    let ended = eventually("it ends", || {
+    let ended = eventually("the import to fail", || {
         let status = status(&cluster, 0, "d:");
         (phase(&status) == "failed").then_some(status)
     });
     let Value::Bulk(error) = field(&ended, "error") else { panic!("{ended:?}") };
     assert!(error.starts_with(b"the keyspace was dropped"), "{error:?}");
-    assert_eq!(client.call("GET d:n"), Value::Null, "it would be in the keyspace around it");
+    assert_eq!(client.call("GET d:n"), Value::Null, "the key must not land in the enclosing keyspace");
     // A new keyspace with the same prefix can be imported into.
     assert_eq!(client.call(create), Value::OK);
     assert_eq!(client.call(&import), Value::OK);
-    eventually("it is here again", || (client.call("GET d:n") == bulk("42")).then_some(()));
+    eventually("the key to be imported again", || (client.call("GET d:n") == bulk("42")).then_some(()));
 }
 
 #[test]
@@ -197,11 +202,11 @@ fn failed_import_reports_the_reason() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
     let mut expect_failure = |from: &str, expected_error: &str| {
-        eventually("it begins", || {
+        eventually("the import to start", || {
             let reply = client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", from.as_bytes()]);
             (reply == Value::OK).then_some(())
         });
-        let status = eventually("it fails", || {
+        let status = eventually("the import to fail", || {
             let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
             (phase(&status) == "failed").then_some(status)
         });
@@ -218,8 +223,8 @@ fn failed_import_reports_the_reason() {
     let other = format!("redis://127.0.0.1:{flushed}");
     let skipping = [b"KEYSPACE".as_slice(), b"IMPORT", b"", b"FROM", other.as_bytes(), b"SKIP-OTHER-TYPES"];
     assert_eq!(client.call_args(&skipping), Value::OK);
-    eventually("the string is here", || (client.call("GET k:s") == bulk("x")).then_some(()));
-    let status = eventually("it fails", || {
+    eventually("the string to be imported", || (client.call("GET k:s") == bulk("x")).then_some(()));
+    let status = eventually("the import to fail", || {
         let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
         (phase(&status) == "failed").then_some(status)
     });
@@ -228,19 +233,19 @@ fn failed_import_reports_the_reason() {
     // With an unreachable source, the import retries until it is stopped.
     drop(redis);
     assert_eq!(client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", b"redis://127.0.0.1:1"]), Value::OK);
-    eventually("it says what it waits for", || {
+    eventually("the status to show what the import waits for", || {
         let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
         (field(&status, "waiting_for") != &bulk("")).then_some(())
     });
     assert_eq!(client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"STOP"]), Value::OK);
-    eventually("it says how to end it without its source", || {
+    eventually("the status to suggest STOP NOW", || {
         let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
         assert_eq!(phase(&status), "connecting");
         let Value::Bulk(reason) = field(&status, "waiting_for") else { panic!("{status:?}") };
         String::from_utf8_lossy(reason).contains("STOP NOW").then_some(())
     });
     assert_eq!(client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"STOP", b"NOW"]), Value::OK);
-    eventually("it has ended", || {
+    eventually("the import to stop", || {
         (phase(&client.call_args(&[b"KEYSPACE", b"IMPORT", b""])) == "stopped").then_some(())
     });
     assert!(client.call("KEYSPACE IMPORT [] FROM http://x").is_error());
@@ -303,8 +308,8 @@ fn snapshot_interrupted_midway_is_not_requested_again() {
     for (port, fails) in
         [(mock_source(cut, 9, b""), true), (mock_source(b"REDIS0011".to_vec(), 9, b""), false)]
     {
-        eventually("it begins", || (import_all(&mut client, port) == Value::OK).then_some(()));
-        let status = eventually("it says what is wrong", || {
+        eventually("the import to start", || (import_all(&mut client, port) == Value::OK).then_some(()));
+        let status = eventually("the status to report the problem", || {
             let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
             let field_name = if fails { "error" } else { "waiting_for" };
             (field(&status, field_name) != &bulk("")).then_some(status)
@@ -325,7 +330,7 @@ fn import_from_a_replica_needs_no_select_and_ignores_redirects() {
     let stream = b"*3\r\n$3\r\nSET\r\n$7\r\nin:last\r\n$1\r\nx\r\n";
     let port = mock_source(snapshot(b"\xfa\x0erepl-stream-db\xc0\x00", &keys), 0, stream);
     assert_eq!(import_all(&mut client, port), Value::OK);
-    eventually("what came after the snapshot is done", || {
+    eventually("the command after the snapshot to be applied", || {
         let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
         assert_ne!(phase(&status), "failed", "{status:?}");
         (field(&status, "commands_done") == &Value::Integer(1)).then_some(())
@@ -342,13 +347,13 @@ fn expired_key_is_kept_if_the_source_extends_it() {
     let stream = b"SELECT 0\r\nSET in:new x PXAT 1\r\nSET in:gone x PXAT 1\r\n\
                    PEXPIREAT in:old 4000000000000\r\nPEXPIREAT in:new 4000000000000\r\n";
     assert_eq!(import_all(&mut client, mock_source(snapshot(ended, &[]), 0, stream)), Value::OK);
-    eventually("all is done that the source did", || {
+    eventually("all commands to be applied", || {
         let status = client.call_args(&[b"KEYSPACE", b"IMPORT", b""]);
         (field(&status, "commands_done") == &Value::Integer(4)).then_some(())
     });
     assert_eq!(client.call("EXISTS in:old in:new in:gone"), Value::Integer(3), "the source has deleted none");
     assert_eq!(client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"STOP", b"NOW"]), Value::OK);
-    eventually("it has ended", || {
+    eventually("the import to stop", || {
         (phase(&client.call_args(&[b"KEYSPACE", b"IMPORT", b""])) == "stopped").then_some(())
     });
     for key in ["in:old", "in:new"] {
@@ -369,11 +374,13 @@ fn snapshot_import_evicts_no_idempotency_tokens() {
     let lists: Vec<u8> = (0..100).flat_map(list).collect();
     let before = [b"\xfe\x00", &lists[..]].concat();
     assert_eq!(import_all(&mut client, mock_source(snapshot(&before, &[]), 0, b"")), Value::OK);
-    eventually("the snapshot is here", || (client.call("DBSIZE") == Value::Integer(101)).then_some(()));
-    eventually("the last list, too", || {
+    eventually("the snapshot to be imported", || {
+        (client.call("DBSIZE") == Value::Integer(101)).then_some(())
+    });
+    eventually("the last list to be complete", || {
         (client.call("LRANGE in:99 0 -1") == Value::Array(vec![bulk("a"), bulk("b")])).then_some(())
     });
-    assert_eq!(client.call("IDEMPOTENT pay-1 INCR x"), Value::Integer(1), "it was done before");
+    assert_eq!(client.call("IDEMPOTENT pay-1 INCR x"), Value::Integer(1), "the token is still remembered");
 }
 
 #[test]

@@ -13,7 +13,7 @@ fn create(cluster: &Cluster, options: &str) {
     eventually("the keyspace", || (client.call(command.trim_end()) == Value::OK).then_some(()));
     for node in 0..cluster.nodes.len() {
         let mut client = cluster.client(node);
-        eventually("all replicas to take part", || {
+        eventually("all replicas to be active", || {
             let info = client.call("KEYSPACE INFO p:");
             (!info.is_error() && *field(&info, "take_part_at_least") == *field(&info, "replicas"))
                 .then_some(())
@@ -30,7 +30,7 @@ fn call_until_ok(client: &mut Client, command: &str) -> Value {
 fn error_of(reply: &Value) -> String {
     match reply {
         Value::Error(text) => String::from_utf8_lossy(text.as_bytes()).into_owned(),
-        other => panic!("no error: {other:?}"),
+        other => panic!("expected an error: {other:?}"),
     }
 }
 
@@ -51,7 +51,7 @@ fn requests_succeed_with_a_quorum_and_are_refused_without() {
         assert_eq!(
             reader.call(&format!("GET p:{}", round % 7)),
             bulk(&round.to_string()),
-            "what was acknowledged is seen"
+            "an acknowledged write is visible"
         );
         assert_eq!(reader.call("INCR p:count"), Value::Integer(round as i64 + 1));
     }
@@ -59,14 +59,18 @@ fn requests_succeed_with_a_quorum_and_are_refused_without() {
     for round in 0..40 {
         let mut writer = cluster.client(round % 2);
         let mut reader = cluster.client(1 - round % 2);
-        assert_eq!(writer.call(&format!("SET p:dead{round} {round}")), Value::OK, "of three one may be dead");
+        assert_eq!(
+            writer.call(&format!("SET p:dead{round} {round}")),
+            Value::OK,
+            "one of three replicas may be down"
+        );
         assert_eq!(reader.call(&format!("GET p:dead{round}")), bulk(&round.to_string()));
     }
     let mut client = cluster.client(0);
     assert_eq!(client.call("CLIENT QUORUM R ALL"), Value::OK);
     // Query the group that is written below. Each group detects the failure separately, up to a heartbeat
     // apart, and a write that starts earlier is unknown rather than refused.
-    eventually("it to be seen that not all can be reached", || {
+    eventually("the failed replica to be detected", || {
         let reply = client.call("GET p:refused");
         reply.is_error().then(|| assert!(error_of(&reply).starts_with("NOQUORUM 2 of 3"), "{reply:?}"))
     });
@@ -74,30 +78,34 @@ fn requests_succeed_with_a_quorum_and_are_refused_without() {
     assert!(matches!(client.call("GET p:1"), Value::Bulk(_)));
     assert!(error_of(&client.call("SET p:refused 1")).starts_with("NOQUORUM"));
     assert_eq!(client.call("CLIENT QUORUM DEFAULT"), Value::OK);
-    assert_eq!(client.call("GET p:refused"), Value::Null, "it was refused, so it did not happen");
+    assert_eq!(client.call("GET p:refused"), Value::Null, "a refused write has no effect");
     cluster.nodes[1].kill();
-    eventually("it to be seen that nobody can be reached", || {
+    eventually("both failed replicas to be detected", || {
         let reply = client.call("SET p:alone 1");
         (reply.is_error() && error_of(&reply).starts_with("NOQUORUM")).then_some(())
     });
     assert_eq!(client.call("CLIENT QUORUM R 1 W 1"), Value::OK);
-    assert_eq!(client.call("SET p:alone 2"), Value::OK, "one is enough for who says so");
+    assert_eq!(client.call("SET p:alone 2"), Value::OK, "W 1 needs only one replica");
     assert_eq!(client.call("DEL p:1"), Value::Integer(1));
     cluster.nodes[1].start(StartMode::Normal);
     cluster.nodes[2].start(StartMode::Normal);
     for node in 0..3 {
         let mut client = cluster.client(node);
         assert_eq!(call_until_ok(&mut client, "GET p:count"), bulk("60"));
-        eventually("what was written meanwhile", || (client.call("GET p:alone") == bulk("2")).then_some(()));
+        eventually("the write made during the outage", || {
+            (client.call("GET p:alone") == bulk("2")).then_some(())
+        });
         // Only one replica acknowledged it, so the two that a read consults may not have it yet.
-        eventually("what was deleted meanwhile", || (client.call("GET p:1") == Value::Null).then_some(()));
+        eventually("the deletion made during the outage", || {
+            (client.call("GET p:1") == Value::Null).then_some(())
+        });
     }
-    eventually("the same state everywhere", || {
+    eventually("all replicas to converge", || {
         let first = digests(&cluster, 0);
         (!first.is_empty() && (1..3).all(|node| digests(&cluster, node) == first)).then_some(())
     });
     for node in 0..3 {
-        assert_eq!(cluster.client(node).call("GET p:1"), Value::Null, "nothing comes back");
+        assert_eq!(cluster.client(node).call("GET p:1"), Value::Null, "a deleted key stays deleted");
     }
 }
 
@@ -169,7 +177,9 @@ fn invalid_quorums_and_conditional_writes_are_refused() {
 
 /// The value of the first `INFO consort` line that starts with `row`, or of its field `name`.
 fn info(cluster: &Cluster, node: usize, row: &str, name: Option<&str>) -> Option<String> {
-    let Value::Bulk(text) = cluster.client(node).call("INFO consort") else { panic!("INFO is a text") };
+    let Value::Bulk(text) = cluster.client(node).call("INFO consort") else {
+        panic!("INFO returns a string")
+    };
     let text = String::from_utf8_lossy(&text);
     let line = text.lines().find(|line| line.starts_with(row))?;
     let (_, value) = line.split_once(':')?;
@@ -202,7 +212,7 @@ fn fallback_nodes_store_hints_and_hand_them_off() {
         call_until_ok(&mut elsewhere, "INCR p:count");
     }
     assert_eq!(call_until_ok(&mut elsewhere, "GET p:49"), bulk("49"));
-    eventually("both to be stood in for", || {
+    eventually("two fallback nodes", || {
         (info(&cluster, replicas[0], "keyspace1_group0", Some("stand_ins"))? == "2").then_some(())
     });
     for node in &others {
@@ -219,9 +229,11 @@ fn fallback_nodes_store_hints_and_hand_them_off() {
     cluster.nodes[replicas[2]].start(StartMode::Normal);
     for node in [replicas[1], replicas[2], others[0]] {
         let mut client = cluster.client(node);
-        eventually("what was written meanwhile", || (client.call("GET p:49") == bulk("49")).then_some(()));
+        eventually("the writes made during the outage", || {
+            (client.call("GET p:49") == bulk("49")).then_some(())
+        });
         assert_eq!(call_until_ok(&mut client, "GET p:first"), bulk("1"));
-        eventually("all of it", || {
+        eventually("all increments", || {
             let count = client.call("GET p:count");
             matches!(&count, Value::Bulk(bytes) if bytes[..] >= b"50"[..]).then_some(())
         });
@@ -229,11 +241,11 @@ fn fallback_nodes_store_hints_and_hand_them_off() {
     assert_eq!(call_until_ok(&mut cluster.client(replicas[1]), "DEL p:first"), Value::Integer(1));
     cluster.nodes[replicas[0]].start(StartMode::Normal);
     for node in 0..5 {
-        eventually("nothing to be held any more", || {
+        eventually("all hints to be delivered", || {
             (info(&cluster, node, "hints:", None)? == "0").then_some(())
         });
     }
-    eventually("the same state everywhere", || {
+    eventually("all replicas to converge", || {
         let digests_of = |node: &usize| digests(&cluster, *node);
         let first = digests_of(&replicas[0]);
         (!first.is_empty() && replicas.iter().all(|node| digests_of(node) == first)).then_some(())
@@ -242,7 +254,7 @@ fn fallback_nodes_store_hints_and_hand_them_off() {
     assert_eq!(
         call_until_ok(&mut cluster.client(replicas[0]), "GET p:first"),
         Value::Null,
-        "nothing comes back"
+        "a deleted key stays deleted"
     );
 }
 
@@ -262,12 +274,12 @@ fn fallback_node_that_becomes_a_replica_drains_its_hints() {
     let survivors: Vec<usize> = (0..4).filter(|node| *node != gone).collect();
     let hint_count = |node: usize| info(&cluster, node, "hints:", None)?.parse::<u64>().ok();
     let mut client = cluster.client(0);
-    eventually("something to be held", || {
+    eventually("hints to be stored", || {
         (0..40).for_each(|key| drop(client.call(&format!("SET p:{key} 1"))));
         survivors.iter().any(|node| hint_count(*node).is_some_and(|hints| hints > 0)).then_some(())
     });
     for node in survivors {
-        eventually("all groups to be whole again, and nothing to be held", || {
+        eventually("all groups to be complete and all hints delivered", || {
             (has_both(&cluster, node) && hint_count(node)? == 0).then_some(())
         });
     }
@@ -292,7 +304,7 @@ fn quorum_change_takes_effect_once_all_replicas_have_it() {
     settled(&mut client, "no");
     eventually("a write to be refused", || {
         let reply = client.call("SET p:b three");
-        assert!(reply.is_error(), "two hold it, not three: {reply:?}");
+        assert!(reply.is_error(), "only two of three replicas are up: {reply:?}");
         error_of(&reply).starts_with("NOQUORUM").then_some(())
     });
     assert_eq!(call_until_ok(&mut client, "GET p:a"), bulk("two-of-three"));
@@ -310,7 +322,11 @@ fn quorum_change_takes_effect_once_all_replicas_have_it() {
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     let mut last = cluster.client(2);
-    assert_eq!(call_until_ok(&mut last, "GET p:a"), bulk("all"), "any one has what all acknowledged");
+    assert_eq!(
+        call_until_ok(&mut last, "GET p:a"),
+        bulk("all"),
+        "any replica has a write that all acknowledged"
+    );
 }
 
 /// With `LOCAL-QUORUM` each zone serves on its own, and receives the other's writes once the network heals.
@@ -339,7 +355,7 @@ fn local_quorum_keeps_each_zone_available() {
     }
     for node in [0, 2] {
         let mut client = cluster.client(node);
-        eventually("the cut to be noticed", || {
+        eventually("the network partition to be detected", || {
             let response = client.call("CLUSTER PARTITIONS");
             (elements(field(&response, "unreachable")).len() == 2).then_some(())
         });
@@ -362,7 +378,7 @@ fn local_quorum_keeps_each_zone_available() {
     cluster.nodes[1].kill();
     let mut alone = cluster.client(0);
     eventually("half a zone to refuse", || alone.call("SET p:alone 1").is_error().then_some(()));
-    assert_eq!(cluster.client(2).call("SET p:other 1"), Value::OK, "the other zone goes on");
+    assert_eq!(cluster.client(2).call("SET p:other 1"), Value::OK, "the other zone keeps serving");
     cluster.nodes[1].start(StartMode::Normal);
     for node in [0, 2, 3] {
         assert_eq!(cluster.client(node).call("CONSORT FAULT HEAL"), Value::OK);

@@ -47,7 +47,7 @@ fn malformed_oversized_and_partial_input_affects_no_other_client() {
     assert_eq!(other.call("GET a"), bulk("1"));
     half.send(&[b'x'; 97]).unwrap();
     half.send(b"\r\n").unwrap();
-    assert_eq!(half.read().unwrap(), Value::OK, "a request may take its time");
+    assert_eq!(half.read().unwrap(), Value::OK, "a request may arrive slowly");
 }
 
 /// The first node's peer port.
@@ -72,7 +72,7 @@ fn silent_peer_connections_are_evicted() {
     };
     std::thread::sleep(std::time::Duration::from_secs(1));
     let open = connections.iter().filter(|stream| is_open(stream)).count();
-    assert!(open < CONNECTIONS / 5, "{open} are still there");
+    assert!(open < CONNECTIONS / 5, "{open} are still open");
     assert_eq!(cluster.client(0).call("SET a 1"), Value::OK);
 }
 
@@ -107,12 +107,12 @@ fn client_that_does_not_read_is_disconnected() {
     assert!(!slow.call("PING").is_error());
     let commands = request("GET big").repeat(500);
     let sent = slow.send(&commands);
-    eventually("the cut", || {
+    eventually("the client to be disconnected", || {
         let Value::Bulk(list) = other.call("CLIENT LIST") else { panic!("text") };
         (String::from_utf8_lossy(&list).lines().count() == 1).then_some(())
     });
     let read = read_until_closed(&mut slow).len();
-    assert!(sent.is_err() || read < 500 * value.len(), "it got {read} bytes");
+    assert!(sent.is_err() || read < 500 * value.len(), "the client received {read} bytes");
     assert_eq!(other.call("STRLEN big"), Value::Integer(100_000));
 }
 
@@ -174,7 +174,7 @@ fn password_is_required() {
     assert_eq!(client.call("MULTI"), Value::error("NOAUTH Authentication required."));
     assert!(client.call("AUTH wrong").is_error());
     assert_eq!(client.call("AUTH secret"), Value::OK);
-    eventually("an answer", || (client.call("GET a") == Value::Null).then_some(()));
+    eventually("a reply", || (client.call("GET a") == Value::Null).then_some(()));
 }
 
 #[test]
@@ -231,12 +231,12 @@ fn long_pipeline_of_large_replies_arrives_in_order() {
     client.send(&bytes).unwrap();
     client.stream.shutdown(std::net::Shutdown::Write).unwrap();
     for number in 0..300 {
-        let Value::Array(table) = client.read().unwrap() else { panic!("the table of commands") };
+        let Value::Array(table) = client.read().unwrap() else { panic!("the command table") };
         assert!(table.len() > 50);
         assert_eq!(client.read().unwrap(), bulk(&number.to_string()));
         assert_eq!(client.read().unwrap(), Value::Integer(number + 1));
     }
-    assert_eq!(read_until_closed(&mut client), "", "every answer, then the end");
+    assert_eq!(read_until_closed(&mut client), "", "the connection closes after the last reply");
 }
 
 /// While one command waits for a partition without a leader, the replies behind it must stay bounded.
@@ -252,15 +252,15 @@ fn replies_behind_a_stalled_command_are_bounded() {
     (0..count).for_each(|_| bytes.extend(request("COMMAND")));
     client.send(&bytes).unwrap();
     let mut other = cluster.client(0);
-    let max_bytes = eventually("something that waits", || {
+    let max_bytes = eventually("buffered output", || {
         let Value::Bulk(list) = other.call("CLIENT LIST") else { panic!("text") };
         let list = String::from_utf8_lossy(&list).into_owned();
         let waiting =
             list.split(" omem=").skip(1).map(|rest| rest.split(' ').next().unwrap().parse::<u64>().unwrap());
         waiting.max().filter(|max_bytes| *max_bytes > 0)
     });
-    assert!(max_bytes < 4 << 20, "{max_bytes} bytes wait");
-    assert!(client.read().unwrap().is_error(), "nobody can acknowledge it");
+    assert!(max_bytes < 4 << 20, "{max_bytes} bytes are buffered");
+    assert!(client.read().unwrap().is_error(), "there is no majority to acknowledge the write");
     for _ in 0..count {
         assert!(matches!(client.read().unwrap(), Value::Array(_)));
     }
@@ -275,7 +275,7 @@ fn client_may_send_everything_before_reading() {
     assert_eq!(client.call(&format!("SET k {}", "x".repeat(200))), Value::OK);
     let pipeline = request("GET k").repeat(COMMANDS);
     client.stream.set_write_timeout(Some(std::time::Duration::from_secs(20))).unwrap();
-    client.send(&pipeline).expect("it is all taken");
+    client.send(&pipeline).expect("the node accepts the whole pipeline");
     for number in 0..COMMANDS {
         assert!(matches!(client.read(), Ok(Value::Bulk(value)) if value.len() == 200), "{number}");
     }
@@ -310,7 +310,7 @@ fn blocked_client_survives_the_idle_timeout_and_a_type_change() {
     let (mut waiting, mut client) = (cluster.client(0), cluster.client(0));
     assert_eq!(client.call("CONFIG SET timeout 2"), Value::OK);
     waiting.send(&request("BLPOP w 0")).unwrap();
-    eventually("it waits", || {
+    eventually("the client to block", || {
         let Value::Bulk(list) = client.call("CLIENT LIST") else { panic!("text") };
         String::from_utf8_lossy(&list).contains("flags=b").then_some(())
     });
@@ -322,7 +322,7 @@ fn blocked_client_survives_the_idle_timeout_and_a_type_change() {
     assert_eq!(client.call("DEL w"), Value::Integer(1));
     assert_eq!(client.call("RPUSH w 1"), Value::Integer(1));
     assert_eq!(waiting.read().unwrap(), Value::Array(vec![bulk("w"), bulk("1")]));
-    assert_eq!(waiting.call("PING"), Value::Simple("PONG".into()), "it goes on");
+    assert_eq!(waiting.call("PING"), Value::Simple("PONG".into()), "the connection stays open");
 }
 
 /// Without backpressure the leader would produce all replies at once and send no heartbeats meanwhile.
@@ -340,7 +340,7 @@ fn pipeline_of_large_reads_causes_no_election() {
     };
     // Leadership first moves to the preferred nodes.
     let mut before = Vec::new();
-    eventually("the leaders to stay", || {
+    eventually("leadership to settle", || {
         let now: Vec<u64> = (0..3).map(changes).collect();
         std::thread::sleep(std::time::Duration::from_secs(2));
         let same = std::mem::replace(&mut before, now.clone()) == now;
@@ -415,7 +415,7 @@ fn slow_client_is_not_idle() {
     }
     assert_eq!(writer.read().unwrap(), Value::OK);
     assert!(received > 30 << 20);
-    assert_eq!(read_until_closed(&mut cluster.client(0)), "", "who says nothing is cut off as ever");
+    assert_eq!(read_until_closed(&mut cluster.client(0)), "", "an idle client is still disconnected");
 }
 
 #[test]
@@ -423,7 +423,7 @@ fn blocked_client_of_a_stopping_node_is_disconnected_without_a_reply() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
     client.send(&request("BLPOP q 0")).unwrap();
-    eventually("it waits", || {
+    eventually("the client to block", || {
         let Value::Bulk(list) = cluster.client(0).call("CLIENT LIST") else { panic!("text") };
         String::from_utf8_lossy(&list).contains("flags=b").then_some(())
     });

@@ -10,7 +10,7 @@ use crate::support::{Client, Cluster, eventually};
 
 /// Waits until no moves remain, and returns each member's name, replica count and leader count.
 fn settled(cluster: &Cluster, via: usize) -> Vec<(String, i64, i64)> {
-    eventually("a cluster in which nothing is under way", || {
+    eventually("all moves to finish", || {
         let mut client = cluster.client(via);
         let members = client.call("NODE LIST");
         let quiet = |member: &Value| {
@@ -47,7 +47,7 @@ fn set(cluster: &Cluster, node: usize, key: &str, value: &str) {
 /// Asserts a key's value. Errors are retried; a different value fails.
 fn assert_holds(cluster: &Cluster, node: usize, key: &str, value: &str) {
     let mut client = cluster.client(node);
-    eventually("an answer", || {
+    eventually("a reply", || {
         let reply = client.call(&format!("GET {key}"));
         assert!(reply == bulk(value) || reply.is_error(), "{key} is {reply:?}, not {value}");
         (!reply.is_error()).then_some(())
@@ -116,8 +116,8 @@ fn cluster_grows_and_shrinks_under_load_without_loss() {
             elements(&members).iter().any(drained).then_some(())
         });
         stop.store(true, Ordering::Relaxed);
-        assert!(poller.join().expect("the slots were whole") > 10);
-        writers.into_iter().map(|writer| writer.join().expect("the writer is well")).collect()
+        assert!(poller.join().expect("every reply covered all slots") > 10);
+        writers.into_iter().map(|writer| writer.join().expect("the writer does not panic")).collect()
     });
     for node in [0, 3, 5] {
         for (writer, numbers) in acknowledged.iter().enumerate() {
@@ -129,7 +129,7 @@ fn cluster_grows_and_shrinks_under_load_without_loss() {
     }
     let refusal = cluster.client(0).call("NODE REMOVE n5");
     assert_eq!(refusal, Value::OK, "three active nodes are left");
-    eventually("the refusal to leave too few", || {
+    eventually("the drain to be refused", || {
         let refusal = cluster.client(0).call("NODE DRAIN n4");
         let Value::Error(text) = refusal else { panic!("{refusal:?}") };
         text.contains("add a node first").then_some(())
@@ -190,15 +190,15 @@ fn silent_node_is_replaced_and_readmitted() {
     let state = |cluster: &Cluster| {
         let members = cluster.client(0).call("NODE LIST");
         let member = elements(&members).iter().find(|member| *field(member, "name") == bulk("n1")).cloned();
-        let member = member.expect("it stays a member");
+        let member = member.expect("the node stays a member");
         (field(&member, "state").clone(), field(&member, "partitions").clone())
     };
-    eventually("its copies elsewhere", || {
+    eventually("the node's replicas to be replaced", || {
         (state(&cluster) == (bulk("silent"), Value::Integer(0))).then_some(())
     });
     cluster.nodes[1].start(consort_server::StartMode::Normal);
     cluster.wait_until_serving(1);
-    eventually("its return", || (state(&cluster).0 == bulk("active")).then_some(()));
+    eventually("the node to be readmitted", || (state(&cluster).0 == bulk("active")).then_some(()));
     settled(&cluster, 1);
     assert_holds(&cluster, 1, "a", "b");
 }
@@ -241,7 +241,7 @@ fn dropping_a_keyspace_deletes_its_keys() {
     for key in ["cart:vip:1", "cart", "other"] {
         assert_eq!(call(&format!("SET {key} v")), Value::OK);
     }
-    assert!(call("KEYSPACE DROP cart: cart").is_error(), "named differently");
+    assert!(call("KEYSPACE DROP cart: cart").is_error(), "the confirmation does not match");
     assert_eq!(call("DBSIZE"), Value::Integer(1503));
     assert_eq!(call("KEYSPACE DROP cart: cart:"), Value::OK);
     assert_eq!(call("DBSIZE"), Value::Integer(3));
@@ -282,7 +282,7 @@ fn keyspace_created_inside_one_being_dropped_keeps_its_keys() {
         for key in &written {
             assert_eq!(client.call(&format!("SET {key} v")), Value::OK);
         }
-        assert_eq!(drops.join().expect("an answer"), Value::OK);
+        assert_eq!(drops.join().expect("a reply"), Value::OK);
     });
     for key in &written {
         assert_eq!(client.call(&format!("GET {key}")), bulk("v"), "{key}");
@@ -357,7 +357,7 @@ fn leader_of_catalogue(cluster: &Cluster) -> usize {
     let preferred = &elements(field(&catalogue, "voters"))[0];
     std::thread::sleep(std::time::Duration::from_secs(5));
     let is_preferred = |node: &usize| field(&cluster.client(*node).call("CONSORT STATUS"), "id") == preferred;
-    (0..cluster.nodes.len()).find(is_preferred).expect("it is a member")
+    (0..cluster.nodes.len()).find(is_preferred).expect("the preferred voter is a member")
 }
 
 /// The node has missed the creation of a nested keyspace, whose keys it would mistake for those of the

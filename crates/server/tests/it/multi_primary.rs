@@ -14,8 +14,8 @@ fn create(cluster: &Cluster, options: &str) {
         let mut client = cluster.client(node);
         call_until_ok(&mut client, &format!("SET m:ready{node} 1"));
         // Wait until the node serves from its own replica instead of forwarding.
-        eventually("the replica here to serve", || {
-            let Value::Bulk(info) = client.call("INFO consort") else { panic!("INFO is a text") };
+        eventually("the local replica to serve", || {
+            let Value::Bulk(info) = client.call("INFO consort") else { panic!("INFO returns a string") };
             String::from_utf8_lossy(&info).contains("serves=1").then_some(())
         });
     }
@@ -48,7 +48,7 @@ fn digests(cluster: &Cluster, nodes: &[usize]) -> Vec<Value> {
 }
 
 fn wait_for_convergence(cluster: &Cluster, nodes: &[usize]) {
-    eventually("the same state on all nodes", || {
+    eventually("all replicas to converge", || {
         let digests = digests(cluster, nodes);
         (digests.len() == nodes.len() && digests.iter().all(|digest| *digest == digests[0])).then_some(())
     });
@@ -108,20 +108,16 @@ fn node_that_starts_alone_serves_merged_keyspaces() {
     }
     cluster.nodes[0].start(StartMode::Normal);
     let mut client =
-        eventually("the node to take connections", || Client::connect(cluster.nodes[0].port).ok());
+        eventually("the node to accept connections", || Client::connect(cluster.nodes[0].port).ok());
     let first = client.call("GET m:a");
     assert!(matches!(&first, Value::Error(text) if text.starts_with("CLUSTERDOWN")), "{first:?}");
-    assert_eq!(
-        call_until_ok(&mut client, "GET m:a"),
-        bulk("1"),
-        "others may be starting, so it waits for a while"
-    );
+    assert_eq!(call_until_ok(&mut client, "GET m:a"), bulk("1"), "the node serves after its grace period");
     for key in ["m:b", "l:b"] {
         assert_eq!(call_until_ok(&mut client, &format!("SET {key} 2")), Value::OK);
         assert_eq!(call_until_ok(&mut client, &format!("GET {key}")), bulk("2"));
     }
     let serves_from_checkpoint = |client: &mut Client| {
-        let Value::Bulk(info) = client.call("INFO consort") else { panic!("INFO is a text") };
+        let Value::Bulk(info) = client.call("INFO consort") else { panic!("INFO returns a string") };
         String::from_utf8_lossy(&info).contains("goes_by_last_known:1")
     };
     assert!(serves_from_checkpoint(&mut client));
@@ -134,7 +130,7 @@ fn node_that_starts_alone_serves_merged_keyspaces() {
     wait_for_reply(&cluster, &[0, 1, 2], "GET m:b", &bulk("2"));
     wait_for_reply(&cluster, &[0, 1, 2], "GET l:b", &bulk("2"));
     wait_for_reply(&cluster, &[0, 1, 2], "GET a", &bulk("1"));
-    eventually("the catalogue to be read", || (!serves_from_checkpoint(&mut client)).then_some(()));
+    eventually("the catalogue to be loaded", || (!serves_from_checkpoint(&mut client)).then_some(()));
 }
 
 #[test]
@@ -167,7 +163,7 @@ fn transactions_span_keys_and_unmergeable_commands_are_refused() {
     assert_eq!(client.call("SET m:held 1"), Value::OK);
     assert_eq!(client.call("WAIT 2 5000"), Value::Integer(2));
     assert!(client.call("CLIENT ACK semi-sync 3") == Value::OK && client.call("SET m:held 2").is_error());
-    assert_eq!(client.call("GET m:held"), bulk("1"), "it was refused");
+    assert_eq!(client.call("GET m:held"), bulk("1"), "the second write was refused");
     // An expired key disappears everywhere and is deleted once.
     assert_eq!(client.call("CLIENT ACK default"), Value::OK);
     call_until_ok(&mut client, "SET m:ends 1 PX 300");
@@ -202,7 +198,8 @@ fn concurrent_writes_become_siblings_and_can_be_resolved() {
     let context = String::from_utf8_lossy(context).into_owned();
     let log = one.call("CONFLICTS LOG m:");
     let is_for_key = |entry: &&Value| *field(entry, "key") == bulk(&key);
-    let entry = elements(&log).iter().find(is_for_key).unwrap_or_else(|| panic!("{key} is noted in {log:?}"));
+    let entry =
+        elements(&log).iter().find(is_for_key).unwrap_or_else(|| panic!("{key} is listed in {log:?}"));
     assert_eq!(field(entry, "lost"), field(&values[1], "value"));
     let Value::Bulk(id) = field(entry, "id") else { panic!("{entry:?}") };
     let id = String::from_utf8_lossy(id).into_owned();
@@ -214,7 +211,7 @@ fn concurrent_writes_become_siblings_and_can_be_resolved() {
     assert_eq!(elements(field(&settled, "values")).len(), 1);
     assert_eq!(one.call(&format!("CONFLICTS RESTORE {id}")), Value::OK);
     wait_for_reply(&cluster, &[0, 1, 2], &format!("GET {key}"), field(&values[1], "value"));
-    assert!(one.call("SIBLINGS plain").is_error(), "a raft keyspace has none");
+    assert!(one.call("SIBLINGS plain").is_error(), "a raft keyspace has no siblings");
 }
 
 #[test]
@@ -234,7 +231,7 @@ fn joining_node_gets_the_state_and_leaving_node_loses_nothing() {
         (elements(&members).len() == 4).then_some(())
     });
     assert_eq!(call_until_ok(&mut client, "NODE REMOVE n2"), Value::OK);
-    eventually("the new node to hold it, and the other one to be gone", || {
+    eventually("the replica to move and the old node to leave", || {
         let members = client.call("NODE LIST");
         let names: Vec<&Value> = elements(&members).iter().map(|member| field(member, "name")).collect();
         call_until_ok(&mut client, "INCR m:sum");
@@ -251,7 +248,7 @@ fn session_resumes_on_another_node() {
     let mut cluster = Cluster::start(3, "");
     create(&cluster, "");
     let mut one = cluster.client(0);
-    assert_eq!(one.call("CLIENT SESSION TOKEN"), bulk(""), "it has used none");
+    assert_eq!(one.call("CLIENT SESSION TOKEN"), bulk(""), "the session has used no group");
     for round in 0..30 {
         let (mut one, mut other) = (cluster.client(round % 3), cluster.client((round + 1) % 3));
         assert_eq!(one.call(&format!("SET m:{round} seen")), Value::OK);
@@ -286,7 +283,7 @@ fn take_all(cluster: &Cluster, node: usize, key: &str) -> i64 {
     loop {
         match client.call(&format!("DECR {key}")) {
             Value::Integer(left) => {
-                assert!(left >= 0, "it is {left}");
+                assert!(left >= 0, "the counter is {left}");
                 taken += 1;
             }
             Value::Error(text) if text.starts_with("OUTOFBOUNDS") => return taken,
@@ -305,9 +302,9 @@ fn bounded_counter_stays_non_negative_and_can_be_fully_spent() {
     });
     for node in 0..3 {
         call_until_ok(&mut cluster.client(node), &format!("INCR b:ready{node}"));
-        eventually("the replica here to serve", || {
+        eventually("the local replica to serve", || {
             let Value::Bulk(info) = cluster.client(node).call("INFO consort") else {
-                panic!("INFO is a text")
+                panic!("INFO returns a string")
             };
             String::from_utf8_lossy(&info).contains("serves=1").then_some(())
         });
@@ -358,7 +355,7 @@ fn bounded_counter_stays_non_negative_and_can_be_fully_spent() {
 
 /// A numeric field of the keyspace's `INFO` row.
 fn info_field(client: &mut Client, name: &str) -> i64 {
-    let Value::Bulk(info) = client.call("INFO consort") else { panic!("INFO is a text") };
+    let Value::Bulk(info) = client.call("INFO consort") else { panic!("INFO returns a string") };
     let info = String::from_utf8_lossy(&info).into_owned();
     let line = info.lines().find(|line| line.contains("strategy=multi-primary")).unwrap_or_default();
     let value = line.split(',').find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
@@ -376,7 +373,7 @@ fn excluded_replica_returns_with_its_writes() {
     cluster.nodes[2].kill();
     // Create and delete keys until the dead replica's backlog exceeds the live data.
     let mut client = cluster.client(0);
-    eventually("the dead one not to be waited for", || {
+    eventually("the dead replica to be excluded", || {
         for number in 0..2000 {
             call_until_ok(&mut client, &format!("SET m:k{number} {}", "x".repeat(200)));
         }
@@ -389,13 +386,13 @@ fn excluded_replica_returns_with_its_writes() {
     });
     for node in 0..2 {
         let mut client = cluster.client(node);
-        eventually("nothing to be kept for it", || {
+        eventually("the retained log to shrink", || {
             call_until_ok(&mut client, "INCR m:others");
             (info_field(&mut client, "kept_bytes") < 64 << 10).then_some(())
         });
     }
     cluster.nodes[2].start(StartMode::Normal);
-    eventually("it to be waited for again", || (info_field(&mut client, "away") == 0).then_some(()));
+    eventually("the replica to be active again", || (info_field(&mut client, "away") == 0).then_some(()));
     wait_for_convergence(&cluster, &[0, 1, 2]);
     wait_for_reply(&cluster, &[0, 1, 2], "SMEMBERS m:set", &Value::Array(vec![bulk("of-the-one-away")]));
     wait_for_reply(&cluster, &[0, 1, 2], "EXISTS m:sum m:k7", &Value::Integer(0));
@@ -409,7 +406,7 @@ fn cut(cluster: &Cluster, node: usize, others: &[usize]) {
     let names: Vec<String> = others.iter().map(|other| format!("n{other}")).collect();
     assert_eq!(client.call("CONSORT FAULT HEAL"), Value::OK);
     assert_eq!(client.call(&format!("CONSORT FAULT CUT {}", names.join(" "))), Value::OK);
-    eventually("the cut to be noticed", || {
+    eventually("the cut to be detected", || {
         let response = client.call("CLUSTER PARTITIONS");
         let unreachable = elements(field(&response, "unreachable")).iter();
         let unreachable: Vec<Value> = unreachable.map(|other| field(other, "node").clone()).collect();
@@ -438,7 +435,7 @@ fn with_unreplicated_write() -> (Cluster, Client) {
     let without = (0..4).find(|node| !replicas.contains(node)).expect("a node without a replica");
     let mut session = cluster.client(without);
     call_until_ok(&mut session, "SET m:first 1");
-    assert_eq!(session.call("WAIT 2 10000"), Value::Integer(2), "all hold it");
+    assert_eq!(session.call("WAIT 2 10000"), Value::Integer(2), "all replicas hold the write");
     cut(&cluster, replicas[0], &replicas[1..]);
     cut(&cluster, without, &replicas[1..]);
     call_until_ok(&mut session, "SET m:own 1");
@@ -451,7 +448,7 @@ fn wait_covers_the_sessions_writes_on_any_replica() {
     let (_cluster, mut session) = with_unreplicated_write();
     assert_eq!(session.call("WAIT 1 500"), Value::Integer(0));
     let none = Value::Array(vec![Value::Integer(0), Value::Integer(0)]);
-    assert_eq!(session.call("WAITAOF 1 1 500"), none, "nobody who was asked knows of it");
+    assert_eq!(session.call("WAITAOF 1 1 500"), none, "no reachable replica has the write");
 }
 
 #[test]
@@ -459,12 +456,14 @@ fn session_ahead_of_all_reachable_replicas_is_refused_with_the_reason() {
     let (_cluster, mut session) = with_unreplicated_write();
     for command in ["GET m:own", "SET m:own 2"] {
         let refused = (0..4).any(|_| {
-            let Value::Error(text) = session.call(command) else { panic!("{command} is answered from less") };
+            let Value::Error(text) = session.call(command) else {
+                panic!("{command} was served from an older state")
+            };
             // On a busy machine the request may time out before the reason arrives.
             assert!(text.starts_with("TRYAGAIN") || text.contains("did not answer in time"), "{text}");
             text.starts_with("TRYAGAIN") && text.contains("what the session has seen")
         });
-        assert!(refused, "{command} is never told why");
+        assert!(refused, "{command} never reported the reason");
     }
 }
 
@@ -478,7 +477,7 @@ fn isolated_replica_does_not_expire_a_key_that_others_persisted() {
     for key in keys {
         call_until_ok(&mut first, &format!("HSET {key} user u paid no"));
         assert_eq!(call_until_ok(&mut first, &format!("PEXPIRE {key} 8000")), Value::Integer(1));
-        eventually("the expiry elsewhere", || match second.call(&format!("PTTL {key}")) {
+        eventually("the expiry to replicate", || match second.call(&format!("PTTL {key}")) {
             Value::Integer(1..) => Some(()),
             _ => None,
         });
@@ -487,7 +486,7 @@ fn isolated_replica_does_not_expire_a_key_that_others_persisted() {
     for key in keys {
         assert_eq!(call_until_ok(&mut second, &format!("PERSIST {key}")), Value::Integer(1), "{key}");
     }
-    eventually("the end", || (first.call("EXISTS m:s") == Value::Integer(0)).then_some(()));
+    eventually("the key to expire", || (first.call("EXISTS m:s") == Value::Integer(0)).then_some(()));
     // Long enough for expired keys to be deleted.
     std::thread::sleep(std::time::Duration::from_secs(1));
     assert_eq!(first.call("CONSORT FAULT HEAL"), Value::OK);

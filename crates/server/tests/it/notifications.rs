@@ -11,7 +11,7 @@ fn next(subscriber: &mut Client) -> (String, String) {
     let Ok(Value::Array(words)) = subscriber.read() else { panic!("a message") };
     let text = |word: &Value| match word {
         Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
-        other => panic!("{other:?} is no text"),
+        other => panic!("{other:?} is not a string"),
     };
     (text(&words[2]), text(&words[3]))
 }
@@ -55,11 +55,11 @@ fn notifications_reach_other_nodes_once_and_in_order() {
     }
     let get = "CONFIG GET notify-keyspace-events";
     let is = |letters| Value::Array(vec![bulk("notify-keyspace-events"), bulk(letters)]);
-    assert_eq!(cluster.client(2).call(get), is("AKE"), "it holds for all nodes");
+    assert_eq!(cluster.client(2).call(get), is("AKE"), "the setting is cluster-wide");
     assert_eq!(cluster.client(2).call_args(&[b"CONFIG", b"SET", b"notify-keyspace-events", b""]), Value::OK);
     assert_eq!(cluster.client(0).call(get), is(""));
     assert_eq!(cluster.client(1).call("SET k x"), Value::OK);
-    assert!(!listener.has_more(), "nothing more is to be told");
+    assert!(!listener.has_more(), "notifications are disabled");
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn every_strategy_notifies_once_per_write() {
             }
         }
     }
-    assert!(!listener.has_more(), "each is told once");
+    assert!(!listener.has_more(), "each event is published once");
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn monitor_redacts_passwords() {
     assert_eq!(monitor.call("MONITOR"), Value::OK);
     let mut line = || match monitor.read() {
         Ok(Value::Simple(line)) => line.into_owned(),
-        other => panic!("{other:?} is no line"),
+        other => panic!("{other:?} is not a line"),
     };
     client.call("SET k v");
     assert!(line().ends_with("] \"SET\" \"k\" \"v\""));
@@ -118,7 +118,7 @@ fn monitor_that_does_not_read_is_disconnected() {
     assert_eq!(monitor.call("MONITOR"), Value::OK);
     let echoes = vec![format!("ECHO {}", "x".repeat(10_000)); 100];
     let connected = |client: &mut Client| matches!(client.call("CLIENT LIST"), Value::Bulk(all) if all.split(|byte| *byte == b'\n').count() > 2);
-    eventually("it is cut off", || {
+    eventually("the monitor to be disconnected", || {
         client.pipeline(&echoes);
         (!connected(&mut client)).then_some(())
     });

@@ -123,7 +123,7 @@ fn comparable(command: &str, answer: &Value, run: &str) -> String {
     match answer {
         answer if !varies => format!("{answer:?}").replace(run, RUN),
         Value::Error(_) if !command.starts_with("KEYSPACE") => format!("{answer:?}"),
-        _ => "an answer".into(),
+        _ => "a reply".into(),
     }
 }
 
@@ -160,9 +160,9 @@ fn one_by_one(client: &mut Client, program: &[Piece], run: &str) -> Vec<String> 
     let mut answers = Vec::new();
     for piece in program {
         for command in &piece.commands {
-            client.send(&request(&command.replace(RUN, run))).expect("the connection holds");
+            client.send(&request(&command.replace(RUN, run))).expect("send");
             if piece.is_answered {
-                answers.push(comparable(command, &client.read().expect("an answer"), run));
+                answers.push(comparable(command, &client.read().expect("a reply"), run));
             }
         }
     }
@@ -173,14 +173,14 @@ fn one_by_one(client: &mut Client, program: &[Piece], run: &str) -> Vec<String> 
 fn in_pipelines(client: &mut Client, program: &[Piece], run: &str, sizes: &[usize]) -> Vec<String> {
     let commands = program.iter().flat_map(|piece| &piece.commands);
     let bytes: Vec<u8> = commands.flat_map(|command| request(&command.replace(RUN, run))).collect();
-    client.stream.set_read_timeout(Some(REPLY_TIMEOUT)).expect("a time that is not zero");
+    client.stream.set_read_timeout(Some(REPLY_TIMEOUT)).expect("the timeout is not zero");
     let mut sender = client.stream.try_clone().expect("a second handle");
     std::thread::scope(|scope| {
         scope.spawn(move || {
             let (mut rest, mut sizes) = (&bytes[..], sizes.iter().cycle());
             while let (false, Some(size)) = (rest.is_empty(), sizes.next()) {
                 let (now, later) = rest.split_at(rest.len().min(*size));
-                std::io::Write::write_all(&mut sender, now).expect("the connection holds");
+                std::io::Write::write_all(&mut sender, now).expect("send");
                 rest = later;
             }
         });
@@ -277,14 +277,14 @@ fn pipelined_command_sees_the_preceding_catalogue_change() {
         assert_eq!(answers, [Value::OK, Value::Integer(1), Value::OK, Value::OK], "{strategy}");
         // Some strategies replicate the key a moment later; a hidden key would never appear.
         let get = format!("GET k{number}:a");
-        eventually(&format!("{get} where the key belongs"), || (other.call(&get) == bulk("1")).then_some(()));
+        eventually(&format!("{get} to find the key"), || (other.call(&get) == bulk("1")).then_some(()));
 
         let again = other.call(&format!("KEYSPACE CREATE k{number}: STRATEGY {strategy}"));
         assert!(matches!(&again, Value::Error(text) if text.contains("already")), "{again:?}");
 
         let hides = [format!("SET h{number}:a 1"), format!("KEYSPACE CREATE h{number}: STRATEGY {strategy}")];
         let answers = cluster.client(number).pipeline(&hides);
-        assert!(answers[1].is_error(), "{strategy}: it hides what was written before it");
+        assert!(answers[1].is_error(), "{strategy}: the keyspace would hide an earlier write");
         assert_eq!(other.call(&format!("GET h{number}:a")), bulk("1"));
 
         let user = [
@@ -318,7 +318,7 @@ fn key_written_during_keyspace_creation_is_not_silently_hidden() {
                         return written;
                     }
                 }
-                unreachable!("keys have no end")
+                unreachable!("the key sequence is infinite")
             });
             let answer =
                 creator.call(&format!("KEYSPACE CREATE k{round}: STRATEGY primary-replica ACK sync"));
@@ -326,11 +326,11 @@ fn key_written_during_keyspace_creation_is_not_silently_hidden() {
             (answer, writes.join().unwrap())
         });
         match &answer {
-            Value::Error(text) if text.contains("is made") => {
+            Value::Error(text) if text.contains("was created") => {
                 let key = text.split('\'').nth(1).unwrap();
                 assert_eq!(reader.call(&format!("GET {key}")), Value::Null, "{answer:?}");
                 assert_eq!(creator.call(&format!("KEYSPACE DROP k{round}: k{round}:")), Value::OK);
-                assert_eq!(reader.call(&format!("GET {key}")), bulk("v"), "it is seen again");
+                assert_eq!(reader.call(&format!("GET {key}")), bulk("v"), "the key is visible again");
             }
             Value::Error(_) | Value::Simple(_) => {
                 for key in written {

@@ -160,7 +160,7 @@ fn password_is_rotated_node_by_node() {
     cluster.nodes[1].reconfigure(PASSWORD, "password = \"next\"");
     cluster.nodes[1].start(StartMode::Normal);
     login(&cluster, 1, "next");
-    eventually("the end of the old password", || {
+    eventually("the old password to be rejected", || {
         starts_with(&cluster.client(2).call("AUTH secret"), "WRONGPASS").then_some(())
     });
     assert!(old.try_call("PING").is_ok_and(|reply| !reply.is_error()), "as in Redis, connections stay");

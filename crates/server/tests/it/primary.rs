@@ -15,7 +15,7 @@ fn create(cluster: &Cluster, prefix: &str, options: &str) {
         cluster.client(0).call(&format!("KEYSPACE CREATE {prefix} STRATEGY primary-replica {options}"));
     assert_eq!(created, Value::OK, "{prefix} {options}");
     for node in 0..cluster.nodes.len() {
-        eventually("the keyspace takes writes through each node", || {
+        eventually("the keyspace to accept writes through each node", || {
             let mut client = cluster.client(node);
             let all = (0..24).all(|key| client.call(&format!("SET {prefix}first{key} 1")) == Value::OK);
             all.then_some(())
@@ -35,7 +35,7 @@ impl Drop for StopOnDrop<'_> {
 fn error_of(value: &Value) -> &str {
     match value {
         Value::Error(text) => text,
-        other => panic!("{other:?} is no error"),
+        other => panic!("expected an error: {other:?}"),
     }
 }
 
@@ -90,13 +90,13 @@ fn no_acknowledged_write_is_lost_when_primaries_are_killed() {
             }
             cluster.nodes[victim].start(StartMode::Normal);
             cluster.wait_until_serving(victim);
-            eventually("the node is in sync again", || {
+            eventually("the node to be in sync again", || {
                 let info = cluster.client(victim).call("KEYSPACE INFO s:");
                 (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
             });
         }
         stop.store(true, Ordering::Relaxed);
-        let writers = writers.into_iter().map(|writer| writer.join().expect("the writer is well"));
+        let writers = writers.into_iter().map(|writer| writer.join().expect("the writer does not panic"));
         writers.flatten().collect::<BTreeMap<_, _>>()
     });
     assert!(progress.len() > 100, "all writers wrote");
@@ -142,12 +142,12 @@ fn switchover_refuses_and_loses_nothing() {
         // Stop the writer even if an assertion fails.
         let stopping = StopOnDrop(&stop);
         let writer = scope.spawn(|| {
-            let mut client = Client::connect(ports[0]).expect("it connects");
+            let mut client = Client::connect(ports[0]).expect("connect");
             let mut number = 0u64;
             while !stop.load(Ordering::Relaxed) {
                 number += 1;
                 let reply = client.call(&format!("SET a:{} {number}", number % 40));
-                assert_eq!(reply, Value::OK, "nothing is refused, nothing unknown");
+                assert_eq!(reply, Value::OK, "no write is refused or unknown");
             }
             let last: BTreeMap<u64, u64> =
                 (number.saturating_sub(39).max(1)..=number).map(|number| (number % 40, number)).collect();
@@ -157,11 +157,11 @@ fn switchover_refuses_and_loses_nothing() {
         });
         for (node, name) in [(1, "n1"), (2, "n2"), (0, "n0")] {
             assert_eq!(cluster.client(0).call(&format!("KEYSPACE FAILOVER a: TO {name}")), Value::OK);
-            eventually("the node leads all groups", || leads_all(&cluster, node).then_some(()));
+            eventually("the node to lead all groups", || leads_all(&cluster, node).then_some(()));
         }
         assert_eq!(cluster.client(0).call("KEYSPACE FAILOVER a: BACK"), Value::OK);
         drop(stopping);
-        writer.join().expect("the writer is well");
+        writer.join().expect("the writer does not panic");
     });
     assert_eq!(cluster.client(1).call("KEYSPACE LOST a:"), Value::Array(Vec::new()));
     let refused = cluster.client(0).call("KEYSPACE FAILOVER a: TO n9");
@@ -191,14 +191,14 @@ fn unacknowledgeable_write_is_refused_before_it_takes_effect() {
     assert_eq!(client.call("WAITAOF 1 2 5000"), Value::Array(vec![Value::Integer(1), Value::Integer(2)]));
     assert_eq!(client.call("CLIENT ACK SYNC"), Value::OK);
     assert_eq!(client.call("SET a:w 2"), Value::OK);
-    assert_eq!(client.call("WAIT 2 1"), Value::Integer(2), "it was acknowledged by both");
+    assert_eq!(client.call("WAIT 2 1"), Value::Integer(2), "both replicas acknowledged the write");
     assert_eq!(client.call("CLIENT ACK ASYNC"), Value::OK);
     let weaker = client.call("SET m:w 1");
     assert!(error_of(&weaker).contains("cannot be weakened; nothing was written"), "{weaker:?}");
     assert_eq!(client.call("CLIENT ACK SEMI-SYNC 3"), Value::OK);
     let too_many = client.call("SET a:w 3");
     assert!(error_of(&too_many).starts_with("NOREPLICAS 2 replicas are in sync"), "{too_many:?}");
-    assert_eq!(client.call("GET a:w"), bulk("2"), "it had no effect");
+    assert_eq!(client.call("GET a:w"), bulk("2"), "the refused write had no effect");
     assert_eq!(client.call("CLIENT ACK DEFAULT"), Value::OK);
     // Keys of separately replicated keyspaces cannot be written atomically.
     let cross_keyspace = client.call("MSETNX {k}1 1 a:{k} 2");
@@ -219,10 +219,10 @@ fn unacknowledgeable_write_is_refused_before_it_takes_effect() {
             break;
         }
     }
-    assert_eq!(found.len(), 3, "SCAN goes through all keyspaces: {found:?}");
+    assert_eq!(found.len(), 3, "SCAN covers all keyspaces: {found:?}");
     // With one node down, writes continue unless they require more in-sync replicas than remain.
     let move_leadership_to_n0 = |cluster: &Cluster| {
-        eventually("n0 leads all groups", || {
+        eventually("n0 to lead all groups", || {
             let mut client = cluster.client(0);
             let moved = ["a:", "m:"].map(|prefix| client.call(&format!("KEYSPACE FAILOVER {prefix} TO n0")));
             assert_eq!(moved, [Value::OK, Value::OK]);
@@ -237,29 +237,29 @@ fn unacknowledgeable_write_is_refused_before_it_takes_effect() {
     };
     move_leadership_to_n0(&cluster);
     cluster.nodes[2].kill();
-    eventually("two are in sync", || {
+    eventually("two replicas to be in sync", || {
         let info = cluster.client(0).call("KEYSPACE INFO a:");
         (field(&info, "in_sync_at_least") == &Value::Integer(2)).then_some(())
     });
-    eventually("writes go on", || {
+    eventually("writes to resume", || {
         let mut client = cluster.client(0);
         (client.call("SET a:w 4") == Value::OK && client.call("SET m:w 4") == Value::OK).then_some(())
     });
     assert_eq!(cluster.client(0).call("KEYSPACE ALTER m: MIN-IN-SYNC 3"), Value::OK);
-    let refused = eventually("the primary has read that", || {
+    let refused = eventually("the primary to apply the change", || {
         let reply = cluster.client(0).call("SET m:w 5");
         reply.is_error().then_some(reply)
     });
     assert!(error_of(&refused).starts_with("NOREPLICAS 2 replicas are in sync"), "{refused:?}");
     assert_eq!(cluster.client(0).call("GET m:w"), bulk("4"));
     cluster.nodes[2].start(StartMode::Normal);
-    eventually("all are in sync again, and it is taken", || {
+    eventually("the write to succeed with all replicas in sync", || {
         (cluster.client(0).call("SET m:w 6") == Value::OK).then_some(())
     });
     assert_eq!(cluster.client(1).call("GET m:w"), bulk("6"));
     // Dropping the keyspace deletes its keys.
     assert_eq!(cluster.client(1).call("KEYSPACE DROP a: a:"), Value::OK);
-    eventually("the keys are gone", || (cluster.client(2).call("GET a:w") == Value::Null).then_some(()));
+    eventually("the keys to be gone", || (cluster.client(2).call("GET a:w") == Value::Null).then_some(()));
 }
 
 /// Writes 300 keys to a keyspace and returns how many writes were acknowledged.
@@ -291,9 +291,9 @@ fn relaxed_durability_survives_process_and_machine_crashes() {
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
     (0..3).for_each(|node| cluster.wait_until_serving(node));
-    eventually("everything is there again", || (wrong(&mut cluster.client(1), "r:", "b") == 0).then_some(()));
+    eventually("all keys to be readable", || (wrong(&mut cluster.client(1), "r:", "b") == 0).then_some(()));
     // Fake a machine crash in `boot.toml`. The node then no longer vouches for its data, and the others do.
-    eventually("all are in sync", || {
+    eventually("all replicas to be in sync", || {
         let info = cluster.client(0).call("KEYSPACE INFO r:");
         (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
     });
@@ -302,7 +302,7 @@ fn relaxed_durability_survives_process_and_machine_crashes() {
         victims.iter().for_each(|&node| cluster.nodes[node].kill());
         for &node in victims {
             let file = cluster.nodes[node].data().join("boot.toml");
-            let text = std::fs::read_to_string(&file).expect("it is there");
+            let text = std::fs::read_to_string(&file).expect("boot.toml exists");
             assert!(text.contains("stopped = false"), "{text}");
             let other =
                 text.lines().map(|line| if line.starts_with("boot") { "boot = \"other\"" } else { line });
@@ -310,7 +310,7 @@ fn relaxed_durability_survives_process_and_machine_crashes() {
             cluster.nodes[node].start(StartMode::Normal);
         }
         victims.iter().for_each(|&node| cluster.wait_until_serving(node));
-        eventually("everything is there again", || {
+        eventually("all keys to be readable", || {
             (wrong(&mut cluster.client(2), "r:", "c") == 0).then_some(())
         });
     }
@@ -318,7 +318,7 @@ fn relaxed_durability_survives_process_and_machine_crashes() {
     assert!(text.contains("losses = 2"), "{text}");
     // Switching back to durable is an ordinary keyspace change.
     assert_eq!(cluster.client(1).call("KEYSPACE ALTER r: DURABILITY durable"), Value::OK);
-    eventually("it takes writes", || (write_all(&mut cluster.client(2), "r:", "d") == 300).then_some(()));
+    eventually("writes to succeed", || (write_all(&mut cluster.client(2), "r:", "d") == 300).then_some(()));
     assert_eq!(wrong(&mut cluster.client(0), "r:", "d"), 0);
     let wrong = cluster.client(1).call("KEYSPACE ALTER r: DURABILITY none");
     assert_eq!(error_of(&wrong), "ERR DURABILITY is one of durable, relaxed");
@@ -331,7 +331,7 @@ fn replica_count_can_change_under_load() {
     let cluster = Cluster::start(3, "");
     create(&cluster, "c:", "ACK semi-sync 1");
     let in_sync = |wanted: i64| {
-        eventually("so many are in sync", || {
+        eventually("the expected number of in-sync replicas", || {
             let info = cluster.client(1).call("KEYSPACE INFO c:");
             (field(&info, "in_sync_at_least") == &Value::Integer(wanted)).then_some(())
         });
@@ -349,7 +349,7 @@ fn replica_count_can_change_under_load() {
             assert_eq!(field(&info, "replicas"), &Value::Integer(copies));
         }
         stop.store(true, Ordering::Relaxed);
-        writer.join().expect("the writer is well")
+        writer.join().expect("the writer does not panic")
     });
     let mut client = cluster.client(2);
     for (key, (acknowledged, attempted)) in &progress {
@@ -404,13 +404,15 @@ fn retried_write_meets_the_current_ack_level() {
     cluster.nodes[2].kill();
     let mut client = cluster.client(0);
     let write = "IDEMPOTENT t SET a:k 1";
-    eventually("the others go on", || (client.call(write) == Value::OK).then_some(()));
-    assert_eq!(client.call(write), Value::OK, "it is known");
+    eventually("the write to succeed without the dead node", || {
+        (client.call(write) == Value::OK).then_some(())
+    });
+    assert_eq!(client.call(write), Value::OK, "the token is remembered");
     assert_eq!(client.call("CLIENT ACK semi-sync 2"), Value::OK);
     let unknown = client.call(write);
-    assert!(error_of(&unknown).starts_with("UNKNOWN"), "two hold it: {unknown:?}");
+    assert!(error_of(&unknown).starts_with("UNKNOWN"), "only two replicas hold the write: {unknown:?}");
     cluster.nodes[2].start(StartMode::Normal);
-    eventually("all three hold it", || (client.call(write) == Value::OK).then_some(()));
+    eventually("all three replicas to hold the write", || (client.call(write) == Value::OK).then_some(()));
 }
 
 #[test]
@@ -434,7 +436,7 @@ fn new_replica_catches_up_under_continuous_writes() {
         }
         let stopping = StopOnDrop(&stop);
         cluster.nodes[2].start(StartMode::Rebuild(None));
-        eventually("the new node is in sync", || {
+        eventually("the new node to be in sync", || {
             let info = cluster.client(0).call("KEYSPACE INFO a:");
             (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
         });
@@ -453,10 +455,10 @@ fn new_primary_serves_reads_while_it_refuses_writes() {
     cluster.nodes[0].kill();
     for key in 0..24 {
         let read = format!("GET s:first{key}");
-        eventually("an answer", || (client.call(&read) == bulk("1")).then_some(()));
+        eventually("a reply", || (client.call(&read) == bulk("1")).then_some(()));
         // Expired keys cannot be deleted now, but reading them must not fail.
         let ended = format!("GET s:short{key}");
-        eventually("an answer", || (!client.call(&ended).is_error()).then_some(()));
+        eventually("a reply", || (!client.call(&ended).is_error()).then_some(()));
     }
     let refused = client.call("SET s:first0 2");
     assert!(error_of(&refused).starts_with("NOREPLICAS"), "{refused:?}");
@@ -476,9 +478,9 @@ fn wait_ends_with_its_term_or_its_client() {
     let mut gone = cluster.client(1);
     assert_eq!(gone.call("SET a:k 2"), Value::OK);
     gone.send(&crate::support::request("WAIT 9 0")).unwrap();
-    eventually("it waits", || (waiting(&mut other) == 1).then_some(()));
+    eventually("the client to block", || (waiting(&mut other) == 1).then_some(()));
     drop(gone);
-    eventually("the node to let it go", || (waiting(&mut other) == 0).then_some(()));
+    eventually("the node to drop the client", || (waiting(&mut other) == 0).then_some(()));
     assert_eq!(other.call("KEYSPACE FAILOVER a:"), Value::OK);
     eventually("another primary", || (client.call("WAIT 1 0") == Value::Integer(0)).then_some(()));
 }
@@ -512,8 +514,8 @@ fn forced_failover_lists_lost_writes_when_the_old_primary_returns() {
         all.then_some(())
     };
     cluster.nodes[1].kill();
-    eventually("the others go on", || write(&mut cluster.client(0), "old"));
-    eventually("a dead node is not to lead", || {
+    eventually("writes to succeed without the dead node", || write(&mut cluster.client(0), "old"));
+    eventually("a failover to the dead node to be refused", || {
         let refused = cluster.client(2).call("KEYSPACE FAILOVER f: TO n1 FORCE");
         error_of(&refused).starts_with("ERR n1 does not answer").then_some(())
     });
@@ -525,12 +527,12 @@ fn forced_failover_lists_lost_writes_when_the_old_primary_returns() {
         (client.call("KEYSPACE FAILOVER f: TO n1 FORCE") == Value::OK).then(|| write(&mut client, "new"))?
     });
     cluster.nodes[0].start(StartMode::Normal);
-    eventually("the old primary is in sync", || {
+    eventually("the old primary to be in sync", || {
         let info = cluster.nodes[0].client().call("KEYSPACE INFO f:");
         (!info.is_error() && field(&info, "in_sync_at_least") == &Value::Integer(2)).then_some(())
     });
     let Value::Array(lost) = cluster.client(2).call("KEYSPACE LOST f:") else { panic!("a list") };
-    assert!(!lost.is_empty(), "some groups are on just these two nodes");
+    assert!(!lost.is_empty(), "some groups are on only these two nodes");
     for write in &lost {
         let commands = elements(field(write, "commands"));
         assert!(commands.iter().any(|command| elements(command).last() == Some(&bulk("old"))), "{write:?}");
@@ -558,7 +560,7 @@ fn primary_unreachable_from_only_one_node_is_not_forced_out() {
     let [between, one, other] = [0, 1, 2].map(|at| number(&nodes[at]).expect("one of the three"));
     assert_eq!(cluster.client(one).call(&format!("CONSORT FAULT CUT n{other}")), Value::OK);
     let mut client = cluster.client(between);
-    eventually("primaries go on without whom they do not hear", || {
+    eventually("primaries to continue without their unreachable replicas", || {
         let mut all = (0..24).map(|key| client.call(&format!("SET f:first{key} since")));
         all.all(|reply| reply == Value::OK).then_some(())
     });
@@ -580,7 +582,7 @@ fn lost_writes_are_replayed_unless_their_keys_changed() {
     create(&cluster, "a:", "ACK async");
     let (mut old, mut new) = (cluster.client(0), cluster.client(1));
     assert_eq!(old.call("KEYSPACE FAILOVER a: TO n0"), Value::OK);
-    eventually("n0 leads all groups", || leads_all(&cluster, 0).then_some(()));
+    eventually("n0 to lead all groups", || leads_all(&cluster, 0).then_some(()));
     let set =
         |value: &str| -> Vec<String> { (0..24).map(|key| format!("SET a:first{key} {value}")).collect() };
     assert!(old.pipeline(&set("before")).iter().all(|reply| *reply == Value::OK));
@@ -591,14 +593,14 @@ fn lost_writes_are_replayed_unless_their_keys_changed() {
     let replies = old.pipeline(&commands).split_off(1);
     let lost: Vec<usize> = (0..24).filter(|key| replies[*key] == Value::OK).collect();
     assert!(lost.len() > 1, "{replies:?}");
-    eventually("others lead", || {
+    eventually("new primaries to serve", || {
         let before = |key: &usize| new.call(&format!("GET a:first{key}")) == bulk("before");
         lost.iter().all(before).then_some(())
     });
     let changed = lost[0];
     assert_eq!(new.call(&format!("SET a:first{changed} since")), Value::OK);
     assert_eq!(old.call("CONSORT FAULT HEAL"), Value::OK);
-    eventually("n0 follows them", || {
+    eventually("n0 to rejoin as a replica", || {
         let info = new.call("KEYSPACE INFO a:");
         (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
     });
@@ -611,9 +613,5 @@ fn lost_writes_are_replayed_unless_their_keys_changed() {
         assert_eq!(new.call(&format!("GET a:first{key}")), bulk(value));
     }
     let again = new.call("KEYSPACE LOST a: REPLAY");
-    assert_eq!(
-        field(&again, "replayed"),
-        &Value::Integer(0),
-        "what is done again is off the list: {again:?}"
-    );
+    assert_eq!(field(&again, "replayed"), &Value::Integer(0), "replayed writes leave the list: {again:?}");
 }

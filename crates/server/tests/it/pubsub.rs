@@ -37,7 +37,7 @@ fn published_messages_reach_other_nodes_in_order() {
         Value::Array(vec![bulk("subscribe"), bulk("news"), Value::Integer(1)])
     );
     wait_for_messages_from_all(&cluster, &mut subscriber, "news");
-    subscriber.send(b"PSUBSCRIBE n*\r\n").expect("it takes it");
+    subscriber.send(b"PSUBSCRIBE n*\r\n").expect("send");
     assert_eq!(next(&mut subscriber), Value::Array(vec![bulk("psubscribe"), bulk("n*"), Value::Integer(2)]));
     let refused = subscriber.call("GET k");
     assert!(
@@ -50,7 +50,7 @@ fn published_messages_reach_other_nodes_in_order() {
     let publishes: Vec<String> = (0..500).map(|number| format!("PUBLISH news {number}")).collect();
     assert!(
         other.pipeline(&publishes).iter().all(|count| *count == Value::Integer(0)),
-        "nobody listens there"
+        "that node has no subscribers"
     );
     for number in 0..500 {
         let number = number.to_string();
@@ -62,7 +62,7 @@ fn published_messages_reach_other_nodes_in_order() {
         Value::Array(vec![bulk("news"), Value::Integer(1), bulk("none"), Value::Integer(0)])
     );
     drop(subscriber);
-    eventually("nobody listens", || {
+    eventually("the subscription to end", || {
         (cluster.client(0).call("PUBSUB CHANNELS") == Value::Array(Vec::new())).then_some(())
     });
 }
@@ -85,7 +85,7 @@ fn aborted_transaction_publishes_nothing() {
         assert_eq!(client.call("EXEC"), if changed { Value::NullArray } else { Value::Array(replies) });
     }
     assert_eq!(next(&mut subscriber), array(&["message", "news", "done"]));
-    assert!(!subscriber.has_more(), "the first one said nothing");
+    assert!(!subscriber.has_more(), "the aborted transaction published nothing");
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn subscriber_that_does_not_read_is_disconnected() {
     let (mut subscriber, mut client) = (cluster.client(0), cluster.client(0));
     subscriber.call("SUBSCRIBE news");
     let text = "x".repeat(100_000);
-    eventually("it is cut off", || {
+    eventually("the subscriber to be disconnected", || {
         (client.call(&format!("PUBLISH news {text}")) == Value::Integer(0)).then_some(())
     });
     while subscriber.read().is_ok() {}
@@ -116,9 +116,7 @@ fn no_message_follows_unsubscribe() {
         });
         for round in 0..200 {
             client.call("SUBSCRIBE news");
-            client
-                .send(if round % 2 == 0 { b"UNSUBSCRIBE news\r\n" } else { b"RESET\r\n" })
-                .expect("it takes it");
+            client.send(if round % 2 == 0 { b"UNSUBSCRIBE news\r\n" } else { b"RESET\r\n" }).expect("send");
             let end = if round % 2 == 0 { bulk("unsubscribe") } else { Value::Simple("RESET".into()) };
             loop {
                 match next(&mut client) {
@@ -162,5 +160,5 @@ fn channel_permissions_are_enforced() {
     }
     assert!(!alice.call("PSUBSCRIBE news:*").is_error());
     assert_eq!(admin.call("ACL SETUSER alice resetchannels"), Value::OK);
-    assert!(alice.read().is_err(), "who may hear it no more is cut off");
+    assert!(alice.read().is_err(), "a subscriber that loses its permission is disconnected");
 }

@@ -70,12 +70,14 @@ fn check_read_replicas(prefix: &str, options: &str) {
     let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let loads: Vec<JoinHandle<()>> =
         (0..5).map(|node| spawn_reader(&cluster, node, &key, &stop, &done)).collect();
-    let ready = eventually("two more copies", || {
+    let ready = eventually("two read replicas", || {
         let (all, ready) = read_replicas(&mut client);
         (all == 2 && ready.len() == 2).then_some(ready)
     });
     if prefix.is_empty() {
-        eventually("cluster clients see them", || (nodes_of_slots(&mut client) == 5).then_some(()));
+        eventually("CLUSTER SLOTS to list the read replicas", || {
+            (nodes_of_slots(&mut client) == 5).then_some(())
+        });
     }
     let Value::Bulk(text) = client.call("INFO") else { panic!("a text") };
     assert!(String::from_utf8_lossy(&text).contains("read_copies:2"));
@@ -96,11 +98,13 @@ fn check_read_replicas(prefix: &str, options: &str) {
     }
     assert!(done.load(Ordering::Relaxed) > 0);
     stop.store(true, Ordering::Relaxed);
-    loads.into_iter().for_each(|load| load.join().expect("it ends well"));
-    eventually("nobody reads, and the copies go", || (read_replicas(&mut client).0 == 0).then_some(()));
-    eventually("the slots are where they were", || (nodes_of_slots(&mut client) == 3).then_some(()));
+    loads.into_iter().for_each(|load| load.join().expect("the reader does not panic"));
+    eventually("the idle read replicas to be dropped", || (read_replicas(&mut client).0 == 0).then_some(()));
+    eventually("CLUSTER SLOTS to list the original replicas", || {
+        (nodes_of_slots(&mut client) == 3).then_some(())
+    });
     assert_eq!(client.call(&format!("GET {key}")), bulk("40"));
-    eventually("what it was is said", || {
+    eventually("the availability log to show both changes", || {
         let log = format!("{:?}", client.call("CLUSTER PARTITIONS"));
         (log.contains("since many reads come") && log.contains("are no more read at")).then_some(())
     });
@@ -129,12 +133,12 @@ fn stalled_replica_fails_no_read() {
         name[1..].parse::<usize>().expect("n and a number")
     };
     let holders: Vec<usize> = holders.iter().map(number).collect();
-    let outside = (0..5).find(|node| !holders.contains(node)).expect("two hold nothing");
+    let outside = (0..5).find(|node| !holders.contains(node)).expect("two nodes hold no replica");
     // Other sessions have not seen the write, so a replica that lacks it could serve them.
     for holder in &holders {
         let mut client = cluster.client(*holder);
         client.call("CLIENT CONSISTENCY eventual");
-        eventually("the value to be there", || (client.call("GET key") == bulk("value")).then_some(()));
+        eventually("the value to be replicated", || (client.call("GET key") == bulk("value")).then_some(()));
     }
     let stalled = &cluster.nodes[holders[2]];
     let stop = AtomicBool::new(false);
@@ -160,12 +164,14 @@ fn stalled_replica_fails_no_read() {
         stalled.pause();
         std::thread::sleep(std::time::Duration::from_millis(1500));
         stop.store(true, Ordering::Relaxed);
-        threads.into_iter().flat_map(|reader| reader.join().expect("it ends well")).collect()
+        threads.into_iter().flat_map(|reader| reader.join().expect("the reader does not panic")).collect()
     });
     stalled.resume();
     assert_eq!(failed, Vec::new());
-    let Value::Bulk(info) = cluster.client(outside).call("INFO consort") else { panic!("INFO is a text") };
+    let Value::Bulk(info) = cluster.client(outside).call("INFO consort") else {
+        panic!("INFO returns a string")
+    };
     let info = String::from_utf8_lossy(&info).into_owned();
     let rerouted = info.lines().find_map(|line| line.strip_prefix("reads_taken_elsewhere:"));
-    assert!(rerouted.is_some_and(|rerouted| rerouted != "0"), "those of pipelines are: {info}");
+    assert!(rerouted.is_some_and(|rerouted| rerouted != "0"), "pipelined reads are rerouted: {info}");
 }

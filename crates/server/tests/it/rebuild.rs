@@ -167,7 +167,7 @@ fn dead_node_with_the_only_copy_is_removed_only_by_force() {
     assert!(refusal(&cluster, "NODE REMOVE n0 FORCE").contains("the node is reachable"));
     assert!(refusal(&cluster, "NODE REMOVE n0 NOW").contains("syntax error"));
     cluster.nodes[0].kill();
-    eventually("the death being noticed", || {
+    eventually("the failure to be detected", || {
         let members = cluster.client(1).call("NODE LIST");
         let dead = elements(&members).iter().find(|member| *field(member, "name") == bulk("n0"))?;
         matches!(field(dead, "alive"), Value::Boolean(false) | Value::Integer(0)).then_some(())

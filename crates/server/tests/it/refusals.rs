@@ -119,7 +119,7 @@ fn commands_behind_a_refusal_by_outdated_users_do_not_run() {
     assert!(greeter.call("HELLO 3 AUTH reader pw").is_error());
     assert!(careful.call("AUTH reader pw").is_error());
     assert_refused(careful.call("CLIENT CONSISTENCY strong"), "NOAUTH");
-    assert!(careful.try_call("AUTH reader pw").is_err(), "it would go on without its level");
+    assert!(careful.try_call("AUTH reader pw").is_err(), "it would continue without its consistency level");
 
     isolate(&cluster, "HEAL");
     cluster.wait_until_serving(2);

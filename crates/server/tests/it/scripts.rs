@@ -44,7 +44,7 @@ fn script_runs_on_its_keys_leader_in_every_strategy() {
         }
     }
     let refused = eval(&mut first, "EVAL", "return 1", &["{x}a", "p:{x}b"], &[]);
-    assert!(refused.is_error(), "keys of keyspaces that are replicated apart: {refused:?}");
+    assert!(refused.is_error(), "the keys are in separately replicated keyspaces: {refused:?}");
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn script_publishes_after_it_is_done() {
     let unlock = "if redis.call('hexists', KEYS[1], ARGV[2]) == 0 then return nil end \
                   redis.call('del', KEYS[1]) redis.call(ARGV[3], KEYS[2], ARGV[1]) return 1";
     let keys = ["{lock}", "{lock}:channel"];
-    eventually("it is heard", || {
+    eventually("the message to arrive", || {
         client.call("HSET {lock} me 1");
         assert_eq!(eval(&mut client, "EVAL", unlock, &keys, &["0", "me", "publish"]), Value::Integer(1));
         assert_eq!(eval(&mut client, "EVAL", unlock, &keys, &["0", "me", "publish"]), Value::Null);
@@ -162,8 +162,9 @@ fn function_loaded_on_one_node_runs_on_all() {
     }
     cluster.nodes[1].kill();
     cluster.nodes[1].start(StartMode::Normal);
-    let mut client = eventually("the node is there", || Client::connect(cluster.nodes[1].port).ok());
-    eventually("it has read the catalogue", || {
+    let mut client =
+        eventually("the node to accept connections", || Client::connect(cluster.nodes[1].port).ok());
+    eventually("the node to load the catalogue", || {
         (client.try_call("FCALL look 1 sum").ok()? == bulk("6")).then_some(())
     });
     assert_eq!(client.call("FUNCTION FLUSH"), Value::OK);

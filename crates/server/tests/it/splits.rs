@@ -19,7 +19,7 @@ fn partitions(cluster: &Cluster, node: usize) -> usize {
 
 fn wait_for(cluster: &Cluster, wanted: usize) {
     for node in 0..cluster.nodes.len() {
-        eventually("as many partitions as are wanted, by the catalogue", || {
+        eventually("the catalogue to show the expected partition count", || {
             let known = !cluster.client(node).call("NODE SETTING").is_error();
             (known && partitions(cluster, node) == wanted).then_some(())
         });
@@ -62,7 +62,7 @@ fn scan(client: &mut Client) -> BTreeSet<Vec<u8>> {
         let [Value::Bulk(next), keys] = elements(&reply) else { panic!("{reply:?}") };
         for key in elements(keys) {
             let Value::Bulk(key) = key else { panic!("{key:?}") };
-            assert!(found.insert(key.to_vec()), "{key:?} came twice");
+            assert!(found.insert(key.to_vec()), "{key:?} was returned twice");
         }
         cursor = String::from_utf8_lossy(next).into_owned();
         if cursor == "0" {
@@ -109,7 +109,7 @@ fn splits_under_load_lose_refuse_and_reorder_nothing() {
         assert_eq!(cluster.client(2).call("NODE SETTING partitions 13"), Value::OK);
         wait_for(&cluster, 13);
         drop(guard);
-        counters.into_iter().map(|counter| counter.join().expect("a counter went on")).collect()
+        counters.into_iter().map(|counter| counter.join().expect("the counter does not panic")).collect()
     });
     assert_complete(&cluster, &names, &counts);
 
@@ -150,7 +150,7 @@ fn keyspace_is_dropped_completely_during_splits() {
             assert!(!text.contains("keys were deleted") || text.starts_with("UNKNOWN"), "{text}");
             text.contains("TRYAGAIN")
         };
-        let dropped = eventually("the end of the keyspace", || {
+        let dropped = eventually("the keyspace to be dropped", || {
             Some(client.call("KEYSPACE DROP s: s:")).filter(|reply| !is_split(reply))
         });
         assert_eq!(dropped, Value::OK);

@@ -62,7 +62,7 @@ fn node_of_another_cluster_is_rejected() {
         eventually("the reason in the log", || cluster.nodes[node].log().contains(text).then_some(()));
     }
     let reply = cluster.client(2).call("GET a");
-    assert!(reply.is_error(), "it is alone: {reply:?}");
+    assert!(reply.is_error(), "the node has no peers: {reply:?}");
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn node_list_order_and_later_edits_do_not_matter() {
     node.reconfigure("[[nodes]]\nname = \"n0\"", fourth);
     node.start(StartMode::Normal);
     cluster.wait_until_serving(1);
-    assert_eq!(voters(&cluster, 1), voters(&cluster, 0), "the list is for founders");
+    assert_eq!(voters(&cluster, 1), voters(&cluster, 0), "the list only matters for founding");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn wiped_node_must_be_rebuilt_and_then_holds_everything() {
     let mut client = cluster.client(2);
     for key in 0..200 {
         let expected = bulk(&key.to_string());
-        eventually("an answer", || (client.call(&format!("GET k{key}")) == expected).then_some(()));
+        eventually("a reply", || (client.call(&format!("GET k{key}")) == expected).then_some(()));
     }
     // The old identity stays retired, even on a node that restarts.
     cluster.nodes[1].start(StartMode::Normal);

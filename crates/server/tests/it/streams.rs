@@ -24,7 +24,7 @@ fn wait(cluster: &Cluster, node: usize, command: &str) -> Client {
 fn entry_wakes_all_readers_but_one_consumer_per_group() {
     let cluster = Cluster::start(3, "");
     let mut writer = cluster.client(0);
-    eventually("it serves", || (writer.call("XADD s 1 f old") == bulk("1-0")).then_some(()));
+    eventually("the node to serve", || (writer.call("XADD s 1 f old") == bulk("1-0")).then_some(()));
     let mut readers: Vec<Client> =
         (0..3).map(|node| wait(&cluster, node, "XREAD BLOCK 0 STREAMS other{s} s $ $")).collect();
     // A blocking read is renewed after a second, and `$` must keep its original meaning.
@@ -74,7 +74,9 @@ fn entry_wakes_all_readers_but_one_consumer_per_group() {
 fn pending_entries_survive_node_failures() {
     let mut cluster = Cluster::start(3, "");
     let mut client = cluster.client(0);
-    eventually("it serves", || (client.call("XGROUP CREATE s g $ MKSTREAM") == Value::OK).then_some(()));
+    eventually("the node to serve", || {
+        (client.call("XGROUP CREATE s g $ MKSTREAM") == Value::OK).then_some(())
+    });
     for id in 1..=300 {
         client.call(&format!("XADD s {id} f v{id}"));
     }
@@ -84,7 +86,7 @@ fn pending_entries_survive_node_failures() {
     );
     for node in [1, 2] {
         cluster.nodes[node].kill();
-        let pending = eventually("the others go on", || match client.call("XPENDING s g") {
+        let pending = eventually("the remaining nodes to serve", || match client.call("XPENDING s g") {
             Value::Array(summary) => Some(summary),
             _ => None,
         });

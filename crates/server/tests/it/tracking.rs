@@ -20,21 +20,21 @@ fn next_invalidation(client: &mut Client) -> Option<Vec<Value>> {
             Value::Array(keys) => Some(keys.clone()),
             _ => None,
         },
-        other => panic!("{other:?} tells of no key"),
+        other => panic!("{other:?} is not an invalidation"),
     }
 }
 
 /// Asserts that the next invalidation is for this key alone, or for all keys.
 fn assert_invalidated(client: &mut Client, key: &str) {
     let keys = next_invalidation(client);
-    assert!(keys.as_ref().is_none_or(|keys| *keys == [bulk(key)]), "{keys:?} and not {key}");
+    assert!(keys.as_ref().is_none_or(|keys| *keys == [bulk(key)]), "expected {key}, got {keys:?}");
 }
 
 /// Runs a command, applying any invalidations that precede its reply to the cache `cache`.
 fn call_with_cache(client: &mut Client, cache: &mut [Option<Value>], command: &str) -> Value {
-    client.send(format!("{command}\r\n").as_bytes()).expect("it takes it");
+    client.send(format!("{command}\r\n").as_bytes()).expect("send");
     loop {
-        let words = match client.read().expect("it answers") {
+        let words = match client.read().expect("a reply") {
             Value::Push(words) => words,
             reply => return reply,
         };
@@ -90,7 +90,7 @@ fn no_stale_value_stays_cached() {
                 }
                 let mut reader = cluster.client(node);
                 let present: Vec<Value> = (0..10).map(|at| reader.call(&format!("GET k{at}"))).collect();
-                eventually("what is kept is what is there", || {
+                eventually("the cache to match the data", || {
                     call_with_cache(&mut client, &mut cache, "PING");
                     cache
                         .iter()

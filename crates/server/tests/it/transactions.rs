@@ -40,7 +40,7 @@ fn queueing_error_aborts_the_transaction() {
         assert_eq!(client.call("MULTI"), Value::OK);
         assert_eq!(client.call("SET {slot}a 1"), queued());
         assert!(client.call(wrong).is_error(), "{wrong}");
-        let Value::Error(text) = client.call("EXEC") else { panic!("EXEC after {wrong} went ahead") };
+        let Value::Error(text) = client.call("EXEC") else { panic!("EXEC ran after {wrong}") };
         assert!(text.starts_with("EXECABORT"), "{text}");
         assert_eq!(client.call("EXISTS {slot}a"), Value::Integer(0), "after {wrong}");
     }
@@ -82,7 +82,7 @@ fn changed_watched_key_aborts_the_transaction() {
     assert_eq!(ours.call("EXEC"), Value::Array(vec![Value::Integer(8)]));
     assert!(ours.call("WATCH a b c d").is_error(), "several slots");
     assert_eq!(ours.call("MULTI"), Value::OK);
-    assert_eq!(ours.call("EXEC"), Value::Array(Vec::new()), "that was refused, and nothing is left of it");
+    assert_eq!(ours.call("EXEC"), Value::Array(Vec::new()), "the refused WATCH has no lasting effect");
 }
 
 /// Many clients increment a counter with `WATCH` and `EXEC` through all nodes, and no increment is lost.
@@ -127,7 +127,7 @@ fn queued_write_is_refused_after_its_key_changes_keyspace() {
     let (mut client, mut other) = (cluster.client(0), cluster.client(0));
     assert_eq!(client.call("MULTI"), Value::OK);
     assert_eq!(client.call("SET cart:1 x"), queued());
-    crate::support::eventually("the keyspace is made", || {
+    crate::support::eventually("the keyspace to be created", || {
         (other.call("KEYSPACE CREATE cart: STRATEGY primary-replica ACK async") == Value::OK).then_some(())
     });
     let refused = "TRYAGAIN keyspaces or partitions changed meanwhile, nothing was done";
@@ -149,7 +149,7 @@ fn single_group_keyspace_allows_cross_slot_commands() {
     });
     for node in 0..3 {
         let mut client = cluster.client(node);
-        eventually("the keyspace is known", || {
+        eventually("the keyspace to reach the node", || {
             (client.call("RENAME rq:none rq:other") == Value::error("ERR no such key")).then_some(())
         });
         assert_eq!(client.call("WATCH rq:a rq:b"), Value::OK);
@@ -176,9 +176,9 @@ fn single_group_keyspace_allows_cross_slot_commands() {
 fn blocked_move_loses_nothing_when_a_keyspace_is_created() {
     let cluster = Cluster::start(3, "partitions = 1");
     let (mut client, mut blocked) = (cluster.client(0), cluster.client(1));
-    assert_eq!(client.call("RPUSH any:1 x"), Value::Integer(1), "it is served");
+    assert_eq!(client.call("RPUSH any:1 x"), Value::Integer(1), "the partition serves");
     blocked.send(b"BLMOVE source done:1 LEFT RIGHT 0\r\n").unwrap();
-    eventually("it waits", || {
+    eventually("the client to block", || {
         let Value::Bulk(list) = cluster.client(1).call("CLIENT LIST") else { panic!("a list") };
         String::from_utf8_lossy(&list).contains("flags=b").then_some(())
     });
@@ -187,7 +187,7 @@ fn blocked_move_loses_nothing_when_a_keyspace_is_created() {
         (created == Value::OK).then_some(())
     });
     client.call("RPUSH source x");
-    let Value::Error(text) = blocked.read().unwrap() else { panic!("it took it to where nobody looks") };
+    let Value::Error(text) = blocked.read().unwrap() else { panic!("the element was moved to a hidden key") };
     assert!(text.starts_with("TRYAGAIN"), "{text}");
     assert_eq!(client.call("LRANGE source 0 -1"), Value::Array(vec![bulk("x")]));
 }

@@ -28,7 +28,7 @@ pub fn check(history: &History) -> Result<(), String> {
     let mut values: Vec<u64> = history.increments.iter().map(|(_, value)| *value).collect();
     values.sort_unstable();
     if let Some(duplicate) = values.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(format!("two increments were both answered with {}", duplicate[0]));
+        return Err(format!("two increments both returned {}", duplicate[0]));
     }
     let mut seen: Vec<(Interval, u64, bool)> = Vec::new();
     seen.extend(history.increments.iter().map(|&(interval, value)| (interval, value, true)));
@@ -39,7 +39,7 @@ pub fn check(history: &History) -> Result<(), String> {
     let possible = acknowledged + history.unknown.len() as u64;
     match history.last {
         Some(last) if last < acknowledged => {
-            Err(format!("{acknowledged} increments were acknowledged and the counter ended at {last}"))
+            Err(format!("{acknowledged} increments were acknowledged but the counter ended at {last}"))
         }
         Some(last) if last > possible => Err(format!(
             "the counter ended at {last}, with {acknowledged} increments acknowledged and {} unknown",
@@ -58,7 +58,7 @@ fn check_bounds(history: &History, seen: &[(Interval, u64, bool)]) -> Result<(),
         let possible = invocations.partition_point(|&at| at <= interval.returned) as u64;
         if *value > possible {
             return Err(format!(
-                "{value} was seen at {} ns, when only {possible} increments had been asked for",
+                "{value} was seen at {} ns, when only {possible} increments had been invoked",
                 interval.returned
             ));
         }

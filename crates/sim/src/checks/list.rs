@@ -44,7 +44,7 @@ pub fn check(history: &History) -> Result<(), String> {
     };
     if let Some((interval, read)) = history.reads.iter().find(|(_, read)| !last.starts_with(read.as_str())) {
         return Err(format!(
-            "a read at {}..{} ns saw {read:?}, which is no beginning of {last:?}",
+            "a read at {}..{} ns saw {read:?}, which is not a prefix of {last:?}",
             interval.invoked, interval.returned
         ));
     }
@@ -58,18 +58,22 @@ pub fn check(history: &History) -> Result<(), String> {
                 seen.push((*interval, end, true));
             }
             (Outcome::Counted(count), Some((_, number))) => {
-                return Err(format!("{element} was answered with {count} and is the {number}th in {last:?}"));
+                return Err(format!(
+                    "appending {element} returned {count}, but it is element {number} of {last:?}"
+                ));
             }
             (Outcome::Done(length), Some((end, _))) => {
-                return Err(format!("{element} was answered with {length} and ends at {end} in {last:?}"));
+                return Err(format!(
+                    "appending {element} returned {length}, but it ends at {end} in {last:?}"
+                ));
             }
             // Without a final value, the longest read may be older than the append.
             (Outcome::Done(_) | Outcome::Counted(_), None) if history.last.is_none() => {}
             (Outcome::Done(_) | Outcome::Counted(_), None) => {
-                return Err(format!("{element} was acknowledged at {} ns and is lost", interval.returned));
+                return Err(format!("{element} was acknowledged at {} ns but is missing", interval.returned));
             }
             (Outcome::Refused, Some(_)) => {
-                return Err(format!("{element} was refused at {} ns and is there", interval.returned));
+                return Err(format!("{element} was refused at {} ns but is present", interval.returned));
             }
             (Outcome::Unknown, Some((end, _))) => seen.push((Interval::open(interval.invoked), end, true)),
             (Outcome::Refused | Outcome::Unknown, None) => {}
@@ -123,12 +127,12 @@ mod tests {
             ("unknown either way", history(&[(1, 2, "a;", Unknown), (3, 4, "b;", Unknown)], &[], "b;"), true),
             ("lost", history(&[(1, 2, "a;", Done(2)), (3, 4, "b;", Done(4))], &[], "a;"), false),
             ("twice", history(&[(1, 2, "a;", Done(2))], &[], "a;a;"), false),
-            ("refused and there", history(&[(1, 2, "a;", Refused)], &[], "a;"), false),
+            ("refused but present", history(&[(1, 2, "a;", Refused)], &[], "a;"), false),
             ("a stale read", history(&[(1, 2, "a;", Done(2))], &[(3, 4, "")], "a;"), false),
-            ("a read of another past", history(&[(1, 2, "a;", Done(2))], &[(1, 4, "b;")], "a;"), false),
+            ("a divergent read", history(&[(1, 2, "a;", Done(2))], &[(1, 4, "b;")], "a;"), false),
             ("counted", history(&[(1, 2, "a;", Counted(1)), (3, 4, "b;", Counted(2))], &[], "a;b;"), true),
-            ("counted wrong", history(&[(1, 2, "a;", Counted(2))], &[], "a;"), false),
-            ("a wrong answer", history(&[(1, 2, "a;", Done(4))], &[], "a;"), false),
+            ("a wrong count", history(&[(1, 2, "a;", Counted(2))], &[], "a;"), false),
+            ("a wrong length", history(&[(1, 2, "a;", Done(4))], &[], "a;"), false),
             (
                 "against real time",
                 history(&[(3, 4, "a;", Done(2)), (1, 2, "b;", Done(4))], &[], "a;b;"),

@@ -139,7 +139,7 @@ fn check_monotonic(observations: &[(Interval, u64, bool)]) -> Result<(), String>
         if let Some(highest) = highest
             && (*value < highest || (*is_write && *value == highest))
         {
-            let action = if *is_write { "a write made" } else { "a read saw" };
+            let action = if *is_write { "a write produced" } else { "a read saw" };
             return Err(format!(
                 "{action} {value} at {}..{} ns, after {highest} had been seen",
                 interval.invoked, interval.returned

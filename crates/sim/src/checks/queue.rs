@@ -37,15 +37,18 @@ pub fn check(history: &History) -> Result<(), String> {
     let left = history.last.iter().flatten().map(|element| (Interval::open(u64::MAX), *element));
     for (interval, element) in popped.chain(left) {
         match pushed.get(&element) {
-            None => return Err(format!("{element} came out, and was not put in")),
+            None => return Err(format!("{element} appeared but was never pushed")),
             Some(push) if push.invoked > interval.returned => {
-                return Err(format!("{element} came out at {} ns, before it was put in", interval.returned));
+                return Err(format!(
+                    "{element} was popped at {} ns, before it was pushed",
+                    interval.returned
+                ));
             }
             Some(_) => {}
         }
         if let Some(before) = removed_at.insert(element, interval.invoked) {
             let when = |at| if at == u64::MAX { "at the end".to_owned() } else { format!("at {at} ns") };
-            return Err(format!("{element} came out twice, {} and {}", when(before), when(interval.invoked)));
+            return Err(format!("{element} appeared twice, {} and {}", when(before), when(interval.invoked)));
         }
     }
     check_losses(history, &removed_at)?;
@@ -59,7 +62,7 @@ pub fn check(history: &History) -> Result<(), String> {
             };
             if was_queued && is_wrong {
                 return Err(format!(
-                    "a pop at {}..{} ns gave {found:?}, though {element} was there before",
+                    "a pop at {}..{} ns returned {found:?}, although {element} was queued earlier",
                     pop.invoked, pop.returned
                 ));
             }
@@ -75,7 +78,7 @@ fn check_losses(history: &History, removed_at: &BTreeMap<u64, u64>) -> Result<()
     let lost: Vec<u64> = history.pushes.iter().filter(is_lost).map(|(_, element)| *element).collect();
     let unknown = history.pops.iter().filter(|(interval, _)| !interval.is_closed()).count();
     match history.last.is_some() && lost.len() > unknown {
-        true => Err(format!("{lost:?} are gone, with {unknown} pops of unknown outcome")),
+        true => Err(format!("{lost:?} are missing, with {unknown} pops of unknown outcome")),
         false => Ok(()),
     }
 }
@@ -101,18 +104,22 @@ mod tests {
         let cases = [
             ("in order", history(&two, &[(5, 6, Some(1)), (7, 8, Some(2)), (9, 10, None)], &[]), true),
             ("left", history(&two, &[(5, 6, Some(1))], &[2]), true),
-            ("at once", history(&[(1, 9, 1), (2, 8, 2)], &[(10, 11, Some(2)), (12, 13, Some(1))], &[]), true),
-            ("perhaps put in", history(&[(1, OPEN, 1)], &[(5, 6, None), (7, 8, Some(1))], &[]), true),
-            ("perhaps taken out", history(&two, &[(5, OPEN, None)], &[2]), true),
+            (
+                "concurrent pushes",
+                history(&[(1, 9, 1), (2, 8, 2)], &[(10, 11, Some(2)), (12, 13, Some(1))], &[]),
+                true,
+            ),
+            ("unknown push", history(&[(1, OPEN, 1)], &[(5, 6, None), (7, 8, Some(1))], &[]), true),
+            ("unknown pop", history(&two, &[(5, OPEN, None)], &[2]), true),
             ("nothing yet", history(&[(1, 4, 1)], &[(2, 3, None)], &[1]), true),
-            ("taken out twice", history(&two, &[(5, 6, Some(1)), (7, 8, Some(1))], &[2]), false),
-            ("taken out and there", history(&two, &[(5, 6, Some(1))], &[1, 2]), false),
-            ("there twice", history(&two, &[], &[1, 2, 2]), false),
+            ("popped twice", history(&two, &[(5, 6, Some(1)), (7, 8, Some(1))], &[2]), false),
+            ("popped but present", history(&two, &[(5, 6, Some(1))], &[1, 2]), false),
+            ("present twice", history(&two, &[], &[1, 2, 2]), false),
             ("lost", history(&two, &[(5, 6, Some(1))], &[]), false),
             ("two lost by one pop", history(&two, &[(5, OPEN, None)], &[]), false),
-            ("out of nowhere", history(&two, &[(5, 6, Some(3))], &[1, 2]), false),
-            ("out of the future", history(&[(3, 4, 1)], &[(1, 2, Some(1))], &[]), false),
-            ("the second first", history(&two, &[(5, 6, Some(2))], &[1]), false),
+            ("never pushed", history(&two, &[(5, 6, Some(3))], &[1, 2]), false),
+            ("popped before its push", history(&[(3, 4, 1)], &[(1, 2, Some(1))], &[]), false),
+            ("out of order", history(&two, &[(5, 6, Some(2))], &[1]), false),
             ("nothing found", history(&two, &[(5, 6, None)], &[1, 2]), false),
         ];
         for (name, history, legal) in cases {

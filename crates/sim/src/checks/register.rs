@@ -229,7 +229,7 @@ fn check_values_have_writers(history: &[Observed]) -> Result<(), String> {
         let Some(value) = observed.1.observed() else { continue };
         let writer = history.iter().find(|(_, operation)| operation.written() == Some(value));
         match writer {
-            None => return Err(format!("nobody wrote what this saw: {}", describe(observed))),
+            None => return Err(format!("read a value that was never written: {}", describe(observed))),
             Some(writer) if writer.0.invoked > observed.0.returned => {
                 return Err(format!("{} saw {}, which came later", describe(observed), describe(writer)));
             }
@@ -272,10 +272,10 @@ mod tests {
         assert!(legal(&[(1, 4, write(1)), (2, 3, Read { value: None })]));
         assert!(!legal(&[(1, 2, write(1)), (3, 4, Read { value: None })]), "a lost write");
         assert!(!legal(&[(1, 2, write(1)), (3, 4, write(2)), (5, 6, read(1))]), "a stale read");
-        assert!(!legal(&[(1, 2, read(7))]), "a value that nobody wrote");
+        assert!(!legal(&[(1, 2, read(7))]), "a value that was never written");
         let flip_flop =
             [(1, 9, write(1)), (1, 9, write(2)), (2, 3, read(1)), (4, 5, read(2)), (6, 7, read(1))];
-        assert!(!legal(&flip_flop), "reads that go back");
+        assert!(!legal(&flip_flop), "non-monotonic reads");
     }
 
     #[test]
@@ -292,7 +292,7 @@ mod tests {
             (5, 6, Read { value: None }),
         ];
         assert!(legal(&vanished), "it expired unseen");
-        assert!(legal(&presence), "it explains why another write found something");
+        assert!(legal(&presence), "it explains why a conditional write found the key");
     }
 
     #[test]
@@ -300,13 +300,13 @@ mod tests {
         let set = Write { value: 1, lives_until: Some(10) };
         assert!(legal(&[(1, 2, set.clone()), (11, 12, Read { value: None })]));
         assert!(legal(&[(1, 2, set.clone()), (11, 12, read(1))]));
-        assert!(!legal(&[(1, 2, set.clone()), (4, 5, Read { value: None })]), "gone too early");
+        assert!(!legal(&[(1, 2, set.clone()), (4, 5, Read { value: None })]), "expired too early");
         assert!(
             !legal(&[(1, 2, set.clone()), (11, 12, Read { value: None }), (13, 14, read(1))]),
-            "came back"
+            "reappeared after expiry"
         );
         let kept = [(1, 2, set), (3, 4, Persist { found: Some(true) }), (11, 12, Read { value: None })];
-        assert!(!legal(&kept), "made to stay and gone");
+        assert!(!legal(&kept), "expired after PERSIST");
         let due = Write { value: 1, lives_until: Some(0) };
         let race =
             [(1, 2, due), (3, 8, Delete { found: Some(true) }), (4, 7, Persist { found: Some(false) })];
@@ -315,10 +315,7 @@ mod tests {
         let persist = || Persist { found: Some(true) };
         let again =
             [(1, 2, write(1)), (3, 4, expire()), (5, 8, expire()), (6, 7, persist()), (9, 10, persist())];
-        assert!(
-            legal(&again),
-            "a second expiry that changed nothing at first sight, but did after the first was undone"
-        );
+        assert!(legal(&again), "the second PEXPIRE must be ordered after the first PERSIST");
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub fn check(history: &History) -> Result<(), String> {
         let possible = invocations.partition_point(|at| *at <= returned) as u64;
         if value > possible {
             return Err(format!(
-                "{value} was seen at {returned} ns, when only {possible} increments had been asked for"
+                "{value} was seen at {returned} ns, when only {possible} increments had been invoked"
             ));
         }
     }
@@ -89,13 +89,13 @@ mod tests {
         let with = |more: Step| [written.clone(), vec![more]].concat();
         let session = Some(Consistency::Session);
         assert!(check(&with(step(1, 30, session, 1))).is_err(), "its own write");
-        assert!(check(&with(step(2, 30, session, 1))).is_ok(), "of another session");
+        assert!(check(&with(step(2, 30, session, 1))).is_ok(), "another session's write");
         assert!(check(&with(step(1, 30, Some(Consistency::Eventual), 0))).is_ok());
         assert!(check(&with(step(2, 30, Some(Consistency::Bounded(15)), 1))).is_ok());
         assert!(check(&with(step(2, 30, Some(Consistency::Bounded(5)), 1))).is_err(), "too old");
         assert!(check(&with(step(2, 30, Some(Consistency::Strong), 1))).is_err());
-        assert!(check(&with(step(2, 30, session, 3))).is_err(), "nobody wrote that");
+        assert!(check(&with(step(2, 30, session, 3))).is_err(), "never written");
         let monotonic = [with(step(2, 30, session, 2)), vec![step(2, 40, session, 1)]].concat();
-        assert!(check(&monotonic).is_err(), "it had seen more");
+        assert!(check(&monotonic).is_err(), "non-monotonic read");
     }
 }

@@ -106,7 +106,7 @@ fn value_number(bytes: &[u8]) -> Result<u64, Violation> {
     let number = text.split(':').next().and_then(|number| number.parse().ok());
     match number {
         Some(number) if value_text(number) == text => Ok(number),
-        _ => Err(Violation::new("value", format!("{text:?} was never written by anyone"))),
+        _ => Err(Violation::new("value", format!("{text:?} was never written"))),
     }
 }
 
@@ -540,8 +540,10 @@ impl Intent {
                 let values = array(reply, 2)?;
                 let (a, b) = (optional_value(&values[0])?, optional_value(&values[1])?);
                 if a != b {
-                    let text =
-                        format!("{tag}: one read saw {a:?} and {b:?}, which are only written together");
+                    let text = format!(
+                        "{tag}: one read saw {a:?} and {b:?}, although the keys are only written \
+                             together"
+                    );
                     return Err(Violation::new("atomicity", text));
                 }
                 register(tag, Operation::Read { value: a });
@@ -593,7 +595,7 @@ impl Intent {
 }
 
 fn expect(reply: &Value, condition: bool) -> Result<(), Violation> {
-    if condition { Ok(()) } else { Err(Violation::new("reply", format!("unexpected answer {reply:?}"))) }
+    if condition { Ok(()) } else { Err(Violation::new("reply", format!("unexpected reply {reply:?}"))) }
 }
 
 /// Parses a register's value from the reply to `GET` or a similar command.
@@ -635,7 +637,7 @@ fn counter_value(reply: &Value) -> Result<u64, Violation> {
     if text.is_empty() {
         return Ok(0);
     }
-    text.parse().map_err(|_| Violation::new("reply", format!("{text:?} is no counter")))
+    text.parse().map_err(|_| Violation::new("reply", format!("{text:?} is not a counter value")))
 }
 
 fn text(reply: &Value) -> Result<String, Violation> {
@@ -661,6 +663,6 @@ fn flag(reply: &Value) -> Result<bool, Violation> {
 fn array(reply: &Value, length: usize) -> Result<&[Value], Violation> {
     match reply {
         Value::Array(values) if values.len() == length => Ok(values),
-        _ => Err(Violation::new("reply", format!("{reply:?} instead of {length} values"))),
+        _ => Err(Violation::new("reply", format!("expected {length} values, got {reply:?}"))),
     }
 }

@@ -213,7 +213,7 @@ impl Client {
             let value = decoded.map_err(|error| Violation::new("resp", error.to_string()))?;
             let Some(value) = value else { return Ok(Next::Wait) };
             let Some(running) = &mut self.running else {
-                return Err(Violation::new("replies", format!("an answer that nobody asked for: {value:?}")));
+                return Err(Violation::new("replies", format!("unsolicited reply: {value:?}")));
             };
             running.replies.push(value);
             if running.replies.len() == running.expected_replies {
@@ -320,10 +320,7 @@ impl Client {
     fn on_repeated(&mut self, running: Operation, outcome: Outcome, shared: &mut Shared) -> Next {
         if outcome == Outcome::Done && running.first_reply.as_ref() != running.replies.last() {
             let (first, second) = (&running.first_reply, running.replies.last());
-            let text = format!(
-                "{:?} was answered with {first:?}, and when sent again with {second:?}",
-                running.intent
-            );
+            let text = format!("{:?} returned {first:?}, but {second:?} when repeated", running.intent);
             let key = running.intent.token_key().cloned().unwrap_or_default();
             shared.history.idempotence_violations.insert(key, text);
         }

@@ -622,7 +622,7 @@ fn transaction(
 /// Converts a reply to [`Call::Fingerprint`] into watches; `None` if the call failed.
 fn watches_of(keys: &[Bytes], value: &Value) -> Result<Option<Vec<Watch>>, Violation> {
     let Value::Array(fingerprints) = value else { return Ok(None) };
-    let violation = || Violation::new("replies", format!("no fingerprints: {value:?}"));
+    let violation = || Violation::new("replies", format!("expected fingerprints: {value:?}"));
     let mut watches = Vec::new();
     for (key, fingerprint) in keys.iter().zip(fingerprints) {
         let Value::Bulk(bytes) = fingerprint else { return Err(violation()) };
@@ -660,7 +660,7 @@ mod tests {
         let partitions = keys.map(|key| placement.group_at(placement.location_of(key.as_bytes())));
         assert_ne!(partitions[0], partitions[1]);
         for (connection, key) in (0..).zip(keys) {
-            assert_eq!(execute(connection, &format!("GET {key}")), [None], "nobody tells what it shows");
+            assert_eq!(execute(connection, &format!("GET {key}")), [None], "no position is requested");
             execute(connection, "CLIENT CONSISTENCY session");
             assert_eq!(execute(connection, "MGET a b"), [Some(Consistency::Strong); 2], "{key}");
         }

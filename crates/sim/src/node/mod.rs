@@ -131,7 +131,7 @@ impl Node {
             let writes = format.iter().map(write).collect();
             store.write(Batch { number: 1, writes, ..Batch::default() })?;
             if store.is_full() {
-                return Err(store::StoreError("there is no room for a new node".into()));
+                return Err(store::StoreError("no disk space to format a new node".into()));
             }
             store.sync()?;
             drop(store);

@@ -133,7 +133,7 @@ mod tests {
         catalogue.groups.insert(group, founding);
         let nothing = RecoveredGroups::default();
         copies.on_start(NodeId(1), &nothing, &catalogue);
-        assert!(!copies.is_gone(&id), "another one has it");
+        assert!(!copies.is_gone(&id), "another member has it");
         let with = Recovered { entries: [entry.clone()].into_iter().collect(), ..Recovered::empty(group) };
         copies.on_start(NodeId(2), &RecoveredGroups::new(&[with]), &catalogue);
         assert!(!copies.is_gone(&id));
@@ -141,9 +141,9 @@ mod tests {
         copies.on_start(NodeId(2), &RecoveredGroups::new(&[trimmed]), &catalogue);
         assert!(!copies.is_gone(&id));
         copies.on_start(NodeId(2), &nothing, &catalogue);
-        assert!(copies.is_gone(&id), "whoever else has it does not count");
+        assert!(copies.is_gone(&id), "a copy outside the in-sync set does not count");
         copies.on_written(NodeId(1), group, &entry);
-        assert!(copies.is_gone(&id), "for a moment it was");
+        assert!(copies.is_gone(&id), "it stays marked as lost");
         assert_eq!(copies.holders(&id).len(), 3);
     }
 }

@@ -46,7 +46,8 @@ impl Digests {
         Err(Violation::new(
             "digest",
             format!(
-                "at entry {index} of partition {} node {} holds {digest:032x} and node {} held {known:032x}",
+                "at entry {index} of partition {}, node {} has digest {digest:032x} but node {} had \
+                 {known:032x}",
                 partition.0, node.0, first_node.0
             ),
         ))

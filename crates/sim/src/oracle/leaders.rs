@@ -30,7 +30,8 @@ impl Leaders {
             Some(earlier) => Err(Violation::new(
                 "election safety",
                 format!(
-                    "partition {} has two leaders in term {term}: node {} (start {}) and node {} (start {incarnation})",
+                    "partition {} has two leaders in term {term}: node {} (incarnation {}) and node {} \
+                     (incarnation {incarnation})",
                     partition.0, earlier.0.0, earlier.1, node.0
                 ),
             )),

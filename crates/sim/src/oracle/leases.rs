@@ -79,10 +79,16 @@ mod tests {
         let at = |now: u64| move |_: NodeId| Some(Time(now));
         let mut leases = Leases::default();
         assert!(leases.on_lease(p, NodeId(1), 1, Time(10), 0, &at(0)).is_ok());
-        assert!(leases.on_lease(p, NodeId(2), 2, Time(30), 10, &at(10)).is_ok(), "the first has run out");
+        assert!(
+            leases.on_lease(p, NodeId(2), 2, Time(30), 10, &at(10)).is_ok(),
+            "the first lease has expired"
+        );
         assert!(leases.on_lease(PartitionId(1), NodeId(1), 2, Time(30), 10, &at(10)).is_ok());
         assert!(leases.on_lease(p, NodeId(1), 3, Time(40), 20, &at(20)).is_err());
         leases.on_crash(NodeId(2));
-        assert!(leases.on_lease(p, NodeId(1), 3, Time(40), 20, &at(20)).is_ok(), "the dead hold nothing");
+        assert!(
+            leases.on_lease(p, NodeId(1), 3, Time(40), 20, &at(20)).is_ok(),
+            "a crashed node holds no lease"
+        );
     }
 }

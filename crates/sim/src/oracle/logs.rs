@@ -222,9 +222,9 @@ mod tests {
             assert_eq!(logs.on_applied(NodeId(2), P, index, 1, index, 1), Ok(false));
         }
         assert!(logs.on_applied(NodeId(1), P, 3, 1, 3, 1).is_err(), "again");
-        assert!(logs.on_applied(NodeId(2), P, 5, 1, 5, 1).is_err(), "one left out");
+        assert!(logs.on_applied(NodeId(2), P, 5, 1, 5, 1).is_err(), "one skipped");
         logs.on_start(NodeId(1));
-        assert!(logs.on_applied(NodeId(1), P, 2, 2, 2, 2).is_err(), "another one after a restart");
+        assert!(logs.on_applied(NodeId(1), P, 2, 2, 2, 2).is_err(), "a different entry after a restart");
     }
 
     #[test]
@@ -239,7 +239,7 @@ mod tests {
         assert_eq!(logs.on_applied(NodeId(2), P, 3, 2, 7, 2), Ok(true));
         logs.on_start(NodeId(1));
         logs.on_void(NodeId(1), P, 5);
-        assert!(logs.on_leader(NodeId(2), P, 3, 3).is_ok(), "it need not have the fourth");
+        assert!(logs.on_leader(NodeId(2), P, 3, 3).is_ok(), "it need not have the fourth entry");
         // Now the first node is appointed by force.
         assert_eq!(logs.on_forced(P, 4, vec![Some(1), Some(1), Some(1), Some(1), Some(4)]), Some(3));
         assert!(logs.is_void((P, 3, 2)) && !logs.is_void((P, 4, 1)));

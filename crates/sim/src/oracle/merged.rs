@@ -105,7 +105,7 @@ impl MergedOracle {
                     let group_disks: Vec<_> =
                         self.disks.iter().filter(|((_, group), _)| *group == partition).collect();
                     let text =
-                        format!("{dot:?} was acknowledged, and is not on two disks of {group_disks:?}");
+                        format!("{dot:?} was acknowledged but is not on two of the disks {group_disks:?}");
                     return Err(Violation::new("copies", text));
                 }
             }
@@ -122,7 +122,7 @@ impl MergedOracle {
         let Ok(mutation) = CrdtMutation::decode(payload) else { return Ok(()) };
         let name = (partition, mutation.dot);
         if self.sent.get(&name).is_some_and(|sent| sent != payload) {
-            return Err(Violation::new("names", format!("two mutations are called {:?}", mutation.dot)));
+            return Err(Violation::new("names", format!("two mutations have the dot {:?}", mutation.dot)));
         }
         let before = self.logged.insert(name, payload.clone());
         if before.is_some_and(|before| before != payload) {
@@ -184,14 +184,14 @@ impl MergedOracle {
         let Some(before) = self.rounds.get(&(node, partition, round)) else {
             return Err(Violation::new(
                 "quorums",
-                format!("node {} goes on with a round it never began", node.0),
+                format!("node {} completes a round that it never began", node.0),
             ));
         };
         match vector.includes(before) {
             true => Ok(()),
             false => {
                 let text = format!(
-                    "node {} answers from {vector:?} what was asked when {before:?} was acknowledged",
+                    "node {} answers from {vector:?}, but {before:?} was acknowledged before the request",
                     node.0
                 );
                 Err(Violation::new("quorums", text))
@@ -234,10 +234,10 @@ impl MergedOracle {
                 let dot = Dot { counter, ..last };
                 let bytes = self.sent.get(&(partition, dot)).or_else(|| self.logged.get(&(partition, dot)));
                 let Some(mutation) = bytes.and_then(|bytes| CrdtMutation::decode(bytes).ok()) else {
-                    return violation(format!("{dot:?} is applied, and nobody made it"));
+                    return violation(format!("{dot:?} is applied but was never written"));
                 };
                 if !replica.vector().includes(&mutation.vector) {
-                    return violation(format!("{dot:?} is applied, and not what it depends on"));
+                    return violation(format!("{dot:?} is applied without its dependencies"));
                 }
                 all.push(mutation);
             }
@@ -246,7 +246,10 @@ impl MergedOracle {
         let (mut table, mut applied) = (MergedTable::new(), VersionVector::new());
         for mutation in &all {
             if !applied.includes(&mutation.vector) {
-                return violation(format!("{:?} is earlier than what it depends on", mutation.dot));
+                return violation(format!(
+                    "{:?} has an earlier timestamp than its dependencies",
+                    mutation.dot
+                ));
             }
             applied.raise(mutation.dot.origin, mutation.dot.counter);
             table.apply(mutation);
@@ -260,20 +263,20 @@ impl MergedOracle {
             };
             let different = keys.into_iter().find(|key| sorted(&table, key) != sorted(replica.table(), key));
             let difference = different.map(|key| (key, sorted(replica.table(), key), sorted(&table, key)));
-            return violation(format!("it has another state than its mutations come to: {difference:?}"));
+            return violation(format!("the state differs from the result of its mutations: {difference:?}"));
         }
         // In a causally closed state no escrow is negative, so no bounded counter is below zero.
         for (_, key) in replica.table().keys_from(0).filter(|_| bounded) {
             let escrow = consort_data::crdt::bounded::escrow(key, replica.table());
             if escrow.iter().any(|(_, escrow)| *escrow < 0) {
                 let key = String::from_utf8_lossy(key);
-                let text = format!("node {}: the rights to {key} are {escrow:?}", node.0);
+                let text = format!("node {}: the escrow of {key} is {escrow:?}", node.0);
                 return Err(Violation::new("bounds", text));
             }
             let sum: i128 = escrow.iter().map(|(_, escrow)| escrow).sum();
             if sum != replica.table().element(key, CrdtKind::String, b"").sum() {
                 return violation(format!(
-                    "the rights to {} are not what it is",
+                    "the escrow of {} does not sum to its value",
                     String::from_utf8_lossy(key)
                 ));
             }
@@ -296,7 +299,7 @@ impl MergedOracle {
             if let Some(change) = mutation.changes.iter().find(|change| puts_refused(change)) {
                 return Err(Violation::new(
                     "refused writes",
-                    format!("{dot:?} was refused, and is {change:?}"),
+                    format!("{dot:?} was refused but logged as {change:?}"),
                 ));
             }
         }
@@ -325,7 +328,7 @@ impl MergedOracle {
         match missing {
             None => Ok(()),
             Some((_, dot, _)) => {
-                Err(Violation::new("acknowledged writes", format!("{dot:?} was acknowledged, and is gone")))
+                Err(Violation::new("acknowledged writes", format!("{dot:?} was acknowledged but is lost")))
             }
         }
     }

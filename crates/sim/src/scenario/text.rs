@@ -24,7 +24,7 @@ const MAX_CLIENTS: usize = 64;
 impl Scenario {
     /// Serialises the scenario. [`Scenario::from_text`] is the inverse.
     pub fn to_text(&self) -> String {
-        toml::to_string(self).expect("numbers, texts and lists always have a form in TOML")
+        toml::to_string(self).expect("a scenario always serialises to TOML")
     }
 
     /// Parses and validates a scenario.
@@ -45,7 +45,7 @@ impl Scenario {
                 !(1..=MAX_PARTITIONS).contains(&self.partitions),
                 format!("partitions must be 1 to {MAX_PARTITIONS}"),
             ),
-            (self.founders > nodes, "founders must not be more than nodes".to_owned()),
+            (self.founders > nodes, "founders must not exceed nodes".to_owned()),
             (
                 !(1..=nodes).contains(&self.replication_factor),
                 "replication_factor must be 1 to the number of nodes".to_owned(),
@@ -56,7 +56,7 @@ impl Scenario {
                 self.faults
                     .iter()
                     .any(|planned| planned.node.is_some_and(|node| !(1..=nodes).contains(&node))),
-                "a fault names a node that there is not".to_owned(),
+                "a fault names a node that does not exist".to_owned(),
             ),
             (
                 self.faults.iter().any(|planned| planned.at > self.breaks_until),

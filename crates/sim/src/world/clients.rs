@@ -145,7 +145,7 @@ impl World {
             return;
         };
         let id = self.nodes[node].id.0;
-        self.log(|| format!("client {client} asks node {id}: {operation}"));
+        self.log(|| format!("client {client} sends to node {id}: {operation}"));
         let generation = self.nodes[node].generation;
         let random = &mut self.clients[client].random;
         let mut at = self.at + random.between(20_000, 300_000);
@@ -192,7 +192,7 @@ impl World {
             return Ok(());
         }
         self.story.mark(self.at, connection, xxhash_rust::xxh3::xxh3_64(bytes));
-        self.log(|| format!("client {client} is answered {}", String::from_utf8_lossy(bytes).escape_debug()));
+        self.log(|| format!("client {client} receives {}", String::from_utf8_lossy(bytes).escape_debug()));
         if !self.scenario.workload.levels.is_empty() {
             let node = self.clients[client].connection.as_ref().map_or(0, |open| open.node);
             // If the node has crashed, the session's position is lost.
@@ -224,7 +224,7 @@ impl World {
     }
 
     fn abandon_attempt(&mut self, client: usize) -> Result<(), Violation> {
-        self.log(|| format!("client {client} has no answer"));
+        self.log(|| format!("client {client} got no reply"));
         self.disconnect(client);
         let next = self.with_client(client, |this, shared| this.on_connection_lost(shared))?;
         self.schedule_next(client, next);

@@ -28,7 +28,7 @@ impl World {
     pub(super) fn freeze(&mut self, node: usize, lasts: TrueTime) {
         let until = self.nodes[node].paused_until.max(self.at + lasts.min(2500 * MILLISECOND));
         let (id, at) = (self.nodes[node].id.0, self.at);
-        self.log(|| format!("node {id} and its clock stand still for {} ms", (until - at) / MILLISECOND));
+        self.log(|| format!("node {id} and its clock are frozen for {} ms", (until - at) / MILLISECOND));
         self.nodes[node].paused_until = until;
         self.nodes[node].clock.freeze(at, until);
         self.counters.add("clock.frozen");

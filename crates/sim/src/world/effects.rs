@@ -23,12 +23,12 @@ impl World {
     ) -> Result<(), Violation> {
         let id = self.nodes[node].id;
         if !matches!(event, ShardEvent::Applied { .. } | ShardEvent::Lease { .. }) {
-            self.log(|| format!("node {} tells {event:?}", id.0));
+            self.log(|| format!("node {} reports {event:?}", id.0));
         }
         match event {
             ShardEvent::Causal { event: causal::Event::DigestMismatch { from, .. }, .. } => {
                 self.check_merged_replicas()?;
-                let text = format!("node {} says that node {} has another state", id.0, from.0);
+                let text = format!("node {} reports that node {} has a different state", id.0, from.0);
                 return Err(Violation::new("digest", text));
             }
             ShardEvent::QuorumRoundStarted { partition, round } => {
@@ -56,7 +56,7 @@ impl World {
                 self.counters.add("hints.full")
             }
             ShardEvent::Causal { event: causal::Event::Malformed { from }, .. } => {
-                return Err(Violation::new("wire", format!("node {} sent what cannot be read", from.0)));
+                return Err(Violation::new("wire", format!("node {} sent a malformed message", from.0)));
             }
             ShardEvent::Causal { event: causal::Event::Repaired { with_state, .. }, .. } => {
                 let counter =
@@ -94,7 +94,7 @@ impl World {
             }
             ShardEvent::DigestMismatch { partition, index, peer, .. } => {
                 let text = format!(
-                    "node {} says that node {} has another state of partition {} at {index}",
+                    "node {} reports that node {} has a different state of partition {} at {index}",
                     id.0, peer.0, partition.0
                 );
                 return Err(Violation::new("digest", text));

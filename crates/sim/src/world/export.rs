@@ -46,7 +46,7 @@ impl World {
             self.nodes[*node].generation != *generation || self.nodes[*node].process.is_none()
         };
         for request in self.follower.in_flight.keys().copied().filter(is_gone).collect::<Vec<_>>() {
-            self.on_export_reply(request, &Reply::Unknown("the node has died".into()))?;
+            self.on_export_reply(request, &Reply::Unknown("the node crashed".into()))?;
         }
         // It stays with one node for some seconds, and so on one side of a network partition.
         if self.nodes[self.follower.node].process.is_none() || self.random.chance(5) {
@@ -88,14 +88,14 @@ impl World {
     ) -> Result<(), Violation> {
         let Some((group, acknowledged)) = self.follower.in_flight.remove(&request) else { return Ok(()) };
         let answer = ExportReply::from_reply(reply);
-        self.log(|| format!("the export hears of group {:x}: {answer:?}", group.0));
+        self.log(|| format!("export receives from group {:x}: {answer:?}", group.0));
         if let Some(ExportReply::Batch(batch)) = answer
             && (batch.position.term, batch.position.index) < acknowledged
             // A primary deposed by force may not know it yet.
             && self.counters.get("fault.force") == 0
         {
             let text = format!(
-                "group {:x} answers as of {:?}, and {acknowledged:?} was acknowledged",
+                "group {:x} answers as of {:?}, but {acknowledged:?} was acknowledged",
                 group.0, batch.position
             );
             return Err(Violation::new("export", text));
@@ -108,7 +108,7 @@ impl World {
     }
 
     fn end_export(&mut self, end: End) {
-        self.log(|| format!("the export ends: {end}"));
+        self.log(|| format!("export ends: {end}"));
         self.counters.add(match end {
             End::Behind => "export.ended_behind",
             End::RolledBack => "export.ended_taken_back",
@@ -121,7 +121,10 @@ impl World {
         for step in steps {
             match step {
                 Step::Key(key, _) if !self.follower.is_copied && self.follower.keys.contains_key(&key) => {
-                    return Err(Violation::new("export", format!("{key:?} is twice in the copy")));
+                    return Err(Violation::new(
+                        "export",
+                        format!("{key:?} appears twice in the initial copy"),
+                    ));
                 }
                 Step::Key(key, Some(dumped)) => {
                     self.counters.add("export.values");
@@ -172,7 +175,7 @@ impl World {
             if expected != actual {
                 return Err(Violation::new(
                     "export",
-                    format!("{key:?} holds {expected:?}, and {actual:?} at the follower"),
+                    format!("{key:?} is {expected:?} in the cluster but {actual:?} at the follower"),
                 ));
             }
         }

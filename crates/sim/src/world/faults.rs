@@ -67,7 +67,7 @@ impl World {
                 let node = if self.random.chance(700) { self.pick_leader() } else { self.pick_node() };
                 let lasts = lasts.min(2500 * MILLISECOND);
                 let id = self.nodes[node].id.0;
-                self.log(|| format!("node {id} stands still for {} ms", lasts / MILLISECOND));
+                self.log(|| format!("node {id} is paused for {} ms", lasts / MILLISECOND));
                 self.nodes[node].paused_until = self.nodes[node].paused_until.max(self.at + lasts);
                 self.counters.add("fault.pause");
             }
@@ -443,7 +443,7 @@ impl World {
         let call = Call::Admin(Admin::Transfer { to });
         let request = process.frontend.request(partition, call, now);
         self.counters.add("fault.transfer");
-        self.log(|| format!("partition {} is to be led by node {}", partition.0, to.0));
+        self.log(|| format!("transfer leadership of partition {} to node {}", partition.0, to.0));
         self.enqueue(node, generation, Input::Request(request));
     }
 
@@ -514,7 +514,7 @@ impl World {
         }
         let Some(position) = self.nodes[node].disk.flip_bit(seed) else { return };
         let id = self.nodes[node].id.0;
-        self.log(|| format!("#{number} a bit turns over on the disk of node {id}: {position}"));
+        self.log(|| format!("#{number} a bit flips on the disk of node {id}: {position}"));
         self.nodes[node].corrupted = true;
         self.counters.add("disk.rot");
         self.schedule_fault_end(number, lasts, FaultEnd::RestartCorrupted(node));

@@ -33,7 +33,7 @@ impl World {
         }
         let change = self.random.pick(&changes).clone();
         self.counters.add("fault.force");
-        self.log(|| format!("an operator wants {change:?}"));
+        self.log(|| format!("operator requests {change:?}"));
         let (generation, now) = (self.nodes[via].generation, self.nodes[via].now(self.at));
         let Some(process) = self.process(via, generation) else { return };
         if let Ok(Some(call)) = change.call(&known) {

@@ -298,7 +298,7 @@ impl World {
             self.events += 1;
             let seconds = self.at / SECOND;
             if self.events > EVENT_LIMIT + seconds * EVENTS_PER_SECOND {
-                let text = format!("{} events in {seconds} s: something spins", self.events);
+                let text = format!("{} events in {seconds} s: livelock", self.events);
                 return Err(Violation::new("progress", text));
             }
             self.at = at;

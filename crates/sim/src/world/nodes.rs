@@ -72,21 +72,23 @@ impl World {
             }
             Err(StoreError(text)) if self.nodes[node].corrupted => {
                 let id = self.nodes[node].id.0;
-                self.log(|| format!("node {id} does not start: {text}"));
+                self.log(|| format!("node {id} fails to start: {text}"));
                 self.counters.add("disk.rot_found");
                 self.lose_disk(node);
                 return self.start_node(node);
             }
             Err(StoreError(text)) => {
                 let id = self.nodes[node].id.0;
-                return Err(Violation::new("recovery", format!("node {id} does not start: {text}")));
+                return Err(Violation::new("recovery", format!("node {id} fails to start: {text}")));
             }
         };
         let (id, generation) = (self.nodes[node].id, self.nodes[node].generation);
         self.counters.add_many("log.recovered_entries", found.entries);
         self.counters.add_many("log.recovered_snapshots", found.snapshots);
         self.story.mark(self.at, 1, id.0);
-        self.log(|| format!("node {} starts (life {generation}, {} entries found)", id.0, found.entries));
+        self.log(|| {
+            format!("node {} starts (generation {generation}, {} entries recovered)", id.0, found.entries)
+        });
         self.logs.on_start(id);
         if self.scenario.relaxed {
             self.copies.on_start(id, &found.groups, self.operator.newest());
@@ -115,7 +117,7 @@ impl World {
         self.leases.on_crash(id);
         self.story.mark(self.at, 2, id.0);
         self.log(|| {
-            format!("node {} dies ({})", id.0, if power_lost { "power lost" } else { "process only" })
+            format!("node {} crashes ({})", id.0, if power_lost { "power lost" } else { "process only" })
         });
         for connection in process.frontend.open_connections() {
             if let Some(&client) = self.owners.get(&connection) {
@@ -147,7 +149,7 @@ impl World {
         self.counters.add("message.delivered");
         self.story.mark(self.at, from.0 << 32 | identity.0, xxhash_rust::xxh3::xxh3_64(&frame));
         let message = wire::decode(frame)
-            .map_err(|error| Violation::new("wire", format!("a message is not understood: {}", error.0)))?;
+            .map_err(|error| Violation::new("wire", format!("cannot decode a message: {}", error.0)))?;
         self.log(|| format!("{} -> {}  {}", from.0, identity.0, super::effects::summarize(&message)));
         self.enqueue(to, generation, Input::Message { from, incarnation, message });
         Ok(())
@@ -208,8 +210,7 @@ impl World {
         process.immediate_wakes = if at == from { process.immediate_wakes + 1 } else { 0 };
         if process.immediate_wakes > MAX_IMMEDIATE_WAKES {
             let partition = process.shard.wakes_first();
-            let text =
-                format!("node {id} wants to be woken again and again, and does nothing: {partition:?}");
+            let text = format!("node {id} keeps waking without making progress: {partition:?}");
             self.pending_violation.get_or_insert(Violation::new("spin", text));
             return;
         }
@@ -390,7 +391,7 @@ impl World {
         }
         process.reported_full = full;
         let id = self.nodes[node].id.0;
-        self.log(|| format!("node {id}: the disk {}", if full { "is full" } else { "has room again" }));
+        self.log(|| format!("node {id}: the disk {}", if full { "is full" } else { "has space again" }));
         if full {
             self.counters.add("disk.full");
         }
@@ -457,7 +458,7 @@ impl World {
             let id = self.nodes[node].id.0;
             self.log(|| format!("node {id}: {text}"));
             if self.nodes[node].sync_fails.is_none() && !self.nodes[node].corrupted {
-                let text = format!("node {id} stops though nothing was done to its disk: {text}");
+                let text = format!("node {id} stops although no disk fault was injected: {text}");
                 self.pending_violation.get_or_insert(Violation::new("storage", text));
             }
             self.kill_node(node, false);

@@ -69,7 +69,7 @@ fn with_primary_replica(
     let policy = Policy::PrimaryReplica { number: 0, options };
     let (after, _) = Change::CreateKeyspace { prefix: empty_prefix, policy, read: None }
         .apply(&founding)
-        .expect("a keyspace of all keys can be made");
+        .expect("the default keyspace can be created");
     Catalogue { epoch: founding.epoch, ..after }
 }
 
@@ -81,7 +81,7 @@ fn with_multi_primary(mut founding: Catalogue, counters: Counters) -> Catalogue 
     let policy = Policy::MultiPrimary { number: 0, options };
     let (after, _) = Change::CreateKeyspace { prefix: empty_prefix, policy, read: None }
         .apply(&founding)
-        .expect("a keyspace of all keys can be made");
+        .expect("the default keyspace can be created");
     Catalogue { epoch: founding.epoch, ..after }
 }
 
@@ -92,7 +92,7 @@ fn with_leaderless(mut founding: Catalogue, options: Leaderless) -> Catalogue {
     let policy = Policy::Leaderless { number: 0, options };
     let (after, _) = Change::CreateKeyspace { prefix: empty_prefix, policy, read: None }
         .apply(&founding)
-        .expect("a keyspace of all keys can be made");
+        .expect("the default keyspace can be created");
     Catalogue { epoch: founding.epoch, ..after }
 }
 
@@ -155,19 +155,22 @@ impl Operator {
     pub fn unsettled(&self, members: &BTreeMap<PartitionId, (u64, Members)>) -> Option<String> {
         let catalogue = self.newest();
         if let Some(change) = self.pending.first() {
-            return Some(format!("an operator still wants {change:?}"));
+            return Some(format!("the operator's change is still pending: {change:?}"));
         }
         if catalogue.split.is_some() || catalogue.partitions.len() < catalogue.partitions_wanted as usize {
             let pending = catalogue.partitions_wanted;
-            return Some(format!("{:?} is under way, {pending} partitions are wanted", catalogue.split));
+            return Some(format!(
+                "{:?} is in progress, and the target is {pending} partitions",
+                catalogue.split
+            ));
         }
         if let Some((partition, read_replicas)) = catalogue.read_replicas.first_key_value() {
-            return Some(format!("partition {} is still read at {read_replicas:?}", partition.0));
+            return Some(format!("partition {} still has read replicas {read_replicas:?}", partition.0));
         }
         let planned = plan::plan(catalogue);
         for ((partition, record), planned) in (0..).map(PartitionId).zip(&catalogue.partitions).zip(planned) {
             if !record.moving_to.is_empty() || record.replicas != planned {
-                return Some(format!("partition {} is to be on {planned:?}: {record:?}", partition.0));
+                return Some(format!("partition {} should be on {planned:?}: {record:?}", partition.0));
             }
             let mut replicas = record.replicas.clone();
             replicas.sort_unstable();
@@ -193,7 +196,7 @@ impl Operator {
             let is_complete =
                 replicas == group.in_sync && group.witnesses.is_empty() && group.settling.is_empty();
             if !is_complete || planned != group.replicas {
-                return Some(format!("group {:x} is to be on {planned:?}: {group:?}", partition.0));
+                return Some(format!("group {:x} should be on {planned:?}: {group:?}", partition.0));
             }
         }
         for (partition, replica_set) in &catalogue.replica_sets {
@@ -209,7 +212,7 @@ impl Operator {
             };
             let is_settled = replica_set.former_quorums.is_empty();
             if replica_set.members.values().any(is_transitional) || present != planned || !is_settled {
-                return Some(format!("group {:x} is to be on {planned:?}: {replica_set:?}", partition.0));
+                return Some(format!("group {:x} should be on {planned:?}: {replica_set:?}", partition.0));
             }
         }
         let (_, group) = members.get(&CATALOGUE)?;
@@ -248,7 +251,7 @@ impl World {
             _ => None,
         };
         let change = match (kind, waiting) {
-            _ if group_change.is_some() => group_change.expect("it is there"),
+            _ if group_change.is_some() => group_change.expect("checked by the guard"),
             (3 | 5 | 8, _) if self.scenario.alters => self.other_quorums(&catalogue),
             (0..=2, Some(waiting)) => {
                 let node = self.nodes[waiting].id;
@@ -280,7 +283,7 @@ impl World {
             return;
         }
         self.counters.add("fault.catalogue_change");
-        self.log(|| format!("an operator wants {change:?}"));
+        self.log(|| format!("operator requests {change:?}"));
         self.operator.pending.push(change);
     }
 
@@ -289,7 +292,7 @@ impl World {
         const QUORUMS: [(Level, Level); 3] =
             [(Level::Quorum, Level::Quorum), (Level::Count(1), Level::All), (Level::All, Level::Quorum)];
         let (read, write) = QUORUMS[(catalogue.epoch % 3) as usize];
-        let options = self.scenario.leaderless.expect("only such keyspaces have quorums");
+        let options = self.scenario.leaderless.expect("only leaderless keyspaces have quorums");
         self.counters.add("fault.order_about_quorums");
         Change::AlterKeyspace {
             prefix: bytes::Bytes::new(),
@@ -354,7 +357,7 @@ impl World {
             let destination = record.replicas.last().copied().unwrap_or(source);
             self.moved = Some(Move { source, destination, begun: self.events, latest: self.events });
         }
-        self.log(|| format!("an operator wants {change:?}"));
+        self.log(|| format!("operator requests {change:?}"));
         self.operator.pending.push(change);
     }
 
@@ -374,7 +377,7 @@ impl World {
         let id = self.nodes[node].id.0;
         let (PartitionId(parent), at) = known;
         let text = format!(
-            "node {id} splits partition {} at {index} to make {}, which came of {parent} at {at}",
+            "node {id} splits partition {} at {index} to create {}, which was split from {parent} at {at}",
             partition.0, child.0
         );
         Err(Violation::new("split", text))
@@ -391,7 +394,7 @@ impl World {
         let Some(destination) = target.or(others.first().copied()) else { return };
         let to = replicas.iter().map(|&node| if node == source { destination } else { node }).collect();
         let change = Change::Place(vec![(PartitionId(0), to)]);
-        self.log(|| format!("an operator wants {change:?}"));
+        self.log(|| format!("operator requests {change:?}"));
         self.moved = Some(Move { source, destination, begun: self.events, latest: self.events });
         self.operator.pending.push(change);
     }
@@ -468,7 +471,7 @@ impl World {
             self.counters.add("check.catalogues_compared");
             if *known != catalogue {
                 let text = format!(
-                    "node {} has another catalogue of epoch {epoch}: {catalogue:?}, not {known:?}",
+                    "node {} has a different catalogue at epoch {epoch}: {catalogue:?}, not {known:?}",
                     id.0
                 );
                 return Err(Violation::new("catalogue", text));
@@ -479,7 +482,8 @@ impl World {
         for (_, record) in catalogue.placement().in_order() {
             let first = u32::from(record.first_slot);
             if first != next || record.replicas.is_empty() {
-                let text = format!("slot {next} has not exactly one owner in epoch {epoch}: {record:?}");
+                let text =
+                    format!("slot {next} does not have exactly one owner in epoch {epoch}: {record:?}");
                 return Err(Violation::new("catalogue", text));
             }
             next = u32::from(record.last_slot) + 1;

@@ -119,7 +119,8 @@ impl World {
             return Ok(());
         }
         let text = format!(
-            "entry {index} of {:x} in term {term} is acknowledged ({ack_level:?}), and {holders:?} hold it of {in_sync:?}",
+            "entry {index} of {:x} in term {term} is acknowledged ({ack_level:?}), but only {holders:?} of \
+             {in_sync:?} hold it",
             partition.0
         );
         Err(Violation::new("copies", text))
@@ -198,7 +199,7 @@ impl World {
                 for lost in lost {
                     let entry_id = (partition, lost.index, lost.term);
                     if lost.acknowledged == Some(false) && self.acknowledged.contains_key(&entry_id) {
-                        let text = format!("{entry_id:?} was acknowledged, and is listed as if it was not");
+                        let text = format!("{entry_id:?} was acknowledged but is listed as unacknowledged");
                         return Err(Violation::new("lost writes", text));
                     }
                     listed.insert(entry_id);
@@ -211,8 +212,10 @@ impl World {
             .iter()
             .find(|(partition, index, term)| self.logs.term_at(*partition, *index) == Some(*term))
         {
-            let text =
-                format!("entry {index} of {:x} in term {term} is listed as lost, and is there", partition.0);
+            let text = format!(
+                "entry {index} of {:x} in term {term} is listed as lost but is in the log",
+                partition.0
+            );
             return Err(Violation::new("lost writes", text));
         }
         // A removed node's list is lost with it.
@@ -258,7 +261,7 @@ impl World {
                 self.counters.add("check.acknowledged_listed");
                 continue;
             }
-            let listed = if is_listed { "is listed as lost" } else { "is nowhere" };
+            let listed = if is_listed { "is listed as lost" } else { "is missing" };
             let text =
                 format!("entry {index} of {:x} in term {term} was acknowledged and {listed}", partition.0);
             return Err(Violation::new("acknowledged writes", text));

@@ -181,7 +181,8 @@ impl World {
             let Some(replica) = replica.filter(|_| is_member && !is_listed) else { continue };
             if !replica.durable().includes(&required) {
                 let held = replica.durable();
-                let text = format!("no move is listed, but node {} holds {held:?} of {required:?}", id.0);
+                let text =
+                    format!("no move is listed, but node {} holds only {held:?} of {required:?}", id.0);
                 return Err(Violation::new("complete copies", text));
             }
             self.counters.add("check.rebuilt_copies");

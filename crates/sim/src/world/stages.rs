@@ -178,8 +178,10 @@ impl World {
                 if status.quiesced {
                     self.quiesced.insert((node.id, status.partition));
                 } else if !self.quiesced.contains(&(node.id, status.partition)) {
-                    unquiesced_replica =
-                        Some(format!("group {:08x} is not quiet at node {}", status.partition.0, node.id.0));
+                    unquiesced_replica = Some(format!(
+                        "group {:08x} has not quiesced at node {}",
+                        status.partition.0, node.id.0
+                    ));
                 }
             }
         }
@@ -197,7 +199,7 @@ impl World {
             let Some(replica) = replica else { return Some(format!("node {} holds no replica", id.0)) };
             let count = replica.vector().iter().map(|dot| dot.counter).sum::<u64>();
             if replica.durable() != replica.vector() {
-                return Some(format!("what node {} holds is not durable", id.0));
+                return Some(format!("the state of node {} is not durable", id.0));
             }
             let state = (count, replica.table().digest());
             if *first.get_or_insert(state) != state {
@@ -221,11 +223,14 @@ impl World {
             return Some(format!("partition {} has no leader", partition.0));
         };
         if leader.membership.is_joint() || !leader.membership.learners.is_empty() {
-            return Some(format!("partition {} is left with {:?}", partition.0, leader.membership));
+            return Some(format!(
+                "partition {} has an unfinished membership change: {:?}",
+                partition.0, leader.membership
+            ));
         }
         for voter in &leader.membership.voters {
             let Some((_, status)) = statuses.iter().find(|(id, _)| id == voter) else {
-                return Some(format!("partition {}: member {} is nowhere", partition.0, voter.0));
+                return Some(format!("partition {}: member {} has no running replica", partition.0, voter.0));
             };
             if (status.applied, status.digest) != (leader.applied, leader.digest) {
                 return Some(format!(
@@ -239,9 +244,9 @@ impl World {
 
     /// Describes what an overdue stage is waiting for.
     fn describe_stall(&mut self) -> String {
-        let mut text = format!("{:?} should be over by now", self.stage);
+        let mut text = format!("stage {:?} missed its deadline", self.stage);
         for (number, client) in self.clients.iter().enumerate().filter(|(_, client)| !client.is_idle()) {
-            text.push_str(&format!("\n    client {number} wants {}", client.describe()));
+            text.push_str(&format!("\n    client {number} is running {}", client.describe()));
         }
         if self.stage == Stage::Converge && !matches!(self.export_is_complete(), Ok(true)) {
             text.push_str("\n    the export is not complete");

@@ -64,10 +64,10 @@ fn kill_at_each_event(
 ) -> (u64, u64) {
     let scenario = base_scenario(fault, chance, lasts, replaces_silent);
     let baseline = consort_sim::run(&scenario, false);
-    assert_eq!(baseline.violation, None, "without a death");
-    let moved = baseline.moved.expect("it was moved");
+    assert_eq!(baseline.violation, None, "without a crash");
+    let moved = baseline.moved.expect("the partition was moved");
     let events = moved.end - moved.start;
-    assert!((30..20_000).contains(&events), "{events} events of a move");
+    assert!((30..20_000).contains(&events), "the move took {events} events");
     let mut runs = 0;
     for &victim in victims {
         for event in (moved.start..moved.end + 20).step_by(every) {
@@ -90,7 +90,7 @@ fn every(default: usize) -> usize {
 fn move_completes_after_a_brief_crash_at_any_event() {
     for chance in 0..4 {
         let (events, runs) = kill_at_each_event(MOVE, chance, 300 * MILLISECOND, false, every(131));
-        println!("move {chance}: {events} events, {runs} deaths, each for 300 ms");
+        println!("move {chance}: {events} events, {runs} crashes of 300 ms each");
     }
 }
 
@@ -99,7 +99,7 @@ fn move_completes_after_a_brief_crash_at_any_event() {
 fn node_with_a_long_crash_at_any_event_of_a_move_is_replaced() {
     for chance in 0..4 {
         let (events, runs) = kill_at_each_event(MOVE, chance, 9 * SECOND, true, every(199));
-        println!("move {chance}: {events} events, {runs} deaths, each for 9 s");
+        println!("move {chance}: {events} events, {runs} crashes of 9 s each");
     }
 }
 
@@ -107,7 +107,7 @@ fn node_with_a_long_crash_at_any_event_of_a_move_is_replaced() {
 fn split_completes_after_a_brief_crash_at_any_event() {
     for chance in 0..4 {
         let (events, runs) = kill_at_each_event(SPLIT, chance, 300 * MILLISECOND, false, every(131));
-        println!("split {chance}: {events} events, {runs} deaths, each for 300 ms");
+        println!("split {chance}: {events} events, {runs} crashes of 300 ms each");
     }
 }
 
@@ -115,6 +115,6 @@ fn split_completes_after_a_brief_crash_at_any_event() {
 fn node_with_a_long_crash_at_any_event_of_a_split_is_replaced() {
     for chance in 0..4 {
         let (events, runs) = kill_at_each_event(SPLIT, chance, 9 * SECOND, true, every(199));
-        println!("split {chance}: {events} events, {runs} deaths, each for 9 s");
+        println!("split {chance}: {events} events, {runs} crashes of 9 s each");
     }
 }

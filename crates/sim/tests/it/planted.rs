@@ -39,9 +39,9 @@ fn assert_detected(sabotage: Sabotage, seeds: u64, oracles: &[&str]) {
 
 fn assert_detected_in(focus: Option<Focus>, sabotage: Sabotage, seeds: u64, oracles: &[&str]) {
     let alarm = (1..=seeds).find_map(|seed| Some((seed, violation(seed, focus, sabotage)?)));
-    let Some((seed, violation)) = alarm else { panic!("{sabotage:?} went unseen") };
-    println!("{sabotage:?} was seen in seed {seed}: {violation}");
-    assert!(oracles.contains(&violation.oracle), "another alarm than expected: {violation}");
+    let Some((seed, violation)) = alarm else { panic!("{sabotage:?} was not detected") };
+    println!("{sabotage:?} was detected in seed {seed}: {violation}");
+    assert!(oracles.contains(&violation.oracle), "violation from an unexpected oracle: {violation}");
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn detects_expiry_by_follower_clocks() {
 
 /// Prints the first seed that exposes each bug of merged replicas.
 #[test]
-#[ignore = "a tool: it says how soon each is seen"]
+#[ignore = "a tool: reports how soon each bug is detected"]
 fn report_seeds_for_merged_bugs() {
     for bug in MergedBug::ALL {
         let focus = if bug == MergedBug::RightsIgnored { Focus::Bounded } else { Focus::Merged };
@@ -118,7 +118,7 @@ fn report_seeds_for_merged_bugs() {
 /// `BUG=LeaseTooLong FOCUS=Pauses SEEDS=1000 cargo test --release -p sim --test
 /// planted -- --ignored --nocapture`
 #[test]
-#[ignore = "a tool: it looks for scenarios"]
+#[ignore = "a tool: searches for scenarios"]
 fn keep_a_scenario() {
     let variable = |name: &str| std::env::var(name).unwrap_or_default();
     let bug = variable("BUG");
@@ -146,11 +146,11 @@ fn keep_a_scenario() {
     let consensus = Bug::ALL.into_iter().find(|known| format!("{known:?}") == bug);
     let merged = MergedBug::ALL.into_iter().find(|known| format!("{known:?}") == bug);
     let sabotage = consensus.map(Sabotage::Consensus).or(merged.map(Sabotage::Merged));
-    let sabotage = sabotage.expect("the name of a fault");
+    let sabotage = sabotage.expect("BUG names a planted bug");
     let seeds: u64 = variable("SEEDS").parse().unwrap_or(1000);
     let first: u64 = variable("FIRST").parse().unwrap_or(1);
     let found = (first..first + seeds).find_map(|seed| Some((seed, violation(seed, focus, sabotage)?)));
-    let Some((seed, alarm)) = found else { panic!("{bug} went unseen in {seeds} seeds of {focus:?}") };
+    let Some((seed, alarm)) = found else { panic!("{bug} was not detected in {seeds} seeds of {focus:?}") };
     println!("{bug}: seed {seed} of {focus:?}: {alarm}");
     // `RUNS` limits the shrinking of scenarios that are slow and cannot be reduced.
     let runs = variable("RUNS").parse().unwrap_or(4000);
@@ -166,11 +166,7 @@ fn keep_a_scenario() {
         let scenario = Scenario { chance: first + offset, ..minimal.clone() };
         consort_sim::run(&scenario, false).violation.is_some_and(|found| found.oracle == alarm.oracle)
     });
-    println!(
-        "{bug}: seen in {} of 200 streams of chance; {} faults left",
-        seen.count(),
-        minimal.faults.len()
-    );
+    println!("{bug}: detected with {} of 200 seeds; {} faults left", seen.count(), minimal.faults.len());
     minimal.about = format!("Found with {bug} planted.");
     let path = format!("{}/scenarios/{bug}.toml", env!("CARGO_MANIFEST_DIR"));
     std::fs::create_dir_all(format!("{}/scenarios", env!("CARGO_MANIFEST_DIR"))).unwrap();
@@ -180,20 +176,20 @@ fn keep_a_scenario() {
 #[test]
 fn shrinking_preserves_the_failure() {
     let long = scenario(3, None, Sabotage::Consensus(Bug::ExpiryByFollower));
-    let before = consort_sim::run(&long, false).violation.expect("it fails");
+    let before = consort_sim::run(&long, false).violation.expect("the scenario fails");
     let budget = consort_sim::ShrinkBudget { runs: 150, tries: 2 };
-    let minimal = consort_sim::shrink(&long, budget, |_, _| ()).expect("it fails");
+    let minimal = consort_sim::shrink(&long, budget, |_, _| ()).expect("the scenario fails");
     let outcome = consort_sim::run(&minimal, false);
-    let after = outcome.violation.expect("what is left still fails");
+    let after = outcome.violation.expect("the shrunk scenario still fails");
     assert_eq!(after.oracle, before.oracle);
     assert_eq!(minimal.alarm.as_deref(), Some(before.oracle));
     assert!(minimal.faults.len() < long.faults.len() / 2, "{} faults are left", minimal.faults.len());
-    assert!(minimal.clients < long.clients, "clients it does not need are left");
+    assert!(minimal.clients < long.clients, "unneeded clients were not removed");
     // The scenario round-trips through text.
-    let again = Scenario::from_text(&minimal.to_text()).expect("it is readable");
+    let again = Scenario::from_text(&minimal.to_text()).expect("the scenario parses");
     assert_eq!(consort_sim::run(&again, false).trace, outcome.trace);
     let sound = Scenario { planted: None, ..long };
-    assert!(consort_sim::shrink(&sound, budget, |_, _| ()).is_none(), "a good scenario cannot be made less");
+    assert!(consort_sim::shrink(&sound, budget, |_, _| ()).is_none(), "a passing scenario cannot be shrunk");
 }
 
 /// Without a planted bug the seeds pass.

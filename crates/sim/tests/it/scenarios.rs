@@ -57,10 +57,10 @@ const UNDETECTED_MERGED: [MergedBug; 10] = [
 fn stored_scenarios() -> Vec<(String, Scenario)> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("scenarios");
     let mut stored_scenarios: Vec<(String, Scenario)> = std::fs::read_dir(&folder)
-        .expect("the folder is there")
+        .expect("the scenarios folder exists")
         .map(|file| {
             let path = file.expect("a file").path();
-            let text = std::fs::read_to_string(&path).expect("it can be read");
+            let text = std::fs::read_to_string(&path).expect("the file is readable");
             let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
             let scenario = Scenario::from_text(&text).unwrap_or_else(|error| panic!("{name}: {error}"));
             (name, scenario)
@@ -84,7 +84,7 @@ fn each_planted_bug_is_detected() {
     {
         let Some(alarm) = &scenario.alarm else { continue };
         let is_planted = scenario.planted.is_some() || scenario.planted_merged.is_some();
-        assert!(is_planted, "{name}: an alarm is expected and nothing is planted");
+        assert!(is_planted, "{name}: a violation is expected but no bug is planted");
         let raised = |offset: u64| {
             let violation = consort_sim::run(&with_seed_offset(&scenario, offset), false).violation?;
             (violation.oracle == *alarm).then_some((offset, violation))
@@ -96,7 +96,7 @@ fn each_planted_bug_is_detected() {
             None => undetected.push(name),
         }
     }
-    assert!(undetected.is_empty(), "no alarm with any of {chances} chances: {undetected:?}");
+    assert!(undetected.is_empty(), "not detected with any of {chances} seeds: {undetected:?}");
 }
 
 #[test]

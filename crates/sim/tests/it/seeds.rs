@@ -11,7 +11,10 @@ fn seeds_pass_and_cover_every_counter() {
     for seed in SEEDS {
         let outcome = consort_sim::run(&Scenario::from_seed(seed), false);
         if let Some(violation) = outcome.violation {
-            panic!("seed {seed}: {violation}\nagain: cargo xtask sim --seeds 1 --first-seed {seed} --story");
+            panic!(
+                "seed {seed}: {violation}\nreproduce with: cargo xtask sim --seeds 1 --first-seed {seed} \
+                 --story"
+            );
         }
         counters.merge(&outcome.counters);
     }

@@ -190,11 +190,11 @@ pub(super) struct GroupHeader {
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("they are four"))
+    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("slice has four bytes"))
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("they are eight"))
+    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("slice has eight bytes"))
 }
 
 /// Encoded size of a record with a payload of this length.
@@ -248,7 +248,7 @@ pub(super) fn decode_segment_header(
         version => return Err(HeaderError::Version(version)),
     }
     if u32_at(bytes, 12) != segment {
-        return Err(HeaderError::Damaged("the segment's header has another number than its name"));
+        return Err(HeaderError::Damaged("the segment's header does not match its file name"));
     }
     Ok((u64_at(bytes, 16), u64_at(bytes, 24)))
 }
@@ -324,7 +324,7 @@ pub(super) fn decode_record(
     offset: u64,
 ) -> Result<(RecordHeader, usize), &'static str> {
     if bytes.len() < RECORD_HEADER_BYTES {
-        return Err("the record is cut off");
+        return Err("the record is truncated");
     }
     let length = payload_bytes(bytes);
     if record_bytes(length) > bytes.len() as u64 {

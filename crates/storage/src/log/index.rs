@@ -72,7 +72,11 @@ impl Index {
     }
 
     pub fn remove_oldest_segment(&mut self) {
-        assert_eq!(self.live.segments.pop_front(), Some((0, 0)), "a segment goes when nothing in it is live");
+        assert_eq!(
+            self.live.segments.pop_front(),
+            Some((0, 0)),
+            "a removed segment must have no live records"
+        );
         self.live.first_segment += 1;
     }
 

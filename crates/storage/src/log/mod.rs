@@ -235,7 +235,7 @@ impl<D: Disk> Log<D> {
         before.reserve_exact(GROUP_HEADER_BYTES + (size + BLOCK_BYTES) as usize);
         self.prepared = Some(before);
         self.write_group(size, records.iter().map(Record::parts))?;
-        let mut bytes = self.prepared.take().expect("it was put there");
+        let mut bytes = self.prepared.take().expect("buffer was set above");
         let whole = bytes.len() / BLOCK_BYTES as usize * BLOCK_BYTES as usize;
         self.next_block = LastBlock { segment, tail: self.group.offset, bytes: bytes[whole..].to_vec() };
         bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES as usize), 0);
@@ -372,7 +372,7 @@ impl<D: Disk> Log<D> {
     /// The second half of [`Log::sync`]: frees old segments.
     pub(crate) fn release(&mut self) -> Result<(), Failure> {
         self.check_not_poisoned()?;
-        assert!(self.is_durable(), "what takes the place of old records is durable");
+        assert!(self.is_durable(), "replacements must be durable before old segments are freed");
         while self.segments.list().len() > 1 && self.index.live(self.segments.list()[0].id) == 0 {
             self.segments.release_oldest().map_err(|failure| self.poison(failure))?;
             self.index.remove_oldest_segment();
@@ -482,7 +482,8 @@ impl<D: Disk> Log<D> {
                     let position = entry.position;
                     assert!(
                         position > start && position <= last + 1,
-                        "partition {partition}: an entry at {position} where the log goes from {start} to {last}"
+                        "partition {partition}: entry at {position} does not fit the log from {start} to \
+                         {last}"
                     );
                     (start, position)
                 }

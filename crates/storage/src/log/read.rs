@@ -64,7 +64,7 @@ impl<D: Disk> Log<D> {
         let (header, length) =
             format::decode_record(&record, location.segment, location.offset()).map_err(damage)?;
         if !is_entry(header.kind) || header.partition != partition || header.position != position {
-            return Err(damage("this is another record than the one written here").into());
+            return Err(damage("the record does not match the index").into());
         }
         Ok(header.entry(record.slice(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + length)))
     }

@@ -119,7 +119,7 @@ impl Walk {
             return stop("the group's header is not valid");
         };
         if replay_group.sequence != self.sequence || replay_group.generation < self.generation {
-            return stop("this is not the group that should follow");
+            return stop("the group is out of sequence");
         }
         self.durable = self.durable.max(replay_group.durable);
         let Some(body) = reader.get(offset + head_bytes, replay_group.length)? else {
@@ -180,7 +180,7 @@ impl<D: Disk> Log<D> {
     pub fn open(disk: D, options: Options) -> Result<(Log<D>, Vec<PartitionLog<Payloads>>), OpenError> {
         assert!(
             options.segment_bytes >= 4096 && options.segment_bytes.is_multiple_of(4096),
-            "segments are a multiple of 4096 bytes"
+            "segment size must be a multiple of 4096 bytes"
         );
         // A process killed between a rename and its sync may have left names that are not durable.
         disk.sync_folder().map_err(Failure::during("sync", "folder"))?;
@@ -282,7 +282,7 @@ fn open_segments<D: Disk>(
             HeaderError::Damaged(reason) => Damage::new(name.clone(), 0, reason).into(),
         })?;
         if length < min_length {
-            return Err(Damage::new(name, length, "the file is shorter than it was made").into());
+            return Err(Damage::new(name, length, "the file is shorter than its header records").into());
         }
         first_sequences.push(first);
         found.push_back(Segment { id, file, length, tail: FIRST_GROUP, prezeroed: 0 });
@@ -302,12 +302,9 @@ fn walk_segments<F: File>(
     for (index, segment) in found.iter_mut().enumerate() {
         let until = first_sequences.get(index + 1).copied();
         if walk.sequence != first_sequences[index] {
-            return Err(Damage::new(
-                segment.name(),
-                0,
-                "the segment does not begin where the one before it ends",
-            )
-            .into());
+            return Err(
+                Damage::new(segment.name(), 0, "the segment does not continue the previous one").into()
+            );
         }
         let Some(stop) = walk.replay_segment(segment, until)? else { continue };
         if until.is_none() {

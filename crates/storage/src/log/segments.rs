@@ -236,7 +236,7 @@ impl<D: Disk> Segments<D> {
     /// Durably recycles or removes the oldest segment. Without the sync, a crash could restore it but not a
     /// segment that was freed after it.
     pub fn release_oldest(&mut self) -> Result<(), Failure> {
-        let oldest = self.list.pop_front().expect("not the newest");
+        let oldest = self.list.pop_front().expect("log has an older segment");
         let old_name = oldest.name();
         if oldest.length == self.segment_bytes && self.spares.len() < MAX_SPARES {
             let name = self.spare_name();

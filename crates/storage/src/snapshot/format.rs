@@ -76,7 +76,7 @@ pub(super) fn decode_header(bytes: &[u8; HEADER_BYTES], partition: u32) -> Resul
         version => return Err(HeaderError::Version(version)),
     }
     if u32_at(bytes, 12) != partition {
-        return Err(HeaderError::Damaged("the header has another partition than the file's name"));
+        return Err(HeaderError::Damaged("the header's partition does not match the file name"));
     }
     Ok((u64_at(bytes, 16), crc))
 }

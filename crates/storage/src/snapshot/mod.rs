@@ -286,7 +286,7 @@ impl<D: Disk> Snapshots<D> {
         let Some(file) = self.unfinished.get_mut(&(partition, snapshot)) else { return Ok(false) };
         assert_eq!(
             file.sequence, sequence,
-            "chunks of snapshot {snapshot} of partition {partition} come in order"
+            "chunks of snapshot {snapshot} of partition {partition} must arrive in order"
         );
         match action(file) {
             Ok(()) => Ok(true),

@@ -56,16 +56,16 @@ pub fn read<D: Disk>(
             return Err(damage(offset, "the checksum of a chunk does not match"));
         }
         if frame.sequence != sequence {
-            return Err(damage(offset, "this is not the chunk that should follow"));
+            return Err(damage(offset, "the chunk is out of sequence"));
         }
         let end = after + frame.length;
         if frame.kind == Kind::Footer as u32 {
             if end != length {
-                return Err(damage(end, "the file goes on after its footer"));
+                return Err(damage(end, "the file has data after its footer"));
             }
             let footer = format::encode_footer(finished.order, total.finalize());
             if content.get(..FOOTER_BYTES) != Some(&footer[..]) {
-                return Err(damage(offset, "the footer does not belong to what precedes it"));
+                return Err(damage(offset, "the footer does not match the preceding chunks"));
             }
             return Ok((snapshot, Bytes::copy_from_slice(&content[FOOTER_BYTES..])));
         }
@@ -76,5 +76,5 @@ pub fn read<D: Disk>(
         total.update(&frame.crc.to_le_bytes());
         offset = end;
     }
-    unreachable!("a file has an end")
+    unreachable!("the loop ends at the end of the file")
 }

@@ -48,7 +48,10 @@ fn found_in(disk: &MemoryDisk) -> Vec<PartitionLog> {
 fn reported(disk: &MemoryDisk, found: &[PartitionLog], label: &str) -> Option<Damage> {
     match Log::open(disk.clone(), options()) {
         Ok((_, now)) => {
-            assert!(now.iter().map(PartitionLog::unpacked).eq(found.iter().cloned()), "{label}: not noticed");
+            assert!(
+                now.iter().map(PartitionLog::unpacked).eq(found.iter().cloned()),
+                "{label}: corruption was not detected"
+            );
             None
         }
         Err(OpenError::Corrupt(damage)) => Some(damage),
@@ -85,7 +88,7 @@ fn bit_flip_or_lost_sector_is_reported_at_its_offset() {
                 assert!(damage.offset <= offset, "{damage} for {offset}");
                 assert!(
                     offset - damage.offset < 512 + 32 + 700 + 40,
-                    "{damage} for {offset}: the record begins close before"
+                    "{damage} for {offset}: reported offset is too far before the corruption"
                 );
                 detected += 1;
             }
@@ -187,7 +190,7 @@ fn misplaced_groups_are_reported() {
             }
         }
     }
-    assert!(same_length > 0, "no two groups are of one length");
+    assert!(same_length > 0, "no two groups have the same length");
 }
 
 #[test]
@@ -238,7 +241,7 @@ fn stale_segment_is_reported_unless_newest() {
                 continue;
             }
             stale += 1;
-            assert_eq!(reported(&copy, &found, file).expect("it is older").file, *file);
+            assert_eq!(reported(&copy, &found, file).expect("stale segment is detected").file, *file);
         }
     }
     assert!(stale > 20 && newest > 5, "{stale} {newest}");
@@ -271,7 +274,7 @@ fn rewrite_detects_corruption() {
     log.append(&[Record::Trim { partition: 1, position: 150 }]).unwrap();
     let file = log_files(&disk)[0].clone();
     disk.damage(&file, |bytes| bytes[5000] ^= 1).unwrap();
-    let error = (0..100).find_map(|_| log.maintain().err()).expect("it is noticed");
+    let error = (0..100).find_map(|_| log.maintain().err()).expect("corruption is detected");
     assert!(error.to_string().starts_with(&format!("{file} is damaged at offset ")), "{error}");
 }
 
@@ -357,7 +360,7 @@ fn misplaced_snapshot_data_is_reported() {
         );
         true
     };
-    assert!(corrupt("the one before", &|bytes| bytes.clone_from(&old)));
+    assert!(corrupt("previous snapshot", &|bytes| bytes.clone_from(&old)));
     // At every possible chunk offset, swap two ranges or substitute the same range of the previous snapshot.
     let mut tried = 0;
     for one in (0..length).step_by(4) {

@@ -151,7 +151,7 @@ fn current_output_matches_newest_fixture() {
         let same = then.iter().zip(now).take_while(|(then, now)| then == now).count();
         assert!(
             then.len() > 100 && then == now,
-            "{name} differs from byte {same} on: a new format is a new version"
+            "{name} differs from byte {same}: a format change needs a new fixture version"
         );
     }
 }

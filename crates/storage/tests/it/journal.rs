@@ -113,7 +113,9 @@ fn a_table_is_loaded_from_its_slices() {
     disk.crash(1);
     let (_, found) = open(&disk);
     let (_, loaded) = found[0].snapshot.as_ref().unwrap();
-    let consort_replication::shard::SnapshotContent::Table(loaded) = loaded else { panic!("it is a table") };
+    let consort_replication::shard::SnapshotContent::Table(loaded) = loaded else {
+        panic!("expected a table")
+    };
     assert_eq!((loaded.len(), loaded.digest()), (500, table.digest()));
 }
 
@@ -146,13 +148,13 @@ fn snapshot_takes_effect_when_finished() {
     assert_eq!(
         (meta(&found[0]), found[0].newest_snapshot),
         (Some(&b"first"[..]), 2),
-        "the unfinished one was 2"
+        "the unfinished snapshot was number 2"
     );
     assert!(!disk.list().unwrap().iter().any(|name| name.ends_with(".tmp")));
     journal.snapshot(chunk).unwrap();
     assert!(journal.snapshot(SnapshotWrite::Abort { partition: P, snapshot: 2 }).unwrap().is_none());
     let late = SnapshotWrite::Finish { partition: P, snapshot: 2, sequence: 1, meta: Bytes::new() };
-    assert!(journal.snapshot(late).unwrap().is_none(), "dropped: the file was given up");
+    assert!(journal.snapshot(late).unwrap().is_none(), "finish after abort is ignored");
     finish(&mut journal, 3, b"third");
     assert_eq!(meta(&reopen(&disk).1[0]), Some(&b"third"[..]));
     assert_eq!(disk.list().unwrap().iter().filter(|name| name.starts_with("snap-")).count(), 1);
@@ -187,7 +189,10 @@ fn snapshot_is_removed_only_after_forget_is_durable() {
         copy.crash(seed);
         let (_, found) = open(&copy);
         outcomes[found.len()] += 1;
-        assert!(found.iter().all(|found| meta(found) == Some(b"old")), "both or nothing");
+        assert!(
+            found.iter().all(|found| meta(found) == Some(b"old")),
+            "log and snapshot are forgotten together"
+        );
     }
     assert!(outcomes.iter().all(|count| *count > 0), "{outcomes:?}");
     journal.sync().unwrap();
@@ -233,7 +238,7 @@ fn snapshot_does_not_outlive_its_forget_record() {
             return;
         }
     }
-    panic!("a sync takes fewer changes");
+    panic!("sync needed more changes than expected");
 }
 
 #[test]
@@ -302,8 +307,8 @@ fn full_disk_aborts_snapshot_and_keeps_the_previous_one() {
     assert!(journal.snapshot(chunk(0)).unwrap().is_some());
     assert!(journal.snapshot(chunk(1)).unwrap().is_some());
     assert!(matches!(journal.snapshot(chunk(2)), Err(SnapshotError::Full)));
-    assert!(journal.snapshot(chunk(3)).unwrap().is_none(), "what was under way is dropped");
-    assert!(journal.snapshot(chunk(0)).unwrap().is_some(), "its room was given back");
+    assert!(journal.snapshot(chunk(3)).unwrap().is_none(), "remaining chunks are ignored");
+    assert!(journal.snapshot(chunk(0)).unwrap().is_some(), "the aborted file's space was freed");
     assert_eq!(meta(&reopen(&disk).1[0]), Some(&b"first"[..]));
 }
 

@@ -195,7 +195,7 @@ fn oversized_batch_gets_its_own_segment() {
     log.maintain().unwrap();
     log.append(&[append(1, 6, 1, &[0; 15_000])]).unwrap();
     log.sync().unwrap();
-    assert!(log.bytes() < 100_000, "a large segment is not kept: {:?}", disk.list());
+    assert!(log.bytes() < 100_000, "the oversized segment must be removed: {:?}", disk.list());
 }
 
 /// A large group is written in parts, and must stay atomic wherever the process stops.
@@ -222,7 +222,7 @@ fn multipart_group_is_atomic() {
         assert!(found[0].entries[1..].iter().all(|one| *one.payload == vec![one.position as u8; 100 << 10]));
         outcomes[usize::from(is_recovered)] += 1;
     }
-    assert!(outcomes.iter().all(|runs| *runs > 10), "both happen: {outcomes:?}");
+    assert!(outcomes.iter().all(|runs| *runs > 10), "both outcomes must occur: {outcomes:?}");
 }
 
 #[test]
@@ -284,7 +284,7 @@ fn sparse_copy_is_reallocated_on_open() {
     open();
     let after = blocks();
     fs::remove_dir_all(&folder).unwrap();
-    assert!(after >= before, "{after} blocks, before it was copied {before}");
+    assert!(after >= before, "{after} blocks after the copy, {before} before");
 }
 
 #[test]
@@ -308,7 +308,7 @@ fn large_batch_waits_for_enough_space() {
     disk.limit_space(Some(60_000));
     let large = append(1, 1, 1, &[1; 100_000]);
     assert!(matches!(log.append(std::slice::from_ref(&large)), Err(AppendError::Full)));
-    assert!(log.is_full(), "although there is a spare for small batches");
+    assert!(log.is_full(), "disk counts as full despite a spare for small batches");
     assert!(!log.try_reclaim().unwrap());
     log.append(&[state(1, b"small")]).unwrap();
     disk.limit_space(Some(110_000));
@@ -328,7 +328,7 @@ fn spares_are_released_on_a_full_disk() {
     log.append(&[Record::Trim { partition: 1, position: 100 }]).unwrap();
     log.sync().unwrap();
     let spares = || disk.list().unwrap().iter().filter(|name| name.starts_with("free-")).count();
-    assert!(spares() > 5, "{} segments are kept", spares());
+    assert!(spares() > 5, "only {} spares", spares());
     disk.limit_space(Some(0));
     log.append(&[append(1, 101, 1, &[1; 50_000])]).unwrap();
     assert!(spares() <= 1);
@@ -385,7 +385,7 @@ fn recovered_state_is_durable() {
     for seed in 0..20 {
         let copy = disk.copy();
         copy.crash(seed);
-        assert_eq!(open(&copy).1, found, "what was recovered is durable");
+        assert_eq!(open(&copy).1, found, "recovered state must survive a crash");
     }
 }
 
@@ -451,7 +451,7 @@ fn segments_are_prezeroed_only_for_small_batches() {
         }
         (disk.counts().written_bytes - before) as f64 / (bytes as u64 * batches) as f64
     };
-    assert!(write_amplification(1000, 100) > 50.0, "all of the segment and of a spare");
+    assert!(write_amplification(1000, 100) > 50.0, "the whole segment and a spare are zeroed");
     // Zeroing stops after the first few batches reveal their size.
     assert!(write_amplification(60_000, 100) < 1.5);
 }

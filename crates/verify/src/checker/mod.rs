@@ -145,7 +145,7 @@ fn vacuous_verdict(samples: &Samples) -> Option<Verdict> {
     let reasons: Vec<String> =
         samples.refusals.iter().map(|(reason, times)| format!("{reason} {times} times")).collect();
     let text = format!("none of {writes} writes was acknowledged (refused: {})", reasons.join(", "));
-    Some(simple_verdict("something can be judged", "all", Finding::Unknown(text), writes))
+    Some(simple_verdict("there is something to check", "all", Finding::Unknown(text), writes))
 }
 
 /// Keys that may have lost writes in a way that the guarantee permits. They are excluded from the checks.
@@ -262,11 +262,18 @@ impl Checker {
         self.linearizable::<Strings>("lists", &lists, exempt);
         let (sums, exempt) = self.exemption.without(&histories.counters);
         self.linearizable::<Counter>("counters", &sums, exempt);
-        self.run_check("sums only grow", "counters", &sums, exempt, Counter::describe, counters::monotonic);
+        self.run_check(
+            "sums never decrease",
+            "counters",
+            &sums,
+            exempt,
+            Counter::describe,
+            counters::monotonic,
+        );
         let (transactions, exempt) = self.exemption.without(&histories.transactions);
         self.linearizable::<Transactions>("transactions", &transactions, exempt);
         let (keys, exempt) = self.exemption.without(&histories.expiring);
-        let name = "keys live as long as they should";
+        let name = "keys expire on time";
         self.run_check(name, "expiry", &keys, exempt, describe_expiring, |history| {
             expiring(history, CLOCK_TOLERANCE_US)
         });
@@ -278,7 +285,7 @@ impl Checker {
         let (check_sessions, exempt) = self.exemption.without(&histories.sessions);
         let mut staleness = Staleness::default();
         let name = match freshness {
-            Freshness::Eventual | Freshness::Session => "reads are of what was written",
+            Freshness::Eventual | Freshness::Session => "reads return written values",
             Freshness::Bounded(_) => "no read is older than the bound",
         };
         self.check_registers(name, "sessions", &check_sessions, exempt, |history| {
@@ -446,11 +453,11 @@ impl Checker {
         let picture = self.loss_timeline(histories, &report);
         let note = match (keyspace.loss, report.listed.len(), lost_with_disks) {
             (_, 0, 0) => None,
-            (Loss::WithDisk, _, disks) => Some(format!("{disks} lost with the disk of a node that lost it")),
-            (Loss::None, _, disks) => Some(format!("{disks} lost with the power of all machines")),
+            (Loss::WithDisk, _, disks) => Some(format!("{disks} lost with a wiped disk")),
+            (Loss::None, _, disks) => Some(format!("{disks} lost in a power cut of all machines")),
             (Loss::Listed, listed, 0) => Some(format!("{listed} lost, all listed")),
             (Loss::Listed, listed, disks) => {
-                Some(format!("{listed} lost and listed, {disks} with the disk of a node that lost it"))
+                Some(format!("{listed} lost and listed, {disks} lost with a wiped disk"))
             }
         };
         if !histories.unique_writes.is_empty() {
@@ -460,8 +467,8 @@ impl Checker {
                 (histories.unique_writes.len(), started.elapsed().as_millis() as u64);
             self.verdicts.push(Verdict {
                 check: match keyspace.loss {
-                    Loss::None | Loss::WithDisk => "nothing acknowledged is lost".into(),
-                    Loss::Listed => "what was lost is listed".into(),
+                    Loss::None | Loss::WithDisk => "no acknowledged write is lost".into(),
+                    Loss::Listed => "lost writes are listed".into(),
                 },
                 workload: "writes",
                 finding,
@@ -479,7 +486,7 @@ impl Checker {
         self.check_sets(histories, settled, evidence);
         let (sums, exempt) = self.exemption.without(&histories.counters);
         self.run_check(
-            "everything acknowledged is counted once",
+            "acknowledged increments count exactly once",
             "counters",
             &sums,
             exempt,
@@ -525,7 +532,7 @@ impl Checker {
                 let bar = |index: &usize| {
                     let write = &writes[*index];
                     let row =
-                        if write.lost.is_some() { "acknowledged, lost" } else { "acknowledged and there" };
+                        if write.lost.is_some() { "acknowledged, lost" } else { "acknowledged, present" };
                     Bar {
                         row: row.into(),
                         label: write.key.to_owned(),
@@ -540,7 +547,7 @@ impl Checker {
             _ => None,
         };
         self.verdicts.push(Verdict {
-            check: "no primary acknowledges beside its successor".into(),
+            check: "a deposed primary is fenced".into(),
             workload: "writes",
             finding,
             operations: writes.len(),
@@ -568,13 +575,14 @@ impl Checker {
             [] => Finding::Valid,
             [first, ..] => {
                 let text = format!(
-                    "WAIT said of {} writes that all replicas hold them, and they are gone; the first: {first}",
+                    "{} writes that WAIT confirmed on all replicas are missing; the first: {first}",
                     lost.len()
                 );
-                invalid("lost with a failover", text)
+                invalid("lost in a failover", text)
             }
         };
-        let verdict = simple_verdict("what all replicas hold is not lost", "writes", finding, checked.len());
+        let verdict =
+            simple_verdict("fully replicated writes are not lost", "writes", finding, checked.len());
         self.verdicts.push(Verdict { exempt: exempt.len(), ..verdict });
     }
 
@@ -603,7 +611,7 @@ impl Checker {
         );
         if !histories.members.is_empty() {
             self.verdicts.push(Verdict {
-                check: "every member that was added is there".into(),
+                check: "every added member is present".into(),
                 workload: "sets",
                 finding: durability_finding(&report),
                 operations: counted.iter().filter(|(.., at)| !gone(*at)).count(),
@@ -631,7 +639,7 @@ impl Checker {
         // Group the writes into forty time buckets, one bar each.
         let width = (shown.end() - shown.start()) / 40 + 1;
         let mut bars = Vec::new();
-        for (row, is_lost) in [("acknowledged and there", false), ("acknowledged, lost", true)] {
+        for (row, is_lost) in [("acknowledged, present", false), ("acknowledged, lost", true)] {
             for step in 0..=40 {
                 let (from, to) = (shown.start() + step * width, shown.start() + (step + 1) * width);
                 let count = histories
@@ -659,25 +667,18 @@ impl Checker {
 
     fn check_sanity(&mut self, histories: &Histories, evidence: &Evidence<'_>) {
         if let Some(first) = histories.impossible_replies.first() {
-            let text = format!(
-                "{} answers of a kind that cannot be; the first: {first}",
-                histories.impossible_replies.len()
-            );
+            let text =
+                format!("{} impossible replies; the first: {first}", histories.impossible_replies.len());
             self.verdicts.push(simple_verdict(
-                "answers make sense",
+                "replies are well-formed",
                 "all",
-                invalid("impossible answer", text),
+                invalid("impossible reply", text),
                 histories.impossible_replies.len(),
             ));
         }
         if let Err(reason) = evidence.settled {
             let finding = invalid("no progress", reason.clone());
-            self.verdicts.push(simple_verdict(
-                "what was written can be read when all is quiet",
-                "all",
-                finding,
-                0,
-            ));
+            self.verdicts.push(simple_verdict("the final state is readable", "all", finding, 0));
         }
     }
 }
@@ -703,9 +704,9 @@ pub fn simple_verdict(check: &str, workload: &'static str, finding: Finding, ope
 pub fn transient_verdict(violations: &[String], times: usize) -> Verdict {
     let finding = match violations {
         [] => Finding::Valid,
-        _ => invalid("a keyspace that came or went", violations.join("\n")),
+        _ => invalid("transient keyspace", violations.join("\n")),
     };
-    simple_verdict("keyspaces come with what is written, and go with it", "keyspaces", finding, times)
+    simple_verdict("new keyspaces keep writes, and dropped keyspaces lose them", "keyspaces", finding, times)
 }
 
 /// The verdicts on the whole cluster after healing.
@@ -722,31 +723,21 @@ pub fn cluster(
     match recovered {
         Ok(states) => {
             verdicts.push(simple_verdict(
-                "healed, the cluster is whole again",
+                "the cluster recovers after healing",
                 "replicas",
                 Finding::Valid,
                 states.len(),
             ));
-            verdicts.push(simple_verdict(
-                "replicas hold the same",
-                "replicas",
-                convergent(states),
-                states.len(),
-            ));
+            verdicts.push(simple_verdict("replicas converge", "replicas", convergent(states), states.len()));
         }
         Err(reason) => {
             let finding = invalid("no progress", reason.clone());
-            verdicts.push(simple_verdict("healed, the cluster is whole again", "replicas", finding, 0));
+            verdicts.push(simple_verdict("the cluster recovers after healing", "replicas", finding, 0));
         }
     }
     if mismatches > 0 {
-        let text = format!("the nodes themselves found {mismatches} differences between replicas");
-        verdicts.push(simple_verdict(
-            "replicas hold the same",
-            "replicas",
-            invalid("replicas differ", text),
-            0,
-        ));
+        let text = format!("the nodes detected {mismatches} digest mismatches between replicas");
+        verdicts.push(simple_verdict("replicas converge", "replicas", invalid("replicas differ", text), 0));
     }
     verdicts
 }

@@ -57,12 +57,12 @@ fn verdict<'a>(checked: &'a CheckedKeyspace, check: &str) -> Option<&'a Finding>
 
 #[test]
 fn fully_replicated_write_must_survive_even_if_listed() {
-    let check = "what all replicas hold is not lost";
+    let check = "fully replicated writes are not lost";
     let writes = [write("a", 10, true), write("b", 20, false)];
     let sound = checked(&writes, &["a"], &["b"], &[]);
     assert!(verdict(&sound, check).is_some_and(Finding::is_valid));
     let broken = checked(&writes, &["b"], &["a"], &[]);
-    assert!(verdict(&broken, "what was lost is listed").is_some_and(Finding::is_valid));
+    assert!(verdict(&broken, "lost writes are listed").is_some_and(Finding::is_valid));
     assert!(verdict(&broken, check).is_some_and(Finding::is_invalid));
     // Writes that may have been lost with a disk are exempt.
     let wiped = FaultRecord { from: 15, to: 30, kind: "wipe".into(), ..FaultRecord::default() };

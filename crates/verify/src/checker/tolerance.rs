@@ -87,8 +87,8 @@ mod tests {
     fn clock_jump_is_tolerated_only_while_it_has_an_effect() {
         let faults = [jump(10, 15, 8), jump(100, 105, 3)];
         assert_eq!(leeway(5, &faults), (0, 0));
-        assert_eq!(leeway(9, &faults), (8, 8), "it jumps while the key lives");
-        assert_eq!(leeway(31, &faults), (8, 8), "a clock that was set back goes slowly until then");
+        assert_eq!(leeway(9, &faults), (8, 8), "the clock jumps during the key's lifetime");
+        assert_eq!(leeway(31, &faults), (8, 8), "a clock that was set back is still catching up");
         assert_eq!(leeway(33, &faults), (0, 0));
         assert_eq!(leeway(101, &faults), (3, 3));
     }

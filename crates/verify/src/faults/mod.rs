@@ -221,7 +221,7 @@ impl<'a> FaultInjector<'a> {
         }
         if let (Fault::Keyspaces, Some(transient)) = (&planned.fault, self.transient.take()) {
             let result = transient.end().await;
-            note = Some(format!("{} keyspaces came and went", result.rounds));
+            note = Some(format!("{} keyspaces were created and dropped", result.rounds));
             result.violations.iter().for_each(|violation| log(format!("           {violation}")));
             self.transient_violations.extend(result.violations);
         }
@@ -231,7 +231,7 @@ impl<'a> FaultInjector<'a> {
         }
         if let (Fault::Corrupt { .. }, Some(cluster)) = (&planned.fault, &self.cluster) {
             let corrupted = cluster.proxies.corrupted();
-            note = Some(format!("{} pieces were damaged", corrupted - self.corrupted));
+            note = Some(format!("{} chunks were corrupted", corrupted - self.corrupted));
             self.corrupted = corrupted;
         }
         let (kind, what) = (planned.fault.kind().to_owned(), planned.fault.to_string());
@@ -295,8 +295,8 @@ impl<'a> FaultInjector<'a> {
             let node = &cluster.nodes[index];
             let last = node.log_tail();
             let last = last.lines().last().unwrap_or_default().to_owned();
-            log(format!("{:>7.1} s  {} ended by itself: {last}", now as f64 / 1e6, node.name));
-            let what = format!("{} ended by itself", node.name);
+            log(format!("{:>7.1} s  {} exited unexpectedly: {last}", now as f64 / 1e6, node.name));
+            let what = format!("{} exited unexpectedly", node.name);
             let _ = cluster.spawn(index, StartMode::Normal);
             let kind = "ended by itself".to_owned();
             let (from, to, note) = (now, now, Some(last));
@@ -552,7 +552,7 @@ impl<'a> FaultInjector<'a> {
                 if cluster.nodes[node].exit_status().is_some() {
                     return self.start(node, StartMode::Normal).await;
                 }
-                Err("no fsync was tried meanwhile".into())
+                Err("no fsync was attempted during the fault".into())
             }
             Fault::KillSlow { node, .. } => {
                 self.set_host_fault(node, HostFault::SyncSlow(0));
@@ -690,7 +690,7 @@ impl<'a> FaultInjector<'a> {
     /// Sends an admin command to each running node until one accepts it.
     async fn send_admin_to_any(&self, command: &[&str]) -> Result<(), String> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
-        let mut last = "no node is there".to_owned();
+        let mut last = "no node is running".to_owned();
         for node in cluster.nodes.iter().filter(|node| node.is_running()) {
             last = match send_admin(&node.client, command).await {
                 Ok(_) => return Ok(()),
@@ -703,7 +703,7 @@ impl<'a> FaultInjector<'a> {
     async fn failover_with_timeout(&self, node: usize) -> Result<(), String> {
         match tokio::time::timeout(FAILOVER_TIMEOUT, self.failover(node)).await {
             Ok(result) => result,
-            Err(_) => Err(format!("not all orders were taken within {FAILOVER_TIMEOUT:?}")),
+            Err(_) => Err(format!("the failover commands did not finish within {FAILOVER_TIMEOUT:?}")),
         }
     }
 
@@ -713,7 +713,7 @@ impl<'a> FaultInjector<'a> {
         let name = cluster.nodes[node].name.clone();
         let partitions = match cluster.nodes[node].status().await {
             Some(status) => status.partitions.len(),
-            None => return Err(format!("{name} does not answer")),
+            None => return Err(format!("{name} is not responding")),
         };
         let mut result = Ok(());
         for keyspace in &self.primary_keyspaces {
@@ -768,7 +768,7 @@ impl<'a> FaultInjector<'a> {
         cluster.remove_last().await;
         match ended {
             Some(_) => Ok(()),
-            None => Err(format!("{name} was removed, and did not end within {RECOVERY_TIMEOUT:?}")),
+            None => Err(format!("{name} was removed but did not exit within {RECOVERY_TIMEOUT:?}")),
         }
     }
 
@@ -801,7 +801,7 @@ async fn send_admin(address: &str, command: &[&str]) -> Result<Value, String> {
 async fn shell(command: &str) -> Result<(), String> {
     // Use a separate process group: Ctrl-C must reach only the run, which then undoes its faults.
     let ran = tokio::process::Command::new("sh").args(["-c", command]).process_group(0).output();
-    let output = ran.await.map_err(|error| format!("cannot run it: {error}"))?;
+    let output = ran.await.map_err(|error| format!("cannot run the command: {error}"))?;
     match output.status.success() {
         true => Ok(()),
         false => Err(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim())),

@@ -73,7 +73,7 @@ async fn retry_admin(address: &str, command: &[&str]) -> Result<(), String> {
         match tokio::time::timeout(ELECTION_WAIT, send_admin(address, command)).await {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(reason)) => last = reason,
-            Err(_) => last = format!("no answer to {}", command.join(" ")),
+            Err(_) => last = format!("no reply to {}", command.join(" ")),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -144,7 +144,9 @@ impl FaultInjector<'_> {
         // Sorting makes the node isolated last neither of the first two, one of which admits the rebuilt
         // node.
         nodes.sort_unstable();
-        let [behind, wiped, intact] = nodes[..] else { return Err("nothing has three replicas".into()) };
+        let [behind, wiped, intact] = nodes[..] else {
+            return Err("no partition or group has three replicas".into());
+        };
         self.cut(&|a, b| a == behind || b == behind, true);
         tokio::time::sleep(isolation).await;
         if let Some(cluster) = &mut self.cluster {
@@ -322,7 +324,7 @@ impl FaultInjector<'_> {
         let deadline = Instant::now() + MOVE_BACK_TIMEOUT;
         while self.partitions_on(node).await.is_disjoint(&gone) {
             if Instant::now() > deadline {
-                return Err(format!("of {} partitions none came back to {name}", gone.len()));
+                return Err(format!("none of {} partitions moved back to {name}", gone.len()));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

@@ -113,7 +113,10 @@ impl Keyspace<'_> {
                 Err(reason) => reason,
             };
             if Instant::now() > deadline {
-                return Err(format!("{} was not done within {RETRY_TIMEOUT:?}: {last}", command.join(" ")));
+                return Err(format!(
+                    "{} did not succeed within {RETRY_TIMEOUT:?}: {last}",
+                    command.join(" ")
+                ));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -133,7 +136,7 @@ impl Keyspace<'_> {
             Ok(Value::Error(_)) | Err(_) => Ok(true),
             Ok(read) if consort_client::status::text(&read).as_ref() == Some(&value) => Ok(true),
             Ok(read) => Err(format!(
-                "{key} was set to {value} at {}, and then it was {read:?} at {} ({strategy})",
+                "{key} was set to {value} at {}, but then read as {read:?} at {} ({strategy})",
                 self.node(number),
                 self.node(reader)
             )),
@@ -148,7 +151,7 @@ impl Keyspace<'_> {
             while let Ok(Value::Simple(_) | Value::Bulk(_)) = self.request(number, &["GET", &key]).await {
                 if Instant::now() > deadline {
                     return Err(format!(
-                        "{} was dropped, and {key} is still there at {}",
+                        "{} was dropped, but {key} still exists at {}",
                         self.prefix,
                         self.node(number)
                     ));

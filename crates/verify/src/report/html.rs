@@ -49,9 +49,10 @@ fn summary(page: &mut String, run: &Run) {
     let kinds = run.fault_kinds();
     let _ = write!(
         page,
-        "<div class=\"card\"><b>{}</b> operations in {:.0} s, <b>{}</b> faults of <b>{}</b> kinds, checked in {:.1} s; \
-         healed, the cluster was whole again after {:.1} s. Seed <b>{}</b>, version {}.<br>\
-         <span class=\"muted\">Again: <code>{}</code> (the same plan; how operations interleave is the machine's)</span>",
+        "<div class=\"card\"><b>{}</b> operations in {:.0} s, <b>{}</b> faults of <b>{}</b> kinds, checked \
+         in {:.1} s; the cluster recovered {:.1} s after healing. Seed <b>{}</b>, version {}.<br><span \
+         class=\"muted\">Reproduce: <code>{}</code> (same fault plan; the interleaving of operations may \
+         differ)</span>",
         format_count(run.operations() as u64),
         run.length_us as f64 / 1e6,
         run.faults.len(),
@@ -63,7 +64,7 @@ fn summary(page: &mut String, run: &Run) {
         escape(&run.command),
     );
     for text in &run.skipped {
-        let _ = write!(page, "<br><span class=\"unknown\">Left out:</span> {}", escape(text));
+        let _ = write!(page, "<br><span class=\"unknown\">Skipped:</span> {}", escape(text));
     }
     page.push_str("</div>");
 }
@@ -73,7 +74,7 @@ fn verdicts(page: &mut String, run: &Run) {
     for checked in &run.keyspaces {
         let _ = write!(
             page,
-            "<div class=\"card\"><b>{}</b> <span class=\"muted\">{}</span><br>Promise: {}<table>{HEAD}",
+            "<div class=\"card\"><b>{}</b> <span class=\"muted\">{}</span><br>Guarantee: {}<table>{HEAD}",
             escape(&checked.name()),
             escape(&checked.keyspace.kind),
             escape(&checked.keyspace.guarantee)
@@ -86,14 +87,14 @@ fn verdicts(page: &mut String, run: &Run) {
     page.push_str("</table></div>");
 }
 
-const HEAD: &str = "<tr><th>workload<th>check<th>verdict<th class=\"n\">operations<th class=\"n\">took</tr>";
+const HEAD: &str = "<tr><th>workload<th>check<th>verdict<th class=\"n\">operations<th class=\"n\">time</tr>";
 
 fn row(page: &mut String, verdict: &Verdict) {
     let name = verdict.finding.name();
     let mut details = verdict.note.clone().unwrap_or_default();
     if verdict.exempt > 0 {
         let text =
-            format!("{} left out: on keys of which writes were lost", format_count(verdict.exempt as u64));
+            format!("{} skipped on keys with permitted write loss", format_count(verdict.exempt as u64));
         details = if details.is_empty() { text } else { format!("{details}; {text}") };
     }
     let details = if details.is_empty() {
@@ -116,11 +117,11 @@ fn counterexamples(page: &mut String, run: &Run) {
     if failed.is_empty() {
         return;
     }
-    page.push_str("<h2>What was broken</h2>");
+    page.push_str("<h2>Violations</h2>");
     for (keyspace, verdict) in failed {
         let (pattern, text) = match &verdict.finding {
             Finding::Invalid(example) => (example.pattern, example.text.as_str()),
-            Finding::Unknown(reason) => ("not decided", reason.as_str()),
+            Finding::Unknown(reason) => ("undecided", reason.as_str()),
             Finding::Valid => continue,
         };
         let _ = write!(
@@ -137,7 +138,8 @@ fn counterexamples(page: &mut String, run: &Run) {
         }
         let _ = write!(
             page,
-            "<pre>{}</pre><span class=\"muted\">Times are microseconds since the load began.</span></div>",
+            "<pre>{}</pre><span class=\"muted\">Times are microseconds since the workload \
+             started.</span></div>",
             escape(text)
         );
     }
@@ -145,9 +147,10 @@ fn counterexamples(page: &mut String, run: &Run) {
 
 fn availability(page: &mut String, run: &Run) {
     page.push_str(
-        "<h2>Availability</h2><p class=\"key muted\">Operations in each half second:\
-         <span style=\"background:#2a9d8f\"></span>answered<span style=\"background:#e9c46a\"></span>refused\
-         <span style=\"background:#d62828\"></span>unknown<span style=\"background:#f4a261;opacity:.4\"></span>a fault is in force</p>",
+        "<h2>Availability</h2><p class=\"key muted\">Operations per half second:<span \
+         style=\"background:#2a9d8f\"></span>answered<span style=\"background:#e9c46a\"></span>refused<span \
+         style=\"background:#d62828\"></span>unknown<span \
+         style=\"background:#f4a261;opacity:.4\"></span>fault active</p>",
     );
     for checked in &run.keyspaces {
         let samples = checked.recorder.lock();
@@ -226,9 +229,11 @@ fn stale(page: &mut String, run: &Run) {
         return;
     }
     page.push_str(
-        "<h2>How stale</h2><p class=\"key muted\">Share of reads with R = 1 at one node that miss a write acknowledged with W = 1 at another, while nothing was broken:\
-         <span style=\"background:#d62828\"></span>measured, with the bounds of 95 %<span style=\"background:#1d5fa8\"></span>predicted from latencies of R and W alone \
-         (Bailis et al., probabilistically bounded staleness, 2012)</p>",
+        "<h2>Staleness</h2><p class=\"key muted\">Share of R = 1 reads that miss a write acknowledged with \
+         W = 1 on another node, while no fault was active:<span \
+         style=\"background:#d62828\"></span>measured, with 95 % confidence intervals<span \
+         style=\"background:#1d5fa8\"></span>predicted from read and write latencies (Bailis et al., \
+         probabilistically bounded staleness, 2012)</p>",
     );
     for checked in curves {
         let _ = write!(
@@ -244,9 +249,10 @@ fn stale(page: &mut String, run: &Run) {
 
 fn statistics(page: &mut String, run: &Run) {
     page.push_str(
-        "<h2>Numbers</h2><div class=\"card\"><table><tr><th>keyspace<th class=\"n\">reads<th class=\"n\">p50<th class=\"n\">p99\
-         <th class=\"n\">writes<th class=\"n\">p50<th class=\"n\">p99<th class=\"n\">stale reads<th class=\"n\">oldest value read\
-         <th class=\"n\">lost, listed<th>refused for</tr>",
+        "<h2>Statistics</h2><div class=\"card\"><table><tr><th>keyspace<th class=\"n\">reads<th \
+         class=\"n\">p50<th class=\"n\">p99<th class=\"n\">writes<th class=\"n\">p50<th class=\"n\">p99<th \
+         class=\"n\">stale reads<th class=\"n\">oldest value read<th class=\"n\">lost, \
+         listed<th>refusals</tr>",
     );
     for checked in &run.keyspaces {
         let samples = checked.recorder.lock();
@@ -279,7 +285,8 @@ fn statistics(page: &mut String, run: &Run) {
 
 fn faults(page: &mut String, run: &Run) {
     page.push_str(
-        "<h2>Faults</h2><div class=\"card\"><table><tr><th class=\"n\">at<th class=\"n\">for<th>what",
+        "<h2>Faults</h2><div class=\"card\"><table><tr><th class=\"n\">start<th \
+         class=\"n\">duration<th>fault",
     );
     let figures: Vec<(&CheckedKeyspace, Availability)> = run
         .keyspaces
@@ -287,11 +294,7 @@ fn faults(page: &mut String, run: &Run) {
         .map(|checked| (checked, Availability::new(&checked.recorder.lock().all, run.length_us)))
         .collect();
     for (checked, _) in &figures {
-        let _ = write!(
-            page,
-            "<th class=\"n\">{}<br>answered, longest<br>without a write",
-            escape(&checked.name())
-        );
+        let _ = write!(page, "<th class=\"n\">{}<br>answered, longest<br>write gap", escape(&checked.name()));
     }
     page.push_str("</tr>");
     for fault in &run.faults {

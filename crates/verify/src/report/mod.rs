@@ -71,11 +71,11 @@ impl Run {
     /// A short summary of the outcome.
     pub fn summary(&self) -> String {
         match self.count() {
-            (0, 0, 0) => "nothing could be judged".to_owned(),
-            (_, 0, 0) => "every promise held".to_owned(),
-            (_, 0, unknown) => format!("no promise was broken, {unknown} could not be decided"),
+            (0, 0, 0) => "nothing could be checked".to_owned(),
+            (_, 0, 0) => "every guarantee held".to_owned(),
+            (_, 0, unknown) => format!("no guarantee was violated, {unknown} could not be decided"),
             (valid, broken, unknown) => {
-                format!("{broken} of {} checks say that a promise was broken", valid + broken + unknown)
+                format!("{broken} of {} checks found a violated guarantee", valid + broken + unknown)
             }
         }
     }

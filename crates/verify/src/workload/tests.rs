@@ -17,7 +17,7 @@ fn server(answer: impl Fn(&str) -> Option<&'static str> + Send + 'static) -> Str
             let mut request = [0; 1000];
             while let Ok(length @ 1..) = stream.read(&mut request) {
                 let Some(reply) = answer(&String::from_utf8_lossy(&request[..length])) else { break };
-                stream.write_all(reply.as_bytes()).expect("somebody listens");
+                stream.write_all(reply.as_bytes()).expect("the client is connected");
             }
         }
     });
@@ -56,7 +56,7 @@ fn session_restarts_after_a_broken_connection() {
     worker.token = "seen before".into();
     runtime.block_on(worker.carried_session(&mut [Client::pinned_forwarding(&target, 0)]));
     assert_eq!(load.histories.lock().sessions.operations().len(), 1);
-    assert!(worker.process.number != 1 && worker.token.is_empty(), "another session begins");
+    assert!(worker.process.number != 1 && worker.token.is_empty(), "a new session begins");
 }
 
 /// A server that rejects cross-slot commands, like Redis Cluster.
@@ -75,5 +75,5 @@ fn delete_avoids_cross_slot_commands() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let target = Arc::new(Target::new(vec![server(strict)], Login::default(), 1_000_000));
     let keys = ["k:{1}a", "k:{1}b", "k:{2}a", "k:c"].map(str::to_owned);
-    runtime.block_on(delete(&target, &keys)).expect("they are deleted");
+    runtime.block_on(delete(&target, &keys)).expect("the keys are deleted");
 }

@@ -307,7 +307,7 @@ impl Worker {
             && reply != replay.reply
         {
             let text = format!(
-                "{words:?}, done with the answer {:?}, was sent again {} s later and answered {reply:?}",
+                "{words:?} first returned {:?}, but its replay {} s later returned {reply:?}",
                 replay.reply,
                 REPLAY_DELAY.as_secs()
             );

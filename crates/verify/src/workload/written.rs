@@ -93,8 +93,9 @@ impl Worker {
         if let CommandOutcome::Done(added) = &times.outcome
             && *added != Value::Integer(1)
         {
-            all.impossible_replies
-                .push(format!("key {set:?}: member {member} was added once, and {added:?} of it were new"));
+            all.impossible_replies.push(format!(
+                "key {set:?}: member {member} was added only once, but SADD returned {added:?}"
+            ));
         }
         all.members.push((set, member as u32, durable_outcome(&times.outcome), times.to));
     }
@@ -132,18 +133,18 @@ pub(super) async fn read_final_state(
     for set in sets {
         let (Value::Array(members) | Value::Set(members)) = reader.request(&["SMEMBERS", &set]).await?.0
         else {
-            return Err(format!("{set} holds no set"));
+            return Err(format!("{set} is not a set"));
         };
         let number = |member: Value| optional(member).ok().flatten()?.parse().ok();
         let members: Option<Vec<u32>> = members.into_iter().map(number).collect();
         state
             .members
-            .insert(set.clone(), members.ok_or_else(|| format!("{set} has members that nobody added"))?);
+            .insert(set.clone(), members.ok_or_else(|| format!("{set} has members that were never added"))?);
     }
     for key in counters {
         let value = reader.request(&read_counter(&key)).await?.0;
         let text = optional(value).map_err(|other| format!("{key} holds {other:?}"))?;
-        let sum = text.map_or(Ok(0), |text| text.parse()).map_err(|_| format!("{key} holds no number"))?;
+        let sum = text.map_or(Ok(0), |text| text.parse()).map_err(|_| format!("{key} is not a number"))?;
         state.sums.insert(key, sum);
     }
     // Keys in one batch are read at the same time, which a single session cannot do, so each gets its own
@@ -195,11 +196,15 @@ impl RetryingClient {
             match self.client.request(command).await {
                 CommandOutcome::Done(value) => return Ok((value, (from, self.target.now()))),
                 CommandOutcome::Refused(text) => last = text,
-                CommandOutcome::Unknown => last = "no answer".into(),
+                CommandOutcome::Unknown => last = "no reply".into(),
             }
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
-        Err(format!("{} of {} fails though all is quiet: {last}", command[0], command.get(1).unwrap_or(&"?")))
+        Err(format!(
+            "{} of {} fails although all faults are healed: {last}",
+            command[0],
+            command.get(1).unwrap_or(&"?")
+        ))
     }
 
     /// Reads the values of `keys`, each with the start and end time of its read.
@@ -207,9 +212,9 @@ impl RetryingClient {
         let mut found = Vec::new();
         for keys in batches(keys) {
             let (value, times) = self.request(&[&["MGET"], &keys[..]].concat()).await?;
-            let Value::Array(values) = value else { return Err(format!("MGET is answered with {value:?}")) };
+            let Value::Array(values) = value else { return Err(format!("MGET returned {value:?}")) };
             for (key, value) in keys.into_iter().zip(values) {
-                let value = optional(value).map_err(|other| format!("MGET is answered with {other:?}"))?;
+                let value = optional(value).map_err(|other| format!("MGET returned {other:?}"))?;
                 found.push((key.to_owned(), value, times));
             }
         }

@@ -167,7 +167,7 @@ impl Leader {
         let open =
             self.peers[index].read_all(&mut self.buffer, |bytes| acknowledged += bytes.len() as u64)?;
         self.synced[index] += acknowledged;
-        if open { Ok(()) } else { Err(io::Error::other("a follower is gone")) }
+        if open { Ok(()) } else { Err(io::Error::other("a follower disconnected")) }
     }
 
     fn on_client(&mut self, index: usize) {
@@ -244,7 +244,7 @@ impl Leader {
                 peer.flush()?;
             }
             if self.to_log.send(batch.bytes.as_slice().into()).is_err() {
-                return Err(io::Error::other("the log thread ended"));
+                return Err(io::Error::other("the log thread exited"));
             }
             self.sent += 1;
             self.in_flight = Some(batch);

@@ -83,7 +83,7 @@ pub fn create_keyspace(addresses: &[SocketAddr], options: &[&str]) -> Result<(),
             return Ok(());
         }
         if started.elapsed() > Duration::from_secs(30) {
-            return Err("the keyspace takes no writes".into());
+            return Err("the keyspace does not accept writes".into());
         }
         std::thread::sleep(Duration::from_millis(200));
     }
@@ -151,7 +151,7 @@ fn stable_owners(
         *last_seen = (now, Instant::now());
     }
     if last_seen.1.elapsed() < STABLE_FOR {
-        return Err("leadership is still moving to where it belongs".into());
+        return Err("leadership has not settled yet".into());
     }
     Ok(last_seen.0.clone())
 }
@@ -176,7 +176,7 @@ fn owners(addresses: &[SocketAddr]) -> Result<BTreeMap<u16, SocketAddr>, String>
     }
     let view = views.swap_remove(0);
     if view.len() != usize::from(SLOTS) || views.iter().any(|other| *other != view) {
-        return Err("the nodes do not agree yet on who leads what".into());
+        return Err("the nodes do not agree on the slot leaders yet".into());
     }
     Ok(view)
 }

@@ -34,7 +34,7 @@ pub fn start(supervisor: &Supervisor, route: Route, keys: u32) -> Result<System,
     let leader = wait_until("etcd", &mut servers, || {
         let leading: Result<Vec<bool>, String> =
             addresses.iter().map(|address| is_leader(*address)).collect();
-        leading?.iter().position(|leads| *leads).ok_or_else(|| "no member leads".to_string())
+        leading?.iter().position(|leads| *leads).ok_or_else(|| "no member is the leader".to_string())
     })?;
     let endpoints = match route {
         Route::Leader => vec![addresses[leader]],

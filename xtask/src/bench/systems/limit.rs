@@ -10,7 +10,8 @@ use super::{System, Target, loopback, start_all};
 
 /// Starts a leader and two followers.
 pub fn start(supervisor: &Supervisor, keys: u32) -> Result<System, String> {
-    let program = env::current_exe().map_err(|error| format!("own path: {error}"))?;
+    let program =
+        env::current_exe().map_err(|error| format!("cannot find the current executable: {error}"))?;
     let ports = free_ports(3)?;
     let folder = supervisor.folder("limit")?;
     let mut commands: Vec<Command> = Vec::new();

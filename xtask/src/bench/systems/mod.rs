@@ -92,12 +92,14 @@ impl Keyspace {
     pub fn describe(self) -> (&'static str, &'static str, &'static [&'static str]) {
         match self {
             Keyspace::Raft => ("consort", "majority of 3 on disk, linearizable", &[]),
-            Keyspace::Async => {
-                ("consort-async", "one copy on disk, two follow", &["primary-replica", "ACK", "async"])
-            }
+            Keyspace::Async => (
+                "consort-async",
+                "one copy on disk, two asynchronous replicas",
+                &["primary-replica", "ACK", "async"],
+            ),
             Keyspace::Relaxed => (
                 "consort-relaxed",
-                "one copy, on disk within a second, two follow",
+                "one copy on disk within a second, two asynchronous replicas",
                 &["primary-replica", "ACK", "async", "DURABILITY", "relaxed"],
             ),
             Keyspace::SemiSync => (
@@ -106,10 +108,10 @@ impl Keyspace {
                 &["primary-replica", "ACK", "semi-sync", "1"],
             ),
             Keyspace::Multi => {
-                ("consort-multi", "one copy on disk, all three take writes", &["multi-primary"])
+                ("consort-multi", "one copy on disk, all three accept writes", &["multi-primary"])
             }
             Keyspace::Leaderless => {
-                ("consort-leaderless", "two copies of 3 on disk, reads ask two", &["leaderless"])
+                ("consort-leaderless", "two copies of 3 on disk, reads consult two", &["leaderless"])
             }
             Keyspace::Sync => {
                 ("consort-sync", "three copies on disk, linearizable", &["primary-replica", "ACK", "sync"])
@@ -162,7 +164,7 @@ impl System {
                 Ok(System { guarantee, ..system })
             }
             Peer::RedisWait => {
-                let guarantee = "one copy on disk, two more told before the answer";
+                let guarantee = "one copy on disk, two replicas acknowledge before the reply";
                 let system = redis::start(supervisor, "redis-wait", keys, 2, "always")?;
                 Ok(System { guarantee, wait_replicas: 2, ..system })
             }
@@ -274,7 +276,7 @@ impl System {
     /// # Errors
     /// The system does not support this, or the process cannot be started.
     pub fn rebuild_last(&mut self, supervisor: &Supervisor) -> Result<(), String> {
-        let command = self.rebuild.as_mut().ok_or("no node of it can be rebuilt")?;
+        let command = self.rebuild.as_mut().ok_or("this system cannot rebuild a node")?;
         drop(self.servers.pop());
         self.servers.push(supervisor.start(&format!("{}-rebuilt", self.name), command)?);
         Ok(())
@@ -285,7 +287,7 @@ impl System {
     /// # Errors
     /// The system does not support this, or the node cannot be started.
     pub fn join(&mut self, supervisor: &Supervisor, program: &Path, index: usize) -> Result<(), String> {
-        let peer = self.peer.ok_or("no node can join it")?;
+        let peer = self.peer.ok_or("this system cannot add a node")?;
         self.servers.push(consort::join(supervisor, self.name, program, index, peer)?);
         Ok(())
     }

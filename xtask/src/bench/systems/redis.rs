@@ -33,7 +33,11 @@ pub fn start(
     wait_until(name, &mut servers, || {
         let reply = Client::connect(primary)?.call(&["WAIT", &replicas.to_string(), "100"])?;
         let following = consort_resp::Value::Integer(replicas as i64);
-        if reply == following { Ok(()) } else { Err(format!("{reply:?} replicas of {replicas}")) }
+        if reply == following {
+            Ok(())
+        } else {
+            Err(format!("{reply:?} of {replicas} replicas are connected"))
+        }
     })?;
     Ok(System {
         name,

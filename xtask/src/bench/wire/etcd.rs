@@ -71,7 +71,7 @@ impl Wire for Etcd {
         for body in self.closed.drain(..) {
             results.push(match (message(&body), self.operation) {
                 (Ok(message), Operation::Get) if field(message, RANGE_RESPONSE_KVS).is_none() => {
-                    Err("the key is not there".into())
+                    Err("key not found".into())
                 }
                 (outcome, _) => outcome.map(|_| ()),
             });
@@ -86,13 +86,9 @@ fn message(body: &[u8]) -> Result<&[u8], String> {
         return Err("the call failed".into());
     }
     let length = body.get(1..MESSAGE_HEADER_BYTES).and_then(|length| length.try_into().ok());
-    let length = length.map(u32::from_be_bytes).ok_or("a short gRPC message")?;
+    let length = length.map(u32::from_be_bytes).ok_or("truncated gRPC message")?;
     let message = &body[MESSAGE_HEADER_BYTES..];
-    if message.len() == length as usize {
-        Ok(message)
-    } else {
-        Err("a gRPC message of another length".into())
-    }
+    if message.len() == length as usize { Ok(message) } else { Err("gRPC message length mismatch".into()) }
 }
 
 /// Appends a bytes field. Its number must be below 16 and its length below 128.
@@ -154,7 +150,7 @@ pub fn is_leader(address: SocketAddr) -> Result<bool, String> {
     };
     match (member, field(message, STATUS_LEADER)) {
         (Some(Field::Number(member)), Some(Field::Number(leader))) if leader != 0 => Ok(member == leader),
-        _ => Err(format!("{address} knows no leader")),
+        _ => Err(format!("{address} has no leader")),
     }
 }
 
@@ -193,7 +189,7 @@ mod tests {
         assert!(matches!(field(&bytes, 3), Some(Field::Number(300))));
         assert!(matches!(field(&bytes, 2), Some(Field::Bytes(b"value"))));
         assert!(field(&bytes, 4).is_none());
-        assert!(field(&bytes[..bytes.len() - 1], 2).is_none(), "a field that is cut short is none");
+        assert!(field(&bytes[..bytes.len() - 1], 2).is_none(), "a truncated field is not returned");
     }
 
     #[test]

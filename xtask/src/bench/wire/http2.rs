@@ -74,7 +74,7 @@ impl Http2 {
         let stream = u32::try_from(self.sent * 2 + 1).map_err(|_| "no streams left".to_string())?;
         self.window -= body.len() as i64;
         if self.window < 0 {
-            return Err("the server's flow control holds the load back".into());
+            return Err("the server's flow control is limiting the load".into());
         }
         self.sent += 1;
         self.open.push_back(Some(Vec::new()));
@@ -118,7 +118,7 @@ impl Http2 {
         closed: &mut Vec<Vec<u8>>,
     ) -> Result<(), String> {
         match kind {
-            DATA if flags & PADDED != 0 => return Err("the server pads its data".into()),
+            DATA if flags & PADDED != 0 => return Err("padded DATA frames are not supported".into()),
             DATA => {
                 self.body(stream)?.extend_from_slice(payload);
                 self.update_window(payload.len() as u32, out);
@@ -131,9 +131,9 @@ impl Http2 {
             PING if flags & ACK == 0 => frame(PING, ACK, 0, payload, out),
             WINDOW_UPDATE if stream == 0 => {
                 let increment = payload.try_into().map(u32::from_be_bytes);
-                self.window += i64::from(increment.map_err(|_| "a short WINDOW_UPDATE".to_string())?);
+                self.window += i64::from(increment.map_err(|_| "malformed WINDOW_UPDATE".to_string())?);
             }
-            GOAWAY => return Err(format!("the server closes: {}", String::from_utf8_lossy(payload))),
+            GOAWAY => return Err(format!("the server sent GOAWAY: {}", String::from_utf8_lossy(payload))),
             _ => {}
         }
         if kind == RST_STREAM || (matches!(kind, DATA | HEADERS) && flags & END_STREAM != 0) {
@@ -146,7 +146,7 @@ impl Http2 {
         let first = self.sent - self.open.len() as u64;
         let index = (u64::from(stream) / 2).checked_sub(first);
         let body = index.and_then(|index| self.open.get_mut(index as usize)).and_then(Option::as_mut);
-        body.ok_or_else(|| format!("the server answers on stream {stream}, which is not open"))
+        body.ok_or_else(|| format!("the server replied on stream {stream}, which is not open"))
     }
 
     fn close(&mut self, stream: u32, closed: &mut Vec<Vec<u8>>) -> Result<(), String> {

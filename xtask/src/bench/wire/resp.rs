@@ -62,7 +62,7 @@ impl Wire for Resp {
                 self.waiting = false;
                 results.push(match value {
                     Value::Integer(held) if held >= self.wait_replicas as i64 => Ok(()),
-                    other => Err(format!("WAIT said {other:?}")),
+                    other => Err(format!("WAIT returned {other:?}")),
                 });
                 continue;
             }
@@ -172,6 +172,6 @@ mod tests {
         assert_eq!(results.len(), 3);
         assert_eq!(results[0], Ok(()));
         assert_eq!(results[1], Err("MOVED 1 a:1".to_string()));
-        assert!(results[2].is_err(), "a value that is not there is not what was asked for");
+        assert!(results[2].is_err(), "a missing value is a failure");
     }
 }

@@ -93,7 +93,7 @@ fn shares(address: SocketAddr) -> BTreeMap<String, [i64; 4]> {
 fn leaders(address: SocketAddr) -> Vec<u16> {
     let rows: Vec<Vec<Value>> = request(address, &["CLUSTER", "SLOTS"])
         .and_then(|reply| Ok(redis::from_redis_value(reply)?))
-        .expect("an answer");
+        .expect("a reply");
     let port = |row: &Vec<Value>| {
         let node: Vec<Value> = redis::from_redis_value(row[2].clone()).unwrap();
         redis::from_redis_value(node[1].clone()).unwrap()
@@ -195,7 +195,7 @@ fn step(
     let () = client.set(key, value)?;
     *possible = vec![Some(value)];
     let found: Option<u64> = client.get(key)?;
-    assert!(possible.contains(&found), "{key}: read {found:?}, possible is {possible:?}");
+    assert!(possible.contains(&found), "{key}: read {found:?}, expected one of {possible:?}");
     Ok(())
 }
 
@@ -243,6 +243,6 @@ fn redis_crate_cluster_through_moves_and_a_failover() {
         let joined = join(&cluster);
         disturb(&cluster, &joined, || failover.store(true, SeqCst));
         drop(stop);
-        client_thread.join().expect("the client went on");
+        client_thread.join().expect("the client did not panic");
     });
 }

@@ -140,7 +140,7 @@ fn pipeline(r: &mut Connection) {
         Err(error) if error.to_string().contains("TryAgain") => None,
         numbers => Some(numbers.unwrap()),
     };
-    let numbers = (0..5).find_map(|_| query(r)).expect("elections end");
+    let numbers = (0..5).find_map(|_| query(r)).expect("the election ends");
     assert_eq!(numbers, (1..=1000).collect::<Vec<_>>());
 }
 
@@ -183,7 +183,7 @@ fn leaders_are_balanced(r: &mut Connection) -> bool {
 fn redis_crate_cluster() {
     let cluster = Cluster::start("redis_crate_cluster");
     // This client's pipelines do not follow redirects, and many leaders move just after a cluster starts.
-    eventually("the preferred leaders", || leaders_are_balanced(&mut connect(&cluster, 0, 2)));
+    eventually("the preferred leaders take over", || leaders_are_balanced(&mut connect(&cluster, 0, 2)));
     let addresses = cluster.nodes().iter().map(|node| format!("redis://{}", node.client));
     let client = ClusterClient::new(addresses).unwrap();
     let mut r = client.get_connection().unwrap();

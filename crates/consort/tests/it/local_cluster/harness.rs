@@ -18,7 +18,7 @@ impl Folder {
     pub fn new(name: &str) -> Folder {
         let path = std::env::temp_dir().join(format!("consort-{name}-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&path);
-        std::fs::create_dir_all(&path).expect("a temporary folder can be made");
+        std::fs::create_dir_all(&path).expect("a temporary folder can be created");
         Folder(path)
     }
 
@@ -103,13 +103,13 @@ impl Dev {
     /// The contents of `nodes.json`, if it exists.
     pub fn nodes(&self) -> Option<Vec<NodeEntry>> {
         let text = std::fs::read_to_string(&self.nodes_json).ok()?;
-        Some(serde_json::from_str(&text).expect("nodes.json is whole whenever it is there"))
+        Some(serde_json::from_str(&text).expect("nodes.json is never partial"))
     }
 
     /// Waits for `nodes.json`.
     pub fn wait_until_ready(&self) -> Vec<NodeEntry> {
         eventually("nodes.json is written", || self.nodes_json.exists());
-        self.nodes().expect("is there")
+        self.nodes().expect("nodes.json exists")
     }
 
     /// Sends `SIGINT` and returns the exit code.
@@ -134,7 +134,7 @@ impl Drop for Dev {
 
 /// Sends a signal to one process.
 pub fn signal(name: &str, pid: u32) {
-    let status = Command::new("kill").args([name, &pid.to_string()]).status().expect("kill is there");
+    let status = Command::new("kill").args([name, &pid.to_string()]).status().expect("kill is installed");
     assert!(status.success());
 }
 
@@ -145,7 +145,7 @@ pub fn signal(name: &str, pid: u32) {
 pub fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "waited in vain: {description}");
+        assert!(started.elapsed() < TIMEOUT, "timed out waiting until: {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -181,5 +181,5 @@ pub fn free_base_port(nodes: u16) -> u16 {
         is_free(base + 2000)
             && (1..=nodes).all(|i| [0, 1000, 2000].iter().all(|offset| is_free(base + offset + i)))
     };
-    (0..900).map(|i| 12_000 + (begin + i) % 900 * 20).find(all_free).expect("some ports are free")
+    (0..900).map(|i| 12_000 + (begin + i) % 900 * 20).find(all_free).expect("a port range is free")
 }

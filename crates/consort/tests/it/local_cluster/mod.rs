@@ -10,7 +10,7 @@ use harness::{Dev, Folder, NodeEntry, eventually, free_base_port, send, signal};
 
 /// Retries a command, through any elections, until it gets the expected reply.
 fn retry_until(port: u16, command: &[&str], expected: &str) {
-    eventually(&format!("{command:?} at {port} is answered with {expected}"), || {
+    eventually(&format!("{command:?} on port {port} returns {expected}"), || {
         send(port, command).is_some_and(|reply| reply == expected)
     });
 }
@@ -35,7 +35,7 @@ fn data_survives_node_kill_and_cluster_restart() {
         assert!(send(port, &["INFO", "cluster"]).is_some_and(|info| info.contains("cluster_enabled:1")));
     }
 
-    signal("-KILL", nodes[1].pid.expect("it runs"));
+    signal("-KILL", nodes[1].pid.expect("the node is running"));
     eventually("the killed node is gone", || send(ports[1], &["PING"]).is_none());
     for number in 0..20 {
         retry_until(ports[0], &["SET", &format!("while-down-{number}"), "2"], "+OK");
@@ -49,11 +49,15 @@ fn data_survives_node_kill_and_cluster_restart() {
         retry_until(ports[1], &["GET", &format!("while-down-{number}")], "$2");
     }
 
-    assert_eq!(dev.stop(), Some(0), "Ctrl-C ends with 0");
+    assert_eq!(dev.stop(), Some(0), "Ctrl-C exits with 0");
     for port in [ports[0], ports[2]] {
         assert_eq!(send(port, &["PING"]), None, "children are gone");
     }
-    assert_eq!(send(ports[1], &["PING"]).as_deref(), Some("+PONG"), "what is no child goes on");
+    assert_eq!(
+        send(ports[1], &["PING"]).as_deref(),
+        Some("+PONG"),
+        "an externally started node keeps running"
+    );
     assert_eq!(restarted.stop(), Some(0));
 
     let dev = Dev::start(&folder, base, 3);
@@ -71,7 +75,7 @@ fn ctl_works_on_a_single_node_cluster() {
     let nodes = dev.wait_until_ready();
     retry_until(base + 1, &["SET", "a", "1", "EX", "1000"], "+OK");
     let keyspace = send(base + 1, &["INFO", "keyspace"]).expect("answers");
-    assert!(keyspace.contains("db0:keys=1,expires=1,"), "INFO is no older than the last write: {keyspace}");
+    assert!(keyspace.contains("db0:keys=1,expires=1,"), "INFO reflects the last write: {keyspace}");
 
     let ctl = |arguments: &[&str]| {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_consort"));
@@ -94,7 +98,7 @@ fn ctl_works_on_a_single_node_cluster() {
 fn taken_ports_are_named() {
     let folder = Folder::new("ports");
     let base = free_base_port(3);
-    let _taken = std::net::TcpListener::bind(("127.0.0.1", base + 1002)).expect("was free");
+    let _taken = std::net::TcpListener::bind(("127.0.0.1", base + 1002)).expect("the port is free");
     let output = Dev::command(&folder, base, 3).output().expect("starts");
     assert_eq!(output.status.code(), Some(1));
     let text = String::from_utf8_lossy(&output.stderr);
@@ -105,7 +109,7 @@ fn taken_ports_are_named() {
 fn different_node_count_is_refused() {
     let folder = Folder::new("count");
     for name in ["n1", "n2", "n3"] {
-        std::fs::create_dir_all(folder.path().join(name).join("data")).expect("can be made");
+        std::fs::create_dir_all(folder.path().join(name).join("data")).expect("the folder can be created");
     }
     let output = Dev::command(&folder, free_base_port(5), 5).output().expect("starts");
     assert_eq!(output.status.code(), Some(1));

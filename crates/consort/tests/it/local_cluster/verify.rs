@@ -61,8 +61,8 @@ fn external_cluster_is_checked_and_left_unchanged() {
         output.expect("it runs")
     });
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && text.contains("every promise held"), "{text}");
-    assert!(evidence.exists(), "what is not of this run stays");
+    assert!(output.status.success() && text.contains("every guarantee held"), "{text}");
+    assert!(evidence.exists(), "files from other runs are kept");
     assert_eq!(keys().as_deref(), Some(":0"));
 
     // Interrupt the run during a fault.
@@ -74,7 +74,7 @@ fn external_cluster_is_checked_and_left_unchanged() {
         .stdout(Stdio::null())
         .spawn()
         .expect("it runs");
-    eventually("the fault is in force", || fault.exists());
+    eventually("the fault is active", || fault.exists());
     signal("-INT", verify.id());
     assert_eq!(verify.wait().expect("can be waited for").code(), Some(130));
     assert!(!fault.exists(), "the fault is undone");

@@ -37,7 +37,9 @@ pub fn eventually<T>(description: &str, mut attempt: impl FnMut() -> Result<T, S
     loop {
         match attempt() {
             Ok(value) => return value,
-            Err(reason) => assert!(Instant::now() < deadline, "waited in vain for {description}: {reason}"),
+            Err(reason) => {
+                assert!(Instant::now() < deadline, "timed out waiting for {description}: {reason}")
+            }
         }
         std::thread::sleep(Duration::from_millis(100));
     }

@@ -69,7 +69,7 @@ const SUBCOMMANDS: &[&str] = &[
 /// Lists the interface in several cluster states, and asserts that it includes `released`.
 pub fn survey(cluster: &mut Cluster, released: &BTreeSet<String>) -> BTreeSet<String> {
     leave_a_hint(cluster);
-    let mut found = eventually("the status of a hint", || {
+    let mut found = eventually("a hint in INFO", || {
         let found = list(cluster);
         let has_hints = found.iter().any(|line| line.contains("hints_keyspace"));
         if has_hints { Ok(found) } else { Err("INFO has no line about hints".into()) }

@@ -38,7 +38,7 @@ fn record() {
     let binary = PathBuf::from(std::env::var("RELEASE_BINARY").expect("RELEASE_BINARY names the binary"));
     let release = crate::releases::fixtures()
         .join(std::env::var("RELEASE_NAME").expect("RELEASE_NAME names the folder"));
-    fs::create_dir(&release).expect("a recorded release is never recorded again");
+    fs::create_dir(&release).expect("a recorded release must not be overwritten");
     let archive = release.join("data.tar.gz");
     let recording = write_data(&binary, &archive);
 

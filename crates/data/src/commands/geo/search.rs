@@ -156,7 +156,7 @@ mod tests {
                 let [low, high] = cell.scores();
                 (low..high).contains(&score)
             });
-            assert!(is_covered, "{area:?} has {point:?}");
+            assert!(is_covered, "{area:?} contains {point:?}");
         }
         assert!(inside > 50_000, "{inside}");
     }

@@ -253,7 +253,7 @@ fn murmur(bytes: &[u8], seed: u64) -> u64 {
     let mut hash = seed ^ (bytes.len() as u64).wrapping_mul(FACTOR);
     let mut words = bytes.chunks_exact(8);
     for word in &mut words {
-        let word = u64::from_le_bytes(word.try_into().expect("it has eight bytes")).wrapping_mul(FACTOR);
+        let word = u64::from_le_bytes(word.try_into().expect("chunks have eight bytes")).wrapping_mul(FACTOR);
         hash = (hash ^ (word ^ word >> SHIFT).wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
     }
     let rest = words.remainder();
@@ -285,7 +285,7 @@ mod tests {
         assert!(
             sketch.raise(Observation::from_element(b"x")) && sketch.raise(Observation::from_element(b"y"))
         );
-        assert!(!sketch.raise(Observation::from_element(b"x")), "it is there already");
+        assert!(!sketch.raise(Observation::from_element(b"x")), "already added");
         assert_eq!(sketch.write(), redis);
         assert_eq!(Sketch::read(redis), Ok(sketch));
     }
@@ -295,18 +295,18 @@ mod tests {
         for cardinality in [0, 1, 100, 1000, 3000, 100_000] {
             let sketch = sketch_of(0..cardinality);
             let written = sketch.write();
-            let read = Sketch::read(&written).expect("it was written just now");
+            let read = Sketch::read(&written).expect("a valid encoding");
             assert_eq!(read.registers, sketch.registers);
             assert_eq!(is_dense(&written), Ok(cardinality > 2000), "{cardinality}");
             let mut dense = Sketch { is_dense: true, ..sketch.clone() }.write();
-            assert_eq!(Sketch::read(&dense).expect("a dense one").registers, sketch.registers);
+            assert_eq!(Sketch::read(&dense).expect("a valid dense encoding").registers, sketch.registers);
             // In-place updates give the same registers.
             let mut changed = sketch.clone();
             for element in 200_000..200_100u32 {
                 let observation = Observation::from_element(&element.to_le_bytes());
                 assert_eq!(changed.raise(observation), observation.raise_in_dense(&mut dense).is_some());
             }
-            assert_eq!(Sketch::read(&dense).expect("a dense one").registers, changed.registers);
+            assert_eq!(Sketch::read(&dense).expect("a valid dense encoding").registers, changed.registers);
         }
     }
 

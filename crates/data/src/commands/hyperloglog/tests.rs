@@ -81,12 +81,12 @@ fn concurrent_additions_are_all_counted() {
     for replica in [&mut one, &mut other] {
         assert_eq!(replica.table.conflicts().iter().count(), 0, "nothing was lost");
         assert_eq!(replica.run("PFCOUNT k").0, Value::Integer(3));
-        assert_eq!(replica.run("PFADD k a b c").0, Value::Integer(0), "all are there");
+        assert_eq!(replica.run("PFADD k a b c").0, Value::Integer(0), "all are already counted");
     }
     let (reply, copy) = one.run("COPY k copy");
     assert_eq!(reply, Value::Integer(1));
     other.apply(&copy.expect("a change"));
-    assert_eq!(other.run("PFCOUNT copy").0, Value::Integer(3), "a copy has both, too");
+    assert_eq!(other.run("PFCOUNT copy").0, Value::Integer(3), "the copy includes both siblings");
     let (reply, third) = one.run("PFADD k d");
     assert_eq!(reply, Value::Integer(1));
     other.apply(&third.expect("a change"));
@@ -94,7 +94,7 @@ fn concurrent_additions_are_all_counted() {
     assert_eq!(
         other.table.element(b"k", crate::crdt::CrdtKind::String, b"").versions().len(),
         1,
-        "one again"
+        "the siblings were merged"
     );
     assert_eq!(other.table.digest(), one.table.digest());
 }

@@ -126,18 +126,13 @@ pub(crate) fn xgroup(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
             &[
                 (
                     "CREATE <key> <groupname> <id|$> [option]",
-                    "Create a consumer group. Options: MKSTREAM makes an empty stream if there is none, ENTRIESREAD <count> says how many entries were read.",
+                    "Create a consumer group. Options: MKSTREAM creates the stream if needed, ENTRIESREAD \
+                     <count> sets the number of entries read.",
                 ),
                 ("CREATECONSUMER <key> <groupname> <consumer>", "Create a consumer in a group."),
-                (
-                    "DELCONSUMER <key> <groupname> <consumer>",
-                    "Remove a consumer, and what it has not acknowledged.",
-                ),
+                ("DELCONSUMER <key> <groupname> <consumer>", "Remove a consumer and its pending entries."),
                 ("DESTROY <key> <groupname>", "Remove a group."),
-                (
-                    "SETID <key> <groupname> <id|$> [ENTRIESREAD <count>]",
-                    "Set the id that was delivered last.",
-                ),
+                ("SETID <key> <groupname> <id|$> [ENTRIESREAD <count>]", "Set the last delivered id."),
             ],
         ));
     }

@@ -35,7 +35,7 @@ pub(crate) fn xinfo(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
             &[
                 ("CONSUMERS <key> <groupname>", "Show the consumers of a group."),
                 ("GROUPS <key>", "Show the groups of a stream."),
-                ("STREAM <key> [FULL [COUNT <count>]]", "Show a stream, or all that there is in it."),
+                ("STREAM <key> [FULL [COUNT <count>]]", "Show a summary of a stream, or its full contents."),
             ],
         ));
     }

@@ -47,7 +47,7 @@ impl Fixture {
 
     fn apply_all_but(&mut self, left: usize) {
         while self.log.len() > left {
-            let (position, mutation) = self.log.pop_front().expect("there are more");
+            let (position, mutation) = self.log.pop_front().expect("the log is not empty");
             self.table.apply(&mutation).expect("our own mutations are well formed");
             self.pending.applied(position);
         }
@@ -165,9 +165,9 @@ fn pending_entries_can_be_claimed() {
         fixture.apply_all_but(0);
         let view = View::new(&fixture.table, None, 0);
         let Some(crate::view::Found::Collection(found)) = view.find(None, b"s") else {
-            panic!("it is there")
+            panic!("the stream exists")
         };
-        assert_eq!(found.len(), 3, "the facts, and two entries");
+        assert_eq!(found.len(), 3, "the metadata and two entries");
     }
 }
 
@@ -271,7 +271,7 @@ fn large_trim_logs_only_the_remaining_entries() {
     fixture.lag = 1;
     fixture.expect(&[("XTRIM s MAXLEN 10", "1990")]);
     assert_eq!(fixture.position, before + 1);
-    let (_, mutation) = fixture.log.front().expect("it is under way");
+    let (_, mutation) = fixture.log.front().expect("the write is pending");
     assert!(mutation.0.len() < 1000, "{} bytes", mutation.0.len());
     fixture.lag = 0;
     fixture.expect(&[("XREADGROUP GROUP g c COUNT 1 STREAMS s >", "[s:[[1991-0 [f v]]]]"), ("XLEN s", "10")]);
@@ -286,7 +286,7 @@ fn group_read_size_is_capped() {
     fixture.expect(&[("XGROUP CREATE s g 0", "OK")]);
     for expected in [MAX_DELIVERIES, 5] {
         let Value::Keyed(found) = fixture.run("XREADGROUP GROUP g c STREAMS s >") else {
-            panic!("there are some")
+            panic!("entries are available")
         };
         assert!(matches!(&found[0].1, Value::Array(entries) if entries.len() == expected));
     }
@@ -320,9 +320,9 @@ fn waiters_wake_only_for_new_entries() {
         crate::blocking(Command::lookup(&arguments[0]).expect("a command"), &arguments)
     };
     assert_eq!(waits("XREAD STREAMS s 0"), None);
-    assert_eq!(waits("XREAD BLOCK x STREAMS s 0"), None, "it says so itself");
+    assert_eq!(waits("XREAD BLOCK x STREAMS s 0"), None, "the handler reports the error");
     let [of_two, of_group] = ["XREAD BLOCK 5 STREAMS s t 1-1 0", "XREADGROUP GROUP g c BLOCK 0 STREAMS s >"]
-        .map(|line| waits(line).expect("it waits"));
+        .map(|line| waits(line).expect("the command blocks"));
     assert_eq!((of_two.timeout_ms, of_group.timeout_ms, of_two.keys.len()), (Some(5), None, 2));
     let results = |fixture: &Fixture| {
         [(b"s", &of_two.positions[0]), (b"t", &of_two.positions[1]), (b"s", &of_group.positions[0])]
@@ -332,7 +332,7 @@ fn waiters_wake_only_for_new_entries() {
     fixture.expect(&[("XADD s 1-1 f v", "1-1"), ("XGROUP CREATE s g $", "OK")]);
     assert_eq!(results(&fixture), [0, 0, 0]);
     fixture.expect(&[("XADD s 1-2 f v", "1-2"), ("XADD s 1-3 f v", "1-3"), ("SET t x", "OK")]);
-    assert_eq!(results(&fixture), [9, 0, 2], "one takes what it reads for a group away from others");
+    assert_eq!(results(&fixture), [9, 0, 2], "each entry wakes only one group reader");
 }
 
 #[test]
@@ -344,9 +344,9 @@ fn keys_and_ids_follow_the_streams_keyword() {
     };
     assert_eq!(keys("XREAD COUNT 1 BLOCK 5 STREAMS a b 0 0"), [6, 7]);
     assert_eq!(keys("XREADGROUP GROUP STREAMS streams STREAMS a >"), [5]);
-    assert!(keys("XREAD STREAMS a b 0").is_empty(), "the command says what is wrong");
+    assert!(keys("XREAD STREAMS a b 0").is_empty(), "the handler reports the error");
     let arguments = words("XREAD BLOCK 0 STREAMS a b 5 $");
-    let (query, indexes) =
-        last_ids_query(Command::lookup(b"xread").expect("a command"), &arguments).expect("it has one");
+    let (query, indexes) = last_ids_query(Command::lookup(b"xread").expect("a command"), &arguments)
+        .expect("the command uses $");
     assert_eq!((query, indexes), (words("XLAST a b"), 6..8));
 }

@@ -21,17 +21,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("setbit", 4, bit::setbit)
         .flags("write denyoom", "bitmap")
         .key()
-        .docs(
-            "bitmap",
-            "2.2.0",
-            "O(1)",
-            "Sets or clears a bit of the string in a key, and gives the bit before.",
-        )
+        .docs("bitmap", "2.2.0", "O(1)", "Sets or clears a bit of a string and returns its previous value.")
         .arguments(&[KEY, OFFSET, VALUE]),
     Command::read("getbit", 3, bit::getbit)
         .flags("readonly fast", "bitmap")
         .key()
-        .docs("bitmap", "2.2.0", "O(1)", "Gives a bit of the string in a key.")
+        .docs("bitmap", "2.2.0", "O(1)", "Returns a bit of a string.")
         .arguments(&[KEY, OFFSET]),
     Command::write("bitfield", -2, bitfield::bitfield)
         .flags("write denyoom", "bitmap")
@@ -65,7 +60,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("bitop", -4, bitfield::bitop)
         .flags("write denyoom", "bitmap")
         .keys(2, -1, 1)
-        .docs("bitmap", "2.6.0", "O(N) with N bytes", "Joins strings bit by bit, and keeps what comes of it.")
+        .docs(
+            "bitmap",
+            "2.6.0",
+            "O(N) with N bytes",
+            "Performs a bitwise operation on strings and stores the result.",
+        )
         .arguments(&[
             A::new("operation", ArgumentKind::String),
             A::new("destkey", ArgumentKind::Key),
@@ -77,8 +77,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "bitmap",
             "2.6.0",
-            "O(N) with N bytes looked at",
-            "Counts the bits that are set in a string or a part of it.",
+            "O(N) with N bytes examined",
+            "Counts the set bits in a string or a range of it.",
         )
         .arguments(&[KEY, A::block("range", &[START, END, UNIT]).optional()]),
     Command::read("bitpos", -3, bit::bitpos)
@@ -87,8 +87,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "bitmap",
             "2.8.7",
-            "O(N) with N bytes looked at",
-            "Finds the first bit that is set, or that is clear.",
+            "O(N) with N bytes examined",
+            "Finds the first set or clear bit in a string.",
         )
         .arguments(&[
             KEY,

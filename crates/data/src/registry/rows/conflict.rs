@@ -15,7 +15,7 @@ pub(crate) const ROWS: &[Command] = &[
             "generic",
             "0.1.0",
             "O(N) with N siblings",
-            "Gives all values that were written at the same time, and their context.",
+            "Returns all concurrently written values and their causal context.",
         )
         .arguments(&[KEY, FIELD]),
     Command::read("rights", 2, conflict::rights)
@@ -25,7 +25,7 @@ pub(crate) const ROWS: &[Command] = &[
             "generic",
             "0.1.0",
             "O(N) with N replicas",
-            "Says which replica may take how much from a counter that must not fall below zero.",
+            "Returns each replica's escrow: the amount it may subtract from a bounded counter.",
         )
         .arguments(&[KEY]),
     Command::write("resolve", -4, conflict::resolve)
@@ -35,7 +35,7 @@ pub(crate) const ROWS: &[Command] = &[
             "generic",
             "0.1.0",
             "O(N) with N siblings",
-            "Puts a value in the place of all that were seen with a context.",
+            "Replaces all siblings covered by a context with one value.",
         )
         .arguments(&[KEY, CONTEXT, VALUE, FIELD]),
     Command::write("conflicts", -2, conflict::conflicts)
@@ -43,8 +43,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "generic",
             "0.1.0",
-            "O(N) with N conflicts kept",
-            "Values that lost to others written at the same time.",
+            "O(N) with N logged conflicts",
+            "A container for commands on values that lost to concurrent writes.",
         )
         .subcommands(CONFLICTS),
 ];
@@ -56,8 +56,8 @@ const CONFLICTS: &[Command] = &[
         .docs(
             "generic",
             "0.1.0",
-            "O(N) with N conflicts kept",
-            "Gives the conflicts that the replica here has noted.",
+            "O(N) with N logged conflicts",
+            "Returns the conflicts logged by the local replica.",
         )
         .arguments(&[
             A::new("prefix", ArgumentKind::String).optional(),
@@ -66,6 +66,6 @@ const CONFLICTS: &[Command] = &[
     Command::write("conflicts|restore", 3, conflict::conflicts)
         .flags("write", "keyspace")
         .keys(2, 2, 1)
-        .docs("generic", "0.1.0", "O(N) with N conflicts kept", "Writes the value again that lost.")
+        .docs("generic", "0.1.0", "O(N) with N logged conflicts", "Restores a value that lost a conflict.")
         .arguments(&[KEY]),
 ];

@@ -23,7 +23,7 @@ const SORT: &[A] = &[
     A::new("destination", ArgumentKind::Key).token("STORE").optional(),
 ];
 const SORT_RO: &[A] = SORT.split_at(SORT.len() - 1).0;
-const SORT_COST: &str = "O(N+M*log(M)) with N elements and M given";
+const SORT_COST: &str = "O(N+M*log(M)) with N elements and M returned";
 
 const NEW_KEY: A = A::new("newkey", ArgumentKind::Key);
 const PER_KEY: &str = "O(N) with N keys";
@@ -33,7 +33,7 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write", "keyspace")
         .keys(1, -1, 1)
         .spread(Spread::Parts(Join::Sum))
-        .docs("generic", "1.0.0", PER_KEY, "Deletes keys and gives the number of those that existed.")
+        .docs("generic", "1.0.0", PER_KEY, "Deletes keys and returns the number that existed.")
         .arguments(&[KEY.multiple()]),
     Command::write("unlink", -2, keyspace::del)
         .flags("write fast", "keyspace")
@@ -45,63 +45,58 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("readonly fast", "keyspace")
         .keys(1, -1, 1)
         .spread(Spread::Parts(Join::Sum))
-        .docs("generic", "1.0.0", PER_KEY, "Counts those of the keys that exist.")
+        .docs("generic", "1.0.0", PER_KEY, "Counts how many of the keys exist.")
         .arguments(&[KEY.multiple()]),
     Command::read("touch", -2, keyspace::exists)
         .flags("readonly fast", "keyspace")
         .keys(1, -1, 1)
         .spread(Spread::Parts(Join::Sum))
-        .docs(
-            "generic",
-            "3.2.1",
-            PER_KEY,
-            "Counts those of the keys that exist; times of access are not kept.",
-        )
+        .docs("generic", "3.2.1", PER_KEY, "Counts how many of the keys exist; access times are not tracked.")
         .arguments(&[KEY.multiple()]),
     Command::read("type", 2, keyspace::type_of)
         .flags("readonly fast", "keyspace")
         .key()
-        .docs("generic", "1.0.0", "O(1)", "Gives the type of what a key holds.")
+        .docs("generic", "1.0.0", "O(1)", "Returns the type of a key's value.")
         .arguments(&[KEY]),
     Command::write("expire", -3, expire::expire)
         .flags("write fast", "keyspace")
         .key()
-        .docs("generic", "1.0.0", "O(1)", "Lets a key end after so many seconds.")
+        .docs("generic", "1.0.0", "O(1)", "Sets a key's time to live in seconds.")
         .arguments(&[KEY, SECONDS, CONDITION]),
     Command::write("pexpire", -3, expire::pexpire)
         .flags("write fast", "keyspace")
         .key()
-        .docs("generic", "2.6.0", "O(1)", "Lets a key end after so many milliseconds.")
+        .docs("generic", "2.6.0", "O(1)", "Sets a key's time to live in milliseconds.")
         .arguments(&[KEY, MILLISECONDS, CONDITION]),
     Command::write("expireat", -3, expire::expireat)
         .flags("write fast", "keyspace")
         .key()
-        .docs("generic", "1.2.0", "O(1)", "Lets a key end at a time, in seconds since 1970.")
+        .docs("generic", "1.2.0", "O(1)", "Sets a key's expiry to a Unix time in seconds.")
         .arguments(&[KEY, AT_SECONDS, CONDITION]),
     Command::write("pexpireat", -3, expire::pexpireat)
         .flags("write fast", "keyspace")
         .key()
-        .docs("generic", "2.6.0", "O(1)", "Lets a key end at a time, in milliseconds since 1970.")
+        .docs("generic", "2.6.0", "O(1)", "Sets a key's expiry to a Unix time in milliseconds.")
         .arguments(&[KEY, AT_MILLISECONDS, CONDITION]),
     Command::read("ttl", 2, expire::ttl)
         .flags("readonly fast", "keyspace")
         .key()
-        .docs("generic", "1.0.0", "O(1)", "Gives the seconds until a key ends.")
+        .docs("generic", "1.0.0", "O(1)", "Returns a key's time to live in seconds.")
         .arguments(&[KEY]),
     Command::read("pttl", 2, expire::pttl)
         .flags("readonly fast", "keyspace")
         .key()
-        .docs("generic", "2.6.0", "O(1)", "Gives the milliseconds until a key ends.")
+        .docs("generic", "2.6.0", "O(1)", "Returns a key's time to live in milliseconds.")
         .arguments(&[KEY]),
     Command::read("expiretime", 2, expire::expiretime)
         .flags("readonly fast", "keyspace")
         .key()
-        .docs("generic", "7.0.0", "O(1)", "Gives the time when a key ends, in seconds since 1970.")
+        .docs("generic", "7.0.0", "O(1)", "Returns a key's expiry as a Unix time in seconds.")
         .arguments(&[KEY]),
     Command::read("pexpiretime", 2, expire::pexpiretime)
         .flags("readonly fast", "keyspace")
         .key()
-        .docs("generic", "7.0.0", "O(1)", "Gives the time when a key ends, in milliseconds since 1970.")
+        .docs("generic", "7.0.0", "O(1)", "Returns a key's expiry as a Unix time in milliseconds.")
         .arguments(&[KEY]),
     Command::write("persist", 2, expire::persist)
         .flags("write fast", "keyspace")
@@ -111,12 +106,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("rename", 3, keyspace::rename)
         .flags("write", "keyspace")
         .keys(1, 2, 1)
-        .docs(
-            "generic",
-            "1.0.0",
-            "O(N) with N bytes of value",
-            "Gives what a key holds to another, whatever that held.",
-        )
+        .docs("generic", "1.0.0", "O(N) with N bytes of value", "Renames a key, overwriting the destination.")
         .arguments(&[KEY, NEW_KEY]),
     Command::write("renamenx", 3, keyspace::renamenx)
         .flags("write fast", "keyspace")
@@ -125,13 +115,13 @@ pub(crate) const ROWS: &[Command] = &[
             "generic",
             "1.0.0",
             "O(N) with N bytes of value",
-            "Gives what a key holds to another that does not exist.",
+            "Renames a key if the destination does not exist.",
         )
         .arguments(&[KEY, NEW_KEY]),
     Command::write("copy", -3, keyspace::copy)
         .flags("write denyoom", "keyspace")
         .keys(1, 2, 1)
-        .docs("generic", "6.2.0", "O(N) with N bytes of value", "Copies what a key holds to another.")
+        .docs("generic", "6.2.0", "O(N) with N bytes of value", "Copies a key's value to another key.")
         .arguments(&[
             A::new("source", ArgumentKind::Key),
             A::new("destination", ArgumentKind::Key),
@@ -141,7 +131,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("dump", 2, dump::dump)
         .flags("readonly", "keyspace")
         .key()
-        .docs("generic", "2.6.0", "O(N) with N bytes of value", "Gives what a key holds as bytes for RESTORE.")
+        .docs(
+            "generic",
+            "2.6.0",
+            "O(N) with N bytes of value",
+            "Returns a key's value serialized for RESTORE.",
+        )
         .arguments(&[KEY]),
     Command::write("restore", -4, dump::restore)
         .flags("write denyoom", "keyspace dangerous")
@@ -150,7 +145,7 @@ pub(crate) const ROWS: &[Command] = &[
             "generic",
             "2.6.0",
             "O(N*log(N)) with N elements",
-            "Puts into a key what DUMP gave, here or in Redis or Valkey.",
+            "Creates a key from a value serialized by DUMP in Consort, Redis or Valkey.",
         )
         .arguments(&[
             KEY,
@@ -169,27 +164,22 @@ pub(crate) const ROWS: &[Command] = &[
             "generic",
             "1.0.0",
             SORT_COST,
-            "Gives the elements of a list, a set or a sorted set in an order, or keeps them so.",
+            "Sorts the elements of a list, set or sorted set, and returns or stores them.",
         )
         .arguments(SORT),
     Command::read("sort_ro", -2, sort::sort_ro)
         .flags("readonly movablekeys", "set sortedset list dangerous")
         .key()
-        .docs(
-            "generic",
-            "7.0.0",
-            SORT_COST,
-            "Gives the elements of a list, a set or a sorted set in an order.",
-        )
+        .docs("generic", "7.0.0", SORT_COST, "Returns the sorted elements of a list, set or sorted set.")
         .arguments(SORT_RO),
     Command::read("randomkey", 1, scan::randomkey)
         .flags("readonly", "keyspace")
         .spread(Spread::Everywhere(Join::PickOne))
-        .docs("generic", "1.0.0", "O(N) with N hundreds of keys", "Gives a key by chance."),
+        .docs("generic", "1.0.0", "O(N) with N hundreds of keys", "Returns a random key."),
     Command::read("scan", -2, scan::scan)
         .flags("readonly", "keyspace")
         .spread(Spread::Cursor)
-        .docs("generic", "2.8.0", "O(COUNT) for each call", "Goes through the keys piece by piece.")
+        .docs("generic", "2.8.0", "O(COUNT) for each call", "Iterates over the keys.")
         .arguments(&[
             A::new("cursor", ArgumentKind::Integer),
             A::new("pattern", ArgumentKind::Pattern).token("MATCH").optional(),
@@ -199,7 +189,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("keys", 2, scan::keys)
         .flags("readonly", "keyspace dangerous")
         .spread(Spread::Everywhere(Join::Concatenate))
-        .docs("generic", "1.0.0", "O(N) with N keys in all", "Gives the keys that match a pattern.")
+        .docs("generic", "1.0.0", "O(N) with N keys in total", "Returns the keys that match a pattern.")
         .arguments(&[A::new("pattern", ArgumentKind::Pattern)]),
     Command::server("wait", 3)
         .flags("noscript", "connection")
@@ -207,7 +197,7 @@ pub(crate) const ROWS: &[Command] = &[
             "generic",
             "3.0.0",
             "O(1)",
-            "Waits until the writes of this connection are on so many replicas.",
+            "Waits until the connection's writes have reached the given number of replicas.",
         )
         .arguments(&[A::new("numreplicas", ArgumentKind::Integer), A::new("timeout", ArgumentKind::Integer)]),
     Command::server("waitaof", 4)
@@ -216,7 +206,8 @@ pub(crate) const ROWS: &[Command] = &[
             "generic",
             "7.2.0",
             "O(1)",
-            "Waits until the writes of this connection are on the disks of the primary and of so many replicas.",
+            "Waits until the connection's writes are on disk on the primary and the given number of \
+             replicas.",
         )
         .arguments(&[
             A::new("numlocal", ArgumentKind::Integer),
@@ -224,15 +215,15 @@ pub(crate) const ROWS: &[Command] = &[
             A::new("timeout", ArgumentKind::Integer),
         ]),
     Command::read("object", -2, inspect::object)
-        .docs("generic", "2.2.3", "O(1)", "Questions about how a key is held.")
+        .docs("generic", "2.2.3", "O(1)", "A container for object introspection commands.")
         .subcommands(OBJECT),
 ];
 
 const OBJECT: &[Command] = &[
-    object_row("object|encoding", "Gives the name that Redis has for how the value would be held."),
-    object_row("object|freq", "Gives how often a key was asked for, which is not counted here."),
-    object_row("object|idletime", "Gives the seconds since a key was asked for, which are not counted here."),
-    object_row("object|refcount", "Gives the number of references to the value, which is 1."),
+    object_row("object|encoding", "Returns the encoding that Redis would use for the value."),
+    object_row("object|freq", "Accepted for compatibility: access frequency is not tracked."),
+    object_row("object|idletime", "Accepted for compatibility: idle time is not tracked."),
+    object_row("object|refcount", "Returns the value's reference count, which is always 1."),
     Command::read("object|help", 2, inspect::object).flags("loading stale", "keyspace").docs(
         "generic",
         "6.2.0",

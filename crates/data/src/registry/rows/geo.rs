@@ -52,7 +52,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("geoadd", -5, geo::geoadd)
         .flags("write denyoom", "geo")
         .key()
-        .docs("geo", "3.2.0", "O(log(N)) with N members, for each place", "Adds places to a sorted set.")
+        .docs(
+            "geo",
+            "3.2.0",
+            "O(log(N)) with N members, for each member added",
+            "Adds members to a geospatial index.",
+        )
         .arguments(&[
             KEY,
             A::one_of("condition", &[A::word("nx", "NX"), A::word("xx", "XX")]).optional(),
@@ -62,17 +67,17 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("geopos", -2, geo::geopos)
         .flags("readonly", "geo")
         .key()
-        .docs("geo", "3.2.0", "O(1) for each member", "Gives the longitudes and latitudes of members.")
+        .docs("geo", "3.2.0", "O(1) for each member", "Returns the longitudes and latitudes of members.")
         .arguments(&[KEY, MEMBERS]),
     Command::read("geohash", -2, geo::geohash)
         .flags("readonly", "geo")
         .key()
-        .docs("geo", "3.2.0", "O(1) for each member", "Gives the places of members as geohash strings.")
+        .docs("geo", "3.2.0", "O(1) for each member", "Returns the positions of members as geohash strings.")
         .arguments(&[KEY, MEMBERS]),
     Command::read("geodist", -4, geo::geodist)
         .flags("readonly", "geo")
         .key()
-        .docs("geo", "3.2.0", "O(1)", "Gives the distance between two members.")
+        .docs("geo", "3.2.0", "O(1)", "Returns the distance between two members.")
         .arguments(&[
             KEY,
             A::new("member1", ArgumentKind::String),
@@ -82,12 +87,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("geosearch", -7, geo::geosearch)
         .flags("readonly", "geo")
         .key()
-        .docs("geo", "6.2.0", SEARCH_COST, "Gives the members within a circle or a box.")
+        .docs("geo", "6.2.0", SEARCH_COST, "Returns the members within a circle or a box.")
         .arguments(&[KEY, FROM, BY, ORDER, COUNT, WITHCOORD, WITHDIST, WITHHASH]),
     Command::write("geosearchstore", -8, geo::geosearchstore)
         .flags("write denyoom", "geo")
         .keys(1, 2, 1)
-        .docs("geo", "6.2.0", SEARCH_COST, "Keeps the members within a circle or a box in another key.")
+        .docs("geo", "6.2.0", SEARCH_COST, "Stores the members within a circle or a box in another key.")
         .arguments(&[
             A::new("destination", ArgumentKind::Key),
             A::new("source", ArgumentKind::Key),
@@ -101,14 +106,14 @@ pub(crate) const ROWS: &[Command] = &[
         .flags("write denyoom movablekeys", "geo")
         .key()
         .stores(6)
-        .docs("geo", "3.2.0", SEARCH_COST, "The old form of GEOSEARCH around a place.")
+        .docs("geo", "3.2.0", SEARCH_COST, "The old form of GEOSEARCH around a coordinate.")
         .arguments(&[
             KEY, LONGITUDE, LATITUDE, RADIUS, UNIT, WITHCOORD, WITHDIST, WITHHASH, COUNT, ORDER, STORE,
         ]),
     Command::read("georadius_ro", -6, geo::georadius_ro)
         .flags("readonly", "geo")
         .key()
-        .docs("geo", "3.2.10", SEARCH_COST, "The old form of GEOSEARCH around a place, which only reads.")
+        .docs("geo", "3.2.10", SEARCH_COST, "The old, read-only form of GEOSEARCH around a coordinate.")
         .arguments(&[KEY, LONGITUDE, LATITUDE, RADIUS, UNIT, WITHCOORD, WITHDIST, WITHHASH, COUNT, ORDER]),
     Command::write("georadiusbymember", -5, geo::georadiusbymember)
         .flags("write denyoom movablekeys", "geo")
@@ -119,6 +124,6 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("georadiusbymember_ro", -5, geo::georadiusbymember_ro)
         .flags("readonly", "geo")
         .key()
-        .docs("geo", "3.2.10", SEARCH_COST, "The old form of GEOSEARCH around a member, which only reads.")
+        .docs("geo", "3.2.10", SEARCH_COST, "The old, read-only form of GEOSEARCH around a member.")
         .arguments(&[KEY, MEMBER, RADIUS, UNIT, WITHCOORD, WITHDIST, WITHHASH, COUNT, ORDER]),
 ];

@@ -17,18 +17,13 @@ pub(crate) const ROWS: &[Command] = &[
             "hyperloglog",
             "2.8.9",
             "O(N) with N keys",
-            "Gives roughly how many different elements were added to one of the keys, or to any of several.",
+            "Returns the approximate cardinality of a HyperLogLog, or of the union of several.",
         )
         .arguments(&[KEY.multiple()]),
     Command::write("pfmerge", -2, hyperloglog::pfmerge)
         .flags("write denyoom", "hyperloglog")
         .keys(1, -1, 1)
-        .docs(
-            "hyperloglog",
-            "2.8.9",
-            "O(N) with N keys",
-            "Adds what was added to several keys to the first one.",
-        )
+        .docs("hyperloglog", "2.8.9", "O(N) with N keys", "Merges HyperLogLogs into the first key.")
         .arguments(&[
             A::new("destkey", ArgumentKind::Key),
             A::new("sourcekey", ArgumentKind::Key).optional().multiple(),

@@ -15,37 +15,47 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("lpush", -3, list::lpush)
         .flags("write denyoom fast", "list")
         .key()
-        .docs("list", "1.0.0", "O(N) with N values", "Puts values before the first of a list.")
+        .docs("list", "1.0.0", "O(N) with N values", "Prepends values to a list.")
         .arguments(&[KEY, ELEMENTS]),
     Command::write("rpush", -3, list::rpush)
         .flags("write denyoom fast", "list")
         .key()
-        .docs("list", "1.0.0", "O(N) with N values", "Puts values after the last of a list.")
+        .docs("list", "1.0.0", "O(N) with N values", "Appends values to a list.")
         .arguments(&[KEY, ELEMENTS]),
     Command::write("lpushx", -3, list::lpushx)
         .flags("write denyoom fast", "list")
         .key()
-        .docs("list", "2.2.0", "O(N) with N values", "Puts values before the first of a list that exists.")
+        .docs("list", "2.2.0", "O(N) with N values", "Prepends values to a list if it exists.")
         .arguments(&[KEY, ELEMENTS]),
     Command::write("rpushx", -3, list::rpushx)
         .flags("write denyoom fast", "list")
         .key()
-        .docs("list", "2.2.0", "O(N) with N values", "Puts values after the last of a list that exists.")
+        .docs("list", "2.2.0", "O(N) with N values", "Appends values to a list if it exists.")
         .arguments(&[KEY, ELEMENTS]),
     Command::write("lpop", -2, list::lpop)
         .flags("write fast", "list")
         .key()
-        .docs("list", "1.0.0", "O(N) with N values given", "Takes values from the front of a list.")
+        .docs(
+            "list",
+            "1.0.0",
+            "O(N) with N values returned",
+            "Removes and returns the first values of a list.",
+        )
         .arguments(&[KEY, COUNT]),
     Command::write("rpop", -2, list::rpop)
         .flags("write fast", "list")
         .key()
-        .docs("list", "1.0.0", "O(N) with N values given", "Takes values from the end of a list.")
+        .docs(
+            "list",
+            "1.0.0",
+            "O(N) with N values returned",
+            "Removes and returns the last values of a list.",
+        )
         .arguments(&[KEY, COUNT]),
     Command::read("llen", 2, list::llen)
         .flags("readonly fast", "list")
         .key()
-        .docs("list", "1.0.0", "O(1)", "Gives the length of a list.")
+        .docs("list", "1.0.0", "O(1)", "Returns the length of a list.")
         .arguments(&[KEY]),
     Command::read("lindex", 3, list::lindex)
         .flags("readonly", "list")
@@ -54,13 +64,13 @@ pub(crate) const ROWS: &[Command] = &[
             "list",
             "1.0.0",
             "O(N) with N runs of elements before it",
-            "Gives the value at an index of a list.",
+            "Returns the value at an index of a list.",
         )
         .arguments(&[KEY, A::new("index", ArgumentKind::Integer)]),
     Command::read("lrange", 4, list::lrange)
         .flags("readonly", "list")
         .key()
-        .docs("list", "1.0.0", "O(N) with N values given", "Gives the values between two indices of a list.")
+        .docs("list", "1.0.0", "O(N) with N values returned", "Returns a range of values from a list.")
         .arguments(&[KEY, A::new("start", ArgumentKind::Integer), A::new("stop", ArgumentKind::Integer)]),
     Command::write("lset", 4, list::lset)
         .flags("write denyoom", "list")
@@ -85,12 +95,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("ltrim", 4, list::ltrim)
         .flags("write", "list")
         .key()
-        .docs(
-            "list",
-            "1.0.0",
-            "O(N) with N values removed",
-            "Removes what is outside of two indices of a list.",
-        )
+        .docs("list", "1.0.0", "O(N) with N values removed", "Trims a list to a range.")
         .arguments(&[KEY, A::new("start", ArgumentKind::Integer), A::new("stop", ArgumentKind::Integer)]),
     Command::write("linsert", 5, list::linsert)
         .flags("write denyoom", "list")
@@ -99,7 +104,7 @@ pub(crate) const ROWS: &[Command] = &[
             "list",
             "2.2.0",
             "O(N) with N values before it",
-            "Puts a value before or after another one of a list.",
+            "Inserts a value before or after another in a list.",
         )
         .arguments(&[
             KEY,
@@ -114,7 +119,7 @@ pub(crate) const ROWS: &[Command] = &[
             "list",
             "6.0.6",
             "O(N) with N values in the list",
-            "Gives the indices at which a value stands in a list.",
+            "Returns the indexes of matching values in a list.",
         )
         .arguments(&[
             KEY,
@@ -126,7 +131,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("lmove", 5, list::lmove)
         .flags("write denyoom", "list")
         .keys(1, 2, 1)
-        .docs("list", "6.2.0", "O(1)", "Moves a value from an end of a list to an end of another.")
+        .docs("list", "6.2.0", "O(1)", "Pops a value from one list and pushes it to another.")
         .arguments(&[
             A::new("source", ArgumentKind::Key),
             A::new("destination", ArgumentKind::Key),
@@ -144,8 +149,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "list",
             "7.0.0",
-            "O(N) with N keys and values given",
-            "Takes values from the first of several lists that has some.",
+            "O(N) with N keys and values returned",
+            "Pops values from the first non-empty list.",
         )
         .arguments(&[A::new("numkeys", ArgumentKind::Integer), KEY.multiple(), WHERE, COUNT_OPTION]),
     Command::write("blpop", -3, list::blpop)
@@ -155,7 +160,7 @@ pub(crate) const ROWS: &[Command] = &[
             "list",
             "2.0.0",
             "O(N) with N keys",
-            "Takes a value from the front of the first list that has some; waits for one.",
+            "Pops the first value of the first non-empty list, blocking until there is one.",
         )
         .arguments(&[KEY.multiple(), A::new("timeout", ArgumentKind::Double)]),
     Command::write("brpop", -3, list::brpop)
@@ -165,7 +170,7 @@ pub(crate) const ROWS: &[Command] = &[
             "list",
             "2.0.0",
             "O(N) with N keys",
-            "Takes a value from the end of the first list that has some; waits for one.",
+            "Pops the last value of the first non-empty list, blocking until there is one.",
         )
         .arguments(&[KEY.multiple(), A::new("timeout", ArgumentKind::Double)]),
     Command::write("blmove", 6, list::blmove)
@@ -175,7 +180,7 @@ pub(crate) const ROWS: &[Command] = &[
             "list",
             "6.2.0",
             "O(1)",
-            "Moves a value from an end of a list to an end of another; waits for one.",
+            "Pops a value from one list and pushes it to another, blocking until there is one.",
         )
         .arguments(&[
             A::new("source", ArgumentKind::Key),
@@ -191,7 +196,7 @@ pub(crate) const ROWS: &[Command] = &[
             "list",
             "2.2.0",
             "O(1)",
-            "Moves a value from the end of a list to the front of another; waits for one.",
+            "Moves a value from the end of a list to the front of another, blocking until there is one.",
         )
         .arguments(&[
             A::new("source", ArgumentKind::Key),
@@ -204,8 +209,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "list",
             "7.0.0",
-            "O(N) with N keys and values given",
-            "Takes values from the first of several lists that has some; waits for one.",
+            "O(N) with N keys and values returned",
+            "Pops values from the first non-empty list, blocking until there is one.",
         )
         .arguments(&[
             A::new("timeout", ArgumentKind::Double),
@@ -221,7 +226,7 @@ pub(crate) const ROWS: &[Command] = &[
             "list",
             "0.1.0",
             "O(N) with N values",
-            "Puts values at positions of a list, to do again what KEYSPACE LOST lists.",
+            "Sets values at list positions. Used to replay the writes listed by KEYSPACE LOST.",
         )
         .arguments(&[
             KEY,
@@ -238,7 +243,7 @@ pub(crate) const ROWS: &[Command] = &[
             "list",
             "0.1.0",
             "O(N) with N positions",
-            "Takes what stands at positions of a list, to do again what KEYSPACE LOST lists.",
+            "Removes the values at list positions. Used to replay the writes listed by KEYSPACE LOST.",
         )
         .arguments(&[KEY, A::new("position", ArgumentKind::String).multiple()]),
 ];

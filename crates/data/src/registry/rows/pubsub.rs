@@ -21,7 +21,7 @@ const fn row(
 }
 
 pub(crate) const ROWS: &[Command] = &[
-    row("subscribe", -2, SUBSCRIBE_FLAGS, "2.0.0", "O(N) with N channels", "Listens to channels.")
+    row("subscribe", -2, SUBSCRIBE_FLAGS, "2.0.0", "O(N) with N channels", "Subscribes to channels.")
         .arguments(&[CHANNEL.multiple()]),
     row(
         "unsubscribe",
@@ -29,7 +29,7 @@ pub(crate) const ROWS: &[Command] = &[
         SUBSCRIBE_FLAGS,
         "2.0.0",
         "O(N) with N channels",
-        "Listens to channels no more, or to none.",
+        "Unsubscribes from the given channels, or from all.",
     )
     .arguments(&[CHANNEL.optional().multiple()]),
     row(
@@ -38,7 +38,7 @@ pub(crate) const ROWS: &[Command] = &[
         SUBSCRIBE_FLAGS,
         "2.0.0",
         "O(N) with N patterns",
-        "Listens to all channels that fit a pattern.",
+        "Subscribes to channels that match patterns.",
     )
     .arguments(&[PATTERN.multiple()]),
     row(
@@ -47,10 +47,10 @@ pub(crate) const ROWS: &[Command] = &[
         SUBSCRIBE_FLAGS,
         "2.0.0",
         "O(N) with N patterns",
-        "Listens to patterns no more, or to none.",
+        "Unsubscribes from the given patterns, or from all.",
     )
     .arguments(&[PATTERN.optional().multiple()]),
-    row("ssubscribe", -2, SUBSCRIBE_FLAGS, "7.0.0", "O(N) with N channels", "Listens to shard channels.")
+    row("ssubscribe", -2, SUBSCRIBE_FLAGS, "7.0.0", "O(N) with N channels", "Subscribes to shard channels.")
         .keys(1, -1, 1)
         .arguments(&[SHARD_CHANNEL.multiple()]),
     row(
@@ -59,7 +59,7 @@ pub(crate) const ROWS: &[Command] = &[
         SUBSCRIBE_FLAGS,
         "7.0.0",
         "O(N) with N channels",
-        "Listens to shard channels no more, or to none.",
+        "Unsubscribes from the given shard channels, or from all.",
     )
     .keys(1, -1, 1)
     .arguments(&[SHARD_CHANNEL.optional().multiple()]),
@@ -69,7 +69,7 @@ pub(crate) const ROWS: &[Command] = &[
         PUBLISH_FLAGS,
         "2.0.0",
         "O(N+M) with N subscribers and M patterns",
-        "Says something to all who listen to a channel.",
+        "Publishes a message to a channel.",
     )
     .arguments(&[CHANNEL, MESSAGE]),
     row(
@@ -78,12 +78,17 @@ pub(crate) const ROWS: &[Command] = &[
         PUBLISH_FLAGS,
         "7.0.0",
         "O(N) with N subscribers",
-        "Says something to all who listen to a shard channel.",
+        "Publishes a message to a shard channel.",
     )
     .key()
     .arguments(&[SHARD_CHANNEL, MESSAGE]),
     Command::server("pubsub", -2)
-        .docs("pubsub", "2.8.0", "Depends on subcommand.", "Who listens at this node.")
+        .docs(
+            "pubsub",
+            "2.8.0",
+            "Depends on subcommand.",
+            "A container for commands that inspect this node's subscriptions.",
+        )
         .subcommands(PUBSUB),
 ];
 
@@ -97,7 +102,7 @@ const PUBSUB: &[Command] = &[
         QUERY_FLAGS,
         "2.8.0",
         PER_CHANNEL,
-        "Lists the channels that somebody listens to.",
+        "Lists the channels that have subscribers.",
     )
     .arguments(&[PATTERN.optional()]),
     Command::server("pubsub|help", 2).flags("loading stale", "").docs(
@@ -106,16 +111,23 @@ const PUBSUB: &[Command] = &[
         "O(1)",
         "Lists the subcommands.",
     ),
-    row("pubsub|numpat", 2, QUERY_FLAGS, "2.8.0", "O(1)", "Gives the number of patterns."),
-    row("pubsub|numsub", -2, QUERY_FLAGS, "2.8.0", PER_CHANNEL, "Says how many listen to each channel.")
-        .arguments(&[CHANNEL.optional().multiple()]),
+    row("pubsub|numpat", 2, QUERY_FLAGS, "2.8.0", "O(1)", "Returns the number of subscribed patterns."),
+    row(
+        "pubsub|numsub",
+        -2,
+        QUERY_FLAGS,
+        "2.8.0",
+        PER_CHANNEL,
+        "Returns the number of subscribers of each channel.",
+    )
+    .arguments(&[CHANNEL.optional().multiple()]),
     row(
         "pubsub|shardchannels",
         -2,
         QUERY_FLAGS,
         "7.0.0",
         PER_CHANNEL,
-        "Lists the shard channels that somebody listens to.",
+        "Lists the shard channels that have subscribers.",
     )
     .arguments(&[PATTERN.optional()]),
     row(
@@ -124,7 +136,7 @@ const PUBSUB: &[Command] = &[
         QUERY_FLAGS,
         "7.0.0",
         PER_CHANNEL,
-        "Says how many listen to each shard channel.",
+        "Returns the number of subscribers of each shard channel.",
     )
     .arguments(&[SHARD_CHANNEL.optional().multiple()]),
 ];

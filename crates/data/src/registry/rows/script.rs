@@ -30,36 +30,36 @@ const EVAL_FLAGS: &str = "noscript stale skip_monitor no_mandatory_keys movablek
 const EVAL_RO_FLAGS: &str = "readonly noscript stale skip_monitor no_mandatory_keys movablekeys";
 
 pub(crate) const ROWS: &[Command] = &[
-    eval_row("eval", "2.6.0", EVAL_FLAGS, "Runs a Lua script: all of it, or nothing.").arguments(&[
+    eval_row("eval", "2.6.0", EVAL_FLAGS, "Runs a Lua script atomically.").arguments(&[
         SCRIPT_TEXT,
         NUMKEYS,
         KEYS,
         ARGUMENTS,
     ]),
-    eval_row("eval_ro", "7.0.0", EVAL_RO_FLAGS, "Runs a Lua script that only reads.").arguments(&[
+    eval_row("eval_ro", "7.0.0", EVAL_RO_FLAGS, "Runs a read-only Lua script.").arguments(&[
         SCRIPT_TEXT,
         NUMKEYS,
         KEYS,
         ARGUMENTS,
     ]),
-    eval_row("evalsha", "2.6.0", EVAL_FLAGS, "Runs a Lua script that this node knows, by its SHA1.")
+    eval_row("evalsha", "2.6.0", EVAL_FLAGS, "Runs a cached Lua script by its SHA1.")
         .arguments(&[SHA1, NUMKEYS, KEYS, ARGUMENTS]),
-    eval_row("evalsha_ro", "7.0.0", EVAL_RO_FLAGS, "Runs a Lua script that only reads, by its SHA1.")
+    eval_row("evalsha_ro", "7.0.0", EVAL_RO_FLAGS, "Runs a cached, read-only Lua script by its SHA1.")
         .arguments(&[SHA1, NUMKEYS, KEYS, ARGUMENTS]),
-    eval_row("fcall", "7.0.0", EVAL_FLAGS, "Calls a function of a library.")
+    eval_row("fcall", "7.0.0", EVAL_FLAGS, "Calls a library function.")
         .arguments(&[FUNCTION, NUMKEYS, KEYS, ARGUMENTS]),
-    eval_row("fcall_ro", "7.0.0", EVAL_RO_FLAGS, "Calls a function of a library that only reads.")
+    eval_row("fcall_ro", "7.0.0", EVAL_RO_FLAGS, "Calls a read-only library function.")
         .arguments(&[FUNCTION, NUMKEYS, KEYS, ARGUMENTS]),
     Command::server("function", -2)
         .docs(
             "scripting",
             "7.0.0",
             "Depends on subcommand.",
-            "The libraries of functions, which all nodes know.",
+            "A container for commands on the cluster's function libraries.",
         )
         .subcommands(LIBRARIES),
     Command::server("script", -2)
-        .docs("scripting", "2.6.0", "Depends on subcommand.", "The scripts that this node knows.")
+        .docs("scripting", "2.6.0", "Depends on subcommand.", "A container for script cache commands.")
         .subcommands(SCRIPT),
 ];
 
@@ -79,12 +79,18 @@ const fn row(
 }
 
 const SCRIPT: &[Command] = &[
-    row("script|exists", -3, "noscript", "2.6.0", "Says which of these scripts are known.")
+    row("script|exists", -3, "noscript", "2.6.0", "Returns whether each script is cached.")
         .arguments(&[SHA1.multiple()]),
-    row("script|flush", -2, "noscript", "2.6.0", "Forgets all scripts."),
+    row("script|flush", -2, "noscript", "2.6.0", "Empties the script cache."),
     row("script|help", 2, "loading stale", "5.0.0", "Lists the subcommands."),
-    row("script|kill", 2, "noscript allow_busy", "2.6.0", "Says that none is busy: each ends by itself."),
-    row("script|load", 3, "noscript stale", "2.6.0", "Learns a script and gives its SHA1.")
+    row(
+        "script|kill",
+        2,
+        "noscript allow_busy",
+        "2.6.0",
+        "Reports that no script is busy: scripts stop at their time limit.",
+    ),
+    row("script|load", 3, "noscript stale", "2.6.0", "Caches a script and returns its SHA1.")
         .arguments(&[SCRIPT_TEXT]),
 ];
 
@@ -103,23 +109,29 @@ const LIST_ARGUMENTS: &[A] = &[
 
 const LIBRARIES: &[Command] = &[
     row("function|delete", 3, "write noscript", "7.0.0", "Deletes a library.").arguments(&[LIBRARY]),
-    row("function|dump", 2, "noscript", "7.0.0", "Gives all libraries as FUNCTION RESTORE takes them."),
+    row("function|dump", 2, "noscript", "7.0.0", "Returns all libraries serialized for FUNCTION RESTORE."),
     row("function|flush", -2, "write noscript", "7.0.0", "Deletes all libraries.").arguments(&[FLUSH_TYPE]),
     row("function|help", 2, "loading stale", "7.0.0", "Lists the subcommands."),
-    row("function|kill", 2, "noscript allow_busy", "7.0.0", "Says that none is busy: each ends by itself."),
+    row(
+        "function|kill",
+        2,
+        "noscript allow_busy",
+        "7.0.0",
+        "Reports that no function is busy: functions stop at their time limit.",
+    ),
     row("function|list", -2, "noscript", "7.0.0", "Lists the libraries and their functions.")
         .arguments(LIST_ARGUMENTS),
-    row("function|load", -3, "write denyoom noscript", "7.0.0", "Makes a library.").arguments(&[
+    row("function|load", -3, "write denyoom noscript", "7.0.0", "Creates a library.").arguments(&[
         A::word("replace", "REPLACE").optional(),
         A::new("function-code", ArgumentKind::String),
     ]),
-    row("function|restore", -3, "write denyoom noscript", "7.0.0", "Makes the libraries of a dump.")
+    row("function|restore", -3, "write denyoom noscript", "7.0.0", "Restores libraries from a dump.")
         .arguments(&[A::new("serialized-value", ArgumentKind::String), POLICY]),
     row(
         "function|stats",
         2,
         "noscript allow_busy",
         "7.0.0",
-        "Says how many libraries and functions there are.",
+        "Returns the number of libraries and functions.",
     ),
 ];

@@ -13,7 +13,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("dbsize", 1, keyspace::dbsize)
         .flags("readonly fast", "keyspace")
         .spread(Spread::Everywhere(Join::Sum))
-        .docs("server", "1.0.0", "O(1)", "Gives the number of keys."),
+        .docs("server", "1.0.0", "O(1)", "Returns the number of keys."),
     Command::write("flushdb", -1, keyspace::flush)
         .flags("write", "keyspace dangerous")
         .spread(Spread::Everywhere(Join::AllOk))
@@ -25,7 +25,7 @@ pub(crate) const ROWS: &[Command] = &[
         .docs("server", "1.0.0", "O(N) with N keys", "Deletes every key; atomic within a partition.")
         .arguments(FLUSH_MODE),
     Command::server("acl", -2)
-        .docs("server", "6.0.0", "O(1)", "Users and what they may do.")
+        .docs("server", "6.0.0", "O(1)", "Manages users and their permissions.")
         .subcommands(ACL),
     Command::server("command", -1)
         .flags(ALWAYS, "connection")
@@ -33,25 +33,25 @@ pub(crate) const ROWS: &[Command] = &[
         .subcommands(COMMAND),
     Command::server("info", -1)
         .flags(ALWAYS, "dangerous")
-        .docs("server", "1.0.0", "O(1)", "Gives figures about the server.")
+        .docs("server", "1.0.0", "O(1)", "Returns server information and statistics.")
         .arguments(&[A::new("section", STRING).optional().multiple()]),
     Command::server("config", -2)
         .docs("server", "2.0.0", "O(1)", "Reads and changes settings.")
         .subcommands(CONFIG),
     Command::server("cluster", -2)
-        .docs("cluster", "3.0.0", "O(1)", "Questions about the cluster.")
+        .docs("cluster", "3.0.0", "O(1)", "Reports cluster state and topology.")
         .subcommands(CLUSTER),
     Command::server("time", 1).flags("loading stale fast", "").docs(
         "server",
         "2.6.0",
         "O(1)",
-        "Gives the time of the server.",
+        "Returns the server time.",
     ),
     Command::server("role", 1).flags("noscript loading stale fast", "admin dangerous").docs(
         "server",
         "2.8.12",
         "O(1)",
-        "Gives the part that the server plays.",
+        "Returns the replication role.",
     ),
     Command::server("shutdown", -1)
         .flags("admin noscript loading stale no_multi allow_busy", "")
@@ -65,34 +65,34 @@ pub(crate) const ROWS: &[Command] = &[
         "server",
         "1.0.0",
         "O(1)",
-        "Shows what clients of this node ask for, as it comes.",
+        "Streams the commands that this node receives from clients.",
     ),
     Command::server("psync", -3)
         .flags("admin noscript no_async_loading no_multi", "")
         .docs(
             "server",
             "2.8.0",
-            "O(N) in the keys",
-            "Makes the connection a replica of the keys that its user may read.",
+            "O(N) with N keys",
+            "Starts replicating the keys that the connection's user may read.",
         )
         .arguments(&[A::new("replicationid", STRING), A::new("offset", ArgumentKind::Integer)]),
     Command::server("sync", 1).flags("admin noscript no_async_loading no_multi", "").docs(
         "server",
         "1.0.0",
         "O(N) in the keys",
-        "The same as PSYNC, as redis-cli --rdb says it.",
+        "Same as PSYNC; used by redis-cli --rdb.",
     ),
     Command::server("replconf", -1).flags("admin noscript loading stale allow_busy", "").docs(
         "server",
         "3.0.0",
         "O(1)",
-        "What a replica says of itself before PSYNC.",
+        "Configures a replica's connection before PSYNC.",
     ),
     Command::server("latency", -2)
-        .docs("server", "2.8.13", "O(1)", "Questions about delays.")
+        .docs("server", "2.8.13", "O(1)", "Latency monitor commands.")
         .subcommands(LATENCY),
     Command::server("slowlog", -2)
-        .docs("server", "2.2.12", "O(1)", "Questions about slow commands.")
+        .docs("server", "2.2.12", "O(1)", "Slow log commands.")
         .subcommands(SLOWLOG),
     Command::server("consort", -2)
         .flags("admin noscript", "")
@@ -100,19 +100,19 @@ pub(crate) const ROWS: &[Command] = &[
             "server",
             "0.1.0",
             "O(1)",
-            "Consort's own questions and orders: the state of the cluster, the catalogue, handing over.",
+            "Consort administration: cluster status, the catalogue and leadership transfer.",
         )
         .subcommands(CONSORT),
     Command::server("keyspace", -2)
         .flags("admin noscript", "")
-        .docs("server", "0.1.0", "O(1)", "How the keys of a prefix are replicated.")
+        .docs("server", "0.1.0", "O(1)", "Manages how the keys with a prefix are replicated.")
         .subcommands(KEYSPACE),
     Command::server("node", -2)
         .flags("admin noscript", "")
-        .docs("server", "0.1.0", "O(1)", "The members of the cluster.")
+        .docs("server", "0.1.0", "O(1)", "Manages cluster membership.")
         .subcommands(NODE),
     Command::read("memory", -2, inspect::memory)
-        .docs("server", "4.0.0", "O(1)", "Questions about memory.")
+        .docs("server", "4.0.0", "O(1)", "Reports memory usage.")
         .subcommands(MEMORY),
 ];
 
@@ -120,14 +120,14 @@ const MEMORY: &[Command] = &[
     Command::read("memory|usage", -3, inspect::memory)
         .flags("readonly", "")
         .keys(2, 2, 1)
-        .docs("server", "4.0.0", "O(1)", "Gives the memory that a key takes, in bytes.")
+        .docs("server", "4.0.0", "O(1)", "Returns the memory usage of a key, in bytes.")
         .arguments(&[
             A::new("key", ArgumentKind::Key),
             A::new("count", ArgumentKind::Integer).token("SAMPLES").optional(),
         ]),
-    row("memory|doctor", 2, "", "", "4.0.0", "Says what takes memory."),
-    row("memory|purge", 2, "", "", "4.0.0", "Does nothing: the allocator gives memory back by itself."),
-    row("memory|stats", 2, "", "", "4.0.0", "Gives figures about memory."),
+    row("memory|doctor", 2, "", "", "4.0.0", "Summarizes memory usage."),
+    row("memory|purge", 2, "", "", "4.0.0", "Does nothing: the allocator releases memory automatically."),
+    row("memory|stats", 2, "", "", "4.0.0", "Returns memory statistics."),
     Command::read("memory|help", 2, inspect::memory).flags(ALWAYS, "").docs(
         "server",
         "4.0.0",
@@ -143,30 +143,30 @@ const ACL: &[Command] = &[
         "noscript loading stale",
         "",
         "6.0.0",
-        "Lists categories of commands, or the commands of one.",
+        "Lists the command categories, or the commands in one category.",
     ),
     row("acl|deluser", -3, ADMIN, "", "6.0.0", "Deletes users."),
-    row("acl|dryrun", -4, ADMIN, "", "7.0.0", "Says whether a user may run a command."),
+    row("acl|dryrun", -4, ADMIN, "", "7.0.0", "Checks whether a user may run a command."),
     row("acl|genpass", -2, "noscript loading stale", "", "6.0.0", "Generates a password."),
-    row("acl|getuser", 3, ADMIN, "", "6.0.0", "Gives the rules of a user."),
+    row("acl|getuser", 3, ADMIN, "", "6.0.0", "Returns the rules of a user."),
     row("acl|help", 2, ALWAYS, "", "6.0.0", "Lists the subcommands."),
-    row("acl|list", 2, ADMIN, "", "6.0.0", "Gives users with their rules."),
-    row("acl|log", -2, ADMIN, "", "6.0.0", "Gives what was refused."),
-    row("acl|setuser", -3, ADMIN, "", "6.0.0", "Makes or changes a user."),
-    row("acl|users", 2, ADMIN, "", "6.0.0", "Gives the names of users."),
-    row("acl|whoami", 2, "noscript loading stale", "", "6.0.0", "Gives the name of the connection's user."),
+    row("acl|list", 2, ADMIN, "", "6.0.0", "Lists the users and their rules."),
+    row("acl|log", -2, ADMIN, "", "6.0.0", "Lists recent access denials."),
+    row("acl|setuser", -3, ADMIN, "", "6.0.0", "Creates or modifies a user."),
+    row("acl|users", 2, ADMIN, "", "6.0.0", "Lists the user names."),
+    row("acl|whoami", 2, "noscript loading stale", "", "6.0.0", "Returns the name of the connection's user."),
 ];
 
 const COMMAND: &[Command] = &[
-    row("command|count", 2, ALWAYS, "connection", "2.8.13", "Gives the number of commands."),
-    row("command|docs", -2, ALWAYS, "connection", "7.0.0", "Documents commands."),
+    row("command|count", 2, ALWAYS, "connection", "2.8.13", "Returns the number of commands."),
+    row("command|docs", -2, ALWAYS, "connection", "7.0.0", "Returns command documentation."),
     row(
         "command|getkeys",
         -3,
         ALWAYS,
         "connection",
         "2.8.13",
-        "Gives the keys among the arguments of a command.",
+        "Extracts the keys from a command's arguments.",
     ),
     row(
         "command|getkeysandflags",
@@ -174,41 +174,55 @@ const COMMAND: &[Command] = &[
         ALWAYS,
         "connection",
         "7.0.0",
-        "Gives the keys among the arguments of a command, and what it does to them.",
+        "Extracts the keys and their access flags from a command's arguments.",
     ),
     row("command|help", 2, ALWAYS, "connection", "5.0.0", "Lists the subcommands."),
     row("command|info", -2, ALWAYS, "connection", "2.8.13", "Describes commands."),
-    row("command|list", -2, ALWAYS, "connection", "7.0.0", "Names the commands."),
+    row("command|list", -2, ALWAYS, "connection", "7.0.0", "Lists the command names."),
 ];
 
 const CONFIG: &[Command] = &[
     row("config|get", -3, ADMIN, "", "2.0.0", "Reads settings."),
     row("config|help", 2, ALWAYS, "", "5.0.0", "Lists the subcommands."),
-    row("config|resetstat", 2, ADMIN, "", "2.0.0", "Sets the counters of INFO to zero."),
+    row("config|resetstat", 2, ADMIN, "", "2.0.0", "Resets the INFO counters."),
     row("config|set", -4, ADMIN, "", "2.0.0", "Changes settings."),
 ];
 
 const CLUSTER: &[Command] = &[
     row("cluster|countkeysinslot", 3, "stale", "", "3.0.0", "Counts the keys in a slot."),
-    row("cluster|getkeysinslot", 4, "stale", "", "3.0.0", "Gives keys of a slot."),
+    row("cluster|getkeysinslot", 4, "stale", "", "3.0.0", "Returns keys in a slot."),
     row("cluster|help", 2, ALWAYS, "", "5.0.0", "Lists the subcommands."),
-    row("cluster|info", 2, "stale", "", "3.0.0", "Gives the state of the cluster."),
-    row("cluster|partitions", 2, "stale", "", "0.1.0", "Says who cannot be reached and what follows."),
-    row("cluster|keyslot", 3, "stale", "", "3.0.0", "Gives the slot of a key."),
-    row("cluster|links", 2, "stale", "", "7.0.0", "Gives the connections between nodes."),
-    row("cluster|myid", 2, "stale", "", "3.0.0", "Gives the id of the node."),
-    row("cluster|myshardid", 2, "stale", "", "7.2.0", "Gives the id of the node's shard, which is its own."),
-    row("cluster|nodes", 2, "stale", "", "3.0.0", "Describes the nodes, a line for each."),
-    row("cluster|replicas", 3, "admin stale", "", "5.0.0", "Gives the replicas of a node."),
-    row("cluster|shards", 2, "stale", "", "7.0.0", "Gives slots and nodes, by shard."),
+    row("cluster|info", 2, "stale", "", "3.0.0", "Returns the cluster state."),
+    row(
+        "cluster|partitions",
+        2,
+        "stale",
+        "",
+        "0.1.0",
+        "Reports unreachable nodes and the effect on each keyspace.",
+    ),
+    row("cluster|keyslot", 3, "stale", "", "3.0.0", "Returns the slot of a key."),
+    row("cluster|links", 2, "stale", "", "7.0.0", "Lists the links between nodes."),
+    row("cluster|myid", 2, "stale", "", "3.0.0", "Returns the node id."),
+    row(
+        "cluster|myshardid",
+        2,
+        "stale",
+        "",
+        "7.2.0",
+        "Returns the node's shard id, which equals its node id.",
+    ),
+    row("cluster|nodes", 2, "stale", "", "3.0.0", "Describes the nodes, one per line."),
+    row("cluster|replicas", 3, "admin stale", "", "5.0.0", "Lists the replicas of a node."),
+    row("cluster|shards", 2, "stale", "", "7.0.0", "Returns slots and nodes, grouped by shard."),
     row("cluster|slaves", 3, "admin stale", "", "3.0.0", "The old name of REPLICAS."),
-    row("cluster|slots", 2, "stale", "", "3.0.0", "Gives slots and nodes, by range of slots."),
+    row("cluster|slots", 2, "stale", "", "3.0.0", "Returns the nodes for each slot range."),
 ];
 
 const LATENCY: &[Command] = &[
     row("latency|help", 2, ALWAYS, "", "2.8.13", "Lists the subcommands."),
-    row("latency|latest", 2, ADMIN, "", "2.8.13", "Gives the latest delays, of which none are kept."),
-    row("latency|reset", -2, ADMIN, "", "2.8.13", "Forgets delays, of which none are kept."),
+    row("latency|latest", 2, ADMIN, "", "2.8.13", "Returns an empty list: latency events are not recorded."),
+    row("latency|reset", -2, ADMIN, "", "2.8.13", "Does nothing: latency events are not recorded."),
 ];
 
 const SLOWLOG: &[Command] = &[
@@ -218,7 +232,7 @@ const SLOWLOG: &[Command] = &[
         "admin loading stale",
         "",
         "2.2.12",
-        "Gives slow commands, of which none are kept.",
+        "Returns an empty list: slow commands are not recorded.",
     ),
     row("slowlog|help", 2, ALWAYS, "", "6.2.0", "Lists the subcommands."),
     row(
@@ -227,7 +241,7 @@ const SLOWLOG: &[Command] = &[
         "admin loading stale",
         "",
         "2.2.12",
-        "Counts slow commands, of which none are kept.",
+        "Returns zero: slow commands are not recorded.",
     ),
     row(
         "slowlog|reset",
@@ -235,43 +249,57 @@ const SLOWLOG: &[Command] = &[
         "admin loading stale",
         "",
         "2.2.12",
-        "Forgets slow commands, of which none are kept.",
+        "Does nothing: slow commands are not recorded.",
     ),
 ];
 
 const CONSORT: &[Command] = &[
-    row("consort|catalogue", 2, ADMIN, "", "0.1.0", "Gives the catalogue as this node knows it."),
-    row("consort|fault", -2, ADMIN, "", "0.1.0", "Cuts this node off from others, in clusters to try out."),
+    row("consort|catalogue", 2, ADMIN, "", "0.1.0", "Returns this node's copy of the catalogue."),
+    row(
+        "consort|fault",
+        -2,
+        ADMIN,
+        "",
+        "0.1.0",
+        "Disconnects this node from other nodes; for test clusters only.",
+    ),
     row("consort|help", 2, ALWAYS, "", "0.1.0", "Lists the subcommands."),
-    row("consort|status", 2, ADMIN, "", "0.1.0", "Gives nodes, partitions and counters."),
-    row("consort|transfer", 4, ADMIN, "", "0.1.0", "Hands a partition's leadership to a node."),
+    row("consort|status", 2, ADMIN, "", "0.1.0", "Returns nodes, partitions and counters."),
+    row("consort|transfer", 4, ADMIN, "", "0.1.0", "Transfers a partition's leadership to a node."),
 ];
 
 const KEYSPACE: &[Command] = &[
     row("keyspace|alter", -4, ADMIN, "", "0.1.0", "Changes the options of a keyspace."),
-    row("keyspace|create", -5, ADMIN, "", "0.1.0", "Makes a keyspace of all keys with a prefix."),
+    row("keyspace|create", -5, ADMIN, "", "0.1.0", "Creates a keyspace for all keys with a prefix."),
     row("keyspace|drop", 4, ADMIN, "", "0.1.0", "Drops a keyspace and the keys in it."),
-    row("keyspace|explain", -3, ADMIN, "", "0.1.0", "Says what a fault does to a keyspace."),
-    row("keyspace|failover", -3, ADMIN, "", "0.1.0", "Hands a keyspace over to other primaries."),
+    row("keyspace|explain", -3, ADMIN, "", "0.1.0", "Explains the effect of a fault on a keyspace."),
+    row("keyspace|failover", -3, ADMIN, "", "0.1.0", "Switches a keyspace over to other primaries."),
     row("keyspace|help", 2, ALWAYS, "", "0.1.0", "Lists the subcommands."),
-    row("keyspace|import", -3, ADMIN, "", "0.1.0", "Follows a Redis and takes its keys of a prefix over."),
-    row("keyspace|info", 3, ADMIN, "", "0.1.0", "Gives the policy of a keyspace."),
-    row("keyspace|list", 2, ADMIN, "", "0.1.0", "Gives all keyspaces."),
-    row("keyspace|lost", -3, ADMIN, "", "0.1.0", "Gives, does again or drops writes that failovers lost."),
-    row("keyspace|of", 3, ADMIN, "", "0.1.0", "Gives the keyspace of a key."),
+    row(
+        "keyspace|import",
+        -3,
+        ADMIN,
+        "",
+        "0.1.0",
+        "Imports the keys with a prefix by replicating from a Redis server.",
+    ),
+    row("keyspace|info", 3, ADMIN, "", "0.1.0", "Returns the policy of a keyspace."),
+    row("keyspace|list", 2, ADMIN, "", "0.1.0", "Lists the keyspaces."),
+    row("keyspace|lost", -3, ADMIN, "", "0.1.0", "Lists, replays or discards writes lost in failovers."),
+    row("keyspace|of", 3, ADMIN, "", "0.1.0", "Returns the keyspace of a key."),
 ];
 
 const NODE: &[Command] = &[
-    row("node|activate", 3, ADMIN, "", "0.1.0", "Lets a node take part again."),
-    row("node|drain", 3, ADMIN, "", "0.1.0", "Moves all partitions of a node to others."),
+    row("node|activate", 3, ADMIN, "", "0.1.0", "Returns a node to service."),
+    row("node|drain", 3, ADMIN, "", "0.1.0", "Moves all of a node's partitions to other nodes."),
     row("node|help", 2, ALWAYS, "", "0.1.0", "Lists the subcommands."),
-    row("node|list", 2, ADMIN, "", "0.1.0", "Gives the members of the cluster."),
-    row("node|moves", 2, ADMIN, "", "0.1.0", "Gives the partitions that are being moved."),
-    row("node|remove", -3, ADMIN, "", "0.1.0", "Takes a node out of the cluster."),
-    row("node|setting", -2, ADMIN, "", "0.1.0", "Gives or changes what holds for the whole cluster."),
-    row("node|split", -3, ADMIN, "", "0.1.0", "Makes two partitions of one."),
+    row("node|list", 2, ADMIN, "", "0.1.0", "Lists the cluster members."),
+    row("node|moves", 2, ADMIN, "", "0.1.0", "Lists the partition moves in progress."),
+    row("node|remove", -3, ADMIN, "", "0.1.0", "Removes a node from the cluster."),
+    row("node|setting", -2, ADMIN, "", "0.1.0", "Reads or changes cluster-wide settings."),
+    row("node|split", -3, ADMIN, "", "0.1.0", "Splits a partition in two."),
     row("node|upgrade", 3, ADMIN, "", "0.1.0", "Shows or finalizes a rolling upgrade."),
-    row("node|weight", 4, ADMIN, "", "0.1.0", "Changes a node's share."),
+    row("node|weight", 4, ADMIN, "", "0.1.0", "Changes a node's weight."),
 ];
 
 const fn row(

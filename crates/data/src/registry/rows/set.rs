@@ -11,12 +11,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("sadd", -3, set::sadd)
         .flags("write denyoom fast", "set")
         .key()
-        .docs(
-            "set",
-            "1.0.0",
-            "O(N) with N members",
-            "Adds members to a set and gives the number of those that are new.",
-        )
+        .docs("set", "1.0.0", "O(N) with N members", "Adds members to a set and returns the number added.")
         .arguments(&[KEY, MEMBERS]),
     Command::write("srem", -3, set::srem)
         .flags("write fast", "set")
@@ -25,43 +20,43 @@ pub(crate) const ROWS: &[Command] = &[
             "set",
             "1.0.0",
             "O(N) with N members",
-            "Removes members of a set and gives the number of those that were there.",
+            "Removes members from a set and returns the number removed.",
         )
         .arguments(&[KEY, MEMBERS]),
     Command::read("sismember", 3, set::sismember)
         .flags("readonly fast", "set")
         .key()
-        .docs("set", "1.0.0", "O(1)", "Says whether a set has a member.")
+        .docs("set", "1.0.0", "O(1)", "Checks whether a set contains a member.")
         .arguments(&[KEY, A::new("member", ArgumentKind::String)]),
     Command::read("smismember", -3, set::smismember)
         .flags("readonly fast", "set")
         .key()
-        .docs("set", "6.2.0", "O(N) with N members", "Says for each of several members whether a set has it.")
+        .docs("set", "6.2.0", "O(N) with N members", "Checks whether a set contains each of several members.")
         .arguments(&[KEY, MEMBERS]),
     Command::read("scard", 2, set::scard)
         .flags("readonly fast", "set")
         .key()
-        .docs("set", "1.0.0", "O(1)", "Gives the number of members of a set.")
+        .docs("set", "1.0.0", "O(1)", "Returns the number of members in a set.")
         .arguments(&[KEY]),
     Command::read("smembers", 2, set::smembers)
         .flags("readonly", "set")
         .key()
-        .docs("set", "1.0.0", "O(N) with N members", "Gives all members of a set.")
+        .docs("set", "1.0.0", "O(N) with N members", "Returns all members of a set.")
         .arguments(&[KEY]),
     Command::write("spop", -2, set::spop)
         .flags("write fast", "set")
         .key()
-        .docs("set", "1.0.0", "O(N) with N members given", "Takes members of a set by chance.")
+        .docs("set", "1.0.0", "O(N) with N members returned", "Removes and returns random members of a set.")
         .arguments(&[KEY, COUNT]),
     Command::read("srandmember", -2, set::srandmember)
         .flags("readonly", "set")
         .key()
-        .docs("set", "1.0.0", "O(N) with N members given", "Gives members of a set by chance.")
+        .docs("set", "1.0.0", "O(N) with N members returned", "Returns random members of a set.")
         .arguments(&[KEY, COUNT]),
     Command::write("smove", 4, set::smove)
         .flags("write fast", "set")
         .keys(1, 2, 1)
-        .docs("set", "1.0.0", "O(1)", "Moves a member from a set to another.")
+        .docs("set", "1.0.0", "O(1)", "Moves a member from one set to another.")
         .arguments(&[
             A::new("source", ArgumentKind::Key),
             A::new("destination", ArgumentKind::Key),
@@ -70,12 +65,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("sunion", -2, set::sunion)
         .flags("readonly", "set")
         .keys(1, -1, 1)
-        .docs(
-            "set",
-            "1.0.0",
-            "O(N) with N members of all sets",
-            "Gives the members that any of several sets has.",
-        )
+        .docs("set", "1.0.0", "O(N) with N members in all sets", "Returns the union of several sets.")
         .arguments(&[KEY.multiple()]),
     Command::read("sinter", -2, set::sinter)
         .flags("readonly", "set")
@@ -83,8 +73,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "set",
             "1.0.0",
-            "O(N*M) with N members of the smallest of M sets",
-            "Gives the members that all of several sets have.",
+            "O(N*M) with N members in the smallest of M sets",
+            "Returns the intersection of several sets.",
         )
         .arguments(&[KEY.multiple()]),
     Command::read("sdiff", -2, set::sdiff)
@@ -93,19 +83,14 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "set",
             "1.0.0",
-            "O(N*M) with N members of the first of M sets",
-            "Gives the members that only the first of several sets has.",
+            "O(N*M) with N members in the first of M sets",
+            "Returns the difference between the first set and the others.",
         )
         .arguments(&[KEY.multiple()]),
     Command::write("sunionstore", -3, set::sunionstore)
         .flags("write denyoom", "set")
         .keys(1, -1, 1)
-        .docs(
-            "set",
-            "1.0.0",
-            "O(N) with N members of all sets",
-            "Puts the members that any of several sets has into a key.",
-        )
+        .docs("set", "1.0.0", "O(N) with N members in all sets", "Stores the union of several sets in a key.")
         .arguments(&[A::new("destination", ArgumentKind::Key), KEY.multiple()]),
     Command::write("sinterstore", -3, set::sinterstore)
         .flags("write denyoom", "set")
@@ -113,8 +98,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "set",
             "1.0.0",
-            "O(N*M) with N members of the smallest of M sets",
-            "Puts the members that all of several sets have into a key.",
+            "O(N*M) with N members in the smallest of M sets",
+            "Stores the intersection of several sets in a key.",
         )
         .arguments(&[A::new("destination", ArgumentKind::Key), KEY.multiple()]),
     Command::write("sdiffstore", -3, set::sdiffstore)
@@ -123,8 +108,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "set",
             "1.0.0",
-            "O(N*M) with N members of the first of M sets",
-            "Puts the members that only the first of several sets has into a key.",
+            "O(N*M) with N members in the first of M sets",
+            "Stores the difference between the first set and the others in a key.",
         )
         .arguments(&[A::new("destination", ArgumentKind::Key), KEY.multiple()]),
     Command::read("sintercard", -3, set::sintercard)
@@ -133,8 +118,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "set",
             "7.0.0",
-            "O(N*M) with N members of the smallest of M sets",
-            "Counts the members that all of several sets have.",
+            "O(N*M) with N members in the smallest of M sets",
+            "Returns the size of the intersection of several sets.",
         )
         .arguments(&[
             A::new("numkeys", ArgumentKind::Integer),
@@ -147,8 +132,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "set",
             "2.8.0",
-            "O(N) with N members given",
-            "Goes through the members of a set, some at a time.",
+            "O(N) with N members returned",
+            "Iterates incrementally over the members of a set.",
         )
         .arguments(&[
             KEY,

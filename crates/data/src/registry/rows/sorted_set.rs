@@ -47,7 +47,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("zincrby", 4, sorted_set::zincrby)
         .flags("write denyoom fast", "sortedset")
         .key()
-        .docs("sorted-set", "1.2.0", "O(log(N)) with N members", "Adds to a member's score.")
+        .docs("sorted-set", "1.2.0", "O(log(N)) with N members", "Increments a member's score.")
         .arguments(&[
             KEY,
             A::new("increment", ArgumentKind::Integer),
@@ -60,28 +60,28 @@ pub(crate) const ROWS: &[Command] = &[
             "sorted-set",
             "1.2.0",
             "O(M*log(N)) with N members and M given",
-            "Removes members of a sorted set and gives the number of those that were there.",
+            "Removes members from a sorted set and returns the number removed.",
         )
         .arguments(&[KEY, MEMBERS]),
     Command::read("zscore", 3, sorted_set::zscore)
         .flags("readonly fast", "sortedset")
         .key()
-        .docs("sorted-set", "1.2.0", "O(1)", "Gives a member's score.")
+        .docs("sorted-set", "1.2.0", "O(1)", "Returns a member's score.")
         .arguments(&[KEY, A::new("member", ArgumentKind::String)]),
     Command::read("zmscore", -3, sorted_set::zmscore)
         .flags("readonly fast", "sortedset")
         .key()
-        .docs("sorted-set", "6.2.0", "O(N) with N members given", "Gives the scores of several members.")
+        .docs("sorted-set", "6.2.0", "O(N) with N members given", "Returns the scores of several members.")
         .arguments(&[KEY, MEMBERS]),
     Command::read("zcard", 2, sorted_set::zcard)
         .flags("readonly fast", "sortedset")
         .key()
-        .docs("sorted-set", "1.2.0", "O(1)", "Gives the number of members of a sorted set.")
+        .docs("sorted-set", "1.2.0", "O(1)", "Returns the number of members in a sorted set.")
         .arguments(&[KEY]),
     Command::read("zcount", 4, sorted_set::zcount)
         .flags("readonly fast", "sortedset")
         .key()
-        .docs("sorted-set", "2.0.0", "O(log(N)) with N members", "Counts the members between two scores.")
+        .docs("sorted-set", "2.0.0", "O(log(N)) with N members", "Counts the members in a score range.")
         .arguments(&[KEY, A::new("min", ArgumentKind::Double), A::new("max", ArgumentKind::Double)]),
     Command::read("zlexcount", 4, sorted_set::zlexcount)
         .flags("readonly fast", "sortedset")
@@ -89,8 +89,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "2.8.9",
-            "O(log(N)+M) with N members and M given",
-            "Counts the members between two, if all have the same score.",
+            "O(log(N)+M) with N members and M in the range",
+            "Counts the members in a lexicographical range; all scores must be equal.",
         )
         .arguments(&[KEY, A::new("min", ArgumentKind::String), A::new("max", ArgumentKind::String)]),
     Command::read("zrank", -3, sorted_set::zrank)
@@ -100,7 +100,7 @@ pub(crate) const ROWS: &[Command] = &[
             "sorted-set",
             "2.0.0",
             "O(log(N)) with N members",
-            "Gives the number of members with lower scores.",
+            "Returns a member's rank by ascending score.",
         )
         .arguments(&[
             KEY,
@@ -114,7 +114,7 @@ pub(crate) const ROWS: &[Command] = &[
             "sorted-set",
             "2.0.0",
             "O(log(N)) with N members",
-            "Gives the number of members with higher scores.",
+            "Returns a member's rank by descending score.",
         )
         .arguments(&[
             KEY,
@@ -127,8 +127,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "1.2.0",
-            "O(log(N)+M) with N members and M given",
-            "Gives the members between two ranks, scores or members.",
+            "O(log(N)+M) with N members and M returned",
+            "Returns the members in a rank, score or lexicographical range.",
         )
         .arguments(&[
             KEY,
@@ -145,8 +145,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "1.2.0",
-            "O(log(N)+M) with N members and M given",
-            "Gives the members between two ranks, from the highest score down.",
+            "O(log(N)+M) with N members and M returned",
+            "Returns the members in a rank range, highest score first.",
         )
         .arguments(&[
             KEY,
@@ -160,8 +160,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "1.0.5",
-            "O(log(N)+M) with N members and M given",
-            "Gives the members between two scores.",
+            "O(log(N)+M) with N members and M returned",
+            "Returns the members in a score range.",
         )
         .arguments(&[
             KEY,
@@ -176,8 +176,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "2.2.0",
-            "O(log(N)+M) with N members and M given",
-            "Gives the members between two scores, from the highest down.",
+            "O(log(N)+M) with N members and M returned",
+            "Returns the members in a score range, highest score first.",
         )
         .arguments(&[
             KEY,
@@ -192,8 +192,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "2.8.9",
-            "O(log(N)+M) with N members and M given",
-            "Gives the members between two, if all have the same score.",
+            "O(log(N)+M) with N members and M returned",
+            "Returns the members in a lexicographical range; all scores must be equal.",
         )
         .arguments(&[KEY, A::new("min", ArgumentKind::String), A::new("max", ArgumentKind::String), LIMIT]),
     Command::read("zrevrangebylex", -4, sorted_set::zrevrangebylex)
@@ -202,8 +202,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "2.8.9",
-            "O(log(N)+M) with N members and M given",
-            "Gives the members between two in reverse, if all have the same score.",
+            "O(log(N)+M) with N members and M returned",
+            "Returns the members in a lexicographical range in reverse; all scores must be equal.",
         )
         .arguments(&[KEY, A::new("max", ArgumentKind::String), A::new("min", ArgumentKind::String), LIMIT]),
     Command::write("zrangestore", -5, sorted_set::zrangestore)
@@ -212,8 +212,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "6.2.0",
-            "O(log(N)+M) with N members and M given",
-            "Puts the members between two ranks, scores or members into a key.",
+            "O(log(N)+M) with N members and M stored",
+            "Stores the members in a rank, score or lexicographical range in a key.",
         )
         .arguments(&[
             A::new("dst", ArgumentKind::Key),
@@ -231,7 +231,7 @@ pub(crate) const ROWS: &[Command] = &[
             "sorted-set",
             "2.0.0",
             "O(log(N)+M*log(N)) with N members and M removed",
-            "Removes the members between two ranks.",
+            "Removes the members in a rank range.",
         )
         .arguments(&[KEY, A::new("start", ArgumentKind::Integer), A::new("stop", ArgumentKind::Integer)]),
     Command::write("zremrangebyscore", 4, sorted_set::zremrangebyscore)
@@ -241,7 +241,7 @@ pub(crate) const ROWS: &[Command] = &[
             "sorted-set",
             "1.2.0",
             "O(log(N)+M*log(N)) with N members and M removed",
-            "Removes the members between two scores.",
+            "Removes the members in a score range.",
         )
         .arguments(&[KEY, A::new("min", ArgumentKind::Double), A::new("max", ArgumentKind::Double)]),
     Command::write("zremrangebylex", 4, sorted_set::zremrangebylex)
@@ -251,7 +251,7 @@ pub(crate) const ROWS: &[Command] = &[
             "sorted-set",
             "2.8.9",
             "O(log(N)+M*log(N)) with N members and M removed",
-            "Removes the members between two, if all have the same score.",
+            "Removes the members in a lexicographical range; all scores must be equal.",
         )
         .arguments(&[KEY, A::new("min", ArgumentKind::String), A::new("max", ArgumentKind::String)]),
     Command::write("zpopmin", -2, sorted_set::zpopmin)
@@ -260,8 +260,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "5.0.0",
-            "O(M*log(N)) with N members and M given",
-            "Takes the members with the lowest scores.",
+            "O(M*log(N)) with N members and M popped",
+            "Pops the members with the lowest scores.",
         )
         .arguments(&[KEY, COUNT]),
     Command::write("zpopmax", -2, sorted_set::zpopmax)
@@ -270,8 +270,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "5.0.0",
-            "O(M*log(N)) with N members and M given",
-            "Takes the members with the highest scores.",
+            "O(M*log(N)) with N members and M popped",
+            "Pops the members with the highest scores.",
         )
         .arguments(&[KEY, COUNT]),
     Command::write("zmpop", -4, sorted_set::zmpop)
@@ -280,8 +280,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "7.0.0",
-            "O(K+M*log(N)) with K keys, N members and M given",
-            "Takes members from the first of several sorted sets that has some.",
+            "O(K+M*log(N)) with K keys, N members and M popped",
+            "Pops members from the first non-empty sorted set.",
         )
         .arguments(&[A::new("numkeys", ArgumentKind::Integer), KEY.multiple(), WHERE, COUNT_OPTION]),
     Command::write("bzpopmin", -3, sorted_set::bzpopmin)
@@ -291,7 +291,7 @@ pub(crate) const ROWS: &[Command] = &[
             "sorted-set",
             "5.0.0",
             "O(K+log(N)) with K keys and N members",
-            "Takes the member with the lowest score from the first sorted set that has some; waits for one.",
+            "Pops the lowest-scoring member of the first non-empty sorted set; blocks if all are empty.",
         )
         .arguments(&[KEY.multiple(), A::new("timeout", ArgumentKind::Double)]),
     Command::write("bzpopmax", -3, sorted_set::bzpopmax)
@@ -301,7 +301,7 @@ pub(crate) const ROWS: &[Command] = &[
             "sorted-set",
             "5.0.0",
             "O(K+log(N)) with K keys and N members",
-            "Takes the member with the highest score from the first sorted set that has some; waits for one.",
+            "Pops the highest-scoring member of the first non-empty sorted set; blocks if all are empty.",
         )
         .arguments(&[KEY.multiple(), A::new("timeout", ArgumentKind::Double)]),
     Command::write("bzmpop", -5, sorted_set::bzmpop)
@@ -310,8 +310,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "7.0.0",
-            "O(K+M*log(N)) with K keys, N members and M given",
-            "Takes members from the first of several sorted sets that has some; waits for one.",
+            "O(K+M*log(N)) with K keys, N members and M popped",
+            "Pops members from the first non-empty sorted set; blocks if all are empty.",
         )
         .arguments(&[
             A::new("timeout", ArgumentKind::Double),
@@ -323,7 +323,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("zrandmember", -2, sorted_set::zrandmember)
         .flags("readonly", "sortedset")
         .key()
-        .docs("sorted-set", "6.2.0", "O(N) with N members given", "Gives members of a sorted set by chance.")
+        .docs(
+            "sorted-set",
+            "6.2.0",
+            "O(N) with N members returned",
+            "Returns random members of a sorted set.",
+        )
         .arguments(&[
             KEY,
             A::block(
@@ -338,8 +343,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "6.2.0",
-            "O(N*log(N)) with N members of all",
-            "Gives the members that any of several sorted sets has.",
+            "O(N*log(N)) with N members in total",
+            "Returns the union of several sorted sets.",
         )
         .arguments(&[
             A::new("numkeys", ArgumentKind::Integer),
@@ -354,8 +359,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "6.2.0",
-            "O(N*log(N)) with N members of all",
-            "Gives the members that all of several sorted sets have.",
+            "O(N*log(N)) with N members in total",
+            "Returns the intersection of several sorted sets.",
         )
         .arguments(&[
             A::new("numkeys", ArgumentKind::Integer),
@@ -370,8 +375,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "6.2.0",
-            "O(N*log(N)) with N members of all",
-            "Gives the members that only the first of several sorted sets has.",
+            "O(N*log(N)) with N members in total",
+            "Returns the difference between the first sorted set and the others.",
         )
         .arguments(&[A::new("numkeys", ArgumentKind::Integer), KEY.multiple(), WITHSCORES]),
     Command::write("zunionstore", -4, sorted_set::zunionstore)
@@ -381,8 +386,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "2.0.0",
-            "O(N*log(N)) with N members of all",
-            "Puts the members that any of several sorted sets has into a key.",
+            "O(N*log(N)) with N members in total",
+            "Stores the union of several sorted sets in a key.",
         )
         .arguments(&[
             A::new("destination", ArgumentKind::Key),
@@ -398,8 +403,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "2.0.0",
-            "O(N*log(N)) with N members of all",
-            "Puts the members that all of several sorted sets have into a key.",
+            "O(N*log(N)) with N members in total",
+            "Stores the intersection of several sorted sets in a key.",
         )
         .arguments(&[
             A::new("destination", ArgumentKind::Key),
@@ -415,8 +420,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "6.2.0",
-            "O(N*log(N)) with N members of all",
-            "Puts the members that only the first of several sorted sets has into a key.",
+            "O(N*log(N)) with N members in total",
+            "Stores the difference between the first sorted set and the others in a key.",
         )
         .arguments(&[
             A::new("destination", ArgumentKind::Key),
@@ -429,8 +434,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "7.0.0",
-            "O(N*log(N)) with N members of all",
-            "Counts the members that all of several sorted sets have.",
+            "O(N*log(N)) with N members in total",
+            "Returns the size of the intersection of several sorted sets.",
         )
         .arguments(&[
             A::new("numkeys", ArgumentKind::Integer),
@@ -443,8 +448,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "sorted-set",
             "2.8.0",
-            "O(N) with N members given",
-            "Goes through the members of a sorted set, some at a time.",
+            "O(N) with N members returned",
+            "Iterates incrementally over the members of a sorted set.",
         )
         .arguments(&[
             KEY,

@@ -42,7 +42,7 @@ pub(crate) const ROWS: &[Command] = &[
             "stream",
             "5.0.0",
             "O(log(N)) with N entries",
-            "Adds an entry to a stream, which is made if there is none.",
+            "Appends an entry to a stream, creating the stream if needed.",
         )
         .arguments(&[
             KEY,
@@ -54,17 +54,12 @@ pub(crate) const ROWS: &[Command] = &[
     Command::read("xlen", 2, stream::xlen)
         .flags("readonly fast", "stream")
         .key()
-        .docs("stream", "5.0.0", "O(1)", "Gives the number of entries of a stream.")
+        .docs("stream", "5.0.0", "O(1)", "Returns the number of entries in a stream.")
         .arguments(&[KEY]),
     Command::read("xrange", -4, stream::xrange)
         .flags("readonly", "stream")
         .key()
-        .docs(
-            "stream",
-            "5.0.0",
-            "O(log(N)+M) with M entries given",
-            "Gives the entries from one id to another.",
-        )
+        .docs("stream", "5.0.0", "O(log(N)+M) with M entries returned", "Returns the entries in an id range.")
         .arguments(&[KEY, START_ID, END_ID, COUNT_OPTION]),
     Command::read("xrevrange", -4, stream::xrevrange)
         .flags("readonly", "stream")
@@ -72,19 +67,14 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "stream",
             "5.0.0",
-            "O(log(N)+M) with M entries given",
-            "Gives the entries from one id down to another.",
+            "O(log(N)+M) with M entries returned",
+            "Returns the entries in an id range, in reverse order.",
         )
         .arguments(&[KEY, END_ID, START_ID, COUNT_OPTION]),
     Command::write("xdel", -3, stream::xdel)
         .flags("write fast", "stream")
         .key()
-        .docs(
-            "stream",
-            "5.0.0",
-            "O(log(N)) for each",
-            "Deletes entries and gives the number of those that were there.",
-        )
+        .docs("stream", "5.0.0", "O(log(N)) per id", "Deletes entries and returns the number deleted.")
         .arguments(&[KEY, IDS]),
     Command::write("xdelex", -5, stream::xdelex)
         .flags("write fast", "stream")
@@ -92,19 +82,19 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "stream",
             "8.2.0",
-            "O(log(N)) for each",
-            "Deletes entries with regard to the groups that have them.",
+            "O(log(N)) per id",
+            "Deletes entries, with a policy for consumer group references.",
         )
         .arguments(&[KEY, POLICY, IDS_BLOCK]),
     Command::write("xtrim", -4, stream::xtrim)
         .flags("write", "stream")
         .key()
-        .docs("stream", "5.0.0", "O(N) with N entries that go", "Deletes the first entries of a stream.")
+        .docs("stream", "5.0.0", "O(N) with N entries deleted", "Deletes the oldest entries of a stream.")
         .arguments(&[KEY, TRIM]),
     Command::write("xsetid", -3, stream::xsetid)
         .flags("write denyoom fast", "stream")
         .key()
-        .docs("stream", "5.0.0", "O(1)", "Sets the last id of a stream, behind which new ones come.")
+        .docs("stream", "5.0.0", "O(1)", "Sets the last id of a stream; new ids must be greater.")
         .arguments(&[
             KEY,
             A::new("last-id", ArgumentKind::String),
@@ -117,8 +107,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "stream",
             "5.0.0",
-            "O(M) with M entries given",
-            "Gives the entries after an id, of several streams; waits for some.",
+            "O(M) with M entries returned",
+            "Returns the entries after given ids in several streams; can block until there are any.",
         )
         .arguments(&[COUNT_OPTION, BLOCK, STREAMS]),
     Command::write("xreadgroup", -7, stream::xreadgroup)
@@ -127,8 +117,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "stream",
             "5.0.0",
-            "O(M) with M entries given",
-            "Gives a consumer entries that nobody of its group had, or those that it has; waits for some.",
+            "O(M) with M entries returned",
+            "Returns new or pending entries for a consumer in a group; can block until there are any.",
         )
         .arguments(&[
             A::block("group-block", &[GROUP, CONSUMER]).token("GROUP"),
@@ -143,19 +133,14 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "stream",
             "5.0.0",
-            "O(log(N)) for each",
-            "Says that a group is done with entries; gives how many it had.",
+            "O(log(N)) per id",
+            "Acknowledges entries for a group and returns the number that were pending.",
         )
         .arguments(&[KEY, GROUP, IDS]),
     Command::write("xackdel", -6, stream::xackdel)
         .flags("write fast", "stream")
         .key()
-        .docs(
-            "stream",
-            "8.2.0",
-            "O(log(N)) for each",
-            "Says that a group is done with entries, and deletes them.",
-        )
+        .docs("stream", "8.2.0", "O(log(N)) per id", "Acknowledges entries for a group and deletes them.")
         .arguments(&[KEY, GROUP, POLICY, IDS_BLOCK]),
     Command::read("xpending", -3, stream::xpending)
         .flags("readonly", "stream")
@@ -163,8 +148,8 @@ pub(crate) const ROWS: &[Command] = &[
         .docs(
             "stream",
             "5.0.0",
-            "O(M) with M consumers or entries told of",
-            "Tells what consumers have and have not acknowledged.",
+            "O(M) with M consumers or entries returned",
+            "Reports the entries that were delivered but not acknowledged.",
         )
         .arguments(&[
             KEY,
@@ -178,7 +163,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("xclaim", -6, stream::xclaim)
         .flags("write fast", "stream")
         .key()
-        .docs("stream", "5.0.0", "O(log(N)) for each", "Has a consumer take over entries that others have.")
+        .docs("stream", "5.0.0", "O(log(N)) per id", "Transfers pending entries to a consumer.")
         .arguments(&[
             KEY,
             GROUP,
@@ -199,19 +184,19 @@ pub(crate) const ROWS: &[Command] = &[
             "stream",
             "6.2.0",
             "O(1) with a small COUNT",
-            "Has a consumer take over what others have had for too long.",
+            "Transfers pending entries that have been idle too long to a consumer.",
         )
         .arguments(&[KEY, GROUP, CONSUMER, MIN_IDLE, START_ID, COUNT_OPTION, JUSTID]),
     Command::write("xgroup", -2, stream::xgroup)
-        .docs("stream", "5.0.0", "Depends on subcommand.", "The groups of a stream.")
+        .docs("stream", "5.0.0", "Depends on subcommand.", "Manages the consumer groups of a stream.")
         .subcommands(XGROUP),
     Command::read("xinfo", -2, stream::xinfo)
-        .docs("stream", "5.0.0", "Depends on subcommand.", "Tells of streams, groups and consumers.")
+        .docs("stream", "5.0.0", "Depends on subcommand.", "Describes streams, groups and consumers.")
         .subcommands(XINFO),
     Command::read("xlast", -2, stream::xlast)
         .flags("readonly fast", "stream")
         .keys(1, -1, 1)
-        .docs("stream", "0.1.0", "O(N) with N streams", "Gives the ids for which $ stands in XREAD.")
+        .docs("stream", "0.1.0", "O(N) with N streams", "Returns the ids that $ stands for in XREAD.")
         .arguments(&[KEY.multiple()]),
     Command::write("xput", -4, stream::xput)
         .flags("write denyoom", "stream")
@@ -220,7 +205,7 @@ pub(crate) const ROWS: &[Command] = &[
             "stream",
             "0.1.0",
             "O(N) with N elements",
-            "Puts elements of a stream, to do again what KEYSPACE LOST lists.",
+            "Sets raw stream elements, to replay writes listed by KEYSPACE LOST.",
         )
         .arguments(&[KEY, A::block("data", &[A::new("element", ArgumentKind::String), VALUE]).multiple()]),
     Command::write("xtake", -3, stream::xtake)
@@ -230,39 +215,40 @@ pub(crate) const ROWS: &[Command] = &[
             "stream",
             "0.1.0",
             "O(N) with N elements",
-            "Takes elements of a stream, to do again what KEYSPACE LOST lists.",
+            "Removes raw stream elements, to replay writes listed by KEYSPACE LOST.",
         )
         .arguments(&[KEY, A::new("element", ArgumentKind::String).multiple()]),
 ];
 
-const XGROUP: &[Command] = &[
-    xgroup_row("xgroup|create", -5, "write denyoom", "5.0.0", "Makes a group.").arguments(&[
-        KEY,
-        GROUP,
-        NEW_ID,
-        A::word("mkstream", "MKSTREAM").optional(),
-        ENTRIESREAD,
-    ]),
-    xgroup_row("xgroup|createconsumer", 5, "write denyoom", "6.2.0", "Makes a consumer.")
+const XGROUP: &[Command] =
+    &[
+        xgroup_row("xgroup|create", -5, "write denyoom", "5.0.0", "Creates a group.").arguments(&[
+            KEY,
+            GROUP,
+            NEW_ID,
+            A::word("mkstream", "MKSTREAM").optional(),
+            ENTRIESREAD,
+        ]),
+        xgroup_row("xgroup|createconsumer", 5, "write denyoom", "6.2.0", "Creates a consumer.")
+            .arguments(&[KEY, GROUP, CONSUMER]),
+        xgroup_row(
+            "xgroup|delconsumer",
+            5,
+            "write",
+            "5.0.0",
+            "Deletes a consumer and returns the number of entries it had pending.",
+        )
         .arguments(&[KEY, GROUP, CONSUMER]),
-    xgroup_row(
-        "xgroup|delconsumer",
-        5,
-        "write",
-        "5.0.0",
-        "Removes a consumer with what it has; gives how much that was.",
-    )
-    .arguments(&[KEY, GROUP, CONSUMER]),
-    xgroup_row("xgroup|destroy", 4, "write", "5.0.0", "Removes a group.").arguments(&[KEY, GROUP]),
-    Command::read("xgroup|help", 2, stream::xgroup).flags("loading stale", "stream").docs(
-        "stream",
-        "5.0.0",
-        "O(1)",
-        "Lists the subcommands.",
-    ),
-    xgroup_row("xgroup|setid", -5, "write", "5.0.0", "Sets the id after which a group reads on.")
-        .arguments(&[KEY, GROUP, NEW_ID, ENTRIESREAD]),
-];
+        xgroup_row("xgroup|destroy", 4, "write", "5.0.0", "Deletes a group.").arguments(&[KEY, GROUP]),
+        Command::read("xgroup|help", 2, stream::xgroup).flags("loading stale", "stream").docs(
+            "stream",
+            "5.0.0",
+            "O(1)",
+            "Lists the subcommands.",
+        ),
+        xgroup_row("xgroup|setid", -5, "write", "5.0.0", "Sets the last delivered id of a group.")
+            .arguments(&[KEY, GROUP, NEW_ID, ENTRIESREAD]),
+    ];
 
 const fn xgroup_row(
     name: &'static str,
@@ -272,20 +258,20 @@ const fn xgroup_row(
     summary: &'static str,
 ) -> Command {
     let row = Command::write(name, arity, stream::xgroup).flags(flags, "stream").keys(2, 2, 1);
-    row.docs("stream", since, "O(1), or O(N) with N entries that go", summary)
+    row.docs("stream", since, "O(1), or O(N) with N entries removed", summary)
 }
 
 const XINFO: &[Command] = &[
-    xinfo_row("xinfo|consumers", 4, "O(N) with N consumers", "Tells of the consumers of a group.")
+    xinfo_row("xinfo|consumers", 4, "O(N) with N consumers", "Describes the consumers of a group.")
         .arguments(&[KEY, GROUP]),
-    xinfo_row("xinfo|groups", 3, "O(N) with N groups", "Tells of the groups of a stream.").arguments(&[KEY]),
+    xinfo_row("xinfo|groups", 3, "O(N) with N groups", "Describes the groups of a stream.").arguments(&[KEY]),
     Command::read("xinfo|help", 2, stream::xinfo).flags("loading stale", "stream").docs(
         "stream",
         "5.0.0",
         "O(1)",
         "Lists the subcommands.",
     ),
-    xinfo_row("xinfo|stream", -3, "O(1), or O(N) with FULL", "Tells of a stream.")
+    xinfo_row("xinfo|stream", -3, "O(1), or O(N) with FULL", "Describes a stream.")
         .arguments(&[KEY, A::block("full-block", &[A::word("full", "FULL"), COUNT_OPTION]).optional()]),
 ];
 

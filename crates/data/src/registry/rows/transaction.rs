@@ -10,19 +10,19 @@ pub(crate) const ROWS: &[Command] = &[
         "transactions",
         "1.2.0",
         "O(1)",
-        "Begins a transaction: commands are queued from here on.",
+        "Starts a transaction: subsequent commands are queued.",
     ),
     Command::server("exec", 1).flags("noscript loading stale skip_slowlog", "transaction").docs(
         "transactions",
         "1.2.0",
-        "What the queued commands cost",
-        "Runs the queued commands as one.",
+        "Depends on the queued commands",
+        "Runs the queued commands atomically.",
     ),
     Command::server("discard", 1).flags(FLAGS, "transaction").docs(
         "transactions",
         "2.0.0",
         "O(N) with N commands",
-        "Drops the queued commands.",
+        "Discards the queued commands.",
     ),
     Command::server("watch", -2)
         .flags(FLAGS, "transaction")
@@ -38,16 +38,11 @@ pub(crate) const ROWS: &[Command] = &[
         "transactions",
         "2.2.0",
         "O(1)",
-        "Lets go of all watched keys.",
+        "Stops watching all keys.",
     ),
     Command::server("idempotent", -3)
         .flags("write noscript", "transaction")
-        .docs(
-            "transactions",
-            "0.1.0",
-            "What the command costs",
-            "Runs a write once, however often it is sent with this token.",
-        )
+        .docs("transactions", "0.1.0", "Depends on the command", "Runs a write at most once per token.")
         .arguments(&[
             A::new("token", ArgumentKind::String),
             A::new("command", ArgumentKind::String),

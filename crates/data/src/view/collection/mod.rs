@@ -253,7 +253,7 @@ impl<'a> FoundCollection<'a> {
     pub(super) fn push_layer(&mut self, changes: &'a Changes) {
         if !changes.is_empty() {
             let free = self.layers.iter_mut().find(|layer| layer.is_none());
-            *free.expect("there are no more layers than this") = Some(changes);
+            *free.expect("too many layers") = Some(changes);
         }
     }
 
@@ -405,7 +405,7 @@ impl<'a> FoundCollection<'a> {
     /// Returns elements starting at `cursor`, and the next cursor (0 at the end). Used by `HSCAN`, `SSCAN`
     /// and `ZSCAN`.
     pub(crate) fn scan(&self, cursor: u64, count: usize) -> (Vec<Element<'a>>, u64) {
-        debug_assert_eq!(self.kind.order(), Order::ByHash, "a cursor is a hash");
+        debug_assert_eq!(self.kind.order(), Order::ByHash, "only hash-ordered collections have cursors");
         let Content::Tree(collection) = self.base.content else {
             return (self.elements().collect(), 0);
         };

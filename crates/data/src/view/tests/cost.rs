@@ -32,7 +32,7 @@ fn rank_queries_after_a_write_avoid_a_full_scan() {
         ["RPUSH l x", "LINDEX l 10000"],
     ] {
         let count = looked_at::count_during(|| drop(store.execute(&commands, &[])));
-        assert!(count < MANY / 10, "{commands:?} looks at {count} elements");
+        assert!(count < MANY / 10, "{commands:?} visited {count} elements");
     }
 }
 
@@ -47,12 +47,13 @@ fn pops_skip_already_removed_elements() {
             for position in 1..=(MANY / 200) as u64 {
                 let view = View::new(&store.table, Some(&pending), store.now_ms);
                 let stamp = Stamp { seed: position, ..Stamp::default() };
-                let mutation = prepare(spec, &arguments, &view, &stamp).mutation.expect("it takes some");
+                let mutation =
+                    prepare(spec, &arguments, &view, &stamp).mutation.expect("command removes elements");
                 pending.record(position, &mutation);
             }
         });
         // Each removal may visit part of a run.
-        assert!(count < MANY * 100, "{command} looks at {count} elements");
+        assert!(count < MANY * 100, "{command} visited {count} elements");
     }
 }
 
@@ -80,7 +81,7 @@ fn stream_tail_access_is_cheap_with_pending_writes() {
         }
     });
     // Each command may visit parts of a few runs.
-    assert!(count < PENDING_WRITES as usize * 500, "it looks at {count} elements");
+    assert!(count < PENDING_WRITES as usize * 500, "visited {count} elements");
 }
 
 #[test]
@@ -97,7 +98,7 @@ fn bulk_removal_logs_the_remaining_elements() {
         ("LPOP l 19990", "LLEN l"),
         ("SPOP s 19990", "SCARD s"),
     ] {
-        let mutation = store.prepare(command).mutation.expect("it takes some");
+        let mutation = store.prepare(command).mutation.expect("command removes elements");
         let operations: Vec<_> = mutation.operations().collect();
         let is_whole =
             matches!(operations[..], [Ok(Operation::SetCollection { expire_at_ms: Some(9_000_000), .. })]);
@@ -108,7 +109,7 @@ fn bulk_removal_logs_the_remaining_elements() {
     }
     // Here, listing the removed elements is smaller than writing the remaining one.
     store.run(&format!("RPUSH heavy a b {}", "x".repeat(1000)));
-    let mutation = store.prepare("LTRIM heavy -1 -1").mutation.expect("it takes some");
+    let mutation = store.prepare("LTRIM heavy -1 -1").mutation.expect("command removes elements");
     assert!(mutation.0.len() < 100, "{} bytes", mutation.0.len());
 }
 
@@ -130,13 +131,13 @@ fn sampling_is_uniform() {
         pending.record(position, &mutation);
     }
     let view = View::new(&store.table, Some(&pending), store.now_ms);
-    let Some(Found::Collection(found)) = view.find(None, b"s") else { panic!("it is there") };
+    let Some(Found::Collection(found)) = view.find(None, b"s") else { panic!("expected a collection") };
     assert_eq!(found.len(), 108);
     let mut counts = std::collections::BTreeMap::new();
     let sampler = Sampler::new(&found);
     for number in 0..108_000u64 {
         let random = xxhash_rust::xxh3::xxh3_64(&number.to_le_bytes());
-        *counts.entry(sampler.draw(random).expect("there are some").name).or_insert(0) += 1;
+        *counts.entry(sampler.draw(random).expect("set is not empty").name).or_insert(0) += 1;
     }
     assert_eq!(counts.len(), 108);
     assert!(counts.values().all(|count| (800..1200).contains(count)), "{counts:?}");

@@ -206,9 +206,9 @@ fn mutation((selector, key, number, bytes): &RandomOperation, full: &Table) -> O
                         Kind::List => found.elements().next().map(|element| element.name),
                         _ => found.scored(backwards).next().map(|scored| scored.member),
                     };
-                    let name = name.expect("there are two");
+                    let name = name.expect("at least two elements");
                     let score =
-                        if kind == Kind::List { &[][..] } else { found.get(name).expect("it is there") };
+                        if kind == Kind::List { &[][..] } else { found.get(name).expect("element exists") };
                     builder.push(&Operation::RemoveElement { key, kind, name, at_end: Some(end), score });
                 }
                 // Remove a stream's first entry.
@@ -298,7 +298,7 @@ proptest! {
             full.run(&if is_list { format!("RPUSH k {number}") } else { format!("ZADD k {} m{number}", number % 40) });
         }
         let mut base = Store::new();
-        let whole = full.table.get(b"k").expect("it was made");
+        let whole = full.table.get(b"k").expect("key exists");
         base.table.put(&whole);
         let mut layers = [Pending::default(), Pending::default()];
         let mut logs = [Vec::new(), Vec::new()];
@@ -365,7 +365,7 @@ fn positions_of_pending_writes() {
     assert_eq!(
         [pending.position_of(b"a"), pending.position_of(b"c")],
         [Some(9), Some(9)],
-        "a flush touches all"
+        "a flush touches every key"
     );
     pending.record(10, &set("a", "3"));
     assert_eq!([pending.position_of(b"a"), pending.position_of(b"c")], [Some(10), Some(9)]);
@@ -407,7 +407,7 @@ fn busy_key_retains_only_pending_patches() {
         pending.record(position, &MutationBuilder::from_iter([operation]).finish().expect("an operation"));
         pending.applied(position.saturating_sub(3));
     }
-    let Layer::Touched(overlay) = pending.layer(b"k") else { panic!("it is under way") };
+    let Layer::Touched(overlay) = pending.layer(b"k") else { panic!("key has pending writes") };
     assert_eq!(overlay.patch_count(), 3);
     let view = View::new(&table, Some(&pending), 0);
     assert!(view.find(None, b"k").is_some());
@@ -578,13 +578,13 @@ fn write_deletes_expired_key() {
     store.run("SET k v PX 100");
     assert_eq!(store.table.next_expiry_ms(), Some(1_000_100));
     store.now_ms += 100;
-    assert_eq!(store.table.len(), 1, "the table keeps it");
+    assert_eq!(store.table.len(), 1, "expired key is still stored");
     let prepared = store.prepare("DEL k");
-    assert_eq!(prepared.reply, Value::Integer(0), "it counts as absent");
-    let mutation = prepared.mutation.expect("and goes nevertheless");
+    assert_eq!(prepared.reply, Value::Integer(0), "expired key counts as absent");
+    let mutation = prepared.mutation.expect("expired key is still deleted");
     let operations: Vec<_> = mutation.operations().collect();
     assert_eq!(operations, [Ok(Operation::Delete { key: b"k" })]);
-    assert_eq!(store.run("INCR k"), Value::Integer(1), "and starts anew");
+    assert_eq!(store.run("INCR k"), Value::Integer(1), "counter restarts from zero");
     assert_eq!(store.run("TTL k"), Value::Integer(-1));
 }
 
@@ -709,13 +709,13 @@ fn changed_watched_key_aborts_transaction() {
     assert_eq!((stale.reply, stale.mutation), (Value::NullArray, None));
     let watches = watch(&store);
     store.run("PEXPIRE k 10");
-    assert_eq!(store.execute(&["INCR k"], &watches).reply, Value::NullArray, "an expiry is a change");
+    assert_eq!(store.execute(&["INCR k"], &watches).reply, Value::NullArray, "setting an expiry is a change");
     let watches = watch(&store);
     store.run("SET absent x");
-    assert_eq!(store.execute(&["INCR k"], &watches).reply, Value::NullArray, "so is a key that came");
+    assert_eq!(store.execute(&["INCR k"], &watches).reply, Value::NullArray, "creating a key is a change");
     let watches = watch(&store);
     store.now_ms += 10;
-    assert_eq!(store.execute(&["INCR k"], &watches).reply, Value::NullArray, "and one that expired");
+    assert_eq!(store.execute(&["INCR k"], &watches).reply, Value::NullArray, "expiring is a change");
 }
 
 #[test]
@@ -727,7 +727,7 @@ fn incr_is_idempotent_and_keeps_expiry() {
     for _ in 0..3 {
         store.table.apply(&mutation).expect("well formed");
     }
-    assert_eq!(store.run("GET k"), Value::bulk("42"), "applied again it is still the sum");
+    assert_eq!(store.run("GET k"), Value::bulk("42"), "reapplying the mutation changes nothing");
     assert_eq!(store.run("PEXPIRETIME k"), Value::Integer(5_000_000));
 }
 
@@ -779,7 +779,7 @@ fn scan_of_unchanged_collection_has_no_duplicates() {
                 break;
             }
         }
-        assert!(calls > 5, "it is given in parts");
+        assert!(calls > 5, "scan takes several calls");
         let total = found.len();
         found.sort_unstable();
         found.dedup();
@@ -839,12 +839,16 @@ fn elements_can_be_replaced_at_size_limit() {
         store.run(&format!("ZADD z {number} {number}{long}"));
     }
     assert_eq!(store.run(&format!("HSET h f0 {long} f1 {long}")), Value::Integer(0));
-    assert_eq!(store.run(&format!("HSET h f0 {}", &long[1..])), Value::Integer(0), "by something shorter");
+    assert_eq!(store.run(&format!("HSET h f0 {}", &long[1..])), Value::Integer(0), "shorter replacement");
     assert_eq!(store.run(&format!("LSET l 0 {long}")), Value::OK);
     assert_eq!(store.run("LMOVE l l LEFT RIGHT"), Value::bulk(long.clone()));
     assert_eq!(store.run(&format!("ZINCRBY z 1 0{long}")), Value::Double(1.0));
     let refused = crate::errors::COLLECTION_TOO_LARGE;
-    assert_eq!(store.run(&format!("HSET h f0 {long}{long}{long}")), refused, "that is more than there was");
+    assert_eq!(
+        store.run(&format!("HSET h f0 {long}{long}{long}")),
+        refused,
+        "longer replacement exceeds the limit"
+    );
 }
 
 /// A short command can request the same bytes many times, so the amount copied must be bounded.
@@ -867,7 +871,9 @@ fn oversized_reply_is_refused() {
         assert!(!store.run(few).is_error(), "{few}");
         assert_eq!(store.run(many), refused, "{many}");
     }
-    let Value::Array(fields) = store.run("HRANDFIELD h -1000") else { panic!("their names are short") };
+    let Value::Array(fields) = store.run("HRANDFIELD h -1000") else {
+        panic!("field names alone are short enough")
+    };
     assert_eq!(fields.len(), 1000);
 
     let few = store.execute(&["GET k", "GET k", "GET k", "GETDEL k", "SET a 1"], &[]).reply;

@@ -15,8 +15,8 @@ pub fn via_resp2(value: &Value) -> Value {
 pub fn round_trip(value: &Value, protocol: consort_resp::Protocol) -> Value {
     let mut bytes = BytesMut::new();
     consort_resp::encode(value, protocol, &mut bytes);
-    let decoded = ValueDecoder::new(Limits::default()).decode(&mut bytes).expect("it was encoded just now");
-    decoded.expect("it is whole")
+    let decoded = ValueDecoder::new(Limits::default()).decode(&mut bytes).expect("reply was just encoded");
+    decoded.expect("reply is complete")
 }
 
 /// Sorts an unordered reply in chunks of `step`: pairs for hashes, single elements for sets.

@@ -54,7 +54,11 @@ fn histogram(
         let parts = if let Value::Array(parts) = reply { parts } else { vec![reply] };
         let mut outcome: Vec<_> = parts.iter().map(|part| format!("{part:?}")).collect();
         if line.starts_with("SPOP") {
-            assert_eq!(run(&words(SETUP[3])), Value::Integer(parts.len() as i64), "{line} removes its reply");
+            assert_eq!(
+                run(&words(SETUP[3])),
+                Value::Integer(parts.len() as i64),
+                "{line} must remove the members it returns"
+            );
         }
         if !is_ordered {
             outcome.sort();
@@ -73,7 +77,7 @@ fn assert_uniform(line: &str, outcomes: usize, counts: &BTreeMap<Vec<String>, us
 #[test]
 fn random_reply_distributions_match_redis() {
     let Some(mut redis) = Redis::start() else {
-        println!("skipped: there is no redis-server on the PATH");
+        println!("skipped: redis-server is not on the PATH");
         return;
     };
     let mut sides = [Ours::new(false), Ours::new(true)];

@@ -13,7 +13,7 @@ const COMMANDS: usize = 3000;
 #[test]
 fn dumps_round_trip_through_redis() {
     let Some(mut redis) = Redis::start() else {
-        println!("skipped: there is no redis-server on the PATH");
+        println!("skipped: redis-server is not on the PATH");
         return;
     };
     for (seed, is_merged) in [(1, false), (2, false), (3, true)] {
@@ -49,7 +49,7 @@ fn dumps_round_trip_through_redis() {
 #[test]
 fn redis_restores_our_stream_dumps() {
     let Some(mut redis) = Redis::start() else {
-        println!("skipped: there is no redis-server on the PATH");
+        println!("skipped: redis-server is not on the PATH");
         return;
     };
     // Make Redis fully validate each payload.
@@ -63,7 +63,7 @@ fn redis_restores_our_stream_dumps() {
             ours.run(&generate(&mut random));
         }
         ours.apply_all_but(0);
-        let Value::Array(keys) = ours.run(&words("KEYS *")) else { panic!("KEYS gives an array") };
+        let Value::Array(keys) = ours.run(&words("KEYS *")) else { panic!("KEYS must return an array") };
         for key in keys {
             let Value::Bulk(key) = key else { panic!("a key") };
             let [dumped, expire_at, kind] =
@@ -101,13 +101,13 @@ fn redis_restores_our_stream_dumps() {
 }
 
 fn all_keys(redis: &mut Redis) -> Vec<Bytes> {
-    let Value::Array(keys) = redis.request_line("KEYS *") else { panic!("KEYS gives an array") };
+    let Value::Array(keys) = redis.request_line("KEYS *") else { panic!("KEYS must return an array") };
     let key = |key| if let Value::Bulk(key) = key { key } else { panic!("a key") };
     keys.into_iter().map(key).collect()
 }
 
 fn restore(key: &Bytes, expire_at: &Value, dumped: Value) -> Vec<Bytes> {
-    let Value::Bulk(dumped) = dumped else { panic!("{key:?} is there, so it is dumped") };
+    let Value::Bulk(dumped) = dumped else { panic!("no dump for existing key {key:?}") };
     let expire_at = if let Value::Integer(at) = expire_at { (*at).max(0) } else { 0 };
     let [name, replace, absolute] = ["RESTORE", "REPLACE", "ABSTTL"].map(Bytes::from);
     vec![name, key.clone(), expire_at.to_string().into(), dumped, replace, absolute]

@@ -41,7 +41,7 @@ fn read_events(listener: &mut Redis) -> Vec<(Bytes, Bytes)> {
     loop {
         let Value::Array(words) = listener.read() else { panic!("a message") };
         let [_, _, Value::Bulk(channel), Value::Bulk(key)] = &words[..] else {
-            panic!("a message of a pattern")
+            panic!("expected a pmessage")
         };
         match channel.strip_prefix(b"__keyevent@0__:") {
             Some(name) => events.push((key.clone(), Bytes::copy_from_slice(name))),
@@ -58,7 +58,7 @@ fn read_events(listener: &mut Redis) -> Vec<(Bytes, Bytes)> {
 #[test]
 fn notifications_match_redis() {
     let Some(mut redis) = Redis::start() else {
-        println!("skipped: there is no redis-server on the PATH");
+        println!("skipped: redis-server is not on the PATH");
         return;
     };
     let mut listener = redis.connect();
@@ -100,6 +100,6 @@ fn notifications_match_redis() {
     }
     assert!(
         compared > COMMANDS / 5 && missing < COMMANDS / 50,
-        "{compared} told the same, {missing} only in Redis"
+        "{compared} commands matched, {missing} notified only in Redis"
     );
 }

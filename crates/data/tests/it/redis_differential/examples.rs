@@ -78,7 +78,7 @@ const WHOLE_STATE: [&str; 2] = ["keys", "dbsize"];
 #[test]
 fn examples_match_redis_exactly() {
     let Some(mut redis) = Redis::start() else {
-        println!("skipped: there is no redis-server on the PATH");
+        println!("skipped: redis-server is not on the PATH");
         return;
     };
     let mut ours = Ours::new(false);
@@ -109,7 +109,7 @@ fn negative_xinfo_stream_count_means_ten() {
 #[test]
 fn every_redis_key_command_is_covered() {
     let Some(mut redis) = Redis::start() else {
-        println!("skipped: there is no redis-server on the PATH");
+        println!("skipped: redis-server is not on the PATH");
         return;
     };
     let lines = EXAMPLES.iter().copied().chain(distributions::DRAWS.iter().map(|(line, ..)| *line));

@@ -56,7 +56,7 @@ fn resync(redis: &mut Redis, arguments: &[Bytes], ours: &Value, theirs: &Value) 
     let row = command(arguments);
     if matches!(row.name, "xreadgroup" | "xclaim" | "xautoclaim") && !theirs.is_error() {
         let (group, consumer) = (&arguments[2], &arguments[3]);
-        for index in consort_data::route::keys_of(row, arguments).expect("it went well") {
+        for index in consort_data::route::keys_of(row, arguments).expect("command succeeded") {
             let [word, subcommand] = ["XGROUP", "CREATECONSUMER"].map(Bytes::from);
             redis.request(&[word, subcommand, arguments[index].clone(), group.clone(), consumer.clone()]);
         }
@@ -108,7 +108,7 @@ fn compare_transaction(ours: &mut Ours, redis: &mut Redis, random: &mut Random) 
     let theirs = redis.request_line("EXEC");
     let actual = ours.run_transaction(&commands);
     let (Value::Array(actual), Value::Array(theirs)) = (actual, theirs) else {
-        panic!("EXEC gives an array")
+        panic!("EXEC must return an array")
     };
     assert_eq!(actual.len(), theirs.len());
     for ((_, arguments), (actual, theirs)) in commands.iter().zip(actual.iter().zip(&theirs)) {
@@ -155,7 +155,7 @@ fn compare_state(ours: &mut Ours, redis: &mut Redis) {
             keys.sort_by_key(|key| format!("{key:?}"));
             keys
         }
-        other => panic!("KEYS gives an array, not {other:?}"),
+        other => panic!("KEYS must return an array, got {other:?}"),
     };
     for pattern in ["*", "{?}*", "*[1-3]", "[^{]*", "*c*[hl]*", "\\{c}?"] {
         let arguments = words(&format!("KEYS {pattern}"));
@@ -180,8 +180,10 @@ fn compare_state(ours: &mut Ours, redis: &mut Redis) {
 fn scan(options: &str, mut run: impl FnMut(&[Bytes]) -> Value) -> BTreeSet<String> {
     let (mut keys, mut arguments) = (BTreeSet::new(), words(&format!("SCAN 0 {options}")));
     loop {
-        let Value::Array(reply) = run(&arguments) else { panic!("SCAN gives an array") };
-        let [Value::Bulk(cursor), Value::Array(found)] = &reply[..] else { panic!("a cursor and keys") };
+        let Value::Array(reply) = run(&arguments) else { panic!("SCAN must return an array") };
+        let [Value::Bulk(cursor), Value::Array(found)] = &reply[..] else {
+            panic!("expected a cursor and keys")
+        };
         keys.extend(found.iter().map(|key| format!("{key:?}")));
         if cursor == "0" {
             return keys;
@@ -203,7 +205,7 @@ fn merged_replies_match_redis() {
 
 fn compare(is_merged: bool, seeds: std::ops::Range<u64>) {
     let Some(mut redis) = Redis::start() else {
-        println!("skipped: there is no redis-server on the PATH");
+        println!("skipped: redis-server is not on the PATH");
         return;
     };
     for seed in seeds {
@@ -225,7 +227,10 @@ fn compare(is_merged: bool, seeds: std::ops::Range<u64>) {
             }
         }
         compare_state(&mut ours, &mut redis);
-        assert!((COMMANDS / 20..COMMANDS * 3 / 4).contains(&errors), "{errors} errors: the mix is off");
+        assert!(
+            (COMMANDS / 20..COMMANDS * 3 / 4).contains(&errors),
+            "{errors} errors: unbalanced mix of valid and invalid commands"
+        );
     }
 }
 
@@ -233,7 +238,7 @@ fn compare(is_merged: bool, seeds: std::ops::Range<u64>) {
 #[test]
 fn command_table_matches_redis() {
     let Some(mut redis) = Redis::start() else {
-        println!("skipped: there is no redis-server on the PATH");
+        println!("skipped: redis-server is not on the PATH");
         return;
     };
     let mut compared = 0;
@@ -243,7 +248,7 @@ fn command_table_matches_redis() {
             compared += usize::from(compare_spec(&mut redis, row));
         }
     }
-    assert!(compared > 100, "{compared} rows compared");
+    assert!(compared > 100, "only {compared} commands compared");
 }
 
 /// Returns false if Redis does not have the command.
@@ -252,16 +257,16 @@ fn compare_spec(redis: &mut Redis, command: &Command) -> bool {
     // for ranks was added in 7.2.
     const KNOWN_DIFFERENCES: &[&str] = &["command|getkeys", "command|getkeysandflags", "zrank", "zrevrank"];
     let info = redis.request(&["COMMAND", "INFO", command.name].map(Bytes::from));
-    let Value::Array(rows) = info else { panic!("COMMAND INFO gives an array") };
+    let Value::Array(rows) = info else { panic!("COMMAND INFO must return an array") };
     let Some(Value::Array(row)) = rows.first() else { return false };
     if KNOWN_DIFFERENCES.contains(&command.name) {
         return true;
     }
     let words = |value: &Value| -> Vec<String> {
-        let Value::Array(words) = value else { panic!("an array of words, not {value:?}") };
+        let Value::Array(words) = value else { panic!("expected an array of strings, got {value:?}") };
         let word = |word: &Value| match word {
             Value::Simple(text) => text.trim_start_matches('@').to_owned(),
-            other => panic!("a word, not {other:?}"),
+            other => panic!("expected a simple string, got {other:?}"),
         };
         let mut words: Vec<_> = words.iter().map(word).collect();
         words.sort();

@@ -53,7 +53,7 @@ impl Ours {
             let vector = [(dot.origin, self.position)].into_iter().collect();
             let time = HybridTime { ms: now_ms, logical: 0 };
             let merge = CrdtMutation { dot, time, vector, changes: prepared.changes };
-            let merge = CrdtMutation::decode(&merge.encode()).expect("it was encoded just now");
+            let merge = CrdtMutation::decode(&merge.encode()).expect("mutation was just encoded");
             self.merged.apply(&merge);
             self.position += 1;
         }
@@ -101,7 +101,7 @@ impl Ours {
     pub fn apply_all_but(&mut self, left: usize) {
         while self.log.len() > left {
             let Some((position, mutation)) = self.log.pop_front() else { break };
-            self.table.apply(&mutation).expect("our own mutations are well formed");
+            self.table.apply(&mutation).expect("locally built mutation is well formed");
             self.pending.applied(position);
         }
         assert_eq!(self.pending.is_empty(), self.log.is_empty());
@@ -113,5 +113,5 @@ pub fn now_ms() -> u64 {
 }
 
 pub fn command(arguments: &[Bytes]) -> &'static Command {
-    Command::lookup(&arguments[0]).expect("the generator knows only our commands")
+    Command::lookup(&arguments[0]).expect("generator produces only known commands")
 }

@@ -35,7 +35,7 @@ impl Redis {
         let process = match process {
             Ok(process) => process,
             Err(error) if error.kind() == ErrorKind::NotFound => return None,
-            Err(error) => panic!("redis-server does not start: {error}"),
+            Err(error) => panic!("failed to start redis-server: {error}"),
         };
         for _ in 0..200 {
             if let Ok(stream) = TcpStream::connect(("127.0.0.1", port)) {
@@ -45,11 +45,11 @@ impl Redis {
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        panic!("redis-server does not listen");
+        panic!("redis-server is not accepting connections");
     }
 
     fn from_stream(stream: TcpStream, port: u16) -> Redis {
-        stream.set_nodelay(true).expect("a socket takes options");
+        stream.set_nodelay(true).expect("set TCP_NODELAY");
         Redis {
             process: None,
             port,
@@ -61,13 +61,13 @@ impl Redis {
 
     /// Opens another connection to the same server.
     pub fn connect(&self) -> Redis {
-        Redis::from_stream(TcpStream::connect(("127.0.0.1", self.port)).expect("it listens"), self.port)
+        Redis::from_stream(TcpStream::connect(("127.0.0.1", self.port)).expect("connect to Redis"), self.port)
     }
 
     pub fn request(&mut self, arguments: &[Bytes]) -> Value {
         let mut encoded = BytesMut::new();
         consort_resp::encode_request(arguments, &mut encoded);
-        self.stream.write_all(&encoded).expect("Redis reads");
+        self.stream.write_all(&encoded).expect("write to Redis");
         self.read()
     }
 
@@ -75,10 +75,10 @@ impl Redis {
     pub fn read(&mut self) -> Value {
         let mut chunk = [0; 65536];
         loop {
-            if let Some(value) = self.decoder.decode(&mut self.buffer).expect("Redis speaks RESP") {
+            if let Some(value) = self.decoder.decode(&mut self.buffer).expect("valid RESP from Redis") {
                 return value;
             }
-            let count = self.stream.read(&mut chunk).expect("Redis answers");
+            let count = self.stream.read(&mut chunk).expect("read from Redis");
             assert!(count > 0, "Redis closed the connection");
             self.buffer.extend_from_slice(&chunk[..count]);
         }

@@ -26,7 +26,7 @@ fn types(reply: &Value) -> String {
 #[test]
 fn reply_types_match_redis() {
     let Some(mut redis) = Redis::start() else {
-        println!("skipped: there is no redis-server on the PATH");
+        println!("skipped: redis-server is not on the PATH");
         return;
     };
     redis.request_line("HELLO 3");

@@ -437,7 +437,7 @@ fn strip_location(value: Value) -> Value {
 
 fn compare(is_merged: bool) {
     let Some(mut redis) = Redis::start() else {
-        println!("skipped: there is no redis-server on the PATH");
+        println!("skipped: redis-server is not on the PATH");
         return;
     };
     let mut ours = Ours::new(is_merged);
@@ -457,7 +457,7 @@ fn compare(is_merged: bool) {
             }
         }
     }
-    assert_eq!(mismatches, 0, "of {} scripts", SCRIPTS.len());
+    assert_eq!(mismatches, 0, "mismatches among {} scripts", SCRIPTS.len());
 }
 
 #[test]

@@ -178,7 +178,7 @@ impl World {
         if node.paused_until < self.real {
             self.counters.pauses += 1;
             node.paused_until = self.real + pause;
-            self.log(|| format!("{id} stands still for {} ms", pause / MS));
+            self.log(|| format!("{id} pauses for {} ms", pause / MS));
             self.schedule(pause, Event::Resume { node: id });
         }
     }
@@ -238,7 +238,7 @@ impl World {
 
     fn restore_links(&mut self) {
         self.network.cut.clear();
-        self.log(|| "all links are whole".to_string());
+        self.log(|| "all links are restored".to_string());
     }
 
     fn change_membership(&mut self) {
@@ -254,7 +254,7 @@ impl World {
         let text = format!("{target:?}");
         if let Some(Ok(index)) = self.with(id, |raft, now| raft.propose_membership(target, now)) {
             self.counters.membership_changes += 1;
-            self.log(|| format!("{id} changes at {index} to {text}"));
+            self.log(|| format!("{id} changes the membership at {index} to {text}"));
         }
     }
 
@@ -264,7 +264,7 @@ impl World {
         if let Some(Ok(())) = self.with(id, |raft, now| raft.transfer(NodeId(to), now)) {
             self.counters.transfers += 1;
             self.chaos.transfer_to = Some(to);
-            self.log(|| format!("{id} hands over to {to}"));
+            self.log(|| format!("{id} transfers leadership to {to}"));
         }
     }
 
@@ -301,7 +301,7 @@ impl World {
             let end = self.real + 600 * MS;
             self.chaos.enabled = false;
             let at = self.real;
-            self.log(|| format!("a rest, until {at}"));
+            self.log(|| format!("idle period from {at}"));
             self.run_until(end, |_| false);
             self.chaos.enabled = true;
         } else {
@@ -375,10 +375,10 @@ impl World {
         self.run_until(arrived, |_| false);
         let end = self.real + 20_000 * MS;
         let quiesced = self.run_until(end, World::all_quiesced);
-        assert!(quiesced, "the group does not fall quiet");
+        assert!(quiesced, "the group does not quiesce");
         let still = self.real + 1_000 * MS;
         self.run_until(still, |_| false);
-        assert!(self.all_quiesced(), "the group does not stay quiet");
+        assert!(self.all_quiesced(), "the group does not stay quiesced");
         for node in self.nodes.values() {
             assert!(node.reads.is_empty(), "reads at {:?} were never answered", node.id);
         }

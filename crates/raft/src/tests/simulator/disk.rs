@@ -68,7 +68,7 @@ impl Disk {
                 assert!(index <= self.snapshot.meta.index, "trimmed beyond the durable snapshot");
                 self.log = self.log.split_off(&(index + 1));
             }
-            Write::Forget { .. } | Write::Lost { .. } => unreachable!("the core never says so"),
+            Write::Forget { .. } | Write::Lost { .. } => unreachable!("Raft never emits this write"),
         }
     }
 

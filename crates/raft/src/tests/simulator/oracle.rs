@@ -48,12 +48,12 @@ impl Oracle {
         let digest = hash(digest_before, entry);
         let committed = Committed { term: entry.term, digest };
         let position = entry.index as usize - 1;
-        assert!(position <= self.committed.len(), "applied {} before all before it", entry.index);
+        assert!(position <= self.committed.len(), "applied {} out of order", entry.index);
         if position == self.committed.len() {
             self.committed.push(committed);
             self.committed_in.push(term);
         }
-        assert_eq!(self.committed[position], committed, "what is committed at {} changed", entry.index);
+        assert_eq!(self.committed[position], committed, "committed entry {} changed", entry.index);
         digest
     }
 
@@ -94,7 +94,7 @@ impl Oracle {
             let copies = half.iter().filter(|node| nodes[&node.0].disk.holds(index, term)).count();
             assert!(
                 half.is_empty() || copies >= crate::quorum::majority(half.len()),
-                "{index} of term {term} is taken for committed, durable on {copies} of {half:?}"
+                "entry {index} of term {term} is committed but durable on only {copies} of {half:?}"
             );
         }
     }
@@ -107,7 +107,7 @@ impl Oracle {
             if raft.has_lease(node.clock.local(real)) {
                 assert!(
                     raft.commit() >= self.known_commit,
-                    "{:?} has a lease and does not know that {} is committed (but {})",
+                    "{:?} has a lease, but {} is committed and its commit index is {}",
                     node.id,
                     self.known_commit,
                     raft.commit()

@@ -15,7 +15,7 @@ impl World {
         }
         raft.applied(node.applied);
         let index = node.applied;
-        let meta = raft.meta_at(index).expect("what was just applied is known");
+        let meta = raft.meta_at(index).expect("the applied index is in the log");
         node.compacting = true;
         let snapshot = Snapshot { meta, digest: node.digest };
         let then = OnDurable::Compact { index };
@@ -35,8 +35,8 @@ impl World {
         let deadline = self.real + 300 * MS;
         let node = self.nodes.get_mut(&id).expect("a node");
         node.sending.insert(to, deadline);
-        let raft = node.raft.as_ref().expect("it is up");
-        let meta = raft.meta_at(node.applied).expect("what was just applied is known");
+        let raft = node.raft.as_ref().expect("the node is up");
+        let meta = raft.meta_at(node.applied).expect("the applied index is in the log");
         let snapshot = Snapshot { meta, digest: node.digest };
         let term = raft.term();
         self.log(|| format!("{id} sends a snapshot to {to:?} at {}", snapshot.meta.index));
@@ -60,7 +60,7 @@ impl World {
     pub fn restore(&mut self, id: u64, from: NodeId, snapshot: &Snapshot) {
         let last_before = self.nodes[&id].raft.as_ref().map_or(0, Raft::last_index);
         let index = snapshot.meta.index;
-        assert_eq!(snapshot.digest, self.oracle.digest_at(index), "a snapshot holds what was committed");
+        assert_eq!(snapshot.digest, self.oracle.digest_at(index), "a snapshot matches the committed state");
         let node = self.nodes.get_mut(&id).expect("a node");
         let now = node.clock.local(self.real);
         let Some(raft) = &mut node.raft else { return };

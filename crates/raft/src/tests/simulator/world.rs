@@ -140,10 +140,10 @@ impl World {
                 self.real = self.real.max(end);
                 return false;
             }
-            let event = self.queue.remove(&key).expect("it is the first");
+            let event = self.queue.remove(&key).expect("the key was just found");
             self.real = key.0;
             self.counters.steps += 1;
-            assert!(self.counters.steps < 1_000_000, "messages breed messages");
+            assert!(self.counters.steps < 1_000_000, "too many steps: probably a message storm");
             self.handle(event);
             self.counters.times_with_lease += self.oracle.check_leases(self.real, &self.nodes);
         }
@@ -174,8 +174,8 @@ impl World {
                 if due {
                     self.with(node, |raft, now| raft.tick(now));
                     let now = self.nodes[&node].clock.local(self.real);
-                    let raft = self.nodes[&node].raft.as_ref().expect("it is up");
-                    assert!(raft.wake_at() > now, "{node} wants to be called again at once");
+                    let raft = self.nodes[&node].raft.as_ref().expect("the node is up");
+                    assert!(raft.wake_at() > now, "{node} requests another tick immediately");
                 }
             }
             Event::DiskDone { node, incarnation } if self.nodes[&node].incarnation == incarnation => {
@@ -276,7 +276,7 @@ impl World {
 
     fn check_writes(&mut self, id: u64, effects: &Effects) {
         let node = self.nodes.get_mut(&id).expect("a node");
-        let raft = node.raft.as_ref().expect("it is up");
+        let raft = node.raft.as_ref().expect("the node is up");
         for write in &effects.persist {
             match write {
                 Write::Append { entry, .. } => {
@@ -305,12 +305,9 @@ impl World {
                 Write::State { .. } | Write::Trim { .. } | Write::Forget { .. } | Write::Lost { .. } => {}
             }
         }
-        let (_, in_force) = node.memberships.last_key_value().expect("the first is always there");
-        assert_eq!(
-            raft.membership(),
-            in_force,
-            "{id} goes by a membership that is not the latest in its log"
-        );
+        let (_, in_force) =
+            node.memberships.last_key_value().expect("the initial membership is always present");
+        assert_eq!(raft.membership(), in_force, "{id} uses a membership that is not the latest in its log");
         for (_, membership, committed) in &effects.memberships {
             self.counters.joint_memberships_committed += u64::from(*committed && membership.is_joint());
         }
@@ -318,11 +315,11 @@ impl World {
 
     fn check_state(&mut self, id: u64, commit_before: u64, effects: &Effects) {
         let node = &self.nodes[&id];
-        let raft = node.raft.as_ref().expect("it is up");
-        assert!(raft.commit() >= commit_before, "the commit index of {id} fell");
+        let raft = node.raft.as_ref().expect("the node is up");
+        assert!(raft.commit() >= commit_before, "the commit index of {id} decreased");
         if raft.is_leader() && raft.commit() > commit_before && !effects.memberships.iter().any(|m| !m.2) {
             let newest = raft.meta_at(raft.commit()).map(|meta| meta.term);
-            assert_eq!(newest, Some(raft.term()), "{id} commits an entry of an earlier term by itself");
+            assert_eq!(newest, Some(raft.term()), "{id} commits an entry of an earlier term directly");
             self.oracle.check_durable(raft.commit(), raft, &self.nodes);
         }
         self.oracle.known_commit = self.oracle.known_commit.max(raft.commit());
@@ -330,7 +327,7 @@ impl World {
         if leads && node.was_leader_in != term {
             self.oracle.check_leader(node.id, raft);
             let voted = (node.disk.state.term, node.disk.state.vote);
-            assert_eq!(voted, (term, Some(node.id)), "{id} leads and its own vote is not durable");
+            assert_eq!(voted, (term, Some(node.id)), "{id} leads before its own vote is durable");
             self.counters.leaders += 1;
             self.chaos.on_new_leader(id, &mut self.counters);
             if let Some(after) = self.chaos.crashes_new_leader(&mut self.random) {
@@ -441,7 +438,7 @@ impl World {
         let node = self.nodes.get_mut(&id).expect("a node");
         let term = node.raft.as_ref().map_or(0, Raft::term);
         for entry in committed {
-            assert_eq!(entry.index, node.applied + 1, "{id} is given each entry once and in order");
+            assert_eq!(entry.index, node.applied + 1, "{id} must receive each entry once and in order");
             node.digest = self.oracle.applied(node.digest, entry, term);
             node.applied = entry.index;
         }
@@ -449,7 +446,7 @@ impl World {
         let applied = node.applied;
         // Sometimes the state machine lags slightly.
         if !committed.is_empty() && self.random.below(4) > 0 {
-            node.raft.as_mut().expect("it is up").applied(applied);
+            node.raft.as_mut().expect("the node is up").applied(applied);
         }
     }
 
@@ -459,7 +456,10 @@ impl World {
             let min_index = node.reads.remove(ticket).expect("each read is answered once");
             match answer {
                 Ok(index) => {
-                    assert!(*index >= min_index, "{id} reads at {index}, {min_index} was committed before");
+                    assert!(
+                        *index >= min_index,
+                        "{id} reads at {index}, but {min_index} was already committed"
+                    );
                     self.counters.reads_answered += 1;
                     self.counters.reads_answered_by_followers += u64::from(!node.leads());
                 }
@@ -490,7 +490,7 @@ impl World {
     }
 
     pub fn send(&mut self, from: u64, to: u64, packet: Packet) {
-        assert_ne!(from, to, "nobody sends to itself");
+        assert_ne!(from, to, "a node must not send to itself");
         match self.network.delivery(from, to, &mut self.random) {
             Delivery::CutOff => self.counters.messages_cut_off += 1,
             Delivery::Lost => self.counters.messages_lost += 1,

@@ -92,7 +92,7 @@ fn by_reason(texts: impl Iterator<Item = ((u16, u16), String)>) -> Vec<(String, 
             Some(at) => &mut reasons[at].1,
             None => {
                 reasons.push((text, Vec::new()));
-                &mut reasons.last_mut().expect("one was put there").1
+                &mut reasons.last_mut().expect("just pushed").1
             }
         };
         match ranges.last_mut() {
@@ -312,10 +312,8 @@ fn primary_replica(
         (Some(Answer::Accepted), None)
     } else if !catalogue {
         let missing = match has_primary {
-            true => {
-                "members in sync are not here, and without the catalogue's majority they cannot be taken out"
-            }
-            false => "the primary is not here, and without the catalogue's majority nobody takes its place",
+            true => "some in-sync members are unreachable and cannot be removed without a catalogue majority",
+            false => "the primary is unreachable and cannot be replaced without a catalogue majority",
         };
         (None, Some(missing.to_owned()))
     } else if has_primary {
@@ -323,15 +321,14 @@ fn primary_replica(
     } else if here >= consulted {
         (Some(Answer::AcceptedAfterFailover), None)
     } else {
-        let text = format!(
-            "{here} of the {all} members in sync are here, and {consulted} are asked before one becomes primary"
-        );
+        let text =
+            format!("{here} of {all} in-sync members are here, and a new primary must consult {consulted}");
         (None, Some(text))
     };
     let reads = leads.unwrap_or(Answer::Refused);
     let (writes, reason) = match leads {
         Some(_) if here < needed => {
-            let text = format!("{here} members in sync are here, and writes need {needed} (NOREPLICAS)");
+            let text = format!("{here} in-sync members are here, and writes need {needed} (NOREPLICAS)");
             (Answer::Refused, Some(text))
         }
         Some(leads) => (leads, reason),
@@ -360,7 +357,9 @@ fn multi_primary(group: &ReplicaSet, side: &BTreeSet<NodeId>) -> GroupAvailabili
         false => (
             Answer::PossiblyStale,
             Some(
-                "reads lack what the replicas elsewhere take; all of it merges when they are back".to_owned(),
+                "reads miss writes accepted by unreachable replicas; all writes merge when those replicas \
+                 are back"
+                    .to_owned(),
             ),
         ),
     };
@@ -410,7 +409,7 @@ fn leaderless(group: &ReplicaSet, options: &Leaderless, side: &BTreeSet<NodeId>)
     let reason = (!all_reachable).then(|| {
         let fallback_text = match fallbacks {
             0 => String::new(),
-            count => format!(" and {count} that stand in"),
+            count => format!(" and {count} fallback nodes"),
         };
         format!(
             "{here} of {} replicas{fallback_text} are here; R is {} and W is {}",
@@ -435,37 +434,52 @@ fn leaderless(group: &ReplicaSet, options: &Leaderless, side: &BTreeSet<NodeId>)
 fn pacelc(catalogue: &Catalogue, keyspace: &Keyspace) -> String {
     match &keyspace.policy {
         Policy::Raft => {
-            "PC/EC: in a partition the side with a majority goes on and the other one refuses; else each write waits for a majority".into()
+            "PC/EC: in a network partition the majority side continues and the other side refuses \
+             requests; otherwise each write waits for a majority"
+                .into()
         }
         Policy::PrimaryReplica { options, .. } => match options.acknowledgement {
             Acknowledgement::Sync => {
-                "PC/EC: in a partition the side of the catalogue's majority goes on and the other one refuses; else each write waits for all that are in sync".into()
+                "PC/EC: in a network partition the side with the catalogue majority continues and the \
+                 other side refuses requests; otherwise each write waits for all in-sync replicas"
+                    .into()
             }
             Acknowledgement::SemiSync(copies) => format!(
-                "PC/EC: in a partition the side of the catalogue's majority goes on and the other one refuses; else each write waits for {copies} beside the primary"
+                "PC/EC: in a network partition the side with the catalogue majority continues and the \
+                 other side refuses requests; otherwise each write waits for the primary and {copies} more"
             ),
             Acknowledgement::Async => {
-                "PC/EL: in a partition the side of the catalogue's majority goes on and the other one refuses; else a write waits for nobody but the primary".into()
+                "PC/EL: in a network partition the side with the catalogue majority continues and the \
+                 other side refuses requests; otherwise a write waits only for the primary"
+                    .into()
             }
         },
         Policy::MultiPrimary { .. } => {
-            "PA/EL: in a partition every replica goes on, and what they did merges afterwards; else nobody waits for others".into()
+            "PA/EL: in a network partition every replica continues, and the writes merge afterwards; \
+             otherwise no replica waits for another"
+                .into()
         }
         Policy::Leaderless { options, .. } => {
             let copies = options.copies(catalogue.settings.replication_factor);
             let (read, write) = (options.read.name(), options.write.name());
             match (options.sloppy, options.is_strict(copies)) {
                 (true, _) => format!(
-                    "PA/EL: in a partition nodes stand in for replicas that cannot be reached; else a request waits for R {read} and W {write} of {copies}"
+                    "PA/EL: in a network partition fallback nodes substitute for unreachable replicas; \
+                     otherwise a request waits for R {read} and W {write} of {copies}"
                 ),
                 (false, Some(true)) => format!(
-                    "PC/EC: R + W > N, so in a partition a side goes on that has R {read} and W {write} of {copies} replicas, and others refuse; else each request waits for as many"
+                    "PC/EC: R + W > N, so in a network partition a side with R {read} and W {write} of \
+                     {copies} replicas continues and the others refuse requests; otherwise each request \
+                     waits for those quorums"
                 ),
                 (false, Some(false)) => format!(
-                    "PA/EL: R + W <= N, so in a partition both sides may go on, with R {read} and W {write} of {copies}, and reads may miss writes; else a request waits for no more"
+                    "PA/EL: R + W <= N, so in a network partition both sides may continue with R {read} \
+                     and W {write} of {copies}, and reads may miss writes; otherwise a request waits only \
+                     for those quorums"
                 ),
                 (false, None) => format!(
-                    "PA/EL between zones, PC/EC in each: R {read} and W {write} of {copies}, counted in the zone of who takes the request"
+                    "PA/EL between zones, PC/EC within each: R {read} and W {write} of {copies}, counted \
+                     in the zone of the node that receives the request"
                 ),
             }
         }
@@ -479,7 +493,8 @@ fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
             (Policy::PrimaryReplica { options, .. }, Fault::Partitioned(..))
                 if options.acknowledgement == Acknowledgement::Async =>
             {
-                "what the primary acknowledged and had not shipped, if the other side goes on: it is kept and listed (KEYSPACE LOST)"
+                "writes that the primary acknowledged but had not replicated, if the other side continues; \
+                 they are saved and listed by KEYSPACE LOST"
                     .into()
             }
             _ => "nothing acknowledged".into(),
@@ -494,7 +509,11 @@ fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
                 replicas.len() - here >= majority(replicas.len())
             };
             match catalogue.partitions.iter().any(|record| minority(&record.replicas)) {
-                true => "nothing acknowledged while the disks come back; if those of a majority never do, what only they had".into(),
+                true => {
+                    "nothing acknowledged if the disks come back; if a majority's disks are lost, writes \
+                     that only they held"
+                        .into()
+                }
                 false => "nothing acknowledged".into(),
             }
         }
@@ -513,16 +532,18 @@ fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
             match (groups.any(needed), options.acknowledgement) {
                 (false, _) => "nothing acknowledged".into(),
                 (true, Acknowledgement::Async) => {
-                    "what a primary among them acknowledged and had not shipped; it is kept on its disk and listed (KEYSPACE LOST) when that comes back".into()
+                    "writes that a failed primary acknowledged but had not replicated; they stay on its \
+                     disk and are listed by KEYSPACE LOST when it comes back"
+                        .into()
                 }
-                (true, _) => "what only they had acknowledged, if their disks never come back".into(),
+                (true, _) => "writes that only the failed nodes held, if their disks are lost".into(),
             }
         }
         Policy::MultiPrimary { number, .. } => {
             let mut groups = catalogue.replica_sets_of(*number);
             match groups.any(|(_, group)| group.origins().any(|(node, _)| down.contains(&node))) {
                 true => {
-                    "what a replica among them acknowledged and had not shipped, if its disk never comes back"
+                    "writes that a failed replica acknowledged but had not replicated, if its disk is lost"
                         .into()
                 }
                 false => "nothing acknowledged".into(),
@@ -535,7 +556,7 @@ fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
             };
             match catalogue.replica_sets_of(*number).any(|(_, group)| loses(group)) {
                 true => format!(
-                    "what only they acknowledged (W is {}), if their disks never come back",
+                    "writes that only the failed nodes acknowledged (W is {}), if their disks are lost",
                     options.write.name()
                 ),
                 false => "nothing acknowledged".into(),

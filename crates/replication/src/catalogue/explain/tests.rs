@@ -32,7 +32,7 @@ fn cluster(nodes: u64, copies: u32) -> Catalogue {
 /// Adds a keyspace `k:` whose replicas have all joined.
 fn with_keyspace(catalogue: &Catalogue, policy: Policy) -> Catalogue {
     let change = Change::CreateKeyspace { prefix: Bytes::from_static(b"k:"), policy, read: None };
-    let (mut after, _) = change.apply(catalogue).expect("it makes sense");
+    let (mut after, _) = change.apply(catalogue).expect("the change is valid");
     for group in after.replica_sets.values_mut() {
         for (number, seat) in group.members.values_mut().enumerate() {
             *seat = ReplicaSetMember { origin: number as u64 + 1, joined: true, ..*seat };
@@ -52,7 +52,7 @@ fn nodes(numbers: &[u64]) -> BTreeSet<NodeId> {
 
 /// Returns, for each side, the outcomes of writes, default reads and reads at each level.
 fn outcomes(catalogue: &Catalogue, fault: &Fault) -> Vec<(Answer, Answer, String)> {
-    let explained = explain(catalogue, b"k:", fault).expect("there is such a keyspace");
+    let explained = explain(catalogue, b"k:", fault).expect("the keyspace exists");
     let summarize = |side: &Side| {
         let levels: Vec<String> =
             side.levels.iter().map(|(level, answers)| format!("{level} {}", answers.text())).collect();
@@ -118,7 +118,7 @@ fn primary_fails_over_on_the_side_with_the_catalogue_majority() {
     assert_eq!(
         answers(&semi, &primary_alone)[1],
         (FAILOVER, FAILOVER),
-        "two of three, so one has each write"
+        "any two of three include a holder of each write"
     );
     let gone = |catalogue: &Catalogue, numbers: &[u64]| {
         explain(catalogue, b"k:", &Fault::Down(nodes(numbers))).unwrap().lost
@@ -144,7 +144,7 @@ fn multi_primary_accepts_writes_on_every_side_with_a_replica() {
     assert_eq!(
         outcomes(&catalogue, &partitioned),
         [alone.clone(), (REFUSED, REFUSED, refused.into()), alone.clone(), alone],
-        "two are cut off from everybody"
+        "two nodes are isolated"
     );
 }
 

@@ -42,7 +42,7 @@ fn changed(catalogue: &Catalogue, change: &Change) -> Catalogue {
             assert_eq!(after.epoch, catalogue.epoch + 1);
             after
         }
-        Err(Refusal(text)) => panic!("{change:?} is refused: {text}"),
+        Err(Refusal(text)) => panic!("{change:?} was refused: {text}"),
     }
 }
 
@@ -91,7 +91,7 @@ fn run(catalogue: &mut Catalogue, silent: &BTreeSet<NodeId>) -> usize {
         *catalogue = changed(catalogue, &change);
         assert_invariants(catalogue);
     }
-    panic!("the steward finds no end");
+    panic!("the controller did not converge");
 }
 
 /// Asserts the invariants that hold after every change.
@@ -99,7 +99,7 @@ fn assert_invariants(catalogue: &Catalogue) {
     let mut next = 0u32;
     let placement = catalogue.placement();
     for (partition, record) in placement.in_order() {
-        assert_eq!(u32::from(record.first_slot), next, "slots without a gap");
+        assert_eq!(u32::from(record.first_slot), next, "slot ranges are contiguous");
         next = u32::from(record.last_slot) + 1;
         for slot in [record.first_slot, record.last_slot] {
             assert_eq!(placement.partition_of(slot), partition);
@@ -146,7 +146,10 @@ fn assert_converged(catalogue: &Catalogue) {
     let sizes = |zone: &str| nodes.iter().filter(|(_, member)| member.zone == zone).count();
     for record in &catalogue.partitions {
         assert_eq!(record.replicas.len(), copies);
-        assert!(record.replicas.iter().all(|node| nodes.iter().any(|(id, _)| id == node)), "on an able node");
+        assert!(
+            record.replicas.iter().all(|node| nodes.iter().any(|(id, _)| id == node)),
+            "replicas are on eligible nodes"
+        );
         let used: Vec<&str> = record.replicas.iter().map(|id| catalogue.members[id].zone.as_str()).collect();
         let distinct: BTreeSet<&str> = used.iter().copied().collect();
         assert_eq!(distinct.len(), copies.min(zones.len()), "as many zones as possible: {used:?}");
@@ -201,7 +204,7 @@ fn churn(seed: u64, partitions: u32, copies: u32, zones: u64, weighted: bool) {
     let founders: Vec<_> = (0..u64::from(copies) + random.below(4)).map(|_| draw(&mut random)).collect();
     let mut catalogue = genesis(founders, partitions, copies);
     assert_invariants(&catalogue);
-    assert_eq!(run(&mut catalogue, &BTreeSet::new()), 0, "the first placement is settled");
+    assert_eq!(run(&mut catalogue, &BTreeSet::new()), 0, "the initial placement needs no moves");
     assert_converged(&catalogue);
     let mut silent = BTreeSet::new();
     for _ in 0..12 {
@@ -326,18 +329,22 @@ fn change_commits_only_against_its_epoch() {
     let weight = |weight| Change::Weight { node: NodeId(2), weight };
     let (one, other) = (weight(5).call(&first).unwrap().unwrap(), weight(6).call(&first).unwrap().unwrap());
     assert!(commit(&mut table, one));
-    assert!(!commit(&mut table, other), "made up for a catalogue that is no more");
+    assert!(!commit(&mut table, other), "built for an outdated catalogue");
     let second = record::load(&table).unwrap();
     assert_eq!((second.epoch, second.members[&NodeId(2)].weight), (2, 5));
     assert_eq!(record::epoch_of(&table), Ok(2));
-    assert!(weight(5).call(&second).unwrap().is_none(), "it is so already");
+    assert!(weight(5).call(&second).unwrap().is_none(), "already in effect");
     for (known, expected) in
         [(&first, consort_resp::Value::NullArray), (&second, consort_resp::Value::Array(Vec::new()))]
     {
         let Call::Transaction { commands, watches } = unchanged(known) else { panic!("a transaction") };
         let view = View::new(&table, None, 5);
         let prepared = consort_data::prepare_transaction(&commands, &watches, &view, &Stamp::default());
-        assert_eq!((prepared.reply, prepared.mutation), (expected, None), "is it what is known?");
+        assert_eq!(
+            (prepared.reply, prepared.mutation),
+            (expected, None),
+            "checks whether the catalogue is current"
+        );
     }
     let drop = Change::DropKeyspace { prefix: "x:".into() };
     let create = Change::CreateKeyspace { prefix: "x:".into(), policy: Policy::Raft, read: None };
@@ -402,7 +409,7 @@ fn late_or_duplicate_report_changes_nothing() {
         assert!(late.apply(&catalogue).unwrap().1.is_empty());
     }
     catalogue = changed(&catalogue, &settle(50, &[1, 3, 4]));
-    assert_eq!(record(&catalogue).replicas, ids(&[4, 1, 3]), "it is so, whoever wanted it");
+    assert_eq!(record(&catalogue).replicas, ids(&[4, 1, 3]), "an unplanned membership is recorded too");
 }
 
 /// Round-trips the catalogue through its records.
@@ -410,19 +417,19 @@ fn round_trip(catalogue: &Catalogue) -> Catalogue {
     let mut table = Table::new();
     let found = Change::Found(Box::new(catalogue.clone()));
     assert!(commit(&mut table, found.call(&Catalogue::default()).unwrap().unwrap()));
-    record::load(&table).expect("it is readable")
+    record::load(&table).expect("the records decode")
 }
 
 fn refused(catalogue: &Catalogue, change: &Change) -> String {
     match change.apply(catalogue) {
         Err(Refusal(text)) => text,
-        Ok(_) => panic!("{change:?} is not refused"),
+        Ok(_) => panic!("{change:?} was not refused"),
     }
 }
 
 /// Completes the current split with a report from the child's leader.
 fn finish_split(catalogue: &Catalogue) -> Catalogue {
-    let split = catalogue.split.expect("a split is under way");
+    let split = catalogue.split.expect("a split is in progress");
     let voters = catalogue.partitions[split.parent.0 as usize].replicas.clone();
     changed(catalogue, &Change::Settle(Report { partition: split.child, index: 1, voters }))
 }
@@ -443,7 +450,7 @@ fn partition_and_its_child_can_be_split() {
     }
     let splitting = changed(&catalogue, &split(1, 5000));
     assert_invariants(&splitting);
-    assert_eq!(splitting.placement().partition_of(6000), PartitionId(1), "not before it is there");
+    assert_eq!(splitting.placement().partition_of(6000), PartitionId(1), "the child does not exist yet");
     assert_eq!(splitting.placement().parent_of(PartitionId(4)), Some(PartitionId(1)));
     assert!(refused(&splitting, &split(2, 9000)).contains("partition 1 is being split"));
     assert!(refused(&splitting, &Change::Partitions(4)).contains("there are 5 partitions"));
@@ -471,7 +478,7 @@ fn partition_and_its_child_can_be_split() {
             placement.shard_of(PartitionId(1), shard_count)
         );
     }
-    assert_eq!(round_trip(&twice), twice, "it survives its records");
+    assert_eq!(round_trip(&twice), twice, "the catalogue survives a round trip through its records");
 }
 
 /// The controller's splits must give partitions of similar size and a balanced placement.
@@ -660,13 +667,17 @@ fn primary_is_deposed_if_suspected_by_all_or_by_one_and_the_controller() {
         assert_eq!(
             after_requests(&catalogue, &[], &[suspect(others[0])]),
             None,
-            "one may be cut off by itself"
+            "a single member may itself be isolated"
         );
-        assert_eq!(after_requests(&catalogue, &[primary], &[suspect(primary)]), None, "not by its own word");
-        let both =
-            after_requests(&catalogue, &[], &[suspect(others[0]), suspect(others[1])]).expect("all miss it");
+        assert_eq!(
+            after_requests(&catalogue, &[primary], &[suspect(primary)]),
+            None,
+            "the primary's own suspicion does not count"
+        );
+        let both = after_requests(&catalogue, &[], &[suspect(others[0]), suspect(others[1])])
+            .expect("all members suspect it");
         let alone = after_requests(&catalogue, &[primary], &[suspect(others[1])])
-            .expect("the steward misses it, too");
+            .expect("the controller also finds it silent");
         for (after, successor) in [(&both, None), (&alone, Some(others[1]))] {
             let group = &after.groups[&GROUP];
             assert!(successor.is_none_or(|successor| group.primary.0 == successor));
@@ -683,16 +694,17 @@ fn primary_is_deposed_if_suspected_by_all_or_by_one_and_the_controller() {
         assert_eq!(
             after_requests(&alone, &[], &[suspect(third)]),
             None,
-            "one that has not begun is not heard of"
+            "a primary that has not started is expected to be silent"
         );
-        let next = after_requests(&alone, &[appointed], &[suspect(third)]).expect("the third one");
+        let next =
+            after_requests(&alone, &[appointed], &[suspect(third)]).expect("the third node takes over");
         let group = &next.groups[&GROUP];
         assert_eq!(
             (group.primary.0, group.term, group.consult, group.witnesses.len()),
             (third, 3, consult, 3)
         );
         let confirmed = after_requests(&next, &[], &[(third, Reconfiguration::Confirm(acknowledgement))])
-            .expect("it has begun");
+            .expect("the primary is confirmed");
         let group = &confirmed.groups[&GROUP];
         assert!(group.witnesses.is_empty() && group.consult == 0 && group.settling.len() == 2);
         assert_eq!(
@@ -710,9 +722,10 @@ fn only_the_primary_changes_the_in_sync_set_at_the_current_version() {
     let other = *catalogue.groups[&GROUP].replicas.last().unwrap();
     let remove = Reconfiguration::Remove(vec![other]);
     assert_eq!(after_requests(&catalogue, &[], &[(other.0, Reconfiguration::Remove(vec![primary]))]), None);
-    let removed = after_requests(&catalogue, &[], &[(primary.0, remove.clone())]).expect("it is removed");
+    let removed =
+        after_requests(&catalogue, &[], &[(primary.0, remove.clone())]).expect("the replica is removed");
     assert!(!removed.groups[&GROUP].in_sync.contains(&other));
-    assert_eq!(removed.groups[&GROUP].term, 1, "the primary goes on");
+    assert_eq!(removed.groups[&GROUP].term, 1, "the primary keeps its term");
     // A primary can neither remove itself nor admit a node that is not a replica.
     assert_eq!(after_requests(&removed, &[], &[(primary.0, Reconfiguration::Remove(vec![primary]))]), None);
     assert_eq!(after_requests(&removed, &[], &[(primary.0, Reconfiguration::Admit(NodeId(9)))]), None);
@@ -727,14 +740,14 @@ fn only_the_primary_changes_the_in_sync_set_at_the_current_version() {
     let requests = [late];
     let input = controller_input(&removed, &|_| Duration::ZERO, &[], &requests);
     assert_eq!(next_change(&input), None);
-    let readmitted =
-        after_requests(&removed, &[], &[(primary.0, Reconfiguration::Admit(other))]).expect("it is back");
+    let readmitted = after_requests(&removed, &[], &[(primary.0, Reconfiguration::Admit(other))])
+        .expect("the replica is readmitted");
     assert!(readmitted.groups[&GROUP].in_sync.contains(&other));
     let handed = after_requests(&readmitted, &[], &[(primary.0, Reconfiguration::Appoint(other))])
         .expect("handed over");
     let group = &handed.groups[&GROUP];
     assert_eq!((group.primary, group.term, group.handed_over), (other, 2, true));
-    assert!(group.in_sync.contains(&primary), "who hands over holds everything");
+    assert!(group.in_sync.contains(&primary), "the former primary holds every entry");
     let renewed = after_requests(&handed, &[], &[(other.0, Reconfiguration::Renew)]).expect("another term");
     assert_eq!((renewed.groups[&GROUP].primary, renewed.groups[&GROUP].term), (other, 3));
 }
@@ -751,17 +764,13 @@ fn weaker_ack_level_applies_immediately_and_stronger_once_confirmed() {
     assert_eq!(
         stronger.groups[&GROUP].guaranteed,
         Acknowledgement::SemiSync(1),
-        "what was before holds less"
+        "earlier writes have fewer copies"
     );
     let before = [(primary, Reconfiguration::Confirm(Acknowledgement::SemiSync(1)))];
-    assert_eq!(
-        after_requests(&stronger, &[], &before),
-        None,
-        "it asked when the keyspace was not altered yet"
-    );
+    assert_eq!(after_requests(&stronger, &[], &before), None, "the request predates the keyspace change");
     let confirmed =
         after_requests(&stronger, &[], &[(primary, Reconfiguration::Confirm(Acknowledgement::Sync))])
-            .expect("all hold everything");
+            .expect("all members hold every write");
     assert_eq!(confirmed.groups[&GROUP].guaranteed, Acknowledgement::Sync);
     let weaker = changed(&confirmed, &alter(Acknowledgement::Async));
     assert_eq!(weaker.groups[&GROUP].guaranteed, Acknowledgement::Async);
@@ -806,11 +815,11 @@ fn groups_follow_their_partition_and_primaries_can_be_pinned() {
     assert_eq!(back.groups[&GROUP].preferred(), Some(one));
     let healthy = changed(&single, &forced(two, &[]));
     let group = &healthy.groups[&GROUP];
-    assert_eq!((group.primary, group.preferred()), (one, Some(two)), "it has a primary, which hands over");
+    assert_eq!((group.primary, group.preferred()), (one, Some(two)), "a live primary hands over instead");
     let after_death = changed(&single, &forced(two, &[one]));
     let group = &after_death.groups[&GROUP];
     assert_eq!((group.primary, group.in_sync.as_slice(), group.consult), (two, &[two][..], 0));
-    assert_eq!(group.settling, [one], "what it has is listed when it comes back");
+    assert_eq!(group.settling, [one], "its lost writes are listed when it returns");
     // An appointed primary that is waiting for witnesses continues without them.
     let mut waiting = single.clone();
     waiting.groups.get_mut(&GROUP).unwrap().appoint(two, false);
@@ -845,10 +854,10 @@ fn dead_leaving_former_primary_is_removed() {
             let Some(change) = next_change(&input) else { return };
             *catalogue = changed(catalogue, &change);
         }
-        panic!("the steward finds no end");
+        panic!("the controller did not converge");
     };
     run_controller(&mut catalogue, limit - Duration::from_millis(1));
-    assert!(catalogue.members.contains_key(&one), "its list is waited for");
+    assert!(catalogue.members.contains_key(&one), "its lost writes are still awaited");
     assert!(catalogue.groups[&GROUP].settling.contains(&one));
     run_controller(&mut catalogue, limit);
     assert!(catalogue.removed.contains_key(&one) && !catalogue.groups[&GROUP].settling.contains(&one));
@@ -861,7 +870,7 @@ fn dismissed_replica_is_consulted_until_the_primary_confirms() {
     let other = (1..=3).find(|node| *node != primary).unwrap();
     let remove = [(primary, Reconfiguration::Remove(vec![NodeId(other)]))];
     let durable = after_requests(&catalogue, &[], &remove).unwrap();
-    assert!(durable.groups[&GROUP].dismissed.is_empty(), "what it had acknowledged is on its disk");
+    assert!(durable.groups[&GROUP].dismissed.is_empty(), "its acknowledged writes are on its disk");
     let options = PrimaryReplica { relaxed: true, ..PrimaryReplica::new(Acknowledgement::Sync) };
     let policy = Policy::PrimaryReplica { number: 0, options };
     let relaxed =
@@ -870,9 +879,9 @@ fn dismissed_replica_is_consulted_until_the_primary_confirms() {
     let group = &removed.groups[&GROUP];
     assert_eq!((group.dismissed.as_slice(), group.in_sync.len()), (&[NodeId(other)][..], 2));
     assert!(group.consulted().contains(&NodeId(other)) && group.involves(NodeId(other)));
-    assert_eq!(round_trip(&removed), removed, "the records say so");
+    assert_eq!(round_trip(&removed), removed, "the records preserve it");
     let appointed = after_requests(&removed, &[], &[(primary, Reconfiguration::Appoint(NodeId(other)))])
-        .expect("it holds more");
+        .expect("it holds more entries");
     assert_eq!(appointed.groups[&GROUP].primary, NodeId(other));
     let confirmed =
         after_requests(&removed, &[], &[(primary, Reconfiguration::Confirm(Acknowledgement::Sync))]).unwrap();
@@ -900,7 +909,7 @@ fn node_with_hints_is_not_removed() {
         .keys()
         .copied()
         .find(|node| !catalogue.has_replicas(*node) && !catalogue.voters.contains(node));
-    let node = idle.expect("one of four has nothing");
+    let node = idle.expect("one of four nodes holds nothing");
     catalogue = changed(&catalogue, &Change::State { node, state: MemberState::Leaving });
     let limit = Duration::from_millis(catalogue.settings.replace_after_ms);
     let is_removed = |silent: Duration, shards: &[u8]| {
@@ -916,8 +925,8 @@ fn node_with_hints_is_not_removed() {
         next_change(&input) == Some(Change::Remove { node })
     };
     assert!(!is_removed(Duration::ZERO, &[]));
-    assert!(!is_removed(Duration::ZERO, &[0]), "the other shard has not said so");
+    assert!(!is_removed(Duration::ZERO, &[0]), "the other shard has not released its hints");
     assert!(!is_removed(Duration::ZERO, &[1, 1]));
     assert!(is_removed(Duration::ZERO, &[1, 0]));
-    assert!(is_removed(limit, &[]), "it is dead");
+    assert!(is_removed(limit, &[]), "it is presumed dead");
 }

@@ -54,7 +54,11 @@ fn keys_of_a_single_group_need_not_share_a_slot() {
     }
     let options = PrimaryReplica { groups: 0, ..sync };
     let policy = Policy::PrimaryReplica { number: 2, options };
-    assert_eq!(catalogue.keyspaces[&Bytes::from_static(b"one0:")].policy, policy, "as it is read back");
+    assert_eq!(
+        catalogue.keyspaces[&Bytes::from_static(b"one0:")].policy,
+        policy,
+        "the policy equals its decoded form"
+    );
     assert_eq!(next_change(&controller_input(&catalogue, &|_| Duration::ZERO, &[], &[])), None);
     // With a single partition, all `raft` keys have the same location.
     let small = genesis((1..=3).map(|number| member(number, number, 1)), 1, 3).placement();

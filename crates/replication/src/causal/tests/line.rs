@@ -63,7 +63,7 @@ impl World {
         let now = Now { time: Time(1_000_000_000), wall_ms: 1_000_000 };
         let replica = |(_, origin), members: &[(NodeId, u64)]| {
             let options = Options { recent_bytes, ..Options::new(origin) };
-            Causal::new(options, members, Recovered::default(), now).expect("nothing is wrong")
+            Causal::new(options, members, Recovered::default(), now).expect("an empty replica starts")
         };
         let replicas = [replica(ONE, first_members), replica(OTHER, &[ONE, OTHER])];
         World { replicas, link: SlowLink::new(bytes_per_second), now }
@@ -112,7 +112,7 @@ impl World {
             let took = self.now.time.since(begun_at);
             assert!(
                 took <= fastest * 3 + Duration::from_secs(5),
-                "it takes {took:?}, and {fastest:?} would do"
+                "the repair took {took:?}, but {fastest:?} would suffice"
             );
         }
         self.now.time.since(begun_at)
@@ -134,7 +134,7 @@ fn state_transfer_on_slow_link_barely_delays_other_messages() {
         world.replicas[0].set_members(&[ONE, OTHER]);
         let took = world.heal();
         let longest = world.link.longest;
-        assert!(world.replicas[1].repairs() > 0, "it is taken as a state");
+        assert!(world.replicas[1].repairs() > 0, "the repair uses a full state");
         assert!(longest <= max_delay(bytes_per_second), "{bytes_per_second}: {longest:?} of {took:?}");
     }
 }
@@ -147,7 +147,7 @@ fn delta_on_slow_link_barely_delays_other_messages() {
         world.write_much();
         let took = world.heal();
         let longest = world.link.longest;
-        assert!(world.replicas[1].repairs() > 0, "it is taken as steps");
+        assert!(world.replicas[1].repairs() > 0, "the repair uses a delta");
         assert!(longest <= max_delay(bytes_per_second), "{bytes_per_second}: {longest:?} of {took:?}");
     }
 }

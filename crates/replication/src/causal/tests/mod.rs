@@ -86,7 +86,7 @@ fn write(replica: &mut super::Causal, text: &str, now: consort_core::Now) {
     let stamp = consort_data::Stamp { time_ms: now.wall_ms, ..consort_data::Stamp::default() };
     let prepared =
         consort_data::prepare_merged(command, &arguments, replica.table(), replica.next_dot(), &stamp);
-    replica.write(prepared.changes, usize::MAX, now).expect("it may be as long as it is");
+    replica.write(prepared.changes, usize::MAX, now).expect("there is no size limit");
 }
 
 impl Pair {
@@ -115,7 +115,7 @@ fn keeps_write_made_during_transfer(bug: Option<Bug>) -> bool {
     let replica = |origin: u64, members: &[(consort_core::NodeId, u64)]| {
         let options = super::Options { planted: bug, ..super::Options::new(origin) };
         super::Causal::new(options, members, super::Recovered::default(), consort_core::Now::default())
-            .expect("nothing is wrong")
+            .expect("an empty replica starts")
     };
     let (one, other) = ((consort_core::NodeId(1), 1), (consort_core::NodeId(2), 2));
     let mut pair = Pair { replicas: [replica(1, &[one]), replica(2, &[one, other])], file: None, at: 0 };
@@ -124,10 +124,10 @@ fn keeps_write_made_during_transfer(bug: Option<Bug>) -> bool {
     pair.settle();
     pair.replicas[0].set_members(&[one, other]);
     pair.settle();
-    assert!(pair.file.is_some(), "the state has come");
+    assert!(pair.file.is_some(), "the state has arrived");
     pair.write(1, "SET new 1");
     pair.settle();
-    assert!(pair.replicas[0].vector().get(2) == 1, "the other one has it");
+    assert!(pair.replicas[0].vector().get(2) == 1, "the donor has the write");
     pair.replicas[1].state_is_durable();
     pair.settle();
     let digests = pair.replicas.each_ref().map(|replica| replica.table().digest());
@@ -163,7 +163,7 @@ fn group<const COUNT: usize>(origins: [u64; COUNT]) -> [super::Causal; COUNT] {
     origins.map(|origin| {
         let options = super::Options::new(origin);
         super::Causal::new(options, &members, super::Recovered::default(), consort_core::Now::default())
-            .expect("nothing is wrong")
+            .expect("an empty replica starts")
     })
 }
 
@@ -183,7 +183,7 @@ fn counts_increment_made_while_excluded(bug: Option<Bug>) -> bool {
         // Compact everything.
         let options = super::Options { planted: bug, recent_bytes: 0, ..super::Options::new(origin) };
         super::Causal::new(options, &members, super::Recovered::default(), consort_core::Now::default())
-            .expect("nothing is wrong")
+            .expect("an empty replica starts")
     });
     let mut now = clock();
     const EXCLUDED: usize = 2;
@@ -214,7 +214,7 @@ fn counts_increment_made_while_excluded(bug: Option<Bug>) -> bool {
 #[test]
 fn only_increments_made_while_excluded_survive_a_delete() {
     assert!(counts_increment_made_while_excluded(None));
-    assert!(!counts_increment_made_while_excluded(Some(Bug::SeenForgotten)), "the planted fault is seen");
+    assert!(!counts_increment_made_while_excluded(Some(Bug::SeenForgotten)), "the planted bug is detected");
 }
 
 /// Restarts from a received state with local writes on top. Found by the cluster simulator (`--focus
@@ -223,7 +223,7 @@ fn only_increments_made_while_excluded_survive_a_delete() {
 fn local_writes_stay_retained_after_restart_from_a_received_state() {
     let replica = |origin: u64, members: &[(consort_core::NodeId, u64)], recovered| {
         super::Causal::new(super::Options::new(origin), members, recovered, consort_core::Now::default())
-            .expect("nothing is wrong")
+            .expect("the replica starts")
     };
     let nothing = super::Recovered::default;
     let (one, other) = ((consort_core::NodeId(1), 1), (consort_core::NodeId(2), 2));
@@ -244,21 +244,21 @@ fn local_writes_stay_retained_after_restart_from_a_received_state() {
         let files = exchange(&mut pair.replicas, now, delivers);
         pair.file = files.into_iter().next().or(pair.file.take());
     }
-    let super::StateFile { chunks, meta, .. } = pair.file.take().expect("a state has come");
+    let super::StateFile { chunks, meta, .. } = pair.file.take().expect("a state has arrived");
     let mut state = super::state::State::default();
-    chunks.iter().for_each(|chunk| state.load(chunk).expect("it is one"));
+    chunks.iter().for_each(|chunk| state.load(chunk).expect("the chunk is valid"));
     let again = super::Recovered { state: Some((state, meta)), log: Vec::new() };
     pair.replicas[1] = replica(2, &[one, other], again);
-    assert!(pair.replicas[1].retained() > 0, "what the other one has not is kept");
+    assert!(pair.replicas[1].retained() > 0, "the write that the peer lacks is retained");
     pair.settle();
-    assert_eq!(pair.replicas[0].vector().get(2), 1, "and comes to it");
+    assert_eq!(pair.replicas[0].vector().get(2), 1, "the write reaches the peer");
     assert_eq!(pair.replicas[0].table().digest(), pair.replicas[1].table().digest());
 }
 
 #[test]
 fn writes_during_a_state_transfer_are_reapplied() {
     assert!(keeps_write_made_during_transfer(None));
-    assert!(!keeps_write_made_during_transfer(Some(Bug::ForgottenMeanwhile)), "the planted fault is seen");
+    assert!(!keeps_write_made_during_transfer(Some(Bug::ForgottenMeanwhile)), "the planted bug is detected");
 }
 
 /// Three replicas accept writes continuously while one's memory is corrupted.
@@ -272,7 +272,7 @@ fn diverged_replica_is_detected_and_repaired_under_load() {
             super::Recovered::default(),
             consort_core::Now::default(),
         )
-        .expect("nothing is wrong")
+        .expect("an empty replica starts")
     });
     let mut random = consort_core::Random::new(5);
     let mut events = Vec::new();
@@ -307,7 +307,7 @@ fn diverged_replica_is_detected_and_repaired_under_load() {
                 replica.state_is_durable();
             }
             if turn < 300 {
-                assert_eq!(effects.events, [], "nothing is wrong yet");
+                assert_eq!(effects.events, [], "nothing is corrupted yet");
             }
             events.extend(effects.events.into_iter().map(|event| (here, event)));
             for (to, message) in effects.send {
@@ -322,7 +322,7 @@ fn diverged_replica_is_detected_and_repaired_under_load() {
             .count()
     };
     // The replica may be repaired before the second peer checks the same keys.
-    assert!(differs(0) + differs(2) > 0, "another one has seen it: {events:?}");
+    assert!(differs(0) + differs(2) > 0, "a peer detected the mismatch: {events:?}");
     let rebuilt: Vec<usize> = events
         .iter()
         .filter(|(_, event)| matches!(event, super::Event::Repaired { with_state: true, .. }))
@@ -330,7 +330,7 @@ fn diverged_replica_is_detected_and_repaired_under_load() {
         .collect();
     assert!(rebuilt.contains(&1) && !rebuilt.contains(&0) && !rebuilt.contains(&2), "{rebuilt:?}");
     let digests = replicas.each_ref().map(|replica| replica.table().digest());
-    assert!(digests[0] == digests[1] && digests[1] == digests[2], "all are the same again");
+    assert!(digests[0] == digests[1] && digests[1] == digests[2], "the replicas converge again");
     assert_eq!(replicas[1].table().element(b"k77", consort_data::crdt::CrdtKind::String, b"").winner(), None);
 }
 
@@ -345,14 +345,14 @@ fn leaving_replica_reports_no_further_progress() {
         let dot = replicas[0].next_dot();
         write(&mut replicas[0], text, now());
         (0..20).for_each(|_| drop(exchange(replicas, now(), |_, _, _| true)));
-        assert!(replicas[1].durable().covers(dot), "it has come");
+        assert!(replicas[1].durable().covers(dot), "the write has arrived");
         replicas[0].copies_of(dot)
     };
     assert_eq!(copies_of_a_write(&mut replicas, "SET before 1"), 2);
     replicas[1].set_leaving(true);
     assert_eq!(copies_of_a_write(&mut replicas, "SET meanwhile 1"), 1);
     replicas[1].set_leaving(false);
-    assert_eq!(copies_of_a_write(&mut replicas, "SET after 1"), 2, "it is wanted again");
+    assert_eq!(copies_of_a_write(&mut replicas, "SET after 1"), 2, "the replica is no longer leaving");
 }
 
 /// A replica that is removed and immediately added again gets a new replica id, and its writes must still
@@ -384,7 +384,7 @@ fn version_is_confirmed_once_all_report_it_and_catch_up() {
     replicas[0].set_applied_version(7);
     replicas[1].set_applied_version(7);
     (0..20).for_each(|_| drop(exchange(&mut replicas, now(), |_, _, _| true)));
-    assert!(!replicas[0].is_version_confirmed(&others, 7), "the third does not");
+    assert!(!replicas[0].is_version_confirmed(&others, 7), "the third replica has not applied it");
     // The third replica acknowledges a write and then reports the version.
     write(&mut replicas[2], "SET late 1", now());
     replicas[2].set_applied_version(7);
@@ -392,13 +392,13 @@ fn version_is_confirmed_once_all_report_it_and_catch_up() {
         (from, to) == (2, 0) && matches!(message, super::Message::Progress(_)) || from == 0
     };
     (0..20).for_each(|_| drop(exchange(&mut replicas, now(), delivers)));
-    assert!(!replicas[0].is_version_confirmed(&others, 7), "what it holds is nowhere else");
+    assert!(!replicas[0].is_version_confirmed(&others, 7), "its write is on no other replica");
     (0..40).for_each(|_| drop(exchange(&mut replicas, now(), |_, _, _| true)));
     assert!(replicas[0].is_version_confirmed(&others, 7));
     assert!(!replicas[0].is_version_confirmed(&others, 8));
     assert!(
         !replicas[0].is_version_confirmed(&[consort_core::NodeId(2), consort_core::NodeId(4)], 7),
-        "of one that never spoke"
+        "one member has never reported"
     );
 }
 
@@ -410,7 +410,7 @@ fn peers_lacking_the_same_writes_share_one_delta() {
         // Compact everything.
         let options = super::Options { recent_bytes: 0, ..super::Options::new(origin) };
         super::Causal::new(options, &members, super::Recovered::default(), consort_core::Now::default())
-            .expect("nothing is wrong")
+            .expect("an empty replica starts")
     });
     const ALONE: usize = 2;
     let mut now = clock();
@@ -436,7 +436,7 @@ fn peers_lacking_the_same_writes_share_one_delta() {
     let given = given.into_inner();
     assert!(given[&0].len() == 1 && given[&0] == given[&1], "{given:?}");
     let digests = replicas.each_ref().map(|replica| replica.table().digest());
-    assert!(digests[0] == digests[1] && digests[1] == digests[2], "all are the same");
+    assert!(digests[0] == digests[1] && digests[1] == digests[2], "the replicas converge");
 }
 
 /// A transfer over a slow link may take hours, while the same key is overwritten continuously.
@@ -457,7 +457,7 @@ fn donor_bounds_its_retained_log_during_a_state_transfer() {
         donor.persisted(donor.last_index());
     }
     let limit = super::Options::new(1).recent_bytes_during_repair as u64 + 1_000_000;
-    assert!(donor.retained_bytes() < limit, "{} bytes are kept", donor.retained_bytes());
+    assert!(donor.retained_bytes() < limit, "{} bytes are retained", donor.retained_bytes());
 }
 
 /// A replica that crashes while logging a delta leaves pieces without an end marker.
@@ -468,7 +468,7 @@ fn incompletely_logged_delta_is_ignored_on_recovery() {
         // Compact everything, and send it in many pieces.
         let options = super::Options { recent_bytes: 0, slice_bytes: 60, ..super::Options::new(origin) };
         let recovered = super::Recovered { state: None, log };
-        super::Causal::new(options, &members, recovered, now).expect("nothing is wrong")
+        super::Causal::new(options, &members, recovered, now).expect("the replica starts")
     };
     let mut now = clock();
     let (mut donor, mut receiver) = (start(1, Vec::new(), now()), start(2, Vec::new(), now()));
@@ -478,7 +478,7 @@ fn incompletely_logged_delta_is_ignored_on_recovery() {
         let mut log = Vec::new();
         while receiver.table().digest() != donor.table().digest() {
             let now = now();
-            assert!(now.wall_ms < 1_100_000, "it does not get it");
+            assert!(now.wall_ms < 1_100_000, "the repair does not finish");
             let gets_through = |(_, message): &(_, _)| !matches!(message, super::Message::Mutations(_));
             for (_, message) in donor.finish(now).send.into_iter().filter(gets_through) {
                 receiver.receive(consort_core::NodeId(1), message, now);
@@ -494,7 +494,7 @@ fn incompletely_logged_delta_is_ignored_on_recovery() {
         log
     };
     let mut log = take(&mut receiver);
-    assert!(log.len() > 5, "pieces, and the end of them");
+    assert!(log.len() > 5, "several pieces and an end marker");
     log.pop();
     let later = consort_core::Now { time: consort_core::Time(0), wall_ms: 2_000_000 };
     let mut again = start(2, log.clone(), later);

@@ -84,7 +84,7 @@ impl Counters {
             self.returned,
             self.expired,
         ];
-        assert!(each.iter().all(|count| *count > 10), "something did not happen: {self:?}");
+        assert!(each.iter().all(|count| *count > 10), "some event was not exercised: {self:?}");
     }
 }
 
@@ -213,7 +213,7 @@ impl World {
         let recovered = Recovered { state, log: self.nodes[node].disk.clone() };
         let now = self.now(node);
         let replica = Causal::new(options, &members, recovered, now);
-        self.nodes[node].replica = Some(replica.expect("the log is whole"));
+        self.nodes[node].replica = Some(replica.expect("the log is intact"));
         self.finish_batch(node);
     }
 
@@ -289,14 +289,14 @@ impl World {
         while !self.living().all(Causal::is_quiesced) || !self.network.is_empty() {
             self.at += MILLISECOND;
             self.step();
-            assert!(self.at < end, "it does not come to rest: {}", self.describe());
+            assert!(self.at < end, "the replicas did not quiesce: {}", self.describe());
         }
         let (sent_before, end) = (self.next_message, self.at + 60_000 * MILLISECOND);
         while self.at < end {
             self.at += 500 * MILLISECOND;
             self.step();
         }
-        assert_eq!(self.next_message, sent_before, "they were at rest and went on: {}", self.describe());
+        assert_eq!(self.next_message, sent_before, "quiesced replicas sent messages: {}", self.describe());
     }
 
     /// Heals all faults and requires that the surviving replicas converge and then quiesce.
@@ -319,7 +319,7 @@ impl World {
             if self.is_settled() {
                 break;
             }
-            assert!(self.at < end, "it does not settle: {}", self.describe());
+            assert!(self.at < end, "the replicas did not converge: {}", self.describe());
         }
         self.counters.simulated_ms = self.at / MILLISECOND - 1000;
         let living: Vec<&Causal> = self.living().collect();
@@ -328,7 +328,7 @@ impl World {
             assert_eq!(replica.table().digest(), digest, "replicas differ");
             assert_eq!(replica.table().digest(), replica.table().recompute_digest());
             let missing = self.acknowledged.iter().find(|dot| !replica.vector().covers(**dot));
-            assert!(missing.is_none(), "{missing:?} was acknowledged and is lost");
+            assert!(missing.is_none(), "{missing:?} was acknowledged but is lost");
         }
         for node in 0..self.nodes.len() {
             self.check(node);
@@ -357,7 +357,7 @@ impl World {
     fn describe(&self) -> String {
         let one = |replica: &Causal| {
             let (durable, vector, buffered) = (replica.durable(), replica.vector(), replica.buffered());
-            format!("{durable:?} of {vector:?}, base {:?} ({buffered} held)", replica.retained.base)
+            format!("{durable:?} of {vector:?}, base {:?} ({buffered} buffered)", replica.retained.base)
         };
         let all = self.living().map(one).collect::<Vec<_>>().join("\n");
         format!("{all}\naway: {:?}", self.excluded)
@@ -430,7 +430,7 @@ impl World {
     fn record_mutation(&mut self, bytes: &Bytes) {
         let Some(merge) = mutation(bytes) else { return };
         let known = self.seen.entry(merge.dot).or_insert_with(|| bytes.clone());
-        assert_eq!(known, bytes, "two mutations are called {:?}", merge.dot);
+        assert_eq!(known, bytes, "two mutations share the dot {:?}", merge.dot);
     }
 
     /// Finishes a node's batch.
@@ -444,7 +444,7 @@ impl World {
         for event in events {
             match event {
                 Event::Skewed { .. } => self.counters.skewed += 1,
-                Event::Malformed { from } => panic!("{from:?} sent something that is none"),
+                Event::Malformed { from } => panic!("{from:?} sent a malformed message"),
                 Event::DigestMismatch { .. } | Event::HintsFull { .. } => panic!("{event:?}"),
                 Event::Repaired { with_state: true, .. } => self.counters.repaired_with_states += 1,
                 Event::Repaired { .. } => self.counters.repaired_with_deltas += 1,
@@ -473,7 +473,7 @@ impl World {
 
     fn send(&mut self, from: usize, to: usize, message: Message) {
         if let Message::Piece { body: PieceBody::Slice { bytes, .. }, .. } = &message {
-            assert!(bytes.len() <= SLICE_BYTES, "others wait behind {} bytes", bytes.len());
+            assert!(bytes.len() <= SLICE_BYTES, "a piece of {} bytes delays other messages", bytes.len());
         }
         if self.broken && self.random.below(self.loss_one_in) == 0 {
             self.counters.lost_messages += 1;
@@ -654,7 +654,7 @@ impl World {
         let (dot, stamp) = (replica.next_dot(), Stamp { time_ms: now.wall_ms, ..Stamp::default() });
         let prepared = consort_data::prepare_merged(command, &arguments, replica.table(), dot, &stamp);
         if !prepared.changes.is_empty() {
-            let index = replica.write(prepared.changes, usize::MAX, now).expect("it may be as long as it is");
+            let index = replica.write(prepared.changes, usize::MAX, now).expect("there is no size limit");
             self.nodes[node].waiting.push((index, dot));
             self.counters.writes += 1;
             self.finish_batch(node);
@@ -670,7 +670,7 @@ impl World {
         let expired = table.expired_after(None, now.wall_ms.saturating_sub(1000)).map(|(_, key)| key);
         let changes = consort_data::crdt::purge_changes(&expired.collect::<Vec<_>>(), table, dot);
         if !changes.is_empty() {
-            let index = replica.write(changes, usize::MAX, now).expect("it may be as long as it is");
+            let index = replica.write(changes, usize::MAX, now).expect("there is no size limit");
             self.nodes[node].waiting.push((index, dot));
             self.counters.expired += 1;
             self.finish_batch(node);
@@ -684,9 +684,10 @@ impl World {
                 .iter()
                 .flat_map(|merge| merge.changes.iter().map(|change| (merge.time, change)))
                 .filter_map(|(time, change)| match change {
-                    Change::Put { key: of, crdt_kind: CrdtKind::Expiry, value, .. } if *of == key => {
-                        Some((time, u64::from_le_bytes(value[..].try_into().expect("it is a time"))))
-                    }
+                    Change::Put { key: of, crdt_kind: CrdtKind::Expiry, value, .. } if *of == key => Some((
+                        time,
+                        u64::from_le_bytes(value[..].try_into().expect("an expiry time has 8 bytes")),
+                    )),
                     _ => None,
                 })
                 // The highest bit marks the absence of an expiry.
@@ -704,7 +705,7 @@ impl World {
                 assert_eq!(
                     found.reply,
                     consort_resp::Value::Integer(1),
-                    "{key:?} was put after its end, and is gone"
+                    "{key:?} was written after its expiry, but is missing"
                 );
             }
         }
@@ -721,7 +722,7 @@ impl World {
                 let description = format!("{} is believed to hold {:?}", peer.0, known.durable);
                 assert!(
                     other.durable().includes(&known.durable),
-                    "{description}, and holds {:?}",
+                    "{description}, but holds {:?}",
                     other.durable()
                 );
             }
@@ -733,20 +734,24 @@ impl World {
             for counter in 1..=last.counter {
                 let dot = Dot { counter, ..last };
                 let known = own.get(&dot).cloned().or_else(|| mutation(self.seen.get(&dot)?));
-                let merge = known.unwrap_or_else(|| panic!("{dot:?} is applied, and nobody made it"));
+                let merge = known.unwrap_or_else(|| panic!("{dot:?} is applied but was never written"));
                 let has_causes = replica.vector().includes(&merge.vector);
-                assert!(has_causes, "{dot:?} was applied before what it depends on");
+                assert!(has_causes, "{dot:?} was applied before its dependencies");
                 all.push(merge);
             }
         }
         all.sort_by_key(|merge| (merge.time, merge.dot));
         let (mut table, mut applied) = (MergedTable::new(), VersionVector::new());
         for merge in &all {
-            assert!(applied.includes(&merge.vector), "{:?} is earlier than what it depends on", merge.dot);
+            assert!(
+                applied.includes(&merge.vector),
+                "{:?} has an earlier timestamp than its dependencies",
+                merge.dot
+            );
             applied.raise(merge.dot.origin, merge.dot.counter);
             table.apply(merge);
         }
-        require_same(&table, replica.table(), "another order gives another state");
+        require_same(&table, replica.table(), "the state depends on the order of application");
         self.check_expiry(replica, &all);
         // The retained log must cover everything outside its base.
         let (mut table, mut base) = (MergedTable::new(), replica.retained.base.clone());
@@ -758,9 +763,9 @@ impl World {
         all.iter().filter(|merge| base.covers(merge.dot)).for_each(|merge| table.apply(merge));
         let steps = replica.retained.all_entries(u64::MAX);
         let steps = consort_data::crdt::resolve(steps, &table, |_, _| base, &Vec::new)
-            .expect("it is known who took it away");
+            .expect("the context of each removal is known");
         table.apply_entries(&steps, |_, _| base);
-        require_same(&table, replica.table(), "what is kept for others is not all");
+        require_same(&table, replica.table(), "the retained log is incomplete");
     }
 }
 

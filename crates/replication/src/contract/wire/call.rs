@@ -352,8 +352,12 @@ mod tests {
             assert_eq!(decode_value(&encode_value(&value)), Some(value));
         }
         let none = Value::Pairs(Vec::new());
-        assert_eq!(decode_value(&encode_value(&none)), Some(Value::Array(Vec::new())), "the same to clients");
-        assert_eq!(decode_value(b""), Some(Value::NullArray), "as it was written once");
+        assert_eq!(
+            decode_value(&encode_value(&none)),
+            Some(Value::Array(Vec::new())),
+            "clients see no difference"
+        );
+        assert_eq!(decode_value(b""), Some(Value::NullArray), "the older encoding");
     }
 
     #[test]

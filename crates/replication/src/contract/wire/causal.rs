@@ -162,7 +162,7 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
 fn vector(reader: &mut Reader) -> Result<VersionVector, Malformed> {
     let mut bytes: Bytes = reader.bytes()?;
     let vector = VersionVector::decode(&mut bytes).map_err(|malformed| Malformed(malformed.0))?;
-    if bytes.is_empty() { Ok(vector) } else { Err(Malformed("bytes after a version vector")) }
+    if bytes.is_empty() { Ok(vector) } else { Err(Malformed("trailing bytes after a version vector")) }
 }
 
 fn mutations(reader: &mut Reader) -> Result<Vec<Bytes>, Malformed> {
@@ -251,6 +251,6 @@ pub(super) fn message(reader: &mut Reader) -> Result<Message, Malformed> {
         kind::QUORUM_REPLY => Message::QuorumReply { round: round(reader)?, vector: vector(reader)? },
         kind::ESCROW => Message::EscrowRequest { key: reader.bytes()?, amount: reader.long_word()? as i128 },
         kind::GONE => Message::Piece { body: PieceBody::NotRetained, id: reader.word()? },
-        _ => return Err(Malformed("a kind of message that is not known")),
+        _ => return Err(Malformed("unknown message kind")),
     })
 }

@@ -17,7 +17,7 @@ use super::Malformed;
 const NUMBER_LIMIT: u64 = 1 << 62;
 
 pub(super) fn put_number(out: &mut BytesMut, mut number: u64) {
-    debug_assert!(number < NUMBER_LIMIT, "{number} is no count of anything");
+    debug_assert!(number < NUMBER_LIMIT, "{number} is too large for a number field");
     while number >= 0x80 {
         out.put_u8(number as u8 | 0x80);
         number >>= 7;
@@ -69,14 +69,14 @@ impl Reader {
     }
 
     pub fn byte(&mut self) -> Result<u8, Malformed> {
-        let byte = *self.frame.get(self.offset).ok_or(Malformed("the frame ends early"))?;
+        let byte = *self.frame.get(self.offset).ok_or(Malformed("truncated frame"))?;
         self.offset += 1;
         Ok(byte)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
         let rest = self.frame.get(self.offset..).unwrap_or_default();
-        let array = *rest.first_chunk().ok_or(Malformed("the frame ends early"))?;
+        let array = *rest.first_chunk().ok_or(Malformed("truncated frame"))?;
         self.offset += N;
         Ok(array)
     }
@@ -87,14 +87,14 @@ impl Reader {
             let byte = self.byte()?;
             number |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
-                return if number < NUMBER_LIMIT { Ok(number) } else { Err(Malformed("a number too large")) };
+                return if number < NUMBER_LIMIT { Ok(number) } else { Err(Malformed("number too large")) };
             }
         }
-        Err(Malformed("a number too long"))
+        Err(Malformed("number too long"))
     }
 
     pub fn number_u32(&mut self) -> Result<u32, Malformed> {
-        u32::try_from(self.number()?).map_err(|_| Malformed("a number too large"))
+        u32::try_from(self.number()?).map_err(|_| Malformed("number too large"))
     }
 
     pub fn word(&mut self) -> Result<u64, Malformed> {
@@ -109,15 +109,15 @@ impl Reader {
         match self.byte()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Malformed("neither yes nor no")),
+            _ => Err(Malformed("invalid boolean")),
         }
     }
 
     /// Reads a bytes field as a slice of the frame.
     pub fn bytes(&mut self) -> Result<Bytes, Malformed> {
-        let length = usize::try_from(self.number()?).map_err(|_| Malformed("a number too large"))?;
+        let length = usize::try_from(self.number()?).map_err(|_| Malformed("number too large"))?;
         let end = self.offset.checked_add(length).filter(|&end| end <= self.frame.len());
-        let end = end.ok_or(Malformed("the frame ends early"))?;
+        let end = end.ok_or(Malformed("truncated frame"))?;
         let bytes = self.frame.slice(self.offset..end);
         self.offset = end;
         Ok(bytes)

@@ -262,7 +262,7 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
 pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
     let mut reader = Reader::new(bytes);
     if reader.byte()? != VERSION {
-        return Err(Malformed("a version that is not known"));
+        return Err(Malformed("unknown frame version"));
     }
     let message = match reader.byte()? {
         tag::RAFT => Message::Raft { partition: reader.partition()?, message: raft::message(&mut reader)? },
@@ -334,7 +334,8 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
                 // An older encoding without an acknowledgement level, so assume the weakest.
                 (5, []) => Reconfiguration::Confirm(Acknowledgement::Async),
                 (7, [NodeId(rank)]) => {
-                    let rank = u32::try_from(*rank).map_err(|_| Malformed("an acknowledgement"))?;
+                    let rank =
+                        u32::try_from(*rank).map_err(|_| Malformed("acknowledgement level out of range"))?;
                     Reconfiguration::Confirm(Acknowledgement::from_rank(rank))
                 }
                 (6, [node]) => Reconfiguration::Settled(*node),
@@ -345,16 +346,16 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
                 (12, []) => Reconfiguration::Join,
                 (14, []) => Reconfiguration::ConfirmQuorums,
                 (15, [NodeId(reads)]) => Reconfiguration::ReadLoad(
-                    u32::try_from(*reads).map_err(|_| Malformed("a number of reads"))?,
+                    u32::try_from(*reads).map_err(|_| Malformed("read rate out of range"))?,
                 ),
                 (16, []) => Reconfiguration::Ready,
                 (13, [NodeId(number)]) if *number < 1 << 16 => {
                     Reconfiguration::Release { shard: (number >> 8) as u8, shard_count: *number as u8 }
                 }
-                _ => return Err(Malformed("a wish that is not known")),
+                _ => return Err(Malformed("unknown reconfiguration kind")),
             },
         }),
-        _ => return Err(Malformed("a kind of message that is not known")),
+        _ => return Err(Malformed("unknown message kind")),
     };
-    if reader.is_empty() { Ok(message) } else { Err(Malformed("bytes after the message")) }
+    if reader.is_empty() { Ok(message) } else { Err(Malformed("trailing bytes after the message")) }
 }

@@ -165,7 +165,7 @@ pub(super) fn message(reader: &mut Reader) -> Result<Message, Malformed> {
         kind::LOG_END => Message::LogEnd { term, batch: reader.number()? },
         kind::LOG_END_OK => Message::LogEndOk { term, batch: reader.number()?, index: reader.number()? },
         kind::GRANTED_IN_DOUBT => Message::GrantedInDoubt { term },
-        _ => return Err(Malformed("a kind of consensus message that is not known")),
+        _ => return Err(Malformed("unknown Raft message kind")),
     })
 }
 
@@ -178,8 +178,7 @@ fn append(reader: &mut Reader, term: u64, admitted: u64) -> Result<Message, Malf
     // The count is untrusted, so cap the preallocation.
     let mut entries = Vec::with_capacity(count.min(256) as usize);
     for offset in 1..=count {
-        let kind =
-            EntryKind::from_byte(reader.byte()?).ok_or(Malformed("a kind of entry that is not known"))?;
+        let kind = EntryKind::from_byte(reader.byte()?).ok_or(Malformed("unknown entry kind"))?;
         entries.push(Entry {
             index: prev_index + offset,
             term: reader.number()?,

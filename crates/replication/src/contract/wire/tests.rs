@@ -523,7 +523,7 @@ fn payloads_are_slices_of_the_frame() {
     let frame = encoded(&Message::Raft { partition: PartitionId(0), message: append });
     let Ok(Message::Raft { message: raft::Message::Append { entries, .. }, .. }) = decode(frame.clone())
     else {
-        panic!("an append comes back");
+        panic!("expected an append");
     };
     assert!(frame.as_ptr_range().contains(&entries[0].payload.as_ptr()));
 }
@@ -551,5 +551,8 @@ fn decoding_survives_arbitrary_input() {
             assert_eq!(decode(encoded(&message)).as_ref(), Ok(&message));
         }
     }
-    assert!(accepted > 100_000, "{accepted} were messages: the changes are too wild to test much");
+    assert!(
+        accepted > 100_000,
+        "only {accepted} inputs decoded: the mutations are too destructive to test much"
+    );
 }

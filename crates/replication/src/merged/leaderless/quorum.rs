@@ -147,8 +147,9 @@ fn refusal(call: &Call) -> Option<&'static str> {
         _ => false,
     };
     is_conditional.then_some(
-        "ERR a leaderless keyspace does not compare and set: other replicas may find the same at the same time; keep such keys in a keyspace of \
-         STRATEGY raft, or write without the condition; nothing was done",
+        "ERR a leaderless keyspace does not support compare-and-set, because the condition may hold on \
+         several replicas at once; keep such keys in a keyspace of STRATEGY raft, or write without the \
+         condition; nothing was done",
     )
 }
 
@@ -268,8 +269,8 @@ impl Replica {
                 && count > copies
             {
                 let text = format!(
-                    "ERR {name} {count} is out of range: there are {copies} replicas; {name} is from 1 to {copies}, or ONE, QUORUM, ALL, LOCAL-QUORUM; \
-                     nothing was done"
+                    "ERR {name} {count} is out of range: there are {copies} replicas; {name} must be from \
+                     1 to {copies}, or ONE, QUORUM, ALL or LOCAL-QUORUM; nothing was done"
                 );
                 refuse(work, text, outbox);
                 return;
@@ -321,11 +322,12 @@ impl Replica {
         let zone_text = if needed.local { " in this zone" } else { "" };
         let fallback_count = self.fallback_count(needed);
         let fallback_text = match self.replica_set.leaderless.is_some_and(|options| options.sloppy) {
-            true => format!(", {fallback_count} nodes stand in for others"),
+            true => format!(", plus {fallback_count} fallback nodes"),
             false => String::new(),
         };
         format!(
-            "NOQUORUM {} of {} replicas{zone_text} can be reached from here{fallback_text}, and {} are asked for; nothing was done",
+            "NOQUORUM {} of {} replicas{zone_text} can be reached from here{fallback_text}, and {} are \
+             required; nothing was done",
             self.reachable(needed, now) - fallback_count,
             self.replica_set.members.keys().filter(|node| self.counts(**node, needed)).count(),
             needed.replicas
@@ -460,9 +462,9 @@ impl Replica {
                 let text = match self.reachable(needed, now) < needed.replicas {
                     true => self.no_quorum(needed, now),
                     false => {
-                        let late = pending.work.timeout_reply(
-                            "TIMEOUT too few replicas have answered in time, nothing was done",
-                        );
+                        let late = pending
+                            .work
+                            .timeout_reply("TIMEOUT too few replicas answered in time, nothing was done");
                         outbox.answers.push((pending.work.requester, late));
                         continue;
                     }

@@ -60,7 +60,11 @@ fn wrong_minority_does_not_move_cluster_time() {
         for (members, own, peers) in cases {
             let mut node = Node::settled(members);
             for ms in [100, 60_000] {
-                assert_eq!(node.run(ms, own, peers), 0, "{own} beside {peers:?} of {members}");
+                assert_eq!(
+                    node.run(ms, own, peers),
+                    0,
+                    "own error {own}, peers {peers:?}, {members} members"
+                );
             }
             assert!(node.clock.status(0).alarm);
             assert_eq!(node.run(100, 0, &vec![0; peers.len()]), 0, "corrected");
@@ -110,7 +114,7 @@ fn startup_tie_goes_to_earlier_clock_unless_the_log_is_newer() {
     for (own, peer) in [(0, HOUR), (HOUR, 0), (0, -HOUR), (-HOUR, 0)] {
         let mut node = Node::start(3, own);
         node.newest_stamp_ms = START_MS as u64 - 60_000;
-        assert_eq!(node.run(1_200, own, &[peer]), 0, "{own} beside {peer}");
+        assert_eq!(node.run(1_200, own, &[peer]), 0, "own error {own}, peer {peer}");
         assert!(node.clock.is_usable());
     }
 }

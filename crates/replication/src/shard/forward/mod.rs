@@ -314,7 +314,7 @@ impl Forwards {
             DONE => match decode_value(value) {
                 Some(value) => Reply::Done(value),
                 None => {
-                    Reply::Unknown("the answer of the node that served the request cannot be read".into())
+                    Reply::Unknown("the reply from the node that served the request cannot be decoded".into())
                 }
             },
             REFUSED => Reply::Refused(text()),
@@ -667,7 +667,8 @@ pub(super) fn answer(
             value if value.len() > MAX_VALUE_BYTES => {
                 // The receiver would close the link on such a frame.
                 let text = format!(
-                    "the answer takes {} bytes, more than nodes can tell one another: ask for less at once, or who leads the keys",
+                    "the reply takes {} bytes, more than nodes can forward: request less at once, or \
+                     connect to the leader of the keys",
                     value.len()
                 );
                 (UNKNOWN, text.into())

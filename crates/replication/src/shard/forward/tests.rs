@@ -56,11 +56,14 @@ fn arrivals(due: Vec<(PartitionId, Work)>) -> Vec<u64> {
 #[test]
 fn connection_keeps_order_across_leader_change() {
     let (mut forwards, peers, mut outbox) = one_in_flight();
-    assert!(forwards.must_wait(PARTITION, 7, None), "this node would serve it before the one under way");
+    assert!(
+        forwards.must_wait(PARTITION, 7, None),
+        "serving it locally would overtake the request in flight"
+    );
     forwards.forward(PARTITION, write(7, 2), NEW, &peers, Time(0), &mut outbox);
     forwards.forward(PARTITION, write(8, 3), NEW, &peers, Time(0), &mut outbox);
-    assert_eq!(generations(&outbox).len(), 2, "request 2 waits, request 3 is another connection's");
-    assert!(forwards.due(Time(0) + RETRY_AFTER).is_empty(), "still under way");
+    assert_eq!(generations(&outbox).len(), 2, "request 2 waits; request 3 belongs to another connection");
+    assert!(forwards.due(Time(0) + RETRY_AFTER).is_empty(), "still in flight");
 
     forwards.on_forwarded(OLD, SEQUENCE, NOT_LEADER, (&Bytes::new(), &Bytes::new()), Time(1), &mut outbox);
     assert!(outbox.answers.is_empty());
@@ -142,7 +145,7 @@ fn hedging(count: u64) -> (Forwards, Outbox, Time) {
     let (mut forwards, mut outbox) = (Forwards::new(0), Outbox::default());
     reads(&mut forwards, &peers, count, &mut outbox);
     let at = forwards.wake_at();
-    assert!(at > Time(0) && at < Time::NEVER, "somebody has to look");
+    assert!(at > Time(0) && at < Time::NEVER, "a hedge timer must be set");
     forwards.hedge(at, &mut |_, _, _| Some((NEW, 22)), &mut outbox);
     (forwards, outbox, at)
 }
@@ -150,17 +153,17 @@ fn hedging(count: u64) -> (Forwards, Outbox, Time) {
 #[test]
 fn one_slow_read_in_twenty_is_hedged_and_first_reply_wins() {
     let (mut forwards, mut outbox, at) = hedging(40);
-    assert_eq!(destinations(&outbox).into_iter().filter(|to| *to == NEW).count(), 2, "of forty");
-    assert!(forwards.must_wait(PARTITION, 1, Some(OLD)), "what comes next waits for the answer");
+    assert_eq!(destinations(&outbox).into_iter().filter(|to| *to == NEW).count(), 2, "out of forty");
+    assert!(forwards.must_wait(PARTITION, 1, Some(OLD)), "the next request waits for the reply");
     let answer = (&encode_value(&consort_resp::Value::OK), &Bytes::new());
     forwards.on_forwarded(NEW, 41 * SEQUENCE, DONE, answer, at, &mut outbox);
     assert_eq!(outbox.answers.len(), 1);
     forwards.on_forwarded(OLD, SEQUENCE, DONE, answer, at, &mut outbox);
-    assert_eq!(outbox.answers.len(), 1, "it was answered");
+    assert_eq!(outbox.answers.len(), 1, "already answered");
     assert!(!forwards.must_wait(PARTITION, 1, Some(OLD)));
     // The second hedged read is answered by the original node.
     forwards.on_forwarded(NEW, 42 * SEQUENCE, NOT_LEADER, (&Bytes::new(), &Bytes::new()), at, &mut outbox);
-    assert_eq!(outbox.answers.len(), 1, "the other one may still answer");
+    assert_eq!(outbox.answers.len(), 1, "the original node may still reply");
     forwards.on_forwarded(OLD, 2 * SEQUENCE, DONE, answer, at, &mut outbox);
     assert_eq!(outbox.answers.len(), 2);
 }
@@ -188,7 +191,7 @@ fn stuck_reads_are_rerouted_before_the_deadline() {
     forwards.loads.lost(NEW);
     forwards.hedge(at, &mut |_, _, _| Some((NEW, 22)), &mut outbox);
     assert_eq!(sent_to_new(&outbox), 40, "all of them");
-    assert_eq!(forwards.wake_at(), Time::NEVER, "and once");
+    assert_eq!(forwards.wake_at(), Time::NEVER, "and only once");
 }
 
 /// Three reads of one connection sent to `OLD`, the first answered after a delay.
@@ -225,7 +228,7 @@ fn stuck_pipeline_is_rerouted_with_its_session_position() {
     };
     let mut at = Time(0);
     while at < answered_at + STUCK_AFTER {
-        assert_eq!(destinations(&outbox), [OLD; 3], "not yet: an answer has come just now");
+        assert_eq!(destinations(&outbox), [OLD; 3], "not yet: a reply has just arrived");
         at = run_hedge(&mut forwards, &mut outbox);
     }
     assert_eq!(at, answered_at + STUCK_AFTER);
@@ -239,7 +242,7 @@ fn stuck_pipeline_is_rerouted_with_its_session_position() {
 
     let answer = (&encode_value(&consort_resp::Value::OK), &Bytes::new());
     (2..4).for_each(|number| forwards.on_forwarded(OLD, number * SEQUENCE, DONE, answer, at, &mut outbox));
-    assert_eq!(outbox.answers.len(), 1, "nobody waits for that any more");
+    assert_eq!(outbox.answers.len(), 1, "replies from the old node are ignored");
     forwards.on_forwarded(NEW, 4 * SEQUENCE, DONE, answer, at, &mut outbox);
     assert_eq!(outbox.answers.len(), 2);
     // A second reroute waits at least twice as long.
@@ -291,7 +294,7 @@ fn bounced_read_is_retried_before_later_reads_are_rerouted() {
     for _ in 0..3 {
         forwards.hedge(at, &mut |_, _, _| Some((NEW, 22)), &mut outbox);
     }
-    assert_eq!(destinations(&outbox).len(), sent, "not before the one in front of it");
+    assert_eq!(destinations(&outbox).len(), sent, "not before the preceding read");
     assert_eq!(arrivals(forwards.due(at)), [2, 3]);
 }
 
@@ -313,14 +316,14 @@ fn reads_in_a_pipeline_with_a_write_are_not_rerouted() {
 fn hedged_read_is_answered_once_despite_node_failures() {
     let (mut forwards, mut outbox, at) = hedging(20);
     forwards.lost(NEW, at, &mut outbox);
-    assert!(outbox.answers.is_empty(), "the first one that was asked is there");
+    assert!(outbox.answers.is_empty(), "the original node is still up");
     forwards.lost(OLD, at, &mut outbox);
-    assert!(outbox.answers.is_empty(), "another replica can be asked");
+    assert!(outbox.answers.is_empty(), "another replica can be tried");
     assert_eq!(arrivals(forwards.due(at)), (1..=20).collect::<Vec<u64>>());
     assert!(forwards.streams[&PARTITION].flows.is_empty());
     let (mut forwards, mut outbox, _) = hedging(20);
     forwards.sweep(Time::NEVER, &|_| String::new(), &mut outbox);
-    assert_eq!(outbox.answers.len(), 20, "when all are late");
+    assert_eq!(outbox.answers.len(), 20, "all have timed out");
     assert!(forwards.first_deadline().is_none());
 }
 
@@ -351,7 +354,7 @@ fn oversized_reply_becomes_unknown() {
         let Some(Output::Send { message: Message::Forwarded { outcome: actual, value, .. }, .. }) =
             outbox.outputs.pop()
         else {
-            panic!("an answer")
+            panic!("expected a reply")
         };
         assert_eq!((actual, value.len() > length), (outcome, outcome == DONE));
     }

@@ -75,8 +75,11 @@ fn run(
             (syncing, synced_at) = (std::mem::take(&mut queued), now + SYNC_US);
             outcome.syncs += 1;
         }
-        assert!(batched.is_empty() || gather.wake_at() != Time::NEVER, "they would wait for ever");
-        assert!(gather.wake_at() > at(now) || immediate_wake_at.replace(now) != Some(now), "it spins");
+        assert!(
+            batched.is_empty() || gather.wake_at() != Time::NEVER,
+            "batched writes have no release timer"
+        );
+        assert!(gather.wake_at() > at(now) || immediate_wake_at.replace(now) != Some(now), "busy loop");
         now =
             arrivals.first().map_or(u64::MAX, |first| first.0).min(synced_at).min(gather.wake_at().0 / 1000);
     }

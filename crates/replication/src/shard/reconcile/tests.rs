@@ -68,7 +68,7 @@ fn requests_reach_a_catalogue_leader_that_is_not_an_intended_voter() {
     assert_eq!(
         recipients(&step(&mut other, NOW, Vec::new()), is_request),
         [HERE],
-        "the shard that knows who leads"
+        "sent to the shard that knows the leader"
     );
 
     let mut holder = shard(1);
@@ -114,9 +114,9 @@ fn node_reports_an_epoch_only_once_all_shards_applied_it() {
             Output::Reply { reply: Reply::Done(Value::Integer(epoch)), .. } => Some(epoch),
             _ => None,
         });
-        replied.expect("an answer")
+        replied.expect("a reply")
     };
-    assert_eq!(epoch(vec![Input::Placement(placement(5))]), 0, "nothing is known of the other one");
+    assert_eq!(epoch(vec![Input::Placement(placement(5))]), 0, "the other shard has not reported yet");
     assert_eq!(epoch(vec![Input::AppliedEpoch { shard: 0, epoch: 4 }]), 4);
     assert_eq!(epoch(vec![Input::AppliedEpoch { shard: 0, epoch: 6 }]), 5);
 }

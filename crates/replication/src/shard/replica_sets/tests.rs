@@ -96,7 +96,7 @@ impl Node {
         });
         let member = ReplicaSetMember {
             origin: REPLICA_ID,
-            claim: claim.expect("it asks for an origin"),
+            claim: claim.expect("replica claims a replica id"),
             ..ReplicaSetMember::default()
         };
         self.place(&[(HERE, member)]);
@@ -176,9 +176,13 @@ fn forward_carries_the_position_of_a_replica_that_stopped_serving() {
         }
         _ => None,
     });
-    let (call, sequence) = forwarded.expect("it is asked of the other one");
-    let (_, options) = crate::shard::RequestOptions::unwrap_call(call.expect("it can be read"));
-    assert_eq!(options.position, Some(seen(&[(REPLICA_ID, 1)])), "the other one may not have it yet");
+    let (call, sequence) = forwarded.expect("request is forwarded");
+    let (_, options) = crate::shard::RequestOptions::unwrap_call(call.expect("call decodes"));
+    assert_eq!(
+        options.position,
+        Some(seen(&[(REPLICA_ID, 1)])),
+        "the other replica may not have the write yet"
+    );
     assert!(options.wants_position);
 
     let expected = seen(&[(REPLICA_ID, 1), (REPLICA_ID + 1, 5)]);
@@ -190,8 +194,8 @@ fn forward_carries_the_position_of_a_replica_that_stopped_serving() {
         position: expected.encode(),
     };
     let outputs = node.receive(OTHER, answer);
-    let (_, returned) = reply(&outputs).expect("an answer");
-    assert_eq!(returned, Some(&expected), "the replica here may not have that when it serves again");
+    let (_, returned) = reply(&outputs).expect("a reply");
+    assert_eq!(returned, Some(&expected), "the local replica may be behind when it serves again");
 }
 
 /// It may get a write before the next heartbeat arrives.
@@ -200,7 +204,7 @@ fn new_replica_starts_with_the_median_clock() {
     let mut node = Node::new();
     node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000 });
     node.open();
-    let causal = node.shard.causal(GROUP).expect("it has a replica");
+    let causal = node.shard.causal(GROUP).expect("node has a replica");
     assert!(causal.median_clock().has_peers());
 }
 
@@ -217,7 +221,7 @@ fn write_forwarded_to_a_deposed_primary_carries_the_new_term() {
         Output::Send { to: OTHER, message: Message::Forward { call, .. } } => decode_call(call.clone()),
         _ => None,
     });
-    let (_, options) = crate::shard::RequestOptions::unwrap_call(call.expect("it is asked"));
+    let (_, options) = crate::shard::RequestOptions::unwrap_call(call.expect("request is forwarded"));
     assert_eq!(options.position, Some(SessionPosition::Log { term: 5, index: 0 }));
 
     let mut primary = Node::new();
@@ -244,11 +248,11 @@ fn write_forwarded_to_a_deposed_primary_carries_the_new_term() {
             Output::Send { message: Message::Forwarded { outcome, .. }, .. } => Some(*outcome),
             _ => None,
         });
-        outcome.expect("an answer")
+        outcome.expect("a reply")
     };
     const DONE: u8 = 0;
     assert_eq!(write(1 << 8, 4), DONE);
-    assert_ne!(write(2 << 8, 5), DONE, "it is deposed and does not know it");
+    assert_ne!(write(2 << 8, 5), DONE, "the primary is deposed without knowing it");
 }
 
 /// Deleted values stay in the undo log until the deletion is stable. A pipeline of deletions must not hold

@@ -38,7 +38,7 @@ impl PendingChildren {
             let split = recovered.values_mut().find_map(|found| Some((found.split_index(child)?, found)));
             let Some((index, parent)) = split else {
                 panic!(
-                    "the first state of partition {} is missing: no log here says how it came about",
+                    "the initial state of partition {} is missing: no local log contains its split",
                     child.0
                 );
             };

@@ -38,7 +38,7 @@ fn keys() -> [String; 2] {
     let key = |upper: bool| {
         (0..).map(|n| format!("k{n}")).find(|key| (key_slot(key.as_bytes()) >= MIDDLE) == upper)
     };
-    [key(false), key(true)].map(|key| key.expect("there is one"))
+    [key(false), key(true)].map(|key| key.expect("a matching key"))
 }
 
 fn parsed(text: &str) -> (&'static Command, Vec<Bytes>) {
@@ -195,12 +195,12 @@ impl Node {
 
     fn log_start(&self, partition: PartitionId) -> u64 {
         let status = self.shard.status().into_iter().find(|status| status.partition == partition);
-        status.expect("it is here").log_start
+        status.expect("partition is open").log_start
     }
 
     /// The index of the split entry in the parent's log on disk.
     fn split_at(&self) -> u64 {
-        self.disk[&PARENT].split_index(CHILD).expect("it is in the log")
+        self.disk[&PARENT].split_index(CHILD).expect("split is in the log")
     }
 }
 
@@ -248,7 +248,11 @@ fn requests_for_moved_keys_wait_for_the_new_placement() {
     node.step(Input::Placement(placement(3, 2, false)));
     node.run();
     assert_eq!(node.replies.remove(&append), Some(Reply::Done(Value::Integer(12))));
-    assert_eq!(node.replies.remove(&get), Some(Reply::Done(Value::bulk("before-after"))), "in their order");
+    assert_eq!(
+        node.replies.remove(&get),
+        Some(Reply::Done(Value::bulk("before-after"))),
+        "order is preserved"
+    );
     assert_eq!(node.execute(CHILD, 2, &format!("GET {upper}")), Value::bulk("before-after"));
     assert_eq!(node.execute(PARENT, 2, "DBSIZE"), Value::Integer(1));
     assert_eq!(node.execute(CHILD, 2, "DBSIZE"), Value::Integer(1));
@@ -264,8 +268,10 @@ fn multi_partition_requests_with_a_stale_count_are_refused() {
         let Some(Reply::Refused(reason)) = node.replies.remove(&id) else { panic!("{text}") };
         assert!(reason.starts_with("TRYAGAIN"), "{text}: {reason}");
     }
-    let Value::Array(scanned) = node.execute(PARENT, 1, "SCAN 0") else { panic!("a cursor and keys") };
-    assert_ne!(scanned[0], Value::bulk("0"), "there is more behind it");
+    let Value::Array(scanned) = node.execute(PARENT, 1, "SCAN 0") else {
+        panic!("expected a cursor and keys")
+    };
+    assert_ne!(scanned[0], Value::bulk("0"), "the scan must continue in the child");
 }
 
 /// With a single partition, the keys of a request need not share a slot.
@@ -305,13 +311,13 @@ fn parent_log_is_kept_until_the_child_has_a_snapshot_and_a_record() {
     let [lower, _] = keys();
     node.execute(PARENT, 1, &format!("SET {lower} again"));
     let files: Vec<PartitionId> = node.pending_snapshots.iter().map(|write| write.file().0).collect();
-    assert!(files.contains(&CHILD) && !files.contains(&PARENT), "the child has none yet: {files:?}");
+    assert!(files.contains(&CHILD) && !files.contains(&PARENT), "the child has no snapshot yet: {files:?}");
 
     node.writes_snapshots = true;
     node.execute(PARENT, 1, &format!("SET {lower} again"));
     node.run();
     let split_at = node.split_at();
-    assert_eq!(node.log_start(PARENT), split_at - 1, "there may be no majority that holds the child");
+    assert_eq!(node.log_start(PARENT), split_at - 1, "a majority may not hold the child yet");
 
     node.step(Input::Placement(placement(3, 2, false)));
     node.execute(PARENT, 2, &format!("SET {lower} again"));
@@ -330,13 +336,13 @@ fn child_dropped_before_its_snapshot_does_not_block_the_parent() {
     moved.partitions[1].settled_at = 50;
     node.step(Input::Placement(Arc::new(moved.clone())));
     node.run();
-    assert!(node.shard.table(CHILD).is_some(), "as far as it knows others count on it");
+    assert!(node.shard.table(CHILD).is_some(), "the replica still considers itself a member");
     let message = Message::Raft { partition: CHILD, message: raft::Message::Removed { term: 9, index: 100 } };
     node.step(Input::Message { from: NodeId(2), incarnation: 7, message });
     moved.epoch += 1;
     node.step(Input::Placement(Arc::new(moved)));
     node.run();
-    assert!(node.shard.table(CHILD).is_none(), "it was given up");
+    assert!(node.shard.table(CHILD).is_none(), "the replica was dropped");
     node.execute(PARENT, 2, &format!("SET {lower} again"));
     assert!(
         node.pending_snapshots.iter().any(|write| write.file().0 == PARENT),
@@ -357,7 +363,7 @@ fn child_without_a_snapshot_is_recreated_with_its_log() {
     let first = |found: &Recovered| (found.log_start, found.snapshot.is_none());
     assert_eq!(first(&disk[&CHILD]), (crate::ordered::CHILD_FIRST_INDEX, true));
     // The commit index known after a restart may lag far behind.
-    disk.get_mut(&PARENT).expect("it is there").state = None;
+    disk.get_mut(&PARENT).expect("parent is on disk").state = None;
     let mut node = Node::start(disk);
     node.step(Input::Placement(placement(3, 2, false)));
     node.run();
@@ -395,13 +401,13 @@ fn partition_refuses_keys_of_a_new_keyspace() {
         }
     }
     for (text, reply) in [("SET q:key x", Value::OK), ("GET q:key", Value::bulk("x"))] {
-        assert_eq!(node.execute(PARENT, 1, text), reply, "of the partition as ever");
+        assert_eq!(node.execute(PARENT, 1, text), reply, "other keys stay in the partition");
     }
     let id = node.submit_with_keyspaces(PARENT, 1, 1, "GET p:key");
     node.run();
     assert_eq!(
         node.replies.remove(&id),
         Some(Reply::Done(Value::bulk("before"))),
-        "whoever knows of it has a reason"
+        "a sender that knows of the keyspace chose this partition deliberately"
     );
 }

@@ -142,14 +142,14 @@ impl Cluster {
                             _ => {}
                         }
                     }
-                    let (_, inputs) = self.nodes.get_mut(&id).expect("it runs");
+                    let (_, inputs) = self.nodes.get_mut(&id).expect("node is running");
                     inputs.push_back(Input::Persisted { number: batch.number });
                 }
                 Output::Snapshot(
                     SnapshotWrite::Chunk { partition, snapshot, sequence, .. }
                     | SnapshotWrite::Finish { partition, snapshot, sequence, .. },
                 ) => {
-                    let (_, inputs) = self.nodes.get_mut(&id).expect("it runs");
+                    let (_, inputs) = self.nodes.get_mut(&id).expect("node is running");
                     inputs.push_back(Input::SnapshotWritten { partition, snapshot, sequence });
                 }
                 Output::Reply { id, reply, position: positions } => {
@@ -204,7 +204,7 @@ impl Cluster {
     }
 
     fn set_disk_full(&mut self, node: NodeId, full: bool) {
-        self.nodes.get_mut(&node).expect("it runs").1.push_back(Input::Disk { full });
+        self.nodes.get_mut(&node).expect("node is running").1.push_back(Input::Disk { full });
     }
 
     /// Submits a request on connection `origin` of `node`.
@@ -221,7 +221,7 @@ impl Cluster {
             deadline: self.now.time + Duration::from_secs(5),
             ordered: true,
         };
-        self.nodes.get_mut(&node).expect("it runs").1.push_back(Input::Request(request));
+        self.nodes.get_mut(&node).expect("node is running").1.push_back(Input::Request(request));
         id
     }
 
@@ -234,7 +234,7 @@ impl Cluster {
 
     /// The number of keys on the node, including expired ones.
     fn keys(&self, node: NodeId) -> usize {
-        self.nodes[&node].0.causal(GROUP).expect("it has a replica").table().len()
+        self.nodes[&node].0.causal(GROUP).expect("node has a replica").table().len()
     }
 
     /// Submits a command and returns the reply received within `within_ms`.
@@ -265,7 +265,7 @@ fn call(command_line: &str) -> Call {
 
 /// A transaction of one command.
 fn transaction(command_line: &str) -> Call {
-    let Call::Command { command, arguments, .. } = call(command_line) else { panic!("it is one") };
+    let Call::Command { command, arguments, .. } = call(command_line) else { panic!("expected a command") };
     Call::Transaction { commands: vec![(command, arguments)], watches: Vec::new() }
 }
 
@@ -296,9 +296,9 @@ fn full_disk_serves_reads_and_refuses_writes_at_once() {
     assert_eq!(cluster.execute(ONE, "SET k old", 50), "OK");
     cluster.set_disk_full(ONE, true);
     assert_eq!(cluster.execute(TWO, "SET k new", 50), "OK");
-    assert_eq!(cluster.execute(ONE, "GET k", 100), "new", "others have it");
+    assert_eq!(cluster.execute(ONE, "GET k", 100), "new", "other replicas have it");
     let script = "EVAL_RO return(redis.call('GET',KEYS[1])) 1 k";
-    assert_eq!(cluster.execute(ONE, script, 100), "new", "so does a script that only reads");
+    assert_eq!(cluster.execute(ONE, script, 100), "new", "a read-only script works too");
     assert!(cluster.execute(ONE, "SET k newer", 5).starts_with("DISKFULL"));
 }
 
@@ -316,13 +316,13 @@ fn retention_is_bounded_for_a_replica_with_a_full_disk() {
     }
     assert_eq!(cluster.execute(TWO, "SET k v", 5), "OK");
     cluster.run_for(Duration::from_secs(15));
-    let retained = |node| cluster.nodes[&node].0.causal(GROUP).expect("it has a replica").retained_bytes();
+    let retained = |node| cluster.nodes[&node].0.causal(GROUP).expect("node has a replica").retained_bytes();
     assert!([ONE, TWO].map(retained).iter().all(|bytes| *bytes < 10_000), "{:?}", [ONE, TWO].map(retained));
     assert!(cluster.replica_set.members[&THREE].excluded);
     cluster.set_disk_full(THREE, false);
     cluster.run_for(Duration::from_secs(10));
     cluster.assert_everywhere("GET k", "v");
-    assert!(!cluster.replica_set.members[&THREE].excluded, "it is waited for again");
+    assert!(!cluster.replica_set.members[&THREE].excluded, "it is active again");
 }
 
 #[test]
@@ -367,7 +367,7 @@ fn requests_queue_behind_a_write_waiting_for_escrow() {
     let submitted = pipeline.map(|command_line| cluster.submit(TWO, 1, call(command_line)));
     let other = cluster.submit(TWO, 2, call("GET a"));
     cluster.run_for(STEP * 2);
-    assert_eq!(cluster.reply(other), "100", "of another connection");
+    assert_eq!(cluster.reply(other), "100", "another connection does not wait");
     cluster.run_for(Duration::from_secs(1));
     assert_eq!(submitted.map(|id| cluster.reply(id)), ["70", "70", "71", "71"]);
 
@@ -398,7 +398,7 @@ fn node_without_a_replica_forwards_within_its_zone() {
     let mut cluster = Cluster::new(&[0, 1, 2, 1], leaderless(false));
     cluster.cut.extend([(ONE, TWO), (TWO, ONE), (ONE, THREE), (THREE, ONE)]);
     cluster.run_for(Duration::from_secs(2));
-    assert_eq!(cluster.execute(FOUR, "SET k v", 50), "OK", "the first one would reach no other");
+    assert_eq!(cluster.execute(FOUR, "SET k v", 50), "OK", "the first replica could reach no other");
 }
 
 #[test]
@@ -426,14 +426,14 @@ fn session_does_not_wait_for_a_write_lost_with_its_disk() {
         cluster.run_for(Duration::from_secs(3));
         cluster.reply(read)
     };
-    assert_eq!(read(&mut cluster), "nothing", "it may come back");
+    assert_eq!(read(&mut cluster), "nothing", "the writer may come back");
 
     cluster.cut_off(&[THREE]);
     cluster.run_for(Duration::from_secs(3));
     cluster.nodes.remove(&ONE);
     cluster.replica_set.members.remove(&ONE);
     cluster.place();
-    assert_eq!(read(&mut cluster), "nothing", "the third one may have it");
+    assert_eq!(read(&mut cluster), "nothing", "the third replica may have it");
     cluster.cut.clear();
     assert_eq!(read(&mut cluster), "old");
 }
@@ -451,7 +451,7 @@ fn write_is_refused_if_the_fallback_cannot_store_it() {
     cluster.cut_off(&[TWO]);
     cluster.run_for(Duration::from_secs(3));
     assert!(cluster.execute(ONE, "SET k v", 5).starts_with("NOQUORUM"));
-    assert_eq!(cluster.execute(ONE, "STRLEN b", 50), "100000", "reads go on");
+    assert_eq!(cluster.execute(ONE, "STRLEN b", 50), "100000", "reads still work");
 }
 
 #[test]
@@ -531,7 +531,7 @@ fn restarted_replica_does_not_expire_keys_extended_elsewhere() {
         "MGET a b c",
         &format!("{:?}", Value::Array(vec![bulk("v"), bulk("v"), Value::Null])),
     );
-    assert_eq!(cluster.keys(THREE), 2, "what has ended is taken away");
+    assert_eq!(cluster.keys(THREE), 2, "the expired key is removed");
 }
 
 #[test]
@@ -568,9 +568,9 @@ fn partitioned_replica_does_not_remove_writes_made_after_expiry() {
             assert_eq!(cluster.execute(ONE, write, 50), "1");
         }
         cluster.cut_off(&[THREE]);
-        assert_eq!(cluster.execute(THREE, "HSET k b 2", 50), "1", "it keeps the end");
+        assert_eq!(cluster.execute(THREE, "HSET k b 2", 50), "1", "the expiry time is kept");
         cluster.run_for(Duration::from_secs(6));
-        assert_eq!(cluster.keys(ONE), 0, "it was taken away");
+        assert_eq!(cluster.keys(ONE), 0, "the key was removed");
         assert_eq!(cluster.execute(ONE, "HSET k c 3", 50), "1");
         cluster.cut.clear();
         cluster.run_for(Duration::from_secs(5));
@@ -591,9 +591,9 @@ fn partitioned_replica_does_not_expire_keys_extended_elsewhere() {
     assert_eq!(cluster.execute(TWO, "EXPIRE b 1000", 50), "1");
     assert_eq!(cluster.execute(TWO, "PERSIST a", 50), "1");
     cluster.run_for(Duration::from_secs(10));
-    assert_eq!(cluster.keys(ONE), 2, "they have ended, and wait");
+    assert_eq!(cluster.keys(ONE), 2, "expired but not yet removed");
     for write in ["DEL a", "EXPIRE a 60", "DEL b"] {
-        assert_eq!(cluster.execute(ONE, write, 50), "0", "it has ended here");
+        assert_eq!(cluster.execute(ONE, write, 50), "0", "expired on this replica");
     }
     let submitted = cluster.submit(ONE, 1, transaction("GET a"));
     cluster.run_for(STEP * 50);
@@ -618,7 +618,7 @@ fn partitioned_replica_expires_unreplicated_keys_behind_waiting_ones() {
     cluster.run_for(Duration::from_secs(1));
     cluster.cut_off(&[ONE]);
     cluster.run_for(Duration::from_secs(5));
-    assert_eq!(cluster.keys(ONE), 1001, "they have ended, and wait");
+    assert_eq!(cluster.keys(ONE), 1001, "expired but not yet removed");
     // The first writes may still be sent, in case the link is broken in one direction only.
     set(&mut cluster, "sent", 10_000, 1);
     set(&mut cluster, "own", 2000, 1);
@@ -640,8 +640,8 @@ fn fallback_reports_when_it_holds_no_more_hints() {
     cluster.cut_off(&[TWO, THREE]);
     cluster.run_for(Duration::from_secs(2));
     assert_eq!(cluster.execute(ONE, "SET k v", 50), "OK");
-    assert!(cluster.released.is_empty(), "nobody has asked");
-    let options = cluster.replica_set.leaderless.expect("it is leaderless");
+    assert!(cluster.released.is_empty(), "no release was requested");
+    let options = cluster.replica_set.leaderless.expect("keyspace is leaderless");
     cluster.replica_set.alter(Leaderless { sloppy: false, ..options });
     cluster.place();
     cluster.run_for(Duration::from_secs(2));
@@ -673,14 +673,14 @@ fn a_stopping_node_replicates_its_last_writes_and_passes_new_ones_on() {
     cluster.cut.extend([(ONE, TWO), (ONE, THREE)]);
     assert_eq!(cluster.execute(ONE, "SET k last", 5), "OK");
     let now = cluster.now;
-    cluster.nodes.get_mut(&ONE).expect("it runs").0.hand_over(now);
+    cluster.nodes.get_mut(&ONE).expect("node is running").0.hand_over(now);
     assert!(!cluster.nodes[&ONE].0.leads_none(), "no other replica has the write");
     cluster.cut.clear();
     cluster.run_for(Duration::from_secs(1));
     assert!(cluster.nodes[&ONE].0.leads_none());
     assert_eq!(cluster.execute(TWO, "GET k", 5), "last");
     assert_eq!(cluster.execute(ONE, "SET k later", 50), "OK");
-    assert_eq!(cluster.nodes[&ONE].0.causal(GROUP).expect("it has a replica").own_writes(), (1, 1));
+    assert_eq!(cluster.nodes[&ONE].0.causal(GROUP).expect("node has a replica").own_writes(), (1, 1));
 }
 
 /// A write may be on one other replica only.

@@ -18,10 +18,10 @@ use super::Dispatch;
 use crate::command::{self, NO_CATALOGUE, is_temporary};
 use crate::state::clients::Client;
 
-const LOCKED: &str = "NOAUTH other members ask for a password and this node has none: set it in this node's \
-    configuration, or run NODE UPGRADE FINALIZE";
+const LOCKED: &str = "NOAUTH other members require a password and this node has none: set it in this node's configuration, \
+     or run NODE UPGRADE FINALIZE";
 const BEHIND_SESSION: &str =
-    "TRYAGAIN this node does not know yet where all keys belong that the session has seen, nothing was done";
+    "TRYAGAIN this node's catalogue is older than the resumed session's, nothing was done";
 
 impl Dispatch {
     /// Checks authentication, arity and permissions.

@@ -67,12 +67,12 @@ mod tests {
         let term = |written: &WrittenGroups| written.wait_targets()[0].term;
         written.record(group, 5);
         written.record(group, 6);
-        assert_eq!(term(&written), 5, "what was written first may be lost");
+        assert_eq!(term(&written), 5, "the first write may be lost");
         written.record(group, 6);
-        assert_eq!(term(&written), 5, "too few held it when it was asked, which says nothing of a failover");
+        assert_eq!(term(&written), 5, "a WAIT that found too few copies did not report the failover");
         written.wait_targets()[0].mark_reported();
         assert_eq!(term(&written), 5, "nothing was written since");
         written.record(group, 6);
-        assert_eq!(term(&written), 6, "the client knows of the others");
+        assert_eq!(term(&written), 6, "the earlier writes were reported");
     }
 }

@@ -57,7 +57,7 @@ const COMMAND_OVERHEAD_BYTES: usize = 64;
 const MAX_TOKEN_BYTES: usize = 64;
 
 const BUSY: Value =
-    Value::Error(std::borrow::Cow::Borrowed("BUSY too many commands are under way on this node"));
+    Value::Error(std::borrow::Cow::Borrowed("BUSY too many commands are in flight on this node"));
 
 /// A step deferred until all earlier commands are answered.
 #[derive(Debug)]
@@ -300,7 +300,7 @@ impl Dispatch {
             // Guards against cross-protocol attacks: a web page can send HTTP to any port, with commands in
             // the body.
             if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
-                tracing::warn!(peer = %self.session.client.peer, "closed: it speaks HTTP, perhaps for somebody who is not let in here");
+                tracing::warn!(peer = %self.session.client.peer, "closed a connection that sent HTTP: possible cross-protocol attack");
                 self.closing = true;
                 return;
             }
@@ -488,14 +488,18 @@ impl Dispatch {
         if let Some(moved) = self.redirection(command, &arguments, &route) {
             return self.reply(moved);
         }
-        let Route::Location(location) = route else { unreachable!("its keys lie in one slot") };
+        let Route::Location(location) = route else {
+            unreachable!("a blocking command's keys are in one slot")
+        };
         if placement.replica_sets.contains_key(&placement.group_at(location)) {
             if blocking.kind == consort_data::Kind::Stream {
                 // Merged keyspaces have no streams, which the command itself reports.
                 return self.route(command, arguments, None);
             }
             return self.fail(Value::error(
-                "ERR nothing waits for elements in a multi-primary or leaderless keyspace, since several replicas might give the same one away: pop without waiting, or use a keyspace of another strategy",
+                "ERR blocking commands are not supported in a multi-primary or leaderless keyspace, \
+                 because several replicas could pop the same element: pop without blocking, or use a \
+                 keyspace with another strategy",
             ));
         }
         let bytes = command_bytes(&arguments);
@@ -602,7 +606,7 @@ impl Dispatch {
                     async move { crate::ops::session_token::token(&worker, used, positions).await },
                 );
             }
-            _ => unreachable!("it is done at once"),
+            _ => unreachable!("other actions complete immediately"),
         }
     }
 
@@ -638,7 +642,7 @@ impl Dispatch {
         }
         if consort_data::blocking(command, &arguments).is_some() {
             // Every retry would get the first attempt's empty reply.
-            return self.fail(Value::error("ERR IDEMPOTENT takes no command that waits"));
+            return self.fail(Value::error("ERR IDEMPOTENT does not accept blocking commands"));
         }
         if let Err(error) = self.permit(command, &arguments) {
             return self.fail(error);
@@ -922,6 +926,9 @@ mod tests {
         assert!(is_dropped(&placement, dropped));
         assert_eq!(location_after(&placement, dropped), Some(KeyLocation { keyspace: 3, slot: 0 }));
         assert!(!is_dropped(&placement, PartitionId(3)));
-        assert!(!is_dropped(&placement, PartitionId::of_keyspace(4, 0)), "this node has not heard of it yet");
+        assert!(
+            !is_dropped(&placement, PartitionId::of_keyspace(4, 0)),
+            "this keyspace is not known here yet"
+        );
     }
 }

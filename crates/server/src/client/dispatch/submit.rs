@@ -33,7 +33,7 @@ pub(super) struct Submission {
 
 /// Also requests each partition's key count, which `RANDOMKEY` uses to weight the replies.
 fn add_key_counts(calls: &mut Vec<(PartitionId, Call)>) {
-    let command = Command::lookup(b"dbsize").expect("it is in the command table");
+    let command = Command::lookup(b"dbsize").expect("known command");
     let count = || Call::Command { command, arguments: vec![Bytes::from_static(b"DBSIZE")], token: None };
     let counts: Vec<_> = calls.iter().map(|(partition, _)| (*partition, count())).collect();
     calls.extend(counts);
@@ -72,7 +72,8 @@ impl Dispatch {
                     if ack_level.copies(usize::MAX) > self.guaranteed_replicas().max(0) as usize =>
                 {
                     Err(Value::error(
-                        "NOREPLICAS a raft keyspace acknowledges a write that a majority holds, which is fewer than CLIENT ACK asks for; nothing was written",
+                        "NOREPLICAS a raft keyspace acknowledges a write once a majority holds it, which \
+                         is fewer than CLIENT ACK asks for; nothing was written",
                     ))
                 }
                 _ => Ok(call),
@@ -455,7 +456,11 @@ mod tests {
         let tells = |placement: &Placement| report_level(placement, NodeId(1), (PartitionId(0), &get), None);
         assert_eq!(tells(&placement), None);
         placement.reads.insert(Bytes::from_static(b"near:"), Some(Consistency::Session));
-        assert_eq!(tells(&placement), Some(None), "else a refusal would count as having seen all there is");
+        assert_eq!(
+            tells(&placement),
+            Some(None),
+            "otherwise a refusal would force the session to see everything"
+        );
     }
 
     #[test]
@@ -473,7 +478,7 @@ mod tests {
         assert_eq!(
             tells(merged, "get k"),
             Some(Some(Consistency::Bounded(100))),
-            "who names a key hears that"
+            "a command with a key keeps the level and gets the refusal"
         );
     }
 
@@ -490,7 +495,11 @@ mod tests {
         };
         let (strong, session, eventual) = (Consistency::Strong, Consistency::Session, Consistency::Eventual);
         let parts = [part(session, false, false), part(session, true, false), part(session, true, true)];
-        assert_eq!(agreed(parts), (false, [strong, strong, session]), "of the last nobody has all there is");
+        assert_eq!(
+            agreed(parts),
+            (false, [strong, strong, session]),
+            "the last part is merged and cannot be upgraded"
+        );
         let parts = [part(eventual, true, false), part(session, false, false), part(session, true, true)];
         assert_eq!(agreed(parts), (true, [eventual, session, session]));
         let parts = [part(eventual, false, false), part(strong, false, false), part(session, false, false)];

@@ -30,7 +30,8 @@ const ALLOWED_WHILE_SUBSCRIBED: [&str; 9] = [
 
 /// The error for a script that may publish, if its user lacks access to all channels.
 pub(super) const NO_CHANNELS: Value = Value::Error(std::borrow::Cow::Borrowed(
-    "NOPERM No permissions to access a channel: a script with PUBLISH in it is for users who may say anything in all channels",
+    "NOPERM No permissions to access a channel: a script that contains PUBLISH requires access to all \
+     channels",
 ));
 
 /// Whether the command is `PUBLISH` or `SPUBLISH`.

@@ -14,21 +14,21 @@ use crate::state::cluster_view::tests::status;
 fn array(value: &Value) -> &[Value] {
     match value {
         Value::Array(elements) => elements,
-        other => panic!("{other:?} is no array"),
+        other => panic!("{other:?} is not an array"),
     }
 }
 
 fn integer(value: &Value) -> i64 {
     match value {
         Value::Integer(number) => *number,
-        other => panic!("{other:?} is no integer"),
+        other => panic!("{other:?} is not an integer"),
     }
 }
 
 fn text(value: &Value) -> String {
     match value {
-        Value::Bulk(bytes) => String::from_utf8(bytes.to_vec()).expect("is text"),
-        other => panic!("{other:?} is no text"),
+        Value::Bulk(bytes) => String::from_utf8(bytes.to_vec()).expect("valid UTF-8"),
+        other => panic!("{other:?} is not a bulk string"),
     }
 }
 
@@ -162,7 +162,7 @@ fn isolated_node_still_lists_the_others() {
 fn host_names_appear_in_cluster_nodes() {
     let mut fixture = Fixture::new(&[]);
     let mut nodes = fixture.context.cluster.state().nodes.clone();
-    let third = nodes.iter_mut().find(|node| node.id == NodeId(3)).expect("is known");
+    let third = nodes.iter_mut().find(|node| node.id == NodeId(3)).expect("n3 exists");
     third.client.host = "node3.example".into();
     crate::state::cluster_view::tests::load_catalogue(&fixture.context.cluster, nodes);
     let text = fixture.text("CLUSTER NODES");
@@ -186,7 +186,10 @@ fn cluster_info_counts_slots_without_a_leader() {
     let mut fixture = Fixture::new(&[]);
     let value = |text: &str, name: &str| {
         let prefix = format!("{name}:");
-        text.split("\r\n").find_map(|line| line.strip_prefix(&prefix)).map(str::to_string).expect("is there")
+        text.split("\r\n")
+            .find_map(|line| line.strip_prefix(&prefix))
+            .map(str::to_string)
+            .expect("the field exists")
     };
     fixture.context.cluster.set_status(
         (0..6).map(|partition| status(partition, Some(1))).collect(),

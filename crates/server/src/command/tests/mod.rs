@@ -51,7 +51,7 @@ impl Fixture {
     fn action(&mut self, line: &str) -> Action {
         let words: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_string())).collect();
         let name = line.split(' ').next().unwrap_or_default().to_ascii_lowercase();
-        let (_, run) = COMMANDS.iter().find(|(row, _)| *row == name).expect("is a server command");
+        let (_, run) = COMMANDS.iter().find(|(row, _)| *row == name).expect("a server command");
         run(&mut Call { arguments: &words, session: &mut self.session, context: &self.context })
     }
 
@@ -59,7 +59,7 @@ impl Fixture {
         match self.action(line) {
             Action::Reply(Value::Encoded(both)) => {
                 let value = ValueDecoder::new(Limits::default()).decode(&mut BytesMut::from(&both[1][..]));
-                value.expect("is RESP").expect("is whole")
+                value.expect("valid RESP").expect("a complete reply")
             }
             Action::Reply(value) => value,
             other => panic!("{line}: {other:?}"),
@@ -76,7 +76,7 @@ impl Fixture {
     pub fn text(&mut self, line: &str) -> String {
         match self.reply(line) {
             Value::Bulk(bytes) | Value::Verbatim(_, bytes) => {
-                String::from_utf8(bytes.to_vec()).expect("is text")
+                String::from_utf8(bytes.to_vec()).expect("valid UTF-8")
             }
             Value::Simple(text) => text.into_owned(),
             other => panic!("{line}: {other:?}"),
@@ -85,7 +85,7 @@ impl Fixture {
 }
 
 fn field<'a>(map: &'a Value, name: &str) -> &'a Value {
-    let Value::Map(entries) = map else { panic!("{map:?} is no map") };
+    let Value::Map(entries) = map else { panic!("{map:?} is not a map") };
     let is_match = |key: &Value| matches!(key, Value::Bulk(bytes) if bytes == name.as_bytes());
     &entries.iter().find(|(key, _)| is_match(key)).unwrap_or_else(|| panic!("no {name} in {map:?}")).1
 }
@@ -99,7 +99,11 @@ fn hello_switches_protocol_and_describes_the_server() {
     assert_eq!(field(&reply, "mode"), &Value::bulk("cluster"));
     assert_eq!(fixture.session.protocol, Protocol::Resp3);
     assert_eq!(fixture.text("CLIENT GETNAME"), "me");
-    assert_eq!(field(&fixture.reply("HELLO"), "proto"), &Value::Integer(3), "without a version it stays");
+    assert_eq!(
+        field(&fixture.reply("HELLO"), "proto"),
+        &Value::Integer(3),
+        "HELLO without a version keeps the protocol"
+    );
 }
 
 #[test]
@@ -209,7 +213,7 @@ fn client_names_reject_spaces_and_control_characters() {
     );
     assert_eq!(fixture.error("CLIENT SETINFO lib-x a"), "ERR Unrecognized option 'lib-x'");
     assert_eq!(fixture.reply("CLIENT SETNAME x"), Value::OK);
-    assert_eq!(fixture.reply("CLIENT SETNAME "), Value::OK, "an empty name takes the name away");
+    assert_eq!(fixture.reply("CLIENT SETNAME "), Value::OK, "an empty name clears the name");
     assert_eq!(fixture.reply("CLIENT GETNAME"), Value::Null);
 }
 
@@ -277,9 +281,9 @@ fn config_get_matches_patterns_and_returns_a_map() {
     let reply = fixture.reply("CONFIG GET save appendonly");
     assert_eq!(field(&reply, "appendonly"), &Value::bulk("yes"));
     assert_eq!(field(&reply, "save"), &Value::bulk(""));
-    let Value::Map(all) = fixture.reply("CONFIG GET *") else { panic!("is a map") };
+    let Value::Map(all) = fixture.reply("CONFIG GET *") else { panic!("expected a map") };
     assert!(all.len() > 20);
-    let Value::Map(some) = fixture.reply("CONFIG GET MAXMEM*") else { panic!("is a map") };
+    let Value::Map(some) = fixture.reply("CONFIG GET MAXMEM*") else { panic!("expected a map") };
     assert_eq!(some.len(), 2);
     assert_eq!(fixture.reply("CONFIG GET nothing"), Value::Map(Vec::new()));
 }
@@ -307,7 +311,11 @@ fn config_set_changes_all_or_nothing() {
         "ERR Unknown option or number of arguments for CONFIG SET - 'nope'"
     );
     assert!(fixture.error("CONFIG SET appendonly no").contains("can't set immutable config"));
-    assert_eq!(fixture.reply("CONFIG SET appendonly yes save "), Value::OK, "what is so may be said");
+    assert_eq!(
+        fixture.reply("CONFIG SET appendonly yes save "),
+        Value::OK,
+        "setting the current value is allowed"
+    );
     assert_eq!(fixture.error("CONFIG SET timeout 1 timeout 2"), failed("timeout", "duplicate parameter"));
     assert_eq!(fixture.reply("CONFIG SET proto-max-bulk-len 1mb"), Value::OK);
     assert_eq!(fixture.context.settings.bulk_bytes.get(), 1 << 20);
@@ -404,7 +412,7 @@ fn info_has_the_fields_that_clients_read() {
     assert_eq!(value("tokens_remembered"), "4");
     assert_eq!(value("tokens_retention_ms"), "600000");
     assert!(value("partition0").starts_with("role=leader,leader=n1,term=3,commit=10,applied=9,"));
-    assert!(value("used_memory").parse::<u64>().expect("is a number") > 0);
+    assert!(value("used_memory").parse::<u64>().expect("a number") > 0);
     for name in
         ["uptime_in_seconds", "used_memory_human", "total_commands_processed", "instantaneous_ops_per_sec"]
     {
@@ -664,7 +672,7 @@ fn import_rejects_merged_keyspaces_and_overlapping_imports() {
         assert!(refusal.contains("'m:likes:', and into one of the strategy multi-primary"), "{refusal}");
     }
     let Action::Import(import) = fixture.action("KEYSPACE IMPORT a: FROM redis://h") else {
-        panic!("it begins")
+        panic!("the import should start")
     };
     for prefix in ["a:", "a:b:"] {
         let refusal = fixture.error(&format!("KEYSPACE IMPORT {prefix} FROM redis://h"));
@@ -674,7 +682,7 @@ fn import_rejects_merged_keyspaces_and_overlapping_imports() {
         assert_eq!(fixture.reply(&format!("KEYSPACE IMPORT a: {words}")), Value::OK);
     }
     // The keyspace may be dropped and recreated through another node.
-    let mut catalogue = (**view.state().catalogue.as_ref().expect("it was set")).clone();
+    let mut catalogue = (**view.state().catalogue.as_ref().expect("the catalogue is loaded")).clone();
     assert!(import.has_keyspace(&catalogue));
     catalogue.keyspaces.insert("a:".into(), Keyspace { created_epoch: 9, ..raft.clone() });
     assert!(!import.has_keyspace(&catalogue));
@@ -690,7 +698,7 @@ fn consort_status_is_a_map_of_nodes_partitions_and_counters() {
     let (Value::Array(nodes), Value::Array(partitions)) =
         (field(&reply, "nodes"), field(&reply, "partitions"))
     else {
-        panic!("are lists")
+        panic!("expected arrays")
     };
     assert_eq!((nodes.len(), partitions.len()), (3, 6));
     let replica = field(&partitions[0], "replica");

@@ -32,14 +32,14 @@ const CONNECTION_COMMANDS: [&str; 17] = [
 fn array(value: &Value) -> &[Value] {
     match value {
         Value::Array(elements) => elements,
-        other => panic!("{other:?} is no array"),
+        other => panic!("{other:?} is not an array"),
     }
 }
 
 fn names(value: &Value) -> Vec<String> {
     let name = |value: &Value| match value {
         Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
-        other => panic!("{other:?} is no name"),
+        other => panic!("{other:?} is not a name"),
     };
     array(value).iter().map(name).collect()
 }
@@ -48,7 +48,11 @@ fn names(value: &Value) -> Vec<String> {
 fn server_commands_match_their_handlers() {
     for command in Command::all().iter().filter(|command| command.kind == Kind::Server) {
         let has_handler = COMMANDS.iter().any(|(name, _)| *name == command.name);
-        assert!(has_handler || CONNECTION_COMMANDS.contains(&command.name), "{} does not run", command.name);
+        assert!(
+            has_handler || CONNECTION_COMMANDS.contains(&command.name),
+            "{} has no handler",
+            command.name
+        );
     }
     for (name, _) in COMMANDS {
         assert!(Command::lookup(name.as_bytes()).is_some(), "{name} is not in the table");
@@ -68,7 +72,7 @@ fn subcommands_match_their_handlers() {
         for listed in row.subcommands.iter().filter(|listed| listed.kind == Kind::Server) {
             let name = listed.name.rsplit('|').next().expect("has a name");
             let has_handler = name == "help" || container.subcommands.iter().any(|row| row.name == name);
-            assert!(has_handler, "{} does not run", listed.name);
+            assert!(has_handler, "{} has no handler", listed.name);
         }
     }
 }
@@ -109,12 +113,12 @@ fn key_specifications_count_from_the_first_key() {
 fn command_docs_have_the_fields_that_clients_display() {
     let mut fixture = Fixture::new(&[]);
     let docs = fixture.reply("COMMAND DOCS set nope");
-    let Value::Map(entries) = &docs else { panic!("is a map") };
+    let Value::Map(entries) = &docs else { panic!("expected a map") };
     assert_eq!(entries.len(), 1, "unknown names are left out");
     for name in ["summary", "since", "group", "complexity", "arguments"] {
         field(field(&docs, "set"), name);
     }
-    let Value::Map(all) = fixture.reply("COMMAND DOCS") else { panic!("is a map") };
+    let Value::Map(all) = fixture.reply("COMMAND DOCS") else { panic!("expected a map") };
     assert_eq!(all.len(), Command::all().len());
     for (name, entry) in &all {
         let Value::Bulk(summary) = field(entry, "summary") else { panic!("{name:?} has no summary") };

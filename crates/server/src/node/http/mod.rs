@@ -49,7 +49,7 @@ pub fn start(context: &Context) -> Result<(), String> {
     };
     let run = move || {
         if let Err(error) = serve() {
-            tracing::error!(%error, "the admin port is closed");
+            tracing::error!(%error, "the admin server failed");
         }
     };
     std::thread::Builder::new().name("admin".into()).spawn(run).map_err(fail)?;
@@ -339,11 +339,11 @@ mod tests {
     use crate::testing::three_nodes;
 
     fn http_get(address: &Address, path: &str) -> (u16, String) {
-        let mut stream = TcpStream::connect((address.host.as_str(), address.port)).expect("it listens");
+        let mut stream = TcpStream::connect((address.host.as_str(), address.port)).expect("connect");
         write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
-            .expect("it takes requests");
+            .expect("send the request");
         let mut text = String::new();
-        stream.read_to_string(&mut text).expect("an answer");
+        stream.read_to_string(&mut text).expect("read the response");
         let status = text.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
         let body = text.split_once("\r\n\r\n").map_or(String::new(), |(_, body)| body.to_owned());
         (status, body)
@@ -391,10 +391,10 @@ mod tests {
     fn idle_connections_are_evicted_for_new_ones() {
         let address = free_address();
         start(&context(&address)).expect("the port is free");
-        let connect = || TcpStream::connect((address.host.as_str(), address.port)).expect("it listens");
+        let connect = || TcpStream::connect((address.host.as_str(), address.port)).expect("connect");
         let mut silent: Vec<TcpStream> = (0..200).map(|_| connect()).collect();
         assert_eq!(http_get(&address, "/health/live"), (200, "alive\n".into()));
-        silent[0].set_read_timeout(Some(std::time::Duration::from_secs(20))).expect("it is a duration");
+        silent[0].set_read_timeout(Some(std::time::Duration::from_secs(20))).expect("valid timeout");
         let result = silent[0].read(&mut [0]);
         assert!(
             !matches!(&result, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock),
@@ -407,9 +407,11 @@ mod tests {
         let address = free_address();
         let context = context(&address);
         start(&context).expect("the port is free");
-        assert!(start(&context).expect_err("it is taken now").starts_with("admin.listen: cannot listen on"));
+        assert!(
+            start(&context).expect_err("the port is in use").starts_with("admin.listen: cannot listen on")
+        );
         assert_eq!(http_get(&address, "/health/live"), (200, "alive\n".into()));
-        assert_eq!(http_get(&address, "/health/ready").0, 503, "it does not know the catalogue");
+        assert_eq!(http_get(&address, "/health/ready").0, 503, "the catalogue is not loaded");
         let (status, page) = http_get(&address, "/");
         assert!(status == 200 && page.contains("<title>Consort</title>"));
         assert_eq!(http_get(&address, "/nothing").0, 404);
@@ -418,7 +420,7 @@ mod tests {
         context.stats.record_latency(true, std::time::Duration::from_micros(2100));
         assert_eq!(http_get(&address, "/health/ready"), (200, "ready\n".into()));
         let (_, state) = http_get(&address, "/api/state");
-        let state: Value = serde_json::from_str(state.trim()).expect("it is JSON");
+        let state: Value = serde_json::from_str(state.trim()).expect("valid JSON");
         assert_eq!(state["nodes"][2]["silent_ms"], 1234);
         assert_eq!(state["keyspaces"][0]["writes"], "refused");
         let (status, metrics) = http_get(&address, "/metrics");
@@ -434,12 +436,12 @@ mod tests {
         // Every metric on the Grafana dashboard must exist.
         let dashboard: Value =
             serde_json::from_str(include_str!("../../../../../deploy/grafana/consort.json"))
-                .expect("it is JSON");
+                .expect("valid JSON");
         let panels = dashboard["panels"].as_array().expect("panels");
         let targets = panels.iter().flat_map(|panel| panel["targets"].as_array().expect("targets"));
         for target in targets {
             let expression = target["expr"].as_str().expect("an expression");
-            let from = &expression[expression.find("consort_").expect("it names a metric")..];
+            let from = &expression[expression.find("consort_").expect("the expression names a metric")..];
             let name: String =
                 from.chars().take_while(|letter| letter.is_ascii_alphanumeric() || *letter == '_').collect();
             assert!(metrics.contains(&format!("# TYPE {name} ")), "{expression}: no metric {name}");

@@ -65,9 +65,9 @@ async fn restore_page(
     let pattern = prefix_scan::pattern(prefix);
     let scan = vec![word("SCAN"), cursor, word("MATCH"), pattern, word("COUNT"), word(SCAN_COUNT)];
     let page = send(&[scan]).await?.pop();
-    let Some(Value::Array(page)) = page else { return Err(format!("the keys are no page: {page:?}")) };
+    let Some(Value::Array(page)) = page else { return Err(format!("unexpected SCAN reply: {page:?}")) };
     let [Value::Bulk(next), Value::Array(keys)] = &page[..] else {
-        return Err(format!("the keys are no page: {page:?}"));
+        return Err(format!("unexpected SCAN reply: {page:?}"));
     };
     let query = |key: &Value| match key {
         Value::Bulk(key) => Some(vec![word("PEXPIRETIME"), key.clone()]),
@@ -96,9 +96,9 @@ mod tests {
         let now_ms = 1_800_000_000_000;
         for at_ms in [0, 1, now_ms, DEFERRAL_MS - 1] {
             let written: i64 = std::str::from_utf8(&deferred(at_ms)).unwrap().parse().unwrap();
-            assert!(written as u64 > now_ms, "it does not end by itself");
+            assert!(written as u64 > now_ms, "the key does not expire during the import");
             assert_eq!(real_expiry(written), Some(at_ms));
-            assert_eq!(real_expiry(at_ms as i64), None, "it is taken off once");
+            assert_eq!(real_expiry(at_ms as i64), None, "the offset is removed only once");
         }
         assert_eq!(
             real_expiry(std::str::from_utf8(&deferred(u64::MAX)).unwrap().parse().unwrap()),

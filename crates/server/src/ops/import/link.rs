@@ -45,7 +45,7 @@ impl SourceLink {
             if !answer.starts_with('+') {
                 // A server without `AUTH` repeats the arguments of the unknown command.
                 let shown = answer.split(", with args").next().unwrap_or_default();
-                let text = format!("the source does not let this node in: {shown}");
+                let text = format!("the source rejected the login: {shown}");
                 return Err(if source::is_permanent_login_error(&answer) {
                     Interruption::Failed(text)
                 } else {
@@ -92,7 +92,7 @@ impl SourceLink {
                     });
                 }
                 Some(_) => {
-                    return Err(Interruption::Failed("the source does not answer INFO with a text".into()));
+                    return Err(Interruption::Failed("the source's reply to INFO is not a string".into()));
                 }
                 None if self.reader.read_buf(&mut buffer).await? == 0 => {
                     return Err(Interruption::Broken("the source closed the connection".into()));
@@ -119,7 +119,9 @@ impl SourceLink {
     pub async fn offset(&mut self, replication_id: &str) -> Result<u64, Interruption> {
         let info = self.info(&["INFO", "replication"]).await?;
         if field(&info, "master_replid").is_some_and(|other| other != replication_id) {
-            return Err(Interruption::Broken("it is another one than the one that is followed".into()));
+            return Err(Interruption::Broken(
+                "its replication ID differs from the one being followed".into(),
+            ));
         }
         let offset = field(&info, "master_repl_offset").and_then(|offset| offset.parse().ok());
         offset.ok_or_else(|| Interruption::Broken("its INFO has no master_repl_offset".into()))
@@ -183,7 +185,7 @@ pub async fn source_offset(source: &Source, replication_id: &str) -> Result<u64,
         Ok(Err(Interruption::Broken(reason) | Interruption::Failed(reason))) => reason,
         Ok(Err(Interruption::Stopped)) | Err(_) => "it does not answer".into(),
     };
-    Err(format!("the source does not say how far it is: {reason}"))
+    Err(format!("cannot get the source's offset: {reason}"))
 }
 
 #[cfg(test)]

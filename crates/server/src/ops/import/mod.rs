@@ -156,7 +156,8 @@ impl Imports {
             imports.iter().find(|(other, import)| overlaps(other) && !import.has_ended())
         {
             return Err(format!(
-                "an import of the prefix '{}' is under way on this node, and may have keys in common with this one; STOP ends it",
+                "an import of the prefix '{}' is running on this node, and may overlap with this one; STOP \
+                 ends it",
                 other.escape_ascii()
             ));
         }
@@ -234,7 +235,7 @@ impl Import {
         let silent_ms = monotonic_ms().saturating_sub(progress.received_ms);
         let mut waiting = progress.stall_reason.unwrap_or_default();
         if self.is_finish_requested() && !waiting.is_empty() && progress.phase != Phase::Ending {
-            waiting += "; STOP NOW ends the import without what is missing";
+            waiting += "; STOP NOW ends the import without the missing writes";
         }
         // The stream may have delivered more since the source was last polled.
         let source_offset = progress.source_offset.map(|offset| offset.max(progress.read));
@@ -327,7 +328,7 @@ async fn run(node: Arc<Node>, import: Arc<Import>) {
                 tracing::warn!(
                     source = import.source.redacted(),
                     reason,
-                    "an import lost its source for now"
+                    "an import lost its source; reconnecting"
                 );
                 import.update(|progress| {
                     (progress.stall_reason, progress.source_offset) = (Some(reason), None)
@@ -395,14 +396,15 @@ async fn follow(
         }
         (["+FULLRESYNC", ..], Some(saved)) => {
             return Err(Interruption::Failed(format!(
-                "the source does not know any more what it did since its offset {}; what was deleted there meanwhile would stay here, \
-                 so empty the keyspace and begin again",
+                "the source's backlog no longer reaches back to offset {}; keys deleted there meanwhile \
+                 would remain here, so empty the keyspace and begin again",
                 saved.offset
             )));
         }
         (["+FULLRESYNC", replication_id, offset], None) => {
-            let offset =
-                offset.parse().map_err(|_| Interruption::Failed(format!("the source answers '{answer}'")))?;
+            let offset = offset
+                .parse()
+                .map_err(|_| Interruption::Failed(format!("unexpected reply from the source: '{answer}'")))?;
             let replication_id = (*replication_id).to_owned();
             // A replica sends empty lines as heartbeats while it loads.
             let loaded =
@@ -410,8 +412,8 @@ async fn follow(
             let translator = loaded.map_err(|end| match end {
                 // A second snapshot would not show which keys were deleted since the first.
                 Interruption::Broken(reason) if import.lock().keys > 0 => Interruption::Failed(format!(
-                    "the source was lost while its snapshot was taken ({reason}); what is deleted there meanwhile would stay here, \
-                     so empty the keyspace and begin again"
+                    "the source was lost while its snapshot was loading ({reason}); keys deleted there \
+                     meanwhile would remain here, so empty the keyspace and begin again"
                 )),
                 end => end,
             })?;
@@ -425,7 +427,7 @@ async fn follow(
         }
         _ => {
             return Err(Interruption::Failed(format!(
-                "the source cannot be followed: it answers '{answer}'"
+                "the source cannot be followed: it replied '{answer}'"
             )));
         }
     }
@@ -557,8 +559,9 @@ async fn load(
 ) -> Result<Translator, Interruption> {
     let header = read_line(reader).await?;
     let length = header.strip_prefix('$').and_then(|length| length.parse::<u64>().ok());
-    let length = length
-        .ok_or_else(|| Interruption::Failed(format!("no snapshot of a length that is known: '{header}'")))?;
+    let length = length.ok_or_else(|| {
+        Interruption::Failed(format!("expected a snapshot of known length, got '{header}'"))
+    })?;
     import.update(|progress| progress.phase = Phase::Loading);
     let mut snapshot = reader.take(length);
     let mut items =

@@ -36,7 +36,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for TimeoutReader<R> {
         let timeout = self.timeout;
         ready!(self.timer.get_or_insert_with(|| Box::pin(sleep(timeout))).as_mut().poll(context));
         self.timer = None;
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "it is silent")))
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "read timed out")))
     }
 }
 
@@ -58,7 +58,7 @@ mod tests {
             assert_eq!(reader.read_u8().await.unwrap(), b'b');
             assert_eq!(reader.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
             source.write_all(b"c").await.unwrap();
-            assert_eq!(reader.read_u8().await.unwrap(), b'c', "it may be tried again");
+            assert_eq!(reader.read_u8().await.unwrap(), b'c', "a read can be retried after a timeout");
         });
     }
 }

@@ -16,7 +16,7 @@ impl Source {
     /// # Errors
     /// Fails if the URL is malformed.
     pub fn parse(text: &str) -> Result<Source, String> {
-        let invalid = || "the source is redis://[user:password@]host[:port][/database]".to_owned();
+        let invalid = || "the source must be redis://[user:password@]host[:port][/database]".to_owned();
         let rest = text.strip_prefix("redis://").ok_or_else(invalid)?;
         let (authority, database) = rest.split_once('/').unwrap_or((rest, ""));
         let database = if database.is_empty() { 0 } else { database.parse().map_err(|_| invalid())? };
@@ -53,7 +53,7 @@ impl Source {
 }
 
 fn percent_decode(text: &str) -> Result<String, String> {
-    let invalid = || "in the source's user and password a '%' is written as %25, a '/' as %2F".to_owned();
+    let invalid = || "in the source's user and password, write '%' as %25 and '/' as %2F".to_owned();
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {

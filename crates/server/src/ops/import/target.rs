@@ -61,7 +61,7 @@ impl Target {
         let bulk_bytes = self.node.context.settings.bulk_bytes.get() as usize;
         if let Some(reason) = too_long(&arguments, bulk_bytes, limits.request_bytes) {
             let key = keys.first().map(|key| key.escape_ascii().to_string()).unwrap_or_default();
-            return Err(Interruption::Failed(format!("the key '{key}' cannot be taken: {reason}")));
+            return Err(Interruption::Failed(format!("the key '{key}' cannot be imported: {reason}")));
         }
         let is_full = self.batch.len() >= BATCH_COMMANDS || self.bytes >= BATCH_BYTES;
         if is_full || keys.iter().any(|key| self.keys.contains(key)) {
@@ -81,7 +81,8 @@ impl Target {
     pub fn check_keyspace(&self) -> Result<(), Interruption> {
         match &self.node.context.cluster.state().catalogue {
             Some(catalogue) if !self.import.has_keyspace(catalogue) => Err(Interruption::Failed(
-                "the keyspace was dropped; what was written in that moment may still be there: look for keys with its prefix"
+                "the keyspace was dropped; writes in flight at that moment may remain: look for keys with \
+                 its prefix"
                     .into(),
             )),
             _ => Ok(()),
@@ -118,7 +119,7 @@ impl Target {
                             || words.next().map(|word| word.escape_ascii().to_string()).unwrap_or_default();
                         let (name, key) = (word(), word());
                         return Err(Interruption::Failed(format!(
-                            "the cluster does not take the command '{name}' of the key '{key}': {reason}"
+                            "the cluster rejected the command '{name}' for the key '{key}': {reason}"
                         )));
                     }
                 }
@@ -201,7 +202,7 @@ impl Target {
 fn too_long(arguments: &[Bytes], bulk_bytes: usize, request_bytes: usize) -> Option<String> {
     let raise = |setting, bytes, limit| {
         format!(
-            "{bytes} bytes are more than {setting} allows ({limit}); raise that on all nodes and begin again"
+            "{bytes} bytes are more than {setting} allows ({limit}); raise it on all nodes and begin again"
         )
     };
     let longest = arguments.iter().map(Bytes::len).max().unwrap_or_default();

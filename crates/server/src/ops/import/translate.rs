@@ -103,12 +103,13 @@ impl Translator {
         let shown = key.escape_ascii();
         if !import.skip_other_types {
             return Err(Interruption::Failed(format!(
-                "the key '{shown}' holds {kind}, which cannot be taken (SKIP-OTHER-TYPES leaves such keys out)"
+                "the key '{shown}' holds {kind}, which cannot be imported (SKIP-OTHER-TYPES skips such keys)"
             )));
         }
         if self.skipped.len() >= MAX_SKIPPED_KEYS {
             return Err(Interruption::Failed(format!(
-                "the key '{shown}' holds {kind}, and {MAX_SKIPPED_KEYS} keys are left out already, which is the most"
+                "the key '{shown}' holds {kind}, and the limit of {MAX_SKIPPED_KEYS} skipped keys has been \
+                 reached"
             )));
         }
         // Copy the key: a slice would keep the whole read buffer alive.
@@ -134,7 +135,9 @@ impl Translator {
             "select" => {
                 self.database = number(arguments.get(1));
                 if self.database.is_none() {
-                    return Err(Interruption::Failed("a SELECT without a number".into()));
+                    return Err(Interruption::Failed(
+                        "the source sent SELECT without a database number".into(),
+                    ));
                 }
                 return Ok(Vec::new());
             }
@@ -147,8 +150,8 @@ impl Translator {
             // A script may have changed keys other than those it declares.
             "eval" | "evalsha" if self.in_source_database(import) => {
                 return Err(Interruption::Failed(
-                    "the source passes on a script instead of what that did, which cannot be followed \
-                     (Redis 5 and 6 do not with lua-replicate-commands yes)"
+                    "the source replicates a script instead of its effects, which cannot be imported (on \
+                     Redis 5 and 6, set lua-replicate-commands yes)"
                         .into(),
                 ));
             }
@@ -193,7 +196,8 @@ impl Translator {
         match (in_source_database, targets_source_database, name) {
             (false, true, _) if arguments[key].starts_with(&import.prefix) => {
                 Err(Interruption::Failed(format!(
-                    "the key '{}' came to the source's database from another one by {}, which cannot be followed",
+                    "the key '{}' arrived in the source's database from another one by {}, which cannot be \
+                     imported",
                     arguments[key].escape_ascii(),
                     name.to_ascii_uppercase()
                 )))
@@ -225,7 +229,7 @@ impl Translator {
             return self.translate_unsupported(import, &name, &arguments);
         };
         let indexes = consort_data::route::keys_of(command, &arguments)
-            .map_err(|_| Interruption::Failed(format!("a command {shown} of the source has no keys")))?;
+            .map_err(|_| Interruption::Failed(format!("the source's {shown} command has no keys")))?;
         let is_ours = |index: &usize| arguments[*index].starts_with(&import.prefix);
         let ours: Vec<usize> = indexes.iter().copied().filter(is_ours).collect();
         // Ignore commands that only read keys with the prefix.
@@ -236,7 +240,7 @@ impl Translator {
         let key_prefixes = consort_data::key_prefixes(command.name, &arguments);
         if key_prefixes.iter().any(|prefix| !prefix.starts_with(&import.prefix)) {
             return Err(Interruption::Failed(format!(
-                "a command {shown} of the source looks at keys without the prefix, which cannot be followed"
+                "the source's {shown} command reads keys without the prefix, which cannot be imported"
             )));
         }
         if ours.len() < indexes.len() {
@@ -245,7 +249,8 @@ impl Translator {
                 "mset" => 2,
                 _ => {
                     let text = format!(
-                        "a command {shown} of the source has keys with the prefix and without, which cannot be followed"
+                        "the source's {shown} command has keys with the prefix and without, which cannot \
+                         be imported"
                     );
                     return Err(Interruption::Failed(text));
                 }
@@ -263,7 +268,7 @@ impl Translator {
                     if name != "copy" {
                         self.skipped.remove(&keys[0]);
                     }
-                    self.skip_key(import, &keys[1], skipped[0], "what was left out")?;
+                    self.skip_key(import, &keys[1], skipped[0], "the value of a skipped key")?;
                     return Ok(Some(deletion(&keys[1])));
                 }
                 "set" | "setnx" | "getset" | "mset" | "msetnx" | "del" | "unlink" | "rename" | "renamenx"
@@ -308,7 +313,8 @@ impl Translator {
         if !is_other_type && !name.contains('.') {
             let key = key.escape_ascii();
             return Err(Interruption::Failed(format!(
-                "the source changed the key '{key}' by {shown}, which there is not here, so it cannot be followed"
+                "the source changed the key '{key}' with the unsupported command {shown}, which cannot be \
+                 imported"
             )));
         }
         let is_new = !self.skipped.contains_key(key);
@@ -317,17 +323,14 @@ impl Translator {
             _ if name.starts_with('h') => SkippedType::Hash,
             _ => SkippedType::Other,
         };
-        self.skip_key(import, key, skipped_type, &format!("something that is written by {shown}"))?;
+        self.skip_key(import, key, skipped_type, &format!("a value written by {shown}"))?;
         // The key may already have been imported as a plain hash.
         Ok(is_new.then(|| deletion(key)))
     }
 }
 
 fn unsupported(name: &str) -> Interruption {
-    Interruption::Failed(format!(
-        "the source was told to {}, which cannot be followed",
-        name.to_ascii_uppercase()
-    ))
+    Interruption::Failed(format!("the source ran {}, which cannot be imported", name.to_ascii_uppercase()))
 }
 
 fn deletion(key: &Bytes) -> Translated {
@@ -564,7 +567,7 @@ mod tests {
         ]);
         assert!(
             Harness::new(false).translate("HSETEX a:h PXAT 5 FIELDS 1 f v").is_err(),
-            "a field that ends"
+            "field expiry is unsupported"
         );
     }
 

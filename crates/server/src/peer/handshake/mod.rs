@@ -366,7 +366,7 @@ fn parse_refusal(frame: Frame, verify: impl Fn(&[u8]) -> bool) -> Rejection {
 fn unexpected(frame: Frame) -> Rejection {
     match frame {
         Frame::Refused { reason, .. } => Rejection::TheyRefused(reason),
-        _ => Rejection::WeRefused("a handshake frame out of turn".into()),
+        _ => Rejection::WeRefused("unexpected handshake frame".into()),
     }
 }
 
@@ -375,7 +375,7 @@ fn check_name(theirs: &Hello, expected: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     let name = &theirs.identity.name;
-    Err(format!("the address of node '{expected}' is that of node '{name}'; correct the addresses").into())
+    Err(format!("the address of node '{expected}' belongs to node '{name}'; correct the addresses").into())
 }
 
 /// Checks that the peer is acceptable, and durably records anything new about it.
@@ -384,7 +384,7 @@ fn check_peer(node: &Node, theirs: &Hello) -> Result<(), Refusal> {
     ours.founding_params().check_same(&identity.founding_params())?;
     node.version.admits(&identity.name, theirs.newest)?;
     if identity.name == ours.name || identity.node == ours.node {
-        return Err(format!("two nodes say that they are '{}'", identity.name).into());
+        return Err(format!("two nodes claim to be '{}'", identity.name).into());
     }
     match node.roster.admit(identity) {
         Ok(_) => Ok(()),
@@ -506,7 +506,7 @@ pub fn dialer_name(bytes: &[u8]) -> Result<Option<String>, String> {
     match decode(frame)? {
         Frame::Hello(hello) => Ok(Some(hello.identity.name)),
         Frame::Join { request, .. } => Ok(Some(request.name)),
-        _ => Err("a handshake frame out of turn".into()),
+        _ => Err("unexpected handshake frame".into()),
     }
 }
 

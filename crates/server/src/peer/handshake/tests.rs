@@ -25,7 +25,11 @@ fn frame() -> Frame {
 #[test]
 fn frames_decode_if_version_ranges_overlap() {
     assert_eq!(decode(&bytes(MAGIC, VERSIONS, &frame())), Ok(frame()));
-    assert_eq!(decode(&bytes(MAGIC, (0, VERSIONS.1 + 1), &frame())), Ok(frame()), "a peer that speaks more");
+    assert_eq!(
+        decode(&bytes(MAGIC, (0, VERSIONS.1 + 1), &frame())),
+        Ok(frame()),
+        "the peer supports a wider range"
+    );
     let next = VERSIONS.1 + 1;
     let newer = decode(&bytes(MAGIC, (next, next + 1), &frame())).unwrap_err();
     assert!(newer.contains(&format!("versions {next} to {}", next + 1)), "{newer}");
@@ -73,8 +77,8 @@ fn proof_is_bound_to_secret_purpose_and_transcript() {
     assert!(check(Some("secret"), ProofPurpose::Dialer, b"conversation"));
     assert!(!check(Some("other"), ProofPurpose::Dialer, b"conversation"));
     assert!(!check(None, ProofPurpose::Dialer, b"conversation"));
-    assert!(!check(Some("secret"), ProofPurpose::Acceptor, b"conversation"), "a proof cannot be sent back");
-    assert!(!check(Some("secret"), ProofPurpose::Dialer, b"another"), "nor used again");
+    assert!(!check(Some("secret"), ProofPurpose::Acceptor, b"conversation"), "a proof cannot be reflected");
+    assert!(!check(Some("secret"), ProofPurpose::Dialer, b"another"), "a proof cannot be replayed");
     assert!(check_proof(Some("secret"), ProofPurpose::Dialer, b"", b"").is_err());
     assert!(check_proof(None, ProofPurpose::Dialer, b"", b"").is_ok());
 }
@@ -201,7 +205,7 @@ async fn node_learns_of_an_unknown_member_from_another_peer() {
     let (dialed, accepted) =
         tokio::join!(dial(&mut ours, &stale, "n1", true), accept(&mut theirs, &informed));
     assert!(dialed.is_ok() && matches!(accepted, Ok(Incoming::MembersOnly)), "{dialed:?}, {accepted:?}");
-    assert!(stale.peers.links().iter().any(|link| link.id.0 == 99), "there is a way to it");
+    assert!(stale.peers.links().iter().any(|link| link.id.0 == 99), "a link to the rebuilt node exists");
     let (mut ours, mut theirs) = connection().await;
     let (dialed, accepted) =
         tokio::join!(dial(&mut ours, &rebuilt, "n3", false), accept(&mut theirs, &stale));
@@ -238,7 +242,9 @@ async fn joining_requires_the_secret_and_the_cluster_name() {
     }
     let (mut dialer, mut acceptor) = connection().await;
     let answering = async {
-        let Ok(Incoming::Join(asked)) = accept(&mut acceptor, &node).await else { panic!("it asks to join") };
+        let Ok(Incoming::Join(asked)) = accept(&mut acceptor, &node).await else {
+            panic!("expected a join request")
+        };
         assert_eq!(*asked, request);
         let members = node.roster.content();
         let joined = Joined { layout: node.identity.founding_params(), members };

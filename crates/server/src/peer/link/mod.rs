@@ -269,7 +269,7 @@ impl Peers {
             }
         }
         for (id, link) in links.iter().filter(|(id, _)| next.iter().all(|(kept, _)| kept != id)) {
-            tracing::info!(peer = link.name, id = %hexadecimal(*id), "no member any more");
+            tracing::info!(peer = link.name, id = %hexadecimal(*id), "peer is no longer a member");
             link.closed.store(true, Ordering::Release);
             link.notify.notify_one();
         }
@@ -396,12 +396,12 @@ pub async fn run_link(worker: Rc<Worker>, link: Arc<Link>) {
                 tracing::info!(peer = link.name, %error, "connection lost");
             }
             Err(Rejection::WeAreWiped(reason)) => {
-                node.fail(format!("node '{}' turned this node away: {reason}", link.name));
+                node.fail(format!("node '{}' rejected this node: {reason}", link.name));
             }
             Err(rejection) => {
                 let reason = rejection.to_string();
                 if reason != last_reason {
-                    tracing::warn!(peer = link.name, reason, "no connection");
+                    tracing::warn!(peer = link.name, reason, "cannot connect to peer");
                     last_reason = reason;
                 }
             }
@@ -426,14 +426,14 @@ async fn connect(
     probe_only: bool,
 ) -> Result<(TcpStream, Hello), Rejection> {
     let address =
-        link.address(attempt).ok_or_else(|| Rejection::Network("its address is not known".into()))?;
+        link.address(attempt).ok_or_else(|| Rejection::Network("the peer's address is unknown".into()))?;
     let attempt = async {
         let mut stream = open(&address).await?;
         let hello = handshake::dial(&mut stream, node, &link.name, probe_only).await?;
         match hello.identity.node() == link.id {
             true => Ok((stream, hello)),
             false => Err(Rejection::WeRefused(format!(
-                "at {address} is node '{}' with id {}, not {}",
+                "the node '{}' at {address} has id {}, not {}",
                 link.name,
                 hexadecimal(hello.identity.node()),
                 hexadecimal(link.id)
@@ -442,7 +442,7 @@ async fn connect(
     };
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt).await {
         Ok(result) => result,
-        Err(_) => Err(Rejection::Network(format!("no answer from {address} in time"))),
+        Err(_) => Err(Rejection::Network(format!("handshake with {address} timed out"))),
     }
 }
 
@@ -494,7 +494,7 @@ pub async fn request_join(
     };
     match tokio::time::timeout(JOIN_TIMEOUT, attempt).await {
         Ok(result) => result,
-        Err(_) => Err(Rejection::Network("no answer in time".into())),
+        Err(_) => Err(Rejection::Network("the join request timed out".into())),
     }
 }
 
@@ -523,7 +523,7 @@ async fn send(stream: TcpStream, link: &Link, stats: &Stats) -> io::Error {
             },
         }
         if link.closed.load(Ordering::Acquire) {
-            return io::Error::other("it is no member any more");
+            return io::Error::other("the peer is no longer a member");
         }
         writer = link.lock().idle.take().expect("only this task takes it");
         loop {
@@ -552,23 +552,23 @@ pub async fn receive(worker: Rc<Worker>, stream: StdStream, mut permit: PreAuthP
     }
     let introduced = tokio::select! {
         introduced = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake::accept(&mut stream, &node)) => introduced,
-        () = permit.evicted() => return tracing::debug!(address, "too many want to introduce themselves"),
+        () = permit.evicted() => return tracing::debug!(address, "too many pending peer handshakes"),
     };
     let hello = match introduced {
         Ok(Ok(Incoming::Peer(hello))) => Rc::<Hello>::from(hello),
         Ok(Ok(Incoming::MembersOnly)) => return,
         Ok(Ok(Incoming::Join(request))) => return admit(&worker, &mut stream, *request).await,
         Ok(Err(Rejection::WeAreWiped(reason))) => {
-            return node.fail(format!("{address} turned this node away: {reason}"));
+            return node.fail(format!("{address} rejected this node: {reason}"));
         }
         Ok(Err(rejection)) => {
-            tracing::warn!(address, %rejection, "a peer was not let in");
+            tracing::warn!(address, %rejection, "rejected a peer");
             if matches!(rejection, Rejection::UnknownPeer(_)) {
                 refresh_members(&node).await;
             }
             return;
         }
-        Err(_) => return tracing::debug!(address, "a peer did not introduce itself in time"),
+        Err(_) => return tracing::debug!(address, "peer handshake timed out"),
     };
     drop(permit);
     node.peers.record_address(&hello);
@@ -576,7 +576,7 @@ pub async fn receive(worker: Rc<Worker>, stream: StdStream, mut permit: PreAuthP
         Ok(()) => "closed by the peer".to_string(),
         Err(error) => error.to_string(),
     };
-    tracing::info!(peer = hello.identity.name, reason, "a peer's connection ended");
+    tracing::info!(peer = hello.identity.name, reason, "inbound peer connection closed");
     worker.peer_lost(hello.identity.node());
 }
 
@@ -616,7 +616,7 @@ async fn admit(worker: &Rc<Worker>, stream: &mut TcpStream, request: JoinRequest
         let rebuilds = request.rebuilds != Rebuilds::No;
         if rebuilds && former.is_none() {
             return Err(format!(
-                "ERR there is no node '{}' in the cluster whose place this one could take; start it with --join",
+                "ERR there is no node '{}' in the cluster for this one to replace; start it with --join",
                 request.name
             ));
         }
@@ -640,9 +640,9 @@ async fn admit(worker: &Rc<Worker>, stream: &mut TcpStream, request: JoinRequest
         layout: node.identity.founding_params(),
         members: MemberList::of(&catalogue),
     });
-    tracing::info!(node = request.name, id = %hexadecimal(id), refused = joined.as_ref().err(), "asked to become a member");
+    tracing::info!(node = request.name, id = %hexadecimal(id), refused = joined.as_ref().err(), "handled a join request");
     if let Err(rejection) = handshake::answer_join(stream, joined).await {
-        tracing::warn!(%rejection, "a new member could not be told that it is one");
+        tracing::warn!(%rejection, "cannot reply to a join request");
     }
 }
 
@@ -664,7 +664,7 @@ async fn read_frames(worker: &Rc<Worker>, stream: &mut TcpStream, hello: &Rc<Hel
         if std::mem::replace(&mut peers_version, version) != version
             && !worker.node.peers.has(hello.identity.node())
         {
-            return Err(io::Error::other("it is no member any more"));
+            return Err(io::Error::other("the peer is no longer a member"));
         }
         worker.node.version.admits(&hello.identity.name, hello.newest).map_err(io::Error::other)?;
         worker.node.context.stats.peer_bytes_in.add(count as u64);

@@ -44,7 +44,7 @@ fn messages_buffered_before_a_membership_change_are_sent() {
     link.connected.store(true, Ordering::Release);
     outbox.refresh(&peers, &stats);
     outbox.send(NodeId(2), &Message::Many(Vec::new()), &stats);
-    assert!(peers.set_members(two()).is_empty(), "it is the same way");
+    assert!(peers.set_members(two()).is_empty(), "the link is reused");
     outbox.refresh(&peers, &stats);
     outbox.send(NodeId(2), &Message::Many(Vec::new()), &stats);
     outbox.flush(&stats);
@@ -93,7 +93,7 @@ fn large_replies_are_queued_separately() {
     while let Some(answer) = link.take(&mut others) {
         answers.push(answer);
         if answers.len() == 1 {
-            assert_eq!(frames(&mut others).unwrap().len(), 3, "all of them go with the first");
+            assert_eq!(frames(&mut others).unwrap().len(), 3, "all ordinary frames go with the first reply");
         }
     }
     assert!(answers.iter().all(|answer| answer.len() > value.len()));
@@ -141,7 +141,7 @@ async fn direct_write_does_not_overtake_queued_frames() {
         for (length, byte) in lengths.into_iter().zip(1..) {
             let piece = vec![byte; length];
             assert!(link.push(&mut piece[..].into(), &stats));
-            assert!(stats.peer_bytes_out.get() > 0, "the first needs no task");
+            assert!(stats.peer_bytes_out.get() > 0, "the first piece is written directly");
             expected.extend(piece);
             read += peer.read(&mut received[read..read + (1 << 20)]).await.unwrap();
         }

@@ -177,7 +177,7 @@ impl Users {
 
     /// The user `default`.
     pub fn default_user(&self) -> Arc<User> {
-        self.find(DEFAULT).expect("it is always there")
+        self.find(DEFAULT).expect("the default user always exists")
     }
 
     /// All users, sorted by name.

@@ -99,7 +99,7 @@ pub async fn announce(worker: &Worker) -> Result<(), String> {
         Ok(epoch) => worker.wait_until_applied(epoch).await,
         Err(reason) if passwords.own.is_some() && passwords.published.is_empty() => {
             return Err(format!(
-                "UNKNOWN this node asks for the password now; the others will once it reaches the \
+                "UNKNOWN this node now requires the password; the others will once it reaches the \
                  catalogue ({reason})"
             ));
         }
@@ -112,7 +112,7 @@ pub async fn announce(worker: &Worker) -> Result<(), String> {
 pub async fn keep_published(worker: Rc<Worker>) {
     let (node, config) = (&worker.node, &worker.node.context.config);
     if config.password.is_some() && config.peer_secret.is_none() {
-        tracing::warn!("password is set without peer_secret: anybody who reaches the peer port can join");
+        tracing::warn!("password is set without peer_secret: anyone who can reach the peer port can join");
     }
     loop {
         let (users, catalogue) = (&node.context.users, node.context.cluster.state().catalogue.clone());

@@ -302,7 +302,7 @@ impl Permissions {
     /// Whether publishing to any channel is allowed.
     pub fn permits_all_channels(&self) -> bool {
         let publish =
-            [&b"publish"[..], b"spublish"].map(|name| Command::lookup(name).expect("it is a command"));
+            [&b"publish"[..], b"spublish"].map(|name| Command::lookup(name).expect("the command exists"));
         self.permits_channel(b"*", true) && publish.iter().all(|command| self.has(bit_of(command, &[]).0))
     }
 

@@ -68,7 +68,7 @@ impl Prober {
     fn apply(&self, node: &Node) {
         let is_locked = self.needs_password.values().any(|needs_password| *needs_password);
         if is_locked && !node.context.users.passwords().is_locked {
-            tracing::warn!("other members ask for a password: set it here too, or run NODE UPGRADE FINALIZE");
+            tracing::warn!("other members require a password: set it here too, or run NODE UPGRADE FINALIZE");
         }
         passwords::update(&node.context, |passwords| passwords.is_locked = is_locked);
     }

@@ -16,12 +16,12 @@ fn user(rules: &str) -> User {
 fn rule_error(rules: &str) -> String {
     let mut user = User::new();
     let mut results = rules.split(' ').map(|rule| user.set(rule.as_bytes()));
-    results.find_map(Result::err).expect("one of them is wrong")
+    results.find_map(Result::err).expect("one rule is invalid")
 }
 
 fn check(user: &User, line: &str) -> Result<(), Denied> {
     let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-    user.permits(Command::lookup(&arguments[0]).expect("it is a command"), &arguments)
+    user.permits(Command::lookup(&arguments[0]).expect("known command"), &arguments)
 }
 
 fn key(key: &'static str) -> Result<(), Denied> {
@@ -32,7 +32,7 @@ fn key(key: &'static str) -> Result<(), Denied> {
 fn new_user_has_no_permissions_and_full_user_is_unlimited() {
     assert_eq!(User::new().text(), "off resetchannels -@all");
     assert_eq!(check(&User::new(), "GET a"), Err(Denied::Command("get")));
-    assert_eq!(check(&User::new(), "AUTH a"), Ok(()), "that is how another user is become");
+    assert_eq!(check(&User::new(), "AUTH a"), Ok(()), "AUTH is needed to switch users");
     assert!(user("on nopass ~* +@all").is_unlimited());
     assert!(user("on nopass allkeys allcommands").is_unlimited());
     for limited in ["~* +@all -get", "~a* +@all", "%R~* +@all", "~* +@all -config|set", "~*"] {
@@ -52,7 +52,7 @@ fn commands_are_allowed_by_name_subcommand_and_category() {
     assert_eq!(check(&some, "config set x y"), Err(Denied::Command("config|set")));
     assert_eq!(check(&some, "CLIENT ID"), Ok(()));
     assert_eq!(check(&some, "CLIENT KILL x"), Err(Denied::Command("client|kill")));
-    assert_eq!(check(&some, "CLIENT NOSUCH"), Ok(()), "it is for the command to say that there is none");
+    assert_eq!(check(&some, "CLIENT NOSUCH"), Ok(()), "the command itself rejects unknown subcommands");
     let safe = user("~* +@all -@dangerous");
     assert_eq!(check(&safe, "FLUSHALL"), Err(Denied::Command("flushall")));
     assert_eq!(check(&safe, "KEYSPACE DROP a a"), Err(Denied::Command("keyspace|drop")));
@@ -77,13 +77,13 @@ fn keys_are_allowed_by_pattern_for_reading_and_for_writing() {
     assert_eq!(check(&user, "SUNIONSTORE own:1 shared:1 shared:2"), Ok(()));
     assert_eq!(check(&user, "ZUNIONSTORE own:1 2 shared:1 log:2"), key("log:2"));
     assert_eq!(check(&user, "WATCH other"), key("other"));
-    assert_eq!(check(&user, "DBSIZE"), Ok(()), "it names no key");
+    assert_eq!(check(&user, "DBSIZE"), Ok(()), "DBSIZE takes no key");
 }
 
 #[test]
 fn read_and_write_access_do_not_combine_across_patterns() {
     assert_eq!(check(&user("+@all %R~a %W~a*"), "INCR a"), key("a"));
-    assert_eq!(check(&user("+@all %R~a %W~a"), "INCR a"), Ok(()), "the same pattern is one");
+    assert_eq!(check(&user("+@all %R~a %W~a"), "INCR a"), Ok(()), "identical patterns merge");
 }
 
 #[test]
@@ -93,10 +93,10 @@ fn passwords_authenticate() {
     assert!(!all.accepts_password(&hash_password(b"three")) && !all.accepts_password(&hash_password(b"")));
     assert!(!all.is_open());
     let mut some = all.clone();
-    some.set(b"<one").expect("it has that");
+    some.set(b"<one").expect("the password exists");
     assert!(!some.accepts_password(&hash_password(b"one")) && some.accepts_password(&hash_password(b"two")));
     some.set(b"off").expect("a rule");
-    assert!(!some.accepts_password(&hash_password(b"two")), "it is off");
+    assert!(!some.accepts_password(&hash_password(b"two")), "the user is disabled");
     let hash = all.passwords().remove(0);
     assert!(
         user(&format!("on #{hash}")).accepts_password(&hash_password(b"one"))
@@ -114,18 +114,22 @@ fn passwords_authenticate() {
 #[test]
 fn selector_grants_extra_permissions() {
     let rules = parse_rules(&["on", "+@read", "~own:*", "(+set", "%W~in:*)", "(+get ~a:* ~b:*)"])
-        .expect("they are rules");
+        .expect("valid rules");
     let mut user = User::new();
-    rules.iter().for_each(|rule| user.set(rule).expect("it is one"));
+    rules.iter().for_each(|rule| user.set(rule).expect("valid rule"));
     let text = "on ~own:* resetchannels -@all +@read (%W~in:* resetchannels -@all +set) (~a:* ~b:* resetchannels -@all +get)";
     assert_eq!(user.text(), text);
     assert_eq!(User::from_record(text.as_bytes()), user);
     assert_eq!(check(&user, "GET own:1"), Ok(()));
     assert_eq!(check(&user, "GET a:1"), Ok(()));
-    assert_eq!(check(&user, "MGET a:1 own:1"), key("a:1"), "no single one allows both");
+    assert_eq!(check(&user, "MGET a:1 own:1"), key("a:1"), "no single selector allows both keys");
     assert_eq!(check(&user, "SET in:1 x"), Ok(()));
-    assert_eq!(check(&user, "SET in:1 x GET"), key("in:1"), "it would be read");
-    assert_eq!(check(&user, "SET own:1 x"), key("own:1"), "the key is nearer than the command");
+    assert_eq!(check(&user, "SET in:1 x GET"), key("in:1"), "GET needs read access");
+    assert_eq!(
+        check(&user, "SET own:1 x"),
+        key("own:1"),
+        "a key denial takes precedence over a command denial"
+    );
     assert_eq!(check(&user, "DEL in:1"), Err(Denied::Command("del")));
     assert!(!user.is_unlimited());
     user.set(b"clearselectors").expect("a rule");
@@ -148,15 +152,15 @@ fn selector_grants_extra_permissions() {
 #[test]
 fn parenthesis_ending_a_pattern_does_not_close_a_stored_selector() {
     let mut some = user("~c:* +get");
-    some.set(b"(~x) ~b:* +set +get)").expect("it is one");
+    some.set(b"(~x) ~b:* +set +get)").expect("valid rule");
     assert_eq!(some.text(), "off ~c:* resetchannels -@all +get (~x) ~b:* resetchannels -@all +set +get)");
     let again = User::from_record(&some.text());
     assert_eq!(again, some);
     assert_eq!((check(&again, "SET x) 1"), check(&again, "SET b:1 1")), (Ok(()), Ok(())));
-    assert_eq!(check(&again, "SET c:1 1"), key("c:1"), "that is for reading");
+    assert_eq!(check(&again, "SET c:1 1"), key("c:1"), "c:* allows only GET");
     // As separate words, the first is a complete selector, as in Redis, and the last is invalid.
     let words = ["(~x)", "~b:*", "+set", "+get)"];
-    let rules = super::parse_rules(&words).expect("they are rules");
+    let rules = super::parse_rules(&words).expect("valid rules");
     assert_eq!(rules, words.map(|word| word.as_bytes().to_vec()));
     assert_eq!(rule_error("+get)"), "Unknown command or category name in ACL");
     assert_eq!(rule_error("+eval|x)"), "Unknown command or category name in ACL");
@@ -208,7 +212,7 @@ fn record_from_another_version_grants_only_known_permissions() {
     assert_eq!(
         User::from_record(b"on nopass ~* +@all newrule=x"),
         User::new(),
-        "not understood: it may do nothing"
+        "an unknown rule removes all permissions"
     );
 }
 
@@ -221,14 +225,14 @@ fn the_registry_follows_the_catalogue() {
     let version = users.version();
     let texts = BTreeMap::from([(Bytes::from_static(b"alice"), user("on >pw ~a* +get").text())]);
     users.load_records(&texts);
-    assert!(users.version() > version && !users.is_current(), "these may be out of date");
+    assert!(users.version() > version && !users.is_current(), "the users may be stale");
     let version = users.version();
     users.set_current(true);
     assert!(users.version() > version && users.is_current());
     let version = users.version();
     users.load_records(&texts);
-    assert_eq!(users.version(), version, "nothing is new");
-    let alice = users.authenticate(b"alice", b"pw").expect("she comes in");
+    assert_eq!(users.version(), version, "nothing changed");
+    let alice = users.authenticate(b"alice", b"pw").expect("alice authenticates");
     assert_eq!(check(&alice, "GET b"), key("b"));
     assert_eq!(users.all().len(), 2);
     users.load_records(&BTreeMap::from([(Bytes::from_static(DEFAULT), user("off").text())]));
@@ -261,7 +265,7 @@ fn log_groups_similar_denials_and_evicts_old_entries() {
     assert_eq!((log.len(), log[0].count, log[0].created_ms, log[0].updated_ms), (2, 2, 1, 3));
     assert_eq!((&log[0].object[..], &log[0].client[..]), (&b"get"[..], "id=3"));
     users.log_denial(entry("get".into(), 4 + LOG_GROUPING_MS));
-    assert_eq!(users.log().len(), 3, "it is long ago");
+    assert_eq!(users.log().len(), 3, "the grouping window has passed");
     (0..200).for_each(|number| users.log_denial(entry(number.to_string(), 9)));
     assert_eq!(users.log().len(), MAX_LOG_ENTRIES);
     users.reset_log();
@@ -392,7 +396,7 @@ fn rules_may_name_redis_only_commands() {
     );
     assert_eq!(check(&sentinel, "PING"), Ok(()));
     assert!(sentinel.text().ends_with(b"+script|kill"), "{:?}", sentinel.text());
-    assert!(user("~* +@all -vadd -migrate").is_unlimited(), "there is nothing else to be done here");
+    assert!(user("~* +@all -vadd -migrate").is_unlimited(), "denying unimplemented commands has no effect");
     assert_eq!(rule_error("+nosuch"), "Unknown command or category name in ACL");
     assert!(User::new().set(b">correct horse").is_ok());
 }
@@ -433,7 +437,7 @@ fn script_carries_the_key_patterns_that_allow_it() {
     let rules = |user: &User, line: &str| {
         let arguments: Vec<Bytes> =
             line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        let command = Command::lookup(&arguments[0]).expect("it is a command");
+        let command = Command::lookup(&arguments[0]).expect("known command");
         let rules = user.rules_for_keys(command, &arguments)?;
         Some(
             rules
@@ -448,5 +452,5 @@ fn script_carries_the_key_patterns_that_allow_it() {
     let mut with_selector = user("~a:* -@all +fcall");
     with_selector.set(b"(~b:* +@all)").expect("a selector");
     assert_eq!(rules(&with_selector, "EVAL text 1 b:1"), both("b:*"));
-    assert_eq!(rules(&with_selector, "EVAL text 1 a:1"), Some(Vec::new()), "nothing allows it");
+    assert_eq!(rules(&with_selector, "EVAL text 1 a:1"), Some(Vec::new()), "no selector allows the script");
 }

@@ -81,7 +81,7 @@ impl User {
     pub fn unlimited_with_password(password: &[u8]) -> User {
         let mut user = User::new();
         for word in [&b"on"[..], b"~*", b"&*", b"+@all"] {
-            user.set(word).expect("these are rules");
+            user.set(word).expect("valid rules");
         }
         user.passwords.insert(hash_password(password));
         user
@@ -108,7 +108,7 @@ impl User {
             Ok(user)
         });
         parsed.unwrap_or_else(|reason| {
-            tracing::error!(reason, "a user of the catalogue is not understood and may do nothing");
+            tracing::error!(reason, "cannot parse a user in the catalogue; it gets no permissions");
             User::new()
         })
     }

@@ -146,7 +146,7 @@ fn version_rises_only_on_client_visible_changes() {
         consort_core::Time::default(),
     );
     view.set_alive(NodeId(2), true);
-    assert_eq!(version(), before, "progress is not news");
+    assert_eq!(version(), before, "progress is not visible to clients");
     assert_eq!(view.state().status(PartitionId(0)).map(|status| status.applied), Some(99));
     view.set_status(vec![status(0, Some(3))], consort_core::Time::default());
     assert_eq!(version(), before + 1);

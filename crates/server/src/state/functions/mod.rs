@@ -49,7 +49,7 @@ impl Registry {
                 None => match load_library(text, false) {
                     Ok(library) => Arc::new(library),
                     Err(reason) => {
-                        tracing::error!(?name, ?reason, "a library of functions is not understood");
+                        tracing::error!(?name, ?reason, "cannot parse a function library");
                         continue;
                     }
                 },
@@ -122,7 +122,7 @@ impl Functions {
         arguments[0] = Bytes::from_static(eval_name.as_bytes());
         let (function, read_only, text) = (Some(arguments[1].clone()), found.read_only, found.text.clone());
         arguments[1] = ScriptEnvelope { function, read_only, text, ..ScriptEnvelope::default() }.encode();
-        Ok(Command::lookup(eval_name.as_bytes()).expect("it is a command"))
+        Ok(Command::lookup(eval_name.as_bytes()).expect("known command"))
     }
 }
 
@@ -248,7 +248,7 @@ mod tests {
 
     fn apply_edit(catalogue: &mut Catalogue, edit: &Edit) -> Result<Value, String> {
         let (change, answer) = edit.change(catalogue, &Functions::default())?;
-        let Change::Libraries(changed) = change else { panic!("it is about libraries") };
+        let Change::Libraries(changed) = change else { panic!("expected a library change") };
         for (name, text) in changed {
             match text {
                 Some(text) => catalogue.libraries.insert(name, text),
@@ -274,10 +274,10 @@ mod tests {
     #[test]
     fn dump_round_trips() {
         let (mut catalogue, functions) = (Catalogue::default(), Functions::default());
-        load(&mut catalogue, ONE, false).expect("it is a library");
+        load(&mut catalogue, ONE, false).expect("valid library");
         functions.follow(&catalogue.libraries);
         let dumped = functions.registry().dump();
-        let restore = |policy| Edit::restore(&dumped, policy).expect("it was dumped just now");
+        let restore = |policy| Edit::restore(&dumped, policy).expect("valid dump");
         let refused = apply_edit(&mut catalogue, &restore(RestorePolicy::Append));
         assert_eq!(refused, Err("ERR Library 'one' already exists".into()));
         let before = std::mem::take(&mut catalogue.libraries);
@@ -307,7 +307,7 @@ mod tests {
         assert_eq!(call("fcall").unwrap_err(), Value::error("ERR Function not found"));
         for (name, text, read_only) in [("one", ONE, false), ("other", OTHER, true)] {
             functions.follow(&BTreeMap::from([(Bytes::from(name), Bytes::from(text))]));
-            let (eval_name, arguments) = call("fcall").expect("there is one");
+            let (eval_name, arguments) = call("fcall").expect("the function exists");
             let sent = ScriptEnvelope::decode(&arguments[1]);
             assert_eq!((eval_name, &sent.text[..], sent.read_only), ("eval", text.as_bytes(), read_only));
             assert_eq!(call("fcall_ro").is_ok(), read_only);

@@ -149,7 +149,7 @@ impl Scripts {
         let text = self.get(&arguments[1]).map(|(text, _)| text);
         arguments[1] = text.ok_or(Value::error("NOSCRIPT No matching script. Please use EVAL."))?;
         arguments[0] = Bytes::from_static(full.as_bytes());
-        Ok(Command::lookup(full.as_bytes()).expect("it is a command"))
+        Ok(Command::lookup(full.as_bytes()).expect("EVAL is in the command table"))
     }
 
     fn lock(&self) -> MutexGuard<'_, Pools> {
@@ -172,7 +172,7 @@ mod tests {
         let scripts = Scripts::default();
         let name = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
         assert!(resolved(&scripts, "EVALSHA", name).is_err_and(|error| error.is_error()));
-        resolved(&scripts, "EVAL", "return 1").expect("it needs no name");
+        resolved(&scripts, "EVAL", "return 1").expect("EVAL needs no cache entry");
         for name in [name.to_owned(), name.to_uppercase()] {
             let full = ["eval", "return 1", "0"].map(Bytes::from);
             assert_eq!(resolved(&scripts, "EVALSHA", &name), Ok(full.to_vec()));
@@ -186,7 +186,7 @@ mod tests {
     fn oversized_script_evicts_nothing() {
         let scripts = Scripts::default();
         let name = scripts.insert(b"return 1", Origin::Eval);
-        resolved(&scripts, "EVAL", &"x".repeat(EVALUATED_BYTES)).expect("whoever runs it refuses it");
+        resolved(&scripts, "EVAL", &"x".repeat(EVALUATED_BYTES)).expect("it is only refused when it is run");
         assert!(scripts.contains(name.as_bytes()));
     }
 

@@ -43,9 +43,9 @@ impl Client {
     /// Whether more data arrives within a short time.
     pub fn has_more(&mut self) -> bool {
         let soon = Some(std::time::Duration::from_millis(200));
-        self.stream.set_read_timeout(soon).expect("a socket takes options");
+        self.stream.set_read_timeout(soon).expect("set the read timeout");
         let has_data = !self.buffer.is_empty() || self.stream.peek(&mut [0]).is_ok_and(|count| count > 0);
-        self.stream.set_read_timeout(Some(LIMIT)).expect("a socket takes options");
+        self.stream.set_read_timeout(Some(LIMIT)).expect("set the read timeout");
         has_data
     }
 
@@ -70,7 +70,7 @@ impl Client {
 
     /// Like [`Client::call`], for arguments that may contain spaces.
     pub fn call_args(&mut self, words: &[&[u8]]) -> Value {
-        self.send(&request_of(words)).and_then(|()| self.read()).expect("the connection holds")
+        self.send(&request_of(words)).and_then(|()| self.read()).expect("the connection is open")
     }
 
     /// Sends all commands at once, then reads all replies.
@@ -79,8 +79,8 @@ impl Client {
     /// If the connection fails.
     pub fn pipeline(&mut self, commands: &[String]) -> Vec<Value> {
         let bytes: Vec<u8> = commands.iter().flat_map(|command| request(command)).collect();
-        self.send(&bytes).expect("the connection holds");
-        commands.iter().map(|_| self.read().expect("the connection holds")).collect()
+        self.send(&bytes).expect("the connection is open");
+        commands.iter().map(|_| self.read().expect("the connection is open")).collect()
     }
 }
 

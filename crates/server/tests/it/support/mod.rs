@@ -22,7 +22,7 @@ pub fn eventually<T>(description: &str, mut attempt: impl FnMut() -> Option<T>) 
         if let Some(value) = attempt() {
             return value;
         }
-        assert!(start.elapsed() < LIMIT, "{description} did not happen in {LIMIT:?}");
+        assert!(start.elapsed() < LIMIT, "timed out after {LIMIT:?} waiting for: {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

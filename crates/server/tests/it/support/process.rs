@@ -20,7 +20,7 @@ const START: &str = "CLUSTER_TEST_START";
 /// Runs a node until SIGTERM. Does nothing unless the process was started by [`Node::start`].
 pub fn run() {
     let (Ok(path), Ok(start)) = (std::env::var(CONFIG), std::env::var(START)) else { return };
-    let text = fs::read_to_string(&path).expect("the configuration is there");
+    let text = fs::read_to_string(&path).expect("read the configuration");
     let sources = Sources { file: Some((&path, &text)), ..Sources::default() };
     let config = load(sources).expect("the configuration is valid").config;
     let start = match start.as_str() {
@@ -66,7 +66,7 @@ pub struct Node {
 impl Node {
     /// Starts the process.
     pub fn start(&mut self, start: StartMode) {
-        assert!(self.child.is_none(), "it runs already");
+        assert!(self.child.is_none(), "the node is already running");
         let start = match start {
             StartMode::Normal => "normal".to_string(),
             StartMode::Bootstrap => "bootstrap".to_string(),
@@ -88,7 +88,7 @@ impl Node {
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("it runs").id()
+        self.child.as_ref().expect("the node is running").id()
     }
 
     /// Sends SIGKILL and waits for the process to exit.
@@ -115,15 +115,15 @@ impl Node {
     }
 
     fn signal(&self, signal: &str) {
-        let id = self.child.as_ref().expect("it runs").id();
+        let id = self.child.as_ref().expect("the node is running").id();
         let sent = Command::new("kill").args([signal, &id.to_string()]).status().expect("kill runs");
         assert!(sent.success());
     }
 
     /// Waits for the process to exit by itself.
     pub fn wait(&mut self) -> ExitStatus {
-        let mut child = self.child.take().expect("it runs");
-        eventually("the end of the process", || child.try_wait().expect("it can be waited for"))
+        let mut child = self.child.take().expect("the node is running");
+        eventually("the process to exit", || child.try_wait().expect("wait for the process"))
     }
 
     /// The data folder.
@@ -138,17 +138,17 @@ impl Node {
 
     /// Replaces text in the node's configuration file.
     pub fn reconfigure(&self, from: &str, to: &str) {
-        let text = fs::read_to_string(&self.config).expect("the configuration is there");
+        let text = fs::read_to_string(&self.config).expect("read the configuration");
         assert!(text.contains(from), "{from} is not in {text}");
-        fs::write(&self.config, text.replace(from, to)).expect("it can be written");
+        fs::write(&self.config, text.replace(from, to)).expect("write the configuration");
     }
 
     /// Reverses the node list in the configuration file.
     pub fn reverse_nodes(&self) {
-        let text = fs::read_to_string(&self.config).expect("the configuration is there");
+        let text = fs::read_to_string(&self.config).expect("read the configuration");
         let mut parts: Vec<&str> = text.split("[[nodes]]").collect();
         parts[1..].reverse();
-        fs::write(&self.config, parts.join("[[nodes]]")).expect("it can be written");
+        fs::write(&self.config, parts.join("[[nodes]]")).expect("write the configuration");
     }
 
     /// Connects to the node, waiting until it listens.
@@ -188,7 +188,7 @@ impl Cluster {
         let nodes = (0..count).map(|index| {
             let name = format!("n{index}");
             let folder = folder.join(&name);
-            fs::create_dir_all(&folder).expect("a temporary folder can be made");
+            fs::create_dir_all(&folder).expect("create a temporary folder");
             let config = folder.join("consort.toml");
             let data = folder.join("data");
             let head = format!("cluster = \"test\"\nname = \"{name}\"\ndata = \"{}\"\n", data.display());
@@ -211,7 +211,7 @@ impl Cluster {
         let index = self.nodes.len();
         let name = format!("n{index}");
         let folder = self.folder.join(&name);
-        fs::create_dir_all(&folder).expect("a temporary folder can be made");
+        fs::create_dir_all(&folder).expect("create a temporary folder");
         let (config, data) = (folder.join("consort.toml"), folder.join("data"));
         let ports = free_ports(2);
         let (client, peer) = (ports[0], ports[1]);
@@ -262,7 +262,7 @@ impl Cluster {
             node.kill();
             let path = node.data().join("node.toml");
             let identity = fs::read_to_string(&path).expect("the folder is formatted");
-            fs::write(&path, identity.replace("version = 3", "version = 2")).expect("it can be written");
+            fs::write(&path, identity.replace("version = 3", "version = 2")).expect("write node.toml");
         }
         for node in &mut cluster.nodes {
             node.start(StartMode::Normal);

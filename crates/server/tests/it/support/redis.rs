@@ -43,7 +43,7 @@ impl Redis {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Some(None),
                 Err(error) => panic!("redis-server does not start: {error}"),
             };
-            let is_up = eventually("redis-server listens or ends", || match redis.process.try_wait() {
+            let is_up = eventually("redis-server to listen or exit", || match redis.process.try_wait() {
                 Ok(None) => Client::connect(port).ok().map(|_| true),
                 _ => Some(false),
             });
@@ -67,7 +67,7 @@ impl Redis {
     }
 
     pub fn client(&self) -> Client {
-        Client::connect(self.port).expect("redis-server takes connections")
+        Client::connect(self.port).expect("redis-server accepts connections")
     }
 }
 
@@ -123,7 +123,7 @@ fn scores(reply: Value) -> Value {
         Value::Bulk(text) => Value::Double(
             std::str::from_utf8(&text).ok().and_then(|text| text.parse().ok()).expect("a score"),
         ),
-        other => panic!("{other:?} is no score"),
+        other => panic!("{other:?} is not a score"),
     };
     let each = elements.into_iter().enumerate();
     Value::Array(each.map(|(index, value)| if index % 2 == 1 { number(value) } else { value }).collect())

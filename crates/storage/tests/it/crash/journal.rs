@@ -234,7 +234,7 @@ impl World {
         }
         match result {
             Ok(()) => Ok(()),
-            Err(AppendError::Full) => panic!("there is room"),
+            Err(AppendError::Full) => panic!("disk has space"),
             Err(_) => Err(()),
         }
     }
@@ -298,7 +298,7 @@ impl World {
                 self.candidates = with_snapshot;
                 Ok(())
             }
-            Err(SnapshotError::Full) => panic!("there is room"),
+            Err(SnapshotError::Full) => panic!("disk has space"),
             Err(SnapshotError::Failed(_)) => {
                 self.candidates.extend(with_snapshot);
                 Err(())
@@ -323,7 +323,7 @@ impl World {
                 },
             };
             if result.is_err() {
-                assert!(self.disk.is_stopped(), "nothing fails of itself");
+                assert!(self.disk.is_stopped(), "only injected faults may cause errors");
                 self.stopped += 1;
                 return;
             }

@@ -185,7 +185,7 @@ impl World {
     }
 
     fn stopped(&mut self) {
-        assert!(self.disk.is_stopped(), "nothing fails of itself");
+        assert!(self.disk.is_stopped(), "only injected faults may cause errors");
         self.coverage.stopped_in_work += 1;
     }
 

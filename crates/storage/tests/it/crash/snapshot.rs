@@ -97,7 +97,7 @@ impl World {
                 }
             };
             match result {
-                Ok(written) => assert!(written, "nothing was given up"),
+                Ok(written) => assert!(written, "snapshot was not aborted"),
                 Err(SnapshotError::Full) => {
                     self.full += 1;
                     unfinished.remove(&key);
@@ -122,7 +122,7 @@ impl World {
     ) -> Result<bool, SnapshotError> {
         let meta = vec![7; self.random.below(20) as usize];
         let result = snapshots.finish(key.0, key.1, sequence, &meta);
-        let candidates = self.candidates.get_mut(&key.0).expect("checked at the opening");
+        let candidates = self.candidates.get_mut(&key.0).expect("candidates are set on open");
         match &result {
             Ok(true) => {
                 self.finished += 1;

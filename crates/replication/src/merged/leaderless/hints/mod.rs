@@ -173,7 +173,7 @@ impl Hints {
         };
         for entry in recovered.entries.into_entries() {
             let Ok(mutation) = CrdtMutation::decode(&entry.payload) else {
-                panic!("the hints of group {:08x} hold something else", group.0);
+                panic!("the hint log of group {:08x} contains an invalid entry", group.0);
             };
             // When it arrived, its predecessors were stored here or held by all members.
             hints.vector.raise(mutation.dot.origin, mutation.dot.counter);

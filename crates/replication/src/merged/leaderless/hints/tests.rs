@@ -137,25 +137,28 @@ fn hint_is_handed_off_and_dropped_once_all_members_hold_it() {
     assert!(matches!(emitted.sent[..], [.., (_, Message::QuorumQuery { .. })]), "{emitted:?}");
     report(&mut hints, MEMBERS[0], &[(1, 2)], at(501));
     report(&mut hints, MEMBERS[1], &[], at(501));
-    assert!(finish(&mut hints, at(502)).handed_off(MEMBERS[1]).is_empty(), "others may be about to");
+    assert!(
+        finish(&mut hints, at(502)).handed_off(MEMBERS[1]).is_empty(),
+        "its peers may be about to send them"
+    );
     report(&mut hints, MEMBERS[1], &[], at(1600));
     assert_eq!(finish(&mut hints, at(1600)).handed_off(MEMBERS[1]), [one.clone(), two.clone()]);
     report(&mut hints, MEMBERS[1], &[(1, 2)], at(1650));
     finish(&mut hints, at(1650));
-    assert_eq!(hints.status().hints, 2, "the third has said nothing");
+    assert_eq!(hints.status().hints, 2, "the third member has not reported");
     // The third member starts a quorum round for a client.
     let round = Round { incarnation: 1, number: 1 };
     let ask = Message::QuorumQuery { round, vector: vector(&[(1, 1)]) };
     let emitted = receive(&mut hints, MEMBERS[2], ask, at(1700));
     assert_eq!(emitted.handed_off(MEMBERS[2]), [two]);
     finish(&mut hints, at(1700));
-    assert_eq!(hints.status().hints, 2, "what it has applied may not be durable");
+    assert_eq!(hints.status().hints, 2, "its applied vector may not be durable");
     report(&mut hints, MEMBERS[2], &[(1, 2)], at(1800));
     finish(&mut hints, at(1800));
     assert_eq!(hints.status().hints, 0);
     assert!(!hints.is_done(at(1801)));
     finish(&mut hints, at(13_000));
-    assert!(hints.is_done(at(25_000)), "nobody counts on it any more");
+    assert!(hints.is_done(at(25_000)), "no member relies on it any more");
 }
 
 #[test]
@@ -167,13 +170,13 @@ fn full_store_refuses_new_hints_and_keeps_existing_ones() {
     finish(&mut hints, at(0));
     hints.persisted(PersistToken(9));
     let emitted = finish(&mut hints, at(1));
-    let (holds, accepts_more) = emitted.last_ack(MEMBERS[0]).expect("an answer");
+    let (holds, accepts_more) = emitted.last_ack(MEMBERS[0]).expect("an acknowledgement");
     assert!(!accepts_more && holds.get(1) < 4, "{holds:?}");
     let held = hints.status().hints;
     assert_eq!(held, holds.get(1));
     hint(&mut hints, &[], all.clone(), at(100_000));
     finish(&mut hints, at(100_000));
-    assert_eq!(hints.status().hints, held, "not for its size, and not for its age");
+    assert_eq!(hints.status().hints, held, "hints are not dropped for size or age");
     for node in MEMBERS {
         report(&mut hints, node, &[(1, 9)], at(100_001));
     }
@@ -188,7 +191,7 @@ fn full_store_refuses_new_hints_and_keeps_existing_ones() {
     );
     hints.set_refusing(true);
     hint(&mut hints, &[(1, 9)], vec![mutation(1, 11, &[(1, 10)])], at(100_003));
-    assert_eq!(hints.status().hints, 1, "the node is to go");
+    assert_eq!(hints.status().hints, 1, "a leaving node refuses hints");
 }
 
 #[test]

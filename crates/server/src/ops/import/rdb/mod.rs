@@ -21,7 +21,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 const MAX_PARTS: usize = 10_000;
 const MAX_PARTS_BYTES: usize = 1 << 20;
 /// Describes an unsupported hash with field expiry.
-pub const EXPIRING_HASH: &str = "a hash with fields that end";
+pub const EXPIRING_HASH: &str = "a hash with field expiry";
 
 /// An item of a snapshot.
 #[derive(Debug, PartialEq, Eq)]
@@ -120,7 +120,7 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
             (false, Some(2..=14)) | (true, Some(80)) => {
                 Ok(RdbReader { input, is_valkey, wanted_database: database, prefix, database: 0, rest: None })
             }
-            _ => malformed(format!("no version that is known, but '{}'", header.escape_ascii())),
+            _ => malformed(format!("unknown version '{}'", header.escape_ascii())),
         }
     }
 
@@ -210,7 +210,7 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
                 18 => match (self.length().await?, self.string().await?) {
                     (1, node) => parts.push(node),
                     (2, node) => parts.extend(unpack_parts(packed::listpack, &node)?),
-                    (form, _) => return malformed(format!("a part of a list in the unknown form {form}")),
+                    (form, _) => return malformed(format!("a list node in the unknown format {form}")),
                 },
                 11 => parts.extend(unpack_parts(packed::intset, &self.string().await?)?),
                 10 | 12 | 13 | 14 => parts.extend(unpack_parts(packed::ziplist, &self.string().await?)?),
@@ -219,7 +219,7 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
             bytes += parts[start..].iter().map(Bytes::len).sum::<usize>();
         }
         if matches!(rest.kind, Kind::Hash | Kind::SortedSet) && parts.len() % 2 == 1 {
-            return malformed("a collection of pairs with half a pair");
+            return malformed("a collection of pairs with an odd number of elements");
         }
         self.rest = Some(rest).filter(|rest| rest.count > 0);
         Ok(parts)
@@ -251,7 +251,7 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
         match code {
             7 => {
                 self.skip_module().await?;
-                Ok("something of a module")
+                Ok("a module value")
             }
             22 if self.is_valkey => {
                 for _ in 0..self.length().await? {
@@ -280,7 +280,7 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
             }
             _ => {
                 let key = key.escape_ascii();
-                malformed(format!("the key '{key}' holds something of the unknown kind {code}"))
+                malformed(format!("the key '{key}' has the unknown type {code}"))
             }
         }
     }
@@ -304,7 +304,7 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
             match self.length().await? {
                 0 | 3 => self.skip_strings(1).await?,
                 1 | 2 => self.skip(8).await?,
-                other => return malformed(format!("an element of an array in the unknown form {other}")),
+                other => return malformed(format!("an array element in the unknown format {other}")),
             }
         }
         Ok(())
@@ -325,7 +325,7 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
                 3 => self.skip(4).await?,
                 4 => self.skip(8).await?,
                 5 => self.skip_strings(1).await?,
-                other => return malformed(format!("a part of a module's data in the unknown form {other}")),
+                other => return malformed(format!("module data in the unknown format {other}")),
             }
         }
     }
@@ -333,7 +333,7 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
     async fn length(&mut self) -> Result<u64, Error> {
         match self.length_or_encoding().await? {
             Length::Plain(length) => Ok(length),
-            Length::Encoded(_) => malformed("an encoded string where a length ought to be"),
+            Length::Encoded(_) => malformed("an encoded string where a length was expected"),
         }
     }
 
@@ -621,11 +621,11 @@ mod tests {
             "1900204aa9d10100001d1d00000006008161020101f400204aa9d10100000981620202010001ff";
         for (whole, kind) in [
             (redis(&entry_from_dump(array)), "an array"),
-            (redis(&entry_from_dump(vectors)), "something of a module"),
-            (redis(&entry_from_dump(expiring_fields)), "a hash with fields that end"),
+            (redis(&entry_from_dump(vectors)), "a module value"),
+            (redis(&entry_from_dump(expiring_fields)), "a hash with field expiry"),
             (
                 valkey(&entry_from_dump("16020161c00100204aa9d10100000162c002ffffffffffffffff")),
-                "a hash with fields that end",
+                "a hash with field expiry",
             ),
         ] {
             let expected = [Item::Unsupported { key: "o".into(), kind }, string("k", "v", None)];
@@ -688,6 +688,6 @@ mod tests {
                 Err(_) => bad += 1,
             }
         }
-        assert!(good > 100 && bad > 100, "{good} of them could be read, {bad} not");
+        assert!(good > 100 && bad > 100, "{good} were readable, {bad} were not");
     }
 }

@@ -21,7 +21,7 @@ const WITH_RETURNED: u8 = 27;
 const IS_DELETED: i64 = 1;
 const HAS_SAME_FIELDS: i64 = 2;
 
-const MALFORMED_NODE: &str = "a node of a stream that is none";
+const MALFORMED_NODE: &str = "a malformed stream node";
 
 impl<R: AsyncRead + Unpin> RdbReader<R> {
     /// Reads the entries of one node.
@@ -86,7 +86,7 @@ impl<R: AsyncRead + Unpin> RdbReader<R> {
             for _ in 0..self.length().await? {
                 let id = Id(self.input.read_u128().await?);
                 let Some((at_ms, times)) = delivered.remove(&id) else {
-                    return malformed("a consumer that has what its group does not know of");
+                    return malformed("a consumer with a pending entry that its group lacks");
                 };
                 parts.extend(pending_elements(number, id, Delivery { consumer, at_ms, count: times }));
             }
