@@ -27,9 +27,10 @@ use consort_core::{PartitionId, Time};
 use consort_data::rdb::Dumped;
 use consort_data::table::{first_position, slot_of};
 use consort_data::{KeyLocation, KeyLocator, Position, glob};
-use consort_resp::Value;
-use serde::{Deserialize, Serialize};
 
+use crate::model::export::{
+    End, ExportBatch, ExportReply, ExportRequest, KEY_OVERHEAD_BYTES, LogPosition, Page,
+};
 use crate::model::placement::Placement;
 use crate::model::request::{Admin, Call, Reply};
 use crate::ordered::CHILD_FIRST_INDEX;
@@ -44,115 +45,6 @@ const MAX_LARGE_REQUESTS: usize = 16;
 /// Limits the export rate of a large, frequently changed value, because each copy is complete and blocks its
 /// leader.
 const KEY_BYTES_PER_MS: usize = 20_000;
-pub const MAX_VALUE_BYTES: usize = 128 << 20;
-/// The approximate memory overhead of a queued key.
-pub(crate) const KEY_OVERHEAD_BYTES: usize = 64;
-
-/// The position of an entry in a group's log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogPosition {
-    pub term: u64,
-    pub index: u64,
-}
-
-/// A request to a group's leader.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExportRequest {
-    /// The position of the previous reply; `None` if earlier changes are irrelevant.
-    pub since: Option<LogPosition>,
-    /// The keys whose values to fetch.
-    pub keys: Vec<Bytes>,
-    /// The table position from which to list keys.
-    pub list_from: Option<Position>,
-}
-
-/// The leader's reply.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ExportReply {
-    Batch(ExportBatch),
-    Ended(End),
-}
-
-/// Changes, values and keys, all read from one state.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExportBatch {
-    /// The last entry applied to that state.
-    pub position: LogPosition,
-    /// The keys written after the request's position.
-    pub changed: Vec<Bytes>,
-    /// The `DUMP` payload and expiry time for a prefix of the requested keys, as far as they belong to this
-    /// group and fit.
-    pub values: Vec<Option<(Bytes, Option<u64>)>>,
-    /// Also `None` if the requested position does not belong to this group.
-    pub page: Option<Page>,
-}
-
-/// A page of a keyspace's keys, in position order.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Page {
-    pub keys: Vec<Bytes>,
-    /// The start of the next page, in this group or the next; `None` at the end.
-    pub next: Option<Position>,
-}
-
-/// The reason why an export ended. A new export can be started, but [`End::Merged`] and [`End::TooLarge`]
-/// will recur.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum End {
-    /// A leader cannot list all keys written since the last poll.
-    Behind,
-    /// A failover lost writes that may already have been exported.
-    RolledBack,
-    /// A keyspace was created or dropped, which hides or reveals keys without any write.
-    Keyspaces,
-    /// A value exceeds [`MAX_VALUE_BYTES`].
-    TooLarge,
-    /// The patterns may match keys of a merged keyspace, which has no log to follow.
-    Merged,
-    /// The queue of changed keys exceeded its limit.
-    TooSlow,
-}
-
-impl std::fmt::Display for End {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            End::Behind => {
-                "a leader cannot list all keys written since the last poll: they were flushed, or there \
-                 were too many"
-            }
-            End::RolledBack => "a failover lost writes that the replica may have received",
-            End::Keyspaces => "a keyspace was created or dropped",
-            End::TooLarge => "a value exceeds 128 MiB, and exporting it would block its leader for too long",
-            End::Merged => {
-                "its user may read keys of a multi-primary or leaderless keyspace, which cannot be \
-                 exported: configure a user that can read only other keys (masteruser)"
-            }
-            End::TooSlow => "it is too far behind: the changed keys exceed limits.output_buffer_bytes",
-        })
-    }
-}
-
-impl ExportRequest {
-    pub(crate) fn encode(&self) -> Bytes {
-        postcard::to_allocvec(self).expect("all fields are serializable").into()
-    }
-
-    pub(crate) fn decode(bytes: &[u8]) -> Option<ExportRequest> {
-        postcard::from_bytes(bytes).ok()
-    }
-}
-
-impl ExportReply {
-    pub(crate) fn encode(&self) -> Bytes {
-        postcard::to_allocvec(self).expect("all fields are serializable").into()
-    }
-
-    /// Decodes a shard's reply; `None` if the request failed.
-    pub fn from_reply(reply: &Reply) -> Option<ExportReply> {
-        let Reply::Done(Value::Bulk(bytes)) = reply else { return None };
-        postcard::from_bytes(bytes).ok()
-    }
-}
 
 /// An output of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -348,16 +240,15 @@ impl Export {
     ) -> Result<(), End> {
         let Some(group) = self.groups.get_mut(&id) else { return Ok(()) };
         let Some(in_flight) = group.in_flight.take() else { return Ok(()) };
-        let ExportBatch { position: update_placement, changed, values, page } =
-            match ExportReply::from_reply(reply) {
-                Some(ExportReply::Batch(batch)) => batch,
-                Some(ExportReply::Ended(end)) => return Err(end),
-                None => {
-                    (group.has_failed, group.poll_at) = (true, now + MIN_POLL_INTERVAL);
-                    return Ok(());
-                }
-            };
-        (group.since, group.fresh_at) = (Some(update_placement), Some(in_flight.at));
+        let ExportBatch { position, changed, values, page } = match ExportReply::from_reply(reply) {
+            Some(ExportReply::Batch(batch)) => batch,
+            Some(ExportReply::Ended(end)) => return Err(end),
+            None => {
+                (group.has_failed, group.poll_at) = (true, now + MIN_POLL_INTERVAL);
+                return Ok(());
+            }
+        };
+        (group.since, group.fresh_at) = (Some(position), Some(in_flight.at));
         // Missing results mean that the slots were split off; a later placement will show it.
         group.has_failed = in_flight.for_values && values.is_empty() || in_flight.for_page && page.is_none();
         group.pause = match changed.is_empty() {

@@ -2,6 +2,7 @@
 
 pub mod cluster_clock;
 pub mod consistency;
+pub mod export;
 pub mod placement;
 pub mod policy;
 pub mod replica_set;

@@ -6,8 +6,8 @@ use consort_data::{Command, Kind};
 use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 
-use crate::client::export::ExportRequest;
 use crate::model::consistency::{Consistency, SessionPosition};
+use crate::model::export::ExportRequest;
 use crate::model::replica_set::Quorum;
 
 /// An id assigned by the worker to match a reply to its request.
@@ -98,7 +98,7 @@ pub enum Admin {
     /// seen.
     SessionPosition,
     /// Fetches the keys changed since a log position, and current values. The reply is an
-    /// [`Answer`](crate::client::export::Answer).
+    /// [`ExportReply`](crate::model::export::ExportReply).
     Export(Box<ExportRequest>),
     /// Returns an array of the group's lost writes stored on this node, whether or not it leads.
     Lost { node: NodeId },

@@ -18,7 +18,7 @@ use consort_raft::Bug;
 
 use super::Replica;
 use super::payload::Payload;
-use crate::client::export::{
+use crate::model::export::{
     End, ExportBatch, ExportReply, ExportRequest, KEY_OVERHEAD_BYTES, LogPosition, MAX_VALUE_BYTES, Page,
 };
 

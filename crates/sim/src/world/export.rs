@@ -11,8 +11,9 @@ use consort_core::{PartitionId, Time};
 use consort_data::KeyLocator;
 use consort_data::rdb::Dumped;
 use consort_replication::Reply;
-use consort_replication::client::export::{End, Export, ExportReply, Step};
+use consort_replication::client::export::{Export, Step};
 use consort_replication::contract::Input;
+use consort_replication::model::export::{End, ExportReply};
 use consort_replication::model::request::RequestId;
 
 use super::stages::Stage;

@@ -6,8 +6,8 @@ use consort_data::{Command, Kind};
 use consort_raft::group::Acknowledgement;
 use consort_resp::{Limits, Protocol, Value, ValueDecoder};
 
-use crate::client::export::ExportRequest;
 use crate::model::consistency::{Consistency, SessionPosition};
+use crate::model::export::ExportRequest;
 use crate::model::replica_set::{Level, Quorum};
 use crate::model::request::{Admin, Call};
 
