@@ -171,6 +171,7 @@ impl Cluster {
             partition_count: 0,
             keyspaces: 0,
             call: Call::Command { command, arguments, token: None },
+            options: None,
             deadline: Time::NEVER,
             ordered: false,
         }));

@@ -158,6 +158,7 @@ impl LargeCluster {
             partition_count,
             keyspaces: 0,
             call,
+            options: None,
             deadline,
             ordered: false,
         };

@@ -1,3 +1,4 @@
 //! Pure client-side logic that the server and the simulator share.
 
 pub mod export;
+pub mod session;

@@ -106,8 +106,7 @@ pub enum Output {
     Fetch { partition: PartitionId, from: u64, to: u64, max_bytes: usize },
     /// Writes part of a snapshot file.
     Snapshot(SnapshotWrite),
-    /// Answers a request. For a [`Call::WithConsistency`], `position` is the resulting session position and
-    /// its group.
+    /// Answers a request. If it asked for one, `position` is the resulting session position and its group.
     Reply { id: RequestId, reply: Reply, position: Option<(PartitionId, SessionPosition)> },
     /// An event for logs, metrics and oracles.
     Event(Event),

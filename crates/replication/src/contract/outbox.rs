@@ -4,21 +4,18 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use consort_core::{Batch, Lost, NodeId, PartitionId, Time, Urgency, Write};
 use consort_data::Command;
 use consort_raft as raft;
-use consort_raft::group::{Acknowledgement, ReconfigurationRequest};
+use consort_raft::group::ReconfigurationRequest;
 
-use super::wire::call::encode_call;
 use crate::catalogue::Report;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::wire::Message;
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::placement::Placement;
-use crate::model::replica_set::Quorum;
-use crate::model::request::{Call, Reply, RequestId};
+use crate::model::request::{Call, Reply, RequestId, RequestOptions};
 use crate::ordered::split::ChildState;
 
 /// The destination of a reply.
@@ -49,69 +46,6 @@ impl Requester {
     }
 }
 
-/// Per-request options that override the keyspace's settings.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RequestOptions {
-    /// The acknowledgement level, used if it is stricter than the keyspace's.
-    pub ack_level: Option<Acknowledgement>,
-    /// The quorum sizes, if the client set them.
-    pub quorum: Option<Quorum>,
-    /// The consistency level of a read.
-    pub consistency: Option<Consistency>,
-    /// The read has been upgraded to `strong`.
-    pub strict: bool,
-    /// Whether the reply carries the session position.
-    pub wants_position: bool,
-    /// The session position that the replica must have reached.
-    pub position: Option<SessionPosition>,
-}
-
-impl RequestOptions {
-    /// Splits a wrapped call into the inner call and its options.
-    pub fn unwrap_call(mut call: Call) -> (Call, RequestOptions) {
-        let mut options = RequestOptions::default();
-        loop {
-            call = match call {
-                Call::WithAckLevel { ack_level, call } => {
-                    options.ack_level = Some(ack_level);
-                    *call
-                }
-                Call::Quorum { quorum, call } => {
-                    options.quorum = Some(quorum);
-                    *call
-                }
-                Call::WithConsistency { consistency, call } => {
-                    (options.consistency, options.wants_position) = (consistency, true);
-                    *call
-                }
-                Call::After { position, call } => {
-                    options.position = Some(position);
-                    *call
-                }
-                call => return (call, options),
-            }
-        }
-    }
-
-    /// Wraps a call in these options.
-    pub fn wrap_call(self, mut call: Call) -> Call {
-        if let Some(position) = self.position {
-            call = Call::After { position, call: Box::new(call) };
-        }
-        if self.wants_position {
-            let consistency = if self.strict { Some(Consistency::Strong) } else { self.consistency };
-            call = Call::WithConsistency { consistency, call: Box::new(call) };
-        }
-        if let Some(quorum) = self.quorum {
-            call = Call::Quorum { quorum, call: Box::new(call) };
-        }
-        if let Some(ack_level) = self.ack_level {
-            call = Call::WithAckLevel { ack_level, call: Box::new(call) };
-        }
-        call
-    }
-}
-
 /// A request being processed by this shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Work {
@@ -132,11 +66,6 @@ pub(crate) struct Work {
 }
 
 impl Work {
-    /// Encodes the call with its options.
-    pub fn encode_call(&self) -> Bytes {
-        encode_call(&self.options.clone().wrap_call(self.call.clone()))
-    }
-
     /// The consistency level, if this is a weak read. `WATCH` never is one, because its fingerprints are
     /// compared where the transaction runs.
     pub fn weak_level(&self) -> Option<Consistency> {

@@ -23,10 +23,10 @@ use super::Replica;
 use super::escrow::EscrowShortfall;
 use crate::contract::Output;
 use crate::contract::event::Event;
-use crate::contract::outbox::{Outbox, RequestOptions, Requester, Work};
+use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::replica_set::Level;
-use crate::model::request::{Admin, Call, Reply};
+use crate::model::request::{Admin, Call, Reply, RequestOptions};
 
 /// How long the reply to a session position request waits for durability.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -241,12 +241,6 @@ impl Replica {
                 let admin = admin.clone();
                 self.admin(work.requester, &admin, now, outbox);
             }
-            Call::WithAckLevel { .. }
-            | Call::Quorum { .. }
-            | Call::WithConsistency { .. }
-            | Call::After { .. } => {
-                unreachable!("the shard unwraps request options")
-            }
         }
     }
 
@@ -362,12 +356,7 @@ impl Replica {
                 let fingerprints = keys.iter().map(|key| consort_data::fingerprint(key, &view).to_le_bytes());
                 Value::Array(fingerprints.map(|print| Value::Bulk(Bytes::copy_from_slice(&print))).collect())
             }
-            Call::Transaction { .. }
-            | Call::Admin(_)
-            | Call::WithAckLevel { .. }
-            | Call::Quorum { .. }
-            | Call::WithConsistency { .. }
-            | Call::After { .. } => {
+            Call::Transaction { .. } | Call::Admin(_) => {
                 unreachable!("not a read")
             }
         };

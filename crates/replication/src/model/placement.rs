@@ -1,7 +1,7 @@
 //! The assignment of slots to partitions and of partitions to nodes. The catalogue derives a placement for
 //! each epoch.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -167,18 +167,6 @@ impl Placement {
         match self.replica_sets.get(&partition)?.leaderless {
             None => level.refusal(StrategyKind::MultiPrimary, false),
             Some(options) => level.refusal(StrategyKind::Leaderless, options.sloppy),
-        }
-    }
-
-    /// Extends a session's `used` partitions with the children split off since the partition count was
-    /// `partition_count`, because its writes may now be there.
-    pub fn with_children(&self, used: &mut BTreeSet<PartitionId>, partition_count: u32) {
-        let first = self.partitions.len() - self.parents.len().min(self.partitions.len());
-        for (number, parent) in self.parents.iter().enumerate() {
-            let child = PartitionId((first + number) as u32);
-            if child.0 >= partition_count && used.contains(parent) {
-                used.insert(child);
-            }
         }
     }
 

@@ -29,6 +29,8 @@ pub struct Request {
     /// The value of [`Placement::keyspaces_numbered`] when the request was routed.
     pub keyspaces: u16,
     pub call: Call,
+    /// `None` stands for the default options. The box keeps [`Input`](crate::Input) small.
+    pub options: Option<Box<RequestOptions>>,
     /// After this time, a proposed write is answered as unknown and any other request is refused.
     pub deadline: Time,
     /// Whether the connection has other requests for this partition in flight or queued behind this one. If
@@ -38,6 +40,30 @@ pub struct Request {
     pub ordered: bool,
 }
 
+/// Per-request options that override the keyspace's settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RequestOptions {
+    /// The acknowledgement level of a write, used if it is stricter than the keyspace's.
+    pub ack_level: Option<Acknowledgement>,
+    /// The quorum sizes of a `leaderless` request, if the client set them.
+    pub quorum: Option<Quorum>,
+    /// The consistency level of a read. It is forwarded only together with `wants_position`.
+    pub consistency: Option<Consistency>,
+    /// A replica has upgraded the read to `strong`.
+    pub strict: bool,
+    /// Whether the reply carries the new session position.
+    pub wants_position: bool,
+    /// The session position. A replica that is behind it waits or forwards the request.
+    pub position: Option<SessionPosition>,
+}
+
+impl RequestOptions {
+    /// Converts to the form of [`Request::options`], without allocating for the defaults.
+    pub fn boxed(self) -> Option<Box<RequestOptions>> {
+        (self != RequestOptions::default()).then(|| Box::new(self))
+    }
+}
+
 /// The operation of a request.
 #[derive(Clone, Debug)]
 pub enum Call {
@@ -45,33 +71,10 @@ pub enum Call {
     Command { command: &'static Command, arguments: Vec<Bytes>, token: Option<Bytes> },
     /// `MULTI ... EXEC`.
     Transaction { commands: Vec<(&'static Command, Vec<Bytes>)>, watches: Vec<Watch> },
-    /// A `primary-replica` write with a stricter acknowledgement level than its keyspace's.
-    WithAckLevel { ack_level: Acknowledgement, call: Box<Call> },
-    /// A `leaderless` request with quorums chosen by the client.
-    Quorum { quorum: Quorum, call: Box<Call> },
-    /// A session request with this consistency level, or the keyspace's default. The reply carries the new
-    /// session position.
-    WithConsistency { consistency: Option<Consistency>, call: Box<Call> },
     /// `WATCH`: the reply is an array with one 16-byte little-endian bulk string per key.
     Fingerprint { keys: Vec<Bytes> },
-    /// A request with a session position. A replica that is behind it waits or forwards the request.
-    After { position: SessionPosition, call: Box<Call> },
     /// An admin command for this partition's leader.
     Admin(Admin),
-}
-
-impl Call {
-    /// Returns the single command inside any wrappers, or `None` for other calls.
-    pub fn command(&self) -> Option<(&'static Command, &[Bytes])> {
-        match self {
-            Call::Command { command, arguments, .. } => Some((command, arguments)),
-            Call::WithAckLevel { call, .. }
-            | Call::Quorum { call, .. }
-            | Call::WithConsistency { call, .. }
-            | Call::After { call, .. } => call.command(),
-            Call::Transaction { .. } | Call::Fingerprint { .. } | Call::Admin(_) => None,
-        }
-    }
 }
 
 /// The reply to [`Admin::Wait`] from a primary whose term differs from the requested one.
@@ -87,8 +90,8 @@ pub enum Admin {
     /// has changed, because writes of the old term may be lost.
     ///
     /// With `durably` (`WAITAOF`), counts copies on disk including the primary's, and none until the
-    /// primary's is on disk. In a merged group the call is wrapped in [`Call::After`], and counts the
-    /// replicas that have reached the session position, which includes the session's writes.
+    /// primary's is on disk. In a merged group, counts the replicas that have reached
+    /// [`RequestOptions::position`], which includes the session's writes.
     Wait { term: u64, copies: u32, milliseconds: u32, durably: bool },
     /// Waits for a blocking pop or stream read. Replies 1 once one of the keys holds an applied value of this
     /// kind, or 0 on timeout. Each element wakes one waiter, the longest-waiting first. For streams, `known`

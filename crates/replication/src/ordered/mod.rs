@@ -282,12 +282,6 @@ impl Replica {
             Call::Fingerprint { .. } => self.read(work, now, outbox),
             Call::Command { .. } | Call::Transaction { .. } => self.write(work, now, outbox),
             Call::Admin(_) => self.admin(work, now, outbox),
-            Call::WithAckLevel { .. }
-            | Call::Quorum { .. }
-            | Call::WithConsistency { .. }
-            | Call::After { .. } => {
-                unreachable!("the shard unwraps request options")
-            }
         }
     }
 

@@ -316,12 +316,7 @@ impl Replica {
                 }
             }
             Call::Fingerprint { keys } => keys.iter().filter_map(|key| self.pending.position_of(key)).max(),
-            Call::Transaction { .. }
-            | Call::Admin(_)
-            | Call::WithAckLevel { .. }
-            | Call::Quorum { .. }
-            | Call::WithConsistency { .. }
-            | Call::After { .. } => None,
+            Call::Transaction { .. } | Call::Admin(_) => None,
         };
         position.unwrap_or(0)
     }
@@ -623,12 +618,7 @@ impl Replica {
                     .collect();
                 Answer { reply: Value::Array(fingerprints), expired: Vec::new() }
             }
-            Call::Transaction { .. }
-            | Call::Admin(_)
-            | Call::WithAckLevel { .. }
-            | Call::Quorum { .. }
-            | Call::WithConsistency { .. }
-            | Call::After { .. } => {
+            Call::Transaction { .. } | Call::Admin(_) => {
                 unreachable!("not a read")
             }
         }

@@ -132,10 +132,6 @@ pub(crate) fn destination_of(call: &Call, locations: &dyn KeyLocator) -> Destina
     };
     match call {
         Call::Admin(_) => Destination::Any,
-        Call::WithAckLevel { call, .. }
-        | Call::Quorum { call, .. }
-        | Call::WithConsistency { call, .. }
-        | Call::After { call, .. } => destination_of(call, locations),
         Call::Command { command, arguments, .. } => one(command, arguments),
         Call::Fingerprint { keys } => together(&mut keys.iter().map(|key| locations.location_of(key))),
         Call::Transaction { commands, watches } => {

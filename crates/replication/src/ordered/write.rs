@@ -157,12 +157,7 @@ impl Replica {
                     false => Prepared::reply_only(Value::NullArray),
                 }
             }
-            Call::Fingerprint { .. }
-            | Call::Admin(_)
-            | Call::WithAckLevel { .. }
-            | Call::Quorum { .. }
-            | Call::WithConsistency { .. }
-            | Call::After { .. } => {
+            Call::Fingerprint { .. } | Call::Admin(_) => {
                 unreachable!("not a write")
             }
         }

@@ -48,7 +48,7 @@ use self::splits::PendingChildren;
 use crate::catalogue::Catalogue;
 use crate::causal::hlc::MedianClock;
 use crate::contract::event::SharedNotificationFilter;
-use crate::contract::outbox::{DurabilityBarrier, Outbox, RequestOptions, Requester, Work, is_read};
+use crate::contract::outbox::{DurabilityBarrier, Outbox, Requester, Work, is_read};
 pub use crate::contract::recovered::{Recovered, SnapshotContent};
 use crate::contract::wire::Message;
 use crate::contract::{Input, Output};
@@ -410,10 +410,19 @@ impl Shard {
     }
 
     fn on_request(&mut self, request: Request, now: Now) {
-        let Request { id, connection, partition, partition_count, keyspaces, call, deadline, ordered } =
-            request;
+        let Request {
+            id,
+            connection,
+            partition,
+            partition_count,
+            keyspaces,
+            call,
+            options,
+            deadline,
+            ordered,
+        } = request;
         let arrival = self.next_arrival();
-        let (call, request_options) = RequestOptions::unwrap_call(call);
+        let request_options = options.map(|options| *options).unwrap_or_default();
         if let Some(refusal) = self.consistency_refusal(partition, &call, &request_options) {
             let reply = Reply::Refused(refusal.into());
             return self.outbox.answers.push((Requester::Local { id, position_group: None }, reply));

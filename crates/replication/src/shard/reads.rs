@@ -9,10 +9,10 @@ use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time};
 use super::read_balancer::{Loads, retain_local_zone};
 use super::{SWEEP_INTERVAL, Shard, Strategy, nodes_of};
 use crate::catalogue::LIVENESS_WINDOW;
-use crate::contract::outbox::{RequestOptions, has_reads};
+use crate::contract::outbox::has_reads;
 use crate::model::consistency::SessionPosition;
 use crate::model::placement::Placement;
-use crate::model::request::Call;
+use crate::model::request::{Call, RequestOptions};
 
 /// Once the nodes needed for a request have been silent this long, the request waits only for
 /// `UNAVAILABLE_WAIT`.

@@ -6,10 +6,9 @@ use consort_core::NodeId;
 use consort_raft::group::Acknowledgement;
 use consort_replication::Reply;
 use consort_replication::model::consistency::Consistency;
-use consort_replication::model::request::Call;
 use consort_resp::Value;
 
-use crate::support::{Cluster, bulk, command, integer, ok};
+use crate::support::{Cluster, bulk, integer, ok};
 
 const HOURS_8: i64 = 8 * 3_600_000;
 
@@ -81,15 +80,11 @@ fn isolated_replica_without_leases_serves_no_strong_or_bounded_read() {
         for consistency in [Consistency::Strong, Consistency::Bounded(1000)] {
             let mut cluster = Cluster::with(3, |options| options.raft.lease_reads = lease_reads);
             let leader = cluster.leader();
-            let get = || Call::WithConsistency {
-                consistency: Some(consistency),
-                call: Box::new(command(&["GET", "k"], None)),
-            };
-            assert_eq!(cluster.execute(leader, &["SET", "k", "1"]), ok());
-            let read = cluster.send(leader, get(), false);
+            assert_eq!(cluster.execute(leader, &["SET", "key", "1"]), ok());
+            let read = cluster.send_get(leader, consistency, false);
             assert_eq!(cluster.wait(read), bulk("1"));
             cluster.isolate(leader);
-            let read = cluster.send(leader, get(), false);
+            let read = cluster.send_get(leader, consistency, false);
             assert_eq!(cluster.wait(read) == bulk("1"), lease_reads, "{consistency:?}");
         }
     }

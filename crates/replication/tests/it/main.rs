@@ -43,12 +43,7 @@ fn weak_read_does_not_wait_for_reads_of_other_connections() {
     cluster.isolate(follower);
     let strong = cluster.send_command(follower, &["GET", "key"]);
     cluster.run_for(Duration::from_millis(20));
-    let call = Box::new(command(&["GET", "key"], None));
-    let stale = cluster.send(
-        follower,
-        Call::WithConsistency { consistency: Some(Consistency::Eventual), call },
-        true,
-    );
+    let stale = cluster.send_get(follower, Consistency::Eventual, true);
     cluster.run_for(Duration::from_millis(20));
     assert_eq!((cluster.reply(stale), cluster.reply(strong)), (Some(&bulk("old")), None));
 }

@@ -5,9 +5,8 @@ use std::time::Duration;
 use consort_core::NodeId;
 use consort_raft::group::{Acknowledgement, Group};
 use consort_replication::model::consistency::Consistency;
-use consort_replication::model::request::Call;
 
-use crate::support::{Cluster, bulk, command, ok};
+use crate::support::{Cluster, bulk, ok};
 use crate::{NEW, OLD};
 
 const OUTSIDER: NodeId = NodeId(4);
@@ -22,10 +21,6 @@ fn group_and_outsider(acknowledgement: Acknowledgement, change: impl FnOnce(&mut
     });
     cluster.run_for(Duration::from_millis(100));
     cluster
-}
-
-fn get_at(consistency: Consistency) -> Call {
-    Call::WithConsistency { consistency: Some(consistency), call: Box::new(command(&["GET", "key"], None)) }
 }
 
 /// This holds at every acknowledgement level, and for read replicas too.
@@ -47,7 +42,7 @@ fn every_replica_of_a_primary_serves_eventual_reads() {
             cluster.isolate(id);
         }
         for id in cluster.ids() {
-            let read = cluster.send(id, get_at(Consistency::Eventual), false);
+            let read = cluster.send_get(id, Consistency::Eventual, false);
             cluster.run_for(Duration::from_millis(5));
             let case = format!("{id:?}, {acknowledgement:?}, {relaxed}");
             assert_eq!(cluster.reply(read), Some(&bulk("value")), "{case}");
@@ -66,7 +61,7 @@ fn bounced_read_goes_to_the_suggested_node() {
     assert_eq!(cluster.execute(OLD, &["SET", "key", "after"]), ok());
     cluster.run_for(Duration::from_millis(200));
     for _ in 0..30 {
-        let read = cluster.send(OUTSIDER, get_at(Consistency::Bounded(100)), false);
+        let read = cluster.send_get(OUTSIDER, Consistency::Bounded(100), false);
         cluster.run_for(Duration::from_millis(15));
         assert_eq!(cluster.reply(read), Some(&bulk("after")));
     }
@@ -81,8 +76,7 @@ fn former_primary_respects_the_staleness_bound() {
     cluster.set_disk_stuck(NodeId(3), true);
     assert_eq!(cluster.execute(OLD, &["SET", "key", "after"]), ok());
     cluster.run_for(Duration::from_millis(500));
-    let bounded = || get_at(Consistency::Bounded(300));
-    let read = cluster.send(OLD, bounded(), false);
+    let read = cluster.send_get(OLD, Consistency::Bounded(300), false);
     assert_eq!(cluster.wait(read), bulk("after"));
     cluster.configure(|configuration| {
         configuration.term += 1;
@@ -95,7 +89,7 @@ fn former_primary_respects_the_staleness_bound() {
     cluster.run_for(Duration::from_millis(3));
     cluster.set_disk_stuck(NodeId(3), false);
     for _ in 0..20 {
-        let read = cluster.send(OLD, bounded(), false);
+        let read = cluster.send_get(OLD, Consistency::Bounded(300), false);
         // The read may be refused until the successor serves.
         assert_ne!(cluster.wait(read), bulk("before"));
     }

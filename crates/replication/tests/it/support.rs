@@ -17,8 +17,9 @@ use consort_raft::group::{
 use consort_replication::contract::event::Event;
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
+use consort_replication::model::consistency::Consistency;
 use consort_replication::model::placement::PartitionPlacement;
-use consort_replication::model::request::{Call, RequestId};
+use consort_replication::model::request::{Call, RequestId, RequestOptions};
 use consort_replication::shard::{Options, Recovered};
 use consort_replication::{Input, Output, Placement, Reply, Request, Shard};
 use consort_resp::Value;
@@ -273,14 +274,34 @@ impl Cluster {
 
     /// Sends a request to a node. [`Cluster::reply`] returns the reply.
     pub fn send(&mut self, to: NodeId, call: Call, ordered: bool) -> RequestId {
+        self.send_with(to, call, RequestOptions::default(), ordered)
+    }
+
+    /// Sends `GET key` at a consistency level.
+    pub fn send_get(&mut self, to: NodeId, level: Consistency, ordered: bool) -> RequestId {
+        let options =
+            RequestOptions { consistency: Some(level), wants_position: true, ..RequestOptions::default() };
+        self.send_with(to, command(&["GET", "key"], None), options, ordered)
+    }
+
+    fn send_with(&mut self, to: NodeId, call: Call, options: RequestOptions, ordered: bool) -> RequestId {
         self.next_request += 1;
         let id = RequestId(self.next_request);
         let deadline = self.now.time + Duration::from_secs(3);
         // Ordered requests share one connection.
         let connection = if ordered { 0 } else { id.0 };
         let (partition, keyspaces) = (self.partition, self.placement.keyspaces_numbered);
-        let request =
-            Request { id, connection, partition, partition_count: 1, keyspaces, call, deadline, ordered };
+        let request = Request {
+            id,
+            connection,
+            partition,
+            partition_count: 1,
+            keyspaces,
+            call,
+            options: options.boxed(),
+            deadline,
+            ordered,
+        };
         self.node(to).inputs.push_back(Input::Request(request));
         id
     }

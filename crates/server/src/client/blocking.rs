@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use bytes::Bytes;
 use consort_data::{Blocking, Command, Route};
-use consort_replication::model::request::{Admin, Call, Reply};
+use consort_replication::model::request::{Admin, Call, Reply, RequestOptions};
 use consort_resp::Value;
 
 use crate::base::clock::monotonic_ms;
@@ -33,7 +34,9 @@ pub struct BlockedCommand {
     /// The user at the time the command started.
     pub user: Arc<User>,
     /// The command to retry.
-    pub call: Call,
+    pub command: &'static Command,
+    pub arguments: Vec<Bytes>,
+    pub options: Option<Box<RequestOptions>>,
     /// The condition to wait for.
     pub blocking: Blocking,
 }
@@ -53,7 +56,7 @@ pub async fn run(
     client.mark_active();
     client.set_blocked(false);
     pipeline.borrow_mut().complete(slot, 0, reply);
-    if waiting.call.command().is_some_and(|(command, _)| command.is_read()) {
+    if waiting.command.is_read() {
         worker.node.send_to_subscribers(
             worker.node.context.tracking.after_blocking_read(client.id, &waiting.blocking.keys),
         );
@@ -66,11 +69,12 @@ async fn wait(
     pipeline: &SharedPipeline,
     waiting: &BlockedCommand,
 ) -> Reply {
-    let BlockedCommand { call, blocking, .. } = waiting;
+    let BlockedCommand { command, arguments, options, blocking, .. } = waiting;
     let started_ms = monotonic_ms();
     let mut previous = None;
     loop {
-        let null_reply = match (attempt(worker, call, call).await, previous.take()) {
+        let call = Call::Command { command, arguments: arguments.clone(), token: None };
+        let null_reply = match (waiting.send(worker, call, options.clone()).await, previous.take()) {
             (Reply::Done(null_reply @ (Value::Null | Value::NullArray)), _) => null_reply,
             // The key now has another type, but may become a list later.
             (Reply::Done(Value::Error(text)), Some(null_reply)) if text.starts_with("WRONGTYPE") => {
@@ -104,7 +108,7 @@ async fn wait(
             waited_ms: waited.min(u64::from(u32::MAX)) as u32,
             milliseconds: milliseconds as u32,
         });
-        let mut response = pin!(attempt(worker, call, &request));
+        let mut response = pin!(waiting.send(worker, request, None));
         let mut unblocked = pin!(client.unblocked());
         let ended = std::future::poll_fn(|cx| {
             if let Poll::Ready(mode) = unblocked.as_mut().poll(cx) {
@@ -133,21 +137,22 @@ async fn wait(
 impl BlockedCommand {
     /// Resolves `$` in `XREAD` to the current last id, so that every retry waits for the same entries.
     async fn resolve_ids(&mut self, worker: &Worker) -> Result<(), Reply> {
-        let Call::Command { command, arguments, .. } = &mut self.call else { return Ok(()) };
-        let Some((query, indexes)) = consort_data::last_ids_query(command, arguments) else { return Ok(()) };
+        let Some((query, indexes)) = consort_data::last_ids_query(self.command, &self.arguments) else {
+            return Ok(());
+        };
         let query_command = Command::lookup(&query[0]).expect("known command");
         let query = Call::Command { command: query_command, arguments: query, token: None };
-        let blocked = Call::Command { command, arguments: arguments.clone(), token: None };
-        let last = match attempt(worker, &blocked, &query).await {
+        let last = match self.send(worker, query, None).await {
             Reply::Done(Value::Array(last)) => last,
             other => return Err(other),
         };
         for (index, last) in indexes.zip(last) {
-            if let (Value::Bulk(id), true) = (last, arguments[index] == "$") {
-                arguments[index] = id;
+            if let (Value::Bulk(id), true) = (last, self.arguments[index] == "$") {
+                self.arguments[index] = id;
             }
         }
-        self.blocking = consort_data::blocking(command, arguments).unwrap_or_else(|| self.blocking.clone());
+        self.blocking =
+            consort_data::blocking(self.command, &self.arguments).unwrap_or_else(|| self.blocking.clone());
         Ok(())
     }
 
@@ -155,30 +160,27 @@ impl BlockedCommand {
     fn recheck_permissions(&self, worker: &Worker, client: &Client) -> Option<Reply> {
         let name = client.names().user;
         let user = worker.node.context.users.find(&name).filter(|user| user.is_same(&self.user));
-        let denied = match (user, self.call.command()) {
-            (None, _) => {
-                return Some(Reply::Refused("NOPERM the user of this connection was deleted".into()));
-            }
-            (Some(user), Some((command, arguments))) => user.permits(command, arguments).err()?,
-            _ => return None,
+        let Some(user) = user else {
+            return Some(Reply::Refused("NOPERM the user of this connection was deleted".into()));
         };
+        let denied = user.permits(self.command, &self.arguments).err()?;
         Some(Reply::Refused(command::denial_message(&denied, &name)))
     }
-}
 
-/// Sends `asked` to the leader of the blocked command's keys under the current placement. A keyspace may have
-/// been created during the wait, and a write to the keys' old location would be lost.
-async fn attempt(worker: &Worker, blocked: &Call, request: &Call) -> Reply {
-    let placement = worker.placement();
-    let route =
-        blocked.command().map(|(command, arguments)| consort_data::route(command, arguments, &*placement, 0));
-    match route {
-        Some(Ok(Route::Location(route))) => {
-            worker.request(placement.group_at(route), request.clone(), worker.deadline()).await
+    /// Sends `call` to the leader of the command's keys under the current placement. A keyspace may have been
+    /// created during the wait, and a write to the keys' old location would be lost.
+    async fn send(&self, worker: &Worker, call: Call, options: Option<Box<RequestOptions>>) -> Reply {
+        let placement = worker.placement();
+        match consort_data::route(self.command, &self.arguments, &*placement, 0) {
+            Ok(Route::Location(location)) => {
+                let route = (placement.group_at(location), worker.routed());
+                worker.request_with(route, call, options, worker.deadline()).await
+            }
+            _ => Reply::Refused(
+                "TRYAGAIN the keys moved to different partitions while the command was blocked, nothing was \
+                 done"
+                    .into(),
+            ),
         }
-        _ => Reply::Refused(
-            "TRYAGAIN the keys moved to different partitions while the command was blocked, nothing was done"
-                .into(),
-        ),
     }
 }

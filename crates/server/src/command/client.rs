@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use consort_replication::client::session::SessionHistory;
 use consort_replication::model::consistency::{Consistency, MAX_BOUND_MS};
 use consort_replication::model::replica_set::{Level, Quorum};
 use consort_resp::Value;
@@ -218,14 +219,9 @@ fn session(call: &mut Call<'_>) -> Action {
             };
             // Accepted even if this node lags: commands on keys are then refused until it has caught up.
             call.session.resumed_at = Some(call.session.resumed_at.unwrap_or_default().advanced_to(&token));
-            // Merge the token's positions with this connection's.
-            for (partition, position) in token.positions {
-                let position = match call.session.positions.remove(&partition) {
-                    Some(previous) => previous.merge(position),
-                    None => position,
-                };
-                call.session.positions.insert(partition, position);
-            }
+            call.session
+                .router
+                .resume(SessionHistory { positions: token.positions, ..SessionHistory::default() });
             Value::OK.into()
         }
         _ => error("ERR syntax error: CLIENT SESSION TOKEN | RESUME <token>").into(),

@@ -116,7 +116,7 @@ async fn await_pending_writes(worker: &Rc<Worker>, keyspace: u16) -> Result<(), 
     for partition in placement.all().filter(|partition| partition.keyspace() == keyspace) {
         // An empty transaction is ordered after all pending writes, and is answered once they commit.
         let call = Call::Transaction { commands: Vec::new(), watches: Vec::new() };
-        match worker.request_routed((partition, routed), call, worker.deadline()).await {
+        match worker.request_with((partition, routed), call, None, worker.deadline()).await {
             Reply::Done(_) => {}
             Reply::Refused(text) | Reply::Unknown(text) => return Err(text),
         }
@@ -246,7 +246,7 @@ async fn submit(
     arguments: Vec<Bytes>,
 ) -> Result<Value, String> {
     let call = Call::Command { command, arguments, token: None };
-    match worker.request_routed(target, call, worker.deadline()).await {
+    match worker.request_with(target, call, None, worker.deadline()).await {
         Reply::Done(value) => Ok(value),
         Reply::Refused(text) => Err(text),
         Reply::Unknown(text) => Err(format!("UNKNOWN {text}")),

@@ -5,13 +5,14 @@
 //! another cluster is rejected, as is a forged one if the nodes share a secret. Its positions may be ahead of
 //! what the session has seen, but never behind.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::PartitionId;
 use consort_data::crdt::VersionVector;
 use consort_replication::Placement;
+use consort_replication::client::session::SessionHistory;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
@@ -124,18 +125,14 @@ fn encode(token: &Token, key: &[u8]) -> String {
     code[..MAC_BYTES].iter().chain(&bytes).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Builds a session's token from the positions in `seen`, and queries the groups in `used`, whose replies
-/// reported none.
+/// Builds a session's token, and queries the groups whose replies reported no position.
 ///
 /// # Errors
 /// Returns the error reply for the client.
-pub async fn token(
-    worker: &Worker,
-    used: BTreeSet<PartitionId>,
-    mut positions: BTreeMap<PartitionId, SessionPosition>,
-) -> Reply {
+pub async fn token(worker: &Worker, mut history: SessionHistory) -> Reply {
     let deadline = worker.deadline();
-    for partition in used.into_iter().filter(|partition| worker.placement().has(*partition)) {
+    let untracked = std::mem::take(&mut history.untracked);
+    for partition in untracked.into_iter().filter(|partition| worker.placement().has(*partition)) {
         let is_merged = worker.placement().replica_sets.contains_key(&partition);
         let reply = loop {
             match worker.request(partition, Call::Admin(Admin::SessionPosition), deadline).await {
@@ -159,14 +156,10 @@ pub async fn token(
         let Some(position) = position else {
             return Reply::Refused("ERR cannot decode a replica's reply".into());
         };
-        let position = match positions.remove(&partition) {
-            Some(former) => former.merge(position),
-            None => position,
-        };
-        positions.insert(partition, position);
+        history.advance(partition, position);
     }
     let (partition_count, keyspaces) = (worker.partition_count(), worker.placement().keyspaces_numbered);
-    let token = Token { partition_count, keyspaces, positions };
+    let token = Token { partition_count, keyspaces, positions: history.positions };
     Reply::Done(Value::bulk(encode(&token, &key(&worker.node.context.config))))
 }
 

@@ -1,15 +1,14 @@
 //! Per-connection state that commands read and change. `MULTI` and `WATCH` state is in the transaction
 //! module.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use consort_core::PartitionId;
 use consort_data::Command;
 use consort_raft::group::Acknowledgement;
-use consort_replication::model::consistency::{Consistency, SessionPosition};
+use consort_replication::client::session::SessionRouter;
+use consort_replication::model::consistency::Consistency;
 use consort_replication::model::replica_set::Quorum;
 use consort_resp::Protocol;
 
@@ -79,14 +78,12 @@ pub struct Session {
     pub overrides: Profile,
     /// Overrides from `SELECT`, if database numbers map to profiles.
     pub selected: Profile,
-    /// The session position in each group, from replies and `CLIENT SESSION RESUME`.
-    pub positions: BTreeMap<PartitionId, SessionPosition>,
+    /// Holds the session positions, from replies and `CLIENT SESSION RESUME`.
+    pub router: SessionRouter,
     /// The placement of the tokens given to `CLIENT SESSION RESUME`.
     pub(crate) resumed_at: Option<ResumedAt>,
     /// The `CLIENT TRACKING` state.
     pub tracking: Option<TrackingState>,
-    /// Groups that were used but reported no session position.
-    pub used_groups: BTreeSet<PartitionId>,
     /// What the client has announced about itself as a replica.
     pub greeting: ReplconfOptions,
     clients: Arc<Clients>,
@@ -107,8 +104,7 @@ impl Session {
             reply_mode: ReplyMode::On,
             overrides: Profile::default(),
             selected: Profile::default(),
-            positions: BTreeMap::new(),
-            used_groups: BTreeSet::new(),
+            router: SessionRouter::default(),
             resumed_at: None,
             tracking: None,
             greeting: ReplconfOptions::default(),
@@ -245,8 +241,7 @@ impl Session {
         self.reply_mode = ReplyMode::On;
         self.overrides = Profile::default();
         self.selected = Profile::default();
-        self.positions.clear();
-        self.used_groups.clear();
+        self.router.reset();
         self.resumed_at = None;
         self.tracking = None;
         self.client.no_evict.store(false, Ordering::Relaxed);

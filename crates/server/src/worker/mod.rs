@@ -32,7 +32,7 @@ use consort_replication::contract::wire::Message;
 use consort_replication::contract::{Input, Output};
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::replica_set::ReplicaSet;
-use consort_replication::model::request::{Admin, Call, Reply, Request, RequestId};
+use consort_replication::model::request::{Admin, Call, Reply, Request, RequestId, RequestOptions};
 use consort_replication::{Placement, Shard, catalogue};
 use consort_resp::{Protocol, Value};
 use tokio::io::Interest;
@@ -313,6 +313,7 @@ impl Worker {
         &self,
         (partition, routed): (PartitionId, Routed),
         call: Call,
+        options: Option<Box<RequestOptions>>,
         deadline: Time,
         ordered: bool,
         target: ReplyTarget,
@@ -320,7 +321,7 @@ impl Worker {
         self.enqueue(
             Some(target.client),
             (partition, routed),
-            call,
+            (call, options),
             deadline,
             ordered,
             ReplyTo::Connection(target),
@@ -338,7 +339,7 @@ impl Worker {
         &self,
         connection: Option<u64>,
         (partition, Routed { partition_count, keyspaces }): (PartitionId, Routed),
-        call: Call,
+        (call, options): (Call, Option<Box<RequestOptions>>),
         deadline: Time,
         ordered: bool,
         reply_to: ReplyTo,
@@ -346,8 +347,17 @@ impl Worker {
         let mut state = self.state.borrow_mut();
         let id = RequestId(state.register(reply_to));
         let connection = connection.unwrap_or((1 << 63) | (id.0 << 8) | self.index as u64);
-        let request =
-            Request { id, connection, partition, partition_count, keyspaces, call, deadline, ordered };
+        let request = Request {
+            id,
+            connection,
+            partition,
+            partition_count,
+            keyspaces,
+            call,
+            options,
+            deadline,
+            ordered,
+        };
         let owner = self.node.owner(partition);
         if owner == self.index {
             state.inputs.push_back(Input::Request(request));
@@ -360,14 +370,20 @@ impl Worker {
 
     /// Submits a request from a task on this thread and awaits the reply.
     pub async fn request(&self, partition: PartitionId, call: Call, deadline: Time) -> Reply {
-        self.request_routed((partition, self.routed()), call, deadline).await
+        self.request_with((partition, self.routed()), call, None, deadline).await
     }
 
-    /// Like [`Worker::request`], for a partition chosen with a possibly older placement. The receiving shard
-    /// checks that the routing is still valid.
-    pub async fn request_routed(&self, route: (PartitionId, Routed), call: Call, deadline: Time) -> Reply {
+    /// Like [`Worker::request`], with options and for a partition chosen with a possibly older placement. The
+    /// receiving shard checks that the routing is still valid.
+    pub async fn request_with(
+        &self,
+        route: (PartitionId, Routed),
+        call: Call,
+        options: Option<Box<RequestOptions>>,
+        deadline: Time,
+    ) -> Reply {
         let (sender, receiver) = oneshot::channel();
-        self.enqueue(None, route, call, deadline, false, ReplyTo::Task(sender));
+        self.enqueue(None, route, (call, options), deadline, false, ReplyTo::Task(sender));
         receiver
             .await
             .unwrap_or_else(|_| Reply::Unknown("the node stopped before the request was answered".into()))

@@ -1,10 +1,10 @@
 //! A minimal client frontend for a simulated node. It turns RESP bytes into [`Request`]s with the production
-//! decoder and routing, and returns replies in command order.
+//! decoder, routing and session router, and returns replies in command order.
 //!
 //! A command scattered over partitions is one command to the client. If it is a write and only some parts may
 //! have happened, its outcome is unknown, never refused.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -12,6 +12,7 @@ use consort_core::{NodeId, Now, PartitionId, Time, Watch};
 use consort_data::route::Gather;
 use consort_data::{Command, KeyLocation, KeyLocator, Route};
 use consort_raft::group::Acknowledgement;
+use consort_replication::client::session::{SessionHistory, SessionRouter, SessionSettings};
 use consort_replication::model::consistency::{Consistency, SessionPosition};
 use consort_replication::model::request::{Call, RequestId};
 use consort_replication::{Placement, Reply, Request};
@@ -44,21 +45,17 @@ struct Connection {
     watches: Vec<Watch>,
     /// An unordered read is in flight, so no further commands are read until it is answered.
     exclusive: bool,
-    /// Whether the session position is tracked.
-    tracks_position: bool,
-    /// Set if the client never sets a level or requests its token. Replies from a replica on this node then
-    /// carry no position.
-    plain_at: Option<NodeId>,
-    /// `CLIENT CONSISTENCY`.
-    consistency: Option<Consistency>,
-    /// Whether all requests in flight are weak reads.
-    weak_reads: bool,
+    settings: SessionSettings,
+    /// Whether the client ignores `CLIENT CONSISTENCY`.
+    is_plain: bool,
+    router: SessionRouter,
     /// A command that waits until the requests in flight are answered.
     held: Option<(Slot, Vec<Part>)>,
-    session: SessionState,
     /// The partition count of the requests in flight. If it grows, no commands are read until they are
     /// answered.
     partition_count: u32,
+    /// The partition count of the resumed session, if any.
+    resumed_at: u32,
 }
 
 /// A session's positions: the contents of its token.
@@ -66,11 +63,7 @@ struct Connection {
 pub struct SessionState {
     /// The partition count when it was captured.
     pub partition_count: u32,
-    positions: BTreeMap<PartitionId, SessionPosition>,
-    /// Partitions accessed without getting a position back.
-    untracked: BTreeSet<PartitionId>,
-    /// Partitions with a request in flight whose reply will bring the position up to date.
-    awaiting_position: BTreeSet<PartitionId>,
+    pub history: SessionHistory,
 }
 
 /// A command that has been read but not yet answered.
@@ -102,42 +95,14 @@ pub struct Effects {
 }
 
 /// The part of a command that goes to one partition.
-#[derive(Debug)]
-struct Part {
-    partition: PartitionId,
-    call: Call,
-}
-
-impl Part {
-    fn set_consistency(&mut self, consistency: Option<Consistency>, position: Option<&SessionPosition>) {
-        self.require_position(position);
-        let call = self.take_call();
-        self.call = Call::WithConsistency { consistency, call: Box::new(call) };
-    }
-
-    fn require_position(&mut self, position: Option<&SessionPosition>) {
-        if let Some(position) = position {
-            let call = self.take_call();
-            self.call = Call::After { position: position.clone(), call: Box::new(call) };
-        }
-    }
-
-    fn take_call(&mut self) -> Call {
-        std::mem::replace(&mut self.call, Call::Fingerprint { keys: Vec::new() })
-    }
-}
-
-impl SessionState {
-    /// Whether any position is recorded. If not, the session's history is implicit in the replica that served
-    /// it.
-    pub fn has_positions(&self) -> bool {
-        !self.positions.is_empty()
-    }
-}
+type Part = (PartitionId, Call);
 
 impl Frontend {
-    /// Registers a new connection.
-    pub fn connect(&mut self, connection: u64, tracks_position: bool, plain_at: Option<NodeId>) {
+    /// Registers a new connection to the node `here`. A plain client never sets a consistency level.
+    pub fn connect(&mut self, connection: u64, here: NodeId, checks_sessions: bool, is_plain: bool) {
+        // The server queries local replicas when a client requests its token. Simulated clients take their
+        // session along without a query, so they need a position in every reply of a merged group.
+        let local_node = (is_plain || !checks_sessions).then_some(here);
         let fresh = Connection {
             decoder: RequestDecoder::new(Limits::default()),
             buffer: BytesMut::new(),
@@ -146,13 +111,12 @@ impl Frontend {
             transaction: None,
             watches: Vec::new(),
             exclusive: false,
-            consistency: None,
-            tracks_position,
-            plain_at,
-            weak_reads: false,
+            settings: SessionSettings { local_node, ..SessionSettings::default() },
+            is_plain,
+            router: SessionRouter::default(),
             held: None,
-            session: SessionState::default(),
             partition_count: 0,
+            resumed_at: 0,
         };
         self.connections.insert(connection, fresh);
     }
@@ -160,18 +124,15 @@ impl Frontend {
     /// Resumes a session on a connection.
     pub fn resume(&mut self, connection: u64, session: SessionState) {
         if let Some(open) = self.connections.get_mut(&connection) {
-            open.session = session;
+            open.resumed_at = session.partition_count;
+            open.router.resume(session.history);
         }
     }
 
     /// The state of a connection's session.
     pub fn session(&self, connection: u64) -> Option<SessionState> {
         let open = self.connections.get(&connection)?;
-        Some(SessionState {
-            partition_count: open.partition_count,
-            awaiting_position: BTreeSet::new(),
-            ..open.session.clone()
-        })
+        Some(SessionState { partition_count: open.partition_count, history: open.router.history().clone() })
     }
 
     /// Closes a connection. Its requests keep running.
@@ -218,8 +179,7 @@ impl Frontend {
                 return Ok(());
             }
             if open.partition_count != placement.partition_count() {
-                let partition_count = open.partition_count.max(open.session.partition_count);
-                placement.with_children(&mut open.session.untracked, partition_count);
+                open.router.on_split(placement, open.partition_count.max(open.resumed_at));
                 open.partition_count = placement.partition_count();
             }
             if let Some((slot, parts)) = open.held.take_if(|_| open.slots.is_empty()) {
@@ -241,60 +201,46 @@ impl Frontend {
         &mut self,
         connection: u64,
         slot: Slot,
-        mut parts: Vec<Part>,
+        parts: Vec<Part>,
         placement: &Placement,
         now: Now,
         effects: &mut Effects,
     ) {
         let Some(open) = self.connections.get_mut(&connection) else { return };
+        if parts.is_empty() {
+            return open.slots.push_back(slot);
+        }
         let (partition_count, keyspaces) = (open.partition_count, placement.keyspaces_numbered);
-        let in_flight = open.slots.iter().any(|slot| slot.answer.is_none());
-        let weak_reads = open.apply_session_options(&mut parts, slot.writes, in_flight, placement);
-        if in_flight && open.weak_reads && !weak_reads && !parts.is_empty() {
+        let (writes, in_flight) = (slot.writes, open.slots.iter().any(|slot| slot.answer.is_none()));
+        let Some(plan) = open.router.plan(placement, &open.settings, &parts, writes, in_flight) else {
             open.held = Some((slot, parts));
             return;
-        }
-        if weak_reads {
-            // No other kind of request is in flight, so each expected position has arrived or never will.
-            open.session.awaiting_position.clear();
-        } else if open.consistency.is_some() {
-            open.session.awaiting_position.extend(parts.iter().map(|part| part.partition));
-        }
-        let ordered = match weak_reads {
-            true => in_flight,
-            false => slot.writes || !open.buffer.is_empty() || in_flight,
         };
-        let writes = slot.writes;
-        if !parts.is_empty() {
-            open.weak_reads = weak_reads;
-        }
-        open.exclusive = !ordered && !weak_reads && !parts.is_empty();
+        open.router.record(&parts, &plan);
+        let ordered = in_flight || (!plan.is_weak && (writes || !open.buffer.is_empty()));
+        open.exclusive = !ordered && !plan.is_weak;
         let number = open.first + open.slots.len() as u64;
         open.slots.push_back(slot);
         let deadline = now.time + REQUEST_TIMEOUT;
-        for (index, part) in parts.into_iter().enumerate() {
+        for (index, ((partition, call), mut options)) in parts.into_iter().zip(plan.options).enumerate() {
             self.next_request += 1;
             let id = RequestId(self.next_request);
             self.pending.insert(id, Pending { connection, slot: number, part: index, deadline });
-            let Part { partition, call } = part;
             // Some writes request a stricter acknowledgement level than the keyspace's.
             let ack_level = match self.next_request % 9 {
                 0 => Some(Acknowledgement::Sync),
                 1 => Some(Acknowledgement::SemiSync(1)),
                 _ => None,
             };
-            let call = match ack_level.filter(|_| writes && partition.keyspace() != 0) {
-                Some(ack_level) => Call::WithAckLevel { ack_level, call: Box::new(call) },
-                None => call,
-            };
-            let origin = connection;
+            options.ack_level = ack_level.filter(|_| writes && partition.keyspace() != 0);
             effects.requests.push(Request {
                 id,
-                connection: origin,
+                connection,
                 partition,
                 partition_count,
                 keyspaces,
                 call,
+                options: options.boxed(),
                 deadline,
                 ordered,
             });
@@ -307,14 +253,14 @@ impl Frontend {
         let id = RequestId(self.next_request);
         let deadline = now.time + REQUEST_TIMEOUT;
         self.pending.insert(id, Pending { connection: u64::MAX, slot: 0, part: 0, deadline });
-        let origin = u64::MAX - id.0;
         Request {
             id,
-            connection: origin,
+            connection: u64::MAX - id.0,
             partition,
             partition_count: u32::MAX,
             keyspaces: u16::MAX,
             call,
+            options: None,
             deadline,
             ordered: false,
         }
@@ -345,14 +291,7 @@ impl Frontend {
         }
         let Some(open) = self.connections.get_mut(&pending.connection) else { return Ok(()) };
         if let Some((partition, position)) = position {
-            let position = match open.session.positions.remove(&partition) {
-                Some(former) => former.merge(position),
-                None => position,
-            };
-            open.session.positions.insert(partition, position);
-            if open.session.awaiting_position.remove(&partition) {
-                open.session.untracked.remove(&partition);
-            }
+            open.router.on_position(partition, position);
         }
         let Some(slot) = open.slots.get_mut((pending.slot - open.first) as usize) else { return Ok(()) };
         slot.parts[pending.part] = Some(reply);
@@ -450,64 +389,12 @@ impl Slot {
 }
 
 impl Connection {
-    /// Attaches the consistency level and session position to each part, as the server does. Returns true if
-    /// the parts are weak reads.
-    fn apply_session_options(
-        &mut self,
-        parts: &mut [Part],
-        writes: bool,
-        in_flight: bool,
-        placement: &Placement,
-    ) -> bool {
-        let Some(level) = self.consistency else {
-            for part in parts {
-                let replica_set =
-                    placement.replica_sets.get(&part.partition).filter(|_| self.tracks_position);
-                let position = self.session.positions.get(&part.partition);
-                match replica_set {
-                    // The server queries a local replica's position only when the client requests its token.
-                    Some(group) if self.plain_at.is_none_or(|here| !group.members.contains_key(&here)) => {
-                        part.set_consistency(None, position);
-                    }
-                    Some(_) => part.require_position(position),
-                    None => drop(self.session.untracked.insert(part.partition)),
-                }
-            }
-            return false;
-        };
-        let is_command = |part: &Part| matches!(part.call, Call::Command { .. });
-        let is_merged = |part: &Part| placement.replica_sets.contains_key(&part.partition);
-        // The session used this partition without learning its position, so the read must be strong. If one
-        // part is strong, all are that can be.
-        let needs_strong = |part: &Part| {
-            level != Consistency::Eventual
-                && !is_merged(part)
-                && self.session.untracked.contains(&part.partition)
-        };
-        let weak_reads = !writes
-            && level != Consistency::Strong
-            && parts.iter().all(|part| is_command(part) && !needs_strong(part))
-            && (self.weak_reads || !in_flight);
-        for part in parts.iter_mut() {
-            let is_merged = is_merged(part);
-            let level = if is_merged || writes || weak_reads { level } else { Consistency::Strong };
-            let ignores_position = matches!(level, Consistency::Strong | Consistency::Eventual);
-            let position = self
-                .session
-                .positions
-                .get(&part.partition)
-                .filter(|_| !ignores_position && (is_merged || !writes));
-            part.set_consistency(Some(level), position);
-        }
-        weak_reads
-    }
-
     fn take_command(&mut self, mut arguments: Vec<Bytes>, placement: &Placement) -> (Slot, Vec<Part>) {
         let name = arguments[0].to_ascii_uppercase();
         match name.as_slice() {
             b"CLIENT" => {
                 let level = Consistency::parse(&arguments[2..]).map(|(level, _)| level);
-                self.consistency = level.filter(|_| self.plain_at.is_none());
+                self.settings.consistency = level.filter(|_| !self.is_plain);
                 return Slot::answered(Value::OK);
             }
             b"MULTI" => {
@@ -523,7 +410,7 @@ impl Connection {
                 let keys: Vec<Bytes> = arguments.split_off(1);
                 let partition = placement.group_at(placement.location_of(&keys[0]));
                 let call = Call::Fingerprint { keys: keys.clone() };
-                return Slot::waiting(vec![Part { partition, call }], None, false, keys);
+                return Slot::waiting(vec![(partition, call)], None, false, keys);
             }
             _ => {}
         }
@@ -558,19 +445,16 @@ fn route_command(
         Err(error) => Slot::answered(error),
         Ok(Route::Server) => Slot::answered(Value::error("ERR not in a simulation")),
         Ok(Route::Location(location)) => {
-            let part = Part { partition: placement.group_at(location), call: call(arguments) };
+            let part = (placement.group_at(location), call(arguments));
             Slot::waiting(vec![part], None, writes, Vec::new())
         }
         Ok(Route::Scatter { parts, gather }) => {
-            let parts = parts
-                .into_iter()
-                .map(|part| Part { partition: PartitionId(part.group), call: call(part.arguments) })
-                .collect();
+            let parts =
+                parts.into_iter().map(|part| (PartitionId(part.group), call(part.arguments))).collect();
             Slot::waiting(parts, Some(gather), writes, Vec::new())
         }
         Ok(Route::Every { gather }) => {
-            let parts =
-                placement.all().map(|partition| Part { partition, call: call(arguments.clone()) }).collect();
+            let parts = placement.all().map(|partition| (partition, call(arguments.clone()))).collect();
             Slot::waiting(parts, Some(gather), writes, Vec::new())
         }
     }
@@ -609,10 +493,7 @@ fn transaction(
         [] => Slot::answered(Value::Array(Vec::new())),
         [location] => {
             let writes = commands.iter().any(|(command, _)| !command.is_read());
-            let part = Part {
-                partition: placement.group_at(location),
-                call: Call::Transaction { commands, watches },
-            };
+            let part = (placement.group_at(location), Call::Transaction { commands, watches });
             Slot::waiting(vec![part], None, writes, Vec::new())
         }
         _ => Slot::answered(Value::error("CROSSSLOT Keys in request don't hash to the same slot")),
@@ -630,39 +511,4 @@ fn watches_of(keys: &[Bytes], value: &Value) -> Result<Option<Vec<Watch>>, Viola
         watches.push(Watch { key: key.clone(), fingerprint: u128::from_le_bytes(bytes) });
     }
     Ok(Some(watches))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_strong_part_makes_all_parts_strong() {
-        let (placement, now) = (Placement::with_equal_ranges(2), Now::default());
-        let mut frontend = Frontend::default();
-        (0..2).for_each(|connection| frontend.connect(connection, true, None));
-        let mut execute = |connection, words: &str| {
-            let mut effects = Effects::default();
-            let bytes = format!("{words}\r\n");
-            frontend.on_bytes(connection, bytes.as_bytes(), now, &placement, &mut effects).unwrap();
-            for request in &effects.requests {
-                let reply = (Reply::Done(Value::Array(vec![Value::Null])), None);
-                frontend.on_reply(request.id, reply, now, &placement, &mut Effects::default()).unwrap();
-            }
-            let level = |request: Request| match request.call {
-                Call::WithConsistency { consistency, .. } => consistency,
-                _ => None,
-            };
-            effects.requests.into_iter().map(level).collect::<Vec<_>>()
-        };
-        // One key in each half of the slots.
-        let keys = ["a", "b"];
-        let partitions = keys.map(|key| placement.group_at(placement.location_of(key.as_bytes())));
-        assert_ne!(partitions[0], partitions[1]);
-        for (connection, key) in (0..).zip(keys) {
-            assert_eq!(execute(connection, &format!("GET {key}")), [None], "no position is requested");
-            execute(connection, "CLIENT CONSISTENCY session");
-            assert_eq!(execute(connection, "MGET a b"), [Some(Consistency::Strong); 2], "{key}");
-        }
-    }
 }

@@ -6,7 +6,6 @@ use super::stages::Stage;
 use super::{Event, World};
 use crate::client::{Connection, Next, Shared};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
-use crate::node::front::SessionState;
 use crate::oracle::Violation;
 
 impl World {
@@ -93,7 +92,7 @@ impl World {
         let Some(process) = &mut self.nodes[node].process else { return false };
         self.next_connection += 1;
         let checks_sessions = !self.scenario.workload.levels.is_empty();
-        process.frontend.connect(id, checks_sessions, is_plain.then_some(here));
+        process.frontend.connect(id, here, checks_sessions, is_plain);
         if checks_sessions {
             let this = &mut self.clients[client];
             let session = this
@@ -105,7 +104,7 @@ impl World {
                 member.filter(|member| is_plain && member.origin != 0).map(|member| (here, member.origin));
             let was_pinned_to = std::mem::replace(&mut this.pinned_to, pinned_to);
             // Recorded positions came from other nodes and are known only to the old connection.
-            let is_here = !session.as_ref().is_some_and(SessionState::has_positions);
+            let is_here = session.as_ref().is_none_or(|session| session.history.positions.is_empty());
             if pinned_to.is_some() && pinned_to == was_pinned_to && is_here {
                 self.counters.add("client.session_stayed");
             } else if let Some(session) = session.filter(|_| !is_plain && this.random.chance(800)) {

@@ -9,7 +9,7 @@ use consort_resp::{Limits, Protocol, Value, ValueDecoder};
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::export::ExportRequest;
 use crate::model::replica_set::{Level, Quorum};
-use crate::model::request::{Admin, Call};
+use crate::model::request::{Admin, Call, RequestOptions};
 
 const COMMAND: u8 = 0;
 const COMMAND_WITH_TOKEN: u8 = 1;
@@ -18,22 +18,24 @@ const FINGERPRINT: u8 = 3;
 const TRANSFER: u8 = 4;
 const LOST: u8 = 5;
 const FORGET_LOST: u8 = 6;
-const DEMANDING: u8 = 7;
+const ACK_LEVEL: u8 = 7;
 const WAIT: u8 = 8;
 const WAIT_DURABLY: u8 = 9;
 const AWAIT: u8 = 10;
-const AFTER: u8 = 11;
-const SEEN: u8 = 12;
+const POSITION: u8 = 11;
+const SESSION_POSITION: u8 = 12;
 const QUORUM: u8 = 13;
-const AT: u8 = 14;
+const CONSISTENCY: u8 = 14;
 const EPOCH: u8 = 15;
-const WHOLE: u8 = 16;
-const HEARD: u8 = 17;
+const IS_COMPLETE: u8 = 16;
+const LIVE_NODES: u8 = 17;
 const AWAIT_NEWS: u8 = 18;
 const EXPORT: u8 = 19;
 
-pub(crate) fn encode_call(call: &Call) -> Bytes {
+/// Encodes the options that are set, each behind its tag and in a fixed order, followed by the call.
+pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
     let mut out = BytesMut::with_capacity(128);
+    put_options(options, &mut out);
     match call {
         Call::Command { arguments, token: None, .. } => {
             out.put_u8(COMMAND);
@@ -64,29 +66,7 @@ pub(crate) fn encode_call(call: &Call) -> Bytes {
             out.put_u8(TRANSFER);
             out.put_u64_le(to.0);
         }
-        Call::WithAckLevel { ack_level, call } => {
-            out.put_u8(DEMANDING);
-            out.put_u32_le(ack_level.rank());
-            out.put_slice(&encode_call(call));
-        }
-        Call::Quorum { quorum, call } => {
-            out.put_u8(QUORUM);
-            for level in [quorum.read, quorum.write] {
-                out.put_u32_le(level.map_or(0, Level::rank));
-            }
-            out.put_slice(&encode_call(call));
-        }
-        Call::WithConsistency { consistency, call } => {
-            out.put_u8(AT);
-            out.put_u32_le(consistency.map_or(0, Consistency::rank));
-            out.put_slice(&encode_call(call));
-        }
-        Call::After { position: seen, call } => {
-            out.put_u8(AFTER);
-            put_string(&seen.encode(), &mut out);
-            out.put_slice(&encode_call(call));
-        }
-        Call::Admin(Admin::SessionPosition) => out.put_u8(SEEN),
+        Call::Admin(Admin::SessionPosition) => out.put_u8(SESSION_POSITION),
         Call::Admin(Admin::Export(request)) => {
             out.put_u8(EXPORT);
             put_string(&request.encode(), &mut out);
@@ -116,11 +96,11 @@ pub(crate) fn encode_call(call: &Call) -> Bytes {
             out.put_u64_le(node.0);
         }
         Call::Admin(Admin::IsComplete { node }) => {
-            out.put_u8(WHOLE);
+            out.put_u8(IS_COMPLETE);
             out.put_u64_le(node.0);
         }
         Call::Admin(Admin::LiveNodes { node }) => {
-            out.put_u8(HEARD);
+            out.put_u8(LIVE_NODES);
             out.put_u64_le(node.0);
         }
         Call::Admin(Admin::ForgetLost { node, entries }) => {
@@ -135,8 +115,9 @@ pub(crate) fn encode_call(call: &Call) -> Bytes {
     out.freeze()
 }
 
-/// Decodes a call; `None` if it is invalid or names a command unknown to this build.
-pub(crate) fn decode_call(mut bytes: Bytes) -> Option<Call> {
+/// Decodes a call and its options; `None` if they are invalid or name a command unknown to this build.
+pub(crate) fn decode_call(mut bytes: Bytes) -> Option<(Call, RequestOptions)> {
+    let options = get_options(&mut bytes)?;
     let call = match bytes.try_get_u8().ok()? {
         COMMAND => {
             let (command, arguments) = get_command(&mut bytes)?;
@@ -161,44 +142,7 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<Call> {
         }
         FINGERPRINT => Call::Fingerprint { keys: get_strings(&mut bytes)? },
         TRANSFER => Call::Admin(Admin::Transfer { to: get_node(&mut bytes)? }),
-        DEMANDING => {
-            let ack_level = Acknowledgement::from_rank(bytes.try_get_u32_le().ok()?);
-            // Each wrapper may occur only once, so that a peer's frame cannot cause deep recursion.
-            if bytes.first() == Some(&DEMANDING) {
-                return None;
-            }
-            return Some(Call::WithAckLevel { ack_level, call: Box::new(decode_call(bytes)?) });
-        }
-        QUORUM => {
-            let mut level = || {
-                let rank = bytes.try_get_u32_le().ok()?;
-                Some((rank > 0).then(|| Level::from_rank(rank)))
-            };
-            let quorum = Quorum { read: level()?, write: level()? };
-            // Bounds the nesting, as above.
-            if matches!(bytes.first(), Some(&QUORUM | &DEMANDING)) {
-                return None;
-            }
-            return Some(Call::Quorum { quorum, call: Box::new(decode_call(bytes)?) });
-        }
-        AT => {
-            let rank = bytes.try_get_u32_le().ok()?;
-            let consistency = (rank > 0).then(|| Consistency::from_rank(rank));
-            // Bounds the nesting, as above.
-            if matches!(bytes.first(), Some(&AT | &DEMANDING | &QUORUM)) {
-                return None;
-            }
-            return Some(Call::WithConsistency { consistency, call: Box::new(decode_call(bytes)?) });
-        }
-        AFTER => {
-            let seen = SessionPosition::decode(&get_string(&mut bytes)?)?;
-            // Bounds the nesting, as above.
-            if matches!(bytes.first(), Some(&AFTER | &AT | &DEMANDING | &QUORUM)) {
-                return None;
-            }
-            return Some(Call::After { position: seen, call: Box::new(decode_call(bytes)?) });
-        }
-        SEEN => Call::Admin(Admin::SessionPosition),
+        SESSION_POSITION => Call::Admin(Admin::SessionPosition),
         EXPORT => Call::Admin(Admin::Export(Box::new(ExportRequest::decode(&get_string(&mut bytes)?)?))),
         kind @ (WAIT | WAIT_DURABLY) => Call::Admin(Admin::Wait {
             term: bytes.try_get_u64_le().ok()?,
@@ -215,8 +159,8 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<Call> {
         }),
         LOST => Call::Admin(Admin::Lost { node: get_node(&mut bytes)? }),
         EPOCH => Call::Admin(Admin::Epoch { node: get_node(&mut bytes)? }),
-        WHOLE => Call::Admin(Admin::IsComplete { node: get_node(&mut bytes)? }),
-        HEARD => Call::Admin(Admin::LiveNodes { node: get_node(&mut bytes)? }),
+        IS_COMPLETE => Call::Admin(Admin::IsComplete { node: get_node(&mut bytes)? }),
+        LIVE_NODES => Call::Admin(Admin::LiveNodes { node: get_node(&mut bytes)? }),
         FORGET_LOST => {
             let node = get_node(&mut bytes)?;
             let mut entries = Vec::new();
@@ -227,7 +171,51 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<Call> {
         }
         _ => return None,
     };
-    bytes.is_empty().then_some(call)
+    bytes.is_empty().then_some((call, options))
+}
+
+fn put_options(options: &RequestOptions, out: &mut BytesMut) {
+    if let Some(ack_level) = options.ack_level {
+        out.put_u8(ACK_LEVEL);
+        out.put_u32_le(ack_level.rank());
+    }
+    if let Some(quorum) = options.quorum {
+        out.put_u8(QUORUM);
+        for level in [quorum.read, quorum.write] {
+            out.put_u32_le(level.map_or(0, Level::rank));
+        }
+    }
+    if options.wants_position {
+        let consistency = if options.strict { Some(Consistency::Strong) } else { options.consistency };
+        out.put_u8(CONSISTENCY);
+        out.put_u32_le(consistency.map_or(0, Consistency::rank));
+    }
+    if let Some(position) = &options.position {
+        out.put_u8(POSITION);
+        put_string(&position.encode(), out);
+    }
+}
+
+/// Leaves a repeated or misplaced option unread, so that its tag is then rejected as a call.
+fn get_options(bytes: &mut Bytes) -> Option<RequestOptions> {
+    let take_tag = |bytes: &mut Bytes, tag| bytes.first() == Some(&tag) && bytes.try_get_u8().is_ok();
+    let get_rank = |bytes: &mut Bytes| bytes.try_get_u32_le().ok().map(|rank| (rank > 0).then_some(rank));
+    let mut options = RequestOptions::default();
+    if take_tag(bytes, ACK_LEVEL) {
+        options.ack_level = Some(Acknowledgement::from_rank(bytes.try_get_u32_le().ok()?));
+    }
+    if take_tag(bytes, QUORUM) {
+        let mut level = || Some(get_rank(bytes)?.map(Level::from_rank));
+        options.quorum = Some(Quorum { read: level()?, write: level()? });
+    }
+    if take_tag(bytes, CONSISTENCY) {
+        options.wants_position = true;
+        options.consistency = get_rank(bytes)?.map(Consistency::from_rank);
+    }
+    if take_tag(bytes, POSITION) {
+        options.position = Some(SessionPosition::decode(&get_string(bytes)?)?);
+    }
+    Some(options)
 }
 
 fn get_command(bytes: &mut Bytes) -> Option<(&'static Command, Vec<Bytes>)> {
@@ -304,7 +292,7 @@ fn escape(value: &Value) -> Option<Value> {
     }
 }
 
-/// The inverse of [`spelled`].
+/// The inverse of [`escape`].
 fn unescape(value: Value) -> Value {
     match value {
         Value::Push(members) if members.is_empty() => Value::NullArray,
@@ -361,6 +349,32 @@ mod tests {
     }
 
     #[test]
+    fn options_precede_the_call_in_a_fixed_order() {
+        let options = RequestOptions {
+            ack_level: Some(Acknowledgement::Sync),
+            quorum: Some(Quorum { read: None, write: Some(Level::All) }),
+            consistency: Some(Consistency::Bounded(9)),
+            strict: false,
+            wants_position: true,
+            position: Some(SessionPosition::Log { term: 2, index: 3 }),
+        };
+        let parts = [
+            [&[7][..], &Acknowledgement::Sync.rank().to_le_bytes()].concat(),
+            [&[13, 0, 0, 0, 0][..], &Level::All.rank().to_le_bytes()].concat(),
+            vec![14, 9, 0, 0, 0],
+            [&[11, 17, 0, 0, 0, 0][..], &2u64.to_le_bytes(), &3u64.to_le_bytes()].concat(),
+            vec![12],
+        ];
+        let bytes = encode_call(&Call::Admin(Admin::SessionPosition), &options);
+        assert_eq!(bytes, parts.concat());
+        assert_eq!(decode_call(bytes).map(|(_, decoded)| decoded), Some(options));
+        for (first, second) in (0..4).flat_map(|first| (0..4).map(move |second| (first, second))) {
+            let bytes = [first, second, 4].map(|part| &parts[part][..]).concat();
+            assert_eq!(decode_call(bytes.into()).is_some(), first < second, "{first}, {second}");
+        }
+    }
+
+    #[test]
     fn admin_calls_round_trip_and_reject_truncation() {
         let keys = vec![Bytes::from("a"), Bytes::from("b")];
         let known = vec![Bytes::from("c"), Bytes::new()];
@@ -376,8 +390,10 @@ mod tests {
         for admin in
             [pops, reads, Admin::Epoch { node }, Admin::IsComplete { node }, Admin::LiveNodes { node }]
         {
-            let bytes = encode_call(&Call::Admin(admin.clone()));
-            assert!(matches!(decode_call(bytes.clone()), Some(Call::Admin(decoded)) if decoded == admin));
+            let bytes = encode_call(&Call::Admin(admin.clone()), &RequestOptions::default());
+            assert!(
+                matches!(decode_call(bytes.clone()), Some((Call::Admin(decoded), _)) if decoded == admin)
+            );
             for length in 0..bytes.len() {
                 assert!(decode_call(bytes.slice(..length)).is_none(), "cut at {length}");
             }

@@ -27,10 +27,10 @@ use super::liveness::Peers;
 use super::read_balancer::Loads;
 use super::sweep_at;
 use crate::contract::event::Event;
-use crate::contract::outbox::{Outbox, RequestOptions, Requester, Work, is_read};
+use crate::contract::outbox::{Outbox, Requester, Work, is_read};
 use crate::contract::wire;
 use crate::contract::wire::Message;
-use crate::contract::wire::call::{decode_call, decode_value, encode_value};
+use crate::contract::wire::call::{decode_call, decode_value, encode_call, encode_value};
 use crate::model::consistency::SessionPosition;
 use crate::model::request::Reply;
 
@@ -609,7 +609,7 @@ pub(super) fn decode_forward(
     now: Time,
 ) -> Option<Work> {
     let deadline = now + Duration::from_millis(u64::from(deadline_ms));
-    let (call, request_options) = RequestOptions::unwrap_call(decode_call(call)?);
+    let (call, request_options) = decode_call(call)?;
     let (partition_count, keyspaces) = (partition_count & 0xffff, (partition_count >> 16) as u16);
     if let Requester::Remote { node, position_group: tells, .. } = &mut requester {
         *tells = request_options.wants_position.then_some(partition);
@@ -645,7 +645,7 @@ fn message(
         connection: work.connection,
         deadline_ms: work.deadline.since(now).as_millis().min(u128::from(u32::MAX)) as u32,
         routing_counts: pack_routing(work.partition_count, work.keyspace_count),
-        call: work.encode_call(),
+        call: encode_call(&work.call, &work.options),
     }
 }
 

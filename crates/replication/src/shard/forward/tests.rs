@@ -4,6 +4,7 @@ use super::*;
 use crate::contract::Output;
 use crate::contract::wire::call::encode_value;
 use crate::model::consistency::Consistency;
+use crate::model::request::RequestOptions;
 use crate::model::request::{Call, RequestId};
 
 const PARTITION: PartitionId = PartitionId(0);

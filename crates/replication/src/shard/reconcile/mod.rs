@@ -23,10 +23,10 @@ use crate::catalogue;
 use crate::catalogue::{Catalogue, Change, ControllerInput, Report};
 use crate::contract::Output;
 use crate::contract::event::Event;
-use crate::contract::outbox::{RequestOptions, Requester, Work};
+use crate::contract::outbox::{Requester, Work};
 use crate::contract::wire::Message;
 use crate::model::placement::{PartitionPlacement, Placement};
-use crate::model::request::Call;
+use crate::model::request::{Call, RequestOptions};
 
 /// How often the controller runs when idle.
 const CONTROLLER_INTERVAL: Duration = Duration::from_millis(250);

@@ -106,6 +106,7 @@ fn node_reports_an_epoch_only_once_all_shards_applied_it() {
             partition_count: 1,
             keyspaces: 0,
             call: Call::Admin(Admin::Epoch { node: HERE }),
+            options: None,
             deadline: Time::NEVER,
             ordered: false,
         };

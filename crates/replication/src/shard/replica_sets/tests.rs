@@ -16,7 +16,7 @@ use crate::contract::wire::Message;
 use crate::contract::wire::call::{decode_call, encode_call, encode_value};
 use crate::contract::{Input, Output};
 use crate::model::replica_set::{Counters, ReplicaSet, ReplicaSetMember};
-use crate::model::request::{Call, Reply, Request, RequestId};
+use crate::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 use crate::shard::Options;
 
 const HERE: NodeId = NodeId(1);
@@ -138,6 +138,7 @@ impl Node {
             partition_count: 1,
             keyspaces: 1,
             call: Call::Command { command, arguments, token: None },
+            options: None,
             deadline: Time::NEVER,
             ordered: false,
         })
@@ -177,7 +178,7 @@ fn forward_carries_the_position_of_a_replica_that_stopped_serving() {
         _ => None,
     });
     let (call, sequence) = forwarded.expect("request is forwarded");
-    let (_, options) = crate::shard::RequestOptions::unwrap_call(call.expect("call decodes"));
+    let (_, options) = call.expect("call decodes");
     assert_eq!(
         options.position,
         Some(seen(&[(REPLICA_ID, 1)])),
@@ -221,7 +222,7 @@ fn write_forwarded_to_a_deposed_primary_carries_the_new_term() {
         Output::Send { to: OTHER, message: Message::Forward { call, .. } } => decode_call(call.clone()),
         _ => None,
     });
-    let (_, options) = crate::shard::RequestOptions::unwrap_call(call.expect("request is forwarded"));
+    let (_, options) = call.expect("request is forwarded");
     assert_eq!(options.position, Some(SessionPosition::Log { term: 5, index: 0 }));
 
     let mut primary = Node::new();
@@ -230,7 +231,8 @@ fn write_forwarded_to_a_deposed_primary_carries_the_new_term() {
     let mut write = |sequence: u64, term: u64| {
         let arguments = ["SET", "k", "v"].map(|word| Bytes::from_static(word.as_bytes())).to_vec();
         let command = Command::lookup(&arguments[0]).expect("a command");
-        let call = Box::new(Call::Command { command, arguments, token: None });
+        let call = Call::Command { command, arguments, token: None };
+        let position = Some(SessionPosition::Log { term, index: 0 });
         let outputs = primary.receive(
             OTHER,
             Message::Forward {
@@ -241,7 +243,7 @@ fn write_forwarded_to_a_deposed_primary_carries_the_new_term() {
                 connection: 1,
                 deadline_ms: 1000,
                 routing_counts: 1 << 16 | 1,
-                call: encode_call(&Call::After { position: SessionPosition::Log { term, index: 0 }, call }),
+                call: encode_call(&call, &RequestOptions { position, ..RequestOptions::default() }),
             },
         );
         let outcome = outputs.iter().find_map(|output| match output {

@@ -178,6 +178,7 @@ impl Node {
             partition_count,
             keyspaces: keyspace_count,
             call,
+            options: None,
             deadline,
             ordered: true,
         }));

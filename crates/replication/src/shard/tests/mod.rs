@@ -15,7 +15,7 @@ use super::*;
 use crate::model::replica_set::{
     Conflict, Counters, Leaderless, Level, Quorum, ReplicaSet, ReplicaSetMember,
 };
-use crate::model::request::{Call, RequestId};
+use crate::model::request::{Call, RequestId, RequestOptions};
 
 mod clocks;
 
@@ -209,6 +209,16 @@ impl Cluster {
 
     /// Submits a request on connection `origin` of `node`.
     fn submit(&mut self, node: NodeId, connection: u64, call: Call) -> RequestId {
+        self.submit_with(node, connection, call, RequestOptions::default())
+    }
+
+    fn submit_with(
+        &mut self,
+        node: NodeId,
+        connection: u64,
+        call: Call,
+        options: RequestOptions,
+    ) -> RequestId {
         self.requests += 1;
         let id = RequestId(self.requests);
         let request = Request {
@@ -218,6 +228,7 @@ impl Cluster {
             partition_count: 1,
             keyspaces: 1,
             call,
+            options: options.boxed(),
             deadline: self.now.time + Duration::from_secs(5),
             ordered: true,
         };
@@ -335,11 +346,8 @@ fn full_disk_serves_read_only_transactions() {
     for (command_line, answer) in
         [("GET k", format!("{:?}", Value::Array(vec![bulk("v")]))), ("DEL k", "DISKFULL".into())]
     {
-        let submitted = cluster.submit(
-            ONE,
-            1,
-            Call::WithAckLevel { ack_level: demand, call: Box::new(transaction(command_line)) },
-        );
+        let options = RequestOptions { ack_level: Some(demand), ..RequestOptions::default() };
+        let submitted = cluster.submit_with(ONE, 1, transaction(command_line), options);
         cluster.run_for(STEP * 50);
         let reply = cluster.reply(submitted);
         assert!(reply.starts_with(&answer), "{command_line}: {reply}");
@@ -386,7 +394,8 @@ fn waiting_request_does_not_block_other_connections() {
     assert_eq!(cluster.execute(FOUR, "SET k v", 50), "OK");
     cluster.cut_off(&[THREE]);
     let quorum = Quorum { read: Some(Level::All), write: None };
-    let waiting = cluster.submit(FOUR, 1, Call::Quorum { quorum, call: Box::new(call("GET k")) });
+    let options = RequestOptions { quorum: Some(quorum), ..RequestOptions::default() };
+    let waiting = cluster.submit_with(FOUR, 1, call("GET k"), options);
     cluster.run_for(STEP * 5);
     let other = cluster.submit(FOUR, 2, call("GET k"));
     cluster.run_for(STEP * 50);
@@ -416,13 +425,13 @@ fn session_does_not_wait_for_a_write_lost_with_its_disk() {
     let mut cluster = Cluster::new(&[0; 3], multi_primary());
     assert_eq!(cluster.execute(TWO, "SET k old", 50), "OK");
     cluster.cut_off(&[ONE]);
-    let write = Call::WithConsistency { consistency: None, call: Box::new(call("SET k new")) };
-    let written = cluster.submit(ONE, 1, write);
+    let options = RequestOptions { wants_position: true, ..RequestOptions::default() };
+    let written = cluster.submit_with(ONE, 1, call("SET k new"), options);
     cluster.run_for(STEP * 50);
     let seen = cluster.positions[&written].clone();
     let read = |cluster: &mut Cluster| {
-        let read = Call::After { position: seen.clone(), call: Box::new(call("GET k")) };
-        let read = cluster.submit(TWO, 2, read);
+        let options = RequestOptions { position: Some(seen.clone()), ..RequestOptions::default() };
+        let read = cluster.submit_with(TWO, 2, call("GET k"), options);
         cluster.run_for(Duration::from_secs(3));
         cluster.reply(read)
     };

@@ -13,7 +13,7 @@ mod submit;
 mod subscribe;
 mod wait;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -93,8 +93,6 @@ pub struct Dispatch {
     /// A read that any replica may serve, or a blocking command, is in flight. Later commands must not
     /// overtake it.
     exclusive: bool,
-    /// All commands in flight are weak reads, in order.
-    weak_reads_only: bool,
     /// Whether the current command is a blocking one.
     blocked: bool,
     closing: bool,
@@ -107,10 +105,6 @@ pub struct Dispatch {
     partition_count: u32,
     /// The written groups of keyspaces that have their own.
     written: WrittenGroups,
-    /// Groups with an up-to-date request in flight whose reply will carry the session position.
-    awaiting_position: BTreeSet<PartitionId>,
-    /// The last group used without getting its session position.
-    last_used: Option<PartitionId>,
     /// Whether any `raft` partition was written to.
     wrote_partitions: bool,
     /// The random state for commands that choose at random.
@@ -138,10 +132,7 @@ impl Dispatch {
             deferred: VecDeque::new(),
             has_more_input: false,
             exclusive: false,
-            weak_reads_only: false,
-            awaiting_position: BTreeSet::new(),
             max_reply_bytes: REPLY_BYTES,
-            last_used: None,
             blocked: false,
             closing: false,
             follower: None,
@@ -212,8 +203,7 @@ impl Dispatch {
             if in_flight > 0 {
                 return false;
             }
-            let placement = self.worker.placement();
-            placement.with_children(&mut self.session.used_groups, self.partition_count);
+            self.session.router.on_split(&self.worker.placement(), self.partition_count);
             self.partition_count = partition_count;
         }
         while !self.deferred.is_empty() {
@@ -503,23 +493,15 @@ impl Dispatch {
             ));
         }
         let bytes = command_bytes(&arguments);
-        let call = Call::Command { command, arguments, token: None };
-        self.mark_position_unknown(placement.group_at(location));
-        // Blocking reads go to the leader, which also reports new data.
-        let call = match command.kind {
-            Kind::Write => self.with_request_options(placement.group_at(location), call, None, true),
-            _ => Ok(call),
-        };
-        let call = match call {
-            Ok(call) => call,
+        // Blocking reads go to the leader too, because it reports new data.
+        let options = match self.route_to_leader(placement.group_at(location), command.kind == Kind::Write) {
+            Ok(options) => options,
             Err(error) => return self.fail(error),
         };
+        let blocked =
+            BlockedCommand { user: self.session.user.clone(), command, arguments, options, blocking };
         let reply_mode = self.reply_mode();
-        self.defer(Deferred::Block(
-            reply_mode,
-            BlockedCommand { user: self.session.user.clone(), call, blocking },
-            bytes,
-        ));
+        self.defer(Deferred::Block(reply_mode, blocked, bytes));
     }
 
     /// Starts a blocking command after all earlier ones are answered. No other is accepted until it
@@ -601,10 +583,8 @@ impl Dispatch {
             }
             Action::SessionToken => {
                 self.collect_positions();
-                let (used, positions) = (self.session.used_groups.clone(), self.session.positions.clone());
-                self.reply_with(
-                    async move { crate::ops::session_token::token(&worker, used, positions).await },
-                );
+                let history = self.session.router.history().clone();
+                self.reply_with(async move { crate::ops::session_token::token(&worker, history).await });
             }
             _ => unreachable!("other actions complete immediately"),
         }
@@ -674,8 +654,6 @@ impl Dispatch {
                 self.transaction = Transaction::default();
                 self.subscriptions.unsubscribe_all();
                 self.context().tracking.end(self.session.client.id);
-                // The session's positions were reset too.
-                (self.last_used, self.awaiting_position) = Default::default();
                 self.update_client_transaction();
                 self.reply(reply);
             }

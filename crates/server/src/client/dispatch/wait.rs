@@ -5,7 +5,7 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use consort_replication::model::consistency::SessionPosition;
-use consort_replication::model::request::{Admin, Call, Reply, TERM_CHANGED};
+use consort_replication::model::request::{Admin, Call, Reply, RequestOptions, TERM_CHANGED};
 use consort_resp::Value;
 
 use super::last_write::WaitTarget;
@@ -60,12 +60,10 @@ async fn count_copies(
             };
             let copies = request.copies.min(i64::from(u32::MAX)) as u32;
             let (term, milliseconds, durably) = (target.term, remaining_ms as u32, request.durable);
-            let query = Admin::Wait { term, copies, milliseconds, durably };
-            let call = match position.clone() {
-                Some(position) => Call::After { position, call: Box::new(Call::Admin(query)) },
-                None => Call::Admin(query),
-            };
-            let count = match worker.request(target.group, call, worker.deadline()).await {
+            let call = Call::Admin(Admin::Wait { term, copies, milliseconds, durably });
+            let options = RequestOptions { position: position.clone(), ..RequestOptions::default() }.boxed();
+            let route = (target.group, worker.routed());
+            let count = match worker.request_with(route, call, options, worker.deadline()).await {
                 Reply::Done(Value::Integer(TERM_CHANGED)) => {
                     groups.iter().for_each(|(target, _)| target.mark_reported());
                     return 0;
@@ -146,7 +144,7 @@ impl Dispatch {
         let placement = self.worker.placement();
         let position = |group| match placement.replica_sets.contains_key(&group) {
             // The query may reach a different replica than the writes did.
-            true => self.session.positions.get(&group).cloned(),
+            true => self.session.router.history().positions.get(&group).cloned(),
             false => None,
         };
         let written = self.written.wait_targets().into_iter().filter(|target| placement.has(target.group));
