@@ -7,9 +7,11 @@
 //! were atomic may arrive separately.
 //!
 //! ```text
-//! copying    each group: a page of keys -> their values -> next page ... -> Step::Copied   changed keys are queued
-//! following  take the queued keys -> fetch their values -> Step::Complete -> ...           changed keys are queued
+//! copying    each group: a page of keys -> their values -> next page ... -> Step::Copied
+//! following  take the queued keys -> fetch their values -> Step::Complete -> ...
 //! ```
+//!
+//! Changed keys are queued in both phases.
 //!
 //! Each reply names its [`LogPosition`] in the log, and the next request passes that back. If the leader
 //! cannot list all changes since then, or its log lacks that position, the export [ends](End): nothing is

@@ -6,6 +6,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId, PartitionId};
+use consort_data::KeyLocation;
 use consort_data::slot::SLOTS;
 use consort_raft::group::Group;
 use serde::{Deserialize, Serialize};
@@ -178,7 +179,7 @@ impl Placement {
     }
 
     /// The partition or group that holds a key location.
-    pub fn group_at(&self, location: consort_data::KeyLocation) -> PartitionId {
+    pub fn group_at(&self, location: KeyLocation) -> PartitionId {
         if location.keyspace == 0 {
             return self.partition_of(location.slot);
         }
@@ -190,6 +191,19 @@ impl Placement {
             self.replica_sets_of(location.keyspace).map(|(partition, group)| (partition, group.slots.0));
         let up_to = groups.chain(replica_sets).take_while(|(_, first_slot)| *first_slot <= location.slot);
         up_to.last().map_or(PartitionId::of_keyspace(location.keyspace, 0), |(partition, _)| partition)
+    }
+
+    /// Where `SCAN` continues after a partition: at the next slot, or else in the next keyspace that has its
+    /// own groups.
+    pub fn location_after(&self, partition: PartitionId) -> Option<KeyLocation> {
+        let keyspace = partition.keyspace();
+        let last_slot = self.slots_of(partition).map_or(SLOTS - 1, |(_, last)| last);
+        if last_slot < SLOTS - 1 {
+            return Some(KeyLocation { keyspace, slot: last_slot + 1 });
+        }
+        let numbers = self.prefixes.values().copied();
+        let next = numbers.filter(|number| *number > keyspace).min()?;
+        Some(KeyLocation { keyspace: next, slot: 0 })
     }
 
     /// The replica sets of a merged keyspace, in slot order.
@@ -305,18 +319,18 @@ impl consort_data::KeyLocator for Placement {
         longest_prefix(&self.prefixes, key).map_or(0, |(_, number)| *number)
     }
 
-    fn group_of(&self, location: consort_data::KeyLocation) -> u32 {
+    fn group_of(&self, location: KeyLocation) -> u32 {
         self.group_at(location).0
     }
 
     /// If one group holds all slots, keys used together need not share a slot.
-    fn location_of(&self, key: &[u8]) -> consort_data::KeyLocation {
+    fn location_of(&self, key: &[u8]) -> KeyLocation {
         let keyspace = self.keyspace_of(key);
         let slot = if self.is_one_group(keyspace) { 0 } else { consort_data::slot::key_slot(key) };
-        consort_data::KeyLocation { keyspace, slot }
+        KeyLocation { keyspace, slot }
     }
 
-    fn location_of_prefix(&self, key_prefix: &[u8]) -> Option<consort_data::KeyLocation> {
+    fn location_of_prefix(&self, key_prefix: &[u8]) -> Option<KeyLocation> {
         let location = self.location_of(key_prefix);
         let longer = self.prefixes.range::<[u8], _>((Bound::Excluded(key_prefix), Bound::Unbounded));
         let mut within = longer.take_while(|(prefix, _)| prefix.starts_with(key_prefix));

@@ -20,7 +20,6 @@ use consort_replication::model::request::{Call, Reply};
 use consort_resp::Value;
 
 use crate::base::planted;
-use crate::client::dispatch::location_after;
 use crate::ops::partial::failed_after;
 use crate::worker::{Routed, Worker};
 
@@ -223,7 +222,7 @@ async fn for_each_page(
         at = next.clone();
         if at.as_ref() == b"0" {
             // A partition that was never split returns cursor 0 at its own end.
-            let after = location_after(&placement, target.0).filter(|location| location.keyspace == keyspace);
+            let after = placement.location_after(target.0).filter(|location| location.keyspace == keyspace);
             let Some(location) = after else { return Ok(()) };
             at = cursor(location);
         }

@@ -132,7 +132,8 @@ impl SessionRouter {
         for ((partition, call), options) in calls.iter().zip(&mut options) {
             let is_merged = is_merged(placement, *partition);
             // Later commands wait for all parts or for none, so if one part must be up to date, the other
-            // ordered parts are upgraded too. Otherwise a lagging replica could show a later command's effects.
+            // ordered parts are upgraded too. Otherwise a lagging replica could show a later command's
+            // effects.
             if !is_weak && !is_merged && options.consistency.is_some() {
                 options.consistency = Some(Consistency::Strong);
             }
@@ -228,8 +229,8 @@ impl SessionSettings {
         // Without a local replica, successive requests may be served by different replicas.
         let is_remote = replica_set
             .is_some_and(|set| self.local_node.is_none_or(|node| !set.members.contains_key(&node)));
-        // Commands over all keys (`SCAN`, `DBSIZE`) target no particular keyspace, so one that lacks the level
-        // uses its default.
+        // Commands over all keys (`SCAN`, `DBSIZE`) target no particular keyspace, so one that lacks the
+        // level uses its default.
         let names_keys = || match call {
             Call::Command { command, arguments, .. } => {
                 keys_of(command, arguments).is_ok_and(|keys| !keys.is_empty())

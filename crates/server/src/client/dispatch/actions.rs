@@ -1,0 +1,168 @@
+//! Runs server commands and carries out the [`Action`]s that they return.
+
+use bytes::Bytes;
+use consort_data::Command;
+use consort_replication::catalogue::Catalogue;
+use consort_replication::model::request::{Call, Reply};
+use consort_resp::Value;
+
+use super::{COMMAND_OVERHEAD_BYTES, Deferred, Dispatch, admission, scripts};
+use crate::client::transaction::Transaction;
+use crate::command::{self, Action};
+use crate::state::acl;
+use crate::worker::inbox::KeysInSlot;
+use crate::worker::replies::Finisher;
+
+impl Dispatch {
+    /// Runs a command of kind `Server`.
+    pub(super) fn run_local(&mut self, command: &'static Command, arguments: &[Bytes]) {
+        if matches!(command.name, "info" | "consort") {
+            self.worker.publish_now();
+        }
+        let action = command::run(command, arguments, &mut self.session, &self.worker.node.context);
+        match action {
+            Action::Reply(reply) => self.reply(reply),
+            Action::Close(reply) => {
+                self.reply(reply);
+                self.closing = true;
+            }
+            Action::Reset(reply) => {
+                self.transaction = Transaction::default();
+                self.subscriptions.unsubscribe_all();
+                self.context().tracking.end(self.session.client.id);
+                self.update_client_transaction();
+                self.reply(reply);
+            }
+            Action::Shutdown { now } => {
+                self.closing = true;
+                self.worker.node.request_stop(now);
+            }
+            // The remaining actions involve the cluster.
+            _ if !self.context().users.is_known() => self.reply(command::NO_CATALOGUE),
+            Action::Admin { partition, admin } => {
+                self.submit_one(partition, Call::Admin(admin), Finisher::Plain, true, COMMAND_OVERHEAD_BYTES);
+            }
+            Action::Change(_)
+            | Action::BuildChange(_)
+            | Action::Users(_)
+            | Action::Password
+            | Action::Functions(_)
+            | Action::Scripts(..)
+            | Action::Lost { .. }
+            | Action::Force { .. }
+            | Action::Upgrade(_)
+            | Action::SessionToken => {
+                self.defer(Deferred::Begin(action));
+            }
+            Action::Import(import) => {
+                self.reply_with(crate::ops::import::start(self.worker.node.clone(), import))
+            }
+            Action::Export(follower) => (self.follower, self.closing) = (Some(follower), true),
+            Action::KeysInSlot { slot, limit } => {
+                let bytes = COMMAND_OVERHEAD_BYTES + self.expected_reply_bytes(limit.is_some());
+                let target = self.reserve_slot(Finisher::Plain, 1, false, bytes);
+                self.worker.keys_in_slot(KeysInSlot { slot, limit }, target(0));
+            }
+        }
+    }
+
+    /// Starts a long-running action after all earlier commands are answered. No other is accepted until it
+    /// completes.
+    pub(super) fn begin_action(&mut self, action: Action) {
+        let worker = self.worker.clone();
+        match action {
+            Action::Change(change) => self.reply_with(async move {
+                let changed =
+                    crate::ops::prefix_scan::change(&worker, &change, &|_| Ok(change.clone())).await;
+                change_reply(changed.map(|()| Value::OK))
+            }),
+            Action::BuildChange(builder) => self.reply_with(async move {
+                let make = |catalogue: &Catalogue| {
+                    builder.build(catalogue).map_err(|error| match error {
+                        Value::Error(text) => text.into_owned(),
+                        other => format!("ERR {other:?}"),
+                    })
+                };
+                let first = worker.node.context.cluster.state().catalogue.as_deref().map(make);
+                let changed = match first {
+                    Some(Ok(change)) => crate::ops::prefix_scan::change(&worker, &change, &make).await,
+                    Some(Err(reason)) => Err(reason),
+                    None => {
+                        Err("CLUSTERDOWN this node has not read the catalogue yet, nothing was done".into())
+                    }
+                };
+                change_reply(changed.map(|()| Value::OK))
+            }),
+            Action::Users(edit) => self.reply_with(async move {
+                let reply = std::cell::Cell::new(Value::OK);
+                let users = worker.node.context.users.clone();
+                let change = |catalogue: &Catalogue| {
+                    let edited = edit.change(catalogue, &users);
+                    let (change, answer) = edited.map_err(|reason| format!("ERR {reason}"))?;
+                    reply.set(answer);
+                    Ok(change)
+                };
+                let changed = worker.change_catalogue(&change).await;
+                if let Ok(catalogue) = &changed {
+                    let _ = tokio::time::timeout(
+                        acl::PROPAGATION_TIMEOUT,
+                        worker.wait_until_applied(catalogue.epoch),
+                    )
+                    .await;
+                }
+                change_reply(changed.map(|_| reply.into_inner()))
+            }),
+            Action::Password => self.reply_with(async move {
+                change_reply(acl::passwords::announce(&worker).await.map(|()| Value::OK))
+            }),
+            Action::Functions(edit) => {
+                self.reply_with(async move { change_reply(scripts::change_libraries(&worker, edit).await) });
+            }
+            Action::Scripts(update, reply) => self.reply_with(scripts::broadcast(worker, update, reply)),
+            Action::Lost { keyspace, key, verb } => {
+                self.reply_with(
+                    async move { crate::ops::lost_writes::run(&worker, keyspace, key, verb).await },
+                );
+            }
+            Action::Force { prefix, node } => self.reply_with(async move {
+                change_reply(
+                    crate::ops::force_failover::run(&worker, &prefix, node).await.map(|()| Value::OK),
+                )
+            }),
+            Action::Upgrade(upgrade) => {
+                self.reply_with(async move { change_reply(upgrade.run(&worker).await) });
+            }
+            Action::SessionToken => {
+                self.collect_positions();
+                let history = self.session.router.history().clone();
+                self.reply_with(async move { crate::ops::session_token::token(&worker, history).await });
+            }
+            _ => unreachable!("other actions complete immediately"),
+        }
+    }
+
+    /// Replies with the future's result. No other command is accepted until then.
+    fn reply_with(&mut self, reply: impl Future<Output = Reply> + 'static) {
+        let target = self.reserve_slot(Finisher::Plain, 1, true, COMMAND_OVERHEAD_BYTES)(0);
+        target.pipeline.borrow_mut().mark_blocking();
+        self.exclusive = true;
+        let client = self.session.client.clone();
+        client.set_waiting(true);
+        tokio::task::spawn_local(async move {
+            let reply = admission::while_admitted(&client, reply).await;
+            client.set_waiting(false);
+            target.pipeline.borrow_mut().complete(target.slot, target.part, reply);
+        });
+    }
+}
+
+/// Converts the result of a catalogue change to a reply.
+fn change_reply(changed: Result<Value, String>) -> Reply {
+    match changed {
+        Ok(value) => Reply::Done(value),
+        Err(reason) => match reason.strip_prefix("UNKNOWN ") {
+            Some(reason) => Reply::Unknown(reason.into()),
+            None => Reply::Refused(reason),
+        },
+    }
+}

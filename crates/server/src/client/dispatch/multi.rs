@@ -1,0 +1,136 @@
+//! `MULTI`, `EXEC`, `DISCARD` and `WATCH`. The queue itself is a
+//! [`Transaction`](crate::client::transaction::Transaction).
+
+use bytes::Bytes;
+use consort_data::Command;
+use consort_data::registry::{Kind, returns_values};
+use consort_replication::model::request::Call;
+use consort_resp::Value;
+
+use super::{Deferred, Dispatch, command_bytes, subscribe};
+use crate::command::{self, Action};
+use crate::state::publish::TransactionPublishes;
+use crate::worker::replies::Finisher;
+
+impl Dispatch {
+    pub(super) fn on_multi(&mut self) {
+        let reply = self.transaction.open();
+        self.update_client_transaction();
+        self.reply(reply.unwrap_or_else(|error| error));
+    }
+
+    pub(super) fn on_discard(&mut self) {
+        let reply = self.transaction.discard();
+        self.update_client_transaction();
+        self.reply(reply.unwrap_or_else(|error| error));
+    }
+
+    pub(super) fn queue(
+        &mut self,
+        called: &'static Command,
+        command: &'static Command,
+        arguments: Vec<Bytes>,
+    ) {
+        let reply = {
+            let (limit, placement) =
+                (self.worker.node.context.config.limits.request_bytes, self.worker.placement());
+            self.transaction.queue(called, (command, arguments), limit, &*placement)
+        };
+        self.update_client_transaction();
+        match reply {
+            Ok(reply) => self.reply(reply),
+            Err(error) => self.fail(error),
+        }
+    }
+
+    /// Updates the transaction state shown by `CLIENT LIST`.
+    pub(super) fn update_client_transaction(&self) {
+        use std::sync::atomic::Ordering::Relaxed;
+        self.session.client.queued.store(self.transaction.queued(), Relaxed);
+        self.session.client.watched.store(self.transaction.watches(), Relaxed);
+    }
+
+    pub(super) fn on_exec(&mut self) {
+        // The user or its permissions may have changed since the commands were queued.
+        let permitted = self
+            .transaction
+            .queued_commands()
+            .try_for_each(|(command, arguments)| self.permit(command, arguments));
+        let selects = self.transaction.selects();
+        let was_interrupted = self.transaction.was_interrupted();
+        let taken = self.transaction.take(&*self.worker.placement());
+        // The commands behind a lost `SELECT` would run at other levels.
+        self.closing |= selects && (was_interrupted || taken.as_ref().is_err_and(command::is_temporary));
+        self.update_client_transaction();
+        let mut execution = match taken.and_then(|execution| permitted.map(|()| execution)) {
+            Ok(execution) => execution,
+            Err(error) => return self.fail(error),
+        };
+        for (command, arguments) in &mut execution.commands {
+            self.track_keys(command, arguments);
+            self.attach_key_rules(command, arguments);
+        }
+        let (mut local, mut messages) = (Vec::new(), Vec::new());
+        for (index, command, arguments) in &execution.local {
+            let reply = if subscribe::is_publish(command) {
+                // Publish only once the transaction has run.
+                messages.push((*index, subscribe::publication_of(command, arguments)));
+                Value::Null
+            } else {
+                self.run_in_transaction(command, arguments)
+            };
+            local.push((*index, reply));
+        }
+        if !execution.publishing_scripts.is_empty() && !self.session.user.permits_all_channels() {
+            return self.fail(subscribe::NO_CHANNELS);
+        }
+        let is_silent = messages.is_empty() && execution.publishing_scripts.is_empty();
+        let publisher = (!is_silent).then(|| TransactionPublishes {
+            publisher: self.publisher(),
+            scripts: execution.publishing_scripts,
+            messages,
+        });
+        let Some(location) = execution.location else {
+            let mut replies: Vec<Value> = local.into_iter().map(|(_, reply)| reply).collect();
+            return match publisher.map(|publisher| publisher.resolve(&mut replies)) {
+                Some(publishing) => self.publish(Value::Array(replies), publishing),
+                None => self.reply(Value::Array(replies)),
+            };
+        };
+        let bytes: usize = execution.commands.iter().map(|(_, arguments)| command_bytes(arguments)).sum();
+        let tells = execution.commands.iter().any(|(command, arguments)| returns_values(command, arguments));
+        let bytes = bytes + self.expected_reply_bytes(tells);
+        let is_write = execution.commands.iter().any(|(command, _)| command.kind == Kind::Write);
+        let call = Call::Transaction { commands: execution.commands, watches: execution.watches };
+        let partition = self.worker.placement().group_at(location);
+        let finish = Finisher::Transaction { local, publishes: publisher.map(Box::new) };
+        self.submit_one(partition, call, finish, is_write, bytes);
+    }
+
+    fn run_in_transaction(&mut self, command: &'static Command, arguments: &[Bytes]) -> Value {
+        if command.name == "unwatch" {
+            return Value::OK; // EXEC clears all watches
+        }
+        match command::run(command, arguments, &mut self.session, &self.worker.node.context) {
+            Action::Reply(reply) => reply,
+            _ => Value::error("ERR Command not allowed inside a transaction"),
+        }
+    }
+
+    pub(super) fn on_watch(&mut self, arguments: &[Bytes]) {
+        let placement = self.worker.placement();
+        match self.transaction.watch(&arguments[1..], &*placement) {
+            Err(error) if command::is_temporary(&error) => {
+                self.transaction.record_refused_watch(arguments[1..].iter().cloned());
+                self.reply(error);
+            }
+            Err(error) => self.reply(error),
+            Ok(watching) => {
+                let partition = placement.group_at(watching.location);
+                let call = Call::Fingerprint { keys: watching.keys.clone() };
+                self.submit_one(partition, call, Finisher::Watch, false, command_bytes(arguments));
+                self.deferred.push_back(Deferred::Watch(watching));
+            }
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! Routes a command by its keys: to one partition, to several, or to another node by `MOVED`.
+
+use bytes::Bytes;
+use consort_core::PartitionId;
+use consort_data::registry::{Kind, returns_values};
+use consort_data::{Blocking, Command, KeyLocator, Route};
+use consort_replication::Placement;
+use consort_replication::model::request::Call;
+use consort_resp::Value;
+use sha2::{Digest, Sha256};
+
+use super::{Deferred, Dispatch, command_bytes, subscribe, unknown_command};
+use crate::client::blocking::{self, BlockedCommand};
+use crate::config::Redirect;
+use crate::state::acl;
+use crate::worker::replies::{Finisher, ReplyStyle};
+
+/// The maximum length of an idempotency token.
+const MAX_TOKEN_BYTES: usize = 64;
+
+impl Dispatch {
+    /// Routes a command to the partitions of its keys.
+    pub(super) fn route(
+        &mut self,
+        command: &'static Command,
+        mut arguments: Vec<Bytes>,
+        token: Option<Bytes>,
+    ) {
+        self.attach_key_rules(command, &mut arguments);
+        self.seed = self.seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
+        let placement = self.worker.placement();
+        let route = match consort_data::route(command, &arguments, &*placement, self.seed) {
+            Ok(route) => route,
+            Err(error) => return self.fail(error),
+        };
+        self.track_keys(command, &arguments);
+        let is_write = command.kind == Kind::Write;
+        if let Some(moved) = self.redirection(command, &arguments, &route) {
+            return self.reply(moved);
+        }
+        let bytes =
+            command_bytes(&arguments) + self.expected_reply_bytes(returns_values(command, &arguments));
+        match route {
+            Route::Server => self.fail(Value::error(format!("ERR '{}' cannot be run here", command.name))),
+            Route::Location(location) => {
+                let partition = placement.group_at(location);
+                let finish = match command.name {
+                    "scan"
+                        if is_dropped(&placement, partition) || !self.scan_filter(&placement)(&partition) =>
+                    {
+                        let next =
+                            placement.location_after(partition).map_or(0, consort_data::route::scan_cursor);
+                        return self.reply(Value::Array(vec![
+                            Value::bulk(next.to_string()),
+                            Value::Array(Vec::new()),
+                        ]));
+                    }
+                    "scan" => Finisher::Scan { next: placement.location_after(partition) },
+                    _ if consort_data::script::may_publish(command, &arguments) => {
+                        if !self.session.user.permits_all_channels() {
+                            return self.fail(subscribe::NO_CHANNELS);
+                        }
+                        Finisher::Script(self.publisher())
+                    }
+                    _ => Finisher::Plain,
+                };
+                self.submit_one(
+                    partition,
+                    Call::Command { command, arguments, token },
+                    finish,
+                    is_write,
+                    bytes,
+                );
+            }
+            Route::Scatter { .. } | Route::Every { .. } if token.is_some() => {
+                self.fail(Value::error(
+                    "CROSSSLOT IDEMPOTENT takes a command whose keys are in one partition",
+                ));
+            }
+            Route::Scatter { parts, gather } => {
+                let calls = parts.into_iter().map(|part| (PartitionId(part.group), part.arguments)).collect();
+                self.submit_many(command, calls, Finisher::Gather(gather), is_write, bytes);
+            }
+            Route::Every { gather } => {
+                let asked = match self.partitions_for(command, &arguments, &placement) {
+                    Ok(partitions) => partitions.into_iter(),
+                    Err(error) => return self.fail(error),
+                };
+                let calls: Vec<_> = asked.map(|partition| (partition, arguments.clone())).collect();
+                if calls.is_empty() {
+                    return self.reply(Value::Array(Vec::new()));
+                }
+                self.submit_many(command, calls, Finisher::Gather(gather), is_write, bytes);
+            }
+        }
+    }
+
+    /// Returns `MOVED` if this client should be redirected instead of forwarded. Transactions and commands
+    /// with keys in several partitions are never redirected.
+    fn redirection(&self, command: &'static Command, arguments: &[Bytes], route: &Route) -> Option<Value> {
+        let redirect = self.context().settings.redirect();
+        let redirects = match redirect {
+            Redirect::Never => false,
+            Redirect::Aware => self.session.cluster_aware,
+            Redirect::Always => true,
+        };
+        let one_partition = match route {
+            Route::Location(_) => true,
+            Route::Scatter { parts, .. } => parts.len() == 1,
+            Route::Server | Route::Every { .. } => false,
+        };
+        // An import sends all commands to its own node.
+        let is_import = || self.session.client.names().user == acl::INTERNAL_USER;
+        if !redirects || !one_partition || self.transaction.watches() > 0 || is_import() {
+            return None;
+        }
+        // Commands without a key (SCAN, RANDOMKEY) go to a partition that the client did not choose.
+        let keys = consort_data::route::keys_of(command, arguments).ok()?;
+        let placement = self.worker.placement();
+        let key = &arguments[*keys.first()?];
+        let location = placement.location_of(key);
+        let (slot, partition) = (consort_data::slot::key_slot(key), placement.group_at(location));
+        if location.keyspace != 0 {
+            // A cluster client has only one slot map, which describes the `raft` partitions.
+            return None;
+        }
+        // With `always`, some clients read from replicas without sending `READONLY`, because every node is
+        // listed as a primary.
+        let wants_replicas = self.session.readonly || redirect == Redirect::Always;
+        let any_replica = wants_replicas && command.kind != Kind::Write;
+        let state = self.context().cluster.state();
+        let node = state.redirect_target(partition, any_replica)?;
+        Some(Value::error(format!("MOVED {slot} {}:{}", node.client.host, node.client.port)))
+    }
+
+    pub(super) fn on_idempotent(&mut self, mut arguments: Vec<Bytes>) {
+        let token = arguments[1].clone();
+        if token.is_empty() || token.len() > MAX_TOKEN_BYTES {
+            let text = format!("ERR the token of IDEMPOTENT must have 1 to {MAX_TOKEN_BYTES} bytes");
+            return self.fail(Value::error(text));
+        }
+        arguments.drain(..2);
+        let Some(command) = arguments.first().and_then(|name| Command::lookup(name)) else {
+            return self.fail(unknown_command(&arguments));
+        };
+        if let Err(error) = command.check_arity(&arguments) {
+            return self.fail(error);
+        }
+        if command.kind != Kind::Write {
+            return self.fail(Value::error("ERR IDEMPOTENT takes a command that writes keys"));
+        }
+        if consort_data::blocking(command, &arguments).is_some() {
+            // Every retry would get the first attempt's empty reply.
+            return self.fail(Value::error("ERR IDEMPOTENT does not accept blocking commands"));
+        }
+        if let Err(error) = self.permit(command, &arguments) {
+            return self.fail(error);
+        }
+        // Hash the call before it is expanded, because the function's library may change before a retry.
+        let fcall_token =
+            command.name.starts_with("fcall").then(|| idempotency_token(&token, command, &arguments));
+        let command = match self.expand_script(command, &mut arguments) {
+            Ok(command) => command,
+            Err(error) => return self.fail(error),
+        };
+        let token = fcall_token.unwrap_or_else(|| idempotency_token(&token, command, &arguments));
+        self.route(command, arguments, Some(token));
+    }
+
+    /// Runs a blocking command.
+    pub(super) fn block(&mut self, command: &'static Command, arguments: Vec<Bytes>, blocking: Blocking) {
+        let placement = self.worker.placement();
+        let route = match consort_data::route(command, &arguments, &*placement, self.seed) {
+            Ok(route) => route,
+            Err(error) => return self.fail(error),
+        };
+        if let Some(moved) = self.redirection(command, &arguments, &route) {
+            return self.reply(moved);
+        }
+        let Route::Location(location) = route else {
+            unreachable!("a blocking command's keys are in one slot")
+        };
+        if placement.replica_sets.contains_key(&placement.group_at(location)) {
+            if blocking.kind == consort_data::Kind::Stream {
+                // Merged keyspaces have no streams, which the command itself reports.
+                return self.route(command, arguments, None);
+            }
+            return self.fail(Value::error(
+                "ERR blocking commands are not supported in a multi-primary or leaderless keyspace, \
+                 because several replicas could pop the same element: pop without blocking, or use a \
+                 keyspace with another strategy",
+            ));
+        }
+        let bytes = command_bytes(&arguments);
+        // Blocking reads go to the leader too, because it reports new data.
+        let options = match self.route_to_leader(placement.group_at(location), command.kind == Kind::Write) {
+            Ok(options) => options,
+            Err(error) => return self.fail(error),
+        };
+        let blocked =
+            BlockedCommand { user: self.session.user.clone(), command, arguments, options, blocking };
+        let reply_mode = self.reply_mode();
+        self.defer(Deferred::Block(reply_mode, blocked, bytes));
+    }
+
+    /// Starts a blocking command after all earlier ones are answered. No other is accepted until it
+    /// completes.
+    pub(super) fn begin_blocking(&mut self, reply_mode: ReplyStyle, blocked: BlockedCommand, bytes: usize) {
+        let slot = self.pipeline.borrow_mut().wait(reply_mode, Finisher::Plain, 1, true, bytes);
+        self.pipeline.borrow_mut().mark_blocking();
+        (self.exclusive, self.blocked) = (true, true);
+        let (worker, client, pipeline) =
+            (self.worker.clone(), self.session.client.clone(), self.pipeline.clone());
+        tokio::task::spawn_local(blocking::run(worker, client, pipeline, slot, blocked));
+    }
+}
+
+/// Derives the replicas' idempotency token from the client's token and the command. A different write with
+/// the same token, perhaps from a client that must not see the first reply, is thus distinct.
+fn idempotency_token(token: &Bytes, command: &Command, arguments: &[Bytes]) -> Bytes {
+    let mut hash = Sha256::new();
+    for part in
+        [&token[..], command.name.as_bytes()].into_iter().chain(arguments[1..].iter().map(|part| &part[..]))
+    {
+        hash.update((part.len() as u64).to_le_bytes());
+        hash.update(part);
+    }
+    Bytes::copy_from_slice(&hash.finalize())
+}
+
+/// Whether the partition belongs to a dropped keyspace. Keyspace numbers are sequential and never reused.
+fn is_dropped(placement: &Placement, partition: PartitionId) -> bool {
+    (1..=placement.keyspaces_numbered).contains(&partition.keyspace()) && !placement.has(partition)
+}
+
+#[cfg(test)]
+mod tests {
+    use consort_data::KeyLocation;
+
+    use super::*;
+
+    #[test]
+    fn scan_skips_a_dropped_keyspace() {
+        let mut placement = Placement::with_equal_ranges(4);
+        placement.keyspaces_numbered = 3;
+        placement.prefixes.insert(Bytes::from_static(b"c:"), 3);
+        let dropped = PartitionId::of_keyspace(2, 0);
+        assert!(is_dropped(&placement, dropped));
+        assert_eq!(placement.location_after(dropped), Some(KeyLocation { keyspace: 3, slot: 0 }));
+        assert!(!is_dropped(&placement, PartitionId(3)));
+        assert!(
+            !is_dropped(&placement, PartitionId::of_keyspace(4, 0)),
+            "this keyspace is not known here yet"
+        );
+    }
+}
