@@ -71,7 +71,7 @@ async function quorums() {
   await same(nodes[0].call('CLIENT', 'QUORUM', 'W', '9'), 'OK');
   await fails(nodes[0].set('lp:all', '1'), 'ERR W 9 is out of range');
   await same(nodes[0].call('CLIENT', 'QUORUM', 'DEFAULT'), 'OK');
-  await fails(nodes[0].set('lp:all', '1', 'NX'), 'ERR a leaderless keyspace does not compare and set');
+  await fails(nodes[0].set('lp:all', '1', 'NX'), 'ERR a leaderless keyspace does not support compare-and-set');
 }
 
 async function session() {

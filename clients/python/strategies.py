@@ -120,11 +120,11 @@ def quorums():
     for other in nodes[1:]:
         same(other.execute_command("CLIENT", "QUORUM", "R", "ONE") in (True, "OK"), True)
         same(other.get("lp:all"), "1")
-    fails(redis.ResponseError, "'none' is no number of replicas", r.execute_command, "CLIENT", "QUORUM", "R", "none")
+    fails(redis.ResponseError, "'none' is not a number of replicas", r.execute_command, "CLIENT", "QUORUM", "R", "none")
     same(r.execute_command("CLIENT", "QUORUM", "W", "9") in (True, "OK"), True)
     fails(redis.ResponseError, "W 9 is out of range", r.set, "lp:all", "2")
     same(r.execute_command("CLIENT", "QUORUM", "DEFAULT") in (True, "OK"), True)
-    fails(redis.ResponseError, "a leaderless keyspace does not compare and set", r.set, "lp:all", "2", nx=True)
+    fails(redis.ResponseError, "a leaderless keyspace does not support compare-and-set", r.set, "lp:all", "2", nx=True)
     same(r.get("lp:all"), "1")
 
 

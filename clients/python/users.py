@@ -121,7 +121,7 @@ def tokens():
             token = one.execute_command("CLIENT", "SESSION", "TOKEN")
             same(other.execute_command("CLIENT", "SESSION", "RESUME", token) in (True, "OK"), True)
             same(other.get(f"{prefix}session"), str(number))
-    fails(redis.ResponseError, "that is no token", one.execute_command, "CLIENT", "SESSION", "RESUME", "forged")
+    fails(redis.ResponseError, "not a CLIENT SESSION TOKEN", one.execute_command, "CLIENT", "SESSION", "RESUME", "forged")
 
 
 run(create, users, levels, tokens)

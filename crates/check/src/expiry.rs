@@ -112,7 +112,7 @@ fn check_expiry(
                 let allowed = tolerance + set.leeway.early;
                 if at.saturating_add(allowed) < set.invoked_at + set.lives {
                     let reason = format!("expired before its TTL of {}, with tolerance {allowed}", set.lives);
-                    return Ok(violation(history, "gone too early", vec![set.index, read], &reason));
+                    return Ok(violation(history, "expired too early", vec![set.index, read], &reason));
                 }
                 let end = set.gone.map_or(*at, |(end, _)| end.min(*at));
                 if end == *at {
@@ -138,7 +138,12 @@ fn check_expiry(
                 }
                 if let Some((_, gone)) = set.gone.filter(|(end, _)| *end < operation.invoked_at) {
                     let reason = "the key had already been observed as expired";
-                    return Ok(violation(history, "came back", vec![set.index, gone, read], reason));
+                    return Ok(violation(
+                        history,
+                        "reappeared after expiry",
+                        vec![set.index, gone, read],
+                        reason,
+                    ));
                 }
             }
         }

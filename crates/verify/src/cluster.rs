@@ -310,8 +310,7 @@ impl Cluster {
     pub fn unreadable_messages(&self) -> Vec<String> {
         let first = |node: &Node| {
             let log = fs::read_to_string(node.folder.join("log")).ok()?;
-            let is_unreadable = |line: &&str| line.contains("connection ended") && line.contains("not known");
-            Some(format!("{}: {}", node.name, log.lines().find(is_unreadable)?))
+            Some(format!("{}: {}", node.name, log.lines().find(|line| reports_unreadable_message(line))?))
         };
         self.nodes.iter().filter_map(first).collect()
     }
@@ -448,5 +447,26 @@ impl Node {
         let text = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(5)..].join("\n")
+    }
+}
+
+/// Whether a log line reports a peer message of an unknown kind or version. Upgrade runs also read the logs
+/// of the previous release, whose wording is the second pair.
+fn reports_unreadable_message(line: &str) -> bool {
+    [("peer connection closed", "unknown "), ("connection ended", "not known")]
+        .iter()
+        .any(|(event, reason)| line.contains(event) && line.contains(reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_messages_are_recognised_in_both_wordings() {
+        let current = |reason| format!("inbound peer connection closed peer=\"n2\" reason=\"{reason}\"");
+        assert!(reports_unreadable_message(&current("unknown message kind")));
+        assert!(!reports_unreadable_message(&current("closed by the peer")));
+        assert!(reports_unreadable_message("a peer's connection ended: a kind of message that is not known"));
     }
 }

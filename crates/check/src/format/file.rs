@@ -77,7 +77,7 @@ impl fmt::Display for Check {
             Check::CausalConvergent => f.write_str("causal and convergent"),
             Check::Regular => f.write_str("regular"),
             Check::Bounded(bound) => write!(f, "no read staler than {bound}"),
-            Check::Monotonic => f.write_str("sums only grow"),
+            Check::Monotonic => f.write_str("sums never decrease"),
             Check::Expiring(tolerance) => {
                 write!(f, "keys expire on time, within {tolerance}")
             }

@@ -274,17 +274,17 @@ fn expiring_keys() {
     };
     let verdict = |reads: &[(u64, Option<&str>)]| verdict_with(Tolerance::default(), reads);
     assert_eq!(verdict(&[(5, None), (20, Some("v")), (98, None), (120, None)]), None);
-    assert_eq!(verdict(&[(90, None)]), Some("gone too early"));
+    assert_eq!(verdict(&[(90, None)]), Some("expired too early"));
     assert_eq!(verdict(&[(116, Some("v"))]), Some("outlived"));
-    assert_eq!(verdict(&[(100, None), (105, Some("v"))]), Some("came back"));
+    assert_eq!(verdict(&[(100, None), (105, Some("v"))]), Some("reappeared after expiry"));
     assert_eq!(verdict(&[(50, Some("w"))]), Some("thin air read"));
     // With extra tolerance for faults.
     let leeway = Tolerance { early: 30, late: 90 };
     assert_eq!(verdict_with(leeway, &[(65, None), (120, None)]), None);
-    assert_eq!(verdict_with(leeway, &[(60, None)]), Some("gone too early"));
+    assert_eq!(verdict_with(leeway, &[(60, None)]), Some("expired too early"));
     assert_eq!(verdict_with(leeway, &[(116, Some("v")), (200, Some("v")), (210, None)]), None);
     assert_eq!(verdict_with(leeway, &[(206, Some("v"))]), Some("outlived"));
-    assert_eq!(verdict_with(leeway, &[(110, None), (120, Some("v"))]), Some("came back"));
+    assert_eq!(verdict_with(leeway, &[(110, None), (120, Some("v"))]), Some("reappeared after expiry"));
 }
 
 #[test]

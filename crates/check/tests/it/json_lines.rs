@@ -85,7 +85,7 @@ fn rejects_invalid_input() {
         (
             HEADER.replace('}', ",\"checks\":[\"monotonic\"]}"),
             1,
-            "sums only grow is no check of the model \"register\"",
+            "the check \"sums never decrease\" does not apply to the model \"register\"",
         ),
         (format!("{HEADER}{{\n"), 2, "EOF"),
         (format!("{HEADER}{invoke},"), 2, "trailing characters"),
@@ -95,11 +95,11 @@ fn rejects_invalid_input() {
             "operation 0 ends before it is invoked",
         ),
         (format!("{HEADER}{}\n", invoke.replace("read", "peek")), 2, "unknown variant `peek`"),
-        (format!("{HEADER}{invoke}\n\n{invoke}\n"), 4, "operation 0 is under way already"),
+        (format!("{HEADER}{invoke}\n\n{invoke}\n"), 4, "operation 0 is already in flight"),
         (
             format!("{HEADER}{}\n", r#"{"event":"refused","id":7,"time":1}"#),
             2,
-            "operation 7 is not under way",
+            "operation 7 is not in flight",
         ),
     ];
     for (text, line, reason) in table {

@@ -78,7 +78,7 @@ mod register {
         assert_eq!(failure.states, ["\"a\""]);
         let text = "not linearizable: key \"k\", within the first 4 operations on it.\n\
             Before the last 3 of them the value was \"a\".\n\
-            No order explains these answers (> could not be placed before its end):\n  \
+            No order explains these replies (> could not be placed before it returned):\n  \
             process 1, 30 to 60: write \"b\"\n  \
             process 2, 40 to 45: read -> \"b\"\n\
             > process 3, 50 to 55: read -> \"a\"";

@@ -16,7 +16,7 @@ const NOT_MERGED: Value = Value::Error(std::borrow::Cow::Borrowed(
     "ERR no value of this keyspace has siblings: only multi-primary keyspaces allow concurrent writes",
 ));
 const CHANGED: Value = Value::Error(std::borrow::Cow::Borrowed(
-    "CONFLICT the value has been written since its siblings were read, nothing was changed: read them again",
+    "CONFLICT the value has been written since its siblings were read, nothing was done: read them again",
 ));
 
 /// The element named by a key and an optional field.

@@ -208,7 +208,7 @@ impl CrdtMutation {
         }
         let dot = Dot { origin: reader.varint()?, counter: reader.varint()? };
         let (ms, logical) = (reader.varint()?, reader.varint()?);
-        let logical = u32::try_from(logical).map_err(|_| Malformed("a number is too long"))?;
+        let logical = u32::try_from(logical).map_err(|_| Malformed("varint is too long"))?;
         let (time, vector) = (HybridTime { ms, logical }, VersionVector::read(reader)?);
         let mut changes = Vec::new();
         while !reader.is_empty() {

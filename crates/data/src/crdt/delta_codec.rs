@@ -119,7 +119,7 @@ impl<'a, B: Block<'a>> DeltaEntryReader<'a, B> {
             let delta_ms = (delta_ms >> 1) ^ (delta_ms & 1).wrapping_neg();
             last.time.ms = last.time.ms.wrapping_add(delta_ms);
             let logical = reader.varint()?;
-            last.time.logical = u32::try_from(logical).map_err(|_| Malformed("a number is too long"))?;
+            last.time.logical = u32::try_from(logical).map_err(|_| Malformed("varint is too long"))?;
             last.vector = VersionVector::read(reader)?;
             if flags & IMPLICIT_OWN_COUNTER != 0 {
                 last.vector.raise(last.dot.origin, last.dot.counter.saturating_sub(1));

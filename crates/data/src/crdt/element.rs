@@ -405,7 +405,7 @@ pub(super) fn is_covered(bytes: &[u8], covers: impl Fn(Dot) -> bool) -> bool {
 }
 
 fn narrow(number: u64) -> Result<u32, Malformed> {
-    u32::try_from(number).map_err(|_| Malformed("a number is too long"))
+    u32::try_from(number).map_err(|_| Malformed("varint is too long"))
 }
 
 /// Encodes an amount in zigzag form, so that small ones are short: the low half, then the high half.

@@ -126,8 +126,8 @@ fn default_user_can_be_disabled() {
     (0..3).for_each(wait_for_noauth);
     assert_eq!(
         error_of(&root.call("CONFIG SET requirepass x")),
-        "ERR CONFIG SET failed (possibly related to argument 'requirepass') - the user 'default' is one of ACL \
-         SETUSER, and so is its password"
+        "ERR CONFIG SET failed (possibly related to argument 'requirepass') - the user 'default' is managed by ACL \
+         SETUSER; set its password there"
     );
     // Existing connections stay, as in Redis. After a restart, a node admits nobody until it has loaded the
     // users.

@@ -86,7 +86,7 @@ fn each_level_keeps_its_promise_without_a_majority() {
         );
         let started = Instant::now();
         let refused = error_of(&bounded.call(&format!("GET {key}")));
-        assert!(refused.starts_with("STALE no replica"), "{key}: {refused}");
+        assert!(refused.starts_with("STALE no reachable replica"), "{key}: {refused}");
         assert!(started.elapsed() >= Duration::from_millis(250), "the read waits for its full bound");
         let refused = error_of(&strong.call(&format!("GET {key}")));
         assert!(refused.starts_with("CLUSTERDOWN") || refused.starts_with("TIMEOUT"), "{key}: {refused}");
@@ -557,7 +557,7 @@ fn explain_predicts_both_sides_of_a_network_partition() {
 fn fault_injection_is_off_by_default() {
     let cluster = Cluster::start(1, "");
     let reply = cluster.client(0).call("CONSORT FAULT CUT n1");
-    assert!(error_of(&reply).starts_with("ERR this node makes no faults"), "{reply:?}");
+    assert!(error_of(&reply).starts_with("ERR fault injection is disabled"), "{reply:?}");
 }
 
 #[test]

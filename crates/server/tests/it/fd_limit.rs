@@ -55,7 +55,7 @@ fn catalogue_changes_reach_a_node_without_descriptors() {
 
     let joiner = cluster.add("");
     cluster.join(joiner, 1);
-    let has_failed = || cluster.nodes[0].log().contains("the members cannot be noted now");
+    let has_failed = || cluster.nodes[0].log().contains("cannot save the member list");
     eventually("a failed write of peers.toml", || has_failed().then_some(()));
 
     restore_descriptors(&cluster.nodes[0]);

@@ -213,12 +213,12 @@ fn failed_import_reports_the_reason() {
         let Value::Bulk(error) = field(&status, "error") else { panic!("{status:?}") };
         assert!(String::from_utf8_lossy(error).contains(expected_error), "{error:?}");
     };
-    expect_failure(&format!("redis://:wrong@127.0.0.1:{}", redis.port), "does not let this node in");
+    expect_failure(&format!("redis://:wrong@127.0.0.1:{}", redis.port), "rejected the login");
     expect_failure(&format!("redis://127.0.0.1:{}", redis.port), "NOAUTH");
     // A hash with field expiry, which only sources newer than the installed Redis produce.
     let hash = b"\xfe\x00\x19\x03k:h\0\x20\x4a\xa9\xd1\x01\0\0\x07\x07\0\0\0\0\0\xff";
     let other = format!("redis://127.0.0.1:{}", mock_source(snapshot(hash, &[]), 0, b""));
-    expect_failure(&other, "the key 'k:h' holds a hash with fields that end");
+    expect_failure(&other, "the key 'k:h' holds a hash with field expiry");
     let flushed = mock_source(snapshot(hash, &["k:s".into()]), 0, b"SELECT 0\r\nFLUSHALL\r\n");
     let other = format!("redis://127.0.0.1:{flushed}");
     let skipping = [b"KEYSPACE".as_slice(), b"IMPORT", b"", b"FROM", other.as_bytes(), b"SKIP-OTHER-TYPES"];
@@ -229,7 +229,7 @@ fn failed_import_reports_the_reason() {
         (phase(&status) == "failed").then_some(status)
     });
     assert_eq!(field(&status, "keys_left_out"), &Value::Integer(1));
-    assert_eq!(field(&status, "error"), &bulk("the source was told to FLUSHALL, which cannot be followed"));
+    assert_eq!(field(&status, "error"), &bulk("the source ran FLUSHALL, which cannot be imported"));
     // With an unreachable source, the import retries until it is stopped.
     drop(redis);
     assert_eq!(client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", b"redis://127.0.0.1:1"]), Value::OK);

@@ -116,10 +116,10 @@ fn invalid_quorums_and_conditional_writes_are_refused() {
     for (options, expected) in [
         ("R 4", "R 4 is out of range: there are 3 replicas"),
         ("W 9", "W 9 is out of range"),
-        ("R 0", "R is a number of replicas from 1 on"),
-        ("REPLICAS 5", "more than the 3 nodes"),
-        ("ACK sync", "makes no sense for leaderless"),
-        ("SLOPPY maybe", "SLOPPY is one of yes, no"),
+        ("R 0", "R must be a positive number of replicas"),
+        ("REPLICAS 5", "exceeds the 3 nodes"),
+        ("ACK sync", "does not apply to leaderless"),
+        ("SLOPPY maybe", "SLOPPY must be one of yes, no"),
     ] {
         let reply = client.call(&format!("KEYSPACE CREATE p: STRATEGY leaderless {options}"));
         assert!(error_of(&reply).contains(expected), "{options}: {reply:?}");

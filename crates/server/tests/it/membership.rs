@@ -153,7 +153,7 @@ fn invalid_joins_are_explained_and_members_survive_a_restart() {
     let seed = consort_server::config::Address::loopback(cluster.nodes[0].peer);
     twin.nodes[3].start(consort_server::StartMode::Join(seed.clone()));
     assert_eq!(twin.nodes[3].wait().code(), Some(1), "its name is taken");
-    assert!(twin.nodes[3].log().contains("the name 'n3' is that of node"), "{}", twin.nodes[3].log());
+    assert!(twin.nodes[3].log().contains("the name 'n3' is already used by node"), "{}", twin.nodes[3].log());
     twin.nodes[2].reconfigure("cluster = \"test\"", "cluster = \"other\"");
     twin.nodes[2].start(consort_server::StartMode::Join(seed));
     assert_eq!(twin.nodes[2].wait().code(), Some(1), "another cluster");

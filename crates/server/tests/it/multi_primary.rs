@@ -147,7 +147,7 @@ fn transactions_span_keys_and_unmergeable_commands_are_refused() {
     wait_for_reply(&cluster, &[0, 1, 2], "MGET m:one m:third", &Value::Array(vec![bulk("1"), bulk("5")]));
     for (command, expected) in [
         ("BLPOP m:list 1", "multi-primary"),
-        ("IDEMPOTENT t INCR m:one", "all take writes"),
+        ("IDEMPOTENT t INCR m:one", "does not support idempotency tokens"),
         ("MSET m:one 1 other 2", ""),
     ] {
         let reply = client.call(command);
@@ -461,7 +461,7 @@ fn session_ahead_of_all_reachable_replicas_is_refused_with_the_reason() {
             };
             // On a busy machine the request may time out before the reason arrives.
             assert!(text.starts_with("TRYAGAIN") || text.contains("did not answer in time"), "{text}");
-            text.starts_with("TRYAGAIN") && text.contains("what the session has seen")
+            text.starts_with("TRYAGAIN") && text.contains("not yet caught up with the session")
         });
         assert!(refused, "{command} never reported the reason");
     }

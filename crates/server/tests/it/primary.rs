@@ -168,7 +168,7 @@ fn switchover_refuses_and_loses_nothing() {
     assert!(error_of(&refused).starts_with("ERR no member 'n9'"), "{refused:?}");
     assert_eq!(cluster.client(0).call("KEYSPACE CREATE r: STRATEGY raft"), Value::OK);
     let refused = cluster.client(0).call("KEYSPACE FAILOVER r:");
-    assert!(error_of(&refused).starts_with("ERR a keyspace of raft has no primaries"), "{refused:?}");
+    assert!(error_of(&refused).starts_with("ERR a raft keyspace has no primaries"), "{refused:?}");
 }
 
 #[test]
@@ -321,9 +321,9 @@ fn relaxed_durability_survives_process_and_machine_crashes() {
     eventually("writes to succeed", || (write_all(&mut cluster.client(2), "r:", "d") == 300).then_some(()));
     assert_eq!(wrong(&mut cluster.client(0), "r:", "d"), 0);
     let wrong = cluster.client(1).call("KEYSPACE ALTER r: DURABILITY none");
-    assert_eq!(error_of(&wrong), "ERR DURABILITY is one of durable, relaxed");
+    assert_eq!(error_of(&wrong), "ERR DURABILITY must be one of durable, relaxed");
     let raft = cluster.client(1).call("KEYSPACE CREATE c: STRATEGY raft DURABILITY relaxed");
-    assert!(error_of(&raft).contains("makes no sense for raft"), "{raft:?}");
+    assert!(error_of(&raft).contains("does not apply to raft"), "{raft:?}");
 }
 
 #[test]
@@ -358,9 +358,9 @@ fn replica_count_can_change_under_load() {
         assert!(is_possible, "{key}: {stored:?}, not {acknowledged} to {attempted}");
     }
     let few = client.call("KEYSPACE ALTER c: REPLICAS 1");
-    assert!(error_of(&few).contains("ACK semi-sync 1 makes no sense with 1 copies"), "{few:?}");
+    assert!(error_of(&few).contains("ACK semi-sync 1 is out of range for 1 copies"), "{few:?}");
     let many = client.call("KEYSPACE ALTER c: REPLICAS 4");
-    assert!(error_of(&many).contains("more than the 3 copies"), "{many:?}");
+    assert!(error_of(&many).contains("exceeds the replication factor of 3"), "{many:?}");
 }
 
 /// A starting node knows no keyspaces until it has loaded the catalogue, and must not read or write their
@@ -569,7 +569,8 @@ fn primary_unreachable_from_only_one_node_is_not_forced_out() {
     // In some groups, one of the two is primary and the other was in sync.
     let force_failover = |node| cluster.client(node).call(&format!("KEYSPACE FAILOVER f: TO n{node} FORCE"));
     let replies = [one, other].map(force_failover);
-    let reports_live_primary = |reply: &Value| matches!(reply, Value::Error(text) if text.contains("with which others go on that live"));
+    let reports_live_primary =
+        |reply: &Value| matches!(reply, Value::Error(text) if text.contains("where live in-sync members"));
     assert!(replies.iter().any(reports_live_primary), "{replies:?}");
     for key in 0..24 {
         assert_eq!(client.call(&format!("GET f:first{key}")), bulk("since"));

@@ -106,7 +106,8 @@ fn check_read_replicas(prefix: &str, options: &str) {
     assert_eq!(client.call(&format!("GET {key}")), bulk("40"));
     eventually("the availability log to show both changes", || {
         let log = format!("{:?}", client.call("CLUSTER PARTITIONS"));
-        (log.contains("since many reads come") && log.contains("are no more read at")).then_some(())
+        (log.contains("because of high read load") && log.contains("no longer have a read replica at"))
+            .then_some(())
     });
 }
 

@@ -66,7 +66,7 @@ fn entry_wakes_all_readers_but_one_consumer_per_group() {
             Value::Error(reason) if reason.starts_with("ERR") => Some(reason),
             _ => None,
         });
-        assert!(refused.contains("there are no streams in multi-primary"), "{command}: {refused}");
+        assert!(refused.contains("streams are not supported in multi-primary"), "{command}: {refused}");
     }
 }
 

@@ -102,7 +102,7 @@ fn trim_reset_and_forget() {
 }
 
 #[test]
-#[should_panic(expected = "an entry at 3 where the log goes from 0 to 1")]
+#[should_panic(expected = "entry at 3 does not fit the log from 0 to 1")]
 fn position_gap_panics() {
     let (mut log, _) = open(&MemoryDisk::new());
     log.append(&[append(1, 1, 1, b""), append(1, 3, 1, b"")]).unwrap();

@@ -88,7 +88,7 @@ fn raft_majority_accepts_and_minority_refuses() {
     assert!(explained.sides[0].catalogue && !explained.sides[1].catalogue);
     assert_eq!(explained.lost, "nothing acknowledged");
     let two_gone = explain(&catalogue, b"k:", &Fault::Down(nodes(&[1, 2]))).unwrap();
-    assert!(two_gone.lost.starts_with("nothing acknowledged while the disks come back"));
+    assert!(two_gone.lost.starts_with("nothing acknowledged if the disks come back"));
     assert_eq!(explain(&catalogue, b"other:", &Fault::None), None);
 }
 
@@ -124,7 +124,7 @@ fn primary_fails_over_on_the_side_with_the_catalogue_majority() {
         explain(catalogue, b"k:", &Fault::Down(nodes(numbers))).unwrap().lost
     };
     assert_eq!(gone(&semi, &[primary]), "nothing acknowledged");
-    assert!(gone(&semi, &[primary, others[0]]).starts_with("what only they had acknowledged"));
+    assert!(gone(&semi, &[primary, others[0]]).starts_with("writes that only the failed nodes held"));
     assert!(gone(&with_options(Acknowledgement::Async, 1), &[primary]).contains("listed"));
     assert_eq!(gone(&with_options(Acknowledgement::Async, 1), &[others[0]]), "nothing acknowledged");
 }
@@ -179,6 +179,6 @@ fn leaderless_availability_follows_r_and_w() {
     let explained = explain(&sloppy, b"k:", &partitioned).unwrap();
     assert_eq!(explained.sides[0].writes.text(), "accepted");
     assert_eq!(explained.sides[0].reads.text(), "possibly stale");
-    assert!(explained.sides[0].reasons[0].contains("1 of 3 replicas and 2 that stand in are here"));
+    assert!(explained.sides[0].reasons[0].contains("1 of 3 replicas and 2 fallback nodes are here"));
     assert!(explained.pacelc.starts_with("PA/EL"));
 }

@@ -386,7 +386,7 @@ fn change_leaving_too_few_nodes_is_refused() {
         let refusal = change.apply(&catalogue).unwrap_err();
         assert!(refusal.0.contains("add a node first"), "{change:?}: {refusal:?}");
     }
-    assert!(Change::Remove { node }.apply(&catalogue).unwrap_err().0.contains("votes on the catalogue"));
+    assert!(Change::Remove { node }.apply(&catalogue).unwrap_err().0.contains("is a catalogue voter"));
 }
 
 #[test]
@@ -805,7 +805,7 @@ fn groups_follow_their_partition_and_primaries_can_be_pinned() {
     };
     refused(&catalogue, &forced(NodeId(9), &[]));
     let raft = Change::Failover { prefix: Bytes::new(), target: Target::Another };
-    assert!(refused(&catalogue, &raft).contains("raft has no primaries"));
+    assert!(refused(&catalogue, &raft).contains("raft keyspace has no primaries"));
     let single = genesis([member(1, 1, 1), member(2, 2, 1)], 1, 2);
     let single = with_keyspace(&single, "p:", PrimaryReplica::new(Acknowledgement::Sync));
     let (one, two) = (single.groups[&GROUP].replicas[0], single.groups[&GROUP].replicas[1]);

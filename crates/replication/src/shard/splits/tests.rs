@@ -375,7 +375,7 @@ fn child_without_a_snapshot_is_recreated_with_its_log() {
 }
 
 #[test]
-#[should_panic(expected = "the first state of partition 1 is missing")]
+#[should_panic(expected = "the initial state of partition 1 is missing")]
 fn child_without_a_parent_is_corruption() {
     let mut node = split();
     let mut disk = std::mem::take(&mut node.disk);

@@ -361,7 +361,7 @@ fn large_flush_is_split_into_several_mutations() {
     for key in 0..200 {
         assert_eq!(cluster.execute(ONE, &format!("SET key{key} v"), 5), "OK");
     }
-    assert!(cluster.execute(ONE, &format!("SET k {}", "x".repeat(1000)), 5).contains("is the most"));
+    assert!(cluster.execute(ONE, &format!("SET k {}", "x".repeat(1000)), 5).contains("but the limit is"));
     assert_eq!(cluster.execute(TWO, "FLUSHALL", 50), "OK");
     cluster.assert_everywhere("DBSIZE", "0");
 }

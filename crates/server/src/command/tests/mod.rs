@@ -502,7 +502,7 @@ fn node_commands_resolve_and_change_members() {
     );
     for after in ["1", "2999", "2s"] {
         let error = fixture.error(&format!("NODE SETTING replace-after {after}"));
-        assert!(error.ends_with("from 3s on; 0 for never"), "{after}: {error}");
+        assert!(error.ends_with("of at least 3s; 0 for never"), "{after}: {error}");
     }
     for after in ["0", "3000", "3s"] {
         assert!(
@@ -555,31 +555,31 @@ fn keyspace_create_validates_options() {
     assert_eq!(fixture.action(words), Action::Change(create));
     for (option, expected) in [
         ("R", "ERR R has no value"),
-        ("R none", "ERR R is a number of replicas from 1 on, or ONE, QUORUM, ALL, LOCAL-QUORUM"),
-        ("SLOPPY maybe", "ERR SLOPPY is one of yes, no"),
-        ("CONFLICT none", "ERR CONFLICT is one of lww, siblings"),
-        ("REPLICAS many", "ERR REPLICAS is a number"),
-        ("COUNTERS sum", "ERR COUNTERS makes no sense for leaderless; it is an option of multi-primary"),
+        ("R none", "ERR R must be a positive number of replicas, or ONE, QUORUM, ALL, LOCAL-QUORUM"),
+        ("SLOPPY maybe", "ERR SLOPPY must be one of yes, no"),
+        ("CONFLICT none", "ERR CONFLICT must be one of lww, siblings"),
+        ("REPLICAS many", "ERR REPLICAS must be a number"),
+        ("COUNTERS sum", "ERR COUNTERS does not apply to leaderless; it is an option of multi-primary"),
     ] {
         assert_eq!(fixture.error(&format!("KEYSPACE CREATE cart: STRATEGY leaderless {option}")), expected);
     }
     assert_eq!(
         fixture.error("KEYSPACE CREATE cart: STRATEGY raft R 2"),
-        "ERR R makes no sense for raft; it is an option of leaderless"
+        "ERR R does not apply to raft; it is an option of leaderless"
     );
     assert_eq!(
         fixture.error("KEYSPACE CREATE cart: STRATEGY paxos"),
         "ERR no strategy 'paxos'; accepted: raft, primary-replica, multi-primary, leaderless"
     );
-    assert!(fixture.error("KEYSPACE CREATE cart: WITH raft").starts_with("ERR STRATEGY comes first"));
+    assert!(fixture.error("KEYSPACE CREATE cart: WITH raft").starts_with("ERR STRATEGY must come first"));
     assert!(
         fixture
             .error("KEYSPACE CREATE cart: STRATEGY raft FAST")
-            .starts_with("ERR no option 'FAST'; there are READ, ACK, ")
+            .starts_with("ERR no option 'FAST'; accepted: READ, ACK, ")
     );
     let mut read = |words: &str| fixture.error(&format!("KEYSPACE CREATE cart: STRATEGY raft {words}"));
     for wrong in ["READ", "READ fast", "READ bounded", "READ bounded 0", "READ bounded x"] {
-        assert!(read(wrong).starts_with("ERR READ is one of strong, bounded <ms>"), "{wrong}");
+        assert!(read(wrong).starts_with("ERR READ must be one of strong, bounded <ms>"), "{wrong}");
     }
     assert!(read("READ session FAST").starts_with("ERR no option 'FAST'"));
     let multi = |conflict, replicas| create_multi_primary(conflict, replicas, Counters::Sum);
@@ -597,18 +597,21 @@ fn keyspace_create_validates_options() {
         fixture.action(&format!("{create_multi} COUNTERS bounded")),
         create_multi_primary(Conflict::Lww, Replicas::Count(0), Counters::Bounded)
     );
-    assert_eq!(fixture.error(&format!("{create_multi} COUNTERS x")), "ERR COUNTERS is one of sum, bounded");
-    assert_eq!(fixture.error(&format!("{create_multi} CONFLICT x")), "ERR CONFLICT is one of lww, siblings");
+    assert_eq!(
+        fixture.error(&format!("{create_multi} COUNTERS x")),
+        "ERR COUNTERS must be one of sum, bounded"
+    );
+    assert_eq!(
+        fixture.error(&format!("{create_multi} CONFLICT x")),
+        "ERR CONFLICT must be one of lww, siblings"
+    );
     assert_eq!(fixture.error(&format!("{create_multi} REPLICAS")), "ERR REPLICAS has no value");
     assert!(
         fixture.error("KEYSPACE DROP a: b:").starts_with("ERR the two prefixes differ, nothing was dropped")
     );
     assert_eq!(fixture.action("KEYSPACE DROP cart: cart:"), Action::Change(Change::DropKeyspace { prefix }));
-    assert_eq!(fixture.error("KEYSPACE INFO cart:"), "ERR there is no keyspace of the prefix 'cart:'");
-    assert_eq!(
-        fixture.error("KEYSPACE ALTER cart: STRATEGY raft"),
-        "ERR there is no keyspace of the prefix 'cart:'"
-    );
+    assert_eq!(fixture.error("KEYSPACE INFO cart:"), "ERR no keyspace with prefix 'cart:'");
+    assert_eq!(fixture.error("KEYSPACE ALTER cart: STRATEGY raft"), "ERR no keyspace with prefix 'cart:'");
     let create = |options: PrimaryReplica| {
         let policy = Policy::PrimaryReplica { number: 0, options };
         Action::Change(Change::CreateKeyspace {
@@ -637,14 +640,14 @@ fn keyspace_create_validates_options() {
         assert_eq!(fixture.action(&command), create(options), "{words}");
     }
     for (words, refusal) in [
-        ("", "ERR when is a write acknowledged?"),
+        ("", "ERR an acknowledgement level is required"),
         ("ACK", "ERR ACK has no value"),
-        ("ACK often", "ERR ACK is one of async, "),
+        ("ACK often", "ERR ACK must be one of async, "),
         ("ACK semi-sync", "ERR ACK semi-sync takes the number of replicas"),
         ("ACK semi-sync 0", "ERR ACK semi-sync takes the number of replicas"),
         ("ACK sync MIN-IN-SYNC two", "ERR the value of MIN-IN-SYNC is not a number: 'two'"),
-        ("ACK sync GROUPS 0", "ERR GROUPS is at least 1"),
-        ("ACK sync R 2", "ERR R makes no sense for primary-replica"),
+        ("ACK sync GROUPS 0", "ERR GROUPS must be at least 1"),
+        ("ACK sync R 2", "ERR R does not apply to primary-replica"),
     ] {
         let text = fixture.error(format!("KEYSPACE CREATE p: STRATEGY primary-replica {words}").trim());
         assert!(text.starts_with(refusal), "{words}: {text}");
@@ -669,14 +672,17 @@ fn import_rejects_merged_keyspaces_and_overlapping_imports() {
     view.set_catalogue(Arc::new(catalogue), placement, view.state().nodes.clone());
     for prefix in ["m:likes:", "m:", ""] {
         let refusal = fixture.error(&format!("KEYSPACE IMPORT {prefix} FROM redis://h"));
-        assert!(refusal.contains("'m:likes:', and into one of the strategy multi-primary"), "{refusal}");
+        assert!(
+            refusal.contains("'m:likes:', whose strategy multi-primary does not support imports"),
+            "{refusal}"
+        );
     }
     let Action::Import(import) = fixture.action("KEYSPACE IMPORT a: FROM redis://h") else {
         panic!("the import should start")
     };
     for prefix in ["a:", "a:b:"] {
         let refusal = fixture.error(&format!("KEYSPACE IMPORT {prefix} FROM redis://h"));
-        assert!(refusal.contains("an import of the prefix 'a:' is under way"), "{refusal}");
+        assert!(refusal.contains("an import of the prefix 'a:' is running"), "{refusal}");
     }
     for words in ["STOP", "STOP NOW"] {
         assert_eq!(fixture.reply(&format!("KEYSPACE IMPORT a: {words}")), Value::OK);

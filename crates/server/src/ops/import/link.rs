@@ -183,7 +183,7 @@ pub async fn source_offset(source: &Source, replication_id: &str) -> Result<u64,
     let reason = match tokio::time::timeout(QUERY_TIMEOUT, query).await {
         Ok(Ok(offset)) => return Ok(offset),
         Ok(Err(Interruption::Broken(reason) | Interruption::Failed(reason))) => reason,
-        Ok(Err(Interruption::Stopped)) | Err(_) => "it does not answer".into(),
+        Ok(Err(Interruption::Stopped)) | Err(_) => "it is not responding".into(),
     };
     Err(format!("cannot get the source's offset: {reason}"))
 }
@@ -225,7 +225,7 @@ mod tests {
             }
         });
         assert_eq!(block_on(source_offset(&source, "abc")), Ok(1234));
-        assert!(block_on(source_offset(&source, "abd")).unwrap_err().contains("another one"));
+        assert!(block_on(source_offset(&source, "abd")).unwrap_err().contains("replication ID differs"));
         assert!(block_on(source_offset(&source, "abc")).unwrap_err().contains("NOPERM"));
     }
 }

@@ -602,7 +602,7 @@ mod tests {
             for wrong in ["MOVE a:1 0", "COPY b:1 a:1 DB 0"] {
                 let reason = harness.translate(wrong).expect_err(wrong);
                 assert!(
-                    reason.contains("the key 'a:1' came to the source's database from another"),
+                    reason.contains("the key 'a:1' arrived in the source's database from another"),
                     "{reason}"
                 );
             }
