@@ -236,7 +236,7 @@ fn stale_segment_is_reported_unless_newest() {
             copy.put(file, &content);
             if Some(file) == files.last() {
                 // Undetectable from the other files: this is a disk that lied about a sync. See
-                // docs/operations.md.
+                // docs/how-to/recovery.md.
                 newest += 1;
                 continue;
             }
