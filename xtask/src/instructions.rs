@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use consort_core::{NodeId, Now, PartitionId, Time};
+use consort_replication::contract::options::Options;
 use consort_replication::contract::{Input, Output, wire};
 use consort_replication::model::request::{Call, Request, RequestId};
-use consort_replication::shard::Options;
 use consort_replication::{Placement, Shard};
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];

@@ -37,6 +37,12 @@ impl PartitionId {
         }
     }
 
+    /// Whether this is the catalogue or a partition that all `raft` keyspaces share, rather than a group of one
+    /// keyspace.
+    pub fn is_raft(self) -> bool {
+        self.keyspace() == 0
+    }
+
     /// The id under which a node stores this group's hints
     /// ([`consort_replication::merged::leaderless::hints`]). It lies above the ids of every keyspace.
     pub fn hints_id(self) -> PartitionId {

@@ -16,7 +16,6 @@ pub mod merged;
 pub mod ordered;
 pub mod shard;
 
-pub use consort_core::{NodeId, Now, PartitionId, Time};
 pub use contract::event::Event;
 pub use contract::{Input, Output};
 pub use model::placement::Placement;

@@ -15,10 +15,11 @@ use consort_core::{CATALOGUE, Entry, NodeId, Now, PartitionId, SnapshotWrite, Ti
 use consort_raft::HardState;
 use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, Settings};
 use consort_replication::contract::event::Event;
+use consort_replication::contract::options::Options;
+use consort_replication::contract::recovered::Recovered;
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
 use consort_replication::model::request::{Request, RequestId};
-use consort_replication::shard::{Options, Recovered};
 use consort_replication::{Input, Output, Placement, Shard};
 
 const NETWORK_LATENCY: Duration = Duration::from_micros(500);

@@ -49,7 +49,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::consistency::Consistency;
 use crate::model::placement::{PartitionPlacement, Placement, ReadReplica, Split};
-pub use crate::model::policy::{Keyspace, Policy, StrategyKind};
+use crate::model::policy::{Keyspace, Policy};
 use crate::model::replica_set::ReplicaSet;
 use crate::model::version::Version;
 

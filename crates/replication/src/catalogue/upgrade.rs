@@ -37,7 +37,10 @@ pub(super) fn finalize(
 
 /// Refuses records that the active version does not have: an older binary stops when it reads one.
 pub(super) fn check_records(catalogue: &Catalogue, touched: &BTreeSet<Record>) -> Result<(), Refusal> {
-    touched.iter().try_for_each(|record| catalogue.version.require(record.since(), "this change"))
+    touched
+        .iter()
+        .try_for_each(|record| catalogue.version.require(record.since(), "this change"))
+        .map_err(Refusal)
 }
 
 #[cfg(test)]

@@ -20,15 +20,17 @@
 //!   must also report when the batch would survive a process crash ([`Input::Written`]).
 
 pub mod event;
+pub mod options;
 pub(crate) mod outbox;
 pub mod recovered;
+pub mod status;
 pub mod wire;
 
 use std::sync::Arc;
 
 use consort_core::{Batch, Entry, NodeId, PartitionId, SnapshotWrite};
-pub use event::{Event, SharedNotificationFilter};
 
+use crate::contract::event::Event;
 use crate::contract::wire::Message;
 use crate::model::consistency::SessionPosition;
 use crate::model::placement::Placement;

@@ -24,7 +24,6 @@ use std::time::Duration;
 use consort_core::{Entry, EntryKind, NodeId, Now, PartitionId, PersistToken, Role, Time, Write, planted};
 use consort_data::crdt::MergedTable;
 use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
-use consort_raft::{Lag, Membership};
 
 use self::complete::Completion;
 use self::escrow::EscrowWaits;
@@ -37,11 +36,13 @@ use crate::causal;
 use crate::causal::hlc::MedianClock;
 use crate::causal::{Causal, Message};
 use crate::contract::event::Event;
+use crate::contract::options::Options;
 use crate::contract::outbox::Outbox;
+use crate::contract::recovered::{Recovered, SnapshotContent};
+use crate::contract::status::{FamilyStatus, MergedStatus, PartitionStatus};
 use crate::contract::wire;
 use crate::model::placement::Placement;
 use crate::model::replica_set::{ReplicaSet, ReplicaSetMember};
-use crate::shard::{MergedStatus, Options, PartitionStatus, Recovered, SnapshotContent};
 
 /// The interval at which a reconfiguration request is repeated.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
@@ -605,8 +606,6 @@ impl Replica {
     pub fn status(&self) -> PartitionStatus {
         let empty = MergedTable::new();
         let table = self.merged_table().unwrap_or(&empty);
-        let mut voters: Vec<NodeId> = self.replica_set.members.keys().copied().collect();
-        voters.sort_unstable();
         let applied =
             self.causal.as_ref().map_or(0, |causal| causal.vector().iter().map(|dot| dot.counter).sum());
         let durable =
@@ -617,7 +616,6 @@ impl Replica {
             role: if serving { Role::Leader } else { Role::Learner },
             term: self.origin.unwrap_or(0),
             leader: serving.then_some(self.options.node),
-            membership: Membership { voters, ..Membership::default() },
             commit: durable,
             applied,
             last_index: self.causal.as_ref().map_or(0, Causal::last_index),
@@ -627,17 +625,17 @@ impl Replica {
             bytes: table.bytes(),
             digest: table.digest(),
             digest_mismatches: self.causal.as_ref().map_or(0, Causal::digest_mismatches),
-            tokens: 0,
             quiesced: self.causal.as_ref().is_some_and(Causal::is_quiesced),
             caught_up: serving,
-            group: None,
             stable: self
                 .causal
                 .as_ref()
                 .map_or(0, |causal| causal.stable().iter().map(|dot| dot.counter).sum()),
-            lag: Lag::default(),
             replica_lag: self.causal.as_ref().map(Causal::replica_lag).unwrap_or_default(),
-            merged: self.causal.as_ref().map(|causal| self.merged_status(causal, applied)),
+            family: FamilyStatus::Merged {
+                members: self.replica_set.members.keys().copied().collect(),
+                started: self.causal.as_ref().map(|causal| self.merged_status(causal, applied)),
+            },
             staleness: self.causal.as_ref().and_then(Causal::staleness),
         }
     }

@@ -69,6 +69,17 @@ pub struct Placement {
     pub prefixes: BTreeMap<Bytes, u16>,
 }
 
+/// The protocol that replicates a partition or group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Family {
+    /// An ordered log with elected leaders.
+    Raft,
+    /// An ordered log with a primary that the catalogue appoints.
+    PrimaryReplica,
+    /// Replicas that each accept writes and merge them: `multi-primary` and `leaderless`.
+    Merged,
+}
+
 /// A split in progress: the slots from `first_slot` on become a new partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Split {
@@ -232,15 +243,24 @@ impl Placement {
         }
     }
 
+    /// How a partition or group is replicated; `None` if this placement does not include it.
+    pub fn family(&self, partition: PartitionId) -> Option<Family> {
+        match partition {
+            CATALOGUE => (!self.catalogue.is_empty()).then_some(Family::Raft),
+            _ if partition.is_raft() => self.get(partition).map(|_| Family::Raft),
+            _ if self.is_merged(partition) => Some(Family::Merged),
+            _ => self.groups.contains_key(&partition).then_some(Family::PrimaryReplica),
+        }
+    }
+
     /// Whether this placement includes the partition or group.
     pub fn has(&self, partition: PartitionId) -> bool {
-        match partition {
-            CATALOGUE => !self.catalogue.is_empty(),
-            _ if partition.keyspace() != 0 => {
-                self.groups.contains_key(&partition) || self.replica_sets.contains_key(&partition)
-            }
-            _ => self.get(partition).is_some(),
-        }
+        self.family(partition).is_some()
+    }
+
+    /// Whether the group belongs to a `multi-primary` or `leaderless` keyspace.
+    pub fn is_merged(&self, partition: PartitionId) -> bool {
+        !partition.is_raft() && self.replica_sets.contains_key(&partition)
     }
 
     /// The first and last slot of a partition or `primary-replica` group.

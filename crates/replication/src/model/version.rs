@@ -12,8 +12,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::catalogue::Refusal;
-
 /// A set of stored and peer formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version(pub u16);
@@ -32,14 +30,14 @@ impl Version {
     ///
     /// # Errors
     /// The upgrade has not been finalized.
-    pub fn require(self, needed: Version, feature: &str) -> Result<(), Refusal> {
+    pub fn require(self, needed: Version, feature: &str) -> Result<(), String> {
         if self >= needed {
             return Ok(());
         }
-        Err(Refusal(format!(
+        Err(format!(
             "{feature} needs cluster version {needed} and the active version is {self}: upgrade every node, \
              then run NODE UPGRADE FINALIZE"
-        )))
+        ))
     }
 }
 

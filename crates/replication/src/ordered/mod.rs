@@ -53,11 +53,13 @@ use self::split::SplitState;
 use self::watch::Watched;
 use crate::contract::Output;
 use crate::contract::event::Event;
+use crate::contract::options::{Options, sweep_at};
 use crate::contract::outbox::{Outbox, Work};
+use crate::contract::recovered::Recovered;
+use crate::contract::status::{FamilyStatus, OrderedStatus, PartitionStatus};
 use crate::model::consistency::SessionPosition;
 use crate::model::placement::{PartitionPlacement, Split};
 use crate::model::request::{Call, Reply};
-use crate::shard::{Options, PartitionStatus, Recovered, sweep_at};
 
 /// The preferred leader of a new partition campaigns at this interval and for this long, because the other
 /// replicas may start slightly later.
@@ -696,7 +698,6 @@ impl Replica {
             role: self.raft.role(),
             term: self.raft.term(),
             leader: self.raft.leader(),
-            membership: self.raft.membership().clone(),
             commit: self.raft.commit(),
             applied: self.applied,
             last_index: self.raft.last_index(),
@@ -706,14 +707,16 @@ impl Replica {
             bytes: self.table.bytes(),
             digest: self.table.digest(),
             digest_mismatches: self.digests.mismatches,
-            tokens: self.tokens.len() as u64,
             quiesced: self.raft.is_quiesced(),
             caught_up: self.has_been_fresh(),
-            group: self.raft.group().cloned(),
             stable: self.raft.stable(),
-            lag: self.raft.lag(),
             replica_lag: self.raft.replica_lag(),
-            merged: None,
+            family: FamilyStatus::Ordered(OrderedStatus {
+                membership: self.raft.membership().clone(),
+                group: self.raft.group().cloned(),
+                lag: self.raft.lag(),
+                tokens: self.tokens.len() as u64,
+            }),
             staleness: self.staleness(),
         }
     }

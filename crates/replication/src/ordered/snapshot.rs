@@ -18,9 +18,10 @@ use super::split::SplitState;
 use super::undo::UndoRecord;
 use crate::contract::Output;
 use crate::contract::event::Event;
+use crate::contract::options::Options;
 use crate::contract::outbox::Outbox;
+use crate::contract::recovered::{Recovered, SnapshotContent};
 use crate::model::placement::PartitionPlacement;
-use crate::shard::{Options, Recovered, SnapshotContent};
 
 /// The approximate size of a slice. Larger values span several.
 const SLICE_BYTES: usize = 256 << 10;

@@ -31,11 +31,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::histogram::Histogram;
 use consort_core::{Lost, NodeId, Now, PartitionId, Time, planted};
 use consort_data::Table;
 use consort_raft as raft;
-use consort_raft::group::Group;
 
 use self::forward::Forwards;
 use self::group_commit::GroupCommit;
@@ -45,11 +43,11 @@ use self::read_load::ReadLoad;
 use self::reconcile::{Reconciler, nodes_of, placement_of};
 use self::replica::Strategy;
 use self::splits::PendingChildren;
-use crate::catalogue::Catalogue;
 use crate::causal::hlc::MedianClock;
-use crate::contract::event::SharedNotificationFilter;
+use crate::contract::options::Options;
 use crate::contract::outbox::{DurabilityBarrier, Outbox, Requester, Work, is_read};
-pub use crate::contract::recovered::{Recovered, SnapshotContent};
+use crate::contract::recovered::Recovered;
+use crate::contract::status::PartitionStatus;
 use crate::contract::wire::Message;
 use crate::contract::{Input, Output};
 use crate::merged::leaderless::hints::{Hints, HintsStatus};
@@ -58,99 +56,8 @@ use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::placement::Placement;
 use crate::model::request::{Reply, Request};
 
-/// How often requests waiting for other nodes are checked against their deadlines.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The time of the next sweep, given the earliest deadline.
-pub(crate) fn sweep_at(deadline: Time, now: Time) -> Time {
-    deadline.clamp(now + SWEEP_INTERVAL / 10, now + SWEEP_INTERVAL)
-}
 /// How often a stopping node retries its leadership transfers.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The configuration of a shard.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// This node.
-    pub node: NodeId,
-    /// This shard's index on its node.
-    pub shard_index: u8,
-    /// The node's number of shards. Partitions are assigned to them round-robin.
-    pub shard_count: u8,
-    /// A random number drawn at each process start and shared by all shards.
-    pub incarnation: u64,
-    /// The seed for all randomness.
-    pub seed: u64,
-    /// Raft parameters.
-    pub raft: raft::Options,
-    /// A partition is snapshotted when its log exceeds both this size and the size of its table.
-    pub snapshot_log_bytes: u64,
-    /// The minimum number of committed entries for which startup uses the much faster batch replay.
-    pub replay_from: u64,
-    /// The maximum size of a write's log entry. An entry must fit into one frame per peer, and delays
-    /// heartbeats while in transit.
-    pub max_payload_bytes: usize,
-    /// How long an idempotency token is kept after its write, in milliseconds.
-    pub token_retention_ms: u64,
-    /// The maximum number of tokens per partition; the oldest are evicted first.
-    pub token_limit: usize,
-    /// The size of stored hints beyond which a fallback node accepts no more.
-    pub hint_bytes: u64,
-    /// How long fallback nodes store hints for an unreachable member.
-    pub hint_window: Duration,
-    /// The weak reads per second and replica at which read replicas are added; 0 disables them.
-    pub hot_reads: u32,
-    /// Group commit: the longest that a write waits to share a log batch and frames while earlier writes are
-    /// in flight. Zero disables it.
-    pub group_commit_delay: Duration,
-    /// Commit delay: the longest that a write waits for clients expected to write again. Zero disables it.
-    pub commit_delay: Duration,
-    /// The minimum interval at which asynchronous primaries ship new writes, unless a client is waiting for
-    /// that.
-    pub ship_interval: Duration,
-    /// Selects the keyspace events to emit.
-    pub notification_filter: Arc<SharedNotificationFilter>,
-    /// Whether to report every applied entry, for the simulator's oracles.
-    pub announce_applied: bool,
-    /// A planted bug for merged replicas.
-    pub planted: Option<crate::causal::Bug>,
-    /// The cluster's initial catalogue, if this node is a founder.
-    pub founding: Option<Arc<Catalogue>>,
-}
-
-impl Options {
-    /// The default of [`Options::commit_delay`].
-    pub const COMMIT_DELAY: Duration = Duration::from_millis(8);
-    /// The default of [`Options::ship_interval`].
-    pub const SHIP_INTERVAL: Duration = Duration::from_millis(5);
-
-    /// The default options for a node.
-    pub fn new(node: NodeId, incarnation: u64, seed: u64) -> Options {
-        Options {
-            node,
-            shard_index: 0,
-            shard_count: 1,
-            incarnation,
-            seed,
-            raft: raft::Options::default(),
-            snapshot_log_bytes: 64 << 20,
-            replay_from: 1024,
-            max_payload_bytes: 64 << 20,
-            token_retention_ms: 600_000,
-            token_limit: 100_000,
-            hint_bytes: 64 << 20,
-            hint_window: Duration::from_secs(3 * 3600),
-            hot_reads: 0,
-            group_commit_delay: Duration::from_millis(2),
-            commit_delay: Options::COMMIT_DELAY,
-            ship_interval: Options::SHIP_INTERVAL,
-            notification_filter: Arc::default(),
-            announce_applied: false,
-            planted: None,
-            founding: None,
-        }
-    }
-}
 
 /// The partitions of one worker.
 #[derive(Debug)]
@@ -190,97 +97,6 @@ pub struct Shard {
     disk_full: bool,
     /// Lost writes: entries of deposed primaries that their successors lack.
     lost: BTreeMap<PartitionId, LostWrites>,
-}
-
-/// The state of one replica, for `INFO`, `CLUSTER` and `ctl status`.
-#[derive(Clone, Debug)]
-pub struct PartitionStatus {
-    /// The partition.
-    pub partition: PartitionId,
-    /// This node's role in the group.
-    pub role: consort_core::Role,
-    /// The current term.
-    pub term: u64,
-    /// The leader, if known.
-    pub leader: Option<NodeId>,
-    /// The members.
-    pub membership: raft::Membership,
-    /// The commit index.
-    pub commit: u64,
-    /// The applied index.
-    pub applied: u64,
-    /// The last index of the local log.
-    pub last_index: u64,
-    /// The index after which the local log begins.
-    pub log_start: u64,
-    /// The number of keys.
-    pub keys: u64,
-    /// The number of keys with an expiry.
-    pub expiring: u64,
-    /// Bytes of keys and values.
-    pub bytes: u64,
-    /// The digest at `applied`.
-    pub digest: u128,
-    /// The number of digest mismatches found. Any is an alarm.
-    pub digest_mismatches: u64,
-    /// The number of stored idempotency tokens.
-    pub tokens: u64,
-    /// Whether the group is quiesced.
-    pub quiesced: bool,
-    /// Whether the replica has been up to date at some point since it started. Until then it answers no read
-    /// by itself, at any level.
-    pub caught_up: bool,
-    /// The catalogue's configuration, for a group with appointed leaders.
-    pub group: Option<Group>,
-    /// The highest index held by every in-sync member.
-    pub stable: u64,
-    /// On the primary: how far the in-sync members lag.
-    pub lag: raft::Lag,
-    /// How many entries each other replica lacks, in sync or not. Known to a leader, and to every merged
-    /// replica.
-    pub replica_lag: Vec<(NodeId, u64)>,
-    /// Set for a merged replica.
-    pub merged: Option<MergedStatus>,
-    /// Recent staleness of this replica's reads. Ordered: the delay from requesting a read index to having
-    /// applied it. Merged: the delay from a mutation's creation to its arrival, by the two nodes' clocks.
-    pub staleness: Option<Histogram>,
-}
-
-/// The state of a merged replica.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MergedStatus {
-    /// The replica id that names its writes.
-    pub origin: u64,
-    /// The number of other members.
-    pub others: u64,
-    /// The number of excluded members.
-    pub excluded: u64,
-    /// The number of local mutations not known to be durable on every active member.
-    pub unreplicated: u64,
-    /// The number of log and delta entries retained for lagging members.
-    pub retained: u64,
-    /// The approximate size of the retained entries.
-    pub retained_bytes: u64,
-    /// The number of mutations buffered until their causal dependencies arrive.
-    pub buffered: u64,
-    /// The number of repairs, by delta or by full state.
-    pub repairs: u64,
-    /// The number of values that lost to a concurrent write.
-    pub conflicts: u64,
-    /// Whether the keyspace is `leaderless`.
-    pub leaderless: bool,
-    /// The number of quorum rounds, each for one or more requests.
-    pub rounds: u64,
-    /// The number of read repairs sent.
-    pub read_repairs: u64,
-    /// The number of fallback nodes in use.
-    pub fallbacks: u64,
-    /// The number of writes made by this replica.
-    pub written: u64,
-    /// How many of those another replica is known to hold.
-    pub replicated: u64,
-    /// Whether it is fetching missed mutations from another replica.
-    pub catching_up: bool,
 }
 
 impl Shard {

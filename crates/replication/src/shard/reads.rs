@@ -7,8 +7,9 @@ use std::time::Duration;
 use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time};
 
 use super::read_balancer::{Loads, retain_local_zone};
-use super::{SWEEP_INTERVAL, Shard, Strategy, nodes_of};
+use super::{Shard, Strategy, nodes_of};
 use crate::catalogue::LIVENESS_WINDOW;
+use crate::contract::options::SWEEP_INTERVAL;
 use crate::contract::outbox::has_reads;
 use crate::model::consistency::SessionPosition;
 use crate::model::placement::Placement;

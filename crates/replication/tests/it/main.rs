@@ -538,14 +538,14 @@ fn node_that_lost_its_disk_rejoins_with_a_new_id() {
     cluster.place(|placed| {
         placed.moving_to = placed.replicas.iter().map(|&id| if id == lost { new } else { id }).collect();
     });
-    let is_voter = |cluster: &Cluster| cluster.shard(leader).status()[0].membership.voters.contains(&new);
+    let is_voter = |cluster: &Cluster| cluster.shard(leader).status()[0].voters().contains(&new);
     for _ in 0..100 {
         cluster.run_for(Duration::from_millis(100));
         if is_voter(&cluster) {
             break;
         }
     }
-    let membership = cluster.shard(leader).status()[0].membership.clone();
+    let membership = cluster.shard(leader).status()[0].membership().unwrap().clone();
     assert!(membership.voters.contains(&new) && !membership.voters.contains(&lost), "{membership:?}");
     cluster.converge();
     // The new node votes: with another node down it completes the majority.
@@ -567,7 +567,7 @@ fn replaced_node_forwards_requests() {
     let replicas: Vec<NodeId> = cluster.ids().into_iter().filter(|&id| id != old).collect();
     cluster.place(|placed| placed.moving_to.clone_from(&replicas));
     cluster.run_for(Duration::from_secs(1));
-    assert_eq!(cluster.shard(new).status()[0].membership.voters, replicas);
+    assert_eq!(cluster.shard(new).status()[0].voters(), replicas);
     cluster.place(|placed| {
         placed.replicas.clone_from(&placed.moving_to);
         placed.moving_to.clear();

@@ -15,12 +15,13 @@ use consort_raft::group::{
     Acknowledgement, Configuration, Group, PrimaryReplica, Reconfiguration, ReconfigurationRequest,
 };
 use consort_replication::contract::event::Event;
+use consort_replication::contract::options::Options;
+use consort_replication::contract::recovered::Recovered;
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::placement::PartitionPlacement;
 use consort_replication::model::request::{Call, RequestId, RequestOptions};
-use consort_replication::shard::{Options, Recovered};
 use consort_replication::{Input, Output, Placement, Reply, Request, Shard};
 use consort_resp::Value;
 
@@ -545,8 +546,9 @@ impl Disk {
         Recovered {
             partition: target,
             state,
-            snapshot: snapshot
-                .map(|(meta, table)| (meta, consort_replication::shard::SnapshotContent::Table(table))),
+            snapshot: snapshot.map(|(meta, table)| {
+                (meta, consort_replication::contract::recovered::SnapshotContent::Table(table))
+            }),
             newest_snapshot,
             log_start,
             entries: entries.into_iter().collect(),

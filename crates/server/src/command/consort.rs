@@ -2,9 +2,9 @@
 
 use consort_core::{NodeId, PartitionId, Role};
 use consort_replication::catalogue::Catalogue;
+use consort_replication::contract::status::PartitionStatus;
 use consort_replication::model::placement::{PartitionPlacement, ReadReplica, Split};
 use consort_replication::model::request::Admin;
-use consort_replication::shard::PartitionStatus;
 use consort_resp::Value;
 
 use super::connection::uptime_ms;
@@ -308,11 +308,12 @@ fn group_entry(status: &PartitionStatus, state: &ClusterState) -> Value {
 }
 
 fn replica_entry(status: &PartitionStatus) -> Value {
+    let ordered = status.ordered().cloned().unwrap_or_default();
     map([
         ("role", bulk(role_name(status.role))),
         ("term", integer(status.term)),
-        ("outgoing", ids(&status.membership.outgoing)),
-        ("learners", ids(&status.membership.learners)),
+        ("outgoing", ids(&ordered.membership.outgoing)),
+        ("learners", ids(&ordered.membership.learners)),
         ("commit", integer(status.commit)),
         ("applied", integer(status.applied)),
         ("last_index", integer(status.last_index)),
@@ -321,7 +322,7 @@ fn replica_entry(status: &PartitionStatus) -> Value {
         ("bytes", integer(status.bytes)),
         ("digest", bulk(format!("{:032x}", status.digest))),
         ("digest_mismatches", integer(status.digest_mismatches)),
-        ("tokens", integer(status.tokens)),
+        ("tokens", integer(ordered.tokens)),
         ("quiet", Value::Boolean(status.quiesced)),
         ("caught_up", Value::Boolean(status.caught_up)),
     ])

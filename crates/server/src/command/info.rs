@@ -4,8 +4,8 @@
 use std::fmt::{Display, Write as _};
 
 use consort_core::PartitionId;
+use consort_replication::contract::status::{MergedStatus, PartitionStatus};
 use consort_replication::merged::leaderless::hints::HintsStatus;
-use consort_replication::shard::{MergedStatus, PartitionStatus};
 
 use super::cluster_replies::hex_id;
 use super::connection::uptime_ms;
@@ -262,7 +262,10 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("partitions_led", state.led_partitions().count());
     lines.add("partitions_without_leader", state.statuses().filter(|status| status.leader.is_none()).count());
     lines.add("digest_mismatches", state.statuses().map(|status| status.digest_mismatches).sum::<u64>());
-    lines.add("tokens_remembered", state.statuses().map(|status| status.tokens).sum::<u64>());
+    lines.add(
+        "tokens_remembered",
+        state.statuses().filter_map(PartitionStatus::ordered).map(|ordered| ordered.tokens).sum::<u64>(),
+    );
     lines.add("tokens_retention_ms", config.tokens.retention.as_millis());
     lines.add("tokens_limit_per_partition", config.tokens.limit);
     lines.add("replies_unknown", stats.replies_unknown.get());
@@ -324,7 +327,7 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
         primary_replica_row(lines, &report);
     }
     for status in state.groups.values() {
-        if let Some(merged) = &status.merged {
+        if let Some(merged) = &status.merged() {
             merged_row(lines, state, status, merged);
         }
     }
@@ -429,7 +432,7 @@ fn partition(lines: &mut Lines, state: &ClusterState, partition: PartitionId) {
         status.log_start,
         status.keys,
         status.bytes,
-        status.tokens,
+        status.ordered().map_or(0, |ordered| ordered.tokens),
         status.digest_mismatches,
         u8::from(status.quiesced),
     );

@@ -16,7 +16,7 @@ use std::{fs, io};
 
 use consort_core::CATALOGUE;
 use consort_replication::catalogue::Catalogue;
-use consort_replication::shard::Recovered;
+use consort_replication::contract::recovered::Recovered;
 use serde::{Deserialize, Serialize};
 
 use crate::base::small_file::SmallFile;

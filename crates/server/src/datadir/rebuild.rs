@@ -149,7 +149,7 @@ pub fn record_stop(node: &Node) {
 }
 
 fn own_writes(state: &ClusterState) -> BTreeMap<PartitionId, u64> {
-    state.groups.iter().filter_map(|(group, status)| Some((*group, status.merged?.written))).collect()
+    state.groups.iter().filter_map(|(group, status)| Some((*group, status.merged()?.written))).collect()
 }
 
 /// Whether any of the `written` writes are on no other replica. `None` until all local replicas are open.
@@ -157,7 +157,7 @@ fn has_unreplicated(state: &ClusterState, written: &BTreeMap<PartitionId, u64>) 
     let mut is_known = true;
     let groups = copies::catalogue(state)?.replica_sets.iter();
     for (group, _) in groups.filter(|(_, group)| group.members.contains_key(&state.myself)) {
-        match (state.groups.get(group).and_then(|status| status.merged), written.get(group)) {
+        match (state.groups.get(group).and_then(|status| status.merged()), written.get(group)) {
             (Some(merged), Some(written)) if merged.replicated < *written => return Some(true),
             (Some(_), Some(_)) => {}
             _ => is_known = false,

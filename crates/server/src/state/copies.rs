@@ -6,7 +6,7 @@
 
 use consort_core::{CATALOGUE, NodeId};
 use consort_replication::catalogue::{Catalogue, Move};
-use consort_replication::shard::PartitionStatus;
+use consort_replication::contract::status::PartitionStatus;
 
 use crate::state::cluster_view::ClusterState;
 
@@ -40,7 +40,7 @@ pub fn moves(state: &ClusterState, catalogue: &Catalogue) -> Vec<Move> {
 }
 
 fn is_catching_up(status: &PartitionStatus) -> bool {
-    status.merged.map_or(!status.caught_up, |merged| merged.catching_up)
+    status.merged().map_or(!status.caught_up, |merged| merged.catching_up)
 }
 
 /// Describes the partitions and keyspaces of which `node` has an incomplete copy.

@@ -48,7 +48,12 @@ pub fn reports(state: &ClusterState) -> Vec<LagReport> {
 
 fn report(state: &ClusterState, prefix: &Bytes, number: u16) -> Option<LagReport> {
     let (_, first) = state.placement.groups_of(number).next()?;
-    let led = || state.led_partitions().filter(|status| status.partition.keyspace() == number);
+    let led = || {
+        state
+            .led_partitions()
+            .filter(|status| status.partition.keyspace() == number)
+            .filter_map(|status| status.ordered())
+    };
     let groups = || led().filter_map(|status| Some((status, status.group.as_ref()?)));
     let since = led().filter_map(|status| status.lag.since).min();
     let zone_of = |node: &NodeId| {

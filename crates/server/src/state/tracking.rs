@@ -22,7 +22,7 @@ use consort_core::PartitionId;
 use consort_data::Mutation;
 use consort_replication::Placement;
 use consort_replication::contract::event::{Event, SharedNotificationFilter};
-use consort_replication::shard::PartitionStatus;
+use consort_replication::contract::status::PartitionStatus;
 use consort_resp::{Protocol, Value};
 
 use crate::state::clients::{Client, Clients};
@@ -224,8 +224,10 @@ impl Tracking {
         }
         let mut table = self.lock();
         // Keys may have been read through other nodes before the leader's loss was noticed.
-        let is_cut_off =
-            |status: &PartitionStatus| status.leader.is_none() && status.membership.contains(state.myself);
+        let is_cut_off = |status: &PartitionStatus| {
+            status.leader.is_none()
+                && status.membership().is_some_and(|members| members.contains(state.myself))
+        };
         if state.partitions.iter().flatten().any(is_cut_off) {
             return self.invalidate_table(&mut table);
         }
@@ -288,8 +290,9 @@ impl Push {
 
 /// Whether this node observes all changes of a partition promptly and in order with reads.
 pub fn observes(state: &ClusterState, partition: PartitionId) -> bool {
-    let is_member =
-        |status: &PartitionStatus| status.leader.is_some() && status.membership.contains(state.myself);
+    let is_member = |status: &PartitionStatus| {
+        status.leader.is_some() && status.membership().is_some_and(|members| members.contains(state.myself))
+    };
     partition.keyspace() == 0 && state.status(partition).is_some_and(is_member)
 }
 

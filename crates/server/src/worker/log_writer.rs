@@ -28,8 +28,8 @@ use std::time::{Duration, Instant};
 use consort_core::{Batch, PartitionId, RELAXED_SYNC, SnapshotWrite, Urgency, Write};
 use consort_data::Table;
 use consort_replication::contract::Input;
+use consort_replication::contract::recovered::Recovered;
 use consort_replication::contract::recovered::SnapshotContent;
-use consort_replication::shard::Recovered;
 use consort_storage::journal::{Journal, Options};
 use consort_storage::{AppendError, DirectWriter, Disk, File as _, OpenError, RealDisk, SnapshotError};
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use consort_core::{Entry, NodeId, PartitionId};
 use consort_replication::catalogue::Catalogue;
-use consort_replication::shard::Recovered;
+use consort_replication::contract::recovered::Recovered;
 
 /// An entry's group, index and term.
 pub type EntryId = (PartitionId, u64, u64);

@@ -35,7 +35,7 @@ impl World {
         if self.nodes[node].disk_lost {
             self.lose_disk(node);
         }
-        let mut options = consort_replication::shard::Options::new(self.nodes[node].id, 0, 0);
+        let mut options = consort_replication::contract::options::Options::new(self.nodes[node].id, 0, 0);
         options.raft = self.scenario.raft();
         #[cfg(feature = "planted-bugs")]
         {

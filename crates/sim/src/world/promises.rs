@@ -58,7 +58,7 @@ impl World {
                 status.role == Role::Leader
                     && status.term == term
                     && index > status.stable
-                    && !status.group.as_ref().is_some_and(all_hold)
+                    && !status.ordered().and_then(|ordered| ordered.group.as_ref()).is_some_and(all_hold)
             })
         };
         // A semi-sync write is answered when its copy is made, which may have been before the successor
@@ -96,8 +96,10 @@ impl World {
         let Some(status) = statuses.iter().find(|status| status.partition == partition) else {
             return Ok(());
         };
-        let Some(group) =
-            status.group.as_ref().filter(|_| status.role == Role::Leader && status.term == term)
+        let Some(group) = status
+            .ordered()
+            .and_then(|ordered| ordered.group.as_ref())
+            .filter(|_| status.role == Role::Leader && status.term == term)
         else {
             return Ok(());
         };

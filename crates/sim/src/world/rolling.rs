@@ -123,7 +123,7 @@ impl World {
             self.index_of.get(&other).is_some_and(is_up)
         };
         let own = process.shard.status().into_iter().find(|status| status.partition == CATALOGUE);
-        let voting = own.map(|status| status.membership).unwrap_or_default();
+        let voting = own.and_then(|status| status.membership().cloned()).unwrap_or_default();
         if catalogue.blocks_rebuild_of(old, &voting, &is_reachable).is_some() {
             return self.counters.add("rolling.refused");
         }

@@ -222,13 +222,15 @@ impl World {
         let Some((_, leader)) = leader else {
             return Some(format!("partition {} has no leader", partition.0));
         };
-        if leader.membership.is_joint() || !leader.membership.learners.is_empty() {
+        if let Some(members) =
+            leader.membership().filter(|members| members.is_joint() || !members.learners.is_empty())
+        {
             return Some(format!(
-                "partition {} has an unfinished membership change: {:?}",
-                partition.0, leader.membership
+                "partition {} has an unfinished membership change: {members:?}",
+                partition.0
             ));
         }
-        for voter in &leader.membership.voters {
+        for voter in leader.voters() {
             let Some((_, status)) = statuses.iter().find(|(id, _)| id == voter) else {
                 return Some(format!("partition {}: member {} has no running replica", partition.0, voter.0));
             };

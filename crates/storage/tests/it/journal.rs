@@ -4,8 +4,8 @@ use bytes::{Bytes, BytesMut};
 use consort_core::{Batch, Entry, EntryKind, PartitionId, SnapshotWrite, Write};
 use consort_data::{Cursor, MutationBuilder, Operation, Table};
 use consort_replication::contract::Input;
+use consort_replication::contract::recovered::Recovered;
 use consort_replication::contract::recovered::SnapshotContent;
-use consort_replication::shard::Recovered;
 use consort_storage::journal::{Options, destroy};
 use consort_storage::{AppendError, Disk, Journal, MemoryDisk, OpenError, SnapshotError};
 
@@ -113,7 +113,7 @@ fn a_table_is_loaded_from_its_slices() {
     disk.crash(1);
     let (_, found) = open(&disk);
     let (_, loaded) = found[0].snapshot.as_ref().unwrap();
-    let consort_replication::shard::SnapshotContent::Table(loaded) = loaded else {
+    let consort_replication::contract::recovered::SnapshotContent::Table(loaded) = loaded else {
         panic!("expected a table")
     };
     assert_eq!((loaded.len(), loaded.digest()), (500, table.digest()));

@@ -25,8 +25,8 @@ use consort_core::{NodeId, PartitionId, Time};
 
 use super::liveness::Peers;
 use super::read_balancer::Loads;
-use super::sweep_at;
 use crate::contract::event::Event;
+use crate::contract::options::sweep_at;
 use crate::contract::outbox::{Outbox, Requester, Work, is_read};
 use crate::contract::wire;
 use crate::contract::wire::Message;

@@ -6,8 +6,8 @@ use consort_resp::Value;
 
 use super::*;
 use crate::contract::Input;
+use crate::contract::options::Options;
 use crate::model::request::{Admin, Call, Reply, Request, RequestId};
-use crate::shard::Options;
 
 const HERE: NodeId = NodeId(1);
 /// An intended voter of the catalogue.

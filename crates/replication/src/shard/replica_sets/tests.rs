@@ -12,12 +12,12 @@ use consort_raft::group::{
 use consort_resp::Value;
 
 use super::*;
+use crate::contract::options::Options;
 use crate::contract::wire::Message;
 use crate::contract::wire::call::{decode_call, encode_call, encode_value};
 use crate::contract::{Input, Output};
 use crate::model::replica_set::{Counters, ReplicaSet, ReplicaSetMember};
 use crate::model::request::{Call, Reply, Request, RequestId, RequestOptions};
-use crate::shard::Options;
 
 const HERE: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);

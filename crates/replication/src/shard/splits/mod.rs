@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use consort_core::{Now, PartitionId};
 use consort_raft::HardState;
 
+use super::Shard;
 use super::replica::Strategy;
-use super::{Recovered, Shard, SnapshotContent};
 use crate::contract::event::Event;
 use crate::contract::outbox::Work;
+use crate::contract::recovered::{Recovered, SnapshotContent};
 use crate::model::placement::{PartitionPlacement, Placement};
 use crate::model::request::Reply;
 use crate::ordered::split::{ChildState, Destination, destination_of, refuse_after_split};

@@ -11,11 +11,11 @@ use consort_raft as raft;
 use consort_resp::Value;
 
 use super::*;
+use crate::contract::options::Options;
 use crate::contract::wire::Message;
 use crate::contract::{Input, Output};
 use crate::model::placement::Split;
 use crate::model::request::{Call, Reply, Request, RequestId};
-use crate::shard::Options;
 
 const NODE: NodeId = NodeId(1);
 const PARENT: PartitionId = PartitionId(0);

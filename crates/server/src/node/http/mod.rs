@@ -132,17 +132,17 @@ fn metrics(context: &Context) -> Response {
     }
     labelled("command_seconds", latency_rows);
     let statuses = || state.partitions.iter().flatten().chain(state.groups.values());
-    type Number = fn(&consort_replication::shard::PartitionStatus) -> f64;
+    type Number = fn(&consort_replication::contract::status::PartitionStatus) -> f64;
     let numbers: [(&str, Number); 6] = [
         ("group_keys", |status| status.keys as f64),
         ("group_bytes", |status| status.bytes as f64),
         ("group_applied", |status| status.applied as f64),
         ("group_lag_entries", |status| lag_entries(status) as f64),
-        ("group_conflicts", |status| status.merged.map_or(0, |merged| merged.conflicts) as f64),
+        ("group_conflicts", |status| status.merged().map_or(0, |merged| merged.conflicts) as f64),
         ("group_leads", |status| f64::from(status.role == consort_core::Role::Leader)),
     ];
     for (name, number) in numbers {
-        let row = |status: &consort_replication::shard::PartitionStatus| {
+        let row = |status: &consort_replication::contract::status::PartitionStatus| {
             let partition = status.partition;
             let (keyspace, group) = (partition.keyspace(), partition.0 & 0xffff);
             (format!("keyspace=\"{keyspace}\",group=\"{group}\""), number(status))
@@ -176,7 +176,7 @@ fn metrics(context: &Context) -> Response {
 }
 
 /// The lag of the slowest replica, in entries.
-fn lag_entries(status: &consort_replication::shard::PartitionStatus) -> u64 {
+fn lag_entries(status: &consort_replication::contract::status::PartitionStatus) -> u64 {
     status.replica_lag.iter().map(|(_, entries)| *entries).max().unwrap_or(0)
 }
 
@@ -312,7 +312,7 @@ fn keyspace_json(
     // `raft` keyspaces share their partitions, which count keys only in total.
     let is_shared = catalogue.keyspaces.values().filter(|other| other.policy.number() == number).count() > 1;
     let keys = (!is_shared).then(|| groups().map(|status| status.keys).sum::<u64>());
-    let conflicts: u64 = groups().filter_map(|status| status.merged).map(|merged| merged.conflicts).sum();
+    let conflicts: u64 = groups().filter_map(|status| status.merged()).map(|merged| merged.conflicts).sum();
     Some(json!({
         "prefix": consort_resp::Escaped(prefix).to_string(), "strategy": keyspace.policy.strategy().name(),
         "pacelc": explained.pacelc, "writes": summarize_answers(&side.writes), "reads": summarize_answers(&side.reads),

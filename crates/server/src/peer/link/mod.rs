@@ -819,7 +819,7 @@ fn deliver(worker: &Worker, hello: &Hello, message: Message) {
             (0..node.inboxes.len()).for_each(|owner| send_to(owner, message.clone()))
         }
         Message::Forwarded { sequence, .. } => {
-            // the index of the requesting shard (`shard::Options::shard_index`)
+            // the index of the requesting shard (`contract::options::Options::shard_index`)
             let owner = (sequence & 0xff) as usize;
             if owner < node.inboxes.len() {
                 send_to(owner, message);

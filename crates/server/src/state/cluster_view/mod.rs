@@ -16,9 +16,9 @@ use consort_data::slot::SLOTS;
 use consort_raft::Membership;
 use consort_replication::Placement;
 use consort_replication::catalogue::Catalogue;
+use consort_replication::contract::status::PartitionStatus;
 use consort_replication::merged::leaderless::hints::HintsStatus;
 use consort_replication::model::cluster_clock::ClockStatus;
-use consort_replication::shard::PartitionStatus;
 
 use crate::config::Address;
 
@@ -167,12 +167,12 @@ impl ClusterState {
             return &group.configuration.replicas;
         }
         if self.placement.replica_sets.contains_key(&partition) {
-            return self.status(partition).map_or(&[], |status| &status.membership.voters);
+            return self.status(partition).map_or(&[], PartitionStatus::voters);
         }
         let placed = self.placement.get(partition).map_or(&[][..], |placed| &placed.replicas);
         match self.status(partition) {
-            Some(status) if !status.membership.voters.is_empty() => {
-                let voters = &status.membership.voters;
+            Some(status) if !status.voters().is_empty() => {
+                let voters = status.voters();
                 let same = voters.len() == placed.len() && placed.iter().all(|node| voters.contains(node));
                 if same { placed } else { voters }
             }
@@ -306,13 +306,13 @@ impl ClusterView {
                 if number >= state.partitions.len() {
                     // The catalogue's partition has no slots.
                     if status.partition == consort_core::CATALOGUE {
-                        state.catalogue_members = Some(status.membership);
+                        state.catalogue_members = status.membership().cloned();
                     }
                     continue;
                 }
                 let before = &state.partitions[number];
                 changed |= before.as_ref().is_none_or(|before| {
-                    before.leader != status.leader || before.membership != status.membership
+                    before.leader != status.leader || before.membership() != status.membership()
                 });
                 state.partitions[number] = Some(status);
             }

@@ -2,6 +2,7 @@
 
 use consort_core::Role;
 use consort_raft::Membership;
+use consort_replication::contract::status::{FamilyStatus, OrderedStatus};
 
 use super::*;
 
@@ -51,7 +52,6 @@ pub(crate) fn status(partition: u32, leader: Option<u64>) -> PartitionStatus {
         role: if leader == Some(1) { Role::Leader } else { Role::Follower },
         term: 3,
         leader: leader.map(NodeId),
-        membership: Membership { voters: vec![NodeId(1), NodeId(2), NodeId(3)], ..Membership::default() },
         commit: 10,
         applied: 9,
         last_index: 11,
@@ -61,13 +61,14 @@ pub(crate) fn status(partition: u32, leader: Option<u64>) -> PartitionStatus {
         bytes: 500,
         digest: 77,
         digest_mismatches: 0,
-        tokens: 2,
         quiesced: false,
-        group: None,
         stable: 0,
-        lag: Default::default(),
         replica_lag: Vec::new(),
-        merged: None,
+        family: FamilyStatus::Ordered(OrderedStatus {
+            membership: Membership { voters: vec![NodeId(1), NodeId(2), NodeId(3)], ..Membership::default() },
+            tokens: 2,
+            ..OrderedStatus::default()
+        }),
         staleness: None,
         caught_up: true,
     }

@@ -6,8 +6,8 @@ use std::io::ErrorKind;
 use bytes::Bytes;
 use consort_core::{Batch, Entry, EntryKind, PartitionId, Random, SnapshotWrite, Write};
 use consort_data::Table;
+use consort_replication::contract::recovered::Recovered;
 use consort_replication::contract::recovered::SnapshotContent;
-use consort_replication::shard::Recovered;
 use consort_storage::journal::Options;
 use consort_storage::{AppendError, File, Journal, MemoryDisk, PreparedWrite, SnapshotError};
 

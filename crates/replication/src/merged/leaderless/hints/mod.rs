@@ -24,10 +24,11 @@ use consort_data::crdt::{CrdtMutation, Dot, VersionVector};
 use crate::causal;
 use crate::causal::{Message, Round};
 use crate::contract::event::Event;
+use crate::contract::options::Options;
 use crate::contract::outbox::Outbox;
+use crate::contract::recovered::Recovered;
 use crate::contract::wire;
 use crate::model::replica_set::ReplicaSet;
-use crate::shard::{Options, Recovered};
 
 /// The interval at which members are polled for their vectors.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,0 +1,102 @@
+//! The configuration of a shard and its replicas.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use consort_core::{NodeId, Time};
+use consort_raft as raft;
+
+use super::event::SharedNotificationFilter;
+use crate::catalogue::Catalogue;
+
+/// How often requests waiting for other nodes are checked against their deadlines.
+pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The time of the next sweep, given the earliest deadline.
+pub(crate) fn sweep_at(deadline: Time, now: Time) -> Time {
+    deadline.clamp(now + SWEEP_INTERVAL / 10, now + SWEEP_INTERVAL)
+}
+
+/// The configuration of a shard.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// This node.
+    pub node: NodeId,
+    /// This shard's index on its node.
+    pub shard_index: u8,
+    /// The node's number of shards. Partitions are assigned to them round-robin.
+    pub shard_count: u8,
+    /// A random number drawn at each process start and shared by all shards.
+    pub incarnation: u64,
+    /// The seed for all randomness.
+    pub seed: u64,
+    /// Raft parameters.
+    pub raft: raft::Options,
+    /// A partition is snapshotted when its log exceeds both this size and the size of its table.
+    pub snapshot_log_bytes: u64,
+    /// The minimum number of committed entries for which startup uses the much faster batch replay.
+    pub replay_from: u64,
+    /// The maximum size of a write's log entry. An entry must fit into one frame per peer, and delays
+    /// heartbeats while in transit.
+    pub max_payload_bytes: usize,
+    /// How long an idempotency token is kept after its write, in milliseconds.
+    pub token_retention_ms: u64,
+    /// The maximum number of tokens per partition; the oldest are evicted first.
+    pub token_limit: usize,
+    /// The size of stored hints beyond which a fallback node accepts no more.
+    pub hint_bytes: u64,
+    /// How long fallback nodes store hints for an unreachable member.
+    pub hint_window: Duration,
+    /// The weak reads per second and replica at which read replicas are added; 0 disables them.
+    pub hot_reads: u32,
+    /// Group commit: the longest that a write waits to share a log batch and frames while earlier writes are
+    /// in flight. Zero disables it.
+    pub group_commit_delay: Duration,
+    /// Commit delay: the longest that a write waits for clients expected to write again. Zero disables it.
+    pub commit_delay: Duration,
+    /// The minimum interval at which asynchronous primaries ship new writes, unless a client is waiting for
+    /// that.
+    pub ship_interval: Duration,
+    /// Selects the keyspace events to emit.
+    pub notification_filter: Arc<SharedNotificationFilter>,
+    /// Whether to report every applied entry, for the simulator's oracles.
+    pub announce_applied: bool,
+    /// A planted bug for merged replicas.
+    pub planted: Option<crate::causal::Bug>,
+    /// The cluster's initial catalogue, if this node is a founder.
+    pub founding: Option<Arc<Catalogue>>,
+}
+
+impl Options {
+    /// The default of [`Options::commit_delay`].
+    pub const COMMIT_DELAY: Duration = Duration::from_millis(8);
+    /// The default of [`Options::ship_interval`].
+    pub const SHIP_INTERVAL: Duration = Duration::from_millis(5);
+
+    /// The default options for a node.
+    pub fn new(node: NodeId, incarnation: u64, seed: u64) -> Options {
+        Options {
+            node,
+            shard_index: 0,
+            shard_count: 1,
+            incarnation,
+            seed,
+            raft: raft::Options::default(),
+            snapshot_log_bytes: 64 << 20,
+            replay_from: 1024,
+            max_payload_bytes: 64 << 20,
+            token_retention_ms: 600_000,
+            token_limit: 100_000,
+            hint_bytes: 64 << 20,
+            hint_window: Duration::from_secs(3 * 3600),
+            hot_reads: 0,
+            group_commit_delay: Duration::from_millis(2),
+            commit_delay: Options::COMMIT_DELAY,
+            ship_interval: Options::SHIP_INTERVAL,
+            notification_filter: Arc::default(),
+            announce_applied: false,
+            planted: None,
+            founding: None,
+        }
+    }
+}

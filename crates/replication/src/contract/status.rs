@@ -1,0 +1,141 @@
+//! The status that a shard reports for each of its replicas.
+
+use consort_core::histogram::Histogram;
+use consort_core::{NodeId, PartitionId};
+use consort_raft::group::Group;
+use consort_raft::{Lag, Membership};
+
+/// The state of one replica, for `INFO`, `CLUSTER` and `ctl status`.
+#[derive(Clone, Debug)]
+pub struct PartitionStatus {
+    /// The partition.
+    pub partition: PartitionId,
+    /// This node's role in the group.
+    pub role: consort_core::Role,
+    /// The current term.
+    pub term: u64,
+    /// The leader, if known.
+    pub leader: Option<NodeId>,
+    /// The commit index.
+    pub commit: u64,
+    /// The applied index.
+    pub applied: u64,
+    /// The last index of the local log.
+    pub last_index: u64,
+    /// The index after which the local log begins.
+    pub log_start: u64,
+    /// The number of keys.
+    pub keys: u64,
+    /// The number of keys with an expiry.
+    pub expiring: u64,
+    /// Bytes of keys and values.
+    pub bytes: u64,
+    /// The digest at `applied`.
+    pub digest: u128,
+    /// The number of digest mismatches found. Any is an alarm.
+    pub digest_mismatches: u64,
+    /// Whether the group is quiesced.
+    pub quiesced: bool,
+    /// Whether the replica has been up to date at some point since it started. Until then it answers no read
+    /// by itself, at any level.
+    pub caught_up: bool,
+    /// The highest index held by every in-sync member.
+    pub stable: u64,
+    /// How many entries each other replica lacks, in sync or not. Known to a leader, and to every merged
+    /// replica.
+    pub replica_lag: Vec<(NodeId, u64)>,
+    /// Recent staleness of this replica's reads. Ordered: the delay from requesting a read index to having
+    /// applied it. Merged: the delay from a mutation's creation to its arrival, by the two nodes' clocks.
+    pub staleness: Option<Histogram>,
+    pub family: FamilyStatus,
+}
+
+impl PartitionStatus {
+    /// The sorted voters of an ordered replica's group, or the members of a merged replica's set.
+    pub fn voters(&self) -> &[NodeId] {
+        match &self.family {
+            FamilyStatus::Ordered(ordered) => &ordered.membership.voters,
+            FamilyStatus::Merged { members, .. } => members,
+        }
+    }
+
+    pub fn ordered(&self) -> Option<&OrderedStatus> {
+        match &self.family {
+            FamilyStatus::Ordered(ordered) => Some(ordered),
+            FamilyStatus::Merged { .. } => None,
+        }
+    }
+
+    /// The membership of an ordered replica's group.
+    pub fn membership(&self) -> Option<&Membership> {
+        self.ordered().map(|ordered| &ordered.membership)
+    }
+
+    /// The state of a merged replica that has started.
+    pub fn merged(&self) -> Option<MergedStatus> {
+        match self.family {
+            FamilyStatus::Ordered(_) => None,
+            FamilyStatus::Merged { started, .. } => started,
+        }
+    }
+}
+
+/// The part of a status that only one kind of replica has.
+#[derive(Clone, Debug)]
+pub enum FamilyStatus {
+    Ordered(OrderedStatus),
+    /// `started` is `None` until the replica has a replica id.
+    Merged {
+        members: Vec<NodeId>,
+        started: Option<MergedStatus>,
+    },
+}
+
+/// The state of an ordered replica.
+#[derive(Clone, Debug, Default)]
+pub struct OrderedStatus {
+    pub membership: Membership,
+    /// The catalogue's configuration, for a group with appointed leaders.
+    pub group: Option<Group>,
+    /// On the primary: how far the in-sync members lag.
+    pub lag: Lag,
+    /// The number of stored idempotency tokens.
+    pub tokens: u64,
+}
+
+/// The state of a merged replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MergedStatus {
+    /// The replica id that names its writes.
+    pub origin: u64,
+    /// The number of other members.
+    pub others: u64,
+    /// The number of excluded members.
+    pub excluded: u64,
+    /// The number of local mutations not known to be durable on every active member.
+    pub unreplicated: u64,
+    /// The number of log and delta entries retained for lagging members.
+    pub retained: u64,
+    /// The approximate size of the retained entries.
+    pub retained_bytes: u64,
+    /// The number of mutations buffered until their causal dependencies arrive.
+    pub buffered: u64,
+    /// The number of repairs, by delta or by full state.
+    pub repairs: u64,
+    /// The number of values that lost to a concurrent write.
+    pub conflicts: u64,
+    /// Whether the keyspace is `leaderless`.
+    pub leaderless: bool,
+    /// The number of quorum rounds, each for one or more requests.
+    pub rounds: u64,
+    /// The number of read repairs sent.
+    pub read_repairs: u64,
+    /// The number of fallback nodes in use.
+    pub fallbacks: u64,
+    /// The number of writes made by this replica.
+    pub written: u64,
+    /// How many of those another replica is known to hold.
+    pub replicated: u64,
+    /// Whether it is fetching missed mutations from another replica.
+    pub catching_up: bool,
+}
