@@ -50,7 +50,7 @@ impl<S: SnapshotState> Recovered<S> {
     /// The index of the log entry that splits off `child`, if any.
     pub fn split_index(&self, child: PartitionId) -> Option<u64> {
         // Groups of other keyspaces are never split.
-        if self.partition.keyspace() != 0 {
+        if !self.partition.is_raft() {
             return None;
         }
         self.entries.iter().find(|entry| S::split_child(entry) == Some(child)).map(|entry| entry.index)

@@ -21,7 +21,7 @@ use crate::model::placement::ReadReplica;
 /// Returns the current and desired nodes of a partition or group, excluding read replicas; `None` if it does
 /// not exist or is not ordered.
 fn holders(catalogue: &Catalogue, partition: PartitionId) -> Option<BTreeSet<NodeId>> {
-    if partition.keyspace() == 0 {
+    if partition.is_raft() {
         let record = catalogue.partitions.get(partition.0 as usize)?;
         return Some(record.replicas.iter().chain(&record.moving_to).copied().collect());
     }
@@ -84,7 +84,7 @@ fn wanted(
     let ControllerInput { catalogue, requests, read_load, hot_read_rate: hot, .. } = input;
     let Some(holders) = holders(catalogue, partition) else { return Vec::new() };
     let split_pending = catalogue.partitions.len() < catalogue.partitions_wanted as usize;
-    let is_splitting = partition.keyspace() == 0 && (catalogue.split.is_some() || split_pending);
+    let is_splitting = partition.is_raft() && (catalogue.split.is_some() || split_pending);
     if *hot == 0 || is_splitting {
         return Vec::new();
     }

@@ -314,11 +314,7 @@ fn keyspaces_with<'a>(patterns: &'a [Bytes], placement: &'a Placement) -> BTreeM
 fn groups_with(patterns: &[Bytes], placement: &Placement) -> Result<Vec<PartitionId>, End> {
     let keyspaces: BTreeSet<u16> = keyspaces_with(patterns, placement).into_values().collect();
     let groups: Vec<_> = placement.all().filter(|group| keyspaces.contains(&group.keyspace())).collect();
-    if groups.iter().any(|group| placement.replica_sets.contains_key(group)) {
-        Err(End::Merged)
-    } else {
-        Ok(groups)
-    }
+    if groups.iter().any(|group| placement.is_merged(*group)) { Err(End::Merged) } else { Ok(groups) }
 }
 
 #[cfg(test)]

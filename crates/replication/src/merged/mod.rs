@@ -41,6 +41,7 @@ use crate::contract::outbox::Outbox;
 use crate::contract::recovered::{Recovered, SnapshotContent};
 use crate::contract::status::{FamilyStatus, MergedStatus, PartitionStatus};
 use crate::contract::wire;
+use crate::model::consistency::SessionPosition;
 use crate::model::placement::Placement;
 use crate::model::replica_set::{ReplicaSet, ReplicaSetMember};
 
@@ -579,6 +580,11 @@ impl Replica {
 
     pub fn causal(&self) -> Option<&Causal> {
         self.causal.as_ref()
+    }
+
+    /// An upper bound on the session position of a client answered here.
+    pub fn session_position(&self) -> Option<SessionPosition> {
+        Some(SessionPosition::Vector(Box::new(self.causal.as_ref()?.durable().clone())))
     }
 
     fn merged_status(&self, causal: &Causal, applied: u64) -> MergedStatus {

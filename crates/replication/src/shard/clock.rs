@@ -1,14 +1,13 @@
 //! Feeds the [cluster clock](crate::model::cluster_clock) with the peers' heartbeats and passes its time on
 //! to replicas.
 
-use std::collections::BTreeMap;
-
-use consort_core::{CATALOGUE, Now, PartitionId, planted};
+use consort_core::{CATALOGUE, Now, planted};
 
 use super::Shard;
-use super::replica::Strategy;
+use super::replica::Replicas;
 use crate::causal::hlc::MedianClock;
 use crate::model::cluster_clock::{ClockStatus, TOLERANCE_MS};
+use crate::ordered;
 
 impl Shard {
     /// Replaces the local wall clock with cluster time. Replicas see no other.
@@ -21,10 +20,10 @@ impl Shard {
     pub(super) fn compare_clocks(&mut self) {
         let offsets = self.peers.clock_offsets(self.clock.local().time);
         let members = self.cluster_size();
-        let (replicas, merged_replicas) = (&self.replicas, &self.merged_replicas);
+        let replicas = &self.replicas;
         let newest_stamp_ms = || {
-            let merged = merged_replicas.values().filter_map(|replica| Some(replica.causal()?.latest().ms));
-            data_replicas(replicas).map(Strategy::newest_stamp_ms).chain(merged).max().unwrap_or(0)
+            let merged = replicas.all_merged().filter_map(|(_, replica)| Some(replica.causal()?.latest().ms));
+            data_replicas(replicas).map(ordered::Replica::newest_stamp_ms).chain(merged).max().unwrap_or(0)
         };
         self.clock.compare(&offsets, members, newest_stamp_ms);
         if !self.clock.is_settled() || (offsets.is_empty() && members != Some(1)) {
@@ -38,7 +37,7 @@ impl Shard {
         let median =
             MedianClock::from_offsets(offsets.iter().map(|other| (*other).clamp(lower, upper)).collect());
         self.median_clock = median;
-        self.merged_replicas.values_mut().for_each(|replica| replica.set_median_clock(median));
+        self.replicas.all_merged_mut().for_each(|(_, replica)| replica.set_median_clock(median));
     }
 
     /// Leaders serve only while the clock is usable. Schedules every replica when that changes.
@@ -46,7 +45,7 @@ impl Shard {
         let usable =
             self.clock.is_usable() || planted!(self.options.raft, consort_raft::Bug::OwnClockTrusted);
         if std::mem::replace(&mut self.clock_usable, usable) != usable {
-            self.touched.extend(self.replicas.keys());
+            self.touch_ordered();
         }
     }
 
@@ -63,12 +62,13 @@ impl Shard {
         let now = self.clock.now();
         let ordered = data_replicas(&self.replicas).map(|replica| replica.clock_ms(now));
         let merged =
-            self.merged_replicas.values().filter_map(|replica| Some(replica.causal()?.clock_ms(now)));
+            self.replicas.all_merged().filter_map(|(_, replica)| Some(replica.causal()?.clock_ms(now)));
         self.clock.status(ordered.chain(merged).max().unwrap_or(0).saturating_sub(now.wall_ms))
     }
 }
 
-/// All replicas but the catalogue's. That one does not wait for cluster time, so its timestamps may be wrong.
-fn data_replicas(replicas: &BTreeMap<PartitionId, Strategy>) -> impl Iterator<Item = &Strategy> {
-    replicas.iter().filter(|(partition, _)| **partition != CATALOGUE).map(|(_, replica)| replica)
+/// The ordered replicas except the catalogue's, which does not wait for cluster time and so may have wrong
+/// timestamps.
+fn data_replicas(replicas: &Replicas) -> impl Iterator<Item = &ordered::Replica> {
+    replicas.all_ordered().filter(|(partition, _)| *partition != CATALOGUE).map(|(_, replica)| replica)
 }

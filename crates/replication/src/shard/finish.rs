@@ -13,7 +13,7 @@ impl Shard {
         self.refresh_clock_usable();
         self.outbox.writers.drain(..).for_each(|connection| self.group_commit.on_write(connection));
         for partition in &self.touched {
-            self.group_commit.update_backlog(*partition, self.replicas.get(partition));
+            self.group_commit.update_backlog(*partition, self.replicas.ordered(*partition));
         }
         let deferrals = self.group_commit.begin(&mut self.touched, now.time);
         let catalogue_touched = self.touched.contains(&CATALOGUE);
@@ -40,31 +40,6 @@ impl Shard {
         self.finish_touched(deferrals, now);
         while self.start_children(now) {
             self.finish_touched(deferrals, now);
-        }
-    }
-
-    fn finish_touched(&mut self, (writes, shipments): (Deferral, Deferral), now: Now) {
-        for partition in std::mem::take(&mut self.touched) {
-            let Some(replica) = self.replicas.get_mut(&partition) else {
-                match partition.hinted_group() {
-                    None => self.finish_merged(partition, now),
-                    Some(_) => self.finish_hints(partition, now),
-                }
-                continue;
-            };
-            replica.set_clock_usable(self.clock_usable);
-            replica.hold(writes, shipments);
-            replica.finish(now, &mut self.outbox);
-            self.group_commit.update_backlog(partition, Some(replica));
-            let (at, has_snapshot) = (replica.wake_at(now), replica.has_snapshot());
-            let was_read = replica.has_weak_reads();
-            self.set_timer(partition, at);
-            if has_snapshot {
-                self.mark_child_durable(partition);
-            }
-            if was_read && self.options.hot_reads > 0 {
-                self.read_load.arm(now.time);
-            }
         }
     }
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time};
 use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 
-use super::{Recovered, Shard};
+use super::Shard;
+use super::replica::Replica;
 use crate::causal::Message;
 use crate::merged::leaderless::hints;
 use crate::merged::leaderless::hints::Hints;
@@ -20,7 +21,7 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(500);
 impl Shard {
     /// Passes a group's message to its hint store, if it is meant for that.
     pub(super) fn on_hint(&mut self, from: NodeId, group: PartitionId, message: &Message, now: Now) {
-        let has_replica = self.merged_replicas.contains_key(&group);
+        let has_replica = self.replicas.merged(group).is_some();
         let is_for_hints = match message {
             Message::Hint { .. } => true,
             Message::QuorumReply { round, .. } => {
@@ -36,7 +37,7 @@ impl Shard {
             self.open_hints(group, now);
         }
         let partition = group.hints_id();
-        if let Some(hints) = self.hints.get_mut(&partition) {
+        if let Some(hints) = self.replicas.hints_mut(partition) {
             self.touched.insert(partition);
             hints.receive(from, message.clone(), now, &mut self.outbox);
         }
@@ -46,34 +47,31 @@ impl Shard {
         let partition = group.hints_id();
         let is_mine = self.placement.shard_of(group, self.options.shard_count) == self.options.shard_index;
         let replica_set = self.placement.replica_sets.get(&group).filter(|set| set.leaderless.is_some());
-        let Some(replica_set) = replica_set.filter(|_| is_mine && !self.hints.contains_key(&partition))
-        else {
+        let Some(replica_set) = replica_set.filter(|_| is_mine && !self.replicas.contains(partition)) else {
             return;
         };
         if self.reconciler.is_dropping(partition) {
             return;
         }
-        let found = self.reconciler.take_dropped(partition);
-        let found = found.unwrap_or_else(|| Recovered::empty(partition));
+        let found = self.reconciler.take_recovered(partition);
         let mut hints = Hints::new(self.options.clone(), found, group, now);
         hints.set_members(replica_set);
         hints.set_disk_full(self.disk_full);
         hints.set_refusing(!self.placement.active.contains(&self.options.node));
-        self.hints.insert(partition, hints);
-        self.touched.insert(partition);
+        self.insert_replica(partition, Replica::Hints(Box::new(hints)));
     }
 
     /// Reopens recovered hints, and deletes those of dropped keyspaces.
     pub(super) fn reconcile_hints(&mut self, placement: &Placement, now: Now) {
         let mut gone = Vec::new();
         for group in self.reconciler.recovered_hint_groups() {
-            match placement.replica_sets.contains_key(&group) {
+            match placement.is_merged(group) {
                 true => self.open_hints(group, now),
                 false if group.keyspace() > placement.keyspaces_numbered => {}
                 false => gone.push(group.hints_id()),
             }
         }
-        for (&partition, hints) in &mut self.hints {
+        for (partition, hints) in self.replicas.all_hints_mut() {
             let Some(group) = partition.hinted_group() else { continue };
             hints.set_refusing(!placement.active.contains(&self.options.node));
             match placement.replica_sets.get(&group) {
@@ -88,9 +86,8 @@ impl Shard {
     }
 
     /// Deletes a hint store that is empty or obsolete.
-    fn drop_hints(&mut self, partition: PartitionId) {
-        self.hints.remove(&partition);
-        self.reconciler.take_dropped(partition);
+    pub(super) fn drop_hints(&mut self, partition: PartitionId) {
+        self.reconciler.take_recovered(partition);
         self.erase_partition(partition);
     }
 
@@ -113,10 +110,11 @@ impl Shard {
             if is_leaving || !awaited.is_empty() { now.time + RELEASE_INTERVAL } else { Time::NEVER };
         let recovered = self.reconciler.recovered_hint_groups();
         let holds = |group: PartitionId| {
-            let hints = self.hints.get(&group.hints_id());
+            let hints = self.replicas.hints(group.hints_id());
             recovered.contains(&group) || hints.is_some_and(|hints| !hints.is_empty())
         };
-        let holds_any = !recovered.is_empty() || !self.hints.values().all(Hints::is_empty);
+        let holds_any =
+            !recovered.is_empty() || self.replicas.all_hints().any(|(_, hints)| !hints.is_empty());
         let groups = awaited.into_iter().map(|(group, set)| (*group, set.version));
         let released = groups.filter(|(group, _)| !holds(*group));
         let all = (is_leaving && !holds_any).then_some((CATALOGUE, 0));
@@ -127,15 +125,5 @@ impl Shard {
             reconfiguration: Reconfiguration::Release { shard: shard_index, shard_count },
         };
         self.outbox.reconfigurations.extend(released.chain(all).map(request));
-    }
-
-    pub(super) fn finish_hints(&mut self, partition: PartitionId, now: Now) {
-        let Some(hints) = self.hints.get_mut(&partition) else { return };
-        hints.finish(now, &mut self.outbox);
-        if hints.is_done(now) {
-            return self.drop_hints(partition);
-        }
-        let at = hints.wake_at();
-        self.set_timer(partition, at);
     }
 }

@@ -45,7 +45,7 @@ impl Shard {
             changed.push(partition);
         }
         for (&partition, lost) in &mut self.lost {
-            let Some(replica) = self.replicas.get(&partition) else { continue };
+            let Some(replica) = self.replicas.ordered(partition) else { continue };
             let stable = replica.stable();
             if stable <= lost.checked {
                 continue;

@@ -5,15 +5,17 @@
 //! replicas are collected in one outbox, so that a batch needs one frame per peer and one log write. Node
 //! liveness is tracked here on behalf of quiesced groups.
 //!
-//! A strategy is a variant of [`Strategy`], chosen only in [`Shard::new`]; no other code here depends on
-//! which it is.
+//! `replica` dispatches on the kind of a replica, and `reconcile` opens and drops replicas as the catalogue
+//! directs.
 
 mod clock;
 mod commit_delay;
+mod controller;
 mod finish;
 mod forward;
 mod group_commit;
 mod hints;
+mod inspect;
 mod liveness;
 pub mod lost_writes;
 pub(crate) mod read_balancer;
@@ -25,36 +27,37 @@ mod replica_sets;
 mod splits;
 #[cfg(test)]
 mod tests;
+mod timers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{Lost, NodeId, Now, PartitionId, Time, planted};
-use consort_data::Table;
+use consort_core::{NodeId, Now, PartitionId, Time, planted};
 use consort_raft as raft;
 
+use self::controller::Controller;
 use self::forward::Forwards;
 use self::group_commit::GroupCommit;
 use self::liveness::{Peers, SenderState};
 use self::lost_writes::LostWrites;
 use self::read_load::ReadLoad;
-use self::reconcile::{Reconciler, nodes_of, placement_of};
-use self::replica::Strategy;
+use self::reconcile::{Reconciler, placement_of};
+use self::replica::{Replica, Replicas};
 use self::splits::PendingChildren;
+use self::timers::Timers;
 use crate::causal::hlc::MedianClock;
 use crate::contract::options::Options;
 use crate::contract::outbox::{DurabilityBarrier, Outbox, Requester, Work, is_read};
 use crate::contract::recovered::Recovered;
-use crate::contract::status::PartitionStatus;
 use crate::contract::wire::Message;
 use crate::contract::{Input, Output};
-use crate::merged::leaderless::hints::{Hints, HintsStatus};
 use crate::model::cluster_clock::{ClusterClock, OWN_CLOCK_AFTER};
 use crate::model::consistency::{Consistency, SessionPosition};
-use crate::model::placement::Placement;
+use crate::model::placement::{Family, Placement};
 use crate::model::request::{Reply, Request};
+use crate::ordered;
 
 /// How often a stopping node retries its leadership transfers.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(100);
@@ -64,11 +67,7 @@ const HAND_OVER_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Shard {
     options: Options,
     placement: Arc<Placement>,
-    replicas: BTreeMap<PartitionId, Strategy>,
-    /// The replicas of merged keyspaces.
-    merged_replicas: BTreeMap<PartitionId, crate::merged::Replica>,
-    /// Hints for other nodes' replicas, by hint id.
-    hints: BTreeMap<PartitionId, Hints>,
+    replicas: Replicas,
     clock: ClusterClock,
     clock_usable: bool,
     /// The median of the nodes' wall clocks, and the time from which the local clock is used if no peer's is
@@ -78,8 +77,7 @@ pub struct Shard {
     releases_at: Time,
     /// Replicas that received an input since the last `finish`.
     touched: BTreeSet<PartitionId>,
-    timers: BTreeSet<(Time, PartitionId)>,
-    timer_of: BTreeMap<PartitionId, Time>,
+    timers: Timers,
     peers: Peers,
     forwards: Forwards,
     group_commit: GroupCommit,
@@ -92,6 +90,7 @@ pub struct Shard {
     next_peer_timeout_check: Time,
     next_hand_over: Time,
     reconciler: Reconciler,
+    controller: Controller,
     read_load: ReadLoad,
     pending_children: PendingChildren,
     disk_full: bool,
@@ -120,18 +119,13 @@ impl Shard {
             let writes = std::mem::take(&mut found.lost);
             lost.insert(found.partition, LostWrites { writes, checked: 0 });
         }
-        let mut replicas = BTreeMap::new();
-        let mut outbox = Outbox::new(placement.clone());
         let pending_children = PendingChildren::recover(&mut recovered);
         // Keyspace groups start only once the catalogue has been read.
-        let starts_now =
-            |partition: &PartitionId| !pending_children.awaits(*partition) && partition.keyspace() == 0;
-        for partition in partitions.into_iter().filter(starts_now) {
-            let found = recovered.remove(&partition).unwrap_or_else(|| Recovered::empty(partition));
-            let place = placement_of(&placement, partition);
-            replicas
-                .insert(partition, Strategy::start(options.clone(), found, place.as_ref(), now, &mut outbox));
-        }
+        let initial: Vec<Recovered> = partitions
+            .into_iter()
+            .filter(|partition| partition.is_raft() && !pending_children.awaits(*partition))
+            .map(|partition| recovered.remove(&partition).unwrap_or_else(|| Recovered::empty(partition)))
+            .collect();
         let alive_interval = options.raft.heartbeat_interval * 2;
         let peers = Peers::new(alive_interval, options.raft.election_timeout * 2, now.time);
         let mut shard = Shard {
@@ -139,33 +133,36 @@ impl Shard {
             group_commit: GroupCommit::new(&options),
             options,
             placement: placement.clone(),
-            touched: replicas.keys().copied().collect(),
-            replicas,
-            merged_replicas: BTreeMap::new(),
-            hints: BTreeMap::new(),
+            touched: BTreeSet::new(),
+            replicas: Replicas::default(),
             clock: ClusterClock::new(now),
             clock_usable: false,
             median_clock: MedianClock::default(),
             own_clock_at: now.time + OWN_CLOCK_AFTER,
             releases_at: now.time,
-            timers: BTreeSet::new(),
-            timer_of: BTreeMap::new(),
+            timers: Timers::default(),
             peers,
             barrier: DurabilityBarrier::default(),
-            outbox,
+            outbox: Outbox::new(placement.clone()),
             arrivals: 0,
             earliest_peer_timeout: Time::default(),
             next_peer_timeout_check: Time::default(),
             next_hand_over: Time::NEVER,
             reconciler: Reconciler::new(recovered),
+            controller: Controller::new(),
             read_load: ReadLoad::new(),
             pending_children,
             disk_full: false,
             lost,
         };
         shard.update_peers(&placement, now);
-        for (&partition, replica) in &mut shard.replicas {
-            replica.set_placement(placement_of(&placement, partition).as_ref(), false);
+        for found in initial {
+            let (partition, options) = (found.partition, shard.options.clone());
+            let placed = placement_of(&placement, partition);
+            let mut replica =
+                ordered::Replica::new(options, found, placed.as_ref(), None, now, &mut shard.outbox);
+            replica.set_placement(placed.as_ref(), false);
+            shard.insert_replica(partition, Replica::Ordered(Box::new(replica)));
         }
         shard
     }
@@ -180,25 +177,20 @@ impl Shard {
             Input::Persisted { number } => self.on_persisted(number, now),
             Input::Written { number } => self.on_written(number),
             Input::Fetched { partition, from, entries } => {
-                self.with(partition, |replica, _| replica.fetched(from, entries, now));
+                self.with_ordered(partition, |replica, _| replica.fetched(from, entries, now));
             }
             Input::SnapshotWritten { partition, snapshot, sequence } => {
                 self.with(partition, |replica, outbox| {
                     replica.snapshot_written(snapshot, sequence, now, outbox)
                 });
-                self.with_merged(partition, |replica, outbox| {
-                    replica.snapshot_written(snapshot, sequence, outbox);
-                });
             }
             Input::SnapshotFailed { partition, snapshot } => {
                 self.with(partition, |replica, _| replica.snapshot_failed(snapshot));
-                self.with_merged(partition, |replica, _| replica.snapshot_failed(snapshot));
             }
             Input::Disk { full } => {
                 self.disk_full = full;
-                self.each(|replica, _| replica.set_disk_full(full));
-                self.merged_replicas.values_mut().for_each(|replica| replica.set_disk_full(full));
-                self.hints.values_mut().for_each(|hints| hints.set_disk_full(full));
+                self.replicas.all_mut().for_each(|(_, replica)| replica.set_disk_full(full));
+                self.touch_ordered();
             }
             Input::PeerLost { node } => self.on_peer_lost(node, now),
             // Ignore a placement that a newer one has overtaken.
@@ -210,19 +202,9 @@ impl Shard {
         self.settle(now, outputs);
     }
 
-    /// Runs `act` on the local replica, if any, and marks it for the next `finish`.
-    fn with(&mut self, partition: PartitionId, act: impl FnOnce(&mut Strategy, &mut Outbox)) {
-        if let Some(replica) = self.replicas.get_mut(&partition) {
-            self.touched.insert(partition);
-            act(replica, &mut self.outbox);
-        }
-    }
-
-    fn each(&mut self, mut act: impl FnMut(&mut Strategy, &mut Outbox)) {
-        for (&partition, replica) in &mut self.replicas {
-            self.touched.insert(partition);
-            act(replica, &mut self.outbox);
-        }
+    /// Marks all ordered replicas for the next `finish`.
+    fn touch_ordered(&mut self) {
+        self.touched.extend(self.replicas.all_ordered().map(|(partition, _)| partition));
     }
 
     fn on_request(&mut self, request: Request, now: Now) {
@@ -284,30 +266,21 @@ impl Shard {
                 None => self.forwards.wait(partition, work, now.time),
             };
         }
-        let leads = || {
-            self.replicas.get(&partition).is_some_and(Strategy::is_leader)
-                || self.is_merged_serving(partition)
-        };
+        let replica = self.replicas.get(partition);
         // Usually the connection has nothing forwarded, which takes one lookup to establish.
         if self.forwards.must_wait(partition, work.connection, None)
-            && (self.forwards.has_waiting(partition, work.connection) || leads())
+            && (self.forwards.has_waiting(partition, work.connection) || replica.is_some_and(Replica::leads))
         {
             return self.forwards.wait(partition, work, now.time);
         }
-        if self.is_merged_serving(partition) {
-            return self.handle_merged(partition, work, now);
+        if replica.is_some_and(|replica| replica.accepts_requests(self.options.node)) {
+            return self.serve(partition, work, now);
         }
-        if self.is_member(partition) {
-            let Some(work) = self.check_keyspace_routing(partition, work) else { return };
-            return self.with(partition, |replica, outbox| replica.handle(work, now, outbox));
-        }
-        if self.placement.has(partition) {
+        if let Some(family) = self.placement.family(partition) {
             let to = match work.weak_level() {
                 // Had others been in flight it would have followed them, so an ordered read here has waited.
                 Some(_) => self.pick_for_weak_read(partition, work.ordered, now),
-                None if self.placement.replica_sets.contains_key(&partition) => {
-                    self.pick_merged_replica(partition, work.connection, now)
-                }
+                None if family == Family::Merged => self.pick_merged_replica(partition, work.connection, now),
                 None => self.pick_member(partition),
             };
             return self.outbox.redirected.push((partition, work, to));
@@ -317,7 +290,7 @@ impl Shard {
             let text = "TRYAGAIN the keyspace was dropped meanwhile, nothing was done";
             return self.outbox.answers.push((work.requester, Reply::Refused(text.into())));
         }
-        if work.partition_count > self.placement.partition_count() || partition.keyspace() != 0 {
+        if work.partition_count > self.placement.partition_count() || !partition.is_raft() {
             // Another shard of this node has a newer catalogue.
             return self.forwards.wait(partition, work, now.time);
         }
@@ -325,11 +298,9 @@ impl Shard {
         self.outbox.answers.push((work.requester, Reply::Refused(text)));
     }
 
-    /// Whether the local replica is a member of its group, rather than removed or not yet added.
-    fn is_member(&self, partition: PartitionId) -> bool {
-        let is_active_member =
-            |replica: &Strategy| replica.membership().contains(self.options.node) && !replica.is_removed();
-        self.replicas.get(&partition).is_some_and(is_active_member)
+    fn serve(&mut self, partition: PartitionId, work: Work, now: Now) {
+        let Some(work) = self.check_keyspace_routing(partition, work) else { return };
+        self.with(partition, |replica, outbox| replica.handle(work, now, outbox));
     }
 
     /// Sends a request that the local replica could not serve to the leader, if one is known.
@@ -372,11 +343,11 @@ impl Shard {
         }
         match message {
             Message::Raft { partition, message } => {
-                self.with(partition, |replica, _| replica.on_consensus(from, message, now));
+                self.with_ordered(partition, |replica, _| replica.step(from, message, now));
             }
             Message::Many(messages) => {
                 for (partition, message) in messages {
-                    self.with(partition, |replica, _| replica.on_consensus(from, message, now));
+                    self.with_ordered(partition, |replica, _| replica.step(from, message, now));
                 }
             }
             Message::NodeHeartbeat { stalled_ms, wall_ms } => {
@@ -422,14 +393,20 @@ impl Shard {
             }
             Message::SnapshotChunk(chunk) => {
                 let partition = chunk.partition;
-                self.with(partition, |replica, outbox| replica.on_snapshot_chunk(from, *chunk, now, outbox));
+                self.with_ordered(partition, |replica, outbox| {
+                    replica.on_snapshot_chunk(from, *chunk, now, outbox)
+                });
             }
             Message::SnapshotAck(ack) => {
                 let partition = ack.partition;
-                self.with(partition, |replica, outbox| replica.on_snapshot_ack(from, ack, now, outbox));
+                self.with_ordered(partition, |replica, outbox| {
+                    replica.on_snapshot_ack(from, ack, now, outbox)
+                });
             }
             Message::Digest { partition, index, digest } => {
-                self.with(partition, |replica, outbox| replica.on_digest(from, index, digest, outbox));
+                self.with_ordered(partition, |replica, outbox| {
+                    replica.on_digest(from, index, digest, outbox)
+                });
             }
             Message::Causal { partition, message } => self.on_causal(from, partition, *message, now),
             Message::Members(report) if is_own => self.outbox.reports.push(report),
@@ -475,27 +452,21 @@ impl Shard {
             return self.on_request_for_node(partition, work, node, now);
         }
         if self.peers.was_bounced(node, incarnation, sequence, partition, generation)
-            || !(self.is_member(partition) || self.is_merged_serving(partition))
+            || !self
+                .replicas
+                .get(partition)
+                .is_some_and(|replica| replica.accepts_requests(self.options.node))
         {
             let leader = self.leader(partition);
             return self.send_to_leader(partition, work, leader, now);
         }
-        if self.is_merged_serving(partition) {
-            return self.handle_merged(partition, work, now);
-        }
-        let Some(work) = self.check_keyspace_routing(partition, work) else { return };
-        self.with(partition, |replica, outbox| replica.handle(work, now, outbox));
+        self.serve(partition, work, now);
     }
 
     fn on_persisted(&mut self, number: u64, now: Now) {
         let released = self.barrier.persisted(number);
         for (partition, token) in released.tokens {
             self.with(partition, |replica, _| replica.persisted(token, now));
-            self.with_merged(partition, |replica, _| replica.persisted(token));
-            if let Some(hints) = self.hints.get_mut(&partition) {
-                self.touched.insert(partition);
-                hints.persisted(token);
-            }
         }
         for (partition, to, message) in released.messages {
             self.outbox.send_consensus(partition, to, message);
@@ -506,7 +477,7 @@ impl Shard {
     fn on_written(&mut self, number: u64) {
         let released = self.barrier.written(number);
         for (partition, token) in released.tokens {
-            self.with(partition, |replica, _| replica.written(token));
+            self.with_ordered(partition, |replica, _| replica.written(token));
         }
         for (partition, to, message) in released.messages {
             self.outbox.send_consensus(partition, to, message);
@@ -516,15 +487,9 @@ impl Shard {
     /// Handles a node that may be down: its followers soon elect another leader, and idle replicas probe it.
     fn suspect(&mut self, node: NodeId, now: Now) {
         let silent_for = self.peers.silent_for(node, now.time);
-        for (&partition, replica) in &mut self.merged_replicas {
-            if replica.suspect(node, silent_for, now) {
+        for (partition, replica) in self.replicas.all_mut() {
+            if replica.suspect(partition, node, silent_for, now) {
                 self.touched.insert(partition);
-            }
-        }
-        for (&partition, replica) in &mut self.replicas {
-            if replica.leader() == Some(node) || (partition.keyspace() != 0 && replica.is_leader()) {
-                self.touched.insert(partition);
-                replica.suspect(node, now);
             }
         }
     }
@@ -542,23 +507,15 @@ impl Shard {
         }
         let silent = self.peers.wake(self.clock.local(), &mut self.outbox);
         if let Some(grace_period) = self.peers.update_grace_period(now.time) {
-            self.replicas.values_mut().for_each(|replica| replica.set_grace_period(grace_period));
+            self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.set_grace_period(grace_period));
         }
         for node in silent {
             self.suspect(node, now);
         }
-        while let Some(&(at, partition)) = self.timers.first() {
-            if at > now.time {
-                break;
-            }
-            self.timers.pop_first();
-            self.timer_of.remove(&partition);
-            if let Some(replica) = self.replicas.get_mut(&partition) {
+        while let Some(partition) = self.timers.pop_due(now.time) {
+            if let Some(replica) = self.replicas.get_mut(partition) {
                 self.touched.insert(partition);
-                let peers = &self.peers;
-                replica.wake(now, &|node| peers.is_alive(node, now.time), &mut self.outbox);
-            } else if self.merged_replicas.contains_key(&partition) || self.hints.contains_key(&partition) {
-                self.touched.insert(partition);
+                replica.wake(now, &|node| self.peers.is_alive(node, now.time), &mut self.outbox);
             }
         }
         if self.forwards.next_sweep <= now.time {
@@ -580,6 +537,7 @@ impl Shard {
         if self.next_hand_over <= now.time {
             self.hand_over(now);
         }
+        self.retry_reconciliation(now);
         self.run_controller(now);
         self.measure_read_load(now);
     }
@@ -620,112 +578,28 @@ impl Shard {
         }
     }
 
-    /// Every heartbeat postpones deadlines, so a timer is only ever moved earlier. One that fires too early
-    /// finds nothing due and is set again.
-    fn set_timer(&mut self, partition: PartitionId, at: Time) {
-        let former = self.timer_of.get(&partition).copied().unwrap_or(Time::NEVER);
-        if former <= at {
-            return;
-        }
-        if former != Time::NEVER {
-            self.timers.remove(&(former, partition));
-        }
-        self.timers.insert((at, partition));
-        self.timer_of.insert(partition, at);
-    }
-
     /// When [`Input::Wake`] is due, or [`Time::NEVER`] if no timer is set.
     pub fn wake_at(&self) -> Time {
-        let timer = self.timers.first().map_or(Time::NEVER, |&(at, _)| at);
+        let timer = self.timers.earliest().map_or(Time::NEVER, |(at, _)| at);
         timer
             .min(self.peers.wake_at())
             .min(self.forwards.wake_at())
             .min(self.group_commit.wake_at())
             .min(self.read_load.wake_at())
             .min(self.reconciler.wake_at())
+            .min(self.controller.wake_at())
             .min(self.releases_at)
             .min(self.forwards.next_sweep)
             .min(self.next_hand_over)
     }
 
-    /// Whether writes are waiting only for the commit delay ([`Options::commit_delay`]).
-    pub fn delays_writes(&self) -> bool {
-        self.group_commit.delays_writes()
-    }
-
-    /// The replica with the earliest timer, if any.
-    pub fn wakes_first(&self) -> Option<PartitionId> {
-        self.timers.first().map(|&(_, partition)| partition)
-    }
-
-    /// The lost writes stored on this node, by group.
-    pub fn lost(&self) -> impl Iterator<Item = (PartitionId, &[Lost])> {
-        self.lost.iter().map(|(partition, lost)| (*partition, &lost.writes[..]))
-    }
-
-    /// The status of each replica.
-    pub fn status(&self) -> Vec<PartitionStatus> {
-        let merged_replicas = self.merged_replicas.values().map(crate::merged::Replica::status);
-        self.replicas.values().map(Strategy::status).chain(merged_replicas).collect()
-    }
-
-    /// The status of the hints stored for groups without a local replica.
-    pub fn hints(&self) -> Vec<HintsStatus> {
-        self.hints.values().map(Hints::status).collect()
-    }
-
-    /// Whether storage recovered hints for `group` that are not opened yet because its fate is unknown.
-    pub fn has_unopened_hints(&self, group: PartitionId) -> bool {
-        self.reconciler.recovered_hint_groups().contains(&group)
-    }
-
-    /// The dots of the hints durably stored for `group`.
-    pub fn hinted(&self, group: PartitionId) -> Vec<consort_data::crdt::Dot> {
-        self.hints.get(&group.hints_id()).map(|hints| hints.dots().collect()).unwrap_or_default()
-    }
-
-    /// Whether the local replica has a complete state with which it could lead.
-    pub fn is_complete(&self, partition: PartitionId) -> bool {
-        self.replicas.get(&partition).is_some_and(Strategy::is_complete)
-    }
-
-    /// The term of a local log entry, if known.
-    pub fn term_at(&self, partition: PartitionId, index: u64) -> Option<u64> {
-        self.replicas.get(&partition)?.term_at(index)
-    }
-
-    /// The leader of a partition, if known here.
-    pub fn leader(&self, partition: PartitionId) -> Option<NodeId> {
-        self.replicas.get(&partition)?.leader()
-    }
-
-    /// The applied state of a partition, for `CLUSTER COUNTKEYSINSLOT`, metrics and oracles.
-    pub fn table(&self, partition: PartitionId) -> Option<&Table> {
-        self.replicas.get(&partition).map(Strategy::table)
-    }
-
-    /// The causal state of the local merged replica.
-    pub fn causal(&self, partition: PartitionId) -> Option<&crate::causal::Causal> {
-        self.merged_replicas.get(&partition)?.causal()
-    }
-
-    /// The local replica's applied index.
-    pub fn applied(&self, partition: PartitionId) -> Option<u64> {
-        self.replicas.get(&partition).map(Strategy::applied)
-    }
-
-    /// Whether `node` has been in contact recently.
-    pub fn is_alive(&self, node: NodeId, now: Now) -> bool {
-        node == self.options.node || self.peers.is_alive(node, now.time)
-    }
-
     /// For a graceful stop: transfers all leaderships and accepts no new ones. Keep stepping until
     /// [`Shard::leads_none`].
     pub fn hand_over(&mut self, now: Now) {
-        self.merged_replicas.values_mut().for_each(|replica| replica.hand_over(now));
+        self.replicas.all_merged_mut().for_each(|(_, replica)| replica.hand_over(now));
         self.next_hand_over = if self.leads_none() { Time::NEVER } else { now.time + HAND_OVER_INTERVAL };
         let peers = &self.peers;
-        for (&partition, replica) in &mut self.replicas {
+        for (partition, replica) in self.replicas.all_ordered_mut() {
             self.touched.insert(partition);
             replica.hand_over(now, &|node| peers.is_alive(node, now.time));
         }
@@ -733,12 +607,7 @@ impl Shard {
 
     /// Whether this shard leads nothing and has no merged writes left to hand over.
     pub fn leads_none(&self) -> bool {
-        self.replicas.values().all(|replica| !replica.is_leader())
-            && self.merged_replicas.values().all(|replica| !replica.is_handing_over())
-    }
-
-    /// Whether all submitted writes are durable.
-    pub fn is_persisted(&self) -> bool {
-        self.barrier.is_idle()
+        self.replicas.all_ordered().all(|(_, replica)| !replica.is_leader())
+            && self.replicas.all_merged().all(|(_, replica)| !replica.is_handing_over())
     }
 }

@@ -1,5 +1,5 @@
-//! Measures the rate of weak reads on this shard, and sums the rates of all replicas on the controller, which
-//! adds and removes read replicas accordingly (see [`crate::catalogue`]).
+//! Measures the rate of weak reads on this shard and reports it to the controller, which adds and removes
+//! read replicas accordingly (see [`crate::catalogue`]).
 //!
 //! Rates are measured once a second as a moving average that gives the last second half the weight. A rate is
 //! reported only while it exceeds a fraction of the hot threshold, so a replica that reports nothing for a
@@ -8,16 +8,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consort_core::{NodeId, Now, PartitionId, Time};
+use consort_core::{Now, PartitionId, Time};
 use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 
-use super::{Shard, Strategy};
+use super::Shard;
+use crate::ordered;
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
-/// Older reports are ignored.
-const REPORT_TTL: Duration = Duration::from_secs(3);
-/// The time after which a new controller has received all rates.
-const WARM_UP: Duration = Duration::from_secs(5);
 /// Rates below the hot threshold divided by this are not reported.
 const REPORT_THRESHOLD_DIVISOR: u32 = 8;
 
@@ -28,22 +25,11 @@ pub(super) struct ReadLoad {
     measured_at: Time,
     /// The next measurement; `Time::NEVER` while there are no reads.
     next_at: Time,
-    /// On the controller: each replica's latest rate and when it was reported.
-    reported: BTreeMap<(PartitionId, NodeId), (u32, Time)>,
-    /// When this node became the controller.
-    leads_since: Option<Time>,
 }
 
 impl ReadLoad {
     pub fn new() -> ReadLoad {
-        let (measured_at, next_at) = (Time::default(), Time::NEVER);
-        ReadLoad {
-            rates: BTreeMap::new(),
-            measured_at,
-            next_at,
-            reported: BTreeMap::new(),
-            leads_since: None,
-        }
+        ReadLoad { rates: BTreeMap::new(), measured_at: Time::default(), next_at: Time::NEVER }
     }
 
     /// Schedules a measurement unless one is pending.
@@ -56,30 +42,6 @@ impl ReadLoad {
 
     pub fn wake_at(&self) -> Time {
         self.next_at
-    }
-
-    /// Records a replica's rate on the controller.
-    pub fn on_report(&mut self, partition: PartitionId, from: NodeId, rate: u32, now: Time) {
-        self.reported.insert((partition, from), (rate, now));
-    }
-
-    /// Clears the reports when this node is not the controller.
-    pub fn clear_reports(&mut self) {
-        self.reported.clear();
-        self.leads_since = None;
-    }
-
-    /// Reads per second of each partition, summed over its replicas. `None` if this node became the
-    /// controller too recently to know.
-    pub fn totals(&mut self, now: Time) -> Option<BTreeMap<PartitionId, u32>> {
-        let since = *self.leads_since.get_or_insert(now);
-        self.reported.retain(|_, (_, at)| now.since(*at) < REPORT_TTL);
-        let mut totals: BTreeMap<PartitionId, u32> = BTreeMap::new();
-        for ((partition, _), (rate, _)) in &self.reported {
-            let sum = totals.entry(*partition).or_default();
-            *sum = sum.saturating_add(*rate);
-        }
-        (now.since(since) >= WARM_UP).then_some(totals)
     }
 }
 
@@ -107,7 +69,7 @@ impl Shard {
         self.read_load.next_at = Time::NEVER;
         let (from, mut requests, mut rearm) = (self.options.node, Vec::new(), false);
         let mut rates = std::mem::take(&mut self.read_load.rates);
-        for (&partition, replica) in &mut self.replicas {
+        for (partition, replica) in self.replicas.all_ordered_mut() {
             let recent =
                 (u64::from(replica.take_weak_reads()) * 1000 / elapsed_ms).min(u64::from(u32::MAX)) as u32;
             let rate = rates.get(&partition).map_or(0, |rate| rate / 2).saturating_add(recent / 2);
@@ -133,7 +95,7 @@ impl Shard {
             .collect();
         for partition in pending {
             rearm = true;
-            if self.replicas.get(&partition).is_some_and(Strategy::is_readable) {
+            if self.replicas.ordered(partition).is_some_and(ordered::Replica::is_caught_up) {
                 requests.push(ReconfigurationRequest {
                     partition,
                     version: 0,

@@ -6,14 +6,16 @@ use std::time::Duration;
 
 use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time};
 
+use super::Shard;
 use super::read_balancer::{Loads, retain_local_zone};
-use super::{Shard, Strategy, nodes_of};
+use super::reconcile::nodes_of;
 use crate::catalogue::LIVENESS_WINDOW;
 use crate::contract::options::SWEEP_INTERVAL;
 use crate::contract::outbox::has_reads;
 use crate::model::consistency::SessionPosition;
 use crate::model::placement::Placement;
 use crate::model::request::{Call, RequestOptions};
+use crate::ordered;
 
 /// Once the nodes needed for a request have been silent this long, the request waits only for
 /// `UNAVAILABLE_WAIT`.
@@ -31,11 +33,7 @@ fn readable_nodes(placement: &Placement, partition: PartitionId) -> impl Iterato
 impl Shard {
     /// An upper bound on the position that local replies have exposed for a group.
     pub(super) fn served_position(&self, partition: PartitionId) -> Option<SessionPosition> {
-        if let Some(replica) = self.replicas.get(&partition) {
-            return Some(replica.position());
-        }
-        let causal = self.merged_replicas.get(&partition)?.causal()?;
-        Some(SessionPosition::Vector(Box::new(causal.durable().clone())))
+        self.replicas.get(partition)?.position()
     }
 
     /// The error to return if the keyspace can never provide the requested consistency level.
@@ -90,7 +88,7 @@ impl Shard {
             self.earliest_peer_timeout = others.map(gone_from).min().unwrap_or_default();
             self.next_peer_timeout_check = now + SWEEP_INTERVAL;
         }
-        if self.placement.replica_sets.contains_key(&partition) {
+        if self.placement.is_merged(partition) {
             // Merged replicas detect their own missing quorums.
             return deadline;
         }
@@ -100,7 +98,7 @@ impl Shard {
             let nodes = nodes_of(&self.placement, partition);
             !nodes.is_empty() && nodes.iter().filter(|node| is_gone(node)).count() * 2 >= nodes.len()
         };
-        let leads = || self.replicas.get(&partition).is_some_and(Strategy::is_leader);
+        let leads = || self.replicas.ordered(partition).is_some_and(ordered::Replica::is_leader);
         let unavailable = match self.placement.groups.get(&partition).map(|group| &group.configuration) {
             // Only the catalogue can remove a failed member from the in-sync set.
             Some(group) if group.primary == self.options.node => {
@@ -186,7 +184,7 @@ impl Shard {
 
     /// Picks a node that may serve a partition of which this node is not a member.
     pub(super) fn pick_member(&self, partition: PartitionId) -> Option<NodeId> {
-        let known = self.replicas.get(&partition).map(|replica| replica.membership().voters.clone());
+        let known = self.replicas.ordered(partition).map(|replica| replica.membership().voters.clone());
         let placed = nodes_of(&self.placement, partition);
         let mut candidates: Vec<NodeId> = Vec::new();
         for node in self.forwards.hint(partition).into_iter().chain(known.into_iter().flatten()).chain(placed)

@@ -1,277 +1,264 @@
-//! The closed set of strategies by which the shard can replicate an ordered partition.
+//! The shard's replicas, and the one place that dispatches on their kind.
 //!
-//! A strategy must answer each request exactly once ([`Outbox::answers`]) or hand it back without effect
+//! A replica must answer each request exactly once ([`Outbox::answers`]) or hand it back without effect
 //! ([`Outbox::redirected`]). It handles its messages, completions and timers, and emits its sends and log
 //! records at the end of a batch. The behavioural suite in `tests/` checks every strategy against the same
 //! expectations.
+//!
+//! [`Replica`] has the operations that the kinds share. Code that concerns one kind, such as splits or hinted
+//! handoff, gets the concrete type from [`Replicas`].
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consort_core::{NodeId, Now, PartitionId, Time};
-use consort_data::Table;
-use consort_raft as raft;
-use consort_raft::group::Group;
+use consort_core::{NodeId, Now, PartitionId, PersistToken};
+use consort_raft::Deferral;
 
-use super::{Options, PartitionStatus, Recovered};
+use super::Shard;
 use crate::contract::outbox::{Outbox, Work};
-use crate::contract::wire::{SnapshotAck, SnapshotChunk};
+use crate::contract::status::PartitionStatus;
+use crate::merged::leaderless::hints::Hints;
 use crate::model::consistency::SessionPosition;
-use crate::model::placement::{PartitionPlacement, Placement, ReadReplica};
-use crate::ordered::Replica;
+use crate::{merged, ordered};
 
-/// A replica and its strategy.
 #[derive(Debug)]
-pub(crate) enum Strategy {
-    /// Elected leaders.
-    Raft(Box<Replica>),
-    /// A primary appointed by the catalogue.
-    PrimaryReplica(Box<Replica>),
+pub(super) enum Replica {
+    /// `raft` and `primary-replica`.
+    Ordered(Box<ordered::Replica>),
+    /// `multi-primary` and `leaderless`.
+    Merged(Box<merged::Replica>),
+    /// Writes stored for other nodes' replicas, under [`PartitionId::hints_id`].
+    Hints(Box<Hints>),
 }
 
-/// Dispatches to the replica of either variant.
-macro_rules! dispatch {
-    ($self:ident, $replica:ident => $act:expr) => {
-        match $self {
-            Strategy::Raft($replica) | Strategy::PrimaryReplica($replica) => $act,
+impl Replica {
+    /// Whether requests go to this replica rather than to another node. An ordered one must be a member of its
+    /// group: neither removed nor waiting to be added.
+    pub fn accepts_requests(&self, node: NodeId) -> bool {
+        match self {
+            Replica::Ordered(replica) => replica.membership().contains(node) && !replica.is_removed(),
+            Replica::Merged(replica) => replica.is_serving(),
+            Replica::Hints(_) => false,
+        }
+    }
+
+    /// Whether it executes writes itself.
+    pub fn leads(&self) -> bool {
+        match self {
+            Replica::Ordered(replica) => replica.is_leader(),
+            Replica::Merged(replica) => replica.is_serving(),
+            Replica::Hints(_) => false,
+        }
+    }
+
+    /// Requires [`Replica::accepts_requests`].
+    pub fn handle(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
+        match self {
+            Replica::Ordered(replica) => replica.handle(work, now, outbox),
+            Replica::Merged(replica) => replica.handle(work, now, outbox),
+            Replica::Hints(_) => unreachable!("a hint store accepts no requests"),
+        }
+    }
+
+    pub fn persisted(&mut self, token: PersistToken, now: Now) {
+        match self {
+            Replica::Ordered(replica) => replica.persisted(token, now),
+            Replica::Merged(replica) => replica.persisted(token),
+            Replica::Hints(hints) => hints.persisted(token),
+        }
+    }
+
+    pub fn snapshot_written(&mut self, snapshot: u64, sequence: u64, now: Now, outbox: &mut Outbox) {
+        match self {
+            Replica::Ordered(replica) => replica.snapshot_written(snapshot, sequence, now, outbox),
+            Replica::Merged(replica) => replica.snapshot_written(snapshot, sequence, outbox),
+            Replica::Hints(_) => {}
+        }
+    }
+
+    pub fn snapshot_failed(&mut self, snapshot: u64) {
+        match self {
+            Replica::Ordered(replica) => replica.snapshot_failed(snapshot),
+            Replica::Merged(replica) => replica.snapshot_failed(snapshot),
+            Replica::Hints(_) => {}
+        }
+    }
+
+    pub fn set_disk_full(&mut self, full: bool) {
+        match self {
+            Replica::Ordered(replica) => replica.set_disk_full(full),
+            Replica::Merged(replica) => replica.set_disk_full(full),
+            Replica::Hints(hints) => hints.set_disk_full(full),
+        }
+    }
+
+    /// Reports that `node` may be down. Returns false if that does not concern this replica.
+    pub fn suspect(&mut self, partition: PartitionId, node: NodeId, silent_for: Duration, now: Now) -> bool {
+        match self {
+            Replica::Ordered(replica) => {
+                // A primary also waits for its in-sync members.
+                let depends = replica.leader() == Some(node) || (!partition.is_raft() && replica.is_leader());
+                if depends {
+                    replica.suspect(node, now);
+                }
+                depends
+            }
+            Replica::Merged(replica) => replica.suspect(node, silent_for, now),
+            Replica::Hints(_) => false,
+        }
+    }
+
+    pub fn wake(&mut self, now: Now, is_alive: &dyn Fn(NodeId) -> bool, outbox: &mut Outbox) {
+        match self {
+            Replica::Ordered(replica) => replica.wake(now, is_alive, outbox),
+            // These check their timers at the end of every batch.
+            Replica::Merged(_) | Replica::Hints(_) => {}
+        }
+    }
+
+    /// An upper bound on the session position that its replies have exposed.
+    pub fn position(&self) -> Option<SessionPosition> {
+        match self {
+            Replica::Ordered(replica) => Some(replica.session_position()),
+            Replica::Merged(replica) => replica.session_position(),
+            Replica::Hints(_) => None,
+        }
+    }
+}
+
+/// The replicas of a shard. Iteration is in id order.
+#[derive(Debug, Default)]
+pub(super) struct Replicas(BTreeMap<PartitionId, Replica>);
+
+/// Defines lookups and iterators that see only the replicas of one kind.
+macro_rules! views {
+    ($variant:ident, $type:ty: $get:ident, $get_mut:ident, $all:ident, $all_mut:ident) => {
+        pub fn $get(&self, partition: PartitionId) -> Option<&$type> {
+            let Replica::$variant(replica) = self.get(partition)? else { return None };
+            Some(replica)
+        }
+
+        pub fn $get_mut(&mut self, partition: PartitionId) -> Option<&mut $type> {
+            let Replica::$variant(replica) = self.get_mut(partition)? else { return None };
+            Some(replica)
+        }
+
+        pub fn $all(&self) -> impl Iterator<Item = (PartitionId, &$type)> {
+            self.0.iter().filter_map(|(&partition, replica)| {
+                let Replica::$variant(replica) = replica else { return None };
+                Some((partition, &**replica))
+            })
+        }
+
+        pub fn $all_mut(&mut self) -> impl Iterator<Item = (PartitionId, &mut $type)> {
+            self.all_mut().filter_map(|(partition, replica)| {
+                let Replica::$variant(replica) = replica else { return None };
+                Some((partition, &mut **replica))
+            })
         }
     };
 }
 
-impl Strategy {
-    pub fn start(
-        options: Options,
-        recovered: Recovered,
-        placement: Option<&PartitionPlacement>,
-        now: Now,
-        outbox: &mut Outbox,
-    ) -> Strategy {
-        Strategy::Raft(Box::new(Replica::new(options, recovered, placement, None, now, outbox)))
+impl Replicas {
+    views!(Ordered, ordered::Replica: ordered, ordered_mut, all_ordered, all_ordered_mut);
+    views!(Merged, merged::Replica: merged, merged_mut, all_merged, all_merged_mut);
+    views!(Hints, Hints: hints, hints_mut, all_hints, all_hints_mut);
+
+    pub fn contains(&self, partition: PartitionId) -> bool {
+        self.0.contains_key(&partition)
     }
 
-    /// Starts a replica of a `primary-replica` group.
-    pub fn start_group(
-        options: Options,
-        recovered: Recovered,
-        group: &Group,
-        now: Now,
-        outbox: &mut Outbox,
-    ) -> Strategy {
-        Strategy::PrimaryReplica(Box::new(Replica::new(options, recovered, None, Some(group), now, outbox)))
+    pub fn get(&self, partition: PartitionId) -> Option<&Replica> {
+        self.0.get(&partition)
     }
 
-    pub fn known_version(&self) -> u64 {
-        dispatch!(self, replica => replica.version_known())
+    pub fn get_mut(&mut self, partition: PartitionId) -> Option<&mut Replica> {
+        self.0.get_mut(&partition)
     }
 
-    pub fn set_group(&mut self, group: &Group, now: Now) {
-        dispatch!(self, replica => replica.set_group(group, now))
+    pub fn all_mut(&mut self) -> impl Iterator<Item = (PartitionId, &mut Replica)> {
+        self.0.iter_mut().map(|(&partition, replica)| (partition, replica))
+    }
+}
+
+impl Shard {
+    pub(super) fn insert_replica(&mut self, partition: PartitionId, replica: Replica) {
+        self.replicas.0.insert(partition, replica);
+        self.touched.insert(partition);
     }
 
-    pub fn handle(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        dispatch!(self, replica => replica.handle(work, now, outbox))
+    /// Takes a replica out of the shard and cancels its timer and pending completions.
+    pub(super) fn remove_replica(&mut self, partition: PartitionId) -> Option<Replica> {
+        self.barrier.forget(partition);
+        self.touched.remove(&partition);
+        self.timers.cancel(partition);
+        self.replicas.0.remove(&partition)
     }
 
-    pub fn on_consensus(&mut self, from: NodeId, message: raft::Message, now: Now) {
-        dispatch!(self, replica => replica.step(from, message, now))
+    /// Runs `act` on the local replica, if any, and marks it for the next `finish`.
+    pub(super) fn with(&mut self, partition: PartitionId, act: impl FnOnce(&mut Replica, &mut Outbox)) {
+        if let Some(replica) = self.replicas.get_mut(partition) {
+            self.touched.insert(partition);
+            act(replica, &mut self.outbox);
+        }
     }
 
-    pub fn on_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotChunk, now: Now, outbox: &mut Outbox) {
-        dispatch!(self, replica => replica.on_snapshot_chunk(from, chunk, now, outbox))
+    /// Like [`Shard::with`], for an ordered replica.
+    pub(super) fn with_ordered(
+        &mut self,
+        partition: PartitionId,
+        act: impl FnOnce(&mut ordered::Replica, &mut Outbox),
+    ) {
+        if let Some(replica) = self.replicas.ordered_mut(partition) {
+            self.touched.insert(partition);
+            act(replica, &mut self.outbox);
+        }
     }
 
-    pub fn on_snapshot_ack(&mut self, from: NodeId, ack: SnapshotAck, now: Now, outbox: &mut Outbox) {
-        dispatch!(self, replica => replica.on_snapshot_ack(from, ack, now, outbox))
+    /// Like [`Shard::with`], for a merged replica.
+    pub(super) fn with_merged(&mut self, partition: PartitionId, act: impl FnOnce(&mut merged::Replica)) {
+        if let Some(replica) = self.replicas.merged_mut(partition) {
+            self.touched.insert(partition);
+            act(replica);
+        }
     }
 
-    pub fn on_digest(&mut self, from: NodeId, index: u64, digest: u128, outbox: &mut Outbox) {
-        dispatch!(self, replica => replica.on_digest(from, index, digest, outbox))
+    /// Ends the batch for every touched replica and sets its timer.
+    pub(super) fn finish_touched(&mut self, (writes, shipments): (Deferral, Deferral), now: Now) {
+        for partition in std::mem::take(&mut self.touched) {
+            match self.replicas.get_mut(partition) {
+                Some(Replica::Ordered(replica)) => {
+                    replica.set_clock_usable(self.clock_usable);
+                    replica.set_deferral(writes, shipments);
+                    replica.finish(now, &mut self.outbox);
+                    self.group_commit.update_backlog(partition, Some(replica));
+                    self.timers.set(partition, replica.wake_at(now));
+                    if replica.has_weak_reads() && self.options.hot_reads > 0 {
+                        self.read_load.arm(now.time);
+                    }
+                    if replica.has_snapshot() {
+                        self.mark_child_durable(partition);
+                    }
+                }
+                Some(Replica::Merged(replica)) => {
+                    replica.finish(now, &mut self.outbox);
+                    self.timers.set(partition, replica.wake_at(now));
+                }
+                Some(Replica::Hints(hints)) => {
+                    hints.finish(now, &mut self.outbox);
+                    match hints.is_done(now) {
+                        true => self.drop_hints(partition),
+                        false => self.timers.set(partition, hints.wake_at()),
+                    }
+                }
+                None => {}
+            }
+        }
     }
 
-    pub fn check_removal(&mut self, placed: &PartitionPlacement) {
-        dispatch!(self, replica => replica.query_removal(placed))
-    }
-
-    pub fn persisted(&mut self, token: consort_core::PersistToken, now: Now) {
-        dispatch!(self, replica => replica.persisted(token, now))
-    }
-
-    pub fn written(&mut self, token: consort_core::PersistToken) {
-        dispatch!(self, replica => replica.written(token))
-    }
-
-    pub fn fetched(&mut self, from: u64, entries: Vec<consort_core::Entry>, now: Now) {
-        dispatch!(self, replica => replica.fetched(from, entries, now))
-    }
-
-    pub fn snapshot_written(&mut self, snapshot: u64, sequence: u64, now: Now, outbox: &mut Outbox) {
-        dispatch!(self, replica => replica.snapshot_written(snapshot, sequence, now, outbox))
-    }
-
-    pub fn snapshot_failed(&mut self, snapshot: u64) {
-        dispatch!(self, replica => replica.snapshot_failed(snapshot))
-    }
-
-    pub fn suspect(&mut self, node: NodeId, now: Now) {
-        dispatch!(self, replica => replica.suspect(node, now))
-    }
-
-    pub fn set_disk_full(&mut self, full: bool) {
-        dispatch!(self, replica => replica.set_disk_full(full))
-    }
-
-    pub fn set_clock_usable(&mut self, usable: bool) {
-        dispatch!(self, replica => replica.set_clock_usable(usable))
-    }
-
-    pub fn clock_ms(&self, now: Now) -> u64 {
-        dispatch!(self, replica => replica.clock_ms(now))
-    }
-
-    pub fn newest_stamp_ms(&self) -> u64 {
-        dispatch!(self, replica => replica.newest_stamp_ms())
-    }
-
-    pub fn set_grace_period(&mut self, grace_period: Duration) {
-        dispatch!(self, replica => replica.set_grace_period(grace_period))
-    }
-
-    pub fn set_placement(&mut self, placement: Option<&PartitionPlacement>, has_catalogue: bool) {
-        dispatch!(self, replica => replica.set_placement(placement, has_catalogue))
-    }
-
-    pub fn set_read_replicas(&mut self, read_replicas: &[ReadReplica]) {
-        dispatch!(self, replica => replica.set_read_replicas(read_replicas))
-    }
-
-    pub fn has_weak_reads(&self) -> bool {
-        dispatch!(self, replica => replica.has_weak_reads())
-    }
-
-    pub fn take_weak_reads(&mut self) -> u32 {
-        dispatch!(self, replica => replica.take_weak_reads())
-    }
-
-    pub fn is_readable(&self) -> bool {
-        dispatch!(self, replica => replica.is_caught_up())
-    }
-
-    pub fn set_transfer_limit(&mut self, bytes_per_second: u64) {
-        dispatch!(self, replica => replica.limit_copies(bytes_per_second))
-    }
-
-    pub fn follow_splits(&mut self, placement: &Placement) {
-        dispatch!(self, replica => replica.follow_splits(placement))
-    }
-
-    pub fn has_split_off(&self, child: PartitionId) -> bool {
-        dispatch!(self, replica => replica.has_applied_split(child))
-    }
-
-    pub fn mark_child_durable(&mut self, child: PartitionId) {
-        dispatch!(self, replica => replica.child_is_durable(child))
-    }
-
-    pub fn start_as_child(&mut self, leads: bool, now: Now) {
-        dispatch!(self, replica => replica.start_as_child(leads, now))
-    }
-
-    pub fn has_snapshot(&self) -> bool {
-        dispatch!(self, replica => replica.has_snapshot())
-    }
-
-    pub fn request_membership(&mut self, voters: Vec<NodeId>, learners: Vec<NodeId>, now: Now) {
-        dispatch!(self, replica => replica.set_target_membership(voters, learners, now))
-    }
-
-    pub fn can_be_dropped(&self) -> bool {
-        dispatch!(self, replica => replica.may_be_dropped())
-    }
-
-    pub fn discard(&mut self, outbox: &mut Outbox) -> (raft::HardState, u64) {
-        dispatch!(self, replica => replica.drop_replica(outbox))
-    }
-
-    pub fn is_exact(&self) -> bool {
-        dispatch!(self, replica => replica.is_exact())
-    }
-
-    pub fn has_been_fresh(&self) -> bool {
-        dispatch!(self, replica => replica.has_been_fresh())
-    }
-
-    pub fn is_complete(&self) -> bool {
-        dispatch!(self, replica => replica.is_complete())
-    }
-
-    pub fn is_serving(&self) -> bool {
-        dispatch!(self, replica => replica.is_serving())
-    }
-
-    pub fn wake(&mut self, now: Now, alive: &dyn Fn(NodeId) -> bool, outbox: &mut Outbox) {
-        dispatch!(self, replica => replica.wake(now, alive, outbox))
-    }
-
-    pub fn wake_at(&self, now: Now) -> Time {
-        dispatch!(self, replica => replica.wake_at(now))
-    }
-
-    pub fn hold(&mut self, writes: raft::Deferral, shipments: raft::Deferral) {
-        dispatch!(self, replica => replica.set_deferral(writes, shipments))
-    }
-
-    pub fn ship_backlog(&self) -> raft::Backlog {
-        dispatch!(self, replica => replica.shipping_backlog())
-    }
-
-    pub fn commit_backlog(&self) -> raft::Backlog {
-        dispatch!(self, replica => replica.commit_backlog())
-    }
-
-    pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {
-        dispatch!(self, replica => replica.finish(now, outbox))
-    }
-
-    pub fn hand_over(&mut self, now: Now, alive: &dyn Fn(NodeId) -> bool) {
-        dispatch!(self, replica => replica.hand_over(now, alive))
-    }
-
-    pub fn status(&self) -> PartitionStatus {
-        dispatch!(self, replica => replica.status())
-    }
-
-    pub fn is_removed(&self) -> bool {
-        dispatch!(self, replica => replica.is_removed())
-    }
-
-    pub fn membership(&self) -> &raft::Membership {
-        dispatch!(self, replica => replica.membership())
-    }
-
-    pub fn position(&self) -> SessionPosition {
-        dispatch!(self, replica => replica.session_position())
-    }
-
-    pub fn stable(&self) -> u64 {
-        dispatch!(self, replica => replica.stable())
-    }
-
-    pub fn term_at(&self, index: u64) -> Option<u64> {
-        dispatch!(self, replica => replica.term_at(index))
-    }
-
-    pub fn applied(&self) -> u64 {
-        dispatch!(self, replica => replica.applied())
-    }
-
-    pub fn table(&self) -> &Table {
-        dispatch!(self, replica => replica.table())
-    }
-
-    pub fn leader(&self) -> Option<NodeId> {
-        dispatch!(self, replica => replica.leader())
-    }
-
-    pub fn is_leader(&self) -> bool {
-        dispatch!(self, replica => replica.is_leader())
+    /// The status of each replica, the ordered ones first.
+    pub fn status(&self) -> Vec<PartitionStatus> {
+        let merged = self.replicas.all_merged().map(|(_, replica)| replica.status());
+        self.replicas.all_ordered().map(|(_, replica)| replica.status()).chain(merged).collect()
     }
 }

@@ -3,7 +3,7 @@
 //! A write is sent at once if nothing is in flight and no other client is expected. While writes are in
 //! flight (sent but not committed), new ones are batched across all partitions of the shard. The batch is
 //! released when it is as large as the number in flight, when those commit, or when its oldest write has
-//! waited for [`Options::group_commit_delay`](super::Options::group_commit_delay). A lone client therefore
+//! waited for [`Options::group_commit_delay`]. A lone client therefore
 //! never waits, and batches grow with the number of clients. Each batch costs one fsync and one round trip
 //! per peer, whatever its size. This is Nagle's algorithm with a threshold that follows the load (compare RFC
 //! 896, and group commit in DeWitt et al., "Implementation Techniques for Main Memory Database Systems",
@@ -15,7 +15,7 @@
 //!
 //! When a primary acknowledges alone, no client waits for shipments to its members. They are batched in the
 //! same way while earlier ones are in flight, and until
-//! [`Options::ship_interval`](super::Options::ship_interval) has passed since those were sent.
+//! [`Options::ship_interval`] has passed since those were sent.
 //!
 //! No guarantee depends on this module. Batched writes are an ordinary uncommitted suffix of the leader's
 //! log. Delayed shipments add to the members' lag, which a failover may lose.
@@ -26,9 +26,9 @@ use std::time::Duration;
 use consort_core::{PartitionId, Time};
 use consort_raft::{Backlog, Deferral};
 
-use super::Options;
 use super::commit_delay::CommitDelay;
-use super::replica::Strategy;
+use crate::contract::options::Options;
+use crate::ordered::Replica;
 
 /// Batching state shared by all leaders of a shard.
 #[derive(Debug)]
@@ -59,9 +59,9 @@ impl GroupCommit {
     }
 
     /// Refreshes a partition's backlog. `None` means that the replica is gone.
-    pub fn update_backlog(&mut self, partition: PartitionId, replica: Option<&Strategy>) {
-        self.writes.update_backlog(partition, replica.map(Strategy::commit_backlog).unwrap_or_default());
-        self.shipments.update_backlog(partition, replica.map(Strategy::ship_backlog).unwrap_or_default());
+    pub fn update_backlog(&mut self, partition: PartitionId, replica: Option<&Replica>) {
+        self.writes.update_backlog(partition, replica.map(Replica::commit_backlog).unwrap_or_default());
+        self.shipments.update_backlog(partition, replica.map(Replica::shipping_backlog).unwrap_or_default());
     }
 
     /// Called at the end of an input batch. Returns the holds for writes and for shipments, and adds

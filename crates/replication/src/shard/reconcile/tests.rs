@@ -7,7 +7,9 @@ use consort_resp::Value;
 use super::*;
 use crate::contract::Input;
 use crate::contract::options::Options;
+use crate::contract::wire::Message;
 use crate::model::request::{Admin, Call, Reply, Request, RequestId};
+use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 
 const HERE: NodeId = NodeId(1);
 /// An intended voter of the catalogue.
@@ -72,7 +74,7 @@ fn requests_reach_a_catalogue_leader_that_is_not_an_intended_voter() {
     );
 
     let mut holder = shard(1);
-    let message = raft::Message::Heartbeat { term: 5, round: 1, commit: 0, quiesced: false };
+    let message = consort_raft::Message::Heartbeat { term: 5, round: 1, commit: 0, quiesced: false };
     step(&mut holder, NOW, vec![message_from(LEADER, Message::Raft { partition: CATALOGUE, message })]);
     let outputs = step(&mut holder, NOW, vec![message_from(HERE, Message::Reconfigure(reconfiguration()))]);
     assert_eq!(recipients(&outputs, is_request), [VOTER, LEADER]);
@@ -120,26 +122,4 @@ fn node_reports_an_epoch_only_once_all_shards_applied_it() {
     assert_eq!(epoch(vec![Input::Placement(placement(5))]), 0, "the other shard has not reported yet");
     assert_eq!(epoch(vec![Input::AppliedEpoch { shard: 0, epoch: 4 }]), 4);
     assert_eq!(epoch(vec![Input::AppliedEpoch { shard: 0, epoch: 6 }]), 5);
-}
-
-#[test]
-fn suspicion_expires_unless_repeated() {
-    let mut reconciler = Reconciler::new(BTreeMap::new());
-    let timeout = Duration::from_secs(1);
-    let reconfiguration = |node: u64, change: Reconfiguration| ReconfigurationRequest {
-        partition: PartitionId(1 << 16),
-        version: 7,
-        from: NodeId(node),
-        reconfiguration: change,
-    };
-    reconciler.queue_request(reconfiguration(1, Reconfiguration::Suspect), Time(0));
-    reconciler.queue_request(reconfiguration(2, Reconfiguration::Suspect), Time(0));
-    reconciler.queue_request(reconfiguration(3, Reconfiguration::Renew), Time(0));
-    reconciler.queue_request(reconfiguration(2, Reconfiguration::Suspect), Time(0) + timeout / 2);
-    assert_eq!(reconciler.requests.len(), 3);
-    reconciler.expire_suspicions(timeout, Time(0) + timeout);
-    assert_eq!(
-        reconciler.requests,
-        [reconfiguration(2, Reconfiguration::Suspect), reconfiguration(3, Reconfiguration::Renew)]
-    );
 }

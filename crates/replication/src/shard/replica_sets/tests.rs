@@ -16,6 +16,7 @@ use crate::contract::options::Options;
 use crate::contract::wire::Message;
 use crate::contract::wire::call::{decode_call, encode_call, encode_value};
 use crate::contract::{Input, Output};
+use crate::model::consistency::SessionPosition;
 use crate::model::replica_set::{Counters, ReplicaSet, ReplicaSetMember};
 use crate::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 
@@ -297,6 +298,6 @@ fn replica_is_not_dropped_by_a_record_older_than_its_membership() {
         // As after a restart, when the catalogue is replayed from the beginning.
         (node.epoch, node.shard.placement) = (1, Node::new().shard.placement);
         node.place(&[(OTHER, ReplicaSetMember::default())]);
-        assert_eq!(node.shard.merged_replicas.contains_key(&GROUP), planted.is_none());
+        assert_eq!(node.shard.replicas.contains(GROUP), planted.is_none());
     }
 }

@@ -8,12 +8,13 @@ use consort_core::{Now, PartitionId};
 use consort_raft::HardState;
 
 use super::Shard;
-use super::replica::Strategy;
+use super::replica::Replica;
 use crate::contract::event::Event;
 use crate::contract::outbox::Work;
 use crate::contract::recovered::{Recovered, SnapshotContent};
 use crate::model::placement::{PartitionPlacement, Placement};
 use crate::model::request::Reply;
+use crate::ordered;
 use crate::ordered::split::{ChildState, Destination, destination_of, refuse_after_split};
 
 /// Child partitions that are not yet durable on their own.
@@ -71,9 +72,9 @@ impl Shard {
         let children = std::mem::take(&mut self.outbox.children);
         let any = !children.is_empty();
         for ChildState { parent, child, meta, table, placement: placed, leads } in children {
-            if self.replicas.contains_key(&child) || self.reconciler.was_dropped(child) {
+            if self.replicas.contains(child) || self.reconciler.was_dropped(child) {
                 // The log is being replayed, and the child has already moved past this state.
-                self.with(parent, |replica, _| replica.mark_child_durable(child));
+                self.with_ordered(parent, |replica, _| replica.child_is_durable(child));
                 continue;
             }
             let found = self
@@ -82,18 +83,14 @@ impl Shard {
                 .remove(&child)
                 .unwrap_or_else(|| Recovered::empty(child));
             let found = Recovered { snapshot: Some((meta, SnapshotContent::Table(table))), ..found };
-            let mut replica =
-                Strategy::start(self.options.clone(), found, Some(&placed), now, &mut self.outbox);
-            replica.set_disk_full(self.disk_full);
-            replica.set_grace_period(self.peers.grace_period());
+            let mut replica = self.new_ordered(found, Some(&placed), None, now);
             // The catalogue's record, if there is one, is newer.
             let record = self.placement.get(child).unwrap_or(&placed);
             replica.set_placement(Some(record), true);
             replica.follow_splits(&self.placement);
-            replica.set_transfer_limit(self.placement.move_bytes_per_second);
+            replica.limit_copies(self.placement.move_bytes_per_second);
             replica.start_as_child(leads, now);
-            self.replicas.insert(child, replica);
-            self.touched.insert(child);
+            self.insert_replica(child, Replica::Ordered(replica));
             self.pending_children.parents.insert(child, parent);
             if self.placement.get(child).is_some_and(|record| !record.includes(self.options.node)) {
                 // The child moved away before it was created here, and no further catalogue change may come
@@ -108,17 +105,17 @@ impl Shard {
     /// Records that a partition has its own snapshot.
     pub(super) fn mark_child_durable(&mut self, partition: PartitionId) {
         if let Some(parent) = self.pending_children.parents.remove(&partition) {
-            self.with(parent, |replica, _| replica.mark_child_durable(partition));
+            self.with_ordered(parent, |replica, _| replica.child_is_durable(partition));
         }
     }
 
     /// Whether a split that is not yet applied will create this replica here.
     pub(super) fn is_expected(&self, partition: PartitionId) -> bool {
         let Some(parent) = self.placement.parent_of(partition) else { return false };
-        let split_is_pending = |replica: &Strategy| !replica.has_split_off(partition);
+        let split_is_pending = |replica: &ordered::Replica| !replica.has_applied_split(partition);
         self.pending_children.awaits(partition)
             || self.pending_children.awaits(parent)
-            || self.replicas.get(&parent).is_some_and(split_is_pending)
+            || self.replicas.ordered(parent).is_some_and(split_is_pending)
     }
 
     /// Refuses a request whose keys belong to a keyspace created since it was routed. Data written to this
@@ -147,7 +144,7 @@ impl Shard {
         let partition_count = self.placement.partition_count();
         if work.partition_count >= partition_count
             || partition == consort_core::CATALOGUE
-            || partition.keyspace() != 0
+            || !partition.is_raft()
         {
             return Some((partition, work));
         }

@@ -1,0 +1,334 @@
+//! Runs the controller while this node leads the catalogue, and carries the replicas' requests to it.
+//!
+//! [`Controller`] collects the inputs and allows one change at a time. The decisions are made by
+//! [`catalogue::next_change`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time, planted};
+use consort_raft as raft;
+use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
+
+use super::Shard;
+use super::liveness::Peers;
+use crate::catalogue::{Catalogue, Change, ControllerInput, MemberState, Report};
+use crate::contract::event::Event;
+use crate::contract::options::Options;
+use crate::contract::outbox::{Requester, Work};
+use crate::contract::wire::Message;
+use crate::model::request::{Call, RequestOptions};
+use crate::{catalogue, ordered};
+
+/// How often the controller runs when idle.
+const CONTROLLER_INTERVAL: Duration = Duration::from_millis(250);
+/// A change that is not applied within this time is computed again.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Older read rates are ignored.
+const READ_RATE_TTL: Duration = Duration::from_secs(3);
+/// The time after which a new controller has received all read rates.
+const WARM_UP: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) struct Controller {
+    /// The next run; `Time::NEVER` while this node does not lead the catalogue.
+    next_at: Time,
+    /// The epoch on which the pending change is based, and its deadline.
+    pending_change: Option<(u64, Time)>,
+    reports: Vec<Report>,
+    requests: Vec<ReconfigurationRequest>,
+    /// When each in-sync member last reported that it suspects its primary.
+    suspected_at: BTreeMap<(PartitionId, NodeId), Time>,
+    /// Each replica's latest rate of weak reads, and when it was reported.
+    read_rates: BTreeMap<(PartitionId, NodeId), (u32, Time)>,
+    /// When this node became the controller.
+    leads_since: Option<Time>,
+}
+
+impl Controller {
+    pub fn new() -> Controller {
+        Controller {
+            next_at: Time::NEVER,
+            pending_change: None,
+            reports: Vec::new(),
+            requests: Vec::new(),
+            suspected_at: BTreeMap::new(),
+            read_rates: BTreeMap::new(),
+            leads_since: None,
+        }
+    }
+
+    pub fn wake_at(&self) -> Time {
+        self.next_at
+    }
+
+    /// Schedules the first run, unless the controller is already running.
+    pub fn start(&mut self, now: Time) {
+        if self.next_at == Time::NEVER {
+            self.next_at = now;
+        }
+    }
+
+    fn stop(&mut self) {
+        *self = Controller { suspected_at: std::mem::take(&mut self.suspected_at), ..Controller::new() };
+    }
+
+    pub fn on_new_catalogue(&mut self, now: Time) {
+        if self.next_at != Time::NEVER {
+            self.next_at = now;
+        }
+    }
+
+    fn on_report(&mut self, report: Report, now: Time) {
+        if !self.reports.contains(&report) {
+            self.reports.push(report);
+            self.next_at = now;
+        }
+    }
+
+    fn on_request(&mut self, request: ReconfigurationRequest, now: Time) {
+        let replica = (request.partition, request.from);
+        if let Reconfiguration::ReadLoad(rate) = request.reconfiguration {
+            self.read_rates.insert(replica, (rate, now));
+            return;
+        }
+        if request.reconfiguration == Reconfiguration::Suspect {
+            self.suspected_at.insert(replica, now);
+        }
+        if !self.requests.contains(&request) {
+            self.requests.push(request);
+            self.next_at = now;
+        }
+    }
+
+    /// Forgets suspicions not repeated within `timeout`: the member is assumed to be in contact with its
+    /// primary again.
+    fn expire_suspicions(&mut self, timeout: Duration, now: Time) {
+        self.suspected_at.retain(|_, suspected_at| now < *suspected_at + timeout);
+        self.requests.retain(|request| {
+            request.reconfiguration != Reconfiguration::Suspect
+                || self.suspected_at.contains_key(&(request.partition, request.from))
+        });
+    }
+
+    /// Reads per second of each partition, summed over its replicas. `None` if this node became the
+    /// controller too recently to know.
+    fn read_load(&mut self, now: Time) -> Option<BTreeMap<PartitionId, u32>> {
+        let since = *self.leads_since.get_or_insert(now);
+        self.read_rates.retain(|_, (_, at)| now.since(*at) < READ_RATE_TTL);
+        let mut totals: BTreeMap<PartitionId, u32> = BTreeMap::new();
+        for ((partition, _), (rate, _)) in &self.read_rates {
+            let sum = totals.entry(*partition).or_default();
+            *sum = sum.saturating_add(*rate);
+        }
+        (now.since(since) >= WARM_UP).then_some(totals)
+    }
+
+    fn next_change(
+        &mut self,
+        catalogue: &Catalogue,
+        peers: &Peers,
+        options: &Options,
+        now: Time,
+    ) -> Option<Change> {
+        // A suspicion is repeated every election timeout, which is randomised up to twice the configured value.
+        self.expire_suspicions(options.raft.election_timeout * 3, now);
+        let read_load = self.read_load(now);
+        let change = catalogue::next_change(&ControllerInput {
+            catalogue,
+            silent_for: &|node| {
+                if node == options.node { Duration::ZERO } else { peers.silent_for(node, now) }
+            },
+            has_contact: &|node| node == options.node || peers.has_been_heard(node),
+            reports: &self.reports,
+            requests: &self.requests,
+            read_load: read_load.as_ref(),
+            hot_read_rate: options.hot_reads,
+        });
+        self.discard_stale(catalogue);
+        change
+    }
+
+    /// Discards the requests and reports that no longer apply to `catalogue`.
+    fn discard_stale(&mut self, catalogue: &Catalogue) {
+        self.requests.retain(|request| match request.reconfiguration {
+            Reconfiguration::Release { .. } if request.partition == CATALOGUE => catalogue
+                .members
+                .get(&request.from)
+                .is_some_and(|member| member.state == MemberState::Leaving),
+            Reconfiguration::Ready => {
+                let mut readers = catalogue.read_replicas.get(&request.partition).into_iter().flatten();
+                readers.any(|reader| reader.node == request.from && !reader.ready)
+            }
+            _ => {
+                let group = catalogue.groups.get(&request.partition).map(|record| record.version);
+                let replica_set = catalogue.replica_sets.get(&request.partition).map(|record| record.version);
+                group.or(replica_set) == Some(request.version)
+            }
+        });
+        self.reports.retain(|report| {
+            let is_new = catalogue.split.is_some_and(|split| split.child == report.partition);
+            let known = catalogue.partitions.get(report.partition.0 as usize);
+            is_new || known.is_some_and(|record| report.index > record.settled_at)
+        });
+    }
+}
+
+impl Shard {
+    fn leads_catalogue(&self) -> bool {
+        self.replicas.ordered(CATALOGUE).is_some_and(ordered::Replica::is_leader)
+    }
+
+    /// Handles a membership report from a partition's leader, which may be deposed.
+    pub(super) fn on_report(&mut self, report: Report, now: Now) {
+        if self.leads_catalogue() {
+            self.controller.on_report(report, now.time);
+        }
+    }
+
+    pub(super) fn on_reconfiguration_request(&mut self, request: ReconfigurationRequest, now: Now) {
+        if self.leads_catalogue() {
+            self.controller.on_request(request, now.time);
+        }
+    }
+
+    /// Whether this is the shard on which the node keeps the catalogue.
+    fn is_catalogue_shard(&self) -> bool {
+        self.placement.shard_of(CATALOGUE, self.options.shard_count) == self.options.shard_index
+    }
+
+    /// The nodes that may lead the catalogue: its intended voters and the last known leader. That leader may
+    /// be outside the set for a long time, since a voter stays until its successor can take over.
+    fn controller_candidates(&self) -> BTreeSet<NodeId> {
+        if !self.is_catalogue_shard() {
+            // The shard that holds the catalogue knows the leader and relays the message.
+            return BTreeSet::from([self.options.node]);
+        }
+        let leader = self.replicas.ordered(CATALOGUE).and_then(ordered::Replica::leader);
+        self.placement.catalogue.iter().copied().chain(leader).collect()
+    }
+
+    /// Sends pending reconfiguration requests and membership reports to the controller.
+    pub(super) fn send_to_controller(&mut self, now: Now) {
+        let requests =
+            std::mem::take(&mut self.outbox.reconfigurations).into_iter().map(Message::Reconfigure);
+        let reports = std::mem::take(&mut self.outbox.reports).into_iter().map(Message::Members);
+        let messages: Vec<Message> = requests.chain(reports).collect();
+        if messages.is_empty() {
+            return;
+        }
+        let (node, is_here) = (self.options.node, self.is_catalogue_shard());
+        for to in self.controller_candidates() {
+            for message in messages.clone() {
+                match message {
+                    Message::Reconfigure(request) if to == node && is_here => {
+                        self.on_reconfiguration_request(request, now)
+                    }
+                    Message::Members(report) if to == node && is_here => self.on_report(report, now),
+                    message => self.outbox.send(to, message),
+                }
+            }
+        }
+    }
+
+    /// Proposes the next catalogue change, if this node leads the catalogue and the previous change is done.
+    pub(super) fn run_controller(&mut self, now: Now) {
+        if self.controller.next_at > now.time {
+            return;
+        }
+        self.controller.next_at = now.time + CONTROLLER_INTERVAL;
+        let Some(replica) = self.replicas.ordered(CATALOGUE) else { return };
+        if !replica.is_leader() {
+            return self.controller.stop();
+        }
+        let known = self.catalogue().cloned();
+        let epoch = known.as_ref().map_or(0, |catalogue| catalogue.epoch);
+        let is_pending = |(base, deadline)| base == epoch && now.time < deadline;
+        if !replica.is_serving() || self.controller.pending_change.is_some_and(is_pending) {
+            return;
+        }
+        let change = match &known {
+            None => {
+                self.options.founding.as_deref().map(|founding| Change::Found(Box::new(founding.clone())))
+            }
+            Some(catalogue) => {
+                self.reconcile_catalogue_members(catalogue, now);
+                self.controller.next_change(catalogue, &self.peers, &self.options, now.time)
+            }
+        };
+        if let Some(change) = change {
+            self.propose(change, &known.unwrap_or_default(), now);
+        }
+    }
+
+    /// Submits a change that commits only if the catalogue is still `base`.
+    fn propose(&mut self, change: Change, base: &Catalogue, now: Now) {
+        let call = match change.call(base) {
+            Ok(Some(Call::Transaction { commands, .. }))
+                if planted!(self.options.raft, raft::Bug::ChangeOfAnyEpoch) =>
+            {
+                Call::Transaction { commands, watches: Vec::new() }
+            }
+            Ok(Some(call)) => call,
+            Ok(None) | Err(_) => return,
+        };
+        let deadline = now.time + CHANGE_TIMEOUT;
+        self.controller.pending_change = Some((base.epoch, deadline));
+        self.outbox.event(Event::ControllerProposed(Box::new(change)));
+        let work = Work {
+            requester: Requester::Internal,
+            connection: 0,
+            call,
+            options: RequestOptions::default(),
+            deadline,
+            ordered: false,
+            partition_count: self.placement.partition_count(),
+            keyspace_count: self.placement.keyspaces_numbered,
+            arrival: self.next_arrival(),
+        };
+        self.with(CATALOGUE, |replica, outbox| replica.handle(work, now, outbox));
+    }
+
+    /// Sets the membership of the catalogue's own group: the recorded voters, and all other nodes as
+    /// learners.
+    fn reconcile_catalogue_members(&mut self, catalogue: &Catalogue, now: Now) {
+        let mut voters = catalogue.voters.clone();
+        voters.sort_unstable();
+        let learners: Vec<_> =
+            catalogue.members.keys().copied().filter(|node| !voters.contains(node)).collect();
+        let present = self.replicas.ordered(CATALOGUE).map(ordered::Replica::membership);
+        let differs = present.is_some_and(|present| {
+            present.is_joint() || present.voters != voters || present.learners != learners
+        });
+        if differs {
+            self.with_ordered(CATALOGUE, |replica, _| replica.set_target_membership(voters, learners, now));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suspicion_expires_unless_repeated() {
+        let mut controller = Controller::new();
+        let timeout = Duration::from_secs(1);
+        let reconfiguration = |node: u64, change: Reconfiguration| ReconfigurationRequest {
+            partition: PartitionId(1 << 16),
+            version: 7,
+            from: NodeId(node),
+            reconfiguration: change,
+        };
+        controller.on_request(reconfiguration(1, Reconfiguration::Suspect), Time(0));
+        controller.on_request(reconfiguration(2, Reconfiguration::Suspect), Time(0));
+        controller.on_request(reconfiguration(3, Reconfiguration::Renew), Time(0));
+        controller.on_request(reconfiguration(2, Reconfiguration::Suspect), Time(0) + timeout / 2);
+        assert_eq!(controller.requests.len(), 3);
+        controller.expire_suspicions(timeout, Time(0) + timeout);
+        assert_eq!(
+            controller.requests,
+            [reconfiguration(2, Reconfiguration::Suspect), reconfiguration(3, Reconfiguration::Renew)]
+        );
+    }
+}
