@@ -13,7 +13,7 @@ pub struct Members {
 
 impl Members {
     /// All voters, without duplicates.
-    pub fn everyone(&self) -> Vec<Id> {
+    pub fn all_voters(&self) -> Vec<Id> {
         let mut all: Vec<Id> = self.voters.iter().chain(&self.outgoing).copied().collect();
         all.sort_unstable();
         all.dedup();
@@ -70,7 +70,7 @@ pub struct Snapshot {
 
 /// A replica's response to a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum Response {
     /// The log matches the leader's up to this index.
     Accepted(u64),
     /// The entries do not match the log.
@@ -83,7 +83,7 @@ pub enum Answer {
 
 /// The observable state of a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct ObservedState {
     /// The log begins after this index.
     pub start: u64,
     /// The terms of the entries after `start`.
@@ -104,8 +104,8 @@ pub trait Core {
     fn start(start: &Start) -> Self;
     /// Restarts from the durable state.
     fn restart(&mut self);
-    fn append(&mut self, append: &Append) -> Answer;
-    fn vote(&mut self, vote: &Vote) -> Answer;
+    fn append(&mut self, append: &Append) -> Response;
+    fn vote(&mut self, vote: &Vote) -> Response;
     fn snapshot(&mut self, snapshot: &Snapshot, members: &Members);
     /// Advances time until any lease granted to an earlier leader has expired.
     fn wait(&mut self);
@@ -121,11 +121,11 @@ pub trait Core {
     fn hold(&mut self);
     fn release(&mut self);
     /// Sends heartbeats, if this node is the leader.
-    fn beat(&mut self);
+    fn heartbeat(&mut self);
     fn deliver(&mut self, from: Id, message: Self::Message);
     /// Takes the messages sent since the last call.
     fn outbox(&mut self) -> Vec<(Id, Self::Message)>;
-    fn seen(&self) -> Seen;
+    fn observe(&self) -> ObservedState;
     /// The log from index 1. Valid only if the core never installed a snapshot.
     fn log(&self) -> Vec<Entry>;
 }

@@ -70,7 +70,9 @@ fn arguments() -> Result<(u64, u64, Option<Bug>), String> {
             "--seeds" => seeds = number()?,
             "--first-seed" => first_seed = number()?,
             "--bug" => bug = Some(bug_named(&value)?),
-            _ => return Err(format!("unknown option {word}; accepted: --seeds N, --first-seed S, --bug NAME")),
+            _ => {
+                return Err(format!("unknown option {word}; accepted: --seeds N, --first-seed S, --bug NAME"));
+            }
         }
     }
     Ok((seeds, first_seed, bug))
@@ -114,7 +116,7 @@ mod tests {
     use super::*;
 
     /// The bugs that the comparison can detect. Each is planted on its own thread.
-    const SEEN: [Bug; 7] = [
+    const DETECTABLE: [Bug; 7] = [
         Bug::VoteWithoutLogCheck,
         Bug::AppendWithoutCheck,
         Bug::CommitOfEarlierTerm,
@@ -133,7 +135,7 @@ mod tests {
 
     #[test]
     fn planted_bugs_are_detected() {
-        for bug in SEEN {
+        for bug in DETECTABLE {
             let search = move || {
                 ours::PLANTED.set(Some(bug));
                 compare(1, 60, &mut Tally::default())

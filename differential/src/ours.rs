@@ -6,7 +6,7 @@ use bytes::Bytes;
 use consort_core::{Entry as RaftEntry, EntryKind, NodeId, PartitionId, PersistToken, Time, Write};
 use consort_raft::{Bug, Effects, HardState, Initial, Membership, Message, Options, Raft, SnapshotMeta};
 
-use crate::core::{Answer, Append, Core, Entry, Id, Members, Seen, Snapshot, Start, Vote};
+use crate::core::{Append, Core, Entry, Id, Members, ObservedState, Response, Snapshot, Start, Vote};
 
 thread_local! {
     /// The bug planted in cores that start on this thread.
@@ -20,7 +20,7 @@ pub struct Ours {
     now: Time,
     starts: u64,
     held: bool,
-    waiting: Vec<Waiting>,
+    waiting: Vec<PendingWrites>,
     out: Vec<(Id, Message)>,
     /// The simulated disk.
     state: HardState,
@@ -28,7 +28,7 @@ pub struct Ours {
 }
 
 /// Writes that are not yet durable, and the messages that wait for them.
-struct Waiting {
+struct PendingWrites {
     token: Option<PersistToken>,
     writes: Vec<Write>,
     then_send: Vec<(NodeId, Message)>,
@@ -49,7 +49,7 @@ fn entry(index: u64, entry: &Entry) -> RaftEntry {
 }
 
 /// Longer than any leader lease.
-const PATIENCE: Duration = Duration::from_secs(2);
+const LEASE_EXPIRY: Duration = Duration::from_secs(2);
 
 impl Ours {
     fn make(
@@ -76,7 +76,7 @@ impl Ours {
             let nothing = writes.is_empty() && effects.send_after_persist.is_empty();
             if !nothing {
                 let (token, then_send) = (effects.persist_token, effects.send_after_persist);
-                self.waiting.push(Waiting { token, writes, then_send });
+                self.waiting.push(PendingWrites { token, writes, then_send });
             }
             if let Some(last) = effects.committed.last() {
                 self.raft.applied(last.index);
@@ -89,7 +89,7 @@ impl Ours {
     }
 
     fn write_all(&mut self) {
-        for Waiting { token, writes, then_send } in std::mem::take(&mut self.waiting) {
+        for PendingWrites { token, writes, then_send } in std::mem::take(&mut self.waiting) {
             for write in writes {
                 self.write(write);
             }
@@ -114,13 +114,13 @@ impl Ours {
         }
     }
 
-    fn answer(&mut self, to: Id) -> Answer {
+    fn answer(&mut self, to: Id) -> Response {
         self.finish();
         let answers = self.out.drain(..).filter(|(node, _)| *node == to);
-        answers.fold(Answer::Nothing, |known, (_, message)| match message {
-            Message::AppendOk { match_index, .. } => Answer::Accepted(match_index),
-            Message::AppendReject { .. } => Answer::Rejected,
-            Message::VoteGranted { .. } => Answer::Granted,
+        answers.fold(Response::Nothing, |known, (_, message)| match message {
+            Message::AppendOk { match_index, .. } => Response::Accepted(match_index),
+            Message::AppendReject { .. } => Response::Rejected,
+            Message::VoteGranted { .. } => Response::Granted,
             _ => known,
         })
     }
@@ -134,9 +134,9 @@ impl Core for Ours {
             term: start.term,
             vote: start.vote.map(NodeId),
             commit: start.commit,
-            newcomer: false,
+            unadmitted: false,
             version: 0,
-            sound: None,
+            loss_count: None,
         };
         let log: Vec<RaftEntry> = start.log.iter().zip(1..).map(|(one, index)| entry(index, one)).collect();
         let now = Time(1_000_000_000);
@@ -167,7 +167,7 @@ impl Core for Ours {
         self.wait();
     }
 
-    fn append(&mut self, append: &Append) -> Answer {
+    fn append(&mut self, append: &Append) -> Response {
         let entries = append.entries.iter().zip(append.prev_index + 1..);
         let message = Message::Append {
             term: append.term,
@@ -182,7 +182,7 @@ impl Core for Ours {
         self.answer(append.from)
     }
 
-    fn vote(&mut self, vote: &Vote) -> Answer {
+    fn vote(&mut self, vote: &Vote) -> Response {
         let Vote { from, term, last_index, last_term } = *vote;
         let message = Message::Vote { term, last_index, last_term, transfer: false };
         self.raft.step(NodeId(from), message, self.now);
@@ -190,7 +190,7 @@ impl Core for Ours {
     }
 
     fn snapshot(&mut self, snapshot: &Snapshot, members: &Members) {
-        if self.raft.hear_leader(NodeId(snapshot.from), snapshot.term, self.now) {
+        if self.raft.accept_leader(NodeId(snapshot.from), snapshot.term, self.now) {
             let meta = SnapshotMeta {
                 index: snapshot.index,
                 term: snapshot.index_term,
@@ -204,7 +204,7 @@ impl Core for Ours {
     }
 
     fn wait(&mut self) {
-        self.now = self.now + PATIENCE;
+        self.now = self.now + LEASE_EXPIRY;
     }
 
     fn campaign(&mut self) {
@@ -256,7 +256,7 @@ impl Core for Ours {
         self.finish();
     }
 
-    fn beat(&mut self) {
+    fn heartbeat(&mut self) {
         if self.raft.is_leader() {
             self.now = self.now + Duration::from_millis(60);
             self.raft.tick(self.now);
@@ -273,11 +273,11 @@ impl Core for Ours {
         std::mem::take(&mut self.out)
     }
 
-    fn seen(&self) -> Seen {
+    fn observe(&self) -> ObservedState {
         let raft = &self.raft;
         let terms = (raft.log_start() + 1..=raft.last_index())
             .map(|index| raft.meta_at(index).map_or(0, |meta| meta.term));
-        Seen {
+        ObservedState {
             start: raft.log_start(),
             terms: terms.collect(),
             commit: raft.commit(),

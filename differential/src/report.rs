@@ -10,12 +10,12 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Records a comparison. `happened` means that it had an effect: an append was accepted, a vote granted
+    /// Records a comparison. `had_effect` means that it had an effect: an append was accepted, a vote granted
     /// or an entry committed.
-    pub fn count(&mut self, what: &'static str, happened: bool) {
+    pub fn count(&mut self, what: &'static str, had_effect: bool) {
         let (all, yes) = self.counts.entry(what).or_default();
         *all += 1;
-        *yes += u64::from(happened);
+        *yes += u64::from(had_effect);
     }
 
     /// Records a deliberate difference between the cores.

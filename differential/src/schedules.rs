@@ -48,9 +48,9 @@ impl<C: Core> Cluster<C> {
     }
 
     /// Runs several heartbeat rounds.
-    fn beat(&mut self) {
+    fn heartbeat(&mut self) {
         for _ in 0..6 {
-            self.nodes.iter_mut().for_each(Core::beat);
+            self.nodes.iter_mut().for_each(Core::heartbeat);
             self.settle();
         }
     }
@@ -59,7 +59,7 @@ impl<C: Core> Cluster<C> {
         self.nodes.iter_mut().for_each(Core::wait);
         self.node(id).campaign();
         self.settle();
-        self.node(id).seen().leads
+        self.node(id).observe().leads
     }
 
     fn propose(&mut self, id: Id, content: &str) -> bool {
@@ -69,7 +69,7 @@ impl<C: Core> Cluster<C> {
     }
 
     fn stop_leaders(&mut self) {
-        self.nodes.iter_mut().filter(|node| node.seen().leads).for_each(Core::restart);
+        self.nodes.iter_mut().filter(|node| node.observe().leads).for_each(Core::restart);
     }
 
     fn restart(&mut self, id: Id) {
@@ -77,8 +77,8 @@ impl<C: Core> Cluster<C> {
     }
 
     /// The state that is compared: each node's log, commit index and whether it leads.
-    fn seen(&self) -> Vec<(Vec<Entry>, u64, bool)> {
-        self.nodes.iter().map(|node| (node.log(), node.seen().commit, node.seen().leads)).collect()
+    fn observe(&self) -> Vec<(Vec<Entry>, u64, bool)> {
+        self.nodes.iter().map(|node| (node.log(), node.observe().commit, node.observe().leads)).collect()
     }
 }
 
@@ -120,8 +120,8 @@ pub fn run(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
         }
         // Send heartbeats only on a connected network, where a Consort leader cannot notice a lost majority.
         if whole(&ours.side) {
-            ours.beat();
-            theirs.beat();
+            ours.heartbeat();
+            theirs.heartbeat();
         }
         compare(&ours, &theirs, &story, false)?;
     }
@@ -155,8 +155,8 @@ fn heal(
         if won.0 {
             ours.propose(id, "last");
             theirs.propose(id, "last");
-            ours.beat();
-            theirs.beat();
+            ours.heartbeat();
+            theirs.heartbeat();
             tally.count("healed", true);
             return compare(ours, theirs, story, true);
         }
@@ -170,7 +170,7 @@ fn compare(
     story: &str,
     converged: bool,
 ) -> Result<(), String> {
-    let (ours, theirs) = (ours.seen(), theirs.seen());
+    let (ours, theirs) = (ours.observe(), theirs.observe());
     for (id, (one, other)) in ours.iter().zip(&theirs).enumerate() {
         // A follower's commit index may lag until a later heartbeat, so compare it only at the end.
         let same = one.0 == other.0 && one.2 == other.2 && (one.1 == other.1 || !(converged || one.2));

@@ -4,7 +4,7 @@
 //! States and messages are reachable in a real cluster: two logs share the committed prefix and then continue
 //! in disjoint terms, so an index and term always identify the same entry.
 
-use crate::core::{Answer, Append, Core, Entry, Id, Members, Seen, Snapshot, Start, Vote};
+use crate::core::{Append, Core, Entry, Id, Members, ObservedState, Response, Snapshot, Start, Vote};
 use crate::ours::Ours;
 use crate::random::Random;
 use crate::report::Tally;
@@ -69,7 +69,7 @@ fn differ(
 }
 
 fn compare(ours: &Ours, theirs: &Theirs, case: impl Fn() -> String) -> Result<(), String> {
-    let (ours, theirs) = (ours.seen(), theirs.seen());
+    let (ours, theirs) = (ours.observe(), theirs.observe());
     if ours == theirs { Ok(()) } else { differ("different state", &ours, &theirs, case()) }
 }
 
@@ -86,10 +86,10 @@ pub fn append(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let (mut ours, mut theirs) = (Ours::start(&start), Theirs::start(&start));
     let case = || format!("{start:?}\n  {message:?}");
     let answer = ours.append(&message);
-    let their_answer = theirs.append(&after_commit(&message, &start, tally));
-    tally.count("append", matches!(answer, Answer::Accepted(_)));
-    if answer != their_answer {
-        return differ("different response to an append", &answer, &their_answer, case());
+    let their_response = theirs.append(&after_commit(&message, &start, tally));
+    tally.count("append", matches!(answer, Response::Accepted(_)));
+    if answer != their_response {
+        return differ("different response to an append", &answer, &their_response, case());
     }
     compare(&ours, &theirs, case)
 }
@@ -119,23 +119,23 @@ pub fn vote(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let message = Vote { from: OTHER, term, last_index, last_term };
     let (mut ours, mut theirs) = (Ours::start(&start), Theirs::start(&start));
     let case = || format!("{start:?}\n  {message:?}");
-    let (answer, their_answer) = (ours.vote(&message), theirs.vote(&message));
-    tally.count("vote", answer == Answer::Granted);
-    if answer != their_answer {
-        return differ("different response to a vote request", &answer, &their_answer, case());
+    let (answer, their_response) = (ours.vote(&message), theirs.vote(&message));
+    tally.count("vote", answer == Response::Granted);
+    if answer != their_response {
+        return differ("different response to a vote request", &answer, &their_response, case());
     }
     compare(&ours, &theirs, case)?;
     // The vote must survive a restart.
     ours.restart();
     theirs.restart();
     let again = Vote { from: 3, last_index: 99, last_term: term, ..message };
-    let (answer, their_answer) = (ours.vote(&again), theirs.vote(&again));
-    tally.count("vote after a restart", answer == Answer::Granted);
-    if answer != their_answer {
+    let (answer, their_response) = (ours.vote(&again), theirs.vote(&again));
+    tally.count("vote after a restart", answer == Response::Granted);
+    if answer != their_response {
         return differ(
             "different response after a restart",
             &answer,
-            &their_answer,
+            &their_response,
             format!("{start:?}\n  {again:?}"),
         );
     }
@@ -154,10 +154,10 @@ pub fn snapshot(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let (mut ours, mut theirs) = (Ours::start(&start), Theirs::start(&start));
     ours.snapshot(&message, &start.members);
     theirs.snapshot(&message, &start.members);
-    tally.count("snapshot", ours.seen().start > 0);
+    tally.count("snapshot", ours.observe().start > 0);
     // After a snapshot, the durable state is up to the code around the core, so it is not compared.
-    let state = |seen: Seen| Seen { durable: (0, None), ..seen };
-    let (ours, theirs) = (state(ours.seen()), state(theirs.seen()));
+    let state = |seen: ObservedState| ObservedState { durable: (0, None), ..seen };
+    let (ours, theirs) = (state(ours.observe()), state(theirs.observe()));
     match ours == theirs {
         true => Ok(()),
         false => {
@@ -179,14 +179,14 @@ pub fn lead(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
     let (mut start, _) = draw(random);
     let (voters, outgoing) = *random.pick(&SETS);
     start.members = Members { voters: voters.to_vec(), outgoing: outgoing.to_vec(), learners: vec![6] };
-    let everyone = start.members.everyone();
-    let others: Vec<Id> = everyone.iter().copied().filter(|&id| id != SELF).collect();
+    let all_voters = start.members.all_voters();
+    let others: Vec<Id> = all_voters.iter().copied().filter(|&id| id != SELF).collect();
     let granting: Vec<Id> = others.iter().copied().filter(|_| random.chance(65)).collect();
     let (mut ours, mut theirs) = (Ours::start(&start), Theirs::start(&start));
     ours.lead_with(&granting);
     theirs.lead_with(&granting);
     let mut story = format!("{start:?}\n  votes from {granting:?}");
-    let leads = (ours.seen().leads, theirs.seen().leads);
+    let leads = (ours.observe().leads, theirs.observe().leads);
     tally.count("election", leads.0);
     if leads.0 != leads.1 {
         return differ("different election outcome", &leads.0, &leads.1, story);
@@ -213,13 +213,13 @@ pub fn lead(random: &mut Random, tally: &mut Tally) -> Result<(), String> {
             }
             _ => {
                 let from = *random.pick(&[&others[..], &[6]].concat());
-                let index = random.below(ours.seen().terms.len() as u64 + 1);
+                let index = random.below(ours.observe().terms.len() as u64 + 1);
                 story.push_str(&format!(", {from} acknowledges {index}"));
                 ours.acknowledge(from, index);
                 theirs.acknowledge(from, index);
             }
         }
-        let (seen, theirs) = (ours.seen(), theirs.seen());
+        let (seen, theirs) = (ours.observe(), theirs.observe());
         // Allowed difference: Consort's core leaves joint membership on its own as soon as it can, whereas
         // TiKV's waits for the application. Only the first commit is therefore compared.
         if joint && theirs.commit > start.commit && seen.commit >= theirs.commit {

@@ -8,7 +8,7 @@ use raft::eraftpb::{
 use raft::storage::MemStorage;
 use raft::{Config, Raft, StateRole};
 
-use crate::core::{Answer, Append, Core, Entry, Id, Members, Seen, Snapshot, Start, Vote};
+use crate::core::{Append, Core, Entry, Id, Members, ObservedState, Response, Snapshot, Start, Vote};
 
 pub struct Theirs {
     config: Config,
@@ -90,12 +90,12 @@ impl Theirs {
 
     /// The response to a message of `term`. The response to a stale message only carries the new term, and is
     /// ignored.
-    fn answer(&mut self, to: Id, term: u64) -> Answer {
+    fn answer(&mut self, to: Id, term: u64) -> Response {
         let answers = self.out.drain(..).filter(|(node, message)| *node == to && message.term == term);
-        answers.fold(Answer::Nothing, |known, (_, message)| match message.get_msg_type() {
-            MessageType::MsgAppendResponse if message.reject => Answer::Rejected,
-            MessageType::MsgAppendResponse => Answer::Accepted(message.index),
-            MessageType::MsgRequestVoteResponse if !message.reject => Answer::Granted,
+        answers.fold(Response::Nothing, |known, (_, message)| match message.get_msg_type() {
+            MessageType::MsgAppendResponse if message.reject => Response::Rejected,
+            MessageType::MsgAppendResponse => Response::Accepted(message.index),
+            MessageType::MsgRequestVoteResponse if !message.reject => Response::Granted,
             _ => known,
         })
     }
@@ -136,7 +136,7 @@ impl Core for Theirs {
         self.out.clear();
     }
 
-    fn append(&mut self, append: &Append) -> Answer {
+    fn append(&mut self, append: &Append) -> Response {
         let mut message = self.message(MessageType::MsgAppend, append.from, append.term);
         message.index = append.prev_index;
         message.log_term = append.prev_term;
@@ -147,7 +147,7 @@ impl Core for Theirs {
         self.answer(append.from, append.term)
     }
 
-    fn vote(&mut self, vote: &Vote) -> Answer {
+    fn vote(&mut self, vote: &Vote) -> Response {
         let mut message = self.message(MessageType::MsgRequestVote, vote.from, vote.term);
         message.index = vote.last_index;
         message.log_term = vote.last_term;
@@ -220,7 +220,7 @@ impl Core for Theirs {
         self.finish();
     }
 
-    fn beat(&mut self) {
+    fn heartbeat(&mut self) {
         if self.raft.state == StateRole::Leader {
             self.raft.tick();
             self.finish();
@@ -235,12 +235,12 @@ impl Core for Theirs {
         std::mem::take(&mut self.out)
     }
 
-    fn seen(&self) -> Seen {
+    fn observe(&self) -> ObservedState {
         let log = &self.raft.raft_log;
         let start = log.first_index() - 1;
         let terms = (start + 1..=log.last_index()).map(|index| log.term(index).unwrap_or(0));
         let durable = self.raft.store().rl().hard_state().clone();
-        Seen {
+        ObservedState {
             start,
             terms: terms.collect(),
             commit: log.committed,

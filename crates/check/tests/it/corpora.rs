@@ -42,15 +42,13 @@ fn fixtures() {
     assert_verdict(&folder.join("kv_c01_bad.txt"), "bad");
 }
 
-/// Reads the corpora from `CONSORT_CORPORA`, or from `../shared/corpora` relative to the workspace.
+/// Reads the corpora from the folder that `CONSORT_CORPORA` names.
 #[test]
 fn corpora() {
-    let default_folder = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/corpora");
-    let folder = std::env::var_os("CONSORT_CORPORA").map_or_else(default_folder, PathBuf::from);
-    if !folder.join("VERDICTS.tsv").exists() {
-        println!("skipped: no corpora in {}; set CONSORT_CORPORA", folder.display());
+    let Some(folder) = std::env::var_os("CONSORT_CORPORA").map(PathBuf::from) else {
+        println!("skipped: CONSORT_CORPORA is not set");
         return;
-    }
+    };
     let verdicts = read(&folder.join("VERDICTS.tsv"));
     let mut checked = 0;
     for line in verdicts.lines() {

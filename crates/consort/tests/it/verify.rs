@@ -50,6 +50,7 @@ fn histories(folder: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
+#[ignore = "long: ./test verify"]
 fn local_cluster_keeps_its_guarantees_under_faults() {
     let folder = Folder::new("local");
     let out = folder.0.to_str().expect("a path");
@@ -96,6 +97,7 @@ fn local_cluster_keeps_its_guarantees_under_faults() {
 /// For every strategy, clients see during a network partition the behaviour that `KEYSPACE EXPLAIN`
 /// predicted.
 #[test]
+#[ignore = "long: ./test verify"]
 fn network_partition_matches_the_prediction() {
     let folder = Folder::new("foretold");
     fs::create_dir_all(&folder.0).expect("a folder");

@@ -87,6 +87,7 @@ fn every(default: usize) -> usize {
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn move_completes_after_a_brief_crash_at_any_event() {
     for chance in 0..4 {
         let (events, runs) = kill_at_each_event(MOVE, chance, 300 * MILLISECOND, false, every(131));
@@ -96,6 +97,7 @@ fn move_completes_after_a_brief_crash_at_any_event() {
 
 /// The node is down long enough to be replaced, so the move is undone or completes without it.
 #[test]
+#[ignore = "long: ./test simulator"]
 fn node_with_a_long_crash_at_any_event_of_a_move_is_replaced() {
     for chance in 0..4 {
         let (events, runs) = kill_at_each_event(MOVE, chance, 9 * SECOND, true, every(199));
@@ -104,6 +106,7 @@ fn node_with_a_long_crash_at_any_event_of_a_move_is_replaced() {
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn split_completes_after_a_brief_crash_at_any_event() {
     for chance in 0..4 {
         let (events, runs) = kill_at_each_event(SPLIT, chance, 300 * MILLISECOND, false, every(131));
@@ -112,6 +115,7 @@ fn split_completes_after_a_brief_crash_at_any_event() {
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn node_with_a_long_crash_at_any_event_of_a_split_is_replaced() {
     for chance in 0..4 {
         let (events, runs) = kill_at_each_event(SPLIT, chance, 9 * SECOND, true, every(199));

@@ -45,6 +45,7 @@ fn assert_detected_in(focus: Option<Focus>, sabotage: Sabotage, seeds: u64, orac
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn detects_ignored_syncs() {
     let oracles = [
         "recovery",
@@ -58,23 +59,27 @@ fn detects_ignored_syncs() {
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn detects_vote_without_log_check() {
     let oracles = ["leader completeness", "state machine safety", "panic"];
     assert_detected(Sabotage::Consensus(Bug::VoteWithoutLogCheck), 20, &oracles);
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn detects_append_without_consistency_check() {
     let oracles = ["state machine safety", "leader completeness", "digest", "panic"];
     assert_detected(Sabotage::Consensus(Bug::AppendWithoutCheck), 200, &oracles);
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn detects_overlong_lease() {
     assert_detected(Sabotage::Consensus(Bug::LeaseTooLong), 40, &["lease", "register", "counter", "list"]);
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn detects_duplicate_execution() {
     let oracles = ["counter", "list", "queue", "read your writes", "register", "idempotence"];
     assert_detected(Sabotage::Consensus(Bug::DuplicateApply), 10, &oracles);
@@ -82,6 +87,7 @@ fn detects_duplicate_execution() {
 
 /// The element removed by the second pop reaches no client.
 #[test]
+#[ignore = "long: ./test simulator"]
 fn detects_duplicate_pop() {
     let seen = (1..=10).find_map(|seed| {
         let mut scenario = scenario(seed, None, Sabotage::Consensus(Bug::DuplicateApply));
@@ -92,11 +98,13 @@ fn detects_duplicate_pop() {
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn detects_token_known_only_to_the_leader() {
     assert_detected(Sabotage::Consensus(Bug::TokenLost), 20, &["counter", "list", "queue", "idempotence"]);
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn detects_expiry_by_follower_clocks() {
     assert_detected(Sabotage::Consensus(Bug::ExpiryByFollower), 10, &["digest"]);
 }
@@ -115,8 +123,8 @@ fn report_seeds_for_merged_bugs() {
 
 /// Finds a seed that exposes a bug, shrinks its scenario and stores it.
 ///
-/// `BUG=LeaseTooLong FOCUS=Pauses SEEDS=1000 cargo test --release -p sim --test
-/// planted -- --ignored --nocapture`
+/// `BUG=LeaseTooLong FOCUS=Pauses SEEDS=1000 cargo test --release -p consort-sim --test it --
+/// keep_a_scenario --ignored --nocapture`
 #[test]
 #[ignore = "a tool: searches for scenarios"]
 fn keep_a_scenario() {
@@ -174,6 +182,7 @@ fn keep_a_scenario() {
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
 fn shrinking_preserves_the_failure() {
     let long = scenario(3, None, Sabotage::Consensus(Bug::ExpiryByFollower));
     let before = consort_sim::run(&long, false).violation.expect("the scenario fails");
@@ -194,6 +203,7 @@ fn shrinking_preserves_the_failure() {
 
 /// Without a planted bug the seeds pass.
 #[test]
+#[ignore = "long: ./test simulator"]
 fn focused_seeds_pass() {
     for focus in
         [Focus::Members, Focus::Pauses, Focus::Elections, Focus::Moves, Focus::Merged, Focus::Leaderless]

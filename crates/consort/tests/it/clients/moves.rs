@@ -158,6 +158,7 @@ fn with_script(test: &str, strict: bool, mut command: Command) {
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_py_cluster_through_moves_and_a_failover() {
     let test = "redis_py_cluster_through_moves_and_a_failover";
     match tools::python() {
@@ -171,6 +172,7 @@ fn redis_py_cluster_through_moves_and_a_failover() {
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn ioredis_cluster_through_moves_and_a_failover() {
     let test = "ioredis_cluster_through_moves_and_a_failover";
     match tools::node_modules() {
@@ -211,6 +213,7 @@ impl Drop for StopOnDrop<'_> {
 /// This client (version 1.8) refreshes its slot map only on a redirect, never when a node is down. The test
 /// therefore reconnects after an error, as an application would.
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_crate_cluster_through_moves_and_a_failover() {
     let cluster = Cluster::start_for_faults("redis_crate_cluster_through_moves_and_a_failover");
     let addresses: Vec<String> =

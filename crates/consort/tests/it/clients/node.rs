@@ -17,26 +17,31 @@ fn with_node(test: &str, script: &str) {
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn ioredis() {
     with_node("ioredis", "plain.js");
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn ioredis_cluster() {
     with_node("ioredis_cluster", "cluster.js");
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn ioredis_where_all_replicas_take_writes() {
     with_node("ioredis_where_all_replicas_take_writes", "strategies.js");
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn ioredis_users_and_levels() {
     with_node("ioredis_users_and_levels", "users.js");
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn bullmq() {
     with_node("bullmq", "queues.js");
 }

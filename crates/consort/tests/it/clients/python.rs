@@ -36,42 +36,50 @@ fn with_python(
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_py() {
     without_faults("redis_py", "plain.py");
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_py_cluster() {
     without_faults("redis_py_cluster", "cluster.py");
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_py_and_glide_see_all_primaries() {
     without_faults("redis_py_and_glide_see_all_primaries", "topology.py");
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_py_where_all_replicas_take_writes() {
     without_faults("redis_py_where_all_replicas_take_writes", "strategies.py");
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_py_users_and_levels() {
     without_faults("redis_py_users_and_levels", "users.py");
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_py_pipeline_across_a_temporary_refusal() {
     let test = "redis_py_pipeline_across_a_temporary_refusal";
     with_python(test, "interrupted.py", Cluster::start_for_faults, |_, _| {});
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn rq_and_celery() {
     without_faults("rq_and_celery", "queues.py");
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn the_page_in_a_browser() {
     let test = "the_page_in_a_browser";
     let browser = match tools::browser() {
@@ -84,6 +92,7 @@ fn the_page_in_a_browser() {
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn leaders_killed_under_load_lose_nothing() {
     let history = |cluster: &Cluster| cluster.folder().join("history.jsonl");
     let test = "leaders_killed_under_load_lose_nothing";

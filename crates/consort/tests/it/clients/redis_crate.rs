@@ -145,6 +145,7 @@ fn pipeline(r: &mut Connection) {
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_crate() {
     let cluster = Cluster::start("redis_crate");
     for protocol in [2, 3] {
@@ -180,6 +181,7 @@ fn leaders_are_balanced(r: &mut Connection) -> bool {
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_crate_cluster() {
     let cluster = Cluster::start("redis_crate_cluster");
     // This client's pipelines do not follow redirects, and many leaders move just after a cluster starts.

@@ -41,6 +41,7 @@ fn cli_with_input(cluster: &Cluster, arguments: &[&str], input: &[u8]) -> String
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_cli() {
     with_tools("redis_cli", |cluster| {
         assert_eq!(cli(cluster, 0, &["ping"]), "PONG");
@@ -59,6 +60,7 @@ fn redis_cli() {
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_cli_on_many_keys() {
     with_tools("redis_cli_on_many_keys", |cluster| {
         const KEYS: usize = 5000;
@@ -103,6 +105,7 @@ fn benchmark(cluster: &Cluster, arguments: &[&str]) {
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_benchmark() {
     with_tools("redis_benchmark", |cluster| {
         benchmark(cluster, &[]);
@@ -111,6 +114,7 @@ fn redis_benchmark() {
 }
 
 #[test]
+#[ignore = "long: ./test clients"]
 fn redis_benchmark_cluster() {
     with_tools("redis_benchmark_cluster", |cluster| {
         benchmark(cluster, &["--cluster"]);

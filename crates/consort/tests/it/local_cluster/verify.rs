@@ -30,6 +30,7 @@ fn write_until(is_over: &AtomicBool, node: &str) {
 }
 
 #[test]
+#[ignore = "long: ./test verify"]
 fn external_cluster_is_checked_and_left_unchanged() {
     let (folder, out) = (Folder::new("verified"), Folder::new("verified-report"));
     let base = free_base_port(3);
