@@ -13,7 +13,8 @@ use crate::errors;
 use crate::view::Found;
 
 const NOT_MERGED: Value = Value::Error(std::borrow::Cow::Borrowed(
-    "ERR no value of this keyspace has siblings: only multi-primary keyspaces allow concurrent writes",
+    "ERR no value of this keyspace has siblings: only multi-primary and leaderless keyspaces allow concurrent \
+     writes",
 ));
 const CHANGED: Value = Value::Error(std::borrow::Cow::Borrowed(
     "CONFLICT the value has been written since its siblings were read, nothing was done: read them again",

@@ -58,10 +58,6 @@ impl Scenario {
                     .any(|planned| planned.node.is_some_and(|node| !(1..=nodes).contains(&node))),
                 "a fault names a node that does not exist".to_owned(),
             ),
-            (
-                self.faults.iter().any(|planned| planned.at > self.breaks_until),
-                "a fault begins after breaks_until".to_owned(),
-            ),
             (self.workload.weights.iter().all(|&weight| weight == 0), "all weights are 0".to_owned()),
             (self.workload.keys == 0 || self.workload.epoch == 0, "keys and epoch must not be 0".to_owned()),
             (self.segment_bytes < 4096, "segment_bytes must be 4096 or more".to_owned()),
@@ -155,8 +151,10 @@ mod tests {
             Focus::Reads,
             Focus::Hot,
         ] {
-            let drawn = Scenario::from_seed_focused(7, focus);
-            assert_eq!(Scenario::from_text(&drawn.to_text()), Ok(drawn));
+            for seed in 1..=8 {
+                let drawn = Scenario::from_seed_focused(seed, focus);
+                assert_eq!(Scenario::from_text(&drawn.to_text()), Ok(drawn));
+            }
         }
     }
 
