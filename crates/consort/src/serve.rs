@@ -113,7 +113,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     crate::ignored_signals::install()?;
     let mut config = configuration(&options.from)?;
     terminal::start_log(&config.log)?;
-    consort_server::base::fd_limit::cap_max_clients(&mut config.limits.max_clients);
+    consort_server::cap_max_clients(&mut config.limits.max_clients);
     let start = match (options.bootstrap, options.rebuild, options.join) {
         (true, ..) => StartMode::Bootstrap,
         (_, true, seed) => StartMode::Rebuild(seed),

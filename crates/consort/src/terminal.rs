@@ -10,7 +10,7 @@ use std::io::IsTerminal;
 use clap::error::{ContextKind, ContextValue};
 pub use consort_client::terminal::{document, line, lines};
 use consort_resp::{Printable, redact};
-use consort_server::base::stderr::Stderr;
+use consort_server::Stderr;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};

@@ -2,10 +2,10 @@
 
 pub mod clock;
 pub mod fd_limit;
-pub(crate) mod planted;
-pub(crate) mod preauth;
-pub(crate) mod random;
-pub(crate) mod slab;
-pub(crate) mod small_file;
+pub mod planted;
+pub mod preauth;
+pub mod random;
+pub mod slab;
+pub mod small_file;
 pub mod stats;
 pub mod stderr;

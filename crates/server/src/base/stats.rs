@@ -140,11 +140,6 @@ impl Stats {
         self.latencies[usize::from(is_write)].0[bucket_of(time)].add(1);
     }
 
-    /// Read or write latencies since startup.
-    pub fn latencies(&self, is_write: bool) -> Histogram {
-        Histogram::from_counts(self.counts(is_write))
-    }
-
     /// Read or write latencies over the last few seconds.
     pub fn recent_latencies(&self, is_write: bool) -> Histogram {
         let mut counts = self.counts(is_write);

@@ -57,7 +57,7 @@ pub async fn run(
     client.set_blocked(false);
     pipeline.borrow_mut().complete(slot, 0, reply);
     if waiting.command.is_read() {
-        worker.node.send_to_subscribers(
+        worker.bus.send_to_subscribers(
             worker.node.context.tracking.after_blocking_read(client.id, &waiting.blocking.keys),
         );
     }

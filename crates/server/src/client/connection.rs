@@ -24,6 +24,7 @@ use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::client::dispatch::{Dispatch, REPLY_BYTES};
+use crate::ops::catalogue::wait_for_catalogue;
 use crate::ops::export;
 use crate::state::session::Session;
 use crate::worker::Worker;
@@ -106,7 +107,7 @@ async fn run(
     session: Session,
     pipeline: &SharedPipeline,
 ) {
-    worker.wait_for_catalogue().await;
+    wait_for_catalogue(worker).await;
     let context = &worker.node.context;
     let client = session.client.clone();
     let limits = Limits {

@@ -1,6 +1,6 @@
 //! Client connections.
 
-pub(crate) mod blocking;
-pub(crate) mod connection;
-pub(crate) mod dispatch;
-pub(crate) mod transaction;
+pub mod blocking;
+pub mod connection;
+pub mod dispatch;
+pub mod transaction;

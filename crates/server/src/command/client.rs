@@ -13,6 +13,7 @@ use super::{
     Action, Call, bulk, error, integer, lossy, not_an_integer, parse_integer, syntax_error, text, tracking,
 };
 use crate::base::clock::monotonic_ms;
+use crate::config::profile::parse_ack_level;
 use crate::state::clients::{Client, Unblock};
 use crate::state::session::ReplyMode;
 
@@ -136,7 +137,7 @@ fn ack(call: &mut Call<'_>) -> Action {
         call.session.overrides.acknowledgement = None;
         return Value::OK.into();
     }
-    match super::keyspace::parse_ack_level(words) {
+    match parse_ack_level(words) {
         Ok((_, consumed)) if consumed != words.len() => {
             error("ERR syntax error: CLIENT ACK ASYNC|SEMI-SYNC <replicas>|SYNC|DEFAULT").into()
         }
@@ -144,7 +145,7 @@ fn ack(call: &mut Call<'_>) -> Action {
             call.session.overrides.acknowledgement = Some(acknowledgement);
             Value::OK.into()
         }
-        Err(error) => error.into(),
+        Err(text) => error(text).into(),
     }
 }
 
@@ -218,7 +219,8 @@ fn session(call: &mut Call<'_>) -> Action {
                 return error("ERR not a CLIENT SESSION TOKEN of this cluster").into();
             };
             // Accepted even if this node lags: commands on keys are then refused until it has caught up.
-            call.session.resumed_at = Some(call.session.resumed_at.unwrap_or_default().advanced_to(&token));
+            let before = call.session.resumed_at.unwrap_or_default();
+            call.session.resumed_at = Some(before.advanced_to(token.partition_count, token.keyspaces));
             call.session
                 .router
                 .resume(SessionHistory { positions: token.positions, ..SessionHistory::default() });

@@ -5,7 +5,7 @@ use consort_core::{NodeId, PartitionId};
 use consort_data::slot::{SLOTS, key_slot};
 use consort_resp::Value;
 
-use super::cluster_replies::{hex_id, line};
+use super::cluster_replies::{cached, hex_id, line};
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, bulk, error, integer, lossy, map, not_an_integer, parse_integer, text};
 use crate::config::ScanScope;
@@ -129,7 +129,7 @@ pub(super) fn cluster(call: &mut Call<'_>) -> Action {
 
 fn slots(call: &mut Call<'_>) -> Action {
     call.session.cluster_aware = true;
-    let replies = call.context.cluster_replies.get(&call.context.cluster);
+    let replies = cached(call.context);
     // redis-py demotes a primary when one of its slots moves to a listed replica, and then leaves it out of
     // scans. That loses keys unless every node scans the whole cluster.
     match call.session.readonly && call.context.settings.scan_scope() == ScanScope::Cluster {
@@ -140,11 +140,11 @@ fn slots(call: &mut Call<'_>) -> Action {
 
 fn shards(call: &mut Call<'_>) -> Action {
     call.session.cluster_aware = true;
-    call.context.cluster_replies.get(&call.context.cluster).shards.clone().into()
+    cached(call.context).shards.clone().into()
 }
 
 fn nodes(call: &mut Call<'_>) -> Action {
-    let nodes = call.context.cluster_replies.get(&call.context.cluster).nodes.clone();
+    let nodes = cached(call.context).nodes.clone();
     Value::Verbatim(*b"txt", nodes).into()
 }
 

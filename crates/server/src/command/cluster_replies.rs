@@ -6,55 +6,34 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use consort_core::NodeId;
 use consort_resp::Value;
 
 use super::{bulk, integer, map};
-use crate::state::cluster_view::{ClusterState, ClusterView, NodeView, SlotRange};
+use crate::state::cluster_view::{ClusterState, NodeView, SlotRange};
+use crate::state::{ClusterReplies, Context};
 
-/// The replies for one version of the view.
-#[derive(Debug)]
-pub(crate) struct Rendered {
-    version: u64,
-    /// `CLUSTER SLOTS`, pre-encoded because thousands of clients may ask at once after a failover.
-    pub slots: Value,
-    /// `CLUSTER SLOTS` for clients that read from replicas.
-    pub slots_with_all_replicas: Value,
-    /// `CLUSTER SHARDS`, pre-encoded.
-    pub shards: Value,
-    /// `CLUSTER NODES`
-    pub nodes: Bytes,
-}
-
-/// Caches the replies for the most recently requested version.
-#[derive(Debug, Default)]
-pub(crate) struct ClusterReplies {
-    latest: Mutex<Option<Arc<Rendered>>>,
-}
-
-impl ClusterReplies {
-    /// Returns the replies for the current view.
-    pub fn get(&self, view: &ClusterView) -> Arc<Rendered> {
-        let state = view.state();
-        let mut latest = self.latest.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        match &*latest {
-            Some(rendered) if rendered.version == state.version => rendered.clone(),
-            _ => {
-                let with_all_replicas = state.ranges();
-                let ranges = with_one_role(&with_all_replicas);
-                let rendered = Arc::new(Rendered {
-                    version: state.version,
-                    slots: slots(&state, &ranges).encoded(),
-                    slots_with_all_replicas: slots_with_all_replicas(&state, &with_all_replicas).encoded(),
-                    shards: shards(&state, &ranges).encoded(),
-                    nodes: Bytes::from(nodes(&state, &ranges)),
-                });
-                *latest = Some(rendered.clone());
-                rendered
-            }
+/// Returns the replies for the current view, from the cache if possible.
+pub fn cached(context: &Context) -> Arc<ClusterReplies> {
+    let state = context.cluster.state();
+    let mut latest = context.cluster_replies.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    match &*latest {
+        Some(rendered) if rendered.version == state.version => rendered.clone(),
+        _ => {
+            let with_all_replicas = state.ranges();
+            let ranges = with_one_role(&with_all_replicas);
+            let rendered = Arc::new(ClusterReplies {
+                version: state.version,
+                slots: slots(&state, &ranges).encoded(),
+                slots_with_all_replicas: slots_with_all_replicas(&state, &with_all_replicas).encoded(),
+                shards: shards(&state, &ranges).encoded(),
+                nodes: Bytes::from(nodes(&state, &ranges)),
+            });
+            *latest = Some(rendered.clone());
+            rendered
         }
     }
 }

@@ -142,7 +142,7 @@ const PARAMETERS: &[Parameter] = &[
     fixed("save", |_| String::new(), ALWAYS_DURABLE),
     fixed("slowlog-log-slower-than", |_| "-1".into(), NOT_APPLICABLE),
     fixed("slowlog-max-len", |_| "0".into(), NOT_APPLICABLE),
-    fixed("tcp-keepalive", |_| crate::node::acceptor::KEEPALIVE.as_secs().to_string(), NOT_APPLICABLE),
+    fixed("tcp-keepalive", |_| crate::config::KEEPALIVE.as_secs().to_string(), NOT_APPLICABLE),
     Parameter {
         name: "timeout",
         get: |context| (context.settings.idle_timeout_ms.get() / 1000).to_string(),

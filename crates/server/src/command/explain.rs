@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 
 use consort_core::NodeId;
-use consort_replication::catalogue::{Answer, Catalogue, Explanation, Fault, Side, explain_with_leaders};
+use consort_replication::catalogue::{Answer, Catalogue, Explanation, Fault, Side};
 use consort_resp::Value;
 
 use super::node::no_catalogue;
 use super::{Action, Call, bulk, error, integer, lossy};
 use crate::base::clock::monotonic_ms;
+use crate::state::availability::{current_fault, explain, local_availability, name};
 use crate::state::cluster_view::ClusterState;
 
 const SYNTAX: &str = "ERR syntax error: KEYSPACE EXPLAIN <prefix> [IF NODE <node> [<node> ...] FAILS | IF ZONE <zone> [<zone> ...] FAILS | IF <node or zone> [...] | <node or zone> [...] PARTED], with a | between the two sides";
@@ -27,16 +28,6 @@ pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
         },
         Err(text) => error(text).into(),
     }
-}
-
-/// Explains a keyspace, using the leaders observed by this node.
-pub(crate) fn explain(
-    catalogue: &Catalogue,
-    state: &ClusterState,
-    prefix: &[u8],
-    fault: &Fault,
-) -> Option<Explanation> {
-    explain_with_leaders(catalogue, prefix, fault, &|partition| state.observed_leader(partition))
 }
 
 /// Parses the `IF` clause into a fault and its description. Without a clause, returns the current fault.
@@ -69,19 +60,6 @@ fn parse_fault(
             Ok((Fault::Partitioned(sides.0, sides.1), text))
         }
         _ => Err(SYNTAX.into()),
-    }
-}
-
-/// The current fault as seen from this node, and its description.
-pub(crate) fn current_fault(catalogue: &Catalogue, state: &ClusterState) -> (Fault, String) {
-    let down: BTreeSet<NodeId> = state.unreachable().map(|(node, _)| node).collect();
-    match down.is_empty() {
-        true => (Fault::None, "none: all nodes can be reached from here".into()),
-        false => {
-            let names: Vec<&str> = down.iter().map(|node| name(catalogue, *node)).collect();
-            let text = format!("now: {} cannot be reached from here", names.join(", "));
-            (Fault::Down(down), text)
-        }
     }
 }
 
@@ -122,10 +100,6 @@ fn resolve_nodes(
     Ok(found)
 }
 
-fn name(catalogue: &Catalogue, node: NodeId) -> &str {
-    catalogue.members.get(&node).map_or("?", |member| member.name.as_str())
-}
-
 fn record(fields: Vec<(&str, Value)>) -> Value {
     Value::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).collect())
 }
@@ -154,18 +128,6 @@ fn side_reply(catalogue: &Catalogue, side: &Side) -> Value {
         ("changes_of_keyspaces_and_members", bulk(if side.catalogue { "accepted" } else { "refused" })),
         ("why", Value::Array(side.reasons.iter().map(|why| bulk(why.clone())).collect())),
     ])
-}
-
-/// Each keyspace's availability on this node's side of the current fault.
-pub(crate) fn local_availability<'a>(
-    catalogue: &'a Catalogue,
-    state: &ClusterState,
-) -> impl Iterator<Item = (&'a bytes::Bytes, Side)> {
-    let (fault, _) = current_fault(catalogue, state);
-    catalogue.keyspaces.keys().filter_map(move |prefix| {
-        let side = explain(catalogue, state, prefix, &fault)?.sides.into_iter().next()?;
-        Some((prefix, side))
-    })
 }
 
 /// The number of keyspaces in each state of availability, on this node's side of the current fault.

@@ -11,7 +11,8 @@ use super::cluster_replies::hex_id;
 use super::connection::uptime_ms;
 use super::process::{operating_system, process, total_memory};
 use super::{Action, Call, Context, REDIS_VERSION, text};
-use crate::ops::export::Progress;
+use crate::config::profile::format_ack_level;
+use crate::state::clients::ExportProgress;
 use crate::state::cluster_view::ClusterState;
 use crate::state::pubsub::ChannelKind;
 use crate::state::replication_lag::LagReport;
@@ -211,7 +212,7 @@ fn replication(lines: &mut Lines, context: &Context, state: &ClusterState) {
         clients.iter().filter_map(|client| Some((client.peer.ip(), client.export_progress()?))).collect();
     lines.add("exports_begun", context.stats.full_syncs.get());
     lines.add("exports", exports.len());
-    for (number, (ip, Progress { port, keys, offset, acknowledged, complete_at: complete })) in
+    for (number, (ip, ExportProgress { port, keys, offset, acknowledged, complete_at: complete })) in
         exports.into_iter().enumerate()
     {
         let (state, acknowledged) = acknowledged.map_or(("copying", 0), |offset| ("online", offset));
@@ -403,7 +404,7 @@ fn primary_replica_row(lines: &mut Lines, report: &LagReport) {
         "prefix={},ack={},groups_led={},in_sync_at_least={},lag_records={},lag_bytes={},lag_ms={},\
          worst_loss_records={records},worst_loss_bytes={bytes},worst_loss_ms={ms},zones={}",
         field_value(&report.prefix),
-        super::keyspace::format_ack_level(report.acknowledgement).replace(' ', "-"),
+        format_ack_level(report.acknowledgement).replace(' ', "-"),
         report.groups_led,
         report.min_in_sync,
         report.lag_records,

@@ -16,8 +16,9 @@ use super::node::{from_catalogue, no_catalogue};
 use super::prefix::{check_new_prefix, pattern_error};
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, ChangeBuilder, bulk, error, integer, lossy};
-use crate::ops::import::Source;
+use crate::config::profile::{format_ack_level, parse_ack_level};
 use crate::ops::lost_writes::LostAction;
+use crate::state::imports::Source;
 
 pub(super) const KEYSPACE: Container = Container {
     name: "keyspace",
@@ -245,7 +246,7 @@ fn primary_replica(mut rest: &[Bytes], current: Option<PrimaryReplica>) -> Resul
         match name.as_str() {
             "ack" => {
                 has_ack = true;
-                (options.acknowledgement, consumed) = parse_ack_level(&rest[1..])?;
+                (options.acknowledgement, consumed) = parse_ack_level(&rest[1..]).map_err(error)?;
                 consumed += 1;
             }
             "durability" if value.eq_ignore_ascii_case(b"durable") => options.relaxed = false,
@@ -379,26 +380,6 @@ fn quorum_promise(options: &Leaderless, copies: usize) -> String {
              {survives}"
         ),
     }
-}
-
-/// Parses `async`, `semi-sync <n>` or `sync`, and returns the number of words consumed.
-pub(crate) fn parse_ack_level(words: &[Bytes]) -> Result<(Acknowledgement, usize), Value> {
-    let invalid = || error("ERR ACK must be one of async, semi-sync <replicas>, sync");
-    let word = words.first().ok_or_else(invalid)?;
-    if word.eq_ignore_ascii_case(b"async") {
-        return Ok((Acknowledgement::Async, 1));
-    }
-    if word.eq_ignore_ascii_case(b"sync") {
-        return Ok((Acknowledgement::Sync, 1));
-    }
-    if !word.eq_ignore_ascii_case(b"semi-sync") {
-        return Err(invalid());
-    }
-    let copies = words.get(1).and_then(|bytes| std::str::from_utf8(bytes).ok()?.parse::<u32>().ok());
-    let copies = copies.filter(|copies| *copies > 0).ok_or_else(|| {
-        error("ERR ACK semi-sync takes the number of replicas besides the primary: at least 1")
-    })?;
-    Ok((Acknowledgement::SemiSync(copies), 2))
 }
 
 fn create(call: &mut Call<'_>) -> Action {
@@ -688,15 +669,6 @@ pub(super) fn default_read_level(policy: &Policy) -> Option<Consistency> {
         Policy::Raft | Policy::PrimaryReplica { .. } => Some(Consistency::Strong),
         Policy::MultiPrimary { .. } => Some(Consistency::Session),
         Policy::Leaderless { .. } => None,
-    }
-}
-
-/// Formats a level as it is written after `ACK`.
-pub(crate) fn format_ack_level(level: Acknowledgement) -> String {
-    match level {
-        Acknowledgement::Async => "async".into(),
-        Acknowledgement::SemiSync(copies) => format!("semi-sync {copies}"),
-        Acknowledgement::Sync => "sync".into(),
     }
 }
 

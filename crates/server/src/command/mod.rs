@@ -6,31 +6,6 @@
 //! Each command is a function and a row in [`COMMANDS`]. A command with subcommands is a [`subcommand`]
 //! table, which also provides `HELP`, the arity checks and `COMMAND INFO`.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
-use consort_core::{NodeId, PartitionId};
-use consort_data::Command;
-use consort_replication::catalogue::{Catalogue, Change};
-use consort_replication::contract::event::SharedNotificationFilter;
-use consort_replication::model::request::Admin;
-use consort_resp::Value;
-
-use crate::base::stats::Stats;
-use crate::config::Config;
-use crate::config::runtime::Settings;
-use crate::state::acl::{Denied, Users};
-use crate::state::availability::AvailabilityLog;
-use crate::state::clients::Clients;
-use crate::state::cluster_view::ClusterView;
-use crate::state::functions;
-use crate::state::functions::Functions;
-use crate::state::link_faults::LinkFaults;
-use crate::state::pubsub::{ChannelKind, Channels};
-use crate::state::scripts::Scripts;
-use crate::state::session::Session;
-use crate::state::tracking::Tracking;
-
 mod acl;
 mod client;
 mod cluster;
@@ -39,13 +14,14 @@ mod config;
 mod connection;
 mod consort;
 mod diagnostics;
-pub(crate) mod explain;
+mod explain;
+mod export;
 mod function;
-pub(crate) mod info;
+pub mod info;
 mod introspection;
-pub(crate) mod keyspace;
+mod keyspace;
 mod node;
-pub(crate) mod prefix;
+pub mod prefix;
 mod process;
 mod pubsub;
 mod script;
@@ -53,110 +29,22 @@ mod subcommand;
 mod tracking;
 
 pub use acl::Edit;
-use cluster_replies::ClusterReplies;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use consort_core::{NodeId, PartitionId};
+use consort_data::Command;
+use consort_replication::catalogue::{Catalogue, Change};
+use consort_replication::model::request::Admin;
+use consort_resp::Value;
+
+use crate::state::session::Session;
+use crate::state::{Context, functions};
 
 /// The Redis version reported to clients, which use it to detect features. redis-py and Jedis require 7.4 for
 /// client-side caching.
 pub const REDIS_VERSION: &str = "7.4.0";
-
-/// The node state available to commands, shared by all connections.
-#[derive(Clone, Debug)]
-pub struct Context {
-    /// The startup configuration.
-    pub config: Arc<Config>,
-    /// The settings that `CONFIG SET` can change.
-    pub settings: Arc<Settings>,
-    pub clients: Arc<Clients>,
-    pub stats: Arc<Stats>,
-    pub cluster: Arc<ClusterView>,
-    pub users: Arc<Users>,
-    /// Faults injected into peer links.
-    pub link_faults: Arc<LinkFaults>,
-    /// The history of keyspace availability, as seen from this node.
-    pub availability: Arc<AvailabilityLog>,
-    /// Imports from external sources.
-    pub imports: Arc<crate::ops::import::Imports>,
-    /// Pub/sub subscriptions.
-    pub channels: Arc<Channels>,
-    /// The keyspace events that shards emit.
-    pub notification_filter: Arc<SharedNotificationFilter>,
-    /// Client-side caching state.
-    pub tracking: Arc<Tracking>,
-    /// The script cache.
-    pub scripts: Arc<Scripts>,
-    /// The cluster's function libraries.
-    pub functions: Arc<Functions>,
-    /// The wall clock time at process start.
-    pub started_ms: u64,
-    /// The monotonic time at process start.
-    pub started: std::time::Instant,
-    /// Random for each process; shown as `run_id` in `INFO`.
-    pub incarnation: u64,
-    cluster_replies: Arc<ClusterReplies>,
-}
-
-impl Context {
-    pub fn new(config: Arc<Config>, cluster: Arc<ClusterView>, incarnation: u64) -> Context {
-        let (notification_filter, clients) = <(Arc<SharedNotificationFilter>, Arc<Clients>)>::default();
-        Context {
-            tracking: Arc::new(Tracking::new(notification_filter.clone(), clients.clone())),
-            settings: Arc::new(Settings::new(&config)),
-            users: Arc::new(Users::new(config.password.as_deref())),
-            config,
-            clients,
-            link_faults: Arc::default(),
-            availability: Arc::default(),
-            imports: Arc::default(),
-            channels: Arc::default(),
-            notification_filter,
-            scripts: Arc::default(),
-            functions: Arc::default(),
-            stats: Arc::default(),
-            cluster,
-            started_ms: crate::base::clock::wall_clock_ms(),
-            started: std::time::Instant::now(),
-            incarnation,
-            cluster_replies: Arc::default(),
-        }
-    }
-}
-
-impl Context {
-    /// Loads the users and passwords from the catalogue.
-    pub fn follow_users(&self, catalogue: &Catalogue) {
-        let before = self.users.version();
-        self.users.load_records(&catalogue.users);
-        let published = catalogue.passwords.values().copied().collect();
-        crate::state::acl::passwords::update(self, |passwords| passwords.published = published);
-        if self.users.version() != before {
-            self.recheck_clients();
-        }
-    }
-
-    /// Closes the connections that the current ACL no longer allows.
-    pub fn recheck_clients(&self) {
-        for client in self.clients.all() {
-            let user = self.users.find(&client.names().user);
-            let is_allowed = |(kind, name): crate::state::pubsub::Topic| {
-                let arguments = [Bytes::from_static(kind.confirmations()[0].as_bytes()), name];
-                let command = Command::lookup(&arguments[0]).expect("known command");
-                match user.as_ref().map(|user| user.permits(command, &arguments)) {
-                    Some(Err(Denied::Channel(_))) => false,
-                    // Losing permission for the command ends `MONITOR`, but not existing subscriptions.
-                    Some(Err(_)) => kind != ChannelKind::Monitor,
-                    _ => true,
-                }
-            };
-            let has_denied_subscription = || {
-                (client.is_subscribed() || client.is_monitor())
-                    && !self.channels.topics_of(client.id).into_iter().all(is_allowed)
-            };
-            if user.is_none() || !client.recheck_login(&self.users) || has_denied_subscription() {
-                client.kill();
-            }
-        }
-    }
-}
 
 /// The connection's next step after a command of kind `Server`.
 #[derive(Debug, PartialEq)]
@@ -188,7 +76,7 @@ pub enum Action {
     /// `NODE UPGRADE`: asks every member for its version.
     Upgrade(crate::ops::upgrade::Upgrade),
     /// Broadcast a script cache change to the other nodes, then send this reply.
-    Scripts(crate::state::scripts::exchange::Request, Value),
+    Scripts(crate::peer::script_exchange::Request, Value),
     /// `CLIENT SESSION TOKEN`.
     SessionToken,
     /// `KEYSPACE LOST`: query every node.
@@ -208,7 +96,7 @@ pub enum Action {
         node: NodeId,
     },
     /// `KEYSPACE IMPORT ... FROM`: run the import.
-    Import(Arc<crate::ops::import::Import>),
+    Import(Arc<crate::state::imports::Import>),
     /// `PSYNC`: stop taking commands and stream keys and their changes to the client.
     Export(crate::ops::export::RedisReplica),
     /// `CLUSTER COUNTKEYSINSLOT` and `GETKEYSINSLOT`, served from the local replica. Without one, the reply
@@ -305,19 +193,19 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("memory", diagnostics::memory),
     ("node", node::node),
     ("ping", connection::ping),
-    ("psync", crate::ops::export::psync),
+    ("psync", export::psync),
     ("pubsub", pubsub::pubsub),
     ("quit", connection::quit),
     ("readonly", connection::readonly),
     ("readwrite", connection::readwrite),
-    ("replconf", crate::ops::export::replconf),
+    ("replconf", export::replconf),
     ("reset", connection::reset),
     ("role", connection::role),
     ("script", script::script),
     ("select", connection::select),
     ("shutdown", connection::shutdown),
     ("slowlog", diagnostics::slowlog),
-    ("sync", crate::ops::export::psync),
+    ("sync", export::psync),
     ("time", connection::time),
 ];
 
@@ -340,8 +228,7 @@ const CONTAINERS: &[&subcommand::Container] = &[
     &script::SCRIPT,
 ];
 
-/// Runs a command of kind `Server`. The caller has checked the arity and, with [`needs_authentication`],
-/// authentication.
+/// Runs a command of kind `Server`. The caller has checked the arity and authentication.
 pub fn run(
     command: &'static Command,
     arguments: &[Bytes],
@@ -352,11 +239,6 @@ pub fn run(
         Some((_, run)) => run(&mut Call { arguments, session, context }),
         None => error(format!("ERR command '{}' is not a server command", command.name)).into(),
     }
-}
-
-/// Whether the command is refused with [`NO_AUTHENTICATION`] on an unauthenticated connection.
-pub fn needs_authentication(command: &Command) -> bool {
-    !matches!(command.name, "auth" | "hello" | "quit" | "reset")
 }
 
 /// The reply to an unauthenticated connection.

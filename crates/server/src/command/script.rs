@@ -4,8 +4,8 @@ use consort_resp::Value;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, syntax_error};
-use crate::state::scripts::exchange::Request;
-use crate::state::scripts::{Origin, exchange};
+use crate::peer::script_exchange::{self, Request};
+use crate::state::scripts::Origin;
 
 pub(super) const SCRIPT: Container = Container {
     name: "script",
@@ -54,5 +54,5 @@ fn load(call: &mut Call<'_>) -> Action {
 }
 
 fn broadcast(call: &Call<'_>, update: Request, reply: Value) -> Action {
-    if exchange::is_enabled(call.context) { Action::Scripts(update, reply) } else { reply.into() }
+    if script_exchange::is_enabled(call.context) { Action::Scripts(update, reply) } else { reply.into() }
 }

@@ -13,17 +13,21 @@ use std::time::Duration;
 
 use crate::config::profile::Profile;
 
-pub mod field;
+pub(crate) mod field;
 mod load;
 mod nodes;
-pub mod profile;
-pub mod redact;
-pub mod runtime;
-pub mod units;
+pub(crate) mod profile;
+pub(crate) mod redact;
+pub(crate) mod runtime;
+pub(crate) mod units;
 mod validate;
 
 pub use load::{ConfigError, Loaded, Sources, load};
-pub use nodes::MAX_WEIGHT;
+pub(crate) use nodes::MAX_WEIGHT;
+
+/// The idle time after which a client is probed, as with Redis's `tcp-keepalive`. Otherwise a blocked client
+/// whose machine has vanished would wait forever, and be handed elements.
+pub(crate) const KEEPALIVE: Duration = Duration::from_secs(300);
 
 /// A host name or IP address, and a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -26,9 +26,9 @@ impl Profile {
         let to_rule_value = |name: String| name.to_ascii_lowercase().replace(' ', ":");
         let consistency =
             self.consistency.map(|level| format!("consistency={}", to_rule_value(level.name())));
-        let acknowledgement = self.acknowledgement.map(|acknowledgement| {
-            format!("ack={}", to_rule_value(crate::command::keyspace::format_ack_level(acknowledgement)))
-        });
+        let acknowledgement = self
+            .acknowledgement
+            .map(|acknowledgement| format!("ack={}", to_rule_value(format_ack_level(acknowledgement))));
         let read = self.quorum.read.map(|level| format!("r={}", to_rule_value(level.name())));
         let write = self.quorum.write.map(|level| format!("w={}", to_rule_value(level.name())));
         [consistency, acknowledgement, read, write].into_iter().flatten()
@@ -65,7 +65,7 @@ impl Profile {
                 }
             },
             "ack" if is_default => self.acknowledgement = None,
-            "ack" => match crate::command::keyspace::parse_ack_level(&rules) {
+            "ack" => match parse_ack_level(&rules) {
                 Ok((acknowledgement, consumed)) if consumed == rules.len() => {
                     self.acknowledgement = Some(acknowledgement)
                 }
@@ -88,5 +88,34 @@ impl Profile {
                 write: self.quorum.write.or(other.quorum.write),
             },
         }
+    }
+}
+
+/// Parses `async`, `semi-sync <n>` or `sync`, and returns the number of words consumed.
+pub fn parse_ack_level(words: &[Bytes]) -> Result<(Acknowledgement, usize), &'static str> {
+    let invalid = "ERR ACK must be one of async, semi-sync <replicas>, sync";
+    let word = words.first().ok_or(invalid)?;
+    if word.eq_ignore_ascii_case(b"async") {
+        return Ok((Acknowledgement::Async, 1));
+    }
+    if word.eq_ignore_ascii_case(b"sync") {
+        return Ok((Acknowledgement::Sync, 1));
+    }
+    if !word.eq_ignore_ascii_case(b"semi-sync") {
+        return Err(invalid);
+    }
+    let copies = words.get(1).and_then(|bytes| std::str::from_utf8(bytes).ok()?.parse::<u32>().ok());
+    let copies = copies
+        .filter(|copies| *copies > 0)
+        .ok_or("ERR ACK semi-sync takes the number of replicas besides the primary: at least 1")?;
+    Ok((Acknowledgement::SemiSync(copies), 2))
+}
+
+/// Formats a level as it is written after `ACK`.
+pub fn format_ack_level(level: Acknowledgement) -> String {
+    match level {
+        Acknowledgement::Async => "async".into(),
+        Acknowledgement::SemiSync(copies) => format!("semi-sync {copies}"),
+        Acknowledgement::Sync => "sync".into(),
     }
 }

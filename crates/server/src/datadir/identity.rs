@@ -212,15 +212,6 @@ pub struct FoundingParams {
 }
 
 impl FoundingParams {
-    pub fn from_config(config: &Config) -> FoundingParams {
-        FoundingParams {
-            cluster: config.cluster.clone(),
-            partitions: config.partitions,
-            replication_factor: config.replication_factor as u32,
-            nodes: founders(config),
-        }
-    }
-
     /// Checks that two nodes have the same parameters.
     ///
     /// # Errors
@@ -386,8 +377,7 @@ mod tests {
     #[test]
     fn founding_parameters_are_compared_field_by_field() {
         let config = crate::testing::three_nodes();
-        let ours = FoundingParams::from_config(&config);
-        assert_eq!(Identity::new(&config, NodeId(1), 5).founding_params(), ours);
+        let ours = Identity::new(&config, NodeId(1), 5).founding_params();
         assert_eq!(ours.check_same(&ours), Ok(()));
         let mut theirs = ours.clone();
         theirs.nodes.pop();

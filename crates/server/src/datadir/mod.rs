@@ -1,9 +1,40 @@
 //! The node's data folder: its identity and the small files beside the logs.
 
-pub(crate) mod catalogue_checkpoint;
-pub(crate) mod format;
+pub mod catalogue_checkpoint;
+pub mod format;
 pub mod identity;
-pub(crate) mod rebuild;
+pub mod rebuild;
 pub mod roster;
-pub(crate) mod shard_marker;
-pub(crate) mod unclean_shutdown;
+pub mod shard_marker;
+pub mod unclean_shutdown;
+pub mod version;
+
+use std::path::{Path, PathBuf};
+
+use consort_replication::Placement;
+use consort_storage::FolderLock;
+
+use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
+use crate::datadir::identity::Identity;
+use crate::datadir::roster::Roster;
+
+/// An open data folder.
+#[derive(Debug)]
+pub struct DataFolder {
+    pub identity: Identity,
+    /// The known peers.
+    pub roster: Roster,
+    /// The cluster's initial placement, if this node is a founder.
+    pub founding: Option<Placement>,
+    /// The number of times the node may have lost unsynced writes ([`crate::datadir::unclean_shutdown`]).
+    pub losses: u64,
+    /// The last catalogue that the node applied.
+    pub checkpoint: CatalogueCheckpoint,
+    /// Keeps other processes out of the folder.
+    pub lock: FolderLock,
+}
+
+/// The folder that holds a worker's log and snapshots.
+pub fn shard_folder(data: &Path, index: usize) -> PathBuf {
+    data.join(format!("shard-{index}"))
+}

@@ -5,26 +5,14 @@
 //! - An admitted rebuild moves the old files to `before-rebuild-<new id>`, which is itself a data folder. It
 //!   is deleted when the new copies are complete, or when the disk has no room for both.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 use std::{fs, io};
-
-use consort_core::PartitionId;
-
-use crate::node::Node;
-use crate::state::cluster_view::ClusterState;
-use crate::state::copies;
 
 const UNREPLICATED: &str = "unreplicated";
 const OLD_FILES: &str = "before-rebuild-";
-/// A write that no other replica holds after this long is recorded on disk.
-const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Assumes that a folder last used by the first release has unreplicated writes, until [`watch`] finds
-/// otherwise.
+/// Assumes that a folder last used by the first release has unreplicated writes, until the running node
+/// finds otherwise.
 ///
 /// # Errors
 /// Fails if the folder cannot be written.
@@ -110,63 +98,13 @@ fn entries(folder: &Path, matches: impl Fn(&str) -> bool) -> io::Result<Vec<Path
     Ok(found)
 }
 
-/// Maintains both safeguards for as long as it is awaited.
-pub async fn watch(node: &Arc<Node>) {
-    let data = &node.context.config.data;
-    let mut old_files = entries(data, |name| name.starts_with(OLD_FILES)).unwrap_or_default();
-    let mut written = BTreeMap::new();
-    loop {
-        tokio::time::sleep(INTERVAL).await;
-        let state = node.context.cluster.state();
-        let unreplicated = has_unreplicated(&state, &written);
-        written = own_writes(&state);
-        let is_full = node.context.stats.full_logs.get() != 0;
-        let is_done = !old_files.is_empty() && (is_full || is_rebuilt(node, &state));
-        let (data, obsolete) =
-            (data.clone(), if is_done { std::mem::take(&mut old_files) } else { Vec::new() });
-        let write = move || {
-            record_unreplicated(&data, unreplicated);
-            for folder in obsolete {
-                match fs::remove_dir_all(&folder) {
-                    Ok(()) if is_full => {
-                        tracing::warn!("the disk is full: deleted the files from before the rebuild")
-                    }
-                    Ok(()) => tracing::info!("the rebuild is done: deleted the old files"),
-                    Err(error) => {
-                        tracing::warn!(%error, folder = %folder.display(), "cannot delete old files")
-                    }
-                }
-            }
-        };
-        let _ = tokio::task::spawn_blocking(write).await;
-    }
+/// The folders that hold the files from before a rebuild.
+pub fn old_files(data: &Path) -> Vec<PathBuf> {
+    entries(data, |name| name.starts_with(OLD_FILES)).unwrap_or_default()
 }
 
-/// Records whether the stopped node holds the only copy of some writes.
-pub fn record_stop(node: &Node) {
-    let state = node.context.cluster.state();
-    record_unreplicated(&node.context.config.data, has_unreplicated(&state, &own_writes(&state)));
-}
-
-fn own_writes(state: &ClusterState) -> BTreeMap<PartitionId, u64> {
-    state.groups.iter().filter_map(|(group, status)| Some((*group, status.merged()?.written))).collect()
-}
-
-/// Whether any of the `written` writes are on no other replica. `None` until all local replicas are open.
-fn has_unreplicated(state: &ClusterState, written: &BTreeMap<PartitionId, u64>) -> Option<bool> {
-    let mut is_known = true;
-    let groups = copies::catalogue(state)?.replica_sets.iter();
-    for (group, _) in groups.filter(|(_, group)| group.members.contains_key(&state.myself)) {
-        match (state.groups.get(group).and_then(|status| status.merged()), written.get(group)) {
-            (Some(merged), Some(written)) if merged.replicated < *written => return Some(true),
-            (Some(_), Some(_)) => {}
-            _ => is_known = false,
-        }
-    }
-    is_known.then_some(false)
-}
-
-fn record_unreplicated(data: &Path, unreplicated: Option<bool>) {
+/// Creates or removes the marker. `None` leaves it as it is.
+pub fn record_unreplicated(data: &Path, unreplicated: Option<bool>) {
     let path = data.join(UNREPLICATED);
     let recorded = match unreplicated.filter(|unreplicated| *unreplicated != path.exists()) {
         Some(true) => create_marker(data),
@@ -176,18 +114,6 @@ fn record_unreplicated(data: &Path, unreplicated: Option<bool>) {
     if let Err(error) = recorded {
         tracing::warn!(%error, file = %path.display(), "cannot record whether all writes are replicated");
     }
-}
-
-/// Whether this node's copies are complete and no group still depends on a replaced node.
-fn is_rebuilt(node: &Node, state: &ClusterState) -> bool {
-    let current = node.startup_epoch.load(Ordering::Acquire);
-    let Some(catalogue) = copies::catalogue(state).filter(|known| known.epoch >= current) else {
-        return false;
-    };
-    let moves = copies::moves(state, catalogue);
-    let mut sources = moves.iter().flat_map(|pending| &pending.from);
-    copies::incomplete_at(state.myself, &moves, catalogue).is_empty()
-        && sources.all(|source| catalogue.members.contains_key(source))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 use crate::datadir::identity::{Identity, hexadecimal, replace_file};
-use crate::node::shard_folder;
+use crate::datadir::shard_folder;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Marker {

@@ -2,15 +2,16 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::base::clock::monotonic_ms;
 use crate::base::preauth::PreAuthLimiter;
-use crate::config::Address;
-use crate::node::{Node, Workers};
+use crate::config::{Address, KEEPALIVE};
+use crate::node::workers::Workers;
+use crate::state::Shared;
+use crate::worker::inbox::Accepted;
 
 /// The listen backlog.
 const BACKLOG: u32 = 1024;
@@ -46,7 +47,7 @@ fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Accepts clients and peers until cancelled.
-pub async fn accept(node: &Arc<Node>, workers: &mut Workers, clients: &TcpListener, peers: &TcpListener) {
+pub async fn accept(node: &Shared, workers: &mut Workers, clients: &TcpListener, peers: &TcpListener) {
     let mut preauth = PreAuthLimiter::default();
     let mut was_failing = false;
     loop {
@@ -55,7 +56,7 @@ pub async fn accept(node: &Arc<Node>, workers: &mut Workers, clients: &TcpListen
             accepted = peers.accept() => accepted.map(|(stream, _)| {
                 let Some(permit) = preauth.admit() else { return };
                 match stream.into_std() {
-                    Ok(stream) => workers.assign_peer(stream, permit),
+                    Ok(stream) => workers.assign(Accepted::Peer(stream, permit)),
                     Err(error) => tracing::warn!(%error, "lost a peer connection while accepting it"),
                 }
             }),
@@ -70,11 +71,7 @@ pub async fn accept(node: &Arc<Node>, workers: &mut Workers, clients: &TcpListen
     }
 }
 
-/// The idle time after which a client is probed, as with Redis's `tcp-keepalive`. Otherwise a blocked client
-/// whose machine has vanished would wait forever, and be handed elements.
-pub const KEEPALIVE: Duration = Duration::from_secs(300);
-
-fn accept_client(node: &Node, workers: &mut Workers, stream: TcpStream, peer: SocketAddr) {
+fn accept_client(node: &Shared, workers: &mut Workers, stream: TcpStream, peer: SocketAddr) {
     let context = &node.context;
     context.stats.connections_received.add(1);
     if context.clients.len() as u64 >= context.settings.max_clients.get() {
@@ -91,7 +88,7 @@ fn accept_client(node: &Node, workers: &mut Workers, stream: TcpStream, peer: So
     match prepared.and_then(|local| stream.into_std().map(|stream| (local, stream))) {
         Ok((local, stream)) => {
             let session = context.clients.register(peer, local, &context.users);
-            workers.assign_client(stream, session);
+            workers.assign(Accepted::Client(stream, Box::new(session)));
         }
         Err(error) => tracing::debug!(%error, "client disconnected before it was served"),
     }
@@ -101,7 +98,7 @@ fn accept_client(node: &Node, workers: &mut Workers, stream: TcpStream, peer: So
 const SAMPLES_PER_AVAILABILITY_CHECK: u32 = 5;
 
 /// Samples the counters and closes idle connections until cancelled.
-pub async fn run_housekeeping(node: &Arc<Node>) {
+pub async fn run_housekeeping(node: &Shared) {
     let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for count in 0u32.. {

@@ -18,25 +18,23 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
 use consort_core::{PartitionId, Time};
-use consort_data::Command;
 use consort_data::rdb::{Dumped, Snapshot};
 use consort_replication::client::export::{Export, Step};
 use consort_replication::{Placement, Reply};
-use consort_resp::{Limits, RequestDecoder, Value, encode_request};
+use consort_resp::{Limits, RequestDecoder, encode_request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::task::JoinSet;
 
 use crate::base::random;
-use crate::command::{Action, Call};
+use crate::ops::catalogue::confirmed_catalogue;
 use crate::state::acl::User;
-use crate::state::clients::Client;
+use crate::state::clients::{Client, ExportProgress};
+use crate::state::session::ReplconfOptions;
 use crate::worker::Worker;
 
 /// No values are requested while this many bytes are unsent.
 const UNSENT_BYTES: usize = 1 << 20;
-/// The maximum number of Redis replicas per node.
-const MAX_REPLICAS: usize = 8;
 /// How often the catalogue is confirmed, to discover new groups.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between pings to an idle replica.
@@ -46,85 +44,19 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of offsets awaiting acknowledgement.
 const MAX_UNACKNOWLEDGED: usize = 1000;
 
-/// The options that a replica has sent with `REPLCONF`.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct ReplconfOptions {
-    port: u16,
-    supports_eof: bool,
-    wants_only_snapshot: bool,
-}
-
 /// A replica to be served once its earlier commands are answered.
 #[derive(Debug, PartialEq)]
 pub struct RedisReplica {
-    options: ReplconfOptions,
+    pub options: ReplconfOptions,
     /// Whether it sent `PSYNC` rather than `SYNC`.
-    wants_offset: bool,
-    user: Arc<User>,
+    pub wants_offset: bool,
+    pub user: Arc<User>,
     /// The key patterns that the user may read.
-    patterns: Vec<Bytes>,
+    pub patterns: Vec<Bytes>,
 }
 
-/// A replica's progress, for `INFO`.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Progress {
-    /// The replica's listening port.
-    pub port: u16,
-    /// The number of values and deletions sent.
-    pub keys: u64,
-    /// The command bytes sent, and how many are acknowledged (`None` until the snapshot is loaded).
-    pub offset: u64,
-    pub acknowledged: Option<u64>,
-    /// The replica has every write that was acknowledged before this time.
-    pub complete_at: Option<Instant>,
-}
-
-/// `REPLCONF option value ...`
-pub(crate) fn replconf(call: &mut Call<'_>) -> Action {
-    for pair in call.arguments[1..].chunks(2) {
-        let [option, value] = pair else { return Value::error("ERR syntax error").into() };
-        let options = &mut call.session.greeting;
-        match (&option.to_ascii_lowercase()[..], number(value)) {
-            (b"listening-port", Some(port @ ..=0xffff)) => options.port = port as u16,
-            (b"capa", _) => options.supports_eof |= value.eq_ignore_ascii_case(b"eof"),
-            (b"rdb-only", Some(only @ (0 | 1))) => options.wants_only_snapshot = only == 1,
-            (b"ip-address" | b"version", _) => {}
-            _ => {
-                let option = String::from_utf8_lossy(&option[..option.len().min(64)]);
-                return Value::error(format!("ERR Unrecognized REPLCONF option or value: {option}")).into();
-            }
-        }
-    }
-    Value::OK.into()
-}
-
-/// `SYNC` and `PSYNC replicationid offset`. The arguments are ignored.
-pub(crate) fn psync(call: &mut Call<'_>) -> Action {
-    let (options, user) = (call.session.greeting, call.session.user.clone());
-    let command = Command::lookup(&call.arguments[0]).expect("dispatch already looked up the command");
-    let patterns = user.readable_patterns(command, call.arguments);
-    let replica_count =
-        call.context.clients.all().iter().filter(|client| client.export_progress().is_some()).count();
-    let refusal = if !options.supports_eof {
-        "the snapshot length is not known in advance: send REPLCONF capa eof first".into()
-    } else if patterns.is_empty() {
-        // The replica would discard all its data and get nothing.
-        "a replica receives the keys that its user may read, and this user may read none".into()
-    } else if replica_count >= MAX_REPLICAS {
-        format!("this node already has {MAX_REPLICAS} replicas")
-    } else {
-        call.session.client.set_export_progress(Progress { port: options.port, ..Progress::default() });
-        return Action::Export(RedisReplica {
-            options,
-            wants_offset: call.arguments.len() > 1,
-            user,
-            patterns,
-        });
-    };
-    Value::error(format!("ERR {refusal}")).into()
-}
-
-fn number(digits: &[u8]) -> Option<u64> {
+/// Parses a decimal port or offset.
+pub fn number(digits: &[u8]) -> Option<u64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
@@ -163,7 +95,7 @@ pub async fn serve(
 async fn confirmed_placement(worker: Rc<Worker>, pause: Duration) -> Result<(Arc<Placement>, Time), String> {
     tokio::time::sleep(pause).await;
     let at = worker.node.clock.now().time;
-    worker.confirmed_catalogue().await?;
+    confirmed_catalogue(&worker).await?;
     Ok((worker.node.context.cluster.state().placement.clone(), at))
 }
 
@@ -280,7 +212,7 @@ struct Stream {
     keys_end: u64,
     /// A replica that has reached an offset has every write acknowledged before the paired time.
     checkpoints: VecDeque<(u64, Instant)>,
-    progress: Progress,
+    progress: ExportProgress,
 }
 
 impl Stream {
@@ -293,7 +225,7 @@ impl Stream {
         }
         unsent.extend_from_slice(format!("$EOF:{eof_marker}\r\n").as_bytes());
         let snapshot = Some(Snapshot::begin(&mut unsent));
-        let progress = Progress { port: replica.options.port, ..Progress::default() };
+        let progress = ExportProgress { port: replica.options.port, ..ExportProgress::default() };
         let (held_back, checkpoints) = Default::default();
         Stream { unsent, snapshot, eof_marker, held_back, keys_end: 0, checkpoints, progress }
     }

@@ -19,6 +19,7 @@ use consort_replication::catalogue::{Catalogue, Change, Refusal, Target};
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
 
+use crate::ops::catalogue::{change_catalogue, confirmed_catalogue};
 use crate::worker::Worker;
 
 /// How long a live node may take to report the peers that it has heard from.
@@ -29,7 +30,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// Returns the prefixed error text for the client, which names any groups that were not failed over.
 pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<(), String> {
-    let catalogue = worker.confirmed_catalogue().await?;
+    let catalogue = confirmed_catalogue(worker).await?;
     let name = |id: &NodeId| match catalogue.members.get(id) {
         Some(member) => member.name.clone(),
         None => format!("{:016x}", id.0),
@@ -83,7 +84,7 @@ pub async fn run(worker: &Rc<Worker>, prefix: &Bytes, node: NodeId) -> Result<()
         true => Ok(failover.clone()),
         false => Err("TRYAGAIN the catalogue has changed meanwhile, nothing was done".into()),
     };
-    worker.change_catalogue(&if_unchanged).await?;
+    change_catalogue(worker, &if_unchanged).await?;
     let mut skipped = Vec::new();
     if !incomplete_slots.is_empty() {
         skipped.push(format!(

@@ -13,8 +13,8 @@ use consort_data::{Command, KeyLocator};
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
 
-use crate::ops::partial;
 use crate::worker::Worker;
+use crate::worker::partial;
 
 /// Replayed writes are removed from the list in batches of this size, because each removal rewrites the rest
 /// of the list.

@@ -1,10 +1,12 @@
-//! Operations that span several requests or nodes.
+//! Operations that span several requests or nodes, run as tasks on a worker.
 
-pub(crate) mod export;
-pub(crate) mod force_failover;
-pub(crate) mod import;
+pub mod acl;
+pub mod admit;
+pub mod catalogue;
+pub mod export;
+pub mod force_failover;
+pub mod import;
 pub mod lost_writes;
-pub(crate) mod partial;
-pub(crate) mod prefix_scan;
-pub(crate) mod session_token;
-pub(crate) mod upgrade;
+pub mod prefix_scan;
+pub mod session_token;
+pub mod upgrade;

@@ -20,7 +20,8 @@ use consort_replication::model::request::{Call, Reply};
 use consort_resp::Value;
 
 use crate::base::planted;
-use crate::ops::partial::failed_after;
+use crate::ops::catalogue::{change_catalogue, confirmed_catalogue, wait_until_applied, wait_until_counted};
+use crate::worker::partial::failed_after;
 use crate::worker::{Routed, Worker};
 
 /// Keys examined per `SCAN` call.
@@ -45,12 +46,12 @@ pub async fn change(
 ) -> Result<(), String> {
     let mut deleted = 0;
     if !prefix_of(change).is_empty() {
-        worker.confirmed_catalogue().await?;
+        confirmed_catalogue(worker).await?;
     }
     let enclosing =
         KeyLocator::keyspace_of(&*worker.node.context.cluster.state().placement, prefix_of(change));
     let done = match prepare(worker, change, enclosing, &mut deleted).await {
-        Ok(()) => worker.change_catalogue(build_change).await,
+        Ok(()) => change_catalogue(worker, build_change).await,
         Err(reason) => Err(reason),
     };
     let catalogue = done.map_err(|reason| match deleted {
@@ -62,10 +63,10 @@ pub async fn change(
     }
     // Keyspace notifications are emitted by each key's leader, so every node needs the new filter.
     if changes_keyspaces(change) || matches!(change, Change::NotificationFilter(_)) {
-        worker.wait_until_applied(catalogue.epoch).await;
+        wait_until_applied(worker, catalogue.epoch).await;
     }
     let Change::CreateKeyspace { prefix, policy, .. } = change else { return Ok(()) };
-    worker.wait_until_counted(prefix).await;
+    wait_until_counted(worker, prefix).await;
     let hidden = match await_pending_writes(worker, enclosing).await {
         Ok(()) => find_hidden_key(worker, &catalogue, enclosing, prefix, policy).await,
         Err(reason) => Err(reason),
@@ -153,7 +154,7 @@ async fn prepare(
                 for batch in keys.chunks(DELETE_BATCH) {
                     // Recheck the catalogue: a nested keyspace may have been created, whose keys must stay,
                     // or this one may have been dropped and recreated.
-                    let catalogue = worker.confirmed_catalogue().await?;
+                    let catalogue = confirmed_catalogue(worker).await?;
                     if since(&catalogue) != Some(dropped) {
                         return Err("ERR the keyspace was dropped concurrently".into());
                     }

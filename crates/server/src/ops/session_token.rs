@@ -11,7 +11,6 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::PartitionId;
 use consort_data::crdt::VersionVector;
-use consort_replication::Placement;
 use consort_replication::client::session::SessionHistory;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Admin, Call, Reply};
@@ -53,29 +52,6 @@ pub struct Token {
     pub keyspaces: u16,
     /// The session position in each group.
     pub positions: BTreeMap<PartitionId, SessionPosition>,
-}
-
-/// The placement that a resumed session has seen. A node with an older one would look for its keys in the
-/// wrong groups.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ResumedAt {
-    partitions: u32,
-    keyspaces: u16,
-}
-
-impl ResumedAt {
-    /// The later of this and the token's placement.
-    pub fn advanced_to(self, token: &Token) -> ResumedAt {
-        ResumedAt {
-            partitions: self.partitions.max(token.partition_count),
-            keyspaces: self.keyspaces.max(token.keyspaces),
-        }
-    }
-
-    /// Whether `placement` is at least as recent.
-    pub fn is_covered_by(self, placement: &Placement) -> bool {
-        self.partitions <= placement.partition_count() && self.keyspaces <= placement.keyspaces_numbered
-    }
 }
 
 /// Decodes a token. Returns `None` if it is malformed or was not made with `key`.

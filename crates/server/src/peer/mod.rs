@@ -1,4 +1,26 @@
-//! Links to other nodes.
+//! Communication with other nodes: the handshake, the links, and the protocols that bypass the shards.
 
-pub(crate) mod handshake;
-pub(crate) mod link;
+pub mod frame;
+pub mod handshake;
+pub mod join;
+pub mod link;
+pub mod script_exchange;
+
+use std::sync::Arc;
+
+use consort_core::NodeId;
+use consort_replication::contract::wire::Message;
+
+use crate::peer::link::Peers;
+use crate::state::Shared;
+use crate::state::pubsub::Publication;
+
+/// The local end of the links, which receives everything that peers send. The worker implements it.
+pub trait Sink: 'static {
+    fn node(&self) -> &Arc<Shared>;
+    fn peers(&self) -> &Peers;
+    fn on_message(&self, from: NodeId, incarnation: u64, message: Message);
+    fn on_publication(&self, publication: &Publication);
+    /// A connection to or from this peer broke.
+    fn on_peer_lost(&self, peer: NodeId);
+}

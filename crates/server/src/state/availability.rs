@@ -6,9 +6,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
-use consort_replication::catalogue::{Answer, Catalogue};
+use consort_replication::catalogue::{Answer, Catalogue, Explanation, Fault, Side, explain_with_leaders};
 
-use crate::command::explain::local_availability;
 use crate::state::cluster_view::ClusterState;
 
 /// The number of events retained.
@@ -157,4 +156,44 @@ impl Inner {
         }
         self.events.push_back(Event { at_ms, text });
     }
+}
+
+/// Explains a keyspace, using the leaders observed by this node.
+pub fn explain(
+    catalogue: &Catalogue,
+    state: &ClusterState,
+    prefix: &[u8],
+    fault: &Fault,
+) -> Option<Explanation> {
+    explain_with_leaders(catalogue, prefix, fault, &|partition| state.observed_leader(partition))
+}
+
+/// The current fault as seen from this node, and its description.
+pub fn current_fault(catalogue: &Catalogue, state: &ClusterState) -> (Fault, String) {
+    let down: BTreeSet<NodeId> = state.unreachable().map(|(node, _)| node).collect();
+    match down.is_empty() {
+        true => (Fault::None, "none: all nodes can be reached from here".into()),
+        false => {
+            let names: Vec<&str> = down.iter().map(|node| name(catalogue, *node)).collect();
+            let text = format!("now: {} cannot be reached from here", names.join(", "));
+            (Fault::Down(down), text)
+        }
+    }
+}
+
+/// Each keyspace's availability on this node's side of the current fault.
+pub fn local_availability<'a>(
+    catalogue: &'a Catalogue,
+    state: &ClusterState,
+) -> impl Iterator<Item = (&'a bytes::Bytes, Side)> {
+    let (fault, _) = current_fault(catalogue, state);
+    catalogue.keyspaces.keys().filter_map(move |prefix| {
+        let side = explain(catalogue, state, prefix, &fault)?.sides.into_iter().next()?;
+        Some((prefix, side))
+    })
+}
+
+/// A member's name, for messages.
+pub fn name(catalogue: &Catalogue, node: NodeId) -> &str {
+    catalogue.members.get(&node).map_or("?", |member| member.name.as_str())
 }

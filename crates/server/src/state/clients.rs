@@ -12,7 +12,6 @@ use consort_resp::Protocol;
 use tokio::sync::Notify;
 
 use crate::base::clock::monotonic_ms;
-use crate::ops::export::Progress;
 use crate::state::acl::{Credential, DEFAULT, Users};
 use crate::state::session::Session;
 
@@ -84,7 +83,7 @@ pub struct Client {
     /// Whether a long-running command is in progress.
     waiting: AtomicBool,
     /// The export progress, if the client is a Redis replica.
-    export_progress: Mutex<Option<Progress>>,
+    export_progress: Mutex<Option<ExportProgress>>,
 }
 
 /// How `CLIENT UNBLOCK` ends a wait.
@@ -138,12 +137,12 @@ impl Client {
     }
 
     /// The export progress, if the client is a Redis replica (`PSYNC`).
-    pub(crate) fn export_progress(&self) -> Option<Progress> {
+    pub(crate) fn export_progress(&self) -> Option<ExportProgress> {
         *lock(&self.export_progress)
     }
 
     /// Marks the client as a Redis replica and records its progress.
-    pub(crate) fn set_export_progress(&self, progress: Progress) {
+    pub(crate) fn set_export_progress(&self, progress: ExportProgress) {
         *lock(&self.export_progress) = Some(progress);
     }
 
@@ -378,6 +377,20 @@ impl Clients {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+}
+
+/// A Redis replica's progress, for `INFO`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ExportProgress {
+    /// The replica's listening port.
+    pub port: u16,
+    /// The number of values and deletions sent.
+    pub keys: u64,
+    /// The command bytes sent, and how many are acknowledged (`None` until the snapshot is loaded).
+    pub offset: u64,
+    pub acknowledged: Option<u64>,
+    /// The replica has every write that was acknowledged before this time.
+    pub complete_at: Option<std::time::Instant>,
 }
 
 #[cfg(test)]

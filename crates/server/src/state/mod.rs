@@ -1,16 +1,22 @@
-//! State that a node's threads share.
+//! State that a node's threads share. [`Shared`] is the root; nothing here opens a socket or starts a task.
 
 pub mod acl;
 pub mod availability;
 pub mod clients;
 pub mod cluster_view;
-pub(crate) mod copies;
+mod context;
+pub mod copies;
 pub mod functions;
+pub mod imports;
 pub mod link_faults;
-pub(crate) mod monitor;
-pub(crate) mod publish;
+pub mod monitor;
+pub mod publish;
 pub mod pubsub;
 pub mod replication_lag;
 pub mod scripts;
 pub mod session;
+mod shared;
 pub mod tracking;
+
+pub use context::{ClusterReplies, Context};
+pub use shared::{Shared, or_fail};

@@ -7,14 +7,13 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use consort_data::Command;
 use consort_raft::group::Acknowledgement;
+use consort_replication::Placement;
 use consort_replication::client::session::SessionRouter;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::replica_set::Quorum;
 use consort_resp::Protocol;
 
 use crate::config::profile::Profile;
-use crate::ops::export::ReplconfOptions;
-use crate::ops::session_token::ResumedAt;
 use crate::state::acl::{Credential, DEFAULT, User, Users};
 use crate::state::clients::{Client, Clients};
 use crate::state::tracking::TrackingState;
@@ -85,7 +84,7 @@ pub struct Session {
     /// The `CLIENT TRACKING` state.
     pub tracking: Option<TrackingState>,
     /// What the client has announced about itself as a replica.
-    pub greeting: ReplconfOptions,
+    pub replconf: ReplconfOptions,
     clients: Arc<Clients>,
 }
 
@@ -107,7 +106,7 @@ impl Session {
             router: SessionRouter::default(),
             resumed_at: None,
             tracking: None,
-            greeting: ReplconfOptions::default(),
+            replconf: ReplconfOptions::default(),
             clients,
         }
     }
@@ -257,4 +256,32 @@ impl Drop for Session {
     fn drop(&mut self) {
         self.clients.remove(self.client.id);
     }
+}
+
+/// The placement that a resumed session has seen. A node with an older one would look for its keys in the
+/// wrong groups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ResumedAt {
+    partitions: u32,
+    keyspaces: u16,
+}
+
+impl ResumedAt {
+    /// The later of this and a token's placement.
+    pub fn advanced_to(self, partitions: u32, keyspaces: u16) -> ResumedAt {
+        ResumedAt { partitions: self.partitions.max(partitions), keyspaces: self.keyspaces.max(keyspaces) }
+    }
+
+    /// Whether `placement` is at least as recent.
+    pub fn is_covered_by(self, placement: &Placement) -> bool {
+        self.partitions <= placement.partition_count() && self.keyspaces <= placement.keyspaces_numbered
+    }
+}
+
+/// The options that a replica has sent with `REPLCONF`.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct ReplconfOptions {
+    pub port: u16,
+    pub supports_eof: bool,
+    pub wants_only_snapshot: bool,
 }

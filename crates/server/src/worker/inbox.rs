@@ -4,7 +4,7 @@
 //! worker takes everything at once.
 
 use std::net::TcpStream;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard};
 
 use consort_core::PartitionId;
 use consort_replication::contract::Input;
@@ -13,7 +13,6 @@ use consort_replication::model::request::{Reply, Request};
 use tokio::sync::Notify;
 
 use crate::base::preauth::PreAuthPermit;
-use crate::peer::link::Link;
 use crate::state::pubsub::Push;
 use crate::state::session::Session;
 
@@ -37,6 +36,14 @@ pub struct KeysInSlot {
     pub limit: Option<usize>,
 }
 
+/// A connection that the node has accepted.
+#[derive(Debug)]
+pub enum Accepted {
+    Client(TcpStream, Box<Session>),
+    /// Worker 0 owns all peer sockets.
+    Peer(TcpStream, PreAuthPermit),
+}
+
 /// A message to a worker.
 #[derive(Debug)]
 pub enum Delivery {
@@ -54,12 +61,8 @@ pub enum Delivery {
     KeysInSlot { worker: usize, id: u64, query: KeysInSlot },
     /// A published message for a subscriber on this worker.
     Published(Push),
-    /// A new client.
-    Connection { stream: TcpStream, session: Session },
-    /// An inbound peer connection. Worker 0 owns all peer sockets.
-    Peer(TcpStream, PreAuthPermit),
-    /// A link to a new member, which worker 0 keeps connected.
-    Link(Arc<Link>),
+    /// A connection for the worker to serve.
+    Connection(Accepted),
     /// Transfer leadership to other nodes.
     HandOver,
     /// Close each connection once its replies are sent.

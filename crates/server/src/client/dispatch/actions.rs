@@ -9,6 +9,8 @@ use consort_resp::Value;
 use super::{COMMAND_OVERHEAD_BYTES, Deferred, Dispatch, admission, scripts};
 use crate::client::transaction::Transaction;
 use crate::command::{self, Action};
+use crate::ops::acl::passwords;
+use crate::ops::catalogue::{change_catalogue, wait_until_applied};
 use crate::state::acl;
 use crate::worker::inbox::KeysInSlot;
 use crate::worker::replies::Finisher;
@@ -102,18 +104,18 @@ impl Dispatch {
                     reply.set(answer);
                     Ok(change)
                 };
-                let changed = worker.change_catalogue(&change).await;
+                let changed = change_catalogue(&worker, &change).await;
                 if let Ok(catalogue) = &changed {
                     let _ = tokio::time::timeout(
                         acl::PROPAGATION_TIMEOUT,
-                        worker.wait_until_applied(catalogue.epoch),
+                        wait_until_applied(&worker, catalogue.epoch),
                     )
                     .await;
                 }
                 change_reply(changed.map(|_| reply.into_inner()))
             }),
             Action::Password => self.reply_with(async move {
-                change_reply(acl::passwords::announce(&worker).await.map(|()| Value::OK))
+                change_reply(passwords::announce(&worker).await.map(|()| Value::OK))
             }),
             Action::Functions(edit) => {
                 self.reply_with(async move { change_reply(scripts::change_libraries(&worker, edit).await) });

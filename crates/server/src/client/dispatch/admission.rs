@@ -16,6 +16,7 @@ use consort_resp::Value;
 
 use super::Dispatch;
 use crate::command::{self, NO_CATALOGUE, is_temporary};
+use crate::state::acl::needs_authentication;
 use crate::state::clients::Client;
 
 const LOCKED: &str = "NOAUTH other members require a password and this node has none: set it in this node's configuration, \
@@ -26,7 +27,7 @@ const BEHIND_SESSION: &str =
 impl Dispatch {
     /// Checks authentication, arity and permissions.
     pub(super) fn admit(&mut self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Value> {
-        if !self.session.authenticated && command::needs_authentication(command) {
+        if !self.session.authenticated && needs_authentication(command) {
             if changes_state(command, arguments) {
                 // A retried `AUTH` later in the pipeline would continue without this change.
                 self.closing |= self.session.login_was_deferred();
@@ -44,7 +45,7 @@ impl Dispatch {
             }
             return Err(error);
         }
-        if command::needs_authentication(command) {
+        if needs_authentication(command) {
             if !self.context().users.is_known() && !self.is_safe_without_users(command, arguments) {
                 return Err(NO_CATALOGUE);
             }

@@ -32,8 +32,9 @@ use crate::base::clock::monotonic_ms;
 use crate::base::random;
 use crate::client::blocking::BlockedCommand;
 use crate::client::transaction::{PendingWatch, Transaction};
-use crate::command::{self, Action};
+use crate::command::Action;
 use crate::ops::export::RedisReplica;
+use crate::state::Context;
 use crate::state::pubsub::{ChannelKind, Subscriber, Subscriptions};
 use crate::state::session::Session;
 use crate::worker::Worker;
@@ -138,7 +139,7 @@ impl Dispatch {
         }
     }
 
-    pub fn context(&self) -> &command::Context {
+    pub fn context(&self) -> &Context {
         &self.worker.node.context
     }
 

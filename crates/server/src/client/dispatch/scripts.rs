@@ -12,9 +12,9 @@ use consort_resp::Value;
 
 use super::{Deferred, Dispatch, command_bytes};
 use crate::base::clock::wall_clock_ms;
+use crate::ops::catalogue::{change_catalogue, wait_until_applied};
+use crate::peer::script_exchange::{self, Request};
 use crate::state::functions::Edit;
-use crate::state::scripts::exchange;
-use crate::state::scripts::exchange::Request;
 use crate::worker::Worker;
 use crate::worker::replies::{Finisher, ReplyStyle};
 
@@ -27,15 +27,15 @@ pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Valu
         reply.set(answer);
         Ok(build)
     };
-    let catalogue = worker.change_catalogue(&build).await?;
-    worker.wait_until_applied(catalogue.epoch).await;
+    let catalogue = change_catalogue(worker, &build).await?;
+    wait_until_applied(worker, catalogue.epoch).await;
     functions.acknowledge(&edit);
     Ok(reply.into_inner())
 }
 
 /// Broadcasts `SCRIPT LOAD` or `SCRIPT FLUSH` to all reachable nodes before replying.
 pub(super) async fn broadcast(worker: Rc<Worker>, update: Request, reply: Value) -> Reply {
-    exchange::broadcast(&worker, update).await;
+    script_exchange::broadcast(&*worker, update).await;
     Reply::Done(reply)
 }
 
@@ -61,7 +61,7 @@ impl Dispatch {
         let context = self.context();
         let must_fetch = digests.iter().any(|digest| context.scripts.lacks(digest))
             && self.session.authenticated
-            && exchange::is_enabled(context);
+            && script_exchange::is_enabled(context);
         if !must_fetch {
             return self.run(arguments, has_more_input);
         }
@@ -72,7 +72,7 @@ impl Dispatch {
         let (worker, pipeline, digests) = (self.worker.clone(), self.pipeline.clone(), digests.to_vec());
         self.deferred.push_back(Deferred::Run(arguments));
         tokio::task::spawn_local(async move {
-            exchange::fetch(&worker, &digests).await;
+            script_exchange::fetch(&*worker, &digests).await;
             pipeline.borrow_mut().complete(slot, 0, Reply::Done(Value::Null));
         });
     }

@@ -95,7 +95,7 @@ impl Dispatch {
             let key = &arguments[index];
             let is_observed = tracking::observes(&state, placement.group_at(placement.location_of(key)));
             let deliveries = self.context().tracking.track(self.session.client.id, key, is_observed);
-            self.worker.node.send_to_subscribers(deliveries);
+            self.worker.bus.send_to_subscribers(deliveries);
         }
     }
 

@@ -49,9 +49,9 @@ pub(super) fn publication_of(command: &Command, arguments: &[Bytes]) -> Publicat
 impl Dispatch {
     /// Sends a command to the `MONITOR` connections.
     pub(super) fn notify_monitors(&self, command: &'static Command, arguments: &[Bytes]) {
-        let (node, from) = (&self.worker.node, self.session.client.peer.to_string());
+        let from = self.session.client.peer.to_string();
         if let Some(line) = monitor::line(wall_clock_ms(), &from, command, arguments) {
-            node.send_to_subscribers(node.context.channels.monitor_deliveries(line));
+            self.worker.bus.send_to_subscribers(self.context().channels.monitor_deliveries(line));
         }
     }
 
@@ -106,7 +106,7 @@ impl Dispatch {
 
     /// Publishes to subscribers on all nodes.
     pub(super) fn publisher(&self) -> Arc<dyn Publisher> {
-        self.worker.node.clone()
+        self.worker.bus.clone()
     }
 
     /// Publishes once all earlier commands are answered, and then replies.

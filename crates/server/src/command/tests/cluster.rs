@@ -8,7 +8,7 @@ use consort_resp::Value;
 
 use super::{Fixture, field};
 use crate::command::Action;
-use crate::command::cluster_replies::hex_id;
+use crate::command::cluster_replies::{cached, hex_id};
 use crate::state::cluster_view::tests::status;
 
 fn array(value: &Value) -> &[Value] {
@@ -172,7 +172,7 @@ fn host_names_appear_in_cluster_nodes() {
 #[test]
 fn replies_are_cached_per_version() {
     let fixture = Fixture::new(&[]);
-    let replies = |fixture: &Fixture| fixture.context.cluster_replies.get(&fixture.context.cluster);
+    let replies = |fixture: &Fixture| cached(&fixture.context);
     let first = replies(&fixture);
     fixture.context.cluster.set_status(vec![status(0, Some(1))], consort_core::Time::default());
     let second = replies(&fixture);

@@ -21,9 +21,9 @@ use serde_json::{Value, json};
 
 use self::listener::LimitedListener;
 use crate::base::clock::{monotonic_ms, wall_clock_ms};
-use crate::command::Context;
-use crate::command::explain::{current_fault, explain, local_availability};
 use crate::command::info::section;
+use crate::state::Context;
+use crate::state::availability::{current_fault, explain, local_availability};
 use crate::state::cluster_view::ClusterState;
 use crate::state::copies;
 

@@ -10,7 +10,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 use super::Interruption;
 use super::read_timeout::TimeoutReader;
-use super::source::{self, Source};
+use crate::state::imports::{Source, source};
 
 /// The interval between acknowledgements to the source.
 pub const ACK_INTERVAL: Duration = Duration::from_secs(1);

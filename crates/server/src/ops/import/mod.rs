@@ -24,245 +24,35 @@ mod lag;
 mod link;
 mod rdb;
 mod read_timeout;
-mod source;
 mod target;
 mod translate;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use consort_replication::catalogue::Catalogue;
 use consort_replication::model::request::Reply;
 use consort_resp::{Limits, RequestDecoder, Value, encode_request};
 use link::{
     ACK_INTERVAL, QUERY_TIMEOUT, SourceLink, SourceReader, read_line, source_offset, with_heartbeats,
 };
 use rdb::Item;
-pub use source::Source;
 use target::Target;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use translate::{SkippedType, Translator};
 
 use crate::base::clock::monotonic_ms;
-use crate::base::random;
-use crate::node::Node;
+use crate::state::Shared;
+use crate::state::imports::{Import, Phase, STOP_POLL_INTERVAL};
 
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
-/// How often the stop flag is checked.
-const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The buffer space for one read.
 const READ_BYTES: usize = 64 << 10;
 
 const CLUSTER_SOURCE: &str = "the source is a node of a Redis Cluster and would deliver only its own shard: \
                               importing from a cluster is not supported";
-
-/// The phase of an import.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Phase {
-    /// Connecting to the source.
-    #[default]
-    Connecting,
-    /// Loading the source's snapshot.
-    Loading,
-    /// Applying the source's command stream.
-    Following,
-    /// No longer following the source; restoring the keys' real expiry times.
-    Ending,
-    /// Ended by `STOP`.
-    Stopped,
-    /// Ended by an error.
-    Failed,
-}
-
-/// The progress of an import.
-#[derive(Clone, Debug, Default)]
-pub struct Progress {
-    phase: Phase,
-    keys: u64,
-    ignored_keys: u64,
-    skipped_keys: u64,
-    commands: u64,
-    ignored_commands: u64,
-    /// The source's replication offset as read so far, and as acknowledged by the cluster.
-    read: u64,
-    applied: u64,
-    /// The replication ID of the source, once its snapshot is loaded.
-    replication_id: Option<String>,
-    /// The source's own offset in that history; `None` while it does not answer.
-    source_offset: Option<u64>,
-    /// Whether `STOP` ended the import with all of the source's writes.
-    is_complete: bool,
-    received_ms: u64,
-    /// Why the import is currently stalled, and why it failed.
-    stall_reason: Option<String>,
-    failure: Option<String>,
-}
-
-/// A running or finished import.
-#[derive(Debug)]
-pub struct Import {
-    prefix: Bytes,
-    /// The epoch in which the keyspace was created, to tell it from a later one with the same prefix.
-    since: u64,
-    source: Source,
-    skip_other_types: bool,
-    /// A random id, used in idempotency tokens.
-    id: u64,
-    /// Requests to end once caught up with the source, and to end immediately.
-    finish_requested: AtomicBool,
-    stop_requested: AtomicBool,
-    progress: Mutex<Progress>,
-}
-
-impl PartialEq for Import {
-    fn eq(&self, other: &Import) -> bool {
-        self.id == other.id
-    }
-}
-
-/// The imports of a node, by prefix.
-#[derive(Debug, Default)]
-pub struct Imports(Mutex<BTreeMap<Bytes, Arc<Import>>>);
-
-impl Imports {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Bytes, Arc<Import>>> {
-        self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
-    pub fn get(&self, prefix: &[u8]) -> Option<Arc<Import>> {
-        self.lock().get(prefix).cloned()
-    }
-
-    /// Registers an import, to be [run](run), into the keyspace created in epoch `since`. With
-    /// `skip_other_types`, keys of unsupported types are skipped.
-    ///
-    /// # Errors
-    /// Fails if a running import has an overlapping prefix. Updates would be applied twice, and the first
-    /// import to end would expire keys that the other may still have to extend.
-    pub fn begin(
-        &self,
-        prefix: Bytes,
-        since: u64,
-        source: Source,
-        skip_other_types: bool,
-    ) -> Result<Arc<Import>, String> {
-        let mut imports = self.lock();
-        let overlaps = |other: &Bytes| other.starts_with(&prefix) || prefix.starts_with(other);
-        if let Some((other, _)) =
-            imports.iter().find(|(other, import)| overlaps(other) && !import.has_ended())
-        {
-            return Err(format!(
-                "an import of the prefix '{}' is running on this node, and may overlap with this one; STOP \
-                 ends it",
-                other.escape_ascii()
-            ));
-        }
-        let import = Arc::new(Import {
-            prefix: prefix.clone(),
-            since,
-            source,
-            skip_other_types,
-            id: random::number(),
-            finish_requested: AtomicBool::new(false),
-            stop_requested: AtomicBool::new(false),
-            progress: Mutex::default(),
-        });
-        imports.insert(prefix, import.clone());
-        Ok(import)
-    }
-}
-
-impl Import {
-    fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
-    fn update(&self, change: impl FnOnce(&mut Progress)) {
-        change(&mut self.lock());
-    }
-
-    pub fn has_ended(&self) -> bool {
-        matches!(self.lock().phase, Phase::Stopped | Phase::Failed)
-    }
-
-    /// Whether the import's keyspace still exists.
-    pub fn has_keyspace(&self, catalogue: &Catalogue) -> bool {
-        catalogue.keyspaces.get(&self.prefix).is_some_and(|keyspace| keyspace.created_epoch == self.since)
-    }
-
-    fn is_finish_requested(&self) -> bool {
-        self.finish_requested.load(Ordering::Acquire)
-    }
-
-    fn is_stop_requested(&self) -> bool {
-        self.stop_requested.load(Ordering::Acquire)
-    }
-
-    /// Ends the import once it has applied everything that the source has written so far.
-    pub fn finish(&self) {
-        self.finish_requested.store(true, Ordering::Release);
-    }
-
-    /// Ends the import immediately, even if writes are missing.
-    pub fn stop(&self) {
-        self.stop_requested.store(true, Ordering::Release);
-    }
-
-    /// Completes when an immediate stop is requested.
-    async fn stopped(&self) {
-        while !self.is_stop_requested() {
-            tokio::time::sleep(STOP_POLL_INTERVAL).await;
-        }
-    }
-
-    /// The reply to `KEYSPACE IMPORT <prefix>`.
-    pub fn status(&self) -> Value {
-        let progress = self.lock().clone();
-        let text = |text: &str| Value::bulk(text.to_owned());
-        let id = |id: u64| Value::Integer(id as i64);
-        let phase = match progress.phase {
-            Phase::Connecting => "connecting",
-            Phase::Loading => "loading",
-            Phase::Following => "following",
-            Phase::Ending => "ending",
-            Phase::Stopped => "stopped",
-            Phase::Failed => "failed",
-        };
-        let silent_ms = monotonic_ms().saturating_sub(progress.received_ms);
-        let mut waiting = progress.stall_reason.unwrap_or_default();
-        if self.is_finish_requested() && !waiting.is_empty() && progress.phase != Phase::Ending {
-            waiting += "; STOP NOW ends the import without the missing writes";
-        }
-        // The stream may have delivered more since the source was last polled.
-        let source_offset = progress.source_offset.map(|offset| offset.max(progress.read));
-        let lag_bytes = source_offset.map(|offset| offset.saturating_sub(progress.applied));
-        let fields = [
-            ("source", text(&self.source.redacted())),
-            ("phase", text(phase)),
-            ("keys_loaded", id(progress.keys)),
-            ("keys_elsewhere", id(progress.ignored_keys)),
-            ("keys_left_out", id(progress.skipped_keys)),
-            ("commands_done", id(progress.commands)),
-            ("commands_elsewhere", id(progress.ignored_commands)),
-            ("offset_read", id(progress.read)),
-            ("offset_done", id(progress.applied)),
-            ("silent_ms", id(if progress.received_ms == 0 { 0 } else { silent_ms })),
-            ("waiting_for", text(&waiting)),
-            ("error", text(progress.failure.as_deref().unwrap_or_default())),
-            ("offset_source", source_offset.map_or(Value::Null, id)),
-            ("lag_bytes", lag_bytes.map_or(Value::Null, id)),
-            (
-                "complete",
-                text(if progress.is_complete && progress.phase == Phase::Stopped { "yes" } else { "no" }),
-            ),
-        ];
-        Value::Map(fields.into_iter().map(|(name, value)| (text(name), value)).collect())
-    }
-}
 
 /// Why following a source ended.
 #[derive(Debug)]
@@ -300,7 +90,7 @@ struct Position {
 
 /// Starts an import and returns the reply to its command. A source that does not answer now is checked when
 /// the import connects to it.
-pub async fn start(node: Arc<Node>, import: Arc<Import>) -> Reply {
+pub async fn start(node: Arc<Shared>, import: Arc<Import>) -> Reply {
     let is_shard = async { SourceLink::open(&import.source).await?.is_shard().await };
     if let Ok(Ok(true)) = tokio::time::timeout(QUERY_TIMEOUT, is_shard).await {
         import.update(|progress| {
@@ -313,7 +103,7 @@ pub async fn start(node: Arc<Node>, import: Arc<Import>) -> Reply {
 }
 
 /// Runs an import to its end.
-async fn run(node: Arc<Node>, import: Arc<Import>) {
+async fn run(node: Arc<Shared>, import: Arc<Import>) {
     let mut target = Target::new(node, import.clone());
     let mut position = None;
     loop {

@@ -15,8 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::{Import, Interruption};
-use crate::node::Node;
-use crate::state::acl;
+use crate::state::{Shared, acl};
 
 /// The number of commands that fills a batch.
 const BATCH_COMMANDS: usize = 512;
@@ -30,7 +29,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The batching writer of an import.
 pub struct Target {
-    node: Arc<Node>,
+    node: Arc<Shared>,
     import: Arc<Import>,
     stream: Option<TcpStream>,
     batch: Vec<Vec<Bytes>>,
@@ -48,7 +47,7 @@ enum Outcome {
 }
 
 impl Target {
-    pub fn new(node: Arc<Node>, import: Arc<Import>) -> Target {
+    pub fn new(node: Arc<Shared>, import: Arc<Import>) -> Target {
         Target { node, import, stream: None, batch: Vec::new(), keys: BTreeSet::new(), bytes: 0 }
     }
 

@@ -448,8 +448,8 @@ fn expiry_of(unit: &str, text: &Bytes) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Imports, Source};
     use super::*;
+    use crate::state::imports::{Imports, Source};
 
     /// Feeds commands to a translator in order.
     struct Harness(Translator, std::sync::Arc<Import>);

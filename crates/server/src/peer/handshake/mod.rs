@@ -34,7 +34,8 @@ use tokio::net::TcpStream;
 use crate::base::random;
 use crate::datadir::identity::{FoundingParams, Identity};
 use crate::datadir::roster::{IdentityMismatch, MemberList};
-use crate::node::Node;
+use crate::peer::link::Peers;
+use crate::state::Shared;
 
 const MAGIC: &[u8; 8] = b"consort\0";
 /// The range of peer protocol versions that this binary supports.
@@ -173,7 +174,7 @@ impl From<io::Error> for Rejection {
 }
 
 /// This node's introduction.
-fn hello(node: &Node) -> Hello {
+fn hello(node: &Shared) -> Hello {
     let mut nonce = [0; 32];
     random::fill(&mut nonce);
     let members_epoch = node.roster.content().epoch;
@@ -189,7 +190,8 @@ fn hello(node: &Node) -> Hello {
 /// See [`Rejection`].
 pub async fn dial(
     stream: &mut TcpStream,
-    node: &Node,
+    node: &Shared,
+    peers: &Peers,
     expected: &str,
     members_only: bool,
 ) -> Result<Hello, Rejection> {
@@ -212,7 +214,11 @@ pub async fn dial(
     match read_up_to(MAX_MEMBERS_FRAME_BYTES, stream).await? {
         Frame::Accepted(members) => {
             if let Some(members) = members {
-                node.learn_members(*members);
+                let epoch = members.epoch;
+                if node.roster.learn(*members, node.identity.node()) {
+                    tracing::info!(epoch, "received a newer member list from a peer");
+                    peers.follow_roster(node);
+                }
             }
             Ok(theirs)
         }
@@ -227,7 +233,7 @@ pub async fn dial(
 ///
 /// # Errors
 /// See [`Rejection`].
-pub async fn accept(stream: &mut TcpStream, node: &Node) -> Result<Incoming, Rejection> {
+pub async fn accept(stream: &mut TcpStream, node: &Shared) -> Result<Incoming, Rejection> {
     let secret = node.context.config.peer_secret.as_deref();
     let theirs = match read(stream).await? {
         Frame::Hello(theirs) => theirs,
@@ -286,7 +292,7 @@ pub async fn join(
 
 async fn accept_join(
     stream: &mut TcpStream,
-    node: &Node,
+    node: &Shared,
     secret: Option<&str>,
     request: Box<JoinRequest>,
     nonce: [u8; 32],
@@ -379,7 +385,7 @@ fn check_name(theirs: &Hello, expected: &str) -> Result<(), Refusal> {
 }
 
 /// Checks that the peer is acceptable, and durably records anything new about it.
-fn check_peer(node: &Node, theirs: &Hello) -> Result<(), Refusal> {
+fn check_peer(node: &Shared, theirs: &Hello) -> Result<(), Refusal> {
     let (ours, identity) = (&node.identity, &theirs.identity);
     ours.founding_params().check_same(&identity.founding_params())?;
     node.version.admits(&identity.name, theirs.newest)?;

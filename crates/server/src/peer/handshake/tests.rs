@@ -4,7 +4,7 @@ use tokio::net::TcpListener;
 
 use super::*;
 use crate::config::Config;
-use crate::datadir::format::DataFolder;
+use crate::datadir::DataFolder;
 use crate::datadir::roster::{MemberList, Roster};
 use crate::testing::Folder;
 
@@ -84,7 +84,7 @@ fn proof_is_bound_to_secret_purpose_and_transcript() {
 }
 
 /// The node of this name among n1, n2 and n3.
-fn node(folder: &Folder, name: &str, secret: Option<&str>) -> Node {
+fn node(folder: &Folder, name: &str, secret: Option<&str>) -> Shared {
     let mut config: Config = crate::testing::three_nodes();
     config.node = name.into();
     config.data = folder.path().to_path_buf();
@@ -96,7 +96,7 @@ fn node(folder: &Folder, name: &str, secret: Option<&str>) -> Node {
     let founding = Some(crate::datadir::format::founding_catalogue(&config).placement());
     let checkpoint = crate::datadir::catalogue_checkpoint::CatalogueCheckpoint::open(&config.data).unwrap();
     let lock = consort_storage::FolderLock::acquire(&config.data).unwrap();
-    Node::new(config, DataFolder { identity, roster, founding, losses: 0, checkpoint, lock })
+    Shared::new(config, DataFolder { identity, roster, founding, losses: 0, checkpoint, lock })
 }
 
 /// Returns the dialer's and the acceptor's end of a new connection.
@@ -115,6 +115,7 @@ const SECRETS: [Option<&str>; 2] = [None, Some("secret")];
 
 #[tokio::test]
 async fn wiped_refusal_is_trusted_by_dialer_and_by_acceptor_only_with_a_secret() {
+    let peers = Peers::default();
     for secret in SECRETS {
         let folders = [Folder::new(), Folder::new()];
         let (informed, wiped_node) = (node(&folders[0], "n1", secret), node(&folders[1], "n2", secret));
@@ -123,13 +124,13 @@ async fn wiped_refusal_is_trusted_by_dialer_and_by_acceptor_only_with_a_secret()
 
         let (mut ours, mut theirs) = connection().await;
         let (dialed, accepted) =
-            tokio::join!(dial(&mut ours, &wiped_node, "n1", false), accept(&mut theirs, &informed));
+            tokio::join!(dial(&mut ours, &wiped_node, &peers, "n1", false), accept(&mut theirs, &informed));
         assert!(matches!(dialed, Err(Rejection::WeAreWiped(_))), "{secret:?}: {dialed:?}");
         assert!(matches!(accepted, Err(Rejection::WeRefused(_))), "{accepted:?}");
 
         let (mut ours, mut theirs) = connection().await;
         let (dialed, accepted) =
-            tokio::join!(dial(&mut ours, &informed, "n2", false), accept(&mut theirs, &wiped_node));
+            tokio::join!(dial(&mut ours, &informed, &peers, "n2", false), accept(&mut theirs, &wiped_node));
         assert!(matches!(dialed, Err(Rejection::WeRefused(_))), "{dialed:?}");
         let is_trusted = matches!(accepted, Err(Rejection::WeAreWiped(_)));
         assert_eq!(is_trusted, secret.is_some(), "{accepted:?}");
@@ -138,6 +139,7 @@ async fn wiped_refusal_is_trusted_by_dialer_and_by_acceptor_only_with_a_secret()
 
 #[tokio::test]
 async fn unauthenticated_peer_cannot_stop_a_node() {
+    let peers = Peers::default();
     for secret in SECRETS {
         let folder = Folder::new();
         let node = node(&folder, "n1", secret);
@@ -164,20 +166,21 @@ async fn unauthenticated_peer_cannot_stop_a_node() {
             read(&mut stranger).await.unwrap();
             write(&mut stranger, &wiped(Vec::new())).await.unwrap();
         };
-        let (dialed, ()) = tokio::join!(dial(&mut ours, &node, "n2", false), sending);
+        let (dialed, ()) = tokio::join!(dial(&mut ours, &node, &peers, "n2", false), sending);
         assert_eq!(dialed.unwrap_err(), Rejection::TheyRefused("wiped".into()), "{secret:?}");
     }
 }
 
 #[tokio::test]
 async fn different_founder_lists_are_refused_with_a_reason() {
+    let peers = Peers::default();
     let folders = [Folder::new(), Folder::new()];
     let (ours, mut grown) = (node(&folders[0], "n1", None), node(&folders[1], "n2", None));
     grown.identity.nodes.push("n4".into());
     let text = "`nodes` differs: n1, n2, n3 on one node and n1, n2, n3, n4 on the other";
     let (mut dialer, mut acceptor) = connection().await;
     let (dialed, accepted) =
-        tokio::join!(dial(&mut dialer, &ours, "n2", false), accept(&mut acceptor, &grown));
+        tokio::join!(dial(&mut dialer, &ours, &peers, "n2", false), accept(&mut acceptor, &grown));
     assert_eq!(dialed.unwrap_err(), Rejection::WeRefused(text.into()));
     assert_eq!(accepted.unwrap_err(), Rejection::TheyRefused(text.into()));
 }
@@ -186,6 +189,7 @@ async fn different_founder_lists_are_refused_with_a_reason() {
 /// cannot learn of it from there.
 #[tokio::test]
 async fn node_learns_of_an_unknown_member_from_another_peer() {
+    let peers = Peers::default();
     let folders = [Folder::new(), Folder::new(), Folder::new()];
     let [informed, mut rebuilt, stale] =
         [(0, "n1"), (1, "n2"), (2, "n3")].map(|(index, name)| node(&folders[index], name, None));
@@ -198,17 +202,17 @@ async fn node_learns_of_an_unknown_member_from_another_peer() {
     }
     let (mut ours, mut theirs) = connection().await;
     let (dialed, accepted) =
-        tokio::join!(dial(&mut ours, &rebuilt, "n3", false), accept(&mut theirs, &stale));
+        tokio::join!(dial(&mut ours, &rebuilt, &peers, "n3", false), accept(&mut theirs, &stale));
     assert!(matches!(dialed, Err(Rejection::TheyRefused(_))), "{dialed:?}");
     assert!(matches!(accepted, Err(Rejection::UnknownPeer(_))), "{accepted:?}");
     let (mut ours, mut theirs) = connection().await;
     let (dialed, accepted) =
-        tokio::join!(dial(&mut ours, &stale, "n1", true), accept(&mut theirs, &informed));
+        tokio::join!(dial(&mut ours, &stale, &peers, "n1", true), accept(&mut theirs, &informed));
     assert!(dialed.is_ok() && matches!(accepted, Ok(Incoming::MembersOnly)), "{dialed:?}, {accepted:?}");
-    assert!(stale.peers.links().iter().any(|link| link.id.0 == 99), "a link to the rebuilt node exists");
+    assert!(peers.links().iter().any(|link| link.id.0 == 99), "a link to the rebuilt node exists");
     let (mut ours, mut theirs) = connection().await;
     let (dialed, accepted) =
-        tokio::join!(dial(&mut ours, &rebuilt, "n3", false), accept(&mut theirs, &stale));
+        tokio::join!(dial(&mut ours, &rebuilt, &peers, "n3", false), accept(&mut theirs, &stale));
     assert!(dialed.is_ok() && matches!(accepted, Ok(Incoming::Peer(_))), "{dialed:?}, {accepted:?}");
 }
 

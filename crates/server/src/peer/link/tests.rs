@@ -1,9 +1,21 @@
 //! Tests of framing and of the per-peer queues.
 
+use bytes::Bytes;
+use consort_core::CATALOGUE;
+use tokio::io::AsyncReadExt;
+
+use super::outbound::send;
 use super::*;
+use crate::peer::frame::next_frame;
 
 fn frames(buffer: &mut BytesMut) -> io::Result<Vec<Bytes>> {
     std::iter::from_fn(|| next_frame(buffer).transpose()).collect()
+}
+
+/// Makes n2 the only other member and returns its link.
+fn link_to_n2(peers: &Peers) -> Arc<Link> {
+    peers.set_members(vec![(NodeId(2), "n2".to_string(), Vec::new())]);
+    peers.links().remove(0)
 }
 
 #[test]
@@ -39,12 +51,11 @@ fn corruption_closes_the_connection() {
 #[test]
 fn messages_buffered_before_a_membership_change_are_sent() {
     let (peers, stats, mut outbox) = (Peers::default(), Stats::default(), Outbox::default());
-    let two = || vec![(NodeId(2), "n2".to_string(), Vec::new())];
-    let link = peers.set_members(two()).remove(0);
+    let link = link_to_n2(&peers);
     link.connected.store(true, Ordering::Release);
     outbox.refresh(&peers, &stats);
     outbox.send(NodeId(2), &Message::Many(Vec::new()), &stats);
-    assert!(peers.set_members(two()).is_empty(), "the link is reused");
+    assert!(Arc::ptr_eq(&link, &link_to_n2(&peers)), "the link is reused");
     outbox.refresh(&peers, &stats);
     outbox.send(NodeId(2), &Message::Many(Vec::new()), &stats);
     outbox.flush(&stats);
@@ -77,7 +88,7 @@ fn queue_is_ordered_and_bounded() {
 #[test]
 fn large_replies_are_queued_separately() {
     let (peers, stats, mut outbox) = (Peers::default(), Stats::default(), Outbox::default());
-    let link = peers.set_members(vec![(NodeId(2), "n2".to_string(), Vec::new())]).remove(0);
+    let link = link_to_n2(&peers);
     link.connected.store(true, Ordering::Release);
     outbox.refresh(&peers, &stats);
     let value = Bytes::from(vec![b'v'; 40 << 20]);
@@ -103,7 +114,7 @@ fn large_replies_are_queued_separately() {
 #[test]
 fn large_message_without_room_is_dropped_alone() {
     let (peers, stats, mut outbox) = (Peers::default(), Stats::default(), Outbox::default());
-    let link = peers.set_members(vec![(NodeId(2), "n2".to_string(), Vec::new())]).remove(0);
+    let link = link_to_n2(&peers);
     link.connected.store(true, Ordering::Release);
     outbox.refresh(&peers, &stats);
     assert!(link.push(&mut BytesMut::zeroed(QUEUE_BYTES / 2), &stats));

@@ -11,10 +11,8 @@
 //! See [`user`](user::User) for rules and checks, and `command::acl` for the `ACL` command.
 
 mod absent;
-pub(crate) mod freshness;
-pub(crate) mod passwords;
+pub mod passwords;
 mod permissions;
-mod probe;
 mod user;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -22,10 +20,10 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use bytes::Bytes;
-pub use permissions::{Denied, Permissions, categories, commands_of};
+use consort_data::Command;
+pub use permissions::{Denied, categories, commands_of};
 pub use user::{User, hash_password, parse_rules};
 
-use self::freshness::Stage;
 use self::passwords::Passwords;
 
 /// The user of unauthenticated connections.
@@ -36,6 +34,22 @@ pub const INTERNAL_USER: &[u8] = b"\0myself";
 
 /// How long `ACL SETUSER` and `DELUSER` wait for the other nodes, so that a login there sees the change.
 pub const PROPAGATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
+
+/// Whether the command is refused on an unauthenticated connection.
+pub fn needs_authentication(command: &Command) -> bool {
+    !matches!(command.name, "auth" | "hello" | "quit" | "reset")
+}
+
+/// A node's startup progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// It does not know whether clients need a password.
+    Unknown,
+    /// It has the users from when it stopped or joined.
+    Known,
+    /// It has caught up with the catalogue, or has given up waiting for it.
+    Serving,
+}
 
 /// The maximum number of `ACL LOG` entries.
 const MAX_LOG_ENTRIES: usize = 128;
@@ -211,7 +225,7 @@ impl Users {
         self.passwords.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
     }
 
-    fn change_passwords(&self, change: impl FnOnce(&mut Passwords)) {
+    pub fn change_passwords(&self, change: impl FnOnce(&mut Passwords)) {
         let mut passwords = self.passwords.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let before = passwords.clone();
         change(&mut passwords);

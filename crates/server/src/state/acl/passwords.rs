@@ -6,19 +6,12 @@
 //! never because a setting is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
-use std::time::Duration;
 
 use consort_core::NodeId;
-use consort_replication::Version;
-use consort_replication::catalogue::{Catalogue, Change};
+use consort_replication::catalogue::Catalogue;
 
 use super::{DEFAULT, User};
-use crate::command::Context;
-use crate::node::Node;
-use crate::worker::Worker;
-
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
+use crate::state::Context;
 
 type Hash = [u8; 32];
 
@@ -53,7 +46,7 @@ impl Passwords {
     }
 
     /// The value that `node` wants [`Catalogue::passwords`] to have.
-    fn wanted(&self, node: NodeId, catalogue: &Catalogue) -> BTreeMap<NodeId, Hash> {
+    pub fn wanted(&self, node: NodeId, catalogue: &Catalogue) -> BTreeMap<NodeId, Hash> {
         let mut hashes = catalogue.passwords.clone();
         hashes.remove(&node);
         hashes.extend(self.own.map(|own| (node, own)));
@@ -70,63 +63,6 @@ pub fn update(context: &Context, change: impl FnOnce(&mut Passwords)) {
     if was_open && !users.is_open() && users.passwords().may_be_incomplete {
         let anonymous = context.clients.all().into_iter().filter(|client| client.names().user == DEFAULT);
         anonymous.for_each(|client| client.kill());
-    }
-}
-
-/// Whether the catalogue lacks a change that this node has to make.
-pub fn is_unpublished(node: &Node, catalogue: &Catalogue) -> bool {
-    let wanted = || node.context.users.passwords().wanted(node.identity.node(), catalogue);
-    catalogue.version >= Version::V2 && wanted() != catalogue.passwords
-}
-
-/// Writes this node's password to the catalogue. Returns an epoch that has it.
-///
-/// # Errors
-/// As for [`Worker::change_catalogue`].
-async fn publish(worker: &Worker) -> Result<u64, String> {
-    let (users, id) = (&worker.node.context.users, worker.node.identity.node());
-    let change = |catalogue: &Catalogue| Ok(Change::Passwords(users.passwords().wanted(id, catalogue)));
-    Ok(worker.change_catalogue(&change).await?.epoch)
-}
-
-/// Completes `CONFIG SET requirepass`: returns once every reachable node knows of the change.
-///
-/// # Errors
-/// This node has the password, but the other nodes may still be open.
-pub async fn announce(worker: &Worker) -> Result<(), String> {
-    let passwords = worker.node.context.users.passwords();
-    match publish(worker).await {
-        Ok(epoch) => worker.wait_until_applied(epoch).await,
-        Err(reason) if passwords.own.is_some() && passwords.published.is_empty() => {
-            return Err(format!(
-                "UNKNOWN this node now requires the password; the others will once it reaches the \
-                 catalogue ({reason})"
-            ));
-        }
-        Err(_) => {}
-    }
-    Ok(())
-}
-
-/// Keeps the catalogue in step with this node's password, also after `NODE UPGRADE FINALIZE`.
-pub async fn keep_published(worker: Rc<Worker>) {
-    let (node, config) = (&worker.node, &worker.node.context.config);
-    if config.password.is_some() && config.peer_secret.is_none() {
-        tracing::warn!("password is set without peer_secret: anyone who can reach the peer port can join");
-    }
-    loop {
-        let (users, catalogue) = (&node.context.users, node.context.cluster.state().catalogue.clone());
-        if let Some(catalogue) = catalogue {
-            if !is_unpublished(node, &catalogue) {
-                users.change_passwords(|passwords| {
-                    passwords.is_withdrawn &=
-                        passwords.wanted(node.identity.node(), &catalogue) != catalogue.passwords;
-                });
-            } else if let Err(reason) = publish(&worker).await {
-                tracing::debug!(reason, "this node's password is not published yet");
-            }
-        }
-        tokio::time::sleep(PUBLISH_INTERVAL).await;
     }
 }
 

@@ -182,7 +182,7 @@ impl User {
     /// # Errors
     /// Returns the reason for the denial. A command whose keys cannot be determined is refused elsewhere.
     pub fn permits(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Denied> {
-        if !crate::command::needs_authentication(command) {
+        if !super::needs_authentication(command) {
             return Ok(());
         }
         let mut denied = None;

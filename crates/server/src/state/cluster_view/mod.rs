@@ -407,11 +407,6 @@ impl ClusterView {
         });
     }
 
-    /// See [`ClusterState::leader`].
-    pub fn leader(&self, partition: PartitionId) -> Option<NodeId> {
-        self.lock().leader(partition)
-    }
-
     /// Updates the state by copy-on-write. `change` returns whether the update is visible to cluster clients.
     fn change(&self, change: impl FnOnce(&mut ClusterState) -> bool) {
         let mut shared = self.lock();
@@ -427,4 +422,4 @@ impl ClusterView {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+pub mod tests;

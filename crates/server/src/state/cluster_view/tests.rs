@@ -120,9 +120,9 @@ fn known_leader_owns_its_slots_and_adjacent_ranges_merge() {
 fn dead_leader_is_replaced_by_a_live_member() {
     let view = three_nodes(3);
     view.set_status(vec![status(1, Some(2))], consort_core::Time::default());
-    assert_eq!(view.leader(PartitionId(1)), Some(NodeId(2)));
+    assert_eq!(view.state().leader(PartitionId(1)), Some(NodeId(2)));
     view.set_alive(NodeId(2), false);
-    assert_eq!(view.leader(PartitionId(1)), Some(NodeId(3)), "the next in preference");
+    assert_eq!(view.state().leader(PartitionId(1)), Some(NodeId(3)), "the next in preference");
     assert_covers_everything(&view.state().ranges());
 }
 

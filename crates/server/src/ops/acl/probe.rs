@@ -13,9 +13,9 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use super::passwords;
 use crate::config::Address;
-use crate::node::Node;
+use crate::state::Shared;
+use crate::state::acl::passwords;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ pub struct Prober {
 
 impl Prober {
     /// Probes until every member is known to be open, or this node has a password to require.
-    pub async fn run(mut self, node: Arc<Node>) {
+    pub async fn run(mut self, node: Arc<Shared>) {
         while !self.is_finished {
             self = self.round(&node).await;
             tokio::time::sleep(INTERVAL).await;
@@ -37,7 +37,7 @@ impl Prober {
     }
 
     /// Probes the members that are not known to be open.
-    pub async fn round(mut self, node: &Node) -> Prober {
+    pub async fn round(mut self, node: &Shared) -> Prober {
         let (context, state) = (&node.context, node.context.cluster.state());
         let known = context.users.passwords();
         let is_v1 = state.catalogue.as_ref().is_some_and(|catalogue| catalogue.version == Version::V1);
@@ -65,7 +65,7 @@ impl Prober {
         self
     }
 
-    fn apply(&self, node: &Node) {
+    fn apply(&self, node: &Shared) {
         let is_locked = self.needs_password.values().any(|needs_password| *needs_password);
         if is_locked && !node.context.users.passwords().is_locked {
             tracing::warn!("other members require a password: set it here too, or run NODE UPGRADE FINALIZE");

@@ -10,7 +10,6 @@
 //! The worst outcome of a lost message is `NOSCRIPT`, or a script that outlives a flush.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -23,10 +22,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Name, Origin, Scripts};
-use crate::command::Context;
-use crate::node::Node;
-use crate::worker::Worker;
+use crate::peer::Sink;
+use crate::state::Context;
+use crate::state::scripts::{Name, Origin, Scripts};
 
 /// The first byte of a peer frame that holds a [`Message`].
 pub const FRAME_TAG: u8 = 0xcb;
@@ -84,14 +82,14 @@ pub fn is_enabled(context: &Context) -> bool {
 }
 
 /// Sends `Load` or `Flush` to all peers and waits for those that are reachable.
-pub async fn broadcast(worker: &Worker, update: Request) {
-    let context = &worker.node.context;
-    call(&worker.node, peers(context), update, deadline(context), |_| false).await;
+pub async fn broadcast(sink: &impl Sink, update: Request) {
+    let context = &sink.node().context;
+    call(sink, peers(context), update, deadline(context), |_| false).await;
 }
 
 /// Copies the scripts that this node lacks from any peer that has them.
-pub async fn fetch(worker: &Worker, names: &[Bytes]) {
-    let context = &worker.node.context;
+pub async fn fetch(sink: &impl Sink, names: &[Bytes]) {
+    let context = &sink.node().context;
     let (scripts, deadline) = (&context.scripts, deadline(context));
     for names in names.chunks(FETCH_NAMES).take_while(|_| Instant::now() < deadline) {
         let missing = || names.iter().filter(|name| scripts.lacks(name));
@@ -101,20 +99,20 @@ pub async fn fetch(worker: &Worker, names: &[Bytes]) {
                 insert_all(scripts, &response);
                 missing().next().is_none()
             };
-            call(&worker.node, peers(context), request, deadline, on_response).await;
+            call(sink, peers(context), request, deadline, on_response).await;
         }
     }
 }
 
 /// Copies the loaded scripts of peers after a start, so that they survive a rolling restart even if unused.
-pub async fn copy_from_peers(worker: Rc<Worker>) {
-    let context = &worker.node.context;
+pub async fn copy_from_peers(sink: &impl Sink, is_catalogue_loaded: impl Fn() -> bool) {
+    let context = &sink.node().context;
     let mut copied = BTreeSet::new();
     loop {
-        if worker.is_catalogue_loaded() && is_enabled(context) {
+        if is_catalogue_loaded() && is_enabled(context) {
             let peers = peers(context);
             for &peer in &peers {
-                if !copied.contains(&peer) && copy_from(&worker.node, peer).await {
+                if !copied.contains(&peer) && copy_from(sink, peer).await {
                     copied.insert(peer);
                 }
                 if copied.len() >= peers.len().min(COPY_PEERS) {
@@ -127,7 +125,7 @@ pub async fn copy_from_peers(worker: Rc<Worker>) {
 }
 
 /// Returns whether the peer has sent all its loaded scripts.
-async fn copy_from(node: &Node, peer: NodeId) -> bool {
+async fn copy_from(sink: &impl Sink, peer: NodeId) -> bool {
     let mut after = Name::new();
     loop {
         let mut page = None;
@@ -135,23 +133,24 @@ async fn copy_from(node: &Node, peer: NodeId) -> bool {
             page = Some(response);
             true
         };
-        call(node, BTreeSet::from([peer]), Request::Page(after), deadline(&node.context), on_response).await;
+        call(sink, BTreeSet::from([peer]), Request::Page(after), deadline(&sink.node().context), on_response)
+            .await;
         let Some(page) = page else { return false };
-        insert_all(&node.context.scripts, &page);
+        insert_all(&sink.node().context.scripts, &page);
         let Some((last, _)) = page.last() else { return true };
         after = sha1_hex(last).into_bytes();
     }
 }
 
 /// Handles a frame from a peer, without its tag.
-pub fn on_frame(node: &Node, from: NodeId, frame: &[u8]) {
-    let scripts = &node.context.scripts;
+pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
+    let scripts = &sink.node().context.scripts;
     match postcard::from_bytes(frame) {
         Ok(Message::Request { id, request }) => {
-            send(node, [from], &Message::Response { id, scripts: respond(scripts, request) });
+            send(sink, [from], &Message::Response { id, scripts: respond(scripts, request) });
         }
         Ok(Message::Response { id, scripts: response }) => {
-            if let Some(waiter) = scripts.requests.lock().get(&id) {
+            if let Some(waiter) = sink.peers().script_requests.lock().get(&id) {
                 let _ = waiter.send((from, response));
             }
         }
@@ -184,25 +183,25 @@ fn respond(scripts: &Scripts, request: Request) -> Response {
 /// Sends a request and collects responses until `on_response` returns true, every reachable peer has
 /// responded, or the deadline passes.
 async fn call(
-    node: &Node,
+    sink: &impl Sink,
     mut waiting: BTreeSet<NodeId>,
     request: Request,
     deadline: Instant,
     mut on_response: impl FnMut(Response) -> bool,
 ) {
-    let pending = &node.context.scripts.requests;
+    let pending = &sink.peers().script_requests;
     // The incarnation keeps a response to an earlier process from matching.
-    let id = node.context.incarnation.wrapping_add(pending.count.fetch_add(1, Ordering::Relaxed));
+    let id = sink.node().context.incarnation.wrapping_add(pending.count.fetch_add(1, Ordering::Relaxed));
     let (sender, mut responses) = unbounded_channel();
     pending.lock().insert(id, sender);
     let message = Message::Request { id, request };
     let mut send_at = Instant::now();
     while Instant::now() < deadline {
         if Instant::now() >= send_at {
-            send(node, waiting.iter().copied(), &message);
+            send(sink, waiting.iter().copied(), &message);
             send_at = Instant::now() + RESEND_INTERVAL;
         }
-        let state = node.context.cluster.state();
+        let state = sink.node().context.cluster.state();
         let silent: BTreeSet<NodeId> = state.unreachable().map(|(peer, _)| peer).collect();
         if !waiting.iter().any(|peer| state.is_alive(*peer) && !silent.contains(peer)) {
             break;
@@ -217,9 +216,9 @@ async fn call(
     pending.lock().remove(&id);
 }
 
-fn send(node: &Node, to: impl IntoIterator<Item = NodeId>, message: &Message) {
+fn send(sink: &impl Sink, to: impl IntoIterator<Item = NodeId>, message: &Message) {
     let body = postcard::to_extend(message, vec![FRAME_TAG]).expect("numbers and bytes always encode");
-    node.peers.send_low_priority(to, &body, QUEUED_BYTES);
+    sink.peers().send_low_priority(to, &body, QUEUED_BYTES);
 }
 
 fn insert_all(scripts: &Scripts, response: &Response) {

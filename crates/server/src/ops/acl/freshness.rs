@@ -11,7 +11,9 @@ use consort_replication::Version;
 use consort_replication::catalogue::Catalogue;
 
 use super::probe;
-use crate::node::Node;
+use crate::ops::catalogue::confirmed_catalogue;
+use crate::state::Shared;
+use crate::state::acl::Stage;
 use crate::state::cluster_view::ClusterState;
 use crate::worker::Worker;
 
@@ -19,17 +21,6 @@ const STARTING_INTERVAL: Duration = Duration::from_millis(5);
 const SERVING_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a founder without a password waits for the other live founders to publish theirs.
 const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A node's startup progress.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
-    /// It does not know whether clients need a password.
-    Unknown,
-    /// It has the users from when it stopped or joined.
-    Known,
-    /// It has caught up with the catalogue, or has given up waiting for it.
-    Serving,
-}
 
 /// Runs for the life of the node.
 pub async fn track(worker: Rc<Worker>) {
@@ -58,7 +49,7 @@ pub async fn track(worker: Rc<Worker>) {
         tokio::time::sleep(SERVING_INTERVAL).await;
         if !has_majority(&node.context.cluster.state()) {
             users.set_current(false);
-        } else if users.is_current() || worker.confirmed_catalogue().await.is_ok() {
+        } else if users.is_current() || confirmed_catalogue(&worker).await.is_ok() {
             confirm(node, began_at_v1);
         }
     }
@@ -74,7 +65,7 @@ async fn wait_for<T>(condition: impl Fn() -> Option<T>) -> T {
 }
 
 /// Marks the users as current, and closes connections that only the outdated users allowed.
-fn confirm(node: &Node, began_at_v1: bool) {
+fn confirm(node: &Shared, began_at_v1: bool) {
     let (context, state) = (&node.context, node.context.cluster.state());
     let lacks_founder = |catalogue: &Catalogue| catalogue.members.values().any(|member| member.format == 0);
     let may_be_incomplete = began_at_v1 || state.catalogue.as_deref().is_some_and(lacks_founder);

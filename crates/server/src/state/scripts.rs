@@ -2,9 +2,7 @@
 //! needs no cache.
 //!
 //! The cache is in memory and bounded; the oldest scripts are evicted first, and clients send a script again
-//! when they get `NOSCRIPT`. Nodes share it through [`exchange`].
-
-pub mod exchange;
+//! when they get `NOSCRIPT`. Nodes share it through `peer::script_exchange`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -24,7 +22,7 @@ const EVALUATED_BYTES: usize = 16 << 20;
 const ENTRY_BYTES: usize = 256;
 
 /// A script's SHA1 in lower-case hexadecimal.
-type Name = Vec<u8>;
+pub type Name = Vec<u8>;
 
 /// The command that brought a script into the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +37,6 @@ pub enum Origin {
 #[derive(Debug, Default)]
 pub struct Scripts {
     pools: Mutex<Pools>,
-    requests: exchange::Pending,
 }
 
 #[derive(Debug, Default)]
@@ -87,7 +84,7 @@ impl Scripts {
     }
 
     /// Looks up a script by SHA1, ignoring case.
-    fn get(&self, name: &[u8]) -> Option<(Bytes, Origin)> {
+    pub fn get(&self, name: &[u8]) -> Option<(Bytes, Origin)> {
         let (name, pools) = (name.to_ascii_lowercase(), self.lock());
         let find = |pool: &Pool, origin| Some((pool.texts.get(&name)?.clone(), origin));
         find(&pools.loaded, Origin::Load).or_else(|| find(&pools.evaluated, Origin::Eval))
@@ -104,7 +101,7 @@ impl Scripts {
     }
 
     /// The loaded scripts whose names follow `name`, in order, until they exceed `bytes`.
-    fn loaded_after(&self, name: &[u8], bytes: usize) -> Vec<Bytes> {
+    pub fn loaded_after(&self, name: &[u8], bytes: usize) -> Vec<Bytes> {
         let (pools, mut taken) = (self.lock(), 0);
         let following = pools.loaded.texts.range::<[u8], _>((Bound::Excluded(name), Bound::Unbounded));
         let page = following.map(|(_, text)| text.clone()).take_while(|text| {

@@ -4,10 +4,10 @@
 /// `%2F` is a slash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Source {
-    pub(super) host: String,
-    pub(super) port: u16,
+    pub host: String,
+    pub port: u16,
     credentials: Option<(String, String)>,
-    pub(super) database: u64,
+    pub database: u64,
 }
 
 impl Source {
@@ -43,7 +43,7 @@ impl Source {
     }
 
     /// The `AUTH` command, if there are credentials.
-    pub(super) fn login(&self) -> Option<Vec<&str>> {
+    pub fn login(&self) -> Option<Vec<&str>> {
         let (user, password) = self.credentials.as_ref()?;
         Some(match (user.as_str(), password.as_str()) {
             (password, "") | ("", password) => vec!["AUTH", password],
@@ -66,7 +66,7 @@ fn percent_decode(text: &str) -> Result<String, String> {
 }
 
 /// Whether a login error is permanent, unlike "max number of clients reached" for example.
-pub(super) fn is_permanent_login_error(answer: &str) -> bool {
+pub fn is_permanent_login_error(answer: &str) -> bool {
     // The errors of Redis 6.0 and later, then those of earlier versions.
     ["-WRONGPASS", "-NOPERM", "without any password configured", "invalid password", "no password is set"]
         .iter()

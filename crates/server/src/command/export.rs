@@ -1,0 +1,58 @@
+//! `REPLCONF`, `SYNC` and `PSYNC`: the handshake of a Redis replica. [`crate::ops::export`] then serves it.
+
+use consort_data::Command;
+use consort_resp::Value;
+
+use super::{Action, Call};
+use crate::ops::export::{RedisReplica, number};
+use crate::state::clients::ExportProgress;
+
+/// The maximum number of Redis replicas per node.
+const MAX_REPLICAS: usize = 8;
+
+/// `REPLCONF option value ...`
+pub(super) fn replconf(call: &mut Call<'_>) -> Action {
+    for pair in call.arguments[1..].chunks(2) {
+        let [option, value] = pair else { return Value::error("ERR syntax error").into() };
+        let options = &mut call.session.replconf;
+        match (&option.to_ascii_lowercase()[..], number(value)) {
+            (b"listening-port", Some(port @ ..=0xffff)) => options.port = port as u16,
+            (b"capa", _) => options.supports_eof |= value.eq_ignore_ascii_case(b"eof"),
+            (b"rdb-only", Some(only @ (0 | 1))) => options.wants_only_snapshot = only == 1,
+            (b"ip-address" | b"version", _) => {}
+            _ => {
+                let option = String::from_utf8_lossy(&option[..option.len().min(64)]);
+                return Value::error(format!("ERR Unrecognized REPLCONF option or value: {option}")).into();
+            }
+        }
+    }
+    Value::OK.into()
+}
+
+/// `SYNC` and `PSYNC replicationid offset`. The arguments are ignored.
+pub(super) fn psync(call: &mut Call<'_>) -> Action {
+    let (options, user) = (call.session.replconf, call.session.user.clone());
+    let command = Command::lookup(&call.arguments[0]).expect("dispatch already looked up the command");
+    let patterns = user.readable_patterns(command, call.arguments);
+    let replica_count =
+        call.context.clients.all().iter().filter(|client| client.export_progress().is_some()).count();
+    let refusal = if !options.supports_eof {
+        "the snapshot length is not known in advance: send REPLCONF capa eof first".into()
+    } else if patterns.is_empty() {
+        // The replica would discard all its data and get nothing.
+        "a replica receives the keys that its user may read, and this user may read none".into()
+    } else if replica_count >= MAX_REPLICAS {
+        format!("this node already has {MAX_REPLICAS} replicas")
+    } else {
+        call.session
+            .client
+            .set_export_progress(ExportProgress { port: options.port, ..ExportProgress::default() });
+        return Action::Export(RedisReplica {
+            options,
+            wants_offset: call.arguments.len() > 1,
+            user,
+            patterns,
+        });
+    };
+    Value::error(format!("ERR {refusal}")).into()
+}

@@ -1,0 +1,76 @@
+//! This node's record of the [cluster version](consort_replication::model::version).
+
+use std::path::Path;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use consort_replication::Version;
+
+use crate::datadir::identity::Identity;
+
+/// The highest cluster version that this node has seen active, kept in `node.toml` so that an older binary
+/// refuses to start on the data folder.
+#[derive(Debug)]
+pub struct ActiveVersion {
+    active: AtomicU16,
+    saved: Mutex<Identity>,
+}
+
+impl ActiveVersion {
+    /// The version that the data folder records.
+    pub fn of(identity: &Identity) -> ActiveVersion {
+        let active = AtomicU16::new(identity.cluster_version().0);
+        ActiveVersion { active, saved: Mutex::new(identity.clone()) }
+    }
+
+    /// The active version.
+    pub fn get(&self) -> Version {
+        Version(self.active.load(Ordering::Acquire))
+    }
+
+    /// Follows the catalogue. The version never falls: a start replays older catalogues first.
+    pub fn follow(&self, version: Version, folder: &Path) {
+        if self.active.fetch_max(version.0, Ordering::AcqRel) < version.0 {
+            tracing::info!(%version, "the cluster version is active; older binaries are refused");
+            if let Err(reason) = self.save(folder) {
+                tracing::warn!(reason, "the cluster version could not be saved; retrying");
+            }
+        }
+    }
+
+    /// Writes the active version to `node.toml` unless it is already there.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn save(&self, folder: &Path) -> Result<(), String> {
+        let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
+        if saved.cluster_version() < self.get() {
+            let raised = saved.clone().with_cluster_version(self.get());
+            raised.save(folder)?;
+            *saved = raised;
+        }
+        Ok(())
+    }
+
+    /// Checks that a node whose binary supports up to `newest` may be part of the cluster.
+    ///
+    /// # Errors
+    /// Its binary is too old.
+    pub fn admits(&self, name: &str, newest: Version) -> Result<(), String> {
+        check_binary(self.get(), name, newest)
+    }
+}
+
+/// See [`ActiveVersion::admits`].
+///
+/// # Errors
+/// The binary is too old.
+pub fn check_binary(active: Version, name: &str, newest: Version) -> Result<(), String> {
+    if newest >= active {
+        return Ok(());
+    }
+    Err(format!(
+        "cluster version {active} is active and the binary of node '{name}' supports only version {newest}: \
+         upgrade it"
+    ))
+}

@@ -1,0 +1,187 @@
+//! Opens the node's data folder, and decides from the start flags whether to format it first.
+
+use std::path::Path;
+
+use consort_storage::FolderLock;
+
+use crate::config::Config;
+use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
+use crate::datadir::identity::{Identity, StartMode};
+use crate::datadir::roster::Roster;
+use crate::datadir::{DataFolder, format, rebuild, shard_marker, unclean_shutdown};
+use crate::peer::join;
+
+/// Opens the configured data folder, formatting it if `start` allows.
+///
+/// # Errors
+/// Fails, with advice for the operator, if the folder's state does not match `start`.
+pub async fn open(config: &Config, start: StartMode) -> Result<DataFolder, String> {
+    let folder = &config.data;
+    let lock = FolderLock::acquire(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    rebuild::mark_untracked(folder)?;
+    // A rebuild does not need these files, and their damage may be the reason for it.
+    let ignore_if_rebuilding = |reason: String| match start {
+        StartMode::Rebuild(_) => {
+            tracing::warn!(reason, "ignoring this file because the node is being rebuilt");
+            Ok(())
+        }
+        _ => Err(reason),
+    };
+    let found = Identity::load(folder).or_else(|reason| ignore_if_rebuilding(reason).map(|()| None))?;
+    let roster = Roster::load(folder)
+        .or_else(|reason| ignore_if_rebuilding(reason).map(|()| Roster::empty(folder)))?;
+    let finished = found.as_ref().is_some_and(|found| !found.rebuilding);
+    let identity = match (found, start) {
+        (found, StartMode::Rebuild(seed)) => join::join_cluster(config, &roster, found, seed, true).await?,
+        (Some(found), _) if finished => {
+            found.check(config)?;
+            shard_marker::check(config, &found)?;
+            Identity::remove_pending(folder);
+            found
+        }
+        (found, StartMode::Join(seed)) => {
+            join::join_cluster(config, &roster, found, Some(seed), false).await?
+        }
+        (found, StartMode::Bootstrap) => format::bootstrap(config, &roster, found)?,
+        (Some(_), StartMode::Normal) => {
+            return Err(format!(
+                "formatting {} was begun and not finished: start this node again with the same flag \
+                 (--bootstrap, --join or --rebuild)",
+                folder.display()
+            ));
+        }
+        (None, StartMode::Normal) => return Err(unformatted_error(folder)),
+    };
+    let founding = if identity.joined { None } else { Some(format::read_founding(config)?) };
+    let losses = unclean_shutdown::record_start(folder)?;
+    let checkpoint = CatalogueCheckpoint::open(folder)?;
+    Ok(DataFolder { identity, roster, founding, losses, checkpoint, lock })
+}
+
+fn unformatted_error(folder: &Path) -> String {
+    format!(
+        "{} holds no node. To found a new cluster, start each of its nodes with --bootstrap. To join a \
+         cluster, start this node with --join and the peer address of any member. If it was in a cluster \
+         and lost its disk, start it with --rebuild: it returns under a new identity and fetches its data \
+         from the other nodes",
+        folder.display()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::time::Duration;
+
+    use consort_core::{CATALOGUE, NodeId};
+    use consort_raft::HardState;
+    use consort_replication::Version;
+
+    use super::*;
+    use crate::config::Address;
+    use crate::datadir::format::{finish_format, founding_catalogue};
+    use crate::datadir::roster::MemberList;
+    use crate::datadir::shard_folder;
+
+    fn config(folder: &Path) -> Config {
+        let mut config = crate::testing::three_nodes();
+        config.data = folder.to_path_buf();
+        config
+    }
+
+    #[tokio::test]
+    async fn interrupted_format_is_repeated_and_used_folder_is_not_formatted() {
+        let folder = crate::testing::Folder::new();
+        let config = config(folder.path());
+        let mut interrupted = Identity::new(&config, NodeId(7), 1);
+        interrupted.rebuilding = true;
+        interrupted.save(folder.path()).unwrap();
+        shard_marker::write(&config, &interrupted).unwrap();
+        fs::write(shard_folder(folder.path(), 0).join("wal-00000001"), "half").unwrap();
+        let refusal = open(&config, StartMode::Normal).await.unwrap_err();
+        assert!(refusal.contains("was begun and not finished"), "{refusal}");
+        let DataFolder { identity, founding, .. } = open(&config, StartMode::Bootstrap).await.unwrap();
+        assert_ne!(identity.format, interrupted.format);
+        // Zones and member states become known only when the catalogue is read.
+        let mut expected = founding_catalogue(&config).placement();
+        expected.version = Version::default();
+        expected.zones.clear();
+        expected.active.clear();
+        assert_eq!(founding, Some(expected));
+        for start in [StartMode::Normal, StartMode::Bootstrap, StartMode::Join(Address::loopback(1))] {
+            let again = open(&config, start).await.unwrap();
+            assert_eq!((again.identity, again.founding), (identity.clone(), founding.clone()));
+        }
+
+        fs::remove_file(folder.path().join("node.toml")).unwrap();
+        let refusal = open(&config, StartMode::Bootstrap).await.unwrap_err();
+        assert!(refusal.contains("shard-0 is in use"), "{refusal}");
+    }
+
+    #[tokio::test]
+    async fn founding_needs_at_least_as_many_nodes_as_replicas() {
+        let folder = crate::testing::Folder::new();
+        let config = Config { replication_factor: 5, ..config(folder.path()) };
+        let refusal = open(&config, StartMode::Bootstrap).await.unwrap_err();
+        assert!(refusal.contains("replication_factor is 5, but [[nodes]] has 3 entries"), "{refusal}");
+    }
+
+    #[tokio::test]
+    async fn unadmitted_node_keeps_its_data_and_open_folder_is_locked() {
+        let folder = crate::testing::Folder::new();
+        let config = config(folder.path());
+        let opened = open(&config, StartMode::Bootstrap).await.unwrap();
+        let refusal = open(&config, StartMode::Rebuild(None)).await.unwrap_err();
+        assert!(refusal.contains("another process has the folder open"), "{refusal}");
+        let identity = opened.identity.clone();
+        drop(opened);
+        // Nothing listens on this port.
+        let attempt = open(&config, StartMode::Rebuild(Some(Address::loopback(1))));
+        assert!(tokio::time::timeout(Duration::from_millis(300), attempt).await.is_err());
+        let pending = Identity::load_pending(folder.path()).unwrap().expect("the pending identity is saved");
+        assert_ne!(pending.node, identity.node);
+        assert_eq!(open(&config, StartMode::Normal).await.unwrap().identity, identity);
+        assert_eq!(Identity::load_pending(folder.path()), Ok(None));
+    }
+
+    #[tokio::test]
+    async fn missing_shard_folder_or_log_requires_a_rebuild() {
+        let folder = crate::testing::Folder::new();
+        let config = config(folder.path());
+        open(&config, StartMode::Bootstrap).await.unwrap();
+        let shard = shard_folder(folder.path(), 0);
+        let remove_log = || {
+            let files = fs::read_dir(&shard).unwrap().map(|file| file.unwrap().path());
+            let is_log = |path: &std::path::PathBuf| path.file_name() != Some("shard.toml".as_ref());
+            files.filter(is_log).for_each(|path| fs::remove_file(path).unwrap());
+        };
+        for remove in [&remove_log as &dyn Fn(), &|| fs::remove_dir_all(&shard).unwrap()] {
+            remove();
+            for start in [StartMode::Normal, StartMode::Bootstrap] {
+                let refusal = open(&config, start).await.unwrap_err();
+                assert!(refusal.contains("shard-0") && refusal.contains("--rebuild"), "{refusal}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn rebuild_ignores_damaged_files_and_keeps_data_until_admitted() {
+        let folder = crate::testing::Folder::new();
+        let config = config(folder.path());
+        let identity = open(&config, StartMode::Bootstrap).await.unwrap().identity;
+        let damaged = ["node.toml", "peers.toml", "asked.toml", "boot.toml", "catalogue.toml"];
+        damaged.iter().for_each(|file| fs::write(folder.path().join(file), "no = sense").unwrap());
+        // Nothing listens on this port.
+        let attempt = open(&config, StartMode::Rebuild(Some(Address::loopback(1))));
+        let attempt = tokio::time::timeout(Duration::from_millis(300), attempt).await;
+        assert!(attempt.is_err(), "the node keeps retrying: {attempt:?}");
+        assert!(shard_marker::check(&config, &identity).is_ok());
+        assert!(open(&config, StartMode::Normal).await.unwrap_err().contains("node.toml is damaged"));
+
+        let joined = Identity { joined: true, ..Identity::new(&config, NodeId(7), 1) };
+        Roster::empty(folder.path()).replace(MemberList::founders(&config)).unwrap();
+        finish_format(&config, joined, vec![(CATALOGUE, HardState::default().after_drop())]).unwrap();
+        let opened = open(&config, StartMode::Normal).await.unwrap();
+        assert_eq!((opened.identity.node, opened.losses, opened.checkpoint.epoch()), (7, 0, None));
+    }
+}

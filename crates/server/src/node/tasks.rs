@@ -1,0 +1,144 @@
+//! The node's background tasks, which run on worker 0.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use consort_core::CATALOGUE;
+use consort_replication::catalogue::{Change, Record, read_epoch};
+use consort_replication::model::request::{Call, Reply};
+use consort_resp::Value;
+use tokio::task::LocalSet;
+
+use crate::ops::acl::{freshness, passwords};
+use crate::ops::catalogue::change_catalogue;
+use crate::peer::{link, script_exchange};
+use crate::state::{Shared, or_fail};
+use crate::worker::Worker;
+
+/// How often a node checks that its record in the catalogue is current.
+const INTRODUCE_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay before a failed catalogue query is retried.
+const CATALOGUE_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How often the catalogue checkpoint is flushed.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long clients may cache keys whose changes this node cannot observe.
+const TRACKING_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout of one catalogue query.
+const CATALOGUE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a starting node waits before it falls back to its checkpoint. Other nodes may be starting too.
+const CATALOGUE_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// Starts the tasks on `worker`'s thread.
+pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
+    let node = &worker.node;
+    local.spawn_local(or_fail(node.clone(), link::run_links(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), introduce(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), fetch_startup_epoch(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), freshness::track(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), passwords::keep_published(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), flush_checkpoint_periodically(node.clone())));
+    local.spawn_local(or_fail(node.clone(), sweep_tracking(worker.clone())));
+    let worker = worker.clone();
+    local.spawn_local(async move {
+        script_exchange::copy_from_peers(&*worker, || worker.is_catalogue_loaded()).await
+    });
+}
+
+/// Fetches the current epoch from the catalogue's leader. The node serves no keys until its own catalogue
+/// replica reaches that epoch: a stale or empty replica may lack a keyspace, whose keys would then be read
+/// and written in the wrong place.
+///
+/// If the catalogue has no majority, the node falls back to its checkpoint
+/// ([`crate::datadir::catalogue_checkpoint`]) after a grace period, and so behaves like a node that never
+/// stopped.
+async fn fetch_startup_epoch(worker: Rc<Worker>) {
+    let get = || {
+        let command = consort_data::Command::lookup(b"get")?;
+        Some(Call::Command { command, arguments: vec!["GET".into(), Record::Epoch.key()], token: None })
+    };
+    let (node, grace_end) = (worker.node.clone(), Instant::now() + CATALOGUE_GRACE_PERIOD);
+    while let Some(call) = get() {
+        // Use a short deadline, so that progress is not delayed by a full request timeout.
+        let deadline =
+            worker.node.clock.time_of(Instant::now() + CATALOGUE_QUERY_TIMEOUT).min(worker.deadline());
+        if let Reply::Done(Value::Bulk(bytes)) = worker.request(CATALOGUE, call, deadline).await {
+            match read_epoch(&bytes) {
+                Ok(epoch) => {
+                    node.context.stats.serving_from_checkpoint.set(0);
+                    return node.startup_epoch.store(epoch, Ordering::Release);
+                }
+                Err(error) => tracing::error!(reason = error.0, "cannot decode the catalogue's epoch"),
+            }
+        }
+        if grace_end <= Instant::now()
+            && let Some(epoch) = node.checkpoint_fallback_epoch(worker.placement().epoch)
+            && node.startup_epoch.swap(epoch, Ordering::AcqRel) == u64::MAX
+        {
+            node.context.stats.serving_from_checkpoint.set(1);
+            tracing::warn!(
+                epoch,
+                "no catalogue majority is reachable: serving from the catalogue checkpoint"
+            );
+        }
+        tokio::time::sleep(CATALOGUE_RETRY_DELAY).await;
+    }
+}
+
+/// Periodically flushes the catalogue checkpoint.
+async fn flush_checkpoint_periodically(node: Arc<Shared>) {
+    loop {
+        tokio::time::sleep(CHECKPOINT_INTERVAL).await;
+        let shared = node.clone();
+        let flushed = tokio::task::spawn_blocking(move || {
+            shared.roster.retry_save();
+            // The first failure was logged.
+            let _ = shared.version.save(&shared.context.config.data);
+            shared.checkpoint.flush()
+        })
+        .await;
+        if let Ok(Err(reason)) = flushed {
+            // The next start may have to wait for the catalogue.
+            tracing::warn!(reason, "cannot write the catalogue checkpoint");
+        }
+    }
+}
+
+/// Periodically invalidates client caches for keys whose changes this node cannot observe.
+async fn sweep_tracking(worker: Rc<Worker>) {
+    let context = &worker.node.context;
+    loop {
+        tokio::time::sleep(TRACKING_SWEEP_INTERVAL).await;
+        worker.bus.send_to_subscribers(context.tracking.sweep(&context.cluster.state()));
+    }
+}
+
+/// Updates this node's record in the catalogue whenever it is out of date.
+async fn introduce(worker: Rc<Worker>) {
+    let node = worker.node.clone();
+    let myself = node.context.config.myself().clone();
+    let (client, peer) = (myself.client.to_string(), myself.peer.to_string());
+    let (id, format) = (node.identity.node(), node.identity.format);
+    let mut pause = CATALOGUE_RETRY_DELAY;
+    loop {
+        tokio::time::sleep(std::mem::replace(&mut pause, INTRODUCE_INTERVAL)).await;
+        let state = node.context.cluster.state();
+        // Founders without a password wait for this introduction, and take it to mean that ours is published.
+        let catalogue =
+            state.catalogue.as_ref().filter(|catalogue| !passwords::is_unpublished(&node, catalogue));
+        let Some(member) = catalogue.and_then(|catalogue| catalogue.members.get(&id)) else {
+            pause = CATALOGUE_RETRY_DELAY;
+            continue;
+        };
+        let same = member.client == client && member.peer == peer && member.zone == myself.zone;
+        if same && member.format == format {
+            continue;
+        }
+        let (client, peer, zone) = (client.clone(), peer.clone(), myself.zone.clone());
+        let change = Change::Introduce { node: id, client, peer, zone, format };
+        if let Err(reason) = change_catalogue(&worker, &|_| Ok(change.clone())).await {
+            tracing::warn!(reason, "cannot register this node's addresses in the catalogue yet");
+        }
+    }
+}

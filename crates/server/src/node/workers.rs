@@ -1,0 +1,250 @@
+//! Starts and stops the worker threads, and connects each worker to the layers above it.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use consort_core::{CATALOGUE, PartitionId};
+use consort_raft as raft;
+use consort_replication::Shard;
+use consort_replication::catalogue::Catalogue;
+use consort_replication::contract::options::Options;
+use consort_replication::contract::recovered::Recovered;
+use tokio::sync::oneshot;
+use tokio::task::LocalSet;
+
+use crate::base::{planted, random};
+use crate::client::connection;
+use crate::datadir::{format, shard_folder, unclean_shutdown};
+use crate::ops::admit::admit;
+use crate::peer::link;
+use crate::state::{Shared, or_fail};
+use crate::worker::bus::Bus;
+use crate::worker::inbox::{Accepted, Delivery};
+use crate::worker::log_writer::LogHandle;
+use crate::worker::{Worker, log_writer};
+
+/// How long a stopping node tries to transfer its leaderships.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long it then waits for the last replies to reach its clients.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a stopping node polls its progress.
+const STOP_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The threads of a node's workers.
+#[derive(Debug)]
+pub struct Workers {
+    node: Arc<Shared>,
+    bus: Arc<Bus>,
+    threads: Vec<JoinHandle<()>>,
+    logs: Vec<LogHandle>,
+    next: usize,
+}
+
+impl Workers {
+    /// Starts every worker, which opens its log, recovers its partitions and runs its shard.
+    ///
+    /// # Errors
+    /// Fails, naming the file, if a log cannot be opened.
+    pub async fn start(node: &Arc<Shared>) -> Result<Workers, String> {
+        // A worker sends no heartbeats while it runs a script.
+        consort_data::script::set_clock(
+            crate::base::clock::monotonic,
+            node.context.config.timing.election_timeout / 2,
+        );
+        let bus = Arc::new(Bus::new(node.clone()));
+        let mut workers =
+            Workers { node: node.clone(), bus: bus.clone(), threads: Vec::new(), logs: Vec::new(), next: 0 };
+        let mut started = Vec::new();
+        for index in 0..node.workers() {
+            let (sender, receiver) = oneshot::channel();
+            let (node, bus) = (node.clone(), bus.clone());
+            let run = move || {
+                let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+                    run_worker(index, &node, bus, sender)
+                }));
+                if ran.is_err() {
+                    node.fail(format!("worker {index} panicked: a broken invariant, see the message above"));
+                }
+            };
+            let thread = std::thread::Builder::new().name(format!("worker-{index}")).spawn(run);
+            workers.threads.push(thread.map_err(|error| format!("cannot start a thread: {error}"))?);
+            started.push(receiver);
+        }
+        for started in started {
+            let log = started.await.map_err(|_| "a worker did not start".to_string())??;
+            workers.logs.push(log);
+        }
+        Ok(workers)
+    }
+
+    /// Passes a connection to a worker: clients round-robin, peers to worker 0.
+    pub fn assign(&mut self, accepted: Accepted) {
+        let index = match accepted {
+            Accepted::Client(..) => {
+                self.next = (self.next + 1) % self.node.workers();
+                self.next
+            }
+            Accepted::Peer(..) => 0,
+        };
+        self.bus.inboxes[index].push(Delivery::Connection(accepted));
+    }
+
+    /// Transfers leadership, drains clients and stops the threads.
+    ///
+    /// # Errors
+    /// Fails if a thread did not exit cleanly.
+    pub async fn stop(self) -> Result<(), String> {
+        let node = self.node.clone();
+        let alone = self.node.context.cluster.state().nodes.len() == 1;
+        if !self.node.stops_now() && !alone {
+            self.bus.broadcast(|| Delivery::HandOver);
+            let handed_over = || self.bus.handed_over.iter().all(|worker| worker.load(Ordering::Acquire));
+            if !wait_for(HAND_OVER_TIMEOUT, handed_over).await {
+                tracing::warn!("leadership transfer timed out");
+            }
+        }
+        self.bus.broadcast(|| Delivery::Drain);
+        if !wait_for(DRAIN_TIMEOUT, || self.node.context.clients.is_empty()).await {
+            tracing::warn!(
+                clients = self.node.context.clients.len(),
+                "closing clients that did not drain in time"
+            );
+        }
+        self.bus.broadcast(|| Delivery::Finish);
+        let join = move || -> Result<(), String> {
+            let joined =
+                self.threads.into_iter().map(|thread| thread.join().map_err(|_| "a worker panicked".into()));
+            let workers: Vec<Result<(), String>> = joined.collect();
+            let logs: Vec<Result<(), String>> = self.logs.iter().map(LogHandle::stop).collect();
+            workers.into_iter().chain(logs).collect()
+        };
+        let stopped = tokio::task::spawn_blocking(join).await.unwrap_or_else(|error| Err(error.to_string()));
+        node.failed().map_or(stopped, Err)?;
+        super::rebuild::record_stop(&node);
+        if let Err(reason) = unclean_shutdown::record_clean_shutdown(&node.context.config.data, node.losses) {
+            tracing::warn!(
+                reason,
+                "cannot record a clean shutdown; after a reboot, the next start will assume a crash"
+            );
+        }
+        Ok(())
+    }
+}
+
+async fn wait_for(limit: Duration, condition: impl Fn() -> bool) -> bool {
+    let end = Instant::now() + limit;
+    while !condition() {
+        if Instant::now() >= end {
+            return false;
+        }
+        tokio::time::sleep(STOP_INTERVAL).await;
+    }
+    true
+}
+
+/// The body of a worker thread.
+fn run_worker(
+    index: usize,
+    node: &Arc<Shared>,
+    bus: Arc<Bus>,
+    started: oneshot::Sender<Result<LogHandle, String>>,
+) {
+    let folder = shard_folder(&node.context.config.data, index);
+    let opened = log_writer::open(node.clone(), bus.inboxes[index].clone(), index, &folder);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
+    let (log, mut recovered, runtime) = match (opened, runtime) {
+        (Ok((log, recovered)), Ok(runtime)) => (log, recovered, runtime),
+        (Err(error), _) => return drop(started.send(Err(error))),
+        (_, Err(error)) => return drop(started.send(Err(format!("cannot create a runtime: {error}")))),
+    };
+    node.checkpoint.restore_commit(&mut recovered);
+    let shard = make_shard(index, node, recovered);
+    if started.send(Ok(log.clone())).is_err() {
+        return;
+    }
+    let local = LocalSet::new();
+    let worker = Worker::new(index, node.clone(), bus, shard, log.clone(), start_connection);
+    local.spawn_local(or_fail(node.clone(), worker.clone().watch_log(log)));
+    if index == 0 {
+        super::tasks::spawn(&worker, &local);
+    }
+    runtime.block_on(local.run_until(Rc::clone(&worker).drive()));
+    worker.publish_now();
+}
+
+/// Spawns the task that serves an accepted connection.
+fn start_connection(worker: &Rc<Worker>, accepted: Accepted) {
+    let worker = worker.clone();
+    match accepted {
+        Accepted::Client(stream, session) => {
+            let pipeline = worker.add_connection(session.client.id);
+            tokio::task::spawn_local(connection::serve(worker, stream, *session, pipeline));
+        }
+        Accepted::Peer(stream, permit) => {
+            tokio::task::spawn_local(or_fail(worker.node.clone(), async move {
+                if let Some((mut stream, request, _permit)) = link::receive(&worker, stream, permit).await {
+                    admit(&worker, &mut stream, request).await;
+                }
+            }));
+        }
+    }
+}
+
+fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
+    let config = &node.context.config;
+    let options = Options {
+        shard_index: index as u8,
+        shard_count: node.workers() as u8,
+        raft: raft::Options {
+            election_timeout: config.timing.election_timeout,
+            heartbeat_interval: config.timing.heartbeat,
+            lease_reads: config.lease_reads,
+            losses: node.losses,
+            planted: planted::bug(),
+            ..raft::Options::default()
+        },
+        snapshot_log_bytes: config.storage.snapshot_log_bytes,
+        // The largest client request must fit, with room for the rest of the entry.
+        max_payload_bytes: (config.limits.request_bytes + (1 << 20)).max(64 << 20),
+        token_retention_ms: config.tokens.retention.as_millis() as u64,
+        token_limit: config.tokens.limit,
+        hint_bytes: config.hints.bytes,
+        hint_window: config.hints.window,
+        hot_reads: config.hot_reads,
+        commit_delay: config.timing.commit_delay,
+        ship_interval: config.timing.ship_interval,
+        notification_filter: node.context.notification_filter.clone(),
+        founding: founding_catalogue(node),
+        planted: planted::merged_bug(),
+        ..Options::new(node.identity.node(), node.context.incarnation, random::number())
+    };
+    // Every partition that this node ever took part in was recovered; a dropped replica leaves only its term
+    // and vote. The catalogue is followed even by a node that has none of it yet.
+    let held = recovered.iter().filter(|found| {
+        !consort_replication::contract::recovered::is_dropped(found) || found.partition == CATALOGUE
+    });
+    let held: Vec<PartitionId> = held.map(|found| found.partition).collect();
+    Shard::new(options, node.first_placement.clone(), held, recovered, node.clock.now())
+}
+
+/// A founder's initial catalogue.
+fn founding_catalogue(node: &Shared) -> Option<Arc<Catalogue>> {
+    let placement = (!node.identity.joined).then_some(&node.first_placement)?;
+    // Names, zones and weights are those from which the placement was computed; addresses may have
+    // changed.
+    let mut catalogue = format::founding_catalogue(&node.context.config);
+    let same = catalogue.members.keys().copied().eq(placement.members.iter().copied());
+    if !same || catalogue.partitions.len() != placement.partitions.len() {
+        return None;
+    }
+    // Founders formatted by the previous release may still be running it.
+    catalogue.version = node.version.get();
+    catalogue.voters.clone_from(&placement.catalogue);
+    for (record, placed) in catalogue.partitions.iter_mut().zip(&placement.partitions) {
+        record.replicas.clone_from(&placed.replicas);
+    }
+    Some(Arc::new(catalogue))
+}

@@ -1,0 +1,64 @@
+//! A member's side of a join or a rebuild: admits the node through the catalogue.
+
+use consort_core::NodeId;
+use consort_replication::catalogue::{Catalogue, Change, Member, MemberState};
+use tokio::net::TcpStream;
+
+use crate::datadir::roster::MemberList;
+use crate::datadir::version::check_binary;
+use crate::ops::catalogue::change_catalogue;
+use crate::peer::handshake;
+use crate::peer::handshake::{JoinRequest, Joined, Rebuilds};
+use crate::worker::Worker;
+
+/// Admits a joining node, if the catalogue accepts it.
+pub async fn admit(worker: &Worker, stream: &mut TcpStream, request: JoinRequest) {
+    let node = &worker.node;
+    let id = NodeId(request.node);
+    let member = Member {
+        name: request.name.clone(),
+        client: request.client,
+        peer: request.peer,
+        zone: request.zone,
+        weight: request.weight,
+        state: MemberState::Active,
+        format: request.format,
+    };
+    let is_alive = |node: NodeId| worker.node.context.cluster.state().is_alive(node);
+    // Rebuilt for each attempt, since the catalogue may have changed.
+    let change = |catalogue: &Catalogue| {
+        // Checked against the catalogue that the change applies to, since a finalization may race with it.
+        check_binary(catalogue.version, &request.name, request.newest)?;
+        let former = catalogue.member_named(&request.name).map(|(former, _)| former);
+        let rebuilds = request.rebuilds != Rebuilds::No;
+        if rebuilds && former.is_none() {
+            return Err(format!(
+                "ERR there is no node '{}' in the cluster for this one to replace; start it with --join",
+                request.name
+            ));
+        }
+        let replaces = former.filter(|former| rebuilds && *former != id);
+        // An empty folder loses nothing, unless the former node still runs somewhere else.
+        let kept = replaces.filter(|former| request.rebuilds == Rebuilds::Kept || is_alive(*former));
+        let voting = node.context.cluster.state().catalogue_members.clone().unwrap_or_default();
+        if let Some(needed) = kept.and_then(|former| catalogue.blocks_rebuild_of(former, &voting, &is_alive))
+        {
+            return Err(format!(
+                "TRYAGAIN without '{}' too few nodes hold {needed}: other copies are unreachable or \
+                 incomplete (NODE MOVES), and may need this one to become complete. The node keeps its \
+                 data: start it without --rebuild until NODE MOVES is empty. If its data is lost anyway, \
+                 move the data folder away and start it with --rebuild again",
+                request.name
+            ));
+        }
+        Ok(Change::Join { node: id, member: member.clone(), replaces })
+    };
+    let joined = change_catalogue(worker, &change).await.map(|catalogue| Joined {
+        layout: node.identity.founding_params(),
+        members: MemberList::of(&catalogue),
+    });
+    tracing::info!(node = request.name, id = %format!("{:016x}", id.0), refused = joined.as_ref().err(), "handled a join request");
+    if let Err(rejection) = handshake::answer_join(stream, joined).await {
+        tracing::warn!(%rejection, "cannot reply to a join request");
+    }
+}

@@ -1,0 +1,138 @@
+//! Changes the catalogue, and waits for changes to take effect.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use consort_core::{CATALOGUE, NodeId};
+use consort_data::KeyLocator;
+use consort_replication::catalogue::{Catalogue, Change, Refusal};
+use consort_replication::model::replica_set::ReplicaSet;
+use consort_replication::model::request::{Admin, Call, Reply};
+use consort_replication::{Placement, catalogue};
+use consort_resp::Value;
+
+use crate::worker::Worker;
+
+/// The interval for polling the catalogue for a change.
+const CATALOGUE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long a new connection waits for a starting node to load the catalogue before its commands get an
+/// error.
+const CATALOGUE_LOAD_TIMEOUT: Duration = Duration::from_millis(1000);
+
+/// Waits briefly for the catalogue and the users to be loaded.
+pub async fn wait_for_catalogue(worker: &Worker) {
+    let deadline = Instant::now() + CATALOGUE_LOAD_TIMEOUT;
+    while !(worker.is_catalogue_loaded() && worker.node.context.users.is_serving())
+        && Instant::now() < deadline
+    {
+        tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await;
+    }
+}
+
+/// Changes the catalogue. `build` makes the change from the current catalogue, and is called
+/// again after a conflict. Returns the local catalogue, normally including the change.
+///
+/// # Errors
+/// Returns the prefixed error text for the client, which may come from `build`.
+pub async fn change_catalogue(
+    worker: &Worker,
+    build: &dyn Fn(&Catalogue) -> Result<Change, String>,
+) -> Result<Arc<Catalogue>, String> {
+    let deadline = worker.deadline();
+    let current = || worker.node.context.cluster.state().catalogue.clone();
+    let is_late = || worker.node.clock.time_of(Instant::now()) >= deadline;
+    let mut attempts = 0;
+    loop {
+        let Some(before) = current() else {
+            if is_late() {
+                return Err("CLUSTERDOWN this node has not read the catalogue yet, nothing was done".into());
+            }
+            tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await;
+            continue;
+        };
+        let call = build(&before)?.call(&before).map_err(|Refusal(reason)| format!("ERR {reason}"))?;
+        let changes = call.is_some();
+        // Even if no change is needed, confirm that the local catalogue is current.
+        let call = call.unwrap_or_else(|| catalogue::unchanged(&before));
+        let is_done = match worker.request(CATALOGUE, call, deadline).await {
+            Reply::Done(Value::Array(_)) => true,
+            Reply::Done(Value::NullArray) => false,
+            Reply::Done(other) => {
+                return Err(format!("UNKNOWN unexpected reply from the catalogue: {other:?}"));
+            }
+            Reply::Refused(reason) => return Err(reason),
+            Reply::Unknown(reason) => return Err(format!("UNKNOWN {reason}")),
+        };
+        // A newer catalogue exists. Wait for it, so that the caller sees its change or the next attempt
+        // builds on it.
+        let is_old = || current().is_none_or(|catalogue| catalogue.epoch == before.epoch);
+        while (changes || !is_done) && is_old() && !is_late() {
+            tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await;
+        }
+        if is_done {
+            return Ok(current().unwrap_or(before));
+        }
+        attempts += 1;
+        if is_late() {
+            return Err(format!(
+                "TRYAGAIN the catalogue changed {attempts} times meanwhile, nothing was done"
+            ));
+        }
+    }
+}
+
+/// The current catalogue, confirmed by its leader. The local copy may be stale.
+///
+/// # Errors
+/// As for [`change_catalogue`].
+pub async fn confirmed_catalogue(worker: &Worker) -> Result<Arc<Catalogue>, String> {
+    change_catalogue(worker, &|_| Ok(Change::Users(BTreeMap::new()))).await
+}
+
+/// Waits, for at most the request timeout, until all reachable nodes have applied this catalogue epoch
+/// and so route keys by it.
+pub async fn wait_until_applied(worker: &Worker, epoch: u64) {
+    let deadline = worker.deadline();
+    let is_late = || worker.node.clock.time_of(Instant::now()) >= deadline;
+    let state = || worker.node.context.cluster.state();
+    let members: Vec<NodeId> = state().nodes.iter().map(|node| node.id).collect();
+    // This includes the local node, whose other workers may lag.
+    for node in members {
+        let call = || Call::Admin(Admin::Epoch { node });
+        while state().is_alive(node) && !is_late() {
+            match worker.request(CATALOGUE, call(), deadline).await {
+                Reply::Done(Value::Integer(applied)) if applied >= epoch as i64 => break,
+                _ => tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await,
+            }
+        }
+        if is_late() {
+            tracing::warn!(epoch, node = node.0, "a reachable node has not applied the catalogue yet");
+            return;
+        }
+    }
+}
+
+/// Waits, for at most the request timeout, until the reachable replicas of a new `leaderless` keyspace
+/// count towards quorums on all nodes. Until then, requests find too few replicas.
+pub async fn wait_until_counted(worker: &Worker, prefix: &[u8]) {
+    let state = || worker.node.context.cluster.state();
+    let is_missing = |group: &ReplicaSet, node: &NodeId| {
+        state().is_alive(*node) && !group.counted().any(|counted| counted == *node)
+    };
+    let placement = worker.placement();
+    let number = placement.keyspace_of(prefix);
+    let are_missing = |placement: &Placement| {
+        let mut groups = placement.replica_sets_of(number).filter(|(_, group)| group.leaderless.is_some());
+        groups.any(|(_, group)| group.members.keys().any(|node| is_missing(group, node)))
+    };
+    if !are_missing(&placement) {
+        return;
+    }
+    let deadline = worker.deadline();
+    while are_missing(&worker.placement()) && worker.node.clock.time_of(Instant::now()) < deadline {
+        tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await;
+    }
+    let epoch = state().catalogue.as_ref().map_or(0, |catalogue| catalogue.epoch);
+    wait_until_applied(worker, epoch).await;
+}

@@ -1,0 +1,74 @@
+//! The framing of peer messages.
+//!
+//! A frame is a header followed by one [`wire::Message`]. The header has three little-endian 32-bit numbers:
+//! the message's length, its CRC-32, and the CRC-32 of those two. A checksum mismatch closes the connection,
+//! because TCP's checksum is weak and a corrupt message could still decode.
+
+use std::io;
+
+use bytes::{Buf, Bytes, BytesMut};
+use consort_replication::contract::wire;
+use consort_replication::contract::wire::Message;
+
+use crate::base::planted;
+
+/// The length of a frame header.
+pub const HEADER_BYTES: usize = 12;
+/// The first byte of a frame that holds a pub/sub message instead of a [`Message`].
+pub const PUBLISH_TAG: u8 = 0xca;
+/// Frames up to this length are copied out of the read buffer so that it can be reused. Fresh memory costs
+/// more than the copy, because the kernel zeroes it.
+const COPY_BYTES: usize = 64 << 10;
+
+/// Appends a message with its frame header.
+pub fn put_frame(message: &Message, bytes: &mut BytesMut) {
+    let start = bytes.len();
+    bytes.extend_from_slice(&[0; HEADER_BYTES]);
+    wire::encode(message, bytes);
+    let header = header(&bytes[start + HEADER_BYTES..]);
+    bytes[start..start + HEADER_BYTES].copy_from_slice(&header);
+}
+
+/// Builds the frame header for a message.
+pub fn header(message: &[u8]) -> [u8; HEADER_BYTES] {
+    let mut header = [0; HEADER_BYTES];
+    header[..4].copy_from_slice(&(message.len() as u32).to_le_bytes());
+    header[4..8].copy_from_slice(&crc32fast::hash(message).to_le_bytes());
+    let sum = crc32fast::hash(&header[..8]);
+    header[8..].copy_from_slice(&sum.to_le_bytes());
+    header
+}
+
+/// Takes the next complete frame from `buffer` and returns it without its header.
+pub fn next_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
+    let damaged = |what: &str| io::Error::new(io::ErrorKind::InvalidData, format!("{what} is damaged"));
+    let Some(header) = buffer.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
+    let number = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+    let (length, sum) = (number(0) as usize, number(4));
+    // The header has its own checksum; otherwise a corrupt length would leave us waiting for bytes that never
+    // come.
+    if number(8) != crc32fast::hash(&header[..8]) {
+        return Err(damaged("the header of a frame"));
+    }
+    if length > wire::MAX_MESSAGE_BYTES {
+        let text = format!("a message of {length} bytes is longer than {}", wire::MAX_MESSAGE_BYTES);
+        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+    }
+    if buffer.len() < HEADER_BYTES + length {
+        return Ok(None);
+    }
+    buffer.advance(HEADER_BYTES);
+    let sum = match planted::has(planted::Mutant::ChecksumIgnored) {
+        true => crc32fast::hash(&buffer[..length]),
+        false => sum,
+    };
+    if crc32fast::hash(&buffer[..length]) != sum {
+        return Err(damaged("a message"));
+    }
+    if length > COPY_BYTES {
+        return Ok(Some(buffer.split_to(length).freeze()));
+    }
+    let frame = Bytes::copy_from_slice(&buffer[..length]);
+    buffer.advance(length);
+    Ok(Some(frame))
+}

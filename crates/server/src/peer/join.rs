@@ -1,0 +1,137 @@
+//! The joining node's side of `--join` and `--rebuild`. The member's side is `ops::admit`.
+
+use std::time::Duration;
+
+use consort_core::{CATALOGUE, NodeId};
+use consort_raft::HardState;
+use consort_replication::Version;
+
+use crate::base::clock::wall_clock_ms;
+use crate::base::random;
+use crate::config::{Address, Config};
+use crate::datadir::format::{finish_format, has_data};
+use crate::datadir::identity::Identity;
+use crate::datadir::rebuild;
+use crate::datadir::roster::Roster;
+use crate::peer::handshake::{JoinRequest, Joined, Rebuilds, Rejection};
+use crate::peer::{handshake, link};
+
+/// The delay between attempts to join.
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a joining node waits for the reply. The catalogue may be electing a leader.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Creates an identity and has the cluster admit it, for a new node or (`rebuilds`) one that lost its disk.
+pub async fn join_cluster(
+    config: &Config,
+    roster: &Roster,
+    found: Option<Identity>,
+    seed: Option<Address>,
+    rebuilds: bool,
+) -> Result<Identity, String> {
+    let others = || config.nodes.iter().filter(|node| node.name != config.node).map(|node| node.peer.clone());
+    let peer = roster.content().nodes.into_iter().filter(|(name, _)| *name != config.node);
+    let peer: Vec<Address> = peer.filter_map(|(_, peer)| Address::parse(&peer.peer)).collect();
+    let seeds: Vec<Address> = seed.into_iter().chain(peer).chain(others()).collect();
+    if seeds.is_empty() {
+        let text =
+            "--rebuild fetches everything from the other nodes, and none is known: name one with --join";
+        return Err(text.into());
+    }
+    if let Some(found) = &found {
+        found.check(config)?;
+    }
+    let has_old_files = rebuilds && has_data(config) && found.as_ref().is_none_or(|found| !found.rebuilding);
+    if has_old_files {
+        rebuild::check_replicated(&config.data)?;
+    }
+    // Resume an interrupted attempt, because its identity may already have been admitted.
+    let pending = match found.clone().filter(|found| found.rebuilding && found.joined) {
+        Some(pending) => Some(pending),
+        None => match Identity::load_pending(&config.data) {
+            Err(reason) if !rebuilds => return Err(reason),
+            attempt => attempt.ok().flatten().filter(|attempt| attempt.check(config).is_ok()),
+        },
+    };
+    let mut identity = pending.unwrap_or_else(|| {
+        let created_ms = wall_clock_ms().max(found.map_or(0, |found| found.created_ms + 1));
+        let id = NodeId(random::number().max(1));
+        Identity { joined: true, rebuilding: true, ..Identity::new(config, id, created_ms) }
+    });
+    identity.save_pending(&config.data)?;
+    let myself = config.myself();
+    let request = JoinRequest {
+        cluster: config.cluster.clone(),
+        name: config.node.clone(),
+        node: identity.node,
+        format: identity.format,
+        client: myself.client.to_string(),
+        peer: myself.peer.to_string(),
+        zone: myself.zone.clone(),
+        weight: myself.weight,
+        newest: Version::NEWEST,
+        rebuilds: match rebuilds {
+            false => Rebuilds::No,
+            true if has_data(config) => Rebuilds::Kept,
+            true => Rebuilds::Lost,
+        },
+    };
+    let Joined { layout, members } = request_admission(config, &seeds, &request).await?;
+    if has_old_files {
+        rebuild::set_aside(&config.data, identity.node);
+    }
+    identity.partitions = layout.partitions;
+    identity.replication_factor = layout.replication_factor;
+    identity.nodes = layout.nodes;
+    identity.save(&config.data)?;
+    Identity::remove_pending(&config.data);
+    roster.replace(members)?;
+    let id = format!("{:016x}", identity.node);
+    tracing::info!(node = config.node, id, rebuilds, "joined the cluster");
+    finish_format(config, identity, vec![(CATALOGUE, HardState::default().after_drop())])
+}
+
+/// Tries the seeds in turn until one admits this node or refuses it permanently.
+async fn request_admission(
+    config: &Config,
+    seeds: &[Address],
+    request: &JoinRequest,
+) -> Result<Joined, String> {
+    loop {
+        let mut reasons = Vec::new();
+        for seed in seeds {
+            match request_join(seed, request.clone(), config.peer_secret.as_deref()).await {
+                Ok(joined) => return Ok(joined),
+                Err(Rejection::TheyRefused(reason)) if !is_temporary(&reason) => {
+                    return Err(format!("the member at {seed} refused to admit this node: {reason}"));
+                }
+                Err(other) => reasons.push(format!("{seed}: {other}")),
+            }
+        }
+        tracing::warn!(reasons = reasons.join("; "), "no member has admitted this node yet");
+        tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
+    }
+}
+
+/// Whether a refusal is temporary.
+fn is_temporary(reason: &str) -> bool {
+    ["TRYAGAIN", "CLUSTERDOWN", "TIMEOUT", "UNKNOWN", "DISKFULL"]
+        .iter()
+        .any(|prefix| reason.starts_with(prefix))
+}
+
+/// Sends a join request to the member at `address`.
+async fn request_join(
+    address: &Address,
+    request: JoinRequest,
+    secret: Option<&str>,
+) -> Result<Joined, Rejection> {
+    let attempt = async {
+        let mut stream = link::open(address).await?;
+        handshake::join(&mut stream, request, secret).await
+    };
+    match tokio::time::timeout(JOIN_TIMEOUT, attempt).await {
+        Ok(result) => result,
+        Err(_) => Err(Rejection::Network("the join request timed out".into())),
+    }
+}

@@ -1,0 +1,167 @@
+//! The dialing side of a link: connects, reconnects and writes the queued frames.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use consort_replication::Version;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::{HANDSHAKE_TIMEOUT, Link, hexadecimal, open, recycle};
+use crate::base::random;
+use crate::base::stats::Stats;
+use crate::peer::handshake::{Hello, Rejection};
+use crate::peer::{Sink, handshake};
+use crate::state::or_fail;
+
+/// The initial and maximum backoff between connection attempts.
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Keeps a task running for every link, including those added later.
+pub async fn run_links<S: Sink>(sink: Rc<S>) {
+    loop {
+        for link in sink.peers().links() {
+            if !link.started.swap(true, Ordering::AcqRel) {
+                tokio::task::spawn_local(or_fail(sink.node().clone(), run_link(sink.clone(), link)));
+            }
+        }
+        sink.peers().changed.notified().await;
+    }
+}
+
+/// Keeps a peer connected for as long as it is a member and the node runs.
+async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
+    let node = sink.node();
+    let mut backoff = MIN_BACKOFF;
+    let mut last_reason = String::new();
+    for attempt in 0.. {
+        if link.closed.load(Ordering::Acquire) {
+            return;
+        }
+        match connect(&*sink, &link, attempt, false).await {
+            Ok((stream, _)) => {
+                backoff = MIN_BACKOFF;
+                last_reason.clear();
+                node.context.stats.peer_connects.add(1);
+                link.reset();
+                link.connected.store(true, Ordering::Release);
+                node.context.cluster.set_alive(link.id, true);
+                tracing::info!(peer = link.name, id = %hexadecimal(link.id), "connected");
+                let error = send(stream, &link, &node.context.stats).await;
+                link.connected.store(false, Ordering::Release);
+                node.context.cluster.set_alive(link.id, false);
+                sink.on_peer_lost(link.id);
+                tracing::info!(peer = link.name, %error, "connection lost");
+            }
+            Err(Rejection::WeAreWiped(reason)) => {
+                node.fail(format!("node '{}' rejected this node: {reason}", link.name));
+            }
+            Err(rejection) => {
+                let reason = rejection.to_string();
+                if reason != last_reason {
+                    tracing::warn!(peer = link.name, reason, "cannot connect to peer");
+                    last_reason = reason;
+                }
+            }
+        }
+        tokio::time::sleep(jittered(backoff)).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
+    }
+}
+
+fn jittered(backoff: Duration) -> Duration {
+    backoff.mul_f64(0.75 + 0.5 * (random::number() >> 11) as f64 / (1u64 << 53) as f64)
+}
+
+/// Dials a peer and completes the handshake.
+pub(super) async fn connect(
+    sink: &impl Sink,
+    link: &Link,
+    attempt: usize,
+    probe_only: bool,
+) -> Result<(TcpStream, Hello), Rejection> {
+    let address =
+        link.address(attempt).ok_or_else(|| Rejection::Network("the peer's address is unknown".into()))?;
+    let attempt = async {
+        let mut stream = open(&address).await?;
+        let hello = handshake::dial(&mut stream, sink.node(), sink.peers(), &link.name, probe_only).await?;
+        match hello.identity.node() == link.id {
+            true => Ok((stream, hello)),
+            false => Err(Rejection::WeRefused(format!(
+                "the node '{}' at {address} has id {}, not {}",
+                link.name,
+                hexadecimal(hello.identity.node()),
+                hexadecimal(link.id)
+            ))),
+        }
+    };
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt).await {
+        Ok(result) => result,
+        Err(_) => Err(Rejection::Network(format!("handshake with {address} timed out"))),
+    }
+}
+
+/// Performs a fresh handshake to learn the newest cluster version that a peer supports.
+///
+/// # Errors
+/// Fails if the peer responds at none of its addresses.
+pub async fn probe_version(sink: &impl Sink, link: &Link) -> Result<Version, String> {
+    let mut reason = String::new();
+    let addresses = link.candidates().len();
+    for attempt in 0..addresses.max(1) {
+        match connect(sink, link, attempt, true).await {
+            Ok((_, hello)) => return Ok(hello.newest),
+            Err(rejection) => reason = rejection.to_string(),
+        }
+    }
+    Err(reason)
+}
+
+/// Writes the link's queued frames until the connection breaks.
+pub(super) async fn send(stream: TcpStream, link: &Link, stats: &Stats) -> io::Error {
+    /// Closes the connection however this task ends.
+    struct ResetOnDrop<'a>(&'a Link);
+    impl Drop for ResetOnDrop<'_> {
+        fn drop(&mut self) {
+            self.0.reset();
+        }
+    }
+    let _reset = ResetOnDrop(link);
+    let (mut reader, mut writer) = stream.into_split();
+    let mut scratch = [0; 64];
+    let mut frames = BytesMut::new();
+    loop {
+        link.lock().idle = Some(writer);
+        tokio::select! {
+            biased;
+            () = link.notify.notified() => {}
+            read = reader.read(&mut scratch) => return match read {
+                Ok(0) => io::Error::new(io::ErrorKind::UnexpectedEof, "closed by the peer"),
+                Ok(_) => io::Error::new(io::ErrorKind::InvalidData, "the peer sent on a one-way connection"),
+                Err(error) => error,
+            },
+        }
+        if link.closed.load(Ordering::Acquire) {
+            return io::Error::other("the peer is no longer a member");
+        }
+        writer = link.lock().idle.take().expect("only this task takes it");
+        loop {
+            let low_priority = link.take(&mut frames);
+            for bytes in [Some(&frames), low_priority.as_ref()].into_iter().flatten() {
+                if let Err(error) = writer.write_all(bytes).await {
+                    return error;
+                }
+                stats.peer_bytes_out.add(bytes.len() as u64);
+            }
+            recycle(&mut frames);
+            if low_priority.is_none() {
+                break;
+            }
+        }
+    }
+}

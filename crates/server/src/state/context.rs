@@ -1,0 +1,135 @@
+//! The part of the shared state that commands and HTTP routes use. It needs no data folder.
+
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use consort_data::Command;
+use consort_replication::catalogue::Catalogue;
+use consort_replication::contract::event::SharedNotificationFilter;
+use consort_resp::Value;
+
+use crate::base::stats::Stats;
+use crate::config::Config;
+use crate::config::runtime::Settings;
+use crate::state::acl::{Denied, Users, passwords};
+use crate::state::availability::AvailabilityLog;
+use crate::state::clients::Clients;
+use crate::state::cluster_view::ClusterView;
+use crate::state::functions::Functions;
+use crate::state::imports::Imports;
+use crate::state::link_faults::LinkFaults;
+use crate::state::pubsub::{ChannelKind, Channels, Topic};
+use crate::state::scripts::Scripts;
+use crate::state::tracking::Tracking;
+
+/// The node state available to commands, shared by all connections.
+#[derive(Clone, Debug)]
+pub struct Context {
+    /// The startup configuration.
+    pub config: Arc<Config>,
+    /// The settings that `CONFIG SET` can change.
+    pub settings: Arc<Settings>,
+    pub clients: Arc<Clients>,
+    pub stats: Arc<Stats>,
+    pub cluster: Arc<ClusterView>,
+    pub users: Arc<Users>,
+    /// Faults injected into peer links.
+    pub link_faults: Arc<LinkFaults>,
+    /// The history of keyspace availability, as seen from this node.
+    pub availability: Arc<AvailabilityLog>,
+    /// Imports from external sources.
+    pub imports: Arc<Imports>,
+    /// Pub/sub subscriptions.
+    pub channels: Arc<Channels>,
+    /// The keyspace events that shards emit.
+    pub notification_filter: Arc<SharedNotificationFilter>,
+    /// Client-side caching state.
+    pub tracking: Arc<Tracking>,
+    /// The script cache.
+    pub scripts: Arc<Scripts>,
+    /// The cluster's function libraries.
+    pub functions: Arc<Functions>,
+    /// The wall clock time at process start.
+    pub started_ms: u64,
+    /// The monotonic time at process start.
+    pub started: std::time::Instant,
+    /// Random for each process; shown as `run_id` in `INFO`.
+    pub incarnation: u64,
+    /// The `CLUSTER` replies for the most recently requested version of the view.
+    pub cluster_replies: Arc<Mutex<Option<Arc<ClusterReplies>>>>,
+}
+
+impl Context {
+    pub fn new(config: Arc<Config>, cluster: Arc<ClusterView>, incarnation: u64) -> Context {
+        let (notification_filter, clients) = <(Arc<SharedNotificationFilter>, Arc<Clients>)>::default();
+        Context {
+            tracking: Arc::new(Tracking::new(notification_filter.clone(), clients.clone())),
+            settings: Arc::new(Settings::new(&config)),
+            users: Arc::new(Users::new(config.password.as_deref())),
+            config,
+            clients,
+            link_faults: Arc::default(),
+            availability: Arc::default(),
+            imports: Arc::default(),
+            channels: Arc::default(),
+            notification_filter,
+            scripts: Arc::default(),
+            functions: Arc::default(),
+            stats: Arc::default(),
+            cluster,
+            started_ms: crate::base::clock::wall_clock_ms(),
+            started: std::time::Instant::now(),
+            incarnation,
+            cluster_replies: Arc::default(),
+        }
+    }
+
+    /// Loads the users and passwords from the catalogue.
+    pub fn follow_users(&self, catalogue: &Catalogue) {
+        let before = self.users.version();
+        self.users.load_records(&catalogue.users);
+        let published = catalogue.passwords.values().copied().collect();
+        passwords::update(self, |passwords| passwords.published = published);
+        if self.users.version() != before {
+            self.recheck_clients();
+        }
+    }
+
+    /// Closes the connections that the current ACL no longer allows.
+    pub fn recheck_clients(&self) {
+        for client in self.clients.all() {
+            let user = self.users.find(&client.names().user);
+            let is_allowed = |(kind, name): Topic| {
+                let arguments = [Bytes::from_static(kind.confirmations()[0].as_bytes()), name];
+                let command = Command::lookup(&arguments[0]).expect("known command");
+                match user.as_ref().map(|user| user.permits(command, &arguments)) {
+                    Some(Err(Denied::Channel(_))) => false,
+                    // Losing permission for the command ends `MONITOR`, but not existing subscriptions.
+                    Some(Err(_)) => kind != ChannelKind::Monitor,
+                    _ => true,
+                }
+            };
+            let has_denied_subscription = || {
+                (client.is_subscribed() || client.is_monitor())
+                    && !self.channels.topics_of(client.id).into_iter().all(is_allowed)
+            };
+            if user.is_none() || !client.recheck_login(&self.users) || has_denied_subscription() {
+                client.kill();
+            }
+        }
+    }
+}
+
+/// The `CLUSTER` replies for one version of the view.
+#[derive(Debug)]
+pub struct ClusterReplies {
+    pub version: u64,
+    /// `CLUSTER SLOTS`, pre-encoded because thousands of clients may ask at once after a failover.
+    pub slots: Value,
+    /// `CLUSTER SLOTS` for clients that read from replicas.
+    pub slots_with_all_replicas: Value,
+    /// `CLUSTER SHARDS`, pre-encoded.
+    pub shards: Value,
+    /// `CLUSTER NODES`
+    pub nodes: Bytes,
+}

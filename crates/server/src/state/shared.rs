@@ -1,0 +1,223 @@
+//! The state that all threads of a node share: identity, membership, placement and the stop signals.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+
+use consort_core::{NodeId, PartitionId};
+use consort_data::events::NotificationFilter;
+use consort_replication::Placement;
+use consort_replication::catalogue::{Catalogue, Member};
+use consort_storage::FolderLock;
+use tokio::sync::Notify;
+
+use crate::base::clock::Clock;
+use crate::base::{planted, random};
+use crate::config::{Address, Config};
+use crate::datadir::DataFolder;
+use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
+use crate::datadir::identity::Identity;
+use crate::datadir::roster::Roster;
+use crate::datadir::version::ActiveVersion;
+use crate::state::Context;
+use crate::state::acl::Stage;
+use crate::state::cluster_view::{ClusterView, NodeView};
+
+/// State shared by a node's threads.
+#[derive(Debug)]
+pub struct Shared {
+    /// The state available to commands.
+    pub context: Context,
+    pub identity: Identity,
+    /// The active cluster version.
+    pub version: ActiveVersion,
+    /// The known members and their addresses.
+    pub roster: Roster,
+    /// How many times the node has lost unsynced data ([`crate::datadir::unclean_shutdown`]).
+    pub losses: u64,
+    /// The placement used until the catalogue is loaded. A founder's is the cluster's initial placement.
+    pub first_placement: Arc<Placement>,
+    /// The latest placement, needed to find the worker of a partition created by a split.
+    latest_placement: RwLock<Arc<Placement>>,
+    /// A catalogue epoch obtained after this node started; earlier state may be stale. [`u64::MAX`] until
+    /// known. Without a catalogue majority, this is the checkpoint's epoch.
+    pub startup_epoch: AtomicU64,
+    pub checkpoint: CatalogueCheckpoint,
+    /// Keeps other processes out of the data folder.
+    _folder: FolderLock,
+    pub clock: Clock,
+    stop_now: AtomicBool,
+    stop: Notify,
+    failure: Mutex<Option<String>>,
+    failed: Notify,
+}
+
+impl Shared {
+    /// Creates the state from an open data folder.
+    pub fn new(config: Config, opened: DataFolder) -> Shared {
+        assert!(planted::is_known(), "CONSORT_PLANTED names an unknown bug");
+        let DataFolder { identity, roster, founding, losses, checkpoint, lock } = opened;
+        let content = roster.content();
+        let views = content.nodes.iter().map(|(name, record)| NodeView {
+            id: NodeId(record.node),
+            name: name.clone(),
+            client: address(&record.client),
+            peer: address(&record.peer),
+            alive: record.node == identity.node,
+        });
+        let placement = founding.unwrap_or_else(|| Placement::with_equal_ranges(identity.partitions));
+        let cluster = ClusterView::new(identity.node(), views.collect(), Arc::new(placement.clone()));
+        let context = Context::new(Arc::new(config), Arc::new(cluster), random::number());
+        context.users.set_stage(Stage::Unknown);
+        if planted::has(planted::Mutant::KeysBeforeCatalogue) {
+            context.users.set_stage(Stage::Serving);
+        }
+        Shared {
+            losses,
+            context,
+            version: ActiveVersion::of(&identity),
+            identity,
+            roster,
+            latest_placement: RwLock::new(Arc::new(placement.clone())),
+            first_placement: Arc::new(placement),
+            startup_epoch: AtomicU64::new(u64::MAX),
+            checkpoint,
+            _folder: lock,
+            clock: Clock::start(),
+            stop_now: AtomicBool::new(false),
+            stop: Notify::new(),
+            failure: Mutex::default(),
+            failed: Notify::new(),
+        }
+    }
+
+    /// Applies a new catalogue read by one of this node's shards. Returns the resulting placement, or `None`
+    /// if the node must stop.
+    pub fn apply_catalogue(&self, catalogue: &Arc<Catalogue>, read_at: (u64, u64)) -> Option<Arc<Placement>> {
+        let id = self.identity.node();
+        if catalogue.removed.contains_key(&id) {
+            self.fail("this node was removed from the cluster; its data folder may be deleted".into());
+            return None;
+        }
+        self.version.follow(catalogue.version, &self.context.config.data);
+        self.roster.follow(catalogue);
+        if let Err(reason) = self.checkpoint.record(catalogue, read_at) {
+            self.fail(reason);
+            return None;
+        }
+        let view = |(id, member): (&NodeId, &Member)| NodeView {
+            id: *id,
+            name: member.name.clone(),
+            client: address(&member.client),
+            peer: address(&member.peer),
+            alive: false,
+        };
+        self.context.follow_users(catalogue);
+        self.context.functions.follow(&catalogue.libraries);
+        self.context
+            .notification_filter
+            .set_filter(NotificationFilter::parse(&catalogue.notification_filter).unwrap_or_default());
+        let placement = Arc::new(catalogue.placement());
+        *self.latest_placement.write().unwrap_or_else(PoisonError::into_inner) = placement.clone();
+        let views = catalogue.members.iter().map(view).collect();
+        self.context.cluster.set_catalogue(catalogue.clone(), placement.clone(), views);
+        Some(placement)
+    }
+
+    /// Returns the checkpoint's epoch if the local catalogue, at `applied_epoch`, has reached it and too few
+    /// catalogue voters are up to confirm that it is current.
+    pub fn checkpoint_fallback_epoch(&self, applied_epoch: u64) -> Option<u64> {
+        let state = self.context.cluster.state();
+        let voters = &state.catalogue.as_ref()?.voters;
+        let present = voters.iter().filter(|voter| state.is_alive(**voter)).count();
+        self.checkpoint.epoch().filter(|epoch| applied_epoch >= *epoch && 2 * present <= voters.len())
+    }
+
+    /// This node's copy of the catalogue, once it is no older than when the node joined or last stopped.
+    pub fn own_catalogue(&self) -> Option<Arc<Catalogue>> {
+        self.context.cluster.state().catalogue.clone().filter(|catalogue| {
+            catalogue.members.contains_key(&self.identity.node())
+                && Some(catalogue.epoch) >= self.checkpoint.epoch()
+        })
+    }
+
+    /// Whether this is a founder that had never read a catalogue when it started.
+    pub fn is_founding(&self) -> bool {
+        !self.identity.joined && self.checkpoint.epoch().is_none()
+    }
+
+    /// The number of workers.
+    pub fn workers(&self) -> usize {
+        self.context.config.workers.max(1)
+    }
+
+    /// The worker that owns a partition.
+    pub fn owner(&self, partition: PartitionId) -> usize {
+        let workers = self.workers();
+        if workers == 1 {
+            return 0;
+        }
+        let placement = self.latest_placement.read().unwrap_or_else(PoisonError::into_inner);
+        usize::from(placement.shard_of(partition, workers as u8))
+    }
+
+    /// Requests shutdown. With `now`, leadership is not transferred first.
+    pub fn request_stop(&self, now: bool) {
+        self.stop_now.fetch_or(now, Ordering::AcqRel);
+        self.stop.notify_one();
+    }
+
+    /// Whether the requested shutdown skips the leadership transfer.
+    pub fn stops_now(&self) -> bool {
+        self.stop_now.load(Ordering::Acquire)
+    }
+
+    /// Waits until shutdown is requested.
+    pub async fn stop_requested(&self) {
+        self.stop.notified().await;
+    }
+
+    /// Records a fatal error, which stops the node.
+    pub fn fail(&self, reason: String) {
+        tracing::error!(reason, "fatal error, stopping this node");
+        self.lock_failure().get_or_insert(reason);
+        self.failed.notify_one();
+    }
+
+    /// Waits for a fatal error and returns it.
+    pub async fn failure(&self) -> String {
+        loop {
+            if let Some(reason) = self.failed() {
+                return reason;
+            }
+            self.failed.notified().await;
+        }
+    }
+
+    /// The fatal error, if there was one.
+    pub fn failed(&self) -> Option<String> {
+        self.lock_failure().clone()
+    }
+
+    fn lock_failure(&self) -> MutexGuard<'_, Option<String>> {
+        self.failure.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+}
+
+/// Parses an address announced by a member. An invalid one gets port 0 and is never connected to.
+fn address(text: &str) -> Address {
+    Address::parse(text).unwrap_or_else(|| Address { host: text.to_string(), port: 0 })
+}
+
+/// Runs an essential task. A panic fails the node, whereas the runtime would only end the task.
+pub async fn or_fail(node: Arc<Shared>, task: impl Future<Output = ()>) {
+    struct Guard(Arc<Shared>);
+    impl Drop for Guard {
+        fn drop(&mut self) {
+            if std::thread::panicking() {
+                self.0.fail("a worker task panicked; see the message above".into());
+            }
+        }
+    }
+    let _guard = Guard(node);
+    task.await;
+}

@@ -1,0 +1,373 @@
+//! The worker's loop, which drives its shard in batches.
+//!
+//! Connections, peers, the log writer and other workers queue inputs and wake the worker's loop. It runs
+//! after all tasks that were already ready, so one batch holds the input of many connections. A batch
+//! ([`Worker::batch`]) is synchronous: take the inputs, read the clock, step each input, finish once and
+//! dispatch the outputs. That makes one handover to the log, one write per peer, one write per connection and
+//! one wakeup per other worker.
+//!
+//! The clock is read *after* the inputs are taken. A read served under a lease therefore arrived before that
+//! time, so checking the lease against it is safe.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use consort_core::{CATALOGUE, PartitionId, Time, Urgency};
+use consort_replication::Shard;
+use consort_replication::contract::event::Event;
+use consort_replication::contract::wire::Message;
+use consort_replication::contract::{Input, Output};
+use consort_replication::model::consistency::SessionPosition;
+use consort_replication::model::request::{Reply, RequestId};
+use consort_resp::{Protocol, Value};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use super::{ReplyTo, State, Worker, events};
+use crate::state::pubsub::{Push, Subscriber};
+use crate::state::tracking;
+use crate::worker::inbox::{Delivery, KeysInSlot, RemoteRequest};
+use crate::worker::log_writer::{Job, LogHandle};
+use crate::worker::replies::Outcome;
+
+/// The minimum interval between updates of the cluster view, unless roles change.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The maximum number of connections that the worker sends replies for at the end of a batch. The rest send
+/// in their own turns, interleaved with peers.
+const SENDS_PER_BATCH: usize = 256;
+
+/// The output buffer limit for subscribers, as in Redis. It is lower because other clients control the volume
+/// and the fan-out.
+const MAX_SUBSCRIBER_BYTES: usize = 32 << 20;
+
+/// Inputs left after this time wait for the next batch, so that outputs go out before peers consider the node
+/// dead. One script may take three times as long.
+const MAX_BATCH_TIME: Duration = Duration::from_millis(50);
+
+impl Worker {
+    /// Runs until the node stops. Must be awaited on the worker's own `LocalSet`.
+    pub async fn drive(self: Rc<Self>) {
+        // The timer is only moved earlier: resetting it costs a system call, and most deadlines are obsolete
+        // by the next batch.
+        let mut alarm = pin!(tokio::time::sleep(Duration::ZERO));
+        let mut alarm_at = Time::default();
+        loop {
+            self.scheduled.set(false);
+            let wake_at = self.batch();
+            if self.state.borrow().finished {
+                return;
+            }
+            match self.node.clock.instant_of(wake_at) {
+                // Let this batch's output be sent before the next batch, which may be long.
+                Some(instant) if instant <= Instant::now() => tokio::task::yield_now().await,
+                Some(instant) => {
+                    if alarm.is_elapsed() || wake_at < alarm_at {
+                        alarm.as_mut().reset(tokio::time::Instant::from_std(instant));
+                        alarm_at = wake_at;
+                    }
+                    tokio::select! {
+                        biased;
+                        () = self.inbox.notified() => {}
+                        () = &mut alarm => {}
+                    }
+                }
+                None => self.inbox.notified().await,
+            }
+        }
+    }
+
+    /// Forwards completions of the kernel's log writes to the inbox.
+    pub async fn watch_log(self: Rc<Self>, log: LogHandle) {
+        let event = log.completion_fd().and_then(|event| event.map(readable).transpose());
+        let event =
+            event.unwrap_or_else(|error| panic!("cannot wait for the log's completion event: {error}"));
+        let Some(event) = event else { return };
+        while let Ok(mut ready) = event.readable().await {
+            ready.clear_ready();
+            if let Some(number) = log.take_written() {
+                self.inbox.push(Delivery::Persisted(number));
+            }
+        }
+    }
+
+    /// Runs one batch and returns when the next is due if nothing wakes the worker.
+    fn batch(self: &Rc<Self>) -> Time {
+        let mut guard = self.state.borrow_mut();
+        let state = &mut *guard;
+        let mut deliveries = std::mem::take(&mut state.deliveries);
+        self.inbox.take(&mut deliveries);
+        for delivery in deliveries.drain(..) {
+            self.on_delivery(state, delivery);
+        }
+        state.deliveries = deliveries;
+
+        let now = self.node.clock.now();
+        let due = state.shard.wake_at() <= now.time;
+        if due {
+            state.inputs.push_back(Input::Wake);
+        }
+        let began = Instant::now();
+        let is_late = || began.elapsed() > MAX_BATCH_TIME;
+        while !state.inputs.is_empty() && !is_late() {
+            while let Some(input) = state.inputs.pop_front() {
+                state.shard.step(now, input, &mut state.outputs);
+                if is_late() {
+                    break;
+                }
+            }
+            state.shard.finish(now, &mut state.outputs);
+            state.dirty = true;
+            self.dispatch_outputs(state);
+            state.inputs.extend(state.written.take().map(|number| Input::Written { number }));
+        }
+        self.flush_to_workers(state);
+        for pipeline in state.answered.drain(..) {
+            pipeline.borrow_mut().send(&self.node.context.stats);
+        }
+        self.publish(state, now.time);
+        if state.handing_over {
+            self.bus.handed_over[self.index].store(state.shard.leads_none(), Ordering::Release);
+        }
+        if !state.inputs.is_empty() {
+            return now.time;
+        }
+        let next_publish = if state.dirty { state.published + PUBLISH_INTERVAL } else { Time::NEVER };
+        state.shard.wake_at().min(next_publish)
+    }
+
+    fn on_delivery(self: &Rc<Self>, state: &mut State, delivery: Delivery) {
+        match delivery {
+            Delivery::Input(input) => {
+                if let Input::Placement(placement) = &input {
+                    self.set_placement(placement);
+                    // Reported at the end of this batch, after the earlier requests have been routed by the
+                    // old placement.
+                    let applied = Input::AppliedEpoch { shard: self.index as u8, epoch: placement.epoch };
+                    let catalogue_worker = self.node.owner(CATALOGUE);
+                    state.for_workers[catalogue_worker].other.push(Delivery::Input(applied));
+                }
+                state.inputs.push_back(input);
+            }
+            Delivery::Persisted(number) => state.inputs.push_back(Input::Persisted { number }),
+            Delivery::Written(number) => state.inputs.push_back(Input::Written { number }),
+            Delivery::Requests(requests) => {
+                for RemoteRequest { worker, mut request } in requests {
+                    let reply_to = ReplyTo::Worker { worker, id: request.id.0 };
+                    request.id = RequestId(state.reply_targets.insert(reply_to));
+                    state.inputs.push_back(Input::Request(request));
+                }
+            }
+            Delivery::Replies(replies) => {
+                for (id, reply, position) in replies {
+                    self.reply(state, id, reply, position);
+                }
+            }
+            Delivery::KeysInSlot { worker, id, query } => {
+                let partition = self.placement().partition_of(query.slot);
+                let answer = keys_in_slot(&state.shard, partition, query);
+                state.for_workers[worker].replies.push((id, Reply::Done(answer), None));
+            }
+            Delivery::Published(delivery) => self.deliver(state, delivery),
+            Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
+            Delivery::HandOver => {
+                state.handing_over = true;
+                state.shard.hand_over(self.node.clock.now());
+                state.inputs.push_back(Input::Wake);
+            }
+            Delivery::Drain => {
+                self.draining.set(true);
+                for pipeline in self.connections.borrow().values() {
+                    pipeline.borrow().wake();
+                }
+            }
+            Delivery::Finish => state.finished = true,
+        }
+    }
+
+    /// Delivers a message to a subscriber, and disconnects it if its output buffer is over the limit.
+    fn deliver(&self, state: &mut State, delivery: Push) {
+        let Push { subscriber: Subscriber { client, .. }, topic: name, message } = delivery;
+        client.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
+        // The client may have unsubscribed meanwhile, and would mistake the message for the reply to its next
+        // command.
+        let is_invalidation = name.is_none();
+        let is_subscribed = match name {
+            Some(name) => self.node.context.channels.is_subscribed(&name, client.id),
+            None => client.protocol() == Protocol::Resp3,
+        };
+        if !is_subscribed {
+            return;
+        }
+        let Some(pipeline) = self.connections.borrow().get(&client.id).cloned() else { return };
+        let mut pipeline_ref = pipeline.borrow_mut();
+        if pipeline_ref.push_message(
+            client.protocol(),
+            message,
+            is_invalidation,
+            state.answered.len() < SENDS_PER_BATCH,
+        ) {
+            state.answered.push(pipeline.clone());
+        }
+        let limit = self.node.context.settings.output_buffer_bytes.get() as usize;
+        // A tracking client may also be reading a large reply, so it gets the normal limit.
+        let limit = if is_invalidation { limit } else { limit.min(MAX_SUBSCRIBER_BYTES) };
+        if pipeline_ref.reply_bytes() > limit {
+            self.node.context.stats.output_buffer_disconnections.add(1);
+            client.kill();
+        }
+    }
+
+    /// Dispatches the shard's outputs. Peer messages take longest, so they are sent before the local sync
+    /// starts; client replies follow it.
+    fn dispatch_outputs(&self, state: &mut State) {
+        let mut outputs = std::mem::take(&mut state.outputs);
+        state.outbox.refresh(&self.bus.peers, &self.node.context.stats);
+        for output in outputs.drain(..) {
+            match output {
+                Output::Send { to, message } if to == self.node.identity.node() => {
+                    // A message for another worker of this node: a leader's report to the catalogue, or hints
+                    // for a replica that has since moved here.
+                    let owner = self.node.owner(match &message {
+                        Message::Causal { partition, .. } => *partition,
+                        _ => CATALOGUE,
+                    });
+                    let incarnation = self.node.context.incarnation;
+                    let input = Input::Message { from: to, incarnation, message };
+                    state.for_workers[owner].other.push(Delivery::Input(input));
+                }
+                Output::Send { to, message } => {
+                    state.outbox.send(to, &message, &self.node.context.stats);
+                }
+                Output::Persist(batch)
+                    if batch.urgency == Urgency::Relaxed && state.log.write_now(&batch) =>
+                {
+                    state.written = batch.notify_written.then_some(batch.number);
+                }
+                Output::Persist(batch) => state.jobs.push(Job::Persist(batch)),
+                Output::Fetch { partition, from, to, max_bytes } => {
+                    state.jobs.push(Job::Fetch { partition, from, to, max_bytes });
+                }
+                Output::Snapshot(write) => state.jobs.push(Job::Snapshot(write)),
+                Output::Reply { id, reply, position } => self.reply(state, id.0, reply, position),
+                Output::Event(event) => {
+                    state.roles_changed |= events::record(&event, &self.node.context.stats);
+                    let may_have_missed = tracking::may_have_missed(&event);
+                    match event {
+                        Event::Catalogue(catalogue, read_at) => {
+                            if let Some(placement) = self.node.apply_catalogue(&catalogue, read_at) {
+                                self.bus.share_placement(self.index, &placement);
+                                self.set_placement(&placement);
+                            }
+                        }
+                        Event::Dropped { partition } => self.node.context.cluster.clear_status(partition),
+                        Event::KeyspaceEvents(events) => self.bus.publish_keyspace_events(&events),
+                        Event::Changed(mutation) => {
+                            self.bus.send_to_subscribers(self.node.context.tracking.changed(&mutation));
+                        }
+                        _ => {}
+                    }
+                    if may_have_missed && self.node.context.notification_filter.reports_changes() {
+                        self.bus.send_to_subscribers(self.node.context.tracking.invalidate_all());
+                    }
+                }
+            }
+        }
+        state.outputs = outputs;
+        state.outbox.flush(&self.node.context.stats);
+        state.log.push(&mut state.jobs);
+    }
+
+    /// Sends the buffered deliveries to the other workers.
+    fn flush_to_workers(&self, state: &mut State) {
+        for (worker, batch) in state.for_workers.iter_mut().enumerate() {
+            if !batch.requests.is_empty() {
+                batch.other.push(Delivery::Requests(std::mem::take(&mut batch.requests)));
+            }
+            if !batch.replies.is_empty() {
+                batch.other.push(Delivery::Replies(std::mem::take(&mut batch.replies)));
+            }
+            self.bus.inboxes[worker].append(&mut batch.other);
+        }
+    }
+
+    fn reply(
+        &self,
+        state: &mut State,
+        id: u64,
+        reply: Reply,
+        position: Option<(PartitionId, SessionPosition)>,
+    ) {
+        match state.reply_targets.remove(id) {
+            Some(ReplyTo::Connection(target)) => {
+                state.in_flight.requests -= 1;
+                state.in_flight.bytes -= target.bytes;
+                let has_room = state.answered.len() < SENDS_PER_BATCH;
+                let mut pipeline = target.pipeline.borrow_mut();
+                pipeline.session_positions.extend(position);
+                let (outcome, sends) = pipeline.complete_in_batch(target.slot, target.part, reply, has_room);
+                match outcome {
+                    Outcome::Done => {}
+                    Outcome::Refused => self.node.context.stats.replies_refused.add(1),
+                    Outcome::Unknown => self.node.context.stats.replies_unknown.add(1),
+                }
+                drop(pipeline);
+                if sends {
+                    state.answered.push(target.pipeline);
+                }
+            }
+            Some(ReplyTo::Task(sender)) => drop(sender.send(reply)),
+            Some(ReplyTo::Worker { worker, id }) => {
+                state.for_workers[worker].replies.push((id, reply, position))
+            }
+            None => tracing::error!(id, "reply to an unknown request"),
+        }
+    }
+
+    /// Publishes the status of this worker's replicas to the cluster view, if that is due.
+    fn publish(&self, state: &mut State, now: Time) {
+        let due = state.roles_changed || now.since(state.published) >= PUBLISH_INTERVAL;
+        if state.dirty && due {
+            self.publish_status(state, now);
+            state.published = now;
+        }
+    }
+
+    /// Publishes the status immediately, so that `INFO` is current.
+    pub fn publish_now(&self) {
+        let mut state = self.state.borrow_mut();
+        if state.dirty {
+            self.publish_status(&mut state, self.node.clock.now().time);
+        }
+    }
+
+    fn publish_status(&self, state: &mut State, now: Time) {
+        self.node.context.cluster.set_status(state.shard.status(), now);
+        self.node.context.cluster.set_hints(self.index, state.shard.hints());
+        self.node.context.cluster.set_clock(self.index, state.shard.clock_status());
+        self.node.context.cluster.set_silent(self.index, state.shard.silent(now));
+        state.dirty = false;
+        state.roles_changed = false;
+    }
+}
+
+fn readable(event: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+    // SAFETY: the descriptor stays open while the `OwnedFd` is owned, and the `OwnedFd` is never replaced.
+    #[allow(unsafe_code)]
+    unsafe { AsyncFd::register_with_interest(event, Interest::READABLE) }.map_err(io::Error::from)
+}
+
+pub(super) fn keys_in_slot(shard: &Shard, partition: PartitionId, query: KeysInSlot) -> Value {
+    let table = shard.table(partition);
+    match query.limit {
+        None => Value::Integer(table.map_or(0, |table| table.count_in_slot(query.slot) as i64)),
+        Some(limit) => {
+            let keys = table.map(|table| table.keys_in_slot(query.slot, limit)).unwrap_or_default();
+            Value::Array(keys.into_iter().map(Value::Bulk).collect())
+        }
+    }
+}

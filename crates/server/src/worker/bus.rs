@@ -1,0 +1,177 @@
+//! Delivery between threads and nodes: peer messages to their shards, published messages to their
+//! subscribers, and placements to all workers.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use consort_core::{CATALOGUE, NodeId};
+use consort_data::events::{KeyspaceEvent, NotificationFilter};
+use consort_replication::Placement;
+use consort_replication::contract::Input;
+use consort_replication::contract::wire::Message;
+
+use super::Worker;
+use crate::peer::Sink;
+use crate::peer::link::Peers;
+use crate::state::Shared;
+use crate::state::publish::Publisher;
+use crate::state::pubsub::{Publication, Push};
+use crate::worker::inbox::{Delivery, Inbox};
+
+/// Keyspace notifications are dropped once this much is queued for a peer, since every write may cause some.
+const MAX_QUEUED_EVENT_BYTES: usize = 32 << 20;
+/// A connection with more undelivered messages than this is closed.
+const MAX_PENDING_MESSAGES: usize = 250_000;
+
+/// The inboxes of all workers and the links to all peers.
+#[derive(Debug)]
+pub struct Bus {
+    node: Arc<Shared>,
+    /// One per worker.
+    pub inboxes: Vec<Arc<Inbox>>,
+    pub peers: Peers,
+    /// Per worker: whether its shard has transferred all its leaderships during shutdown.
+    pub handed_over: Vec<AtomicBool>,
+}
+
+impl Bus {
+    pub fn new(node: Arc<Shared>) -> Bus {
+        Bus {
+            inboxes: (0..node.workers()).map(|_| Arc::default()).collect(),
+            peers: Peers::new(&node),
+            handed_over: (0..node.workers()).map(|_| AtomicBool::new(false)).collect(),
+            node,
+        }
+    }
+
+    /// Sends a delivery to every worker.
+    pub fn broadcast(&self, delivery: impl Fn() -> Delivery) {
+        self.inboxes.iter().for_each(|inbox| inbox.push(delivery()));
+    }
+
+    /// Opens links to new members, and sends the placement that one worker has read to the others.
+    pub fn share_placement(&self, worker: usize, placement: &Arc<Placement>) {
+        self.peers.follow_roster(&self.node);
+        for (index, inbox) in self.inboxes.iter().enumerate().filter(|(index, _)| *index != worker) {
+            tracing::debug!(index, epoch = placement.epoch, "sending the placement to a worker");
+            inbox.push(Delivery::Input(Input::Placement(placement.clone())));
+        }
+    }
+
+    /// Publishes keyspace notifications.
+    pub fn publish_keyspace_events(&self, events: &[KeyspaceEvent]) {
+        let filter = self.node.context.notification_filter.filter();
+        for KeyspaceEvent { name, key } in events {
+            let publish = |kind: &str, suffix: &[u8], text: Bytes| {
+                let message = Publication {
+                    sharded: false,
+                    channel: [kind.as_bytes(), suffix].concat().into(),
+                    payload: text,
+                };
+                self.peers.publish(&message, MAX_QUEUED_EVENT_BYTES);
+                self.deliver(&message);
+            };
+            if filter.has(NotificationFilter::BY_KEY) {
+                publish("__keyspace@0__:", key, Bytes::from_static(name.as_bytes()));
+            }
+            if filter.has(NotificationFilter::BY_EVENT) {
+                publish("__keyevent@0__:", name.as_bytes(), key.clone());
+            }
+        }
+    }
+
+    /// Delivers a published message to local subscribers and returns their number.
+    pub fn deliver(&self, message: &Publication) -> usize {
+        let outgoing = self.node.context.channels.deliveries_for(message);
+        let count = outgoing.len();
+        self.send_to_subscribers(outgoing);
+        count
+    }
+
+    /// Passes messages to their subscribers' workers.
+    pub fn send_to_subscribers(&self, outgoing: Vec<Push>) {
+        for outgoing in outgoing {
+            // Bound the queue: one write may delete a million keys.
+            let client = &outgoing.subscriber.client;
+            if client.pending_deliveries.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_MESSAGES {
+                client.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
+                client.kill();
+                continue;
+            }
+            self.inboxes[outgoing.subscriber.worker].push(Delivery::Published(outgoing));
+        }
+    }
+}
+
+impl Publisher for Bus {
+    /// As in Redis Cluster, the count includes only local subscribers.
+    fn publish(&self, message: &Publication) -> usize {
+        self.peers.publish(message, usize::MAX);
+        self.deliver(message)
+    }
+}
+
+impl Sink for Worker {
+    fn node(&self) -> &Arc<Shared> {
+        &self.node
+    }
+
+    fn peers(&self) -> &Peers {
+        &self.bus.peers
+    }
+
+    /// Routes a message to the shards that it concerns.
+    fn on_message(&self, from: NodeId, incarnation: u64, message: Message) {
+        let (node, inboxes) = (&self.node, &self.bus.inboxes);
+        let send_to = |owner: usize, message: Message| {
+            let input = Input::Message { from, incarnation, message };
+            if owner == self.index {
+                self.input(input);
+            } else {
+                inboxes[owner].push(Delivery::Input(input));
+            }
+        };
+        if inboxes.len() == 1 {
+            return send_to(0, message);
+        }
+        match message {
+            Message::Many(messages) => {
+                let mut by_owner: Vec<Vec<_>> = vec![Vec::new(); inboxes.len()];
+                for (partition, message) in messages {
+                    by_owner[node.owner(partition)].push((partition, message));
+                }
+                for (owner, messages) in by_owner.into_iter().enumerate() {
+                    if !messages.is_empty() {
+                        send_to(owner, Message::Many(messages));
+                    }
+                }
+            }
+            Message::NodeHeartbeat { .. } => {
+                (0..inboxes.len()).for_each(|owner| send_to(owner, message.clone()))
+            }
+            Message::Forwarded { sequence, .. } => {
+                // the index of the requesting shard (`contract::options::Options::shard_index`)
+                let owner = (sequence & 0xff) as usize;
+                if owner < inboxes.len() {
+                    send_to(owner, message);
+                }
+            }
+            Message::Raft { partition, .. }
+            | Message::Forward { partition, .. }
+            | Message::Causal { partition, .. }
+            | Message::Digest { partition, .. } => send_to(node.owner(partition), message),
+            Message::SnapshotChunk(ref chunk) => send_to(node.owner(chunk.partition), message),
+            Message::SnapshotAck(ref ack) => send_to(node.owner(ack.partition), message),
+            Message::Members(_) | Message::Reconfigure(_) => send_to(node.owner(CATALOGUE), message),
+        }
+    }
+
+    fn on_publication(&self, publication: &Publication) {
+        self.bus.deliver(publication);
+    }
+
+    fn on_peer_lost(&self, node: NodeId) {
+        self.bus.broadcast(|| Delivery::Input(Input::PeerLost { node }));
+    }
+}

@@ -1,0 +1,265 @@
+//! Tests of reply order, accounting and sending.
+
+use super::*;
+
+const NORMAL: ReplyStyle = ReplyStyle { protocol: Protocol::Resp2, silent: false };
+const SILENT: ReplyStyle = ReplyStyle { protocol: Protocol::Resp2, silent: true };
+
+fn text(pipeline: &mut Pipeline) -> String {
+    String::from_utf8_lossy(&pipeline.output.split()).into_owned()
+}
+
+fn done(number: i64) -> Reply {
+    Reply::Done(Value::Integer(number))
+}
+
+#[test]
+fn replies_are_sent_in_command_order() {
+    let mut pipeline = Pipeline::default();
+    let first = pipeline.wait(NORMAL, Finisher::Plain, 1, true, 10);
+    let second = pipeline.wait(NORMAL, Finisher::Plain, 1, false, 10);
+    pipeline.ready(NORMAL, Value::Integer(3));
+    let fourth = pipeline.wait(NORMAL, Finisher::Plain, 1, false, 10);
+    assert_eq!((pipeline.in_flight(), pipeline.in_flight_bytes()), (3, 30));
+    pipeline.complete(second, 0, done(2));
+    assert_eq!(text(&mut pipeline), "", "the first reply is missing");
+    pipeline.complete(first, 0, done(1));
+    assert_eq!(text(&mut pipeline), ":1\r\n:2\r\n:3\r\n");
+    pipeline.complete(fourth, 0, done(4));
+    assert_eq!(text(&mut pipeline), ":4\r\n");
+    assert_eq!((pipeline.in_flight(), pipeline.in_flight_bytes()), (0, 0));
+    assert!(pipeline.is_empty());
+}
+
+#[test]
+fn connection_is_idle_only_when_all_replies_are_sent() {
+    let mut pipeline = Pipeline::default();
+    let next_poll = |pipeline: &mut Pipeline| pipeline.begin_poll(Waker::noop());
+    assert!(!next_poll(&mut pipeline), "there may be unread input");
+    pipeline.await_input();
+    assert!(next_poll(&mut pipeline));
+    let slot = pipeline.wait(NORMAL, Finisher::Plain, 1, false, 0);
+    pipeline.await_input();
+    assert!(!next_poll(&mut pipeline), "there is no reply yet");
+    pipeline.complete(slot, 0, done(1));
+    pipeline.await_input();
+    assert!(!next_poll(&mut pipeline), "the reply has not been sent");
+}
+
+#[test]
+fn silent_commands_keep_their_slot_without_output() {
+    let mut pipeline = Pipeline::default();
+    pipeline.ready(SILENT, Value::OK);
+    let waiting = pipeline.wait(SILENT, Finisher::Plain, 1, false, 0);
+    pipeline.ready(NORMAL, Value::OK);
+    assert_eq!(text(&mut pipeline), "");
+    pipeline.complete(waiting, 0, done(1));
+    assert_eq!(text(&mut pipeline), "+OK\r\n");
+}
+
+#[test]
+fn duplicate_reply_is_ignored() {
+    let mut pipeline = Pipeline::default();
+    let first = pipeline.wait(NORMAL, Finisher::Plain, 1, false, 5);
+    let second = pipeline.wait(NORMAL, Finisher::Plain, 1, false, 5);
+    pipeline.complete(second, 0, done(2));
+    pipeline.complete(second, 0, done(9));
+    pipeline.complete(first, 0, done(1));
+    pipeline.complete(first, 0, done(9));
+    assert_eq!(text(&mut pipeline), ":1\r\n:2\r\n");
+    assert_eq!(pipeline.in_flight(), 0);
+}
+
+#[test]
+fn unknown_prefix_is_added_once() {
+    let mut pipeline = Pipeline::default();
+    for reply in [
+        Reply::Unknown("the leader changed".into()),
+        Reply::Unknown("UNKNOWN the leader changed".into()),
+        Reply::Refused("CLUSTERDOWN no leader".into()),
+    ] {
+        let slot = pipeline.wait(NORMAL, Finisher::Plain, 1, true, 0);
+        pipeline.complete(slot, 0, reply);
+    }
+    let unknown = "-UNKNOWN the leader changed\r\n";
+    assert_eq!(text(&mut pipeline), format!("{unknown}{unknown}-CLUSTERDOWN no leader\r\n"));
+}
+
+#[test]
+fn partition_errors_are_counted_once_per_command() {
+    let (mut pipeline, stats) = (Pipeline::default(), Stats::default());
+    let refused = || Reply::Refused("CLUSTERDOWN no leader".into());
+    let wrong = pipeline.wait(NORMAL, Finisher::Plain, 1, true, 0);
+    let gathered = pipeline.wait(NORMAL, Finisher::Gather(Gather::AllOk), 2, true, 0);
+    pipeline.complete(wrong, 0, Reply::Done(Value::error("WRONGTYPE Operation")));
+    pipeline.complete(gathered, 0, refused());
+    pipeline.complete(gathered, 1, refused());
+    pipeline.send(&stats);
+    let expected = [("CLUSTERDOWN".to_string(), 1), ("WRONGTYPE".to_string(), 1)];
+    assert_eq!(stats.errors(), expected.into());
+}
+
+#[test]
+fn partly_applied_write_is_never_refused() {
+    let refused = || Reply::Refused("CLUSTERDOWN no leader".into());
+    let ok = || Reply::Done(Value::OK);
+    let reply_for = |is_write: bool, one: Reply, other: Reply| {
+        let mut pipeline = Pipeline::default();
+        let slot = pipeline.wait(NORMAL, Finisher::Gather(Gather::AllOk), 2, is_write, 0);
+        pipeline.complete(slot, 1, other);
+        assert_eq!(pipeline.in_flight(), 1);
+        pipeline.complete(slot, 0, one);
+        text(&mut pipeline)
+    };
+    assert!(reply_for(true, ok(), refused()).starts_with("-UNKNOWN "));
+    assert!(reply_for(true, refused(), ok()).starts_with("-UNKNOWN "));
+    assert!(reply_for(true, refused(), Reply::Unknown("timeout".into())).starts_with("-UNKNOWN "));
+    assert_eq!(reply_for(true, refused(), refused()), "-CLUSTERDOWN no leader\r\n");
+    assert_eq!(reply_for(false, ok(), refused()), "-CLUSTERDOWN no leader\r\n");
+}
+
+#[test]
+fn scan_continues_with_the_next_partition() {
+    let mut pipeline = Pipeline::default();
+    let page =
+        |cursor: &'static str| Reply::Done(Value::Array(vec![Value::bulk(cursor), Value::Array(Vec::new())]));
+    let location = consort_data::KeyLocation { keyspace: 0, slot: 3 };
+    let inner = pipeline.wait(NORMAL, Finisher::Scan { next: Some(location) }, 1, false, 0);
+    pipeline.complete(inner, 0, page("77"));
+    assert_eq!(text(&mut pipeline), "*2\r\n$2\r\n77\r\n*0\r\n");
+    let end = pipeline.wait(NORMAL, Finisher::Scan { next: Some(location) }, 1, false, 0);
+    pipeline.complete(end, 0, page("0"));
+    let cursor = consort_data::route::scan_cursor(location).to_string();
+    let expected = format!("*2\r\n${}\r\n{cursor}\r\n*0\r\n", cursor.len());
+    assert_eq!(text(&mut pipeline), expected);
+    let last = pipeline.wait(NORMAL, Finisher::Scan { next: None }, 1, false, 0);
+    pipeline.complete(last, 0, page("0"));
+    assert_eq!(text(&mut pipeline), "*2\r\n$1\r\n0\r\n*0\r\n");
+}
+
+#[test]
+fn local_replies_are_inserted_into_exec_reply() {
+    let mut pipeline = Pipeline::default();
+    let local = vec![(0, Value::Integer(0)), (2, Value::Integer(2)), (3, Value::Integer(3))];
+    let slot =
+        pipeline.wait(NORMAL, Finisher::Transaction { local: local.clone(), publishes: None }, 1, true, 0);
+    pipeline.complete(slot, 0, Reply::Done(Value::Array(vec![Value::Integer(1), Value::Integer(4)])));
+    assert_eq!(text(&mut pipeline), "*5\r\n:0\r\n:1\r\n:2\r\n:3\r\n:4\r\n");
+    let slot = pipeline.wait(NORMAL, Finisher::Transaction { local, publishes: None }, 1, true, 0);
+    pipeline.complete(slot, 0, Reply::Done(Value::NullArray));
+    assert_eq!(text(&mut pipeline), "*-1\r\n", "a watched key changed");
+}
+
+#[test]
+fn replies_behind_a_missing_one_are_counted() {
+    let mut pipeline = Pipeline::default();
+    let missing = pipeline.wait(NORMAL, Finisher::Plain, 1, false, 0);
+    let gathered = pipeline.wait(NORMAL, Finisher::Gather(Gather::AllOk), 2, false, 0);
+    assert_eq!((pipeline.in_flight(), pipeline.in_flight_parts()), (2, 3));
+    let silent = pipeline.wait(SILENT, Finisher::Plain, 1, false, 0);
+    let large = || Reply::Done(Value::Array(vec![Value::bulk(vec![b'v'; 1 << 20])]));
+    assert_eq!(pipeline.reply_bytes(), 0);
+    pipeline.complete(gathered, 0, large());
+    assert!(pipeline.reply_bytes() > 1 << 20, "a part alone holds memory");
+    pipeline.complete(gathered, 1, large());
+    assert!(pipeline.reply_bytes() < 1 << 10, "the parts are joined to an OK: {}", pipeline.reply_bytes());
+    pipeline.complete(silent, 0, large());
+    assert!(pipeline.reply_bytes() < 1 << 10, "a suppressed reply holds no memory");
+    pipeline.ready(NORMAL, Value::bulk(vec![b'v'; 1000]));
+    let last = pipeline.wait(NORMAL, Finisher::Plain, 1, false, 0);
+    pipeline.complete(last, 0, large());
+    assert!(pipeline.reply_bytes() > (1 << 20) + 1000);
+    assert_eq!((pipeline.len(), pipeline.in_flight(), pipeline.in_flight_parts()), (5, 1, 1));
+    pipeline.complete(missing, 0, done(1));
+    assert_eq!((pipeline.len(), pipeline.reply_bytes()), (0, pipeline.output.len()));
+    pipeline.output.clear();
+    assert_eq!(pipeline.reply_bytes(), 0, "sent replies are no longer counted");
+}
+
+#[test]
+fn oversized_multi_part_reply_is_dropped() {
+    let mut pipeline = Pipeline::default();
+    let value = bytes::Bytes::from(vec![b'v'; 64 << 20]);
+    let slot = pipeline.wait(NORMAL, Finisher::Gather(Gather::Concatenate), 20, false, 0);
+    for part in 0..20 {
+        assert!(pipeline.reply_bytes() <= MAX_GATHERED_BYTES + 20 * 200, "after {part} parts");
+        pipeline.complete(slot, part, Reply::Done(Value::Array(vec![Value::Bulk(value.clone())])));
+    }
+    assert!(text(&mut pipeline).starts_with("-ERR the reply would hold more than 1GB"));
+}
+
+#[test]
+fn encoding_keeps_pace_with_the_client() {
+    let mut pipeline = Pipeline::default();
+    let value = bytes::Bytes::from(vec![b'v'; 16 << 20]);
+    let slots: Vec<ReplySlot> =
+        (0..50).map(|_| pipeline.wait(NORMAL, Finisher::Plain, 1, false, 0)).collect();
+    for slot in slots {
+        pipeline.complete(slot, 0, Reply::Done(Value::Bulk(value.clone())));
+    }
+    pipeline.ready(NORMAL, Value::Integer(7));
+    for unread in (1..=50).rev() {
+        let output = pipeline.output.split();
+        assert_eq!((output.len(), pipeline.len()), (value.len() + "$16777216\r\n\r\n".len(), unread));
+        drop(output);
+        pipeline.advance();
+    }
+    assert_eq!((text(&mut pipeline).as_str(), pipeline.len(), pipeline.reply_bytes()), (":7\r\n", 0, 0));
+}
+
+/// Counts how often a connection is woken.
+#[derive(Default)]
+struct Woken(std::sync::atomic::AtomicUsize);
+
+impl std::task::Wake for Woken {
+    fn wake(self: std::sync::Arc<Self>) {
+        self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    }
+}
+
+#[tokio::test]
+async fn worker_sends_for_idle_connections_and_wakes_busy_ones() {
+    use tokio::io::AsyncReadExt;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut client = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let (stream, _) = listener.accept().await.unwrap();
+    stream.writable().await.unwrap();
+    let (_reader, writer) = stream.into_split();
+    let (stats, woken) = (Stats::default(), std::sync::Arc::<Woken>::default());
+    let times_woken = || woken.0.load(std::sync::atomic::Ordering::Relaxed);
+    let waker = Waker::from(woken.clone());
+    let mut pipeline = Pipeline::default();
+    pipeline.attach(writer);
+    pipeline.begin_poll(&waker);
+    let slots: Vec<ReplySlot> = (0..6).map(|_| pipeline.wait(NORMAL, Finisher::Plain, 1, true, 0)).collect();
+    let complete = |pipeline: &mut Pipeline, index: usize, has_room| {
+        pipeline.complete_in_batch(slots[index], 0, done(index as i64), has_room).1
+    };
+    assert!(!complete(&mut pipeline, 0, true));
+    assert_eq!(times_woken(), 1, "the connection is busy");
+    pipeline.await_input();
+    assert!(!complete(&mut pipeline, 2, true), "an earlier reply is missing");
+    assert!(complete(&mut pipeline, 1, true));
+    assert!(!complete(&mut pipeline, 3, true), "the connection is already scheduled");
+    pipeline.send(&stats);
+    let mut received = [0; 16];
+    client.read_exact(&mut received).await.unwrap();
+    assert_eq!((&received, times_woken()), (b":0\r\n:1\r\n:2\r\n:3\r\n", 1));
+    assert!(!complete(&mut pipeline, 4, false));
+    assert_eq!(times_woken(), 2, "the worker has no room");
+    // A client that does not read needs its connection woken.
+    let large = Reply::Done(Value::Bulk(vec![b'v'; 64 << 20].into()));
+    assert!(pipeline.complete_in_batch(slots[5], 0, large, true).1);
+    pipeline.send(&stats);
+    assert_eq!(times_woken(), 3);
+    assert!(pipeline.reply_bytes() > 1 << 20);
+}
+
+#[test]
+fn abandoned_pipeline_drops_replies() {
+    let mut pipeline = Pipeline::default();
+    let slot = pipeline.wait(NORMAL, Finisher::Plain, 1, false, 0);
+    pipeline.abandon();
+    pipeline.complete(slot, 0, done(1));
+    assert!(pipeline.output.is_empty());
+}
