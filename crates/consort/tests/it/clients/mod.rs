@@ -12,4 +12,4 @@ mod node;
 mod python;
 mod redis_crate;
 mod redis_tools;
-mod tools;
+pub mod tools;

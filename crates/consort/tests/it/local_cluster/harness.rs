@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
@@ -174,7 +175,9 @@ pub fn send(port: u16, command: &[&str]) -> Option<String> {
 
 /// Finds a base port below the ephemeral range with enough free ports for `nodes` nodes.
 pub fn free_base_port(nodes: u16) -> u16 {
-    let begin = std::process::id() as u16 % 900;
+    // Concurrent tests of one process must not start at the same range: it stays free until its nodes start.
+    static CALLS: AtomicU16 = AtomicU16::new(0);
+    let begin = std::process::id() as u16 % 900 + CALLS.fetch_add(7, Ordering::Relaxed);
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     // Check the control port, and each node's client, peer and HTTP ports.
     let all_free = |base: &u16| {

@@ -3,6 +3,7 @@
 
 mod escaping;
 mod harness;
+mod manual;
 mod signals;
 mod verify;
 
