@@ -20,6 +20,6 @@ pub use contract::event::Event;
 pub use contract::{Input, Output};
 pub use model::placement::Placement;
 pub use model::request::{Reply, Request};
+pub use model::split::CHILD_FIRST_INDEX;
 pub use model::version::Version;
-pub use ordered::CHILD_FIRST_INDEX;
 pub use shard::Shard;

@@ -35,7 +35,7 @@ use crate::model::export::{
 };
 use crate::model::placement::Placement;
 use crate::model::request::{Admin, Call, Reply};
-use crate::ordered::CHILD_FIRST_INDEX;
+use crate::model::split::CHILD_FIRST_INDEX;
 
 /// The polling interval after a reply with changes. It doubles after each empty reply, up to the maximum.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);

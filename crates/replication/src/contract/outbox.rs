@@ -16,7 +16,7 @@ use crate::contract::wire::Message;
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::placement::Placement;
 use crate::model::request::{Call, Reply, RequestId, RequestOptions};
-use crate::ordered::split::ChildState;
+use crate::model::split::ChildState;
 
 /// The destination of a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

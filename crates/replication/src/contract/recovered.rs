@@ -7,7 +7,7 @@ use consort_data::table::Malformed;
 use consort_raft as raft;
 
 use crate::causal::state::{State, is_chunk};
-use crate::ordered::split::child_in;
+use crate::model::split::child_in;
 
 /// The decoded contents of a snapshot.
 #[derive(Debug)]

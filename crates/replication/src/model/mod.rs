@@ -3,8 +3,10 @@
 pub mod cluster_clock;
 pub mod consistency;
 pub mod export;
+pub mod payload;
 pub mod placement;
 pub mod policy;
 pub mod replica_set;
 pub mod request;
+pub mod split;
 pub mod version;

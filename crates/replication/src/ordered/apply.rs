@@ -6,9 +6,9 @@ use consort_data::{Digest, Table};
 use consort_raft::Bug;
 
 use super::Replica;
-use super::payload::Payload;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
+use crate::model::payload::Payload;
 use crate::model::request::Reply;
 
 /// The approximate size of a log entry, excluding its payload.

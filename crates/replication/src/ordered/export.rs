@@ -17,10 +17,10 @@ use consort_data::{Mutation, Position};
 use consort_raft::Bug;
 
 use super::Replica;
-use super::payload::Payload;
 use crate::model::export::{
     End, ExportBatch, ExportReply, ExportRequest, KEY_OVERHEAD_BYTES, LogPosition, MAX_VALUE_BYTES, Page,
 };
+use crate::model::payload::Payload;
 
 /// Time and size limits for tracking written keys.
 const RETENTION: Duration = Duration::from_secs(30);

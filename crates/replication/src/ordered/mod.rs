@@ -17,7 +17,6 @@ mod digests;
 mod export;
 mod idempotency;
 mod members;
-pub(crate) mod payload;
 mod read;
 mod relocation;
 mod replay;
@@ -41,9 +40,6 @@ use consort_raft::group::{Group, Reconfiguration, ReconfigurationRequest};
 use consort_raft::throttle::Throttle;
 use consort_raft::{Effects, Fetch, Raft};
 pub use idempotency::TOKEN_BYTES;
-pub use payload::keys_written;
-pub(crate) use payload::operations_of;
-pub use split::CHILD_FIRST_INDEX;
 
 use self::blocking::BlockedClients;
 use self::digests::Digests;

@@ -8,11 +8,11 @@
 use consort_core::{EntryKind, PartitionId};
 
 use super::apply::{ENTRY_OVERHEAD_BYTES, hash_of};
-use super::payload::PayloadRef;
 use super::snapshot::StartState;
 use crate::contract::event::Event;
 use crate::contract::options::Options;
 use crate::contract::outbox::Outbox;
+use crate::model::payload::PayloadRef;
 
 impl StartState {
     /// Applies the committed entries, if there are enough to be worth a batch.

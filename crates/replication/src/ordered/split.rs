@@ -24,7 +24,7 @@
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use consort_core::{Entry, Now, PartitionId, planted};
+use consort_core::{Now, PartitionId, planted};
 use consort_data::Table;
 use consort_data::errors::{CROSS_KEYSPACE, CROSS_SLOT, SORT_CROSS_SLOT};
 use consort_data::route::{Gather, KeyLocation, KeyLocator, Route};
@@ -32,15 +32,13 @@ use consort_data::slot::key_slot;
 use consort_raft::{Membership, SnapshotMeta};
 
 use super::Replica;
-use super::payload::{Payload, SplitRecord};
 use super::snapshot::Trailer;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
+use crate::model::payload::{Payload, SplitRecord};
 use crate::model::placement::{PartitionPlacement, Placement, Split};
 use crate::model::request::{Call, Reply};
-
-/// The index and term of a child partition's initial state.
-pub const CHILD_FIRST_INDEX: u64 = 1;
+use crate::model::split::{CHILD_FIRST_INDEX, ChildState};
 
 /// The effect of splits on a partition. Part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -86,21 +84,6 @@ impl SplitState {
             table.set_slots(first, last);
         }
     }
-}
-
-/// The initial state of a child partition, created by a member of its parent.
-#[derive(Debug)]
-pub(crate) struct ChildState {
-    pub parent: PartitionId,
-    pub child: PartitionId,
-    /// The trailer that a snapshot's [`SnapshotWrite::Finish`](crate::contract::SnapshotWrite::Finish) would
-    /// carry.
-    pub meta: Bytes,
-    pub table: Table,
-    /// The child's placement until the catalogue has a record of it.
-    pub placement: PartitionPlacement,
-    /// Whether this node leads the parent, and so should lead the child at first.
-    pub leads: bool,
 }
 
 /// A request's destination under a newer slot map than the one it was routed with.
@@ -175,14 +158,6 @@ impl KeyLocator for ConservativeLocations<'_> {
 pub(crate) fn refuse_after_split(requester: Requester, outbox: &mut Outbox) {
     let text = "TRYAGAIN a partition was split meanwhile, nothing was done in it";
     outbox.answers.push((requester, Reply::Refused(text.into())));
-}
-
-/// The child that this entry creates, if it is a split.
-pub(crate) fn child_in(entry: &Entry) -> Option<PartitionId> {
-    match Payload::split_record_in(&entry.payload) {
-        Some(SplitRecord::Split { child, .. }) => Some(child),
-        _ => None,
-    }
 }
 
 impl Replica {

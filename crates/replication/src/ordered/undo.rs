@@ -13,10 +13,9 @@ use consort_raft::ProposeRefused;
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
 
 use super::Replica;
-use super::payload::Payload;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
-use crate::ordered::keys_written;
+use crate::model::payload::{Payload, keys_written};
 
 /// How long in-sync members may lag before waiting writes are refused. Shorter than the request timeout, so
 /// that clients get the reason.

@@ -8,12 +8,12 @@ use consort_raft::ProposeRefused;
 use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 
-use super::payload::Payload;
 use super::read::PendingRead;
 use super::{Replica, TOKEN_BYTES};
 use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};
 use crate::contract::wire::call::{decode_value, encode_value};
 use crate::model::consistency::SessionPosition;
+use crate::model::payload::Payload;
 use crate::model::placement::Placement;
 use crate::model::request::{Call, Reply};
 

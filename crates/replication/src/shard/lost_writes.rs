@@ -19,8 +19,8 @@ use consort_resp::Value;
 use super::Shard;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Requester, Work};
+use crate::model::payload::{keys_written, operations_of};
 use crate::model::request::{Admin, Call, Reply};
-use crate::ordered::{keys_written, operations_of};
 
 /// The lost writes of one group.
 #[derive(Debug, Default)]

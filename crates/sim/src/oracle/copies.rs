@@ -35,7 +35,7 @@ impl Copies {
             return;
         }
         let copied = self.entries.entry((partition, entry.index, entry.term)).or_insert_with(|| {
-            let keys = consort_replication::ordered::keys_written(&entry.payload);
+            let keys = consort_replication::model::payload::keys_written(&entry.payload);
             let keys = keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
             EntryCopies { keys, ..EntryCopies::default() }
         });

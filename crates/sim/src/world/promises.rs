@@ -180,7 +180,7 @@ impl World {
         let listed = self.listed_lost.entry(self.nodes[node].id).or_default();
         for (partition, lost) in process.shard.lost() {
             for lost in lost {
-                let keys = consort_replication::ordered::keys_written(&lost.payload);
+                let keys = consort_replication::model::payload::keys_written(&lost.payload);
                 let keys = keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
                 listed.insert((partition, lost.index, lost.term), keys);
             }
@@ -205,7 +205,7 @@ impl World {
                         return Err(Violation::new("lost writes", text));
                     }
                     listed.insert(entry_id);
-                    let written = consort_replication::ordered::keys_written(&lost.payload);
+                    let written = consort_replication::model::payload::keys_written(&lost.payload);
                     keys.extend(written.iter().map(|key| String::from_utf8_lossy(key).into_owned()));
                 }
             }

@@ -14,8 +14,9 @@ use crate::contract::outbox::Work;
 use crate::contract::recovered::{Recovered, SnapshotContent};
 use crate::model::placement::{PartitionPlacement, Placement};
 use crate::model::request::Reply;
+use crate::model::split::ChildState;
 use crate::ordered;
-use crate::ordered::split::{ChildState, Destination, destination_of, refuse_after_split};
+use crate::ordered::split::{Destination, destination_of, refuse_after_split};
 
 /// Child partitions that are not yet durable on their own.
 #[derive(Debug, Default)]

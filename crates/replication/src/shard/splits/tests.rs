@@ -362,7 +362,7 @@ fn child_without_a_snapshot_is_recreated_with_its_log() {
 
     let mut disk = std::mem::take(&mut node.disk);
     let first = |found: &Recovered| (found.log_start, found.snapshot.is_none());
-    assert_eq!(first(&disk[&CHILD]), (crate::ordered::CHILD_FIRST_INDEX, true));
+    assert_eq!(first(&disk[&CHILD]), (crate::CHILD_FIRST_INDEX, true));
     // The commit index known after a restart may lag far behind.
     disk.get_mut(&PARENT).expect("parent is on disk").state = None;
     let mut node = Node::start(disk);

@@ -45,19 +45,18 @@ impl Payload {
         out.freeze()
     }
 
-    /// Encodes into the shared buffer `buffer`, and also returns the mutation as a slice of the result.
-    /// Entries are freed in log order, so neighbours can share an allocation and its reference count.
+    /// Encodes into the shared `buffer`, and also returns the mutation as a slice of the result. Entries are
+    /// freed in log order, so neighbours can share an allocation and its reference count.
     pub fn encode_into(&self, buffer: &mut BytesMut) -> (Bytes, Option<Mutation>) {
-        let encoded_len = self.encoded_len();
-        if buffer.capacity() < encoded_len {
-            buffer.reserve(encoded_len.max(BUFFER_BYTES));
+        let length = self.encoded_len();
+        if buffer.capacity() < length {
+            buffer.reserve(length.max(BUFFER_BYTES));
         }
         self.put(buffer);
-        let encoded_len = buffer.split().freeze();
+        let bytes = buffer.split().freeze();
         let mutation = self.mutation.as_ref();
-        let mutation =
-            mutation.map(|mutation| Mutation(encoded_len.slice(encoded_len.len() - mutation.0.len()..)));
-        (encoded_len, mutation)
+        let mutation = mutation.map(|mutation| Mutation(bytes.slice(bytes.len() - mutation.0.len()..)));
+        (bytes, mutation)
     }
 
     /// The encoded size.
@@ -109,44 +108,44 @@ impl Payload {
     }
 
     /// The first key of an encoded payload's mutation, if it can be found without decoding.
-    pub fn first_key(encoded_len: &[u8]) -> Option<&[u8]> {
-        Mutation::first_key(PayloadRef::parse(encoded_len)?.mutation?)
+    pub fn first_key(bytes: &[u8]) -> Option<&[u8]> {
+        Mutation::first_key(PayloadRef::parse(bytes)?.mutation?)
     }
 
     /// The split record in an encoded payload, if any.
-    pub fn split_record_in(encoded_len: &Bytes) -> Option<SplitRecord> {
-        if encoded_len.first() != Some(&VERSION_SPLIT_RECORD) {
+    pub fn split_record_in(bytes: &Bytes) -> Option<SplitRecord> {
+        if bytes.first() != Some(&VERSION_SPLIT_RECORD) {
             return None;
         }
-        Payload::decode(encoded_len.clone())?.split_record
+        Payload::decode(bytes.clone())?.split_record
     }
 
     /// Decodes a payload. `None` means corruption or a newer format version.
-    pub fn decode(mut encoded_len: Bytes) -> Option<Payload> {
-        if encoded_len.first() == Some(&VERSION_SPLIT_RECORD) {
-            encoded_len.advance(1);
-            let time_ms = encoded_len.try_get_u64_le().ok()?;
-            let kind = encoded_len.try_get_u8().ok()?;
-            let child = PartitionId(encoded_len.try_get_u32_le().ok()?);
+    pub fn decode(mut bytes: Bytes) -> Option<Payload> {
+        if bytes.first() == Some(&VERSION_SPLIT_RECORD) {
+            bytes.advance(1);
+            let time_ms = bytes.try_get_u64_le().ok()?;
+            let kind = bytes.try_get_u8().ok()?;
+            let child = PartitionId(bytes.try_get_u32_le().ok()?);
             let split_record = match kind {
                 SPLIT => {
-                    let first_slot = encoded_len.try_get_u16_le().ok()?;
-                    let slots = (encoded_len.try_get_u16_le().ok()?, encoded_len.try_get_u16_le().ok()?);
+                    let first_slot = bytes.try_get_u16_le().ok()?;
+                    let slots = (bytes.try_get_u16_le().ok()?, bytes.try_get_u16_le().ok()?);
                     let divides = slots.0 < first_slot && first_slot <= slots.1;
                     divides.then_some(SplitRecord::Split { child, first_slot, slots })?
                 }
                 SETTLED => SplitRecord::Settled { child },
                 _ => return None,
             };
-            let split_record = encoded_len.is_empty().then_some(split_record)?;
+            let split_record = bytes.is_empty().then_some(split_record)?;
             return Some(Payload { time_ms, token: None, mutation: None, split_record: Some(split_record) });
         }
-        let PayloadRef { time_ms, token, mutation } = PayloadRef::parse(&encoded_len)?;
-        let token = token.map(|(name, reply)| (encoded_len.slice_ref(name), encoded_len.slice_ref(reply)));
+        let PayloadRef { time_ms, token, mutation } = PayloadRef::parse(&bytes)?;
+        let token = token.map(|(name, reply)| (bytes.slice_ref(name), bytes.slice_ref(reply)));
         let mutation = mutation.map(<[u8]>::len).map(|length| {
             // Advance in place: slicing would update the reference count for every write.
-            encoded_len.advance(encoded_len.len() - length);
-            Mutation(encoded_len)
+            bytes.advance(bytes.len() - length);
+            Mutation(bytes)
         });
         Some(Payload { time_ms, token, mutation, split_record: None })
     }
