@@ -41,7 +41,9 @@ fn run_page(name: &str) {
     let steps = parse(&map_ports(&page, base_port));
     assert!(!steps.is_empty(), "{name} has no commands");
 
-    let dev = Dev::start(&folder, base_port, 3);
+    // Preallocating log segments of the default size takes seconds on a busy disk.
+    let small_segments = ["--set", "storage.segment_bytes=1MiB"];
+    let dev = Dev::run(Dev::command(&folder, base_port, 3).args(small_segments), &folder);
     dev.wait_until_ready();
     for step in steps {
         if let Err(output) = step.check(folder.path()) {
