@@ -55,7 +55,7 @@ def browse(browser):
         page = browser.new_page(viewport={"width": 1100, "height": 1400})
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.goto(address)
-        expect(page.locator("#banner")).to_have_text("All nodes can be reached from here.", timeout=LIMIT)
+        expect(page.locator("#banner")).to_have_text("All nodes are reachable.", timeout=LIMIT)
         expect(page.locator("#playground")).to_be_visible(timeout=LIMIT)
         return page
 
@@ -75,8 +75,8 @@ def browse(browser):
         here, there = opened(PAGES[0]), opened(PAGES[2])
         here.locator("#part-n3").click()
         expect(here.locator("#map line.cut")).to_have_count(2, timeout=LIMIT)
-        expect(here.locator("#banner")).to_contain_text("n3 has not been heard for", timeout=LIMIT)
-        expect(there.locator("#banner")).to_contain_text("n1 has not been heard for", timeout=LIMIT)
+        expect(here.locator("#banner")).to_contain_text("n3 has been unreachable for", timeout=LIMIT)
+        expect(there.locator("#banner")).to_contain_text("n1 has been unreachable for", timeout=LIMIT)
         for prefix, said in [("(all other keys)", "refused"), ("cart:", "accepted"), ("seen:", "refused")]:
             expect(fares(there, prefix)[0]).to_have_text(said, timeout=LIMIT)
             expect(fares(here, prefix)[0]).to_have_text("accepted", timeout=LIMIT)
@@ -92,7 +92,7 @@ def browse(browser):
         here.locator("#part-n3").click()
         expect(here.locator("#map line.cut")).to_have_count(0, timeout=LIMIT)
         for page in (here, there):
-            expect(page.locator("#banner")).to_have_text("All nodes can be reached from here.", timeout=LIMIT)
+            expect(page.locator("#banner")).to_have_text("All nodes are reachable.", timeout=LIMIT)
         until(lambda: connect(0).get("cart:there") == "1", "what was written meanwhile")
         until(lambda: writes(2, "a"), "writes at the one that was cut off")
 
@@ -100,7 +100,7 @@ def browse(browser):
         page = opened(PAGES[1])
         page.locator("#way-n1-n2 line.hit").dispatch_event("click")
         expect(page.locator("#map line.cut")).to_have_count(1, timeout=LIMIT)
-        expect(page.locator("#banner")).to_contain_text("n1 has not been heard for", timeout=LIMIT)
+        expect(page.locator("#banner")).to_contain_text("n1 has been unreachable for", timeout=LIMIT)
         # Both still reach n3.
         until(lambda: writes(1, "b"), "writes by way of n3")
         # With keys, too.
@@ -112,7 +112,7 @@ def browse(browser):
         expect(page.locator("#map line.cut")).to_have_count(2, timeout=LIMIT)
         page.locator("#heal").click()
         expect(page.locator("#map line.cut")).to_have_count(0, timeout=LIMIT)
-        expect(page.locator("#banner")).to_have_text("All nodes can be reached from here.", timeout=LIMIT)
+        expect(page.locator("#banner")).to_have_text("All nodes are reachable.", timeout=LIMIT)
 
     def killed():
         page = opened(PAGES[0])
@@ -130,7 +130,7 @@ def browse(browser):
             row.get("sends_nothing") for row in map(rows, connect(1).execute_command("CONSORT", "FAULT"))
         ), "the way to be cut again")
         page.locator("#heal").click()
-        expect(page.locator("#banner")).to_have_text("All nodes can be reached from here.", timeout=LIMIT)
+        expect(page.locator("#banner")).to_have_text("All nodes are reachable.", timeout=LIMIT)
         until(lambda: connect(1).get("c") == "1", "the node to be back")
         true(not errors, f"errors in the page: {errors}")
 

@@ -54,7 +54,7 @@ impl Connection {
             _ => vec!["HELLO", "3", "AUTH", user.unwrap_or("default"), password.unwrap_or_default()],
         };
         match connection.request(&hello, timeout).await? {
-            Value::Error(text) => Err(format!("{address} answers: {text}")),
+            Value::Error(text) => Err(format!("{address} replied: {text}")),
             _ => Ok(connection),
         }
     }

@@ -428,6 +428,10 @@ pub struct Capabilities {
     pub local: bool,
 }
 
+/// Released names of fault kinds, which reports keep, and the standard names that `--faults` also accepts.
+const KIND_ALIASES: [(&str, &str); 3] =
+    [("clocks apart", "clock skew"), ("kill giver", "kill donor"), ("late ears", "inbound delay")];
+
 /// Generates a run's faults. They come one after another with pauses in between, and sometimes a second fault
 /// overlaps the first. Every kind occurs once before any repeats, so even a short run covers many kinds.
 ///
@@ -445,6 +449,11 @@ pub fn generate(
     if only == ["none"] {
         return Ok(Vec::new());
     }
+    let released = |name: &String| {
+        let alias = KIND_ALIASES.iter().find(|(_, standard)| standard == name);
+        alias.map_or_else(|| name.clone(), |(released, _)| (*released).to_owned())
+    };
+    let only: Vec<String> = only.iter().map(released).collect();
     let mut probe = Rng::new(1);
     let total = KINDS as u64 + user.len() as u64;
     let mut possible: BTreeMap<String, u64> = BTreeMap::new();
@@ -658,6 +667,14 @@ mod tests {
         let alone =
             generate(1, Duration::from_secs(60), CAPABILITIES, &[], &["keyspaces".into()]).expect("a plan");
         assert!(alone.len() > 3 && alone.iter().all(|planned| planned.fault == Fault::Keyspaces));
+    }
+
+    #[test]
+    fn standard_names_select_the_released_kinds() {
+        for (released, standard) in KIND_ALIASES {
+            let plan = generate(1, Duration::from_secs(60), CAPABILITIES, &[], &[standard.into()]);
+            assert_eq!(plan.expect("a plan")[0].fault.kind(), released);
+        }
     }
 
     #[test]

@@ -74,6 +74,7 @@ pub fn explain_args(fault: &Fault, names: &[String]) -> Option<Vec<String>> {
             let named = names.iter().enumerate().filter(|(node, _)| on_first_side(*node) == wanted);
             named.map(|(_, name)| name.clone()).collect()
         };
+        // The previous release does not accept `PARTITIONED`.
         let words = [vec!["IF".into()], side(true), vec!["|".into()], side(false), vec!["PARTED".into()]];
         words.concat()
     };

@@ -123,7 +123,7 @@ fn dead_leader_is_reported() {
 #[test]
 fn node_that_rejects_the_password_is_still_shown_as_leader() {
     let others = [2, 3].map(|number| status(number, Some(1), replica("follower", 4, 9, "aa")));
-    let reason = "127.0.0.1:7001 answers: WRONGPASS invalid username-password pair or user is disabled.";
+    let reason = "127.0.0.1:7001 replied: WRONGPASS invalid username-password pair or user is disabled.";
     let report = report_with_failures(others.to_vec(), &[("n1", reason)]);
     assert_eq!(report.alarms, [format!("node n1 cannot be queried: {reason}")]);
     assert_eq!(report.partitions[0].leader.as_deref(), Some("n1"));

@@ -1,5 +1,6 @@
 //! Clocks, randomness, counters and other utilities that depend on nothing else in the server.
 
+pub(crate) mod aliases;
 pub mod clock;
 pub mod fd_limit;
 pub mod planted;

@@ -8,12 +8,12 @@ use consort_replication::catalogue::{Answer, Catalogue, Explanation, Fault, Side
 use consort_resp::Value;
 
 use super::node::no_catalogue;
-use super::{Action, Call, bulk, error, integer, lossy};
+use super::{Action, Call, bulk, error, integer, lossy, map};
 use crate::base::clock::monotonic_ms;
 use crate::state::availability::{current_fault, explain, local_availability, name};
 use crate::state::cluster_view::ClusterState;
 
-const SYNTAX: &str = "ERR syntax error: KEYSPACE EXPLAIN <prefix> [IF NODE <node> [<node> ...] FAILS | IF ZONE <zone> [<zone> ...] FAILS | IF <node or zone> [...] | <node or zone> [...] PARTED], with a | between the two sides";
+const SYNTAX: &str = "ERR syntax error: KEYSPACE EXPLAIN <prefix> [IF NODE <node> [<node> ...] FAILS | IF ZONE <zone> [<zone> ...] FAILS | IF <node or zone> [...] | <node or zone> [...] PARTITIONED], with a | between the two sides";
 
 /// `KEYSPACE EXPLAIN <prefix> [IF ...]`.
 pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
@@ -45,7 +45,7 @@ fn parse_fault(
             let down = resolve_nodes(named, catalogue, Some(*kind == "zone"))?;
             Ok((Fault::Down(down), format!("{kind} {} fails", named.join(" "))))
         }
-        ["if", .., "parted"] => {
+        ["if", .., keyword @ ("partitioned" | "parted")] => {
             let named = &words[1..words.len() - 1];
             let at = named.iter().position(|word| word == "|").ok_or(SYNTAX)?;
             let (one, other) = (&named[..at], &named[at + 1..]);
@@ -56,7 +56,7 @@ fn parse_fault(
             if let Some(both) = sides.0.intersection(&sides.1).next() {
                 return Err(format!("ERR {} cannot be on both sides", name(catalogue, *both)));
             }
-            let text = format!("{} | {} parted", one.join(" "), other.join(" "));
+            let text = format!("{} | {} {keyword}", one.join(" "), other.join(" "));
             Ok((Fault::Partitioned(sides.0, sides.1), text))
         }
         _ => Err(SYNTAX.into()),
@@ -100,14 +100,10 @@ fn resolve_nodes(
     Ok(found)
 }
 
-fn record(fields: Vec<(&str, Value)>) -> Value {
-    Value::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).collect())
-}
-
 fn reply(catalogue: &Catalogue, prefix: &[u8], explained: &Explanation, description: String) -> Value {
     let keyspace = &catalogue.keyspaces[prefix];
     let sides = explained.sides.iter().map(|side| side_reply(catalogue, side)).collect();
-    record(vec![
+    map([
         ("prefix", Value::Bulk(bytes::Bytes::copy_from_slice(prefix))),
         ("strategy", bulk(keyspace.policy.strategy().name())),
         ("pacelc", bulk(explained.pacelc.clone())),
@@ -120,7 +116,7 @@ fn reply(catalogue: &Catalogue, prefix: &[u8], explained: &Explanation, descript
 fn side_reply(catalogue: &Catalogue, side: &Side) -> Value {
     let names = side.nodes.iter().map(|node| bulk(name(catalogue, *node).to_owned())).collect();
     let levels = side.levels.iter().map(|(level, answers)| (bulk(*level), bulk(answers.text()))).collect();
-    record(vec![
+    map([
         ("nodes", Value::Array(names)),
         ("writes", bulk(side.writes.text())),
         ("reads", bulk(side.reads.text())),
@@ -160,7 +156,7 @@ pub(super) fn partitions(call: &mut Call<'_>) -> Action {
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
     let (_, text) = current_fault(catalogue, &state);
     let unreachable = state.unreachable().map(|(node, silent)| {
-        record(vec![
+        map([
             ("node", bulk(name(catalogue, node).to_owned())),
             ("for_ms", integer(silent.as_millis() as u64)),
         ])
@@ -175,7 +171,7 @@ pub(super) fn partitions(call: &mut Call<'_>) -> Action {
         };
         let availability = call.context.availability.availability(prefix);
         let since = availability.map(|availability| monotonic_ms().saturating_sub(availability.since_ms));
-        keyspaces.push(record(vec![
+        keyspaces.push(map([
             ("prefix", Value::Bulk(bytes::Bytes::copy_from_slice(prefix))),
             ("strategy", bulk(keyspace.policy.strategy().name())),
             ("is", bulk(status)),
@@ -187,9 +183,9 @@ pub(super) fn partitions(call: &mut Call<'_>) -> Action {
     }
     let events = call.context.availability.events().into_iter().map(|event| {
         let ago = monotonic_ms().saturating_sub(event.at_ms);
-        record(vec![("ago_ms", integer(ago)), ("what", bulk(event.text))])
+        map([("ago_ms", integer(ago)), ("what", bulk(event.text))])
     });
-    record(vec![
+    map([
         ("state", bulk(text)),
         ("unreachable", Value::Array(unreachable.collect())),
         ("keyspaces", Value::Array(keyspaces)),

@@ -11,6 +11,7 @@ use super::cluster_replies::hex_id;
 use super::connection::uptime_ms;
 use super::process::{operating_system, process, total_memory};
 use super::{Action, Call, Context, REDIS_VERSION, text};
+use crate::base::aliases::{INFO_FIELDS, ROW_FIELDS};
 use crate::config::profile::format_ack_level;
 use crate::state::clients::ExportProgress;
 use crate::state::cluster_view::ClusterState;
@@ -40,7 +41,19 @@ struct Lines(String);
 
 impl Lines {
     fn add(&mut self, name: &str, value: impl Display) {
-        let _ = write!(self.0, "{name}:{}\r\n", consort_resp::Printable(&value.to_string()));
+        let value = value.to_string();
+        for name in [Some(name), INFO_FIELDS.standard(name)].into_iter().flatten() {
+            let _ = write!(self.0, "{name}:{}\r\n", consort_resp::Printable(&value));
+        }
+    }
+
+    /// Adds a `field=value,...` row, followed by the standard names of its fields.
+    fn add_row(&mut self, name: &str, row: &str) {
+        let fields = row.split(',').filter_map(|field| field.split_once('='));
+        let standard: String = fields
+            .filter_map(|(field, value)| Some(format!(",{}={value}", ROW_FIELDS.standard(field)?)))
+            .collect();
+        self.add(name, format_args!("{row}{standard}"));
     }
 
     /// Adds a byte count and its human-readable form.
@@ -350,7 +363,7 @@ fn hints_row(lines: &mut Lines, state: &ClusterState, status: &HintsStatus) {
         status.handed_over,
         status.refused,
     );
-    lines.add(&format!("hints_keyspace{number}_group{}", status.group.0 & 0xffff), row);
+    lines.add_row(&format!("hints_keyspace{number}_group{}", status.group.0 & 0xffff), &row);
 }
 
 /// The escaped prefix of the keyspace with this number.
@@ -393,8 +406,8 @@ fn merged_row(lines: &mut Lines, state: &ClusterState, status: &PartitionStatus,
     );
     // A leaderless keyspace has a group for each range of slots.
     match merged.leaderless {
-        true => lines.add(&format!("keyspace{number}_group{}", status.partition.0 & 0xffff), row),
-        false => lines.add(&format!("keyspace{number}"), row),
+        true => lines.add_row(&format!("keyspace{number}_group{}", status.partition.0 & 0xffff), &row),
+        false => lines.add_row(&format!("keyspace{number}"), &row),
     }
 }
 
@@ -412,7 +425,7 @@ fn primary_replica_row(lines: &mut Lines, report: &LagReport) {
         report.lag_ms,
         report.zones.join("+"),
     );
-    lines.add(&format!("keyspace{}", report.number), row);
+    lines.add_row(&format!("keyspace{}", report.number), &row);
 }
 
 fn partition(lines: &mut Lines, state: &ClusterState, partition: PartitionId) {
@@ -437,5 +450,5 @@ fn partition(lines: &mut Lines, state: &ClusterState, partition: PartitionId) {
         status.digest_mismatches,
         u8::from(status.quiesced),
     );
-    lines.add(&format!("partition{}", partition.0), row);
+    lines.add_row(&format!("partition{}", partition.0), &row);
 }

@@ -49,7 +49,7 @@ pub(super) const KEYSPACE: Container = Container {
         Subcommand {
             name: "explain",
             arity: -3,
-            usage: "EXPLAIN <prefix> [IF NODE|ZONE <name> [...] FAILS | IF <name> [...] | <name> [...] PARTED]",
+            usage: "EXPLAIN <prefix> [IF NODE|ZONE <name> [...] FAILS | IF <name> [...] | <name> [...] PARTITIONED]",
             about: "Report what each side of a fault accepts, refuses or may serve stale, and what could be \
                  lost. Without IF, explain the current state.",
             run: super::explain::keyspace,
@@ -660,7 +660,7 @@ fn entry(prefix: &Bytes, keyspace: &Keyspace, catalogue: &Catalogue) -> Value {
     let level = level.map_or_else(|| "quorum".to_owned(), Consistency::name);
     fields.push(("read", bulk(level)));
     fields.push(("since_epoch", integer(keyspace.created_epoch)));
-    Value::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).collect())
+    super::map(fields)
 }
 
 /// The strategy's default read level. `None` means a quorum read of R replicas.

@@ -39,6 +39,7 @@ use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::request::Admin;
 use consort_resp::Value;
 
+use crate::base::aliases::map;
 use crate::state::session::Session;
 use crate::state::{Context, functions};
 
@@ -298,11 +299,6 @@ fn text(text: impl Into<String>) -> Value {
 
 fn integer(number: impl TryInto<i64>) -> Value {
     Value::Integer(number.try_into().unwrap_or(i64::MAX))
-}
-
-/// A map with text keys.
-fn map<const N: usize>(entries: [(&'static str, Value); N]) -> Value {
-    Value::Map(entries.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect())
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use consort_resp::Value;
 
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, ChangeBuilder, bulk, error, integer, lossy, map, parse_integer};
+use crate::base::aliases::NODE_SETTINGS;
 use crate::config::MAX_WEIGHT;
 use crate::config::units::{parse_bytes, parse_duration};
 use crate::ops::upgrade::Upgrade;
@@ -204,10 +205,8 @@ fn setting(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
     let settings = &catalogue.settings;
-    let entry = |setting: &Setting| (Value::bulk(setting.name), integer((setting.get)(settings)));
-    let mut entries: Vec<_> = SETTINGS.iter().map(entry).collect();
-    entries.push((Value::bulk(PARTITIONS), integer(partitions_wanted(catalogue))));
-    Value::Map(entries).into()
+    let entries = SETTINGS.iter().map(|setting| (setting.name, integer((setting.get)(settings))));
+    NODE_SETTINGS.map(entries.chain([(PARTITIONS, integer(partitions_wanted(catalogue)))])).into()
 }
 
 /// Builds the `NODE SETTING` change from the current settings.
@@ -223,8 +222,9 @@ fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
             }
         };
     }
-    let Some(setting) = SETTINGS.iter().find(|setting| setting.name == name) else {
-        let names = SETTINGS.iter().map(|setting| setting.name);
+    let Some(setting) = SETTINGS.iter().find(|setting| setting.name == NODE_SETTINGS.released(&name)) else {
+        let names =
+            SETTINGS.iter().map(|setting| NODE_SETTINGS.standard(setting.name).unwrap_or(setting.name));
         let names: Vec<&str> = names.chain([PARTITIONS]).collect();
         let text = format!("ERR no setting '{}'; accepted: {}", lossy(&arguments[2]), names.join(", "));
         return Err(error(text));

@@ -8,6 +8,7 @@ use consort_replication::catalogue::LIVENESS_WINDOW;
 
 use super::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 use super::{Address, Config, Redirect, ScanScope};
+use crate::base::aliases::CONFIG_FIELDS;
 use crate::config::profile::Profile;
 
 /// A configuration field.
@@ -39,10 +40,15 @@ pub struct Draft {
 }
 
 impl Field {
-    /// The name of the environment variable.
-    pub fn env_name(&self) -> String {
-        format!("CONSORT_{}", self.path.replace('.', "_").to_ascii_uppercase())
+    /// The documented name. `path` is the released one, which older binaries also accept.
+    pub fn name(&self) -> &'static str {
+        CONFIG_FIELDS.standard(self.path).unwrap_or(self.path)
     }
+}
+
+/// The environment variable for a field name.
+pub(super) fn env_name(name: &str) -> String {
+    format!("CONSORT_{}", name.replace('.', "_").to_ascii_uppercase())
 }
 
 fn quoted(text: &str) -> String {
@@ -493,7 +499,7 @@ pub const FIELDS: &[Field] = &[
         path: "membership.move_bytes_per_second",
         about: "The rate limit for copying each moved partition, as a snapshot or as log entries, which \
              leaves the rest of the disk and network to clients. Twice the partition's current write rate \
-             is added to it. Rebalancing may use this times moves_at_once in total. 0 means unlimited. Used \
+             is added to it. Rebalancing may use this times concurrent_moves in total. 0 means unlimited. Used \
              only when the cluster is founded; `NODE SETTING` changes it later.",
         accepts: "a size, 0 for no limit",
         set: |draft, text| put(&mut draft.config.membership.move_bytes_per_second, parse_bytes(text)?),
@@ -595,12 +601,15 @@ pub(super) fn reference(defaults: &Config) -> String {
             _ if DERIVED_DEFAULTS.contains(&field.path) => "see above".to_string(),
             value => format!("`{value}`"),
         };
-        let (path, about, accepts) = (field.path, field.about, field.accepts);
+        let (name, about, accepts) = (field.name(), field.about, field.accepts);
         let _ = write!(
             out,
-            "\n### `{path}`\n\n{about}\n\nAccepted: {accepts}. Default: {default}. Environment: `{}`.\n",
-            field.env_name()
+            "\n### `{name}`\n\n{about}\n\nAccepted: {accepts}. Default: {default}. Environment: `{}`.\n",
+            env_name(name)
         );
+        if name != field.path {
+            let _ = writeln!(out, "Alias: `{}`, `{}`.", field.path, env_name(field.path));
+        }
     }
     out
 }
@@ -614,7 +623,7 @@ const INTRODUCTION: &str = "\
 # Configuration
 
 <!-- Generated from the table of fields in crates/server/src/config/field.rs. After changing it, run
-     CONSORT_WRITE_DOCS=1 cargo test -p server reference -->
+     CONSORT_WRITE_DOCS=1 cargo test -p consort-server reference -->
 
 A node is configured by a TOML file (`--config FILE`), environment variables, which override the file, and
 flags (`--set FIELD=VALUE`, `--name`, `--data`), which override both. `consort config` with the same sources
@@ -644,7 +653,7 @@ Without a list the node forms a single-node cluster on ports 7000 and 17000 of t
 
 `CONFIG SET` changes `maxclients`, `timeout`, `proto-max-bulk-len`, `client-output-buffer-limit`,
 `requirepass` and `request-timeout` until the node stops; a cluster that has had a password keeps requiring
-one (`docs/operations.md`). Everything else needs a restart. `cluster`, `name` and `workers` are fixed when
+one ([security](how-to/security.md)). Everything else needs a restart. `cluster`, `name` and `workers` are fixed when
 the data folder is created, and `partitions` when the cluster is founded. `NODE SETTING` and
 `CONFIG SET notify-keyspace-events` make permanent, cluster-wide changes and can be run on any node.
 

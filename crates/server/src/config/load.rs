@@ -5,10 +5,11 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::field::{Draft, FIELDS, Field};
+use super::field::{Draft, FIELDS, Field, env_name};
 use super::{
     Address, Config, Hints, Limits, Membership, NodeConfig, Storage, Timing, Tokens, nodes, redact, validate,
 };
+use crate::base::aliases::CONFIG_FIELDS;
 
 /// The sources of values; each overrides the previous one.
 #[derive(Clone, Copy, Debug, Default)]
@@ -153,8 +154,14 @@ fn read_file(text: &str, draft: &mut Draft, problems: &mut Vec<String>) {
 }
 
 fn read_table(prefix: &str, table: &toml::Table, draft: &mut Draft, problems: &mut Vec<String>) {
+    let path_of = |key: &String| if prefix.is_empty() { key.clone() } else { format!("{prefix}.{key}") };
     for (key, value) in table {
-        let path = if prefix.is_empty() { key.clone() } else { format!("{prefix}.{key}") };
+        let path = path_of(key);
+        if let Some(standard) = CONFIG_FIELDS.standard(&path)
+            && table.keys().any(|other| path_of(other) == standard)
+        {
+            problems.push(format!("{path} is an alias of {standard}; set only one of them"));
+        }
         let is_section =
             FIELDS.iter().any(|field| field.path.split_once('.').is_some_and(|(s, _)| s == path));
         let is_secret = find(&path).is_some_and(|field| field.secret);
@@ -185,12 +192,14 @@ fn read_environment(
     for (name, value) in environment.iter().filter(|(name, _)| name.starts_with("CONSORT_")) {
         if name == "CONSORT_NODES" {
             set_named("nodes", value, name, draft, problems);
-        } else if let Some(field) = FIELDS.iter().find(|field| field.env_name() == *name) {
+        } else if let Some(field) =
+            FIELDS.iter().find(|field| [field.name(), field.path].map(env_name).contains(name))
+        {
             set(field, value, name, draft, problems);
         } else if !OTHER_VARIABLES.contains(&name.as_str()) {
             // Not an error, because container platforms set their own variables with this prefix
             // (CONSORT_SERVICE_HOST).
-            let names: Vec<String> = FIELDS.iter().map(Field::env_name).collect();
+            let names: Vec<String> = FIELDS.iter().map(|field| env_name(field.name())).collect();
             let near = nearest(name, names.iter().map(String::as_str)).unwrap_or("CONSORT_NAME");
             warnings.push(format!(
                 "environment variable {name} is not a field and was ignored; the nearest is {near}"
@@ -225,11 +234,11 @@ fn set(field: &Field, value: &str, shown: &str, draft: &mut Draft, problems: &mu
 }
 
 fn find(path: &str) -> Option<&'static Field> {
-    FIELDS.iter().find(|field| field.path == path)
+    FIELDS.iter().find(|field| field.path == CONFIG_FIELDS.released(path))
 }
 
 fn unknown_field(path: &str, shown: &str) -> String {
-    let paths = FIELDS.iter().map(|field| field.path).chain(["nodes"]);
+    let paths = FIELDS.iter().map(Field::name).chain(["nodes"]);
     match nearest(path, paths) {
         Some(near) => format!("unknown field {shown}; did you mean {near}?"),
         None => format!("unknown field {shown}"),

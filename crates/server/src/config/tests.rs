@@ -64,6 +64,28 @@ fn flags_override_environment_which_overrides_file() {
 }
 
 #[test]
+fn standard_names_and_their_aliases_set_the_same_field() {
+    for (name, variable) in
+        [("reads.replica_threshold", "CONSORT_READS_REPLICA_THRESHOLD"), ("reads.hot", "CONSORT_READS_HOT")]
+    {
+        let (flags, environment) = (pairs(&[(name, "7")]), pairs(&[(variable, "7")]));
+        for loaded in [
+            load_with(&format!("{name} = 7")),
+            load(Sources { flags: &flags, ..Sources::default() }),
+            load(Sources { environment: &environment, ..Sources::default() }),
+        ] {
+            assert_eq!(loaded.expect("valid").config.hot_reads, 7, "{name}");
+        }
+    }
+    let config = load_with("membership.concurrent_moves = 4").expect("valid").config;
+    assert_eq!(config.membership.moves_at_once, 4);
+    assert_eq!(
+        problem("reads.hot = 1\nreads.replica_threshold = 2"),
+        "consort.toml: reads.hot is an alias of reads.replica_threshold; set only one of them"
+    );
+}
+
+#[test]
 fn error_names_field_value_and_accepted_values() {
     assert_eq!(
         problem("partitions = 0"),
@@ -227,5 +249,8 @@ fn the_reference_in_the_docs_is_up_to_date() {
         std::fs::write(path, &reference).expect("write the reference");
     }
     let written = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(written == reference, "regenerate it with CONSORT_WRITE_DOCS=1 cargo test -p server reference");
+    assert!(
+        written == reference,
+        "regenerate it with CONSORT_WRITE_DOCS=1 cargo test -p consort-server reference"
+    );
 }

@@ -79,7 +79,7 @@ fn check_one(folder: &Path, expected: &Marker) -> Result<(), String> {
     let found: Marker = toml::from_str(&text).map_err(|error| format!("{} is damaged: {error}", NAMES[0]))?;
     if found != *expected {
         return Err(format!(
-            "it is that of shard {} of format {:016x}, not of shard {} of format {:016x}",
+            "it belongs to shard {} of format {:016x}, not to shard {} of format {:016x}",
             found.shard, found.format, expected.shard, expected.format
         ));
     }
@@ -149,7 +149,7 @@ mod tests {
         fs::remove_file(path(&second)).unwrap();
         refusal("shard.toml is missing");
         fs::copy(path(&shard_folder(folder.path(), 0)), path(&second)).unwrap();
-        refusal("that of shard 0");
+        refusal("belongs to shard 0");
         fs::write(path(&second), "format").unwrap();
         refusal("damaged");
         fs::remove_dir_all(&second).unwrap();

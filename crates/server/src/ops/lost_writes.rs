@@ -13,6 +13,7 @@ use consort_data::{Command, KeyLocator};
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
 
+use crate::base::aliases::map;
 use crate::worker::Worker;
 use crate::worker::partial;
 
@@ -150,9 +151,6 @@ fn list(worker: &Rc<Worker>, writes: &[ReportedWrite], unreachable: &[NodeId]) -
         Some(node) => Value::bulk(node.name.clone()),
         None => Value::bulk(format!("{:016x}", id.0)),
     };
-    let map = |fields: Vec<(&'static str, Value)>| {
-        Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect())
-    };
     let mut shown: Vec<Value> = Vec::new();
     let mut last = None;
     for write in writes {
@@ -166,7 +164,7 @@ fn list(worker: &Rc<Worker>, writes: &[ReportedWrite], unreachable: &[NodeId]) -
             _ => "unknown",
         };
         let strings = |strings: &[Bytes]| Value::Array(strings.iter().cloned().map(Value::Bulk).collect());
-        shown.push(map(vec![
+        shown.push(map([
             ("group", Value::bulk(format!("{:08x}", write.partition.0))),
             ("term", Value::Integer(write.term as i64)),
             ("index", Value::Integer(write.index as i64)),
@@ -177,7 +175,7 @@ fn list(worker: &Rc<Worker>, writes: &[ReportedWrite], unreachable: &[NodeId]) -
             ("commands", Value::Array(write.commands.iter().map(|command| strings(command)).collect())),
         ]));
     }
-    shown.extend(unreachable.iter().map(|&node| map(vec![("unreachable", name(node))])));
+    shown.extend(unreachable.iter().map(|&node| map([("unreachable", name(node))])));
     Value::Array(shown)
 }
 
@@ -315,7 +313,7 @@ async fn replay(worker: &Rc<Worker>, mut writes: Vec<ReportedWrite>, unreachable
         ("failed", Value::Array(failed)),
         ("unreachable_nodes", Value::Integer(unreachable.len() as i64)),
     ];
-    Reply::Done(Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect()))
+    Reply::Done(map(fields))
 }
 
 /// Returns the first error in an `EXEC` reply. The transaction is *done* even if its commands fail.

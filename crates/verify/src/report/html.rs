@@ -70,7 +70,7 @@ fn summary(page: &mut String, run: &Run) {
 }
 
 fn verdicts(page: &mut String, run: &Run) {
-    page.push_str("<h2>Promises</h2>");
+    page.push_str("<h2>Guarantees</h2>");
     for checked in &run.keyspaces {
         let _ = write!(
             page,
@@ -82,7 +82,7 @@ fn verdicts(page: &mut String, run: &Run) {
         checked.verdicts.iter().for_each(|verdict| row(page, verdict));
         page.push_str("</table></div>");
     }
-    let _ = write!(page, "<div class=\"card\"><b>The cluster as a whole</b><table>{HEAD}");
+    let _ = write!(page, "<div class=\"card\"><b>Cluster</b><table>{HEAD}");
     run.cluster.iter().for_each(|verdict| row(page, verdict));
     page.push_str("</table></div>");
 }
@@ -148,7 +148,7 @@ fn counterexamples(page: &mut String, run: &Run) {
 fn availability(page: &mut String, run: &Run) {
     page.push_str(
         "<h2>Availability</h2><p class=\"key muted\">Operations per half second:<span \
-         style=\"background:#2a9d8f\"></span>answered<span style=\"background:#e9c46a\"></span>refused<span \
+         style=\"background:#2a9d8f\"></span>succeeded<span style=\"background:#e9c46a\"></span>refused<span \
          style=\"background:#d62828\"></span>unknown<span \
          style=\"background:#f4a261;opacity:.4\"></span>fault active</p>",
     );
@@ -157,7 +157,7 @@ fn availability(page: &mut String, run: &Run) {
         let availability = Availability::new(&samples.all, run.length_us);
         let _ = write!(
             page,
-            "<div class=\"card\"><b>{}</b> <span class=\"muted\">{}; {:.2} % answered</span>{}</div>",
+            "<div class=\"card\"><b>{}</b> <span class=\"muted\">{}; {:.2} % succeeded</span>{}</div>",
             escape(&checked.name()),
             escape(&checked.keyspace.kind),
             100.0 * availability.success_rate(),
@@ -294,7 +294,8 @@ fn faults(page: &mut String, run: &Run) {
         .map(|checked| (checked, Availability::new(&checked.recorder.lock().all, run.length_us)))
         .collect();
     for (checked, _) in &figures {
-        let _ = write!(page, "<th class=\"n\">{}<br>answered, longest<br>write gap", escape(&checked.name()));
+        let _ =
+            write!(page, "<th class=\"n\">{}<br>succeeded, longest<br>write gap", escape(&checked.name()));
     }
     page.push_str("</tr>");
     for fault in &run.faults {

@@ -20,6 +20,7 @@ use crate::config::{Sources, load};
 use crate::state::cluster_view::tests::{status, three_nodes};
 use crate::state::session::{ReplyMode, Session};
 
+mod aliases;
 mod cluster;
 mod table;
 

@@ -72,7 +72,7 @@ fn router(context: Context) -> Router {
 fn health_ready(context: &Context) -> Response {
     let state = context.cluster.state();
     let Some(catalogue) = copies::catalogue(&state) else {
-        return (StatusCode::SERVICE_UNAVAILABLE, "the catalogue is not known yet\n").into_response();
+        return (StatusCode::SERVICE_UNAVAILABLE, "the catalogue is not loaded yet\n").into_response();
     };
     let serving = health_serving(context);
     let incomplete = copies::incomplete_at(state.myself, &copies::moves(&state, catalogue), catalogue);
@@ -87,7 +87,7 @@ fn health_ready(context: &Context) -> Response {
 fn health_serving(context: &Context) -> Response {
     let state = context.cluster.state();
     if state.catalogue.is_none() {
-        return (StatusCode::SERVICE_UNAVAILABLE, "the catalogue is not known yet\n").into_response();
+        return (StatusCode::SERVICE_UNAVAILABLE, "the catalogue is not loaded yet\n").into_response();
     }
     let leaderless: Vec<u32> = state
         .partitions
@@ -239,12 +239,13 @@ fn state(context: &Context) -> Value {
         .placement
         .in_order()
         .map(|(number, placed)| {
+            let read_replicas: Vec<_> = state.read_replicas(number).map(|node| name(&node)).collect();
             json!({
                 "number": number.0, "first": placed.first_slot, "last": placed.last_slot,
                 "leader": state.observed_leader(number).as_ref().map(name),
                 "replicas": placed.replicas.iter().map(name).collect::<Vec<_>>(),
                 "moving": !placed.moving_to.is_empty(),
-                "readers": state.read_replicas(number).collect::<Vec<_>>().iter().map(name).collect::<Vec<_>>(),
+                "readers": read_replicas, "read_replicas": read_replicas,
                 "lag": state.status(number).map(|status| status.commit.saturating_sub(status.applied)),
             })
         })
@@ -429,6 +430,8 @@ mod tests {
             "consort_command_seconds{kind=\"write\",quantile=\"0.99\"} 0.003071",
             "consort_write_p99_us 3071",
             "consort_unreachable_nodes 2",
+            "consort_read_copies 0",
+            "consort_read_replicas 0",
             "consort_keyspace_writes{prefix=\"\",strategy=\"raft\"} 3",
         ] {
             assert!(metrics.contains(line), "{line} in {metrics}");
@@ -445,6 +448,11 @@ mod tests {
             let name: String =
                 from.chars().take_while(|letter| letter.is_ascii_alphanumeric() || *letter == '_').collect();
             assert!(metrics.contains(&format!("# TYPE {name} ")), "{expression}: no metric {name}");
+        }
+        let manual = include_str!("../../../../../docs/metrics.md");
+        for line in metrics.lines().filter_map(|line| line.strip_prefix("# TYPE consort_")) {
+            let name = line.split(' ').next().unwrap_or_default();
+            assert!(manual.contains(&format!("`{name}`")), "docs/metrics.md lacks {name}");
         }
         let is_metric = |line: &str| {
             line.starts_with("consort_")

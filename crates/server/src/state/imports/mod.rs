@@ -12,7 +12,7 @@ use consort_replication::catalogue::Catalogue;
 use consort_resp::Value;
 
 use crate::base::clock::monotonic_ms;
-use crate::base::random;
+use crate::base::{aliases, random};
 
 pub use self::source::Source;
 
@@ -219,6 +219,6 @@ impl Import {
                 text(if progress.is_complete && progress.phase == Phase::Stopped { "yes" } else { "no" }),
             ),
         ];
-        Value::Map(fields.into_iter().map(|(name, value)| (text(name), value)).collect())
+        aliases::map(fields)
     }
 }
