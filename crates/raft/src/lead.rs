@@ -192,12 +192,12 @@ impl Raft {
         if self.quiesced {
             return;
         }
-        if now >= self.quorum_deadline() && !self.is_appointed() {
+        if now >= self.quorum_deadline() && self.checks_quorum() {
             self.become_follower(now);
             return;
         }
         self.abort_transfer_if_due(now);
-        let (next_heartbeat, is_appointed) = (self.next_heartbeat(now), self.is_appointed());
+        let (next_heartbeat, checks_quorum) = (self.next_heartbeat(now), self.checks_quorum());
         let Some(leading) = &mut self.leading else { return };
         if now < leading.heartbeat_at {
             return;
@@ -205,7 +205,7 @@ impl Raft {
         let stalled_for = now.since(leading.heartbeat_at);
         leading.heartbeat_at = next_heartbeat;
         leading.heartbeat_due = true;
-        if is_appointed {
+        if !checks_quorum {
             // A stalled leader could not receive replies, so the stall does not count as silence. Leases
             // depend on rounds and are unaffected.
             for progress in leading.progress.values_mut() {

@@ -43,8 +43,7 @@ use std::time::Duration;
 use batching::Batching;
 pub use batching::{Backlog, Deferral};
 pub use bug::Bug;
-pub use consort_core::{Entry, EntryKind, Packed, Packer, Payloads, PersistToken, Run};
-use consort_core::{NodeId, PartitionId, Random, Role, Time, planted};
+use consort_core::{Entry, EntryKind, NodeId, PartitionId, PersistToken, Random, Role, Time, planted};
 use finish::Outbox;
 use lead::LeaderState;
 use log::Log;
@@ -283,7 +282,7 @@ impl Raft {
 
     /// See [`SnapshotMeta::terms`].
     pub fn terms_up_to(&self, index: u64) -> Vec<(u64, u64)> {
-        if self.is_appointed() { self.log.terms_up_to(index) } else { Vec::new() }
+        if self.leader_may_lack_committed() { self.log.terms_up_to(index) } else { Vec::new() }
     }
 
     /// Sets whether pending work prevents the leader from quiescing.
@@ -427,7 +426,7 @@ impl Raft {
     pub fn wake_at(&self) -> Time {
         let own = match &self.leading {
             Some(_) if self.quiesced => Time::NEVER,
-            Some(leading) if self.is_appointed() => leading.wake_at(),
+            Some(leading) if !self.checks_quorum() => leading.wake_at(),
             Some(leading) => leading.wake_at().min(self.quorum_deadline()),
             None => self.election_deadline,
         };

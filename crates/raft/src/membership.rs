@@ -176,7 +176,7 @@ impl Raft {
     /// also overrides any membership up to that index that only its own log contains.
     pub(super) fn notify_removed(&mut self, node: NodeId) {
         let index = self.commit;
-        if self.is_appointed() {
+        if !self.logs_membership() {
             return;
         }
         if self.memberships.current_index() <= index && !self.membership().contains(node) {

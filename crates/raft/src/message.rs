@@ -6,7 +6,7 @@
 //! | `PreVote` / `PreVoteGranted` | pre-candidate / any | all voters | non-binding vote request / grant |
 //! | `Vote` / `VoteGranted` | candidate / any | all voters | vote request / durable vote |
 //! | `Append` / `AppendOk`, `AppendReject` | leader / replica | member | entries / durable up to an index, or mismatch |
-//! | `Held` | replica | leader | written up to an index but not synced ([`super::relaxed`]) |
+//! | `Held` | replica | leader | written up to an index but not synced (`primary::relaxed_durability`) |
 //! | `LogEnd` / `LogEndOk` | replica in doubt / leader | leader | query / reply for the leader's last index |
 //! | `GrantedInDoubt` | replica in doubt | appointed candidate | vote from a replica that may have lost entries |
 //! | `Heartbeat` / `HeartbeatOk` | leader / replica | member | leader is up / acknowledgement |

@@ -246,7 +246,7 @@ impl Raft {
     /// its term. A log that is committed as far but lacks such an entry holds entries that a leader appointed
     /// by force lacks. Its state is discarded as soon as appends reveal the conflict.
     fn diverges_before(&self, committed: u64) -> bool {
-        self.is_appointed() && committed <= self.commit && self.log.last_term() < self.term()
+        self.leader_may_lack_committed() && committed <= self.commit && self.log.last_term() < self.term()
     }
 
     /// Refuses the reads that were waiting on the former leader, which may be this replica.

@@ -300,7 +300,7 @@ impl Raft {
         self.record_replaced(meta);
         self.log.reset(meta.index, meta.term, &meta.terms);
         self.persistence.reset(meta.index);
-        if !self.is_appointed() {
+        if self.logs_membership() {
             self.memberships = crate::Memberships::new(meta, &Packed::default());
             self.outbox.memberships.push((meta.index, meta.membership.clone(), true));
         }

@@ -90,7 +90,7 @@ impl Raft {
     /// Steps down if a committed membership excludes this leader from the voters, telling the most up-to-date
     /// voter to campaign.
     pub(super) fn leave_if_removed(&mut self, now: Time) {
-        if self.is_appointed() {
+        if !self.logs_membership() {
             return;
         }
         let membership = self.memberships.current();

@@ -103,7 +103,7 @@ pub struct HardState {
     /// restarted node may briefly consider current, cannot cause the replica to be dropped.
     pub version: u64,
     /// Set if the replica reports entries as held before they are synced. Those reports are valid as long as
-    /// the node's count of data losses has this value ([`super::relaxed`]).
+    /// the node's count of data losses has this value (`primary::relaxed_durability`).
     pub loss_count: Option<u64>,
 }
 
@@ -200,7 +200,7 @@ pub struct Options {
     /// A leader quiesces after this long without proposals or reads, if its followers have caught up.
     pub quiesce_after: Duration,
     /// How many times this node has restarted without its unsynced data, after a machine crash or a disk
-    /// failure ([`super::relaxed`]).
+    /// failure (`primary::relaxed_durability`).
     pub losses: u64,
     /// A planted bug that the tests must detect.
     pub planted: Option<crate::Bug>,

@@ -84,7 +84,7 @@ impl Raft {
             let known = entries.partition_point(|entry| entry.index <= self.commit);
             entries.drain(..known);
             // A primary appointed by force may lack them, so only the entries it sent are known to match.
-            if !self.is_appointed() {
+            if !self.leader_may_lack_committed() {
                 match_index = match_index.max(self.commit);
             }
         } else if self.log.term_at(prev_index) != Some(prev_term) && !self.skips_log_check(prev_index) {
@@ -113,7 +113,7 @@ impl Raft {
             |(index, term): &(u64, u64)| self.log.term_at(*index).is_some_and(|ours| ours != *term);
         let (index, term) = theirs.find(conflicts)?;
         assert!(
-            self.is_appointed(),
+            self.leader_may_lack_committed(),
             "entry {index} is committed here with term {:?}, but the leader has it with term {term}: a \
              node was started from a copy of its data folder that was older than what it had acknowledged. \
              Start this one with --rebuild to copy the leader's state",

@@ -106,7 +106,10 @@ impl Raft {
 
     /// Whether the primary's snapshot ends at an entry that conflicts with one committed here.
     pub fn contradicts(&self, meta: &SnapshotMeta) -> bool {
-        let ours = self.log.term_at(meta.index).filter(|_| self.is_appointed() && meta.index <= self.commit);
+        let ours = self
+            .log
+            .term_at(meta.index)
+            .filter(|_| self.leader_may_lack_committed() && meta.index <= self.commit);
         ours.is_some_and(|ours| ours != meta.term)
     }
 
@@ -121,7 +124,9 @@ impl Raft {
         // The first differing entry starts a term in one of the two logs.
         let ours = self.log.terms_up_to(end);
         let firsts = ours.iter().chain(&meta.terms).map(|(first, _)| *first);
-        let Some(from) = firsts.filter(conflicts).min().filter(|_| self.is_appointed()) else { return false };
+        let Some(from) = firsts.filter(conflicts).min().filter(|_| self.leader_may_lack_committed()) else {
+            return false;
+        };
         self.mark_diverged(from);
         true
     }

@@ -4,7 +4,7 @@
 //! [`Message::Held`]) and durable ([`Message::AppendOk`]). Acknowledgements count held entries. Everything
 //! else uses durable ones: *stable* entries are on every in-sync member's disk, so anything that followers
 //! apply or that is trimmed or snapshotted survives any failover and power loss. A primary can roll back the
-//! entries in between ([`super::appointed`]).
+//! entries in between ([`super::divergence`]).
 //!
 //! A machine crash can lose entries that the replica reported as held, and writes may have been acknowledged
 //! on that basis. The replica is then *in doubt*. Its vote, for itself or another, is not sufficient: a
