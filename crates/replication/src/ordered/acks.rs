@@ -3,18 +3,18 @@
 //! Such a write is applied and visible once it meets the keyspace's level, but its client is answered only
 //! when the higher level is met too. If the primary is deposed before that, the outcome is unknown.
 
-use consort_core::{Now, Time};
+use consort_core::{PartitionId, Time};
+use consort_raft::Raft;
 use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 
-use super::Replica;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester};
 use crate::model::request::{Reply, TERM_CHANGED};
 
 /// The reply to an applied write that does not yet have the requested number of copies.
 #[derive(Debug)]
-pub(crate) struct DeferredReply {
+struct DeferredReply {
     index: u64,
     term: u64,
     ack_level: Acknowledgement,
@@ -25,7 +25,7 @@ pub(crate) struct DeferredReply {
 
 /// A pending `WAIT`.
 #[derive(Debug)]
-pub(crate) struct AckWait {
+struct AckWait {
     index: u64,
     copies: u32,
     durably: bool,
@@ -33,40 +33,54 @@ pub(crate) struct AckWait {
     until: Time,
 }
 
-impl Replica {
-    /// The error to return if the acknowledgement level cannot be met.
-    pub(super) fn check_ack_level(&self, ack_level: Acknowledgement) -> Option<String> {
-        let group = self.raft.group()?;
-        let policy = group.policy.acknowledgement;
-        if ack_level.rank() < policy.rank() {
-            return Some(
-                "ERR CLIENT ACK is weaker than the keyspace's acknowledgement level, which cannot be \
+/// The error to return if the acknowledgement level cannot be met.
+pub(super) fn check_ack_level(raft: &Raft, ack_level: Acknowledgement) -> Option<String> {
+    let group = raft.group()?;
+    let policy = group.policy.acknowledgement;
+    if ack_level.rank() < policy.rank() {
+        return Some(
+            "ERR CLIENT ACK is weaker than the keyspace's acknowledgement level, which cannot be \
                  weakened; nothing was written"
-                    .into(),
-            );
-        }
-        let others = group.configuration.in_sync.len() - 1;
-        let needed = ack_level.copies(others);
-        (needed > others).then(|| {
-            format!(
-                "NOREPLICAS {others} replicas are in sync besides the primary, but {needed} are required; \
+                .into(),
+        );
+    }
+    let others = group.configuration.in_sync.len() - 1;
+    let needed = ack_level.copies(others);
+    (needed > others).then(|| {
+        format!(
+            "NOREPLICAS {others} replicas are in sync besides the primary, but {needed} are required; \
                  nothing was written"
-            )
-        })
+        )
+    })
+}
+
+/// The requests that wait for more copies.
+#[derive(Debug, Default)]
+pub(super) struct Acks {
+    deferred: Vec<DeferredReply>,
+    waits: Vec<AckWait>,
+    /// The partition, if acknowledgements are reported to the oracles.
+    announce: Option<PartitionId>,
+}
+
+impl Acks {
+    pub fn new(announce: Option<PartitionId>) -> Acks {
+        Acks { announce, ..Acks::default() }
     }
 
     /// Answers an applied write, or defers the reply until its acknowledgement level is met.
-    pub(super) fn answer_write(
+    pub fn answer_write(
         &mut self,
         (index, term): (u64, u64),
         ack_level: Option<Acknowledgement>,
         (requester, deadline): (Requester, Time),
         reply: Value,
+        raft: &Raft,
         outbox: &mut Outbox,
     ) {
-        if let Some(ack_level) = ack_level.filter(|ack_level| self.raft.held_by(*ack_level) < index) {
-            if self.raft.is_leader() && term == self.raft.term() {
-                return self.deferred_replies.push(DeferredReply {
+        if let Some(ack_level) = ack_level.filter(|ack_level| raft.held_by(*ack_level) < index) {
+            if raft.is_leader() && term == raft.term() {
+                return self.deferred.push(DeferredReply {
                     index,
                     term,
                     ack_level,
@@ -77,73 +91,73 @@ impl Replica {
             }
             return outbox.answers.push((requester, too_few_copies()));
         }
-        if self.options.announce_applied {
-            outbox.event(Event::Acknowledged { partition: self.partition, index, term, ack_level });
+        if let Some(partition) = self.announce {
+            outbox.event(Event::Acknowledged { partition, index, term, ack_level });
         }
         outbox.answers.push((requester, Reply::Done(reply)));
     }
 
     /// Handles `WAIT` on the primary.
-    pub(super) fn wait_for_copies(
+    pub fn wait_for_copies(
         &mut self,
         requester: Requester,
         (term, copies, milliseconds, durably): (u64, u32, u32, bool),
-        now: Now,
+        raft: &mut Raft,
+        now: Time,
         outbox: &mut Outbox,
     ) {
-        if self.raft.term() != term {
+        if raft.term() != term {
             return outbox.answers.push((requester, Reply::Done(Value::Integer(TERM_CHANGED))));
         }
-        let until = now.time + std::time::Duration::from_millis(u64::from(milliseconds));
-        self.ack_waits.push(AckWait { index: self.raft.last_index(), copies, durably, requester, until });
-        self.answer_ack_waits(now, outbox);
-        if !self.ack_waits.is_empty() {
-            self.raft.request_sync();
+        let until = now + std::time::Duration::from_millis(u64::from(milliseconds));
+        self.waits.push(AckWait { index: raft.last_index(), copies, durably, requester, until });
+        self.answer_due(raft, now, outbox);
+        if !self.waits.is_empty() {
+            raft.request_sync();
         }
     }
 
     /// Answers requests whose acknowledgement level is met or whose deadline has passed.
-    pub(super) fn answer_ack_waits(&mut self, now: Now, outbox: &mut Outbox) {
-        if self.deferred_replies.is_empty() && self.ack_waits.is_empty() {
+    pub fn answer_due(&mut self, raft: &Raft, now: Time, outbox: &mut Outbox) {
+        if self.deferred.is_empty() && self.waits.is_empty() {
             return;
         }
-        for deferred in std::mem::take(&mut self.deferred_replies) {
-            if self.raft.held_by(deferred.ack_level) >= deferred.index {
-                if self.options.announce_applied {
-                    let (partition, index, term) = (self.partition, deferred.index, deferred.term);
-                    let ack_level = Some(deferred.ack_level);
+        for deferred in std::mem::take(&mut self.deferred) {
+            if raft.held_by(deferred.ack_level) >= deferred.index {
+                if let Some(partition) = self.announce {
+                    let (index, term, ack_level) = (deferred.index, deferred.term, Some(deferred.ack_level));
                     outbox.event(Event::Acknowledged { partition, index, term, ack_level });
                 }
                 outbox.answers.push((deferred.requester, Reply::Done(deferred.reply)));
-            } else if deferred.deadline <= now.time {
+            } else if deferred.deadline <= now {
                 outbox.answers.push((deferred.requester, too_few_copies()));
             } else {
-                self.deferred_replies.push(deferred);
+                self.deferred.push(deferred);
             }
         }
-        for wait in std::mem::take(&mut self.ack_waits) {
-            let copies = self.raft.copies_of(wait.index, wait.durably);
-            if copies >= wait.copies as usize || wait.until <= now.time {
+        for wait in std::mem::take(&mut self.waits) {
+            let copies = raft.copies_of(wait.index, wait.durably);
+            if copies >= wait.copies as usize || wait.until <= now {
                 outbox.answers.push((wait.requester, Reply::Done(Value::Integer(copies as i64))));
             } else {
-                self.ack_waits.push(wait);
+                self.waits.push(wait);
             }
         }
     }
 
     /// Fails all waiting requests when this replica stops being primary.
-    pub(super) fn fail_ack_waits(&mut self, outbox: &mut Outbox) {
-        for deferred in self.deferred_replies.drain(..) {
+    pub fn step_down(&mut self, outbox: &mut Outbox) {
+        for deferred in self.deferred.drain(..) {
             outbox.answers.push((deferred.requester, too_few_copies()));
         }
-        for wait in self.ack_waits.drain(..) {
+        for wait in self.waits.drain(..) {
             outbox.answers.push((wait.requester, Reply::Done(Value::Integer(TERM_CHANGED))));
         }
     }
 
-    pub(super) fn ack_waits_wake_at(&self) -> Time {
-        let deferred = self.deferred_replies.iter().map(|deferred| deferred.deadline);
-        deferred.chain(self.ack_waits.iter().map(|wait| wait.until)).min().unwrap_or(Time::NEVER)
+    pub fn wake_at(&self) -> Time {
+        let deferred = self.deferred.iter().map(|deferred| deferred.deadline);
+        deferred.chain(self.waits.iter().map(|wait| wait.until)).min().unwrap_or(Time::NEVER)
     }
 }
 

@@ -1,15 +1,14 @@
 //! Applies committed entries and answers the requests that wait for them.
 
 use consort_core::{Entry, EntryKind, Now, planted};
+use consort_data::Table;
 use consort_data::table::Hint;
-use consort_data::{Digest, Table};
 use consort_raft::Bug;
 
 use super::Replica;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::model::payload::Payload;
-use crate::model::request::Reply;
 
 /// The approximate size of a log entry, excluding its payload.
 pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 40;
@@ -40,7 +39,7 @@ impl Replica {
     /// Prefetches the keys of the next entries into the CPU cache, if there are several.
     fn prefetch(&self, entries: &[Entry]) -> Option<[Hint; Table::PREFETCH_BATCH]> {
         let keys = entries.iter().map(|entry| Payload::first_key(&entry.payload).unwrap_or_default());
-        (entries.len() > 1).then(|| self.table.prefetch(keys))
+        (entries.len() > 1).then(|| self.state.table().prefetch(keys))
     }
 
     /// Applies the next committed entry.
@@ -48,28 +47,38 @@ impl Replica {
     /// # Panics
     /// If the entry is out of order or cannot be decoded, since continuing would let replicas diverge.
     fn apply(&mut self, mut entry: Entry, hint: Option<Hint>, now: Now, outbox: &mut Outbox) {
-        assert_eq!(entry.index, self.applied + 1, "entries are applied in order, each once");
-        self.log_bytes += entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES;
+        assert_eq!(entry.index, self.state.applied() + 1, "entries are applied in order, each once");
+        self.snapshots.grow_log(entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES);
         let hash = if self.options.announce_applied { hash_of(entry.term, &entry.payload) } else { 0 };
         let payload = (entry.kind == EntryKind::Normal).then(|| self.take_payload(&mut entry));
-        if !self.pending_lost.is_empty() {
-            self.fingerprint_lost(now, outbox);
+        let (partition, index, term) = (self.partition, entry.index, entry.term);
+        if self.undo.has_lost() {
+            self.undo.fingerprint_lost(&self.state, partition, now, outbox);
         }
-        if !self.undo_log.is_empty() {
+        if !self.undo.is_empty() {
             self.release_stable(outbox);
         }
-        if !self.record_undo(&entry, hash, payload.as_ref()) {
-            self.announce(entry.index, entry.term, hash, outbox);
+        if self.raft.may_roll_back(index) {
+            self.undo.record(&entry, hash, payload.as_ref(), &self.state);
+        } else if self.options.announce_applied {
+            outbox.event(Event::Applied { partition, index, term, hash });
         }
         if let Some(payload) = payload {
             self.apply_payload(&entry, payload, hint, now, outbox);
         }
-        self.applied = entry.index;
-        self.applied_term = entry.term;
-        self.pending.applied(entry.index);
-        self.resolve_proposals(entry.index, entry.term, outbox);
-        if self.applied >= self.exact_at && self.digests.wants(entry.index) {
-            self.check_digest(entry.index, self.table.digest(), outbox);
+        self.state.advance(index, term);
+        let leads = term == self.raft.term() && self.raft.is_leader();
+        self.proposals.resolve((index, term), leads, outbox, |proposal, outbox| {
+            if !proposal.events.is_empty() {
+                self.undo.defer_events(index, proposal.events);
+            }
+            if let Some(requester) = proposal.requester {
+                let (ack_level, to) = (proposal.ack_level, (requester, proposal.deadline));
+                self.acks.answer_write((index, term), ack_level, to, proposal.reply, &self.raft, outbox);
+            }
+        });
+        if self.state.is_exact() && self.digests.wants(index) {
+            self.check_digest(index, outbox);
         }
     }
 
@@ -91,9 +100,9 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        self.clock.observe(payload.time_ms, now.time);
+        self.state.observe(payload.time_ms, now.time);
         if let Some(mutation) = &payload.mutation
-            && let Err(malformed) = self.table.apply_with(mutation, hint)
+            && let Err(malformed) = self.state.apply(mutation, hint)
         {
             panic!(
                 "entry {} of partition {} is not a mutation: {}",
@@ -101,7 +110,7 @@ impl Replica {
             );
         }
         if let Some(mutation) = &payload.mutation {
-            self.wake_blocked(mutation, outbox);
+            self.blocked.wake(mutation, self.state.table(), self.raft.is_leader(), outbox);
             if let Some(changes) = &mut self.changes {
                 changes.record(entry.index, mutation, now.time);
             }
@@ -113,92 +122,32 @@ impl Replica {
             self.apply_split_record(split_record, entry.index, now, outbox);
         }
         if let Some((token, reply)) = payload.token {
-            self.pending_tokens.remove(&token);
+            self.proposals.forget_token(&token);
             if planted!(self.options.raft, Bug::TokenLost) && !self.raft.is_leader() {
                 return;
             }
-            let (retention_ms, limit) = (self.options.token_retention_ms, self.options.token_limit);
-            self.tokens.insert(&token, &reply, payload.time_ms, retention_ms, limit);
+            self.state.record_token(&token, &reply, payload.time_ms, &self.options);
         }
     }
 
-    /// Answers the proposals up to `index`, where an entry of `term` is now committed.
-    fn resolve_proposals(&mut self, index: u64, term: u64, outbox: &mut Outbox) {
-        while let Some(proposal) = self.proposals.pop_front_if(|proposal| proposal.index <= index) {
-            let is_done = proposal.index == index && proposal.term == term;
-            if is_done && !proposal.events.is_empty() {
-                self.pending_events.push_back((index, proposal.events));
-            }
-            let Some(requester) = proposal.requester else { continue };
-            if is_done {
-                let (ack_level, to) = (proposal.ack_level, (requester, proposal.deadline));
-                self.answer_write((index, term), ack_level, to, proposal.reply, outbox);
-            } else {
-                outbox.answers.push((requester, leader_changed()));
-            }
-        }
-        // Once an entry of this leader's term is committed, earlier terms' proposals that do not precede it
-        // were truncated and can never commit.
-        if term == self.raft.term() && self.raft.is_leader() {
-            // Terms increase along the queue, so earlier terms are at the front.
-            while let Some(proposal) = self.proposals.pop_front_if(|proposal| proposal.term < term) {
-                if let Some(requester) = proposal.requester {
-                    outbox.answers.push((requester, leader_changed()));
-                }
-            }
+    /// Releases everything that waited for entries to become stable.
+    pub(super) fn release_stable(&mut self, outbox: &mut Outbox) {
+        let announce = self.options.announce_applied.then_some(self.partition);
+        self.undo.release(self.raft.stable(), announce, outbox);
+        if self.raft.is_appointed() {
+            self.release_digests(outbox);
+            self.compact();
         }
     }
 
-    fn check_digest(&mut self, index: u64, digest: Digest, outbox: &mut Outbox) {
-        if let Some(mismatch) = self.digests.record(index, digest) {
-            self.report_mismatch(mismatch, outbox);
+    /// Rolls back to the index that was stable when this replica stopped being primary.
+    pub(super) fn roll_back_to(&mut self, stable: u64, outbox: &mut Outbox) {
+        self.snapshots.abort(self.partition, outbox);
+        if self.undo.roll_back(stable, &mut self.state) {
+            // The next primary may hold the acknowledged writes that are undone here.
+            self.reads.forget_freshness();
         }
-        if self.raft.is_leader() {
-            // An unstable state may be rolled back, and peers would then compare a different state with it.
-            match index <= self.raft.stable() {
-                true => self.send_digest(index, digest, outbox),
-                false => self.unsent_digests.push_back((index, digest)),
-            }
-        }
+        self.digests.roll_back();
+        self.release_stable(outbox);
     }
-
-    pub(super) fn send_digest(&self, index: u64, digest: u128, outbox: &mut Outbox) {
-        for node in self.others() {
-            outbox.send(
-                node,
-                crate::contract::wire::Message::Digest { partition: self.partition, index, digest },
-            );
-        }
-    }
-
-    /// Compares digests when the group quiesces, since no other comparison will happen for a while.
-    pub(super) fn compare_on_quiesce(&mut self, outbox: &mut Outbox) {
-        let quiesced = self.raft.is_quiesced();
-        if quiesced && !self.was_quiesced && self.raft.is_leader() && self.applied >= self.exact_at {
-            self.send_digest(self.applied, self.table.digest(), outbox);
-        }
-        self.was_quiesced = quiesced;
-    }
-
-    /// Handles the leader's digest.
-    pub fn on_digest(&mut self, from: consort_core::NodeId, index: u64, digest: u128, outbox: &mut Outbox) {
-        if self.applied < self.exact_at || !self.raft.matches_leader_up_to(index) {
-            return;
-        }
-        let present = (self.applied, self.table.digest());
-        let stable = if self.raft.is_appointed() { self.raft.stable() } else { u64::MAX };
-        if let Some(mismatch) = self.digests.on_peer_digest(index, digest, from, present, stable) {
-            self.report_mismatch(mismatch, outbox);
-        }
-    }
-
-    fn report_mismatch(&mut self, mismatch: super::digests::Mismatch, outbox: &mut Outbox) {
-        let super::digests::Mismatch { index, ours, theirs, peer } = mismatch;
-        outbox.event(Event::DigestMismatch { partition: self.partition, index, ours, theirs, peer });
-    }
-}
-
-fn leader_changed() -> Reply {
-    let text = "TRYAGAIN the leader changed before the write was committed: it did not happen and never will";
-    Reply::Refused(text.into())
 }

@@ -9,11 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{Now, Time};
-use consort_data::{Kind, Mutation, ValueRef};
+use consort_core::Time;
+use consort_data::{Kind, Mutation, Pending, Table, ValueRef};
 use consort_resp::Value;
 
-use super::Replica;
 use crate::contract::outbox::{Outbox, Requester};
 use crate::model::request::Reply;
 
@@ -67,52 +66,52 @@ impl BlockedClients {
     pub fn wake_at(&self) -> Time {
         self.waiting.values().map(|client| client.until).min().unwrap_or(Time::NEVER)
     }
-}
 
-impl Replica {
     /// Blocks a client that has already waited for `waited`, or wakes it at once if data is available.
-    pub(super) fn block_client(
+    pub fn block(
         &mut self,
         client: BlockedClient,
         waited: Duration,
-        now: Now,
+        table: &Table,
+        pending: &Pending,
+        now: Time,
         outbox: &mut Outbox,
     ) {
         // A key with a pending write is checked when that write is applied.
         let is_ready = |(index, key): (usize, &Bytes)| {
-            self.pending.position_of(key).is_none()
+            pending.position_of(key).is_none()
                 && match client.stream_positions.get(index) {
-                    Some(known) => consort_data::ready_waiters(&self.table, key, known, 1) > 0,
-                    None => self.elements_in(key, client.kind) > 0,
+                    Some(known) => consort_data::ready_waiters(table, key, known, 1) > 0,
+                    None => elements_in(table, key, client.kind) > 0,
                 }
         };
         if client.keys.iter().enumerate().any(is_ready) {
             return outbox.answers.push((client.requester, Reply::Done(Value::Integer(1))));
         }
-        let since = now.time.since(Time::default()).as_millis() as i64 - waited.as_millis() as i64;
-        self.blocked.insert(since, client);
+        let since = now.since(Time::default()).as_millis() as i64 - waited.as_millis() as i64;
+        self.insert(since, client);
     }
 
     /// Wakes clients blocked on the keys of an applied mutation, one per element.
-    pub(super) fn wake_blocked(&mut self, mutation: &Mutation, outbox: &mut Outbox) {
-        if self.blocked.waiting.is_empty() || !self.raft.is_leader() {
+    pub fn wake(&mut self, mutation: &Mutation, table: &Table, is_leader: bool, outbox: &mut Outbox) {
+        if self.waiting.is_empty() || !is_leader {
             return;
         }
         let keys = mutation.operations().filter_map(Result::ok).filter_map(|operation| operation.key());
         let keys: BTreeSet<Bytes> =
-            keys.filter_map(|key| Some(self.blocked.by_key.get_key_value(key)?.0.clone())).collect();
+            keys.filter_map(|key| Some(self.by_key.get_key_value(key)?.0.clone())).collect();
         for key in keys {
-            let positions = self.blocked.by_key.get(&key).into_iter().flatten().copied();
+            let positions = self.by_key.get(&key).into_iter().flatten().copied();
             let mut ready = Vec::new();
             for kind in [Kind::List, Kind::SortedSet] {
                 let waits_for = |position: &QueuePosition| {
-                    self.blocked.waiting.get(position).is_some_and(|client| client.kind == kind)
+                    self.waiting.get(position).is_some_and(|client| client.kind == kind)
                 };
-                ready.extend(positions.clone().filter(waits_for).take(self.elements_in(&key, kind)));
+                ready.extend(positions.clone().filter(waits_for).take(elements_in(table, &key, kind)));
             }
-            ready.extend(self.ready_stream_readers(&key, positions));
+            ready.extend(self.ready_stream_readers(table, &key, positions));
             for position in ready {
-                if let Some(client) = self.blocked.remove(position) {
+                if let Some(client) = self.remove(position) {
                     outbox.answers.push((client.requester, Reply::Done(Value::Integer(1))));
                 }
             }
@@ -122,11 +121,12 @@ impl Replica {
     /// The clients among `positions` that may find new entries in the stream.
     fn ready_stream_readers(
         &self,
+        table: &Table,
         key: &Bytes,
         positions: impl Iterator<Item = QueuePosition> + Clone,
     ) -> Vec<QueuePosition> {
         let known = |position: &QueuePosition| {
-            let client = self.blocked.waiting.get(position)?;
+            let client = self.waiting.get(position)?;
             client.stream_positions.get(client.keys.iter().position(|other| other == key)?)
         };
         let limit = positions.clone().count();
@@ -134,9 +134,8 @@ impl Replica {
         let mut left: BTreeMap<&Bytes, usize> = BTreeMap::new();
         let may_find = |position: &QueuePosition| {
             let Some(known) = known(position) else { return false };
-            let left = left
-                .entry(known)
-                .or_insert_with(|| consort_data::ready_waiters(&self.table, key, known, limit));
+            let left =
+                left.entry(known).or_insert_with(|| consort_data::ready_waiters(table, key, known, limit));
             let may_find = *left > 0;
             *left -= usize::from(may_find);
             may_find
@@ -145,29 +144,29 @@ impl Replica {
     }
 
     /// Answers clients whose timeout has expired.
-    pub(super) fn expire_blocked(&mut self, now: Now, outbox: &mut Outbox) {
-        let is_over = |(_, client): &(&QueuePosition, &BlockedClient)| client.until <= now.time;
+    pub fn time_out(&mut self, now: Time, outbox: &mut Outbox) {
+        let is_over = |(_, client): &(&QueuePosition, &BlockedClient)| client.until <= now;
         let over: Vec<QueuePosition> =
-            self.blocked.waiting.iter().filter(is_over).map(|(position, _)| *position).collect();
+            self.waiting.iter().filter(is_over).map(|(position, _)| *position).collect();
         for position in over {
-            if let Some(client) = self.blocked.remove(position) {
+            if let Some(client) = self.remove(position) {
                 outbox.answers.push((client.requester, Reply::Done(Value::Integer(0))));
             }
         }
     }
 
     /// On stepping down, releases all blocked clients so that they retry elsewhere.
-    pub(super) fn release_blocked(&mut self, outbox: &mut Outbox) {
-        for client in std::mem::take(&mut self.blocked).waiting.into_values() {
+    pub fn step_down(&mut self, outbox: &mut Outbox) {
+        for client in std::mem::take(self).waiting.into_values() {
             outbox.answers.push((client.requester, Reply::Done(Value::Integer(0))));
         }
     }
+}
 
-    /// The number of elements at `key`, or 0 if it is not of this kind.
-    fn elements_in(&self, key: &[u8], kind: Kind) -> usize {
-        match self.table.get(key).map(|entry| entry.value) {
-            Some(ValueRef::Collection(collection)) if collection.kind == kind => collection.len(),
-            _ => 0,
-        }
+/// The number of elements at `key`, or 0 if it is not of this kind.
+fn elements_in(table: &Table, key: &[u8], kind: Kind) -> usize {
+    match table.get(key).map(|entry| entry.value) {
+        Some(ValueRef::Collection(collection)) if collection.kind == kind => collection.len(),
+        _ => 0,
     }
 }

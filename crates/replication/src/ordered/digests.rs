@@ -5,17 +5,22 @@ use std::collections::VecDeque;
 
 use consort_core::NodeId;
 
+use super::Replica;
+use crate::contract::event::Event;
+use crate::contract::outbox::Outbox;
+use crate::contract::wire::Message;
+
 /// A digest is kept at every index that is a multiple of this.
-pub(crate) const DIGEST_INTERVAL: u64 = 256;
+const DIGEST_INTERVAL: u64 = 256;
 const MAX_DIGESTS: usize = 16;
 
 /// Two different digests for the same index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Mismatch {
-    pub index: u64,
-    pub ours: u128,
-    pub theirs: u128,
-    pub peer: NodeId,
+struct Mismatch {
+    index: u64,
+    ours: u128,
+    theirs: u128,
+    peer: NodeId,
 }
 
 /// Recent digests of one replica.
@@ -26,8 +31,10 @@ pub(crate) struct Digests {
     expected: Option<(u64, u128, NodeId)>,
     /// The leader's digest for an index that is not stable here yet.
     deferred: Option<(u64, u128, NodeId)>,
-    /// The number of mismatches found.
-    pub mismatches: u64,
+    /// The leader's digests of states that are not stable yet.
+    unsent: VecDeque<(u64, u128)>,
+    was_quiesced: bool,
+    mismatches: u64,
 }
 
 impl Digests {
@@ -38,7 +45,7 @@ impl Digests {
     }
 
     /// Records the local digest at `index`.
-    pub fn record(&mut self, index: u64, digest: u128) -> Option<Mismatch> {
+    fn record(&mut self, index: u64, digest: u128) -> Option<Mismatch> {
         if self.own.back().is_none_or(|&(last, _)| last < index) {
             self.own.push_back((index, digest));
         }
@@ -56,7 +63,7 @@ impl Digests {
 
     /// Compares a peer's digest at `index`. `present` is the local applied index and digest. The comparison
     /// is deferred beyond `stable`, where the local state may be a deposed primary's and be rolled back.
-    pub fn on_peer_digest(
+    fn on_peer_digest(
         &mut self,
         index: u64,
         theirs: u128,
@@ -81,7 +88,7 @@ impl Digests {
     }
 
     /// Takes the deferred digest if its index is now stable.
-    pub fn take_deferred(&mut self, stable: u64) -> Option<(u64, u128, NodeId)> {
+    fn take_deferred(&mut self, stable: u64) -> Option<(u64, u128, NodeId)> {
         self.deferred.take_if(|(index, ..)| *index <= stable)
     }
 
@@ -91,12 +98,85 @@ impl Digests {
         self.expected = None;
     }
 
+    pub fn roll_back(&mut self) {
+        self.reset();
+        self.unsent.clear();
+    }
+
+    pub fn mismatches(&self) -> u64 {
+        self.mismatches
+    }
+
     fn compare(&mut self, index: u64, ours: u128, theirs: u128, peer: NodeId) -> Option<Mismatch> {
         if ours == theirs {
             return None;
         }
         self.mismatches += 1;
         Some(Mismatch { index, ours, theirs, peer })
+    }
+}
+
+impl Replica {
+    /// Records the digest of the state at `index`, which was just applied.
+    pub(super) fn check_digest(&mut self, index: u64, outbox: &mut Outbox) {
+        let digest = self.state.table().digest();
+        if let Some(mismatch) = self.digests.record(index, digest) {
+            self.report_mismatch(mismatch, outbox);
+        }
+        if self.raft.is_leader() {
+            // An unstable state may be rolled back, and peers would then compare a different state with it.
+            match self.raft.may_roll_back(index) {
+                true => self.digests.unsent.push_back((index, digest)),
+                false => self.send_digest(index, digest, outbox),
+            }
+        }
+    }
+
+    /// Sends and compares the digests whose index has become stable.
+    pub(super) fn release_digests(&mut self, outbox: &mut Outbox) {
+        let stable = self.raft.stable();
+        while let Some((index, digest)) = self.digests.unsent.pop_front_if(|(index, _)| *index <= stable) {
+            if self.raft.is_leader() {
+                self.send_digest(index, digest, outbox);
+            }
+        }
+        // After a forced failover, the entries here may differ from those of the digest's sender.
+        if let Some((index, digest, from)) = self.digests.take_deferred(stable)
+            && self.raft.leader() == Some(from)
+        {
+            self.on_digest(from, index, digest, outbox);
+        }
+    }
+
+    fn send_digest(&self, index: u64, digest: u128, outbox: &mut Outbox) {
+        for node in self.raft.membership().members().into_iter().filter(|&node| node != self.options.node) {
+            outbox.send(node, Message::Digest { partition: self.partition, index, digest });
+        }
+    }
+
+    /// Compares digests when the group quiesces, since no other comparison will happen for a while.
+    pub(super) fn compare_on_quiesce(&mut self, outbox: &mut Outbox) {
+        let quiesced = self.raft.is_quiesced();
+        if quiesced && !self.digests.was_quiesced && self.raft.is_leader() && self.state.is_exact() {
+            self.send_digest(self.state.applied(), self.state.table().digest(), outbox);
+        }
+        self.digests.was_quiesced = quiesced;
+    }
+
+    /// Handles the leader's digest.
+    pub fn on_digest(&mut self, from: NodeId, index: u64, digest: u128, outbox: &mut Outbox) {
+        if !self.state.is_exact() || !self.raft.matches_leader_up_to(index) {
+            return;
+        }
+        let present = (self.state.applied(), self.state.table().digest());
+        let stable = if self.raft.is_appointed() { self.raft.stable() } else { u64::MAX };
+        if let Some(mismatch) = self.digests.on_peer_digest(index, digest, from, present, stable) {
+            self.report_mismatch(mismatch, outbox);
+        }
+    }
+
+    fn report_mismatch(&self, Mismatch { index, ours, theirs, peer }: Mismatch, outbox: &mut Outbox) {
+        outbox.event(Event::DigestMismatch { partition: self.partition, index, ours, theirs, peer });
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) struct Changes {
     keys: VecDeque<(u64, Time, Bytes)>,
     bytes: usize,
     /// Tracking stops if no request arrives by this time.
-    pub expires_at: Time,
+    expires_at: Time,
 }
 
 impl Changes {
@@ -67,6 +67,10 @@ impl Changes {
         }
     }
 
+    pub fn expires_at(&self) -> Time {
+        self.expires_at
+    }
+
     fn since(&self, index: u64) -> Vec<Bytes> {
         let first = self.keys.partition_point(|(at, ..)| *at <= index);
         self.keys.range(first..).map(|(.., key)| key.clone()).collect()
@@ -76,24 +80,25 @@ impl Changes {
 impl Replica {
     /// Answers an export request. The replica must be a serving leader.
     pub(super) fn export(&mut self, request: &ExportRequest, now: Now) -> ExportReply {
-        let position = LogPosition { term: self.applied_term, index: self.applied };
+        let position = LogPosition { term: self.state.applied_term(), index: self.state.applied() };
         let changed = match self.changed_since(request.since.unwrap_or(position), now.time) {
             Ok(changed) => changed,
             Err(End::Behind) if planted!(self.options.raft, Bug::ExportSkipsChanges) => Vec::new(),
             Err(End::RolledBack) if planted!(self.options.raft, Bug::ExportKeepsLostWrites) => Vec::new(),
             Err(end) => return ExportReply::Ended(end),
         };
-        let ahead_ms = self.clock.ahead_ms(now);
+        let ahead_ms = self.state.clock().ahead_ms(now);
         let (mut values, mut bytes) = (Vec::new(), 0);
         for key in request.keys.iter().take_while(|key| self.holds_slot(key_slot(key))) {
-            if self.table.memory_bytes(key) > Some(MAX_VALUE_BYTES) {
+            if self.state.table().memory_bytes(key) > Some(MAX_VALUE_BYTES) {
                 return ExportReply::Ended(End::TooLarge);
             }
-            let value = Dumped::from_table(&self.table, key).map(|Dumped { payload, expire_at_ms }| {
-                bytes += payload.len();
-                // 0 would mean no expiry.
-                (payload, expire_at_ms.map(|at_ms| at_ms.saturating_sub(ahead_ms).max(1)))
-            });
+            let value =
+                Dumped::from_table(self.state.table(), key).map(|Dumped { payload, expire_at_ms }| {
+                    bytes += payload.len();
+                    // 0 would mean no expiry.
+                    (payload, expire_at_ms.map(|at_ms| at_ms.saturating_sub(ahead_ms).max(1)))
+                });
             values.push(value);
             if bytes >= ANSWER_BYTES {
                 break;
@@ -109,22 +114,17 @@ impl Replica {
         if planted!(self.options.raft, Bug::ExportOfWhatWasSplitOff) {
             return true;
         }
-        let (first, last) = self.slots_held();
+        let (first, last) = self.state.slots();
         (first..=last).contains(&slot)
-    }
-
-    /// The slot range, from the log if the partition was ever split and otherwise from the catalogue.
-    fn slots_held(&self) -> (u16, u16) {
-        self.split_state.slots.or(self.slots).unwrap_or((0, SLOTS - 1))
     }
 
     fn changed_since(&mut self, known: LogPosition, now: Time) -> Result<Vec<Bytes>, End> {
         // An elected leader holds every entry ever applied, even if it no longer knows the term.
         let is_in_log = match self.raft.term_at(known.index) {
             Some(term) => term == known.term,
-            None => !self.raft.is_appointed(),
+            None => !self.raft.leader_may_lack_committed(),
         };
-        if !is_in_log || known.index > self.applied {
+        if !is_in_log || known.index > self.state.applied() {
             return Err(End::RolledBack);
         }
         let changes = match self.changes.take_if(|changes| changes.after <= known.index) {
@@ -138,7 +138,7 @@ impl Replica {
     /// The changes after index `after`, if all those entries are in memory.
     fn changes_in_log(&self, after: u64, now: Time) -> Option<Changes> {
         let mut changes = Changes::new(after);
-        for index in after + 1..=self.applied {
+        for index in after + 1..=self.state.applied() {
             let entry = self.raft.entry_at(index)?;
             if entry.kind == EntryKind::Normal
                 && let Some(mutation) = Payload::decode(entry.payload.clone())?.mutation
@@ -152,14 +152,14 @@ impl Replica {
     /// Keys at the same position stay in one page, because the next page starts after all of them.
     fn page(&self, from: Position) -> Page {
         let (mut keys, mut bytes, mut last) = (Vec::new(), 0, None);
-        for (position, entry) in self.table.entries_from(from) {
+        for (position, entry) in self.state.table().entries_from(from) {
             if bytes >= ANSWER_BYTES && last != Some(position) {
                 return Page { keys, next: Some(position) };
             }
             keys.push(Bytes::copy_from_slice(entry.key));
             (bytes, last) = (bytes + entry.key.len() + KEY_OVERHEAD_BYTES, Some(position));
         }
-        let next_slot = self.slots_held().1 + 1;
+        let next_slot = self.state.slots().1 + 1;
         Page { keys, next: (next_slot < SLOTS).then(|| first_position(next_slot)) }
     }
 }

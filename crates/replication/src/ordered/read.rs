@@ -26,12 +26,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::histogram::{Histogram, RecentHistogram};
-use consort_core::{Now, Time, planted};
+use consort_core::{Now, PartitionId, Time, planted};
 use consort_data::events::NotificationFilter;
 use consort_data::{Answer, Prepared, View, events};
+use consort_raft::Raft;
 use consort_resp::Value;
 
-use super::Replica;
+use super::{Replica, retry_unknown};
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::consistency::{Consistency, SessionPosition};
@@ -42,7 +43,7 @@ const MAX_CATCH_UP_WAIT: Duration = Duration::from_millis(100);
 
 /// Tracks the latest local time as of which this replica's state includes all acknowledged writes.
 #[derive(Debug, Default)]
-pub(super) struct Freshness {
+struct Freshness {
     /// `None` if the replica has not caught up since it started.
     as_of: Option<Time>,
     /// Pending read index requests by ticket, with the request time and the applied index at that time.
@@ -61,15 +62,33 @@ pub(super) struct Freshness {
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Freshness {
-    /// Called when acknowledged writes were rolled back.
-    pub fn forget(&mut self) {
-        self.as_of = None;
-    }
-
-    /// Requests a read index from a new leader in advance: it may be unreachable when a read arrives, and its
-    /// log may be shorter than the former leader reported.
-    pub fn on_new_leader(&mut self) {
-        self.wanted |= self.as_of.is_none() || !self.unapplied.is_empty();
+    /// Whether the state is fresh enough for `level`. Also decides whether to refresh it for later reads.
+    fn allows(
+        &mut self,
+        level: Consistency,
+        covers_session: bool,
+        is_leader: bool,
+        options: &consort_raft::Options,
+        now: Time,
+    ) -> bool {
+        let requested_at = self.requested_at;
+        let requested_before = |age| requested_at.is_none_or(|requested_at| now.since(requested_at) >= age);
+        self.wanted |= !is_leader && requested_before(SAMPLE_INTERVAL);
+        // A state recovered from disk may be arbitrarily old.
+        let Some(as_of) = self.as_of else { return false };
+        match level {
+            Consistency::Strong => false,
+            Consistency::Eventual => true,
+            Consistency::Session => covers_session,
+            Consistency::Bounded(_) if !options.reads_trust_clock() => false,
+            Consistency::Bounded(_) => {
+                let max_age = level.max_staleness(options.clock_drift_ppm).unwrap_or_default();
+                let age = now.since(as_of);
+                // Refresh early, so that the next read need not wait.
+                self.wanted |= age > max_age / 2 && requested_before(max_age / 2);
+                (age <= max_age || planted!(options, consort_raft::Bug::BoundIgnored)) && covers_session
+            }
+        }
     }
 
     fn expect_index(&mut self, index: u64, requested_at: Time, applied_then: u64) {
@@ -97,8 +116,8 @@ impl Freshness {
 
 /// A request whose reply is not yet certain.
 #[derive(Debug)]
-pub(crate) struct PendingRead {
-    pub work: Work,
+pub(super) struct PendingRead {
+    work: Work,
     /// The index that must be applied first.
     min_index: u64,
     stage: Stage,
@@ -125,13 +144,226 @@ impl PendingRead {
     }
 
     /// Whether this retries a write that was proposed or done, and so must never be reported as refused.
-    pub fn is_retry(&self) -> bool {
+    fn is_retry(&self) -> bool {
         matches!(&self.work.call, Call::Command { token: Some(_), .. })
     }
 
     /// Whether it waits only for entries that are already committed.
-    pub fn survives_leadership(&self) -> bool {
+    fn survives_leadership(&self) -> bool {
         matches!(self.stage, Stage::Evaluate)
+    }
+
+    /// A leader's reply is invalid once its term has ended.
+    fn is_outdated(&self, raft: &Raft) -> bool {
+        matches!(self.stage, Stage::Confirm { term, .. } if !raft.is_leader() || term != raft.term())
+    }
+
+    /// Abandons the request, which may be the retry of a write that had an effect.
+    fn abandon(self, partition: PartitionId, raft: &Raft, outbox: &mut Outbox) {
+        match self.is_retry() {
+            true => outbox.answers.push((self.work.requester, retry_unknown())),
+            false => abandon_work(self.work, partition, raft, outbox),
+        }
+    }
+}
+
+/// Abandons a request whose reply was not confirmed before leadership was lost. It had no effect, but
+/// later requests of its connection may have, so it is retried only if it is independent of them.
+fn abandon_work(work: Work, partition: PartitionId, raft: &Raft, outbox: &mut Outbox) {
+    let is_sequenced = work.ordered || matches!(work.requester, Requester::Remote { .. });
+    if is_sequenced && work.weak_level().is_none() {
+        let text = "TRYAGAIN the leader changed before the answer was certain, nothing was done";
+        outbox.answers.push((work.requester, Reply::Refused(text.into())));
+    } else {
+        // Earlier reads of the connection may have seen entries that this replica now drops.
+        let work = match work.weak_level() {
+            Some(_) => Work { ordered: true, ..work.into_strong() },
+            None => work,
+        };
+        outbox.redirected.push((partition, work, raft.leader()));
+    }
+}
+
+/// The requests that wait for a read index or for an index to be applied.
+#[derive(Debug, Default)]
+pub(super) struct Reads {
+    /// Reads since the last batch, which share one read index request.
+    open: Vec<PendingRead>,
+    /// By the ticket of their read index request.
+    requested: BTreeMap<u64, Vec<PendingRead>>,
+    /// By the index that must be applied first.
+    unapplied: BTreeMap<u64, Vec<PendingRead>>,
+    next_ticket: u64,
+    freshness: Freshness,
+    /// Weak reads since the last load sample.
+    weak_count: u32,
+}
+
+impl Reads {
+    /// Whether any reads still need a read index request.
+    pub fn has_open(&self) -> bool {
+        !self.open.is_empty()
+    }
+
+    fn waiting(&self) -> impl Iterator<Item = &Work> {
+        let lists = self.requested.values().chain(self.unapplied.values());
+        self.open.iter().chain(lists.flatten()).map(|waiting| &waiting.work)
+    }
+
+    fn has_been_fresh(&self) -> bool {
+        self.freshness.as_of.is_some()
+    }
+
+    /// Called when acknowledged writes were rolled back.
+    pub fn forget_freshness(&mut self) {
+        self.freshness.as_of = None;
+    }
+
+    /// Requests a read index from a new leader in advance: it may be unreachable when a read arrives, and its
+    /// log may be shorter than the former leader reported.
+    pub fn on_new_leader(&mut self) {
+        self.freshness.wanted |= self.freshness.as_of.is_none() || !self.freshness.unapplied.is_empty();
+    }
+
+    /// The recent staleness of this replica's weak reads, if it serves any.
+    pub fn staleness(&self) -> Option<Histogram> {
+        self.freshness.staleness.snapshot()
+    }
+
+    /// Whether this follower has failed to reach a read index for too long.
+    fn lags(&self, raft: &Raft, now: Time) -> bool {
+        let lacking_since = self.freshness.unapplied.front().map(|(_, requested_at, _)| *requested_at);
+        !raft.is_leader() && lacking_since.is_some_and(|since| now >= since + MAX_CATCH_UP_WAIT)
+    }
+
+    /// When waiting reads are due to be rerouted.
+    pub fn wake_at(&self, raft: &Raft) -> Time {
+        let has_waiting = || self.unapplied.values().flatten().any(PendingRead::survives_leadership);
+        match self.freshness.unapplied.front() {
+            Some((_, requested_at, _)) if !raft.is_leader() && has_waiting() => {
+                *requested_at + MAX_CATCH_UP_WAIT
+            }
+            _ => Time::NEVER,
+        }
+    }
+
+    pub fn wait_applied(&mut self, waiting: PendingRead) {
+        self.unapplied.entry(waiting.min_index).or_default().push(waiting);
+    }
+
+    /// Requests a read index if reads are open or, with `may_refresh`, if freshness needs one.
+    fn request_index(&mut self, raft: &mut Raft, may_refresh: bool, applied: u64, now: Time) {
+        let wanted = may_refresh && std::mem::take(&mut self.freshness.wanted) && self.requested.is_empty();
+        if self.open.is_empty() && !wanted {
+            return;
+        }
+        let ticket = self.next_ticket;
+        self.next_ticket += 1;
+        self.requested.insert(ticket, std::mem::take(&mut self.open));
+        self.freshness.requested.insert(ticket, (now, applied));
+        self.freshness.requested_at = Some(now);
+        raft.read(ticket, now);
+    }
+
+    /// Takes the reads that the answer for `ticket` serves. That includes earlier requests, so reads proceed
+    /// in arrival order. The state counts as fresh once `fresh_at` is applied.
+    fn take_answered(
+        &mut self,
+        ticket: u64,
+        fresh_at: Option<u64>,
+        applied: u64,
+        raft: &Raft,
+        now: Time,
+    ) -> Vec<PendingRead> {
+        let request = self.freshness.requested.remove(&ticket);
+        self.freshness.requested.retain(|earlier, _| *earlier > ticket);
+        if let Some((index, (requested_at, applied_then))) = fresh_at.zip(request) {
+            self.freshness.expect_index(index, requested_at, applied_then);
+            self.freshness.applied(applied, raft.is_leader(), now);
+        }
+        let later = self.requested.split_off(&(ticket + 1));
+        std::mem::replace(&mut self.requested, later).into_values().flatten().collect()
+    }
+
+    /// Makes a read wait for its read index to be applied.
+    fn wait_for_index(&mut self, mut waiting: PendingRead, index: u64) {
+        match waiting.stage {
+            Stage::NeedsIndex => {
+                // Read index replies may be reordered, but a session's read must not see less than earlier
+                // ones.
+                let before = self.unapplied.last_key_value().map_or(0, |(min_index, _)| *min_index);
+                waiting.min_index =
+                    if waiting.work.weak_level().is_some() { index.max(before) } else { index };
+                waiting.stage = Stage::Evaluate;
+            }
+            Stage::Confirm { reply, .. } => waiting.stage = Stage::Wait { reply },
+            _ => {}
+        }
+        self.wait_applied(waiting);
+    }
+
+    /// Abandons the reads of a read index request that was refused.
+    fn refuse(&mut self, ticket: u64, partition: PartitionId, raft: &Raft, outbox: &mut Outbox) {
+        self.freshness.requested.remove(&ticket);
+        let refused = self.requested.remove(&ticket).unwrap_or_default();
+        self.reroute(|_| false, partition, raft, outbox);
+        refused.into_iter().for_each(|waiting| waiting.abandon(partition, raft, outbox));
+    }
+
+    /// Reroutes the selected reads. Later reads of their connections must not see an older state, nor earlier
+    /// ones a newer state, so all weak reads are rerouted with them in arrival order.
+    fn reroute(
+        &mut self,
+        selected: impl Fn(&PendingRead) -> bool,
+        partition: PartitionId,
+        raft: &Raft,
+        outbox: &mut Outbox,
+    ) {
+        let is_rerouted =
+            |waiting: &mut PendingRead| waiting.work.weak_level().is_some() || selected(waiting);
+        let lists = self.unapplied.values_mut().chain(self.requested.values_mut()).chain([&mut self.open]);
+        for waiting in lists.flat_map(|reads| reads.extract_if(.., is_rerouted)) {
+            abandon_work(waiting.work, partition, raft, outbox);
+        }
+        self.unapplied.retain(|_, reads| !reads.is_empty());
+    }
+
+    /// Waits for committed entries remain; waits for this leader's proposals might never end.
+    pub fn step_down(&mut self, partition: PartitionId, raft: &Raft, outbox: &mut Outbox) {
+        for reads in self.unapplied.values_mut() {
+            for waiting in reads.extract_if(.., |waiting| !waiting.survives_leadership()) {
+                waiting.abandon(partition, raft, outbox);
+            }
+        }
+        self.unapplied.retain(|_, reads| !reads.is_empty());
+    }
+
+    /// Returns all requests for routing elsewhere, because this replica is being dropped.
+    pub fn redirect_all(&mut self, partition: PartitionId, outbox: &mut Outbox) {
+        let Reads { open, requested, unapplied, .. } = std::mem::take(self);
+        for waiting in
+            open.into_iter().chain(requested.into_values().chain(unapplied.into_values()).flatten())
+        {
+            match waiting.is_retry() {
+                true => outbox.answers.push((waiting.work.requester, retry_unknown())),
+                false => outbox.redirected.push((partition, waiting.work, None)),
+            }
+        }
+    }
+
+    /// Ends the requests past their deadline, and returns the earliest deadline of the others.
+    pub fn time_out(&mut self, partition: PartitionId, now: Time, outbox: &mut Outbox) -> Option<Time> {
+        for reads in self.unapplied.values_mut().chain(self.requested.values_mut()) {
+            for waiting in reads.extract_if(.., |waiting| waiting.work.deadline <= now) {
+                match waiting.is_retry() {
+                    true => outbox.answers.push((waiting.work.requester, retry_unknown())),
+                    false => outbox.timed_out.push((partition, waiting.work)),
+                }
+            }
+        }
+        self.unapplied.retain(|_, reads| !reads.is_empty());
+        let reads = self.unapplied.values().chain(self.requested.values()).flatten();
+        reads.map(|waiting| waiting.work.deadline).min()
     }
 }
 
@@ -142,7 +374,7 @@ impl Replica {
         let watches = matches!(work.call, Call::Fingerprint { .. });
         let is_sequenced = work.ordered || watches || matches!(work.requester, Requester::Remote { .. });
         if let Some(level) = work.weak_level() {
-            self.weak_reads = self.weak_reads.saturating_add(1);
+            self.reads.weak_count = self.reads.weak_count.saturating_add(1);
             // A read must not overtake waiting requests of its session.
             if !(is_sequenced && self.has_waiting(work.connection))
                 && self.is_fresh_enough(level, work.options.position.as_ref(), now)
@@ -159,12 +391,14 @@ impl Replica {
         }
         // A waiting read of the same connection must not see a later state than this one.
         self.reroute_reads_if_lagging(now.time, outbox);
-        let is_behind = self.raft.applies_late() || self.incoming.is_some() || self.lags(now.time);
+        let is_behind = self.raft.applies_late()
+            || self.transfers.is_receiving()
+            || self.reads.lags(&self.raft, now.time);
         if !self.raft.is_leader() && is_behind {
             return outbox.redirected.push((self.partition, work, self.raft.leader()));
         }
         if !self.raft.is_leader() {
-            return self.open_reads.push(PendingRead { work, min_index: 0, stage: Stage::NeedsIndex });
+            return self.reads.open.push(PendingRead { work, min_index: 0, stage: Stage::NeedsIndex });
         }
         if !self.is_serving() {
             return self.parked.push(work);
@@ -174,65 +408,38 @@ impl Replica {
         }
         let clock_ms = self.clock_ms(now);
         // Later requests must not see an earlier time, even if the clock goes back.
-        self.clock.observe(clock_ms, now.time);
+        self.state.observe(clock_ms, now.time);
         let mut min_index = self.raft.commit();
         if ordered {
             min_index = min_index.max(self.pending_position(&work.call));
         }
-        if min_index <= self.applied {
+        if min_index <= self.state.applied() {
             self.evaluate_at(work, clock_ms, now, outbox);
         } else {
-            self.wait_applied(PendingRead { work, min_index, stage: Stage::EvaluateAt { clock_ms } });
+            self.reads.wait_applied(PendingRead { work, min_index, stage: Stage::EvaluateAt { clock_ms } });
         }
-    }
-
-    /// Whether this follower has failed to reach a read index for too long.
-    fn lags(&self, now: Time) -> bool {
-        let lacking_since = self.freshness.unapplied.front().map(|(_, requested_at, _)| *requested_at);
-        !self.raft.is_leader() && lacking_since.is_some_and(|since| now >= since + MAX_CATCH_UP_WAIT)
     }
 
     /// Reroutes waiting reads to the leader if this follower lags.
     pub(super) fn reroute_reads_if_lagging(&mut self, now: Time, outbox: &mut Outbox) {
-        if self.lags(now) {
+        if self.reads.lags(&self.raft, now) {
             self.reroute_waiting_reads(outbox);
-        }
-    }
-
-    /// When waiting reads are due to be rerouted.
-    pub(super) fn reads_wake_at(&self) -> Time {
-        let has_waiting = || self.apply_waits.values().flatten().any(PendingRead::survives_leadership);
-        match self.freshness.unapplied.front() {
-            Some((_, requested_at, _)) if !self.raft.is_leader() && has_waiting() => {
-                *requested_at + MAX_CATCH_UP_WAIT
-            }
-            _ => Time::NEVER,
         }
     }
 
     /// Whether any request of that connection is waiting here.
     fn has_waiting(&self, connection: u64) -> bool {
-        let asked = self.requested_reads.values().flatten();
-        let waiting = self.open_reads.iter().chain(asked).chain(self.apply_waits.values().flatten());
-        self.parked
-            .iter()
-            .chain(waiting.map(|waiting| &waiting.work))
-            .any(|work| work.connection == connection)
-    }
-
-    /// The recent staleness of this replica's weak reads, if it serves any.
-    pub(super) fn staleness(&self) -> Option<Histogram> {
-        self.freshness.staleness.snapshot()
+        self.parked.iter().chain(self.reads.waiting()).any(|work| work.connection == connection)
     }
 
     /// Whether weak reads have arrived since the last load sample.
     pub fn has_weak_reads(&self) -> bool {
-        self.weak_reads > 0
+        self.reads.weak_count > 0
     }
 
     /// Returns and resets the count of weak reads.
     pub fn take_weak_reads(&mut self) -> u32 {
-        std::mem::take(&mut self.weak_reads)
+        std::mem::take(&mut self.reads.weak_count)
     }
 
     /// Whether this read replica has caught up, as far as it can tell.
@@ -240,49 +447,34 @@ impl Replica {
         let (node, membership) = (self.options.node, self.raft.membership());
         membership.contains(node)
             && self.raft.leader().is_some()
-            && self.raft.membership_index() <= self.applied
-            && self.applied >= self.exact_at.max(self.raft.commit())
+            && self.raft.membership_index() <= self.state.applied()
+            && self.state.applied() >= self.state.exact_at().max(self.raft.commit())
     }
 
     /// Whether this replica has been up to date at some point since it started.
     pub fn has_been_fresh(&self) -> bool {
-        self.is_serving() || self.freshness.as_of.is_some()
+        self.is_serving() || self.reads.has_been_fresh()
     }
 
     /// Whether a read at `level` may be answered from the current state.
     fn is_fresh_enough(&mut self, level: Consistency, position: Option<&SessionPosition>, now: Now) -> bool {
         let node = self.options.node;
-        let is_member = self.raft.membership().voters.contains(&node) || self.read_replicas.contains(&node);
-        if self.applied < self.exact_at || !is_member {
+        let is_member =
+            self.raft.membership().voters.contains(&node) || self.reconfiguration.is_read_replica(node);
+        if !self.state.is_exact() || !is_member {
             return false;
         }
-        let ignores_session = planted!(self.options.raft, consort_raft::Bug::SeenIgnored);
-        let covers_session = ignores_session
-            || position.is_none_or(|position| position.is_covered_by(self.applied_term, self.applied));
-        let requested_at = self.freshness.requested_at;
-        let requested_before =
-            |age| requested_at.is_none_or(|requested_at| now.time.since(requested_at) >= age);
-        self.freshness.wanted |= !self.raft.is_leader() && requested_before(SAMPLE_INTERVAL);
-        // A state recovered from disk may be arbitrarily old.
-        let Some(as_of) = self.freshness.as_of else { return false };
-        match level {
-            Consistency::Strong => false,
-            Consistency::Eventual => true,
-            Consistency::Session => covers_session,
-            Consistency::Bounded(_) if !self.options.raft.reads_trust_clock() => false,
-            Consistency::Bounded(_) => {
-                let max_age = level.max_staleness(self.options.raft.clock_drift_ppm).unwrap_or_default();
-                let age = now.time.since(as_of);
-                // Refresh early, so that the next read need not wait.
-                self.freshness.wanted |= age > max_age / 2 && requested_before(max_age / 2);
-                let age = if planted!(self.options.raft, consort_raft::Bug::BoundIgnored) {
-                    Duration::ZERO
-                } else {
-                    age
-                };
-                age <= max_age && covers_session
-            }
-        }
+        let covers_session = planted!(self.options.raft, consort_raft::Bug::SeenIgnored)
+            || position.is_none_or(|position| {
+                position.is_covered_by(self.state.applied_term(), self.state.applied())
+            });
+        self.reads.freshness.allows(
+            level,
+            covers_session,
+            self.raft.is_leader(),
+            &self.options.raft,
+            now.time,
+        )
     }
 
     /// Answers a weak read from the current state.
@@ -296,26 +488,25 @@ impl Replica {
         outbox.answers.push((work.requester, Reply::Done(answer.reply)));
     }
 
-    pub(super) fn wait_applied(&mut self, waiting: PendingRead) {
-        self.apply_waits.entry(waiting.min_index).or_default().push(waiting);
-    }
-
     /// The index of the last pending proposal that affects what `call` reads.
     fn pending_position(&self, call: &Call) -> u64 {
-        if self.pending.is_empty() {
+        if self.proposals.pending().is_empty() {
             return 0;
         }
         let position = match call {
             Call::Command { command, arguments, .. } => {
                 match consort_data::route::keys_read(command, arguments) {
-                    Some(keys) => {
-                        keys.iter().filter_map(|&key| self.pending.position_of(&arguments[key])).max()
-                    }
+                    Some(keys) => keys
+                        .iter()
+                        .filter_map(|&key| self.proposals.pending().position_of(&arguments[key]))
+                        .max(),
                     // The command reads the whole partition.
-                    None => self.proposals.back().map(|proposal| proposal.index),
+                    None => self.proposals.last_index(),
                 }
             }
-            Call::Fingerprint { keys } => keys.iter().filter_map(|key| self.pending.position_of(key)).max(),
+            Call::Fingerprint { keys } => {
+                keys.iter().filter_map(|key| self.proposals.pending().position_of(key)).max()
+            }
             Call::Transaction { .. } | Call::Admin(_) => None,
         };
         position.unwrap_or(0)
@@ -332,81 +523,34 @@ impl Replica {
     ) {
         if !self.raft.has_lease(now.time) {
             let stage = Stage::Confirm { reply, term: self.raft.term() };
-            return self.open_reads.push(PendingRead { work, min_index, stage });
+            return self.reads.open.push(PendingRead { work, min_index, stage });
         }
         // Under the lease, no other node can have acknowledged anything.
-        if self.is_serving() && self.raft.commit() <= self.applied.max(self.exact_at) {
-            self.freshness.as_of = self.freshness.as_of.max(Some(now.time));
+        if self.is_serving() && self.raft.commit() <= self.state.last_effect() {
+            self.reads.freshness.as_of = self.reads.freshness.as_of.max(Some(now.time));
         }
-        if min_index <= self.applied {
+        if min_index <= self.state.applied() {
             outbox.answers.push((work.requester, Reply::Done(reply)));
         } else {
-            self.wait_applied(PendingRead { work, min_index, stage: Stage::Wait { reply } });
+            self.reads.wait_applied(PendingRead { work, min_index, stage: Stage::Wait { reply } });
         }
     }
 
     /// Whether a snapshot is being received to replace this state.
     fn awaits_snapshot(&self) -> bool {
-        !self.raft.is_leader() && self.incoming.is_some()
+        !self.raft.is_leader() && self.transfers.is_receiving()
     }
 
     /// Issues one read index request for all reads since the last batch.
     pub(super) fn request_read_index(&mut self, now: Now, outbox: &mut Outbox) {
-        for waiting in std::mem::take(&mut self.open_reads) {
-            self.keep_if_leading(waiting, outbox, |replica, waiting| replica.open_reads.push(waiting));
-        }
-        let wanted = !self.awaits_snapshot()
-            && std::mem::take(&mut self.freshness.wanted)
-            && self.requested_reads.is_empty();
-        if self.open_reads.is_empty() && !wanted {
-            return;
-        }
-        let ticket = self.next_ticket;
-        self.next_ticket += 1;
-        self.requested_reads.insert(ticket, std::mem::take(&mut self.open_reads));
-        self.freshness.requested.insert(ticket, (now.time, self.applied));
-        self.freshness.requested_at = Some(now.time);
-        self.raft.read(ticket, now.time);
-    }
-
-    /// A leader's reply is invalid once its term has ended.
-    fn keep_if_leading(
-        &mut self,
-        waiting: PendingRead,
-        outbox: &mut Outbox,
-        keep: impl FnOnce(&mut Self, PendingRead),
-    ) {
-        match waiting.stage {
-            Stage::Confirm { term, .. } if !self.raft.is_leader() || term != self.raft.term() => {
-                self.abandon_pending(waiting, outbox);
+        for waiting in std::mem::take(&mut self.reads.open) {
+            match waiting.is_outdated(&self.raft) {
+                true => waiting.abandon(self.partition, &self.raft, outbox),
+                false => self.reads.open.push(waiting),
             }
-            _ => keep(self, waiting),
         }
-    }
-
-    /// Abandons a waiting request, which may be the retry of a write that had an effect.
-    pub(super) fn abandon_pending(&mut self, waiting: PendingRead, outbox: &mut Outbox) {
-        match waiting.is_retry() {
-            true => outbox.answers.push((waiting.work.requester, super::retry_unknown())),
-            false => self.abandon_work(waiting.work, outbox),
-        }
-    }
-
-    /// Abandons a request whose reply was not confirmed before leadership was lost. It had no effect, but
-    /// later requests of its connection may have, so it is retried only if it is independent of them.
-    pub(super) fn abandon_work(&mut self, work: Work, outbox: &mut Outbox) {
-        let is_sequenced = work.ordered || matches!(work.requester, Requester::Remote { .. });
-        if is_sequenced && work.weak_level().is_none() {
-            let text = "TRYAGAIN the leader changed before the answer was certain, nothing was done";
-            outbox.answers.push((work.requester, Reply::Refused(text.into())));
-        } else {
-            // Earlier reads of the connection may have seen entries that this replica now drops.
-            let work = match work.weak_level() {
-                Some(_) => Work { ordered: true, ..work.into_strong() },
-                None => work,
-            };
-            outbox.redirected.push((self.partition, work, self.raft.leader()));
-        }
+        let may_refresh = !self.awaits_snapshot();
+        self.reads.request_index(&mut self.raft, may_refresh, self.state.applied(), now.time);
     }
 
     /// Handles Raft's answer for `ticket`: the read index, or `None` if it was refused.
@@ -418,88 +562,48 @@ impl Replica {
         outbox: &mut Outbox,
     ) -> bool {
         // Reads do not wait for an incoming snapshot.
-        let index = index.filter(|_| !self.awaits_snapshot());
+        let awaits_snapshot = self.awaits_snapshot();
         // Request again after the snapshot is installed, since no read may come to trigger it.
-        self.freshness.wanted |= self.awaits_snapshot() && self.freshness.as_of.is_none();
-        let requested_at = self.freshness.requested.remove(&ticket);
-        let later = self.requested_reads.split_off(&(ticket + 1));
-        let has_waiting = match index {
-            // A later read index also serves earlier requests, so reads proceed in arrival order.
+        self.reads.freshness.wanted |= awaits_snapshot && !self.reads.has_been_fresh();
+        match index.filter(|_| !awaits_snapshot) {
             Some(index) => {
-                self.freshness.requested.retain(|earlier, _| *earlier > ticket);
                 // The index proves nothing about a state that may have diverged from the leader's.
-                let follows = self.raft.is_in_sync() || self.read_replicas.contains(&self.options.node);
-                if let Some((requested_at, applied_then)) = requested_at.filter(|_| follows) {
-                    self.freshness.expect_index(index.max(self.exact_at), requested_at, applied_then);
-                    self.freshness.applied(self.applied, self.raft.is_leader(), now.time);
-                }
-                std::mem::replace(&mut self.requested_reads, later).into_values().flatten().collect()
-            }
-            None => {
-                let has_waiting = self.requested_reads.remove(&ticket).unwrap_or_default();
-                self.requested_reads.extend(later);
-                has_waiting
-            }
-        };
-        if index.is_none() {
-            self.reroute_reads(|_| false, outbox);
-        }
-        let mut more = false;
-        for waiting in has_waiting {
-            let Some(index) = index else {
-                self.abandon_pending(waiting, outbox);
-                continue;
-            };
-            self.keep_if_leading(waiting, outbox, |replica, mut waiting| {
-                match waiting.stage {
-                    Stage::NeedsIndex => {
-                        // Read index replies may be reordered, but a session's read must not see less than
-                        // earlier ones.
-                        let before =
-                            replica.apply_waits.last_key_value().map_or(0, |(min_index, _)| *min_index);
-                        let before = if waiting.work.weak_level().is_some() { before } else { 0 };
-                        waiting.min_index = index.max(replica.exact_at).max(before);
-                        waiting.stage = Stage::Evaluate;
+                let follows =
+                    self.raft.is_in_sync() || self.reconfiguration.is_read_replica(self.options.node);
+                let index = index.max(self.state.exact_at());
+                for waiting in self.reads.take_answered(
+                    ticket,
+                    follows.then_some(index),
+                    self.state.applied(),
+                    &self.raft,
+                    now.time,
+                ) {
+                    match waiting.is_outdated(&self.raft) {
+                        true => waiting.abandon(self.partition, &self.raft, outbox),
+                        false => self.reads.wait_for_index(waiting, index),
                     }
-                    Stage::Confirm { reply, .. } => waiting.stage = Stage::Wait { reply },
-                    _ => {}
                 }
-                replica.wait_applied(waiting);
-            });
+            }
+            None => self.reads.refuse(ticket, self.partition, &self.raft, outbox),
         }
-        more |= self.wake_applied(now, outbox);
-        more
-    }
-
-    /// Reroutes the selected reads. Later reads of their connections must not see an older state, nor earlier
-    /// ones a newer state, so all weak reads are rerouted with them in arrival order.
-    fn reroute_reads(&mut self, selected: impl Fn(&PendingRead) -> bool, outbox: &mut Outbox) {
-        let is_rerouted =
-            |waiting: &mut PendingRead| waiting.work.weak_level().is_some() || selected(waiting);
-        let lists = self.apply_waits.values_mut().chain(self.requested_reads.values_mut());
-        let lists = lists.chain(std::iter::once(&mut self.open_reads));
-        let rerouted: Vec<PendingRead> = lists.flat_map(|reads| reads.extract_if(.., is_rerouted)).collect();
-        self.apply_waits.retain(|_, reads| !reads.is_empty());
-        for waiting in rerouted {
-            self.abandon_work(waiting.work, outbox);
-        }
+        self.wake_applied(now, outbox)
     }
 
     /// Reroutes the reads that wait for entries, for example because a slow snapshot is replacing those.
     pub(super) fn reroute_waiting_reads(&mut self, outbox: &mut Outbox) {
-        self.reroute_reads(PendingRead::survives_leadership, outbox);
+        self.reads.reroute(PendingRead::survives_leadership, self.partition, &self.raft, outbox);
     }
 
     /// Resumes the requests whose index is now applied.
     pub(super) fn wake_applied(&mut self, now: Now, outbox: &mut Outbox) -> bool {
         let mut more = false;
         // An installed snapshot must not be read until it is exact, whatever index a read was waiting for.
-        if self.applied < self.exact_at {
+        if !self.state.is_exact() {
             return more;
         }
-        self.freshness.applied(self.applied, self.raft.is_leader(), now.time);
-        while let Some(entry) = self.apply_waits.first_entry() {
-            if *entry.key() > self.applied {
+        self.reads.freshness.applied(self.state.applied(), self.raft.is_leader(), now.time);
+        while let Some(entry) = self.reads.unapplied.first_entry() {
+            if *entry.key() > self.state.applied() {
                 break;
             }
             for waiting in entry.remove() {
@@ -552,7 +656,7 @@ impl Replica {
             return;
         }
         let Call::Command { command, arguments, .. } = call else { return };
-        let missed = events::missed(command, arguments, &View::new(&self.table, None, clock_ms));
+        let missed = events::missed(command, arguments, &View::new(self.state.table(), None, clock_ms));
         if !missed.is_empty() {
             outbox.event(Event::KeyspaceEvents(missed));
         }
@@ -572,11 +676,11 @@ impl Replica {
             return self.confirm(work, answer.reply, 0, now, outbox);
         }
         if !self.is_serving() {
-            return self.abandon_work(work, outbox);
+            return abandon_work(work, self.partition, &self.raft, outbox);
         }
-        let pending = answer.expired.iter().filter_map(|key| self.pending.position_of(key)).max();
+        let pending = answer.expired.iter().filter_map(|key| self.proposals.pending().position_of(key)).max();
         let (decided, due): (Vec<_>, Vec<_>) =
-            answer.expired.into_iter().partition(|key| self.pending.position_of(key).is_some());
+            answer.expired.into_iter().partition(|key| self.proposals.pending().position_of(key).is_some());
         if !decided.is_empty() && !work.ordered {
             // Earlier writes may have been prepared before the key expired, so the read must be ordered after
             // them.
@@ -598,19 +702,19 @@ impl Replica {
     /// The time just before the first of `keys` expired. A key exists until it is deleted, so this time is
     /// used when deletions are impossible.
     pub(super) fn time_before_expiry<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> u64 {
-        let expiries = keys.filter_map(|key| self.table.get(key)?.expire_at_ms);
+        let expiries = keys.filter_map(|key| self.state.table().get(key)?.expire_at_ms);
         expiries.min().unwrap_or_default().saturating_sub(1)
     }
 
     fn answer(&mut self, call: &Call, clock_ms: u64, now: Now) -> Answer {
         let seed = self.next_seed();
-        let mut view = View::new(&self.table, None, clock_ms);
-        view.ahead_ms = self.clock.ahead_ms(now);
+        let mut view = View::new(self.state.table(), None, clock_ms);
+        view.ahead_ms = self.state.clock().ahead_ms(now);
         match call {
             Call::Command { command, arguments, .. } => consort_data::answer(command, arguments, &view, seed),
             Call::Fingerprint { keys } => {
                 let fingerprint = |key: &Bytes| {
-                    consort_data::fingerprint(key, &view) ^ self.watched.mark(key, self.applied)
+                    consort_data::fingerprint(key, &view) ^ self.watched.mark(key, self.state.applied())
                 };
                 let fingerprints = keys.iter().map(|key| fingerprint(key).to_le_bytes());
                 let fingerprints = fingerprints

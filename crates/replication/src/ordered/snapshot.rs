@@ -1,4 +1,4 @@
-//! Local snapshots, which allow the log to be trimmed, and recovery from them.
+//! Local snapshots, which allow the log to be trimmed, and the trailer of all snapshots.
 //!
 //! A snapshot is taken while the partition serves: the table is written in slices, a few in flight at a time.
 //! It covers `index`, the applied index when it began. Later slices also include effects of later entries, up
@@ -8,20 +8,19 @@
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use consort_core::{Now, SnapshotWrite, planted};
+use consort_core::{Now, PartitionId, SnapshotWrite, planted};
 use consort_data::{Cursor, Table};
-use consort_raft::{Bug, HardState, Initial, Membership, SnapshotMeta};
+use consort_raft::{Bug, Raft, SnapshotMeta};
 
 use super::Replica;
 use super::idempotency::Tokens;
 use super::split::SplitState;
-use super::undo::UndoRecord;
+use super::state::StateMachine;
+use super::undo::UndoLog;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::options::Options;
 use crate::contract::outbox::Outbox;
-use crate::contract::recovered::{Recovered, SnapshotContent};
-use crate::model::placement::PartitionPlacement;
 
 /// The approximate size of a slice. Larger values span several.
 const SLICE_BYTES: usize = 256 << 10;
@@ -37,7 +36,7 @@ const VERSION_TERMS: u8 = 3;
 
 /// A snapshot that is being written.
 #[derive(Debug)]
-pub(crate) struct SnapshotInProgress {
+struct SnapshotInProgress {
     id: u64,
     meta: SnapshotMeta,
     /// The start of the next slice; `None` once all are submitted.
@@ -50,11 +49,17 @@ pub(crate) struct SnapshotInProgress {
     finishing: bool,
 }
 
-impl SnapshotInProgress {
-    /// Whether all slices are written and only the trailer remains.
-    pub fn is_finishing(&self) -> bool {
-        self.finishing
-    }
+#[derive(Debug, Default)]
+pub(super) struct Snapshots {
+    /// The size of the entries applied since the last snapshot.
+    log_bytes: u64,
+    /// Forces a snapshot, however short the log.
+    wanted: bool,
+    writing: Option<SnapshotInProgress>,
+    /// The highest file number used, for local and received snapshots.
+    last_file: u64,
+    /// The index of the newest durable snapshot.
+    durable_index: u64,
 }
 
 /// Scales with the snapshot threshold, so that the simulator's small states span several slices.
@@ -130,21 +135,75 @@ impl Trailer {
     }
 }
 
-impl Replica {
-    /// Starts, continues or finishes a snapshot, depending on the log size and the disk's progress.
-    pub(super) fn take_snapshot(&mut self, outbox: &mut Outbox) {
-        self.drop_overtaken_incoming(outbox);
-        if self.snapshot_in_progress.is_none() && !self.begin_snapshot() {
-            return;
+impl Snapshots {
+    pub fn new(log_bytes: u64, last_file: u64) -> Snapshots {
+        Snapshots { log_bytes, last_file, ..Snapshots::default() }
+    }
+
+    pub fn grow_log(&mut self, bytes: u64) {
+        self.log_bytes += bytes;
+    }
+
+    pub fn request(&mut self) {
+        self.wanted = true;
+    }
+
+    pub fn last_file(&self) -> u64 {
+        self.last_file
+    }
+
+    pub fn next_file(&mut self) -> u64 {
+        self.last_file += 1;
+        self.last_file
+    }
+
+    /// Whether a snapshot is in progress and has not submitted its trailer.
+    pub fn is_incomplete(&self) -> bool {
+        self.writing.as_ref().is_some_and(|writing| !writing.finishing)
+    }
+
+    /// Aborts the snapshot in progress.
+    pub fn abort(&mut self, partition: PartitionId, outbox: &mut Outbox) {
+        if let Some(writing) = self.writing.take() {
+            outbox.outputs.push(Output::Snapshot(SnapshotWrite::Abort { partition, snapshot: writing.id }));
         }
-        let Some(writing) = &mut self.snapshot_in_progress else { return };
-        let partition = self.partition;
+    }
+
+    fn is_due(&self, table: &Table, options: &Options) -> bool {
+        self.writing.is_none()
+            && (self.wanted || self.log_bytes > options.snapshot_log_bytes.max(table.bytes()))
+    }
+
+    fn begin(&mut self, meta: SnapshotMeta) {
+        (self.log_bytes, self.wanted) = (0, false);
+        self.writing = Some(SnapshotInProgress {
+            id: self.next_file(),
+            meta,
+            cursor: Some(Cursor::default()),
+            sequence: 0,
+            written: 0,
+            exact_at: None,
+            finishing: false,
+        });
+    }
+
+    /// Submits the next slices or the trailer, as far as the disk's progress allows.
+    fn write(
+        &mut self,
+        partition: PartitionId,
+        state: &StateMachine,
+        undo: &UndoLog,
+        raft: &Raft,
+        options: &Options,
+        outbox: &mut Outbox,
+    ) {
+        let Some(writing) = &mut self.writing else { return };
         let snapshot = writing.id;
         while writing.sequence < writing.written + MAX_SLICES_IN_FLIGHT
             && let Some(cursor) = writing.cursor.take()
         {
             let mut out = BytesMut::new();
-            writing.cursor = self.table.slice(&cursor, slice_bytes(&self.options), &mut out);
+            writing.cursor = state.table().slice(&cursor, slice_bytes(options), &mut out);
             let (sequence, bytes) = (writing.sequence, out.freeze());
             outbox.outputs.push(Output::Snapshot(SnapshotWrite::Chunk {
                 partition,
@@ -157,236 +216,109 @@ impl Replica {
         if writing.cursor.is_some() || writing.finishing {
             return;
         }
-        let exact_at = *writing.exact_at.get_or_insert(self.applied.max(self.exact_at));
-        if self.raft.durable_index() < exact_at || self.raft.stable() < exact_at || self.applied < exact_at {
+        let exact_at = *writing.exact_at.get_or_insert(state.last_effect());
+        if raft.durable_index() < exact_at || raft.stable() < exact_at || state.applied() < exact_at {
             return;
         }
         writing.finishing = true;
         writing.meta.exact_at = exact_at;
         let sequence = writing.sequence;
         // The tokens are captured now and may include those of later entries, which will be reapplied.
-        let meta = writing.meta.clone();
-        let meta = self.encode_trailer(&meta);
+        let meta = state.encode_trailer(&writing.meta, &undo.tokens());
         outbox.outputs.push(Output::Snapshot(SnapshotWrite::Finish { partition, snapshot, sequence, meta }));
     }
 
-    fn begin_snapshot(&mut self) -> bool {
-        let threshold = self.options.snapshot_log_bytes.max(self.table.bytes());
-        // A local snapshot is useless while another one is being received.
-        if (self.log_bytes <= threshold && !self.wants_snapshot)
-            || self.is_needed_by_children()
-            || self.incoming.is_some()
-            || self.disk_full
-            || self.applied < self.exact_at
-        {
-            return false;
+    /// Records that a chunk is on disk. Returns the snapshot's index if that completes the file.
+    fn written(&mut self, file: u64, sequence: u64) -> Option<u64> {
+        let writing = self.writing.as_mut().filter(|writing| writing.id == file)?;
+        if !writing.finishing || sequence != writing.sequence {
+            writing.written = writing.written.max(sequence + 1);
+            return None;
         }
-        let Some(meta) = self.raft.meta_at(self.applied.min(self.raft.stable())) else { return false };
-        let id = self.next_snapshot_id();
-        self.log_bytes = 0;
-        self.wants_snapshot = false;
-        if planted!(self.options.raft, Bug::LogTruncatedTooEarly) {
-            self.raft.compact(self.applied);
-        }
-        self.snapshot_in_progress = Some(SnapshotInProgress {
-            id,
-            meta,
-            cursor: Some(Cursor::default()),
-            sequence: 0,
-            written: 0,
-            exact_at: None,
-            finishing: false,
-        });
-        true
+        let index = self.writing.take()?.meta.index;
+        self.durable_index = self.durable_index.max(index);
+        Some(index)
     }
 
-    pub(super) fn next_snapshot_id(&mut self) -> u64 {
-        self.next_snapshot += 1;
-        self.next_snapshot
+    fn failed(&mut self, file: u64, state: &StateMachine, options: &Options) {
+        if self.writing.take_if(|writing| writing.id == file).is_some() {
+            let is_first = self.durable_index == 0 && state.applied() > 0;
+            self.wanted = is_first && *state.split() != SplitState::default();
+            self.log_bytes = options.snapshot_log_bytes / 2;
+        }
+    }
+
+    fn installed(&mut self, index: u64) {
+        (self.log_bytes, self.durable_index) = (0, index);
+    }
+}
+
+impl Replica {
+    /// Starts, continues or finishes a snapshot, depending on the log size and the disk's progress.
+    pub(super) fn take_snapshot(&mut self, outbox: &mut Outbox) {
+        self.transfers.abort_if_overtaken(self.state.applied(), self.partition, outbox);
+        // A local snapshot is useless while another one is being received.
+        if self.snapshots.is_due(self.state.table(), &self.options)
+            && !self.is_needed_by_children()
+            && !self.transfers.is_receiving()
+            && !self.disk_full
+            && self.state.is_exact()
+            && let Some(meta) = self.raft.meta_at(self.state.applied().min(self.raft.stable()))
+        {
+            if planted!(self.options.raft, Bug::LogTruncatedTooEarly) {
+                self.raft.compact(self.state.applied());
+            }
+            self.snapshots.begin(meta);
+        }
+        self.snapshots.write(self.partition, &self.state, &self.undo, &self.raft, &self.options, outbox);
     }
 
     /// Reports that a chunk of a snapshot file is on disk.
     pub fn snapshot_written(&mut self, snapshot: u64, sequence: u64, now: Now, outbox: &mut Outbox) {
-        if self.incoming_written(snapshot, sequence, now, outbox) {
-            return;
+        if !self.incoming_written(snapshot, sequence, now, outbox)
+            && let Some(index) = self.snapshots.written(snapshot, sequence)
+        {
+            outbox.event(Event::SnapshotTaken { partition: self.partition, index });
+            self.compact();
         }
-        let Some(writing) = self.snapshot_in_progress.as_mut().filter(|writing| writing.id == snapshot)
-        else {
-            return;
-        };
-        if !writing.finishing || sequence != writing.sequence {
-            writing.written = writing.written.max(sequence + 1);
-            return;
-        }
-        let index = writing.meta.index;
-        self.snapshot_in_progress = None;
-        self.compactable = self.compactable.max(index);
-        outbox.event(Event::SnapshotTaken { partition: self.partition, index });
-        self.compact();
     }
 
     /// Reports that a snapshot file was discarded for lack of space. It is retried when the log has grown
     /// further or the leader offers it again.
     pub fn snapshot_failed(&mut self, snapshot: u64) {
-        if self.snapshot_in_progress.as_ref().is_some_and(|writing| writing.id == snapshot) {
-            let is_first = self.compactable == 0 && self.applied > 0;
-            self.wants_snapshot = is_first && self.split_state != SplitState::default();
-            self.snapshot_in_progress = None;
-            self.log_bytes = self.options.snapshot_log_bytes / 2;
-        }
-        if self.incoming.as_ref().is_some_and(|incoming| incoming.is_file(snapshot)) {
-            self.incoming = None;
-        }
+        self.snapshots.failed(snapshot, &self.state, &self.options);
+        self.transfers.file_failed(snapshot);
     }
 
-    /// Encodes the trailer. It omits the tokens of writes that may be rolled back; a replica that loads the
-    /// snapshot gets those from the log.
-    pub(super) fn encode_trailer(&self, meta: &SnapshotMeta) -> Bytes {
-        let unstable = self.undo_log.iter().filter_map(UndoRecord::token).collect();
-        Trailer::encode(meta, &self.split_state, self.clock.latest_ms(), (&self.tokens, &unstable))
+    /// Whether this replica has its own snapshot on disk.
+    pub fn has_snapshot(&self) -> bool {
+        self.snapshots.durable_index > 0
     }
 
     /// Trims the log up to the newest durable snapshot, keeping entries that are unstable or that a transfer
     /// or split still needs.
     pub(super) fn compact(&mut self) {
-        let mut index = self.compactable.min(self.needed_for_split()).min(self.raft.stable());
-        for transfer in self.transfers.values() {
-            index = index.min(transfer.index());
-        }
+        let needed = self.needed_for_split().min(self.transfers.needed_after());
+        let index = self.snapshots.durable_index.min(needed).min(self.raft.stable());
         if index > self.raft.log_start() {
             self.raft.compact(index);
         }
     }
 
-    /// Aborts the snapshot in progress.
-    pub(super) fn abort_snapshot(&mut self, outbox: &mut Outbox) {
-        if let Some(writing) = self.snapshot_in_progress.take() {
-            let (partition, snapshot) = (self.partition, writing.id);
-            outbox.outputs.push(Output::Snapshot(SnapshotWrite::Abort { partition, snapshot }));
-        }
-    }
-}
-
-/// The recovered state of a replica.
-pub(super) struct StartState {
-    pub initial: Initial,
-    pub table: Table,
-    pub split_state: SplitState,
-    pub last_stamp_ms: u64,
-    pub tokens: Tokens,
-    pub next_snapshot: u64,
-    /// The term of the last applied entry, and the size of the entries applied since the snapshot.
-    pub applied_term: u64,
-    pub log_bytes: u64,
-}
-
-/// Builds the initial state from what storage recovered. If a received snapshot became durable before the log
-/// was reset, Raft resets the log.
-///
-/// # Panics
-/// If the snapshot's trailer or the hard state cannot be decoded (their checksums were valid, so a newer
-/// version wrote them), or if entries are missing between the snapshot and the log.
-pub(super) fn start_from(recovered: Recovered, placement: Option<&PartitionPlacement>) -> StartState {
-    let partition = recovered.partition;
-    let hard_state = recovered.state.as_ref().map(|state| match HardState::decode(state) {
-        Some(hard_state) => hard_state,
-        None => panic!("the state record of partition {} was written by another version", partition.0),
-    });
-    let mut start = StartState {
-        initial: Initial { hard_state: hard_state.unwrap_or_default(), ..Initial::default() },
-        table: empty_table(placement),
-        split_state: SplitState::default(),
-        last_stamp_ms: 0,
-        tokens: Tokens::default(),
-        next_snapshot: 0,
-        applied_term: 0,
-        log_bytes: 0,
-    };
-    match recovered.snapshot {
-        Some((_, SnapshotContent::Merged(_))) => {
-            panic!("partition {} has a snapshot of another strategy", partition.0)
-        }
-        Some((meta, SnapshotContent::Table(table))) => {
-            let Some(trailer) = Trailer::decode(meta) else {
-                panic!("the snapshot of partition {} was written by another version", partition.0);
-            };
-            start.table = table;
-            trailer.split_state.narrow(&mut start.table);
-            start.split_state = trailer.split_state;
-            start.last_stamp_ms = trailer.last_stamp_ms;
-            start.tokens = trailer.tokens;
-            (start.initial.applied, start.applied_term) = (trailer.meta.index, trailer.meta.term);
-            start.initial.snapshot = trailer.meta;
-        }
-        None if start.initial.hard_state.unadmitted => {}
-        None => {
-            let voters = placement.map(|placement| placement.replicas.clone()).unwrap_or_default();
-            start.initial.snapshot.membership = sorted_voters(voters);
-        }
-    }
-    start.next_snapshot = recovered.newest_snapshot;
-    let base = start.initial.snapshot.index;
-    assert!(
-        recovered.log_start <= base,
-        "partition {}: entries {} to {} are in no log and no snapshot",
-        partition.0,
-        base + 1,
-        recovered.log_start
-    );
-    start.initial.entries = recovered.entries;
-    start
-}
-
-pub(super) fn sorted_voters(mut voters: Vec<consort_core::NodeId>) -> Membership {
-    voters.sort_unstable();
-    Membership { voters, ..Membership::default() }
-}
-
-/// An empty table for the partition's slots.
-pub(super) fn empty_table(placement: Option<&PartitionPlacement>) -> Table {
-    placement
-        .map_or_else(Table::new, |placement| Table::with_slots(placement.first_slot, placement.last_slot))
-}
-
-impl Replica {
     /// Installs a received, durable snapshot.
-    pub(super) fn install(
-        &mut self,
-        table: Table,
-        encode_trailer: Trailer,
-        now: Now,
-        outbox: &mut Outbox,
-    ) -> bool {
-        if !self.raft.restore(&encode_trailer.meta, now.time) {
+    pub(super) fn install(&mut self, table: Table, trailer: Trailer, now: Now, outbox: &mut Outbox) -> bool {
+        if !self.raft.restore(&trailer.meta, now.time) {
             return false;
         }
-        self.abort_snapshot(outbox);
-        let index = encode_trailer.meta.index;
-        self.table = table;
-        encode_trailer.split_state.narrow(&mut self.table);
-        self.split_state = encode_trailer.split_state;
-        self.applied = index;
-        self.applied_term = encode_trailer.meta.term;
-        self.exact_at = encode_trailer.meta.exact_at;
-        self.clock.observe(encode_trailer.last_stamp_ms, now.time);
-        self.tokens = encode_trailer.tokens;
-        self.undo_log.clear();
-        self.pending_events.clear();
-        self.undo_bytes = 0;
-        self.pending_lost.clear();
+        let index = trailer.meta.index;
+        self.snapshots.abort(self.partition, outbox);
+        self.snapshots.installed(index);
+        self.state.observe(trailer.last_stamp_ms, now.time);
+        self.state.install(table, trailer);
+        self.undo = UndoLog::default();
         self.digests.reset();
-        self.log_bytes = 0;
-        self.compactable = index;
-        self.pending.clear();
-        let settled = self.proposals.partition_point(|proposal| proposal.index <= index);
-        for proposal in self.proposals.drain(..settled) {
-            if let Some(requester) = proposal.requester {
-                let text = "the leader changed, and the outcome of the write is unknown";
-                outbox.answers.push((requester, crate::model::request::Reply::Unknown(text.into())));
-            }
-        }
+        self.proposals.abandon(index, "the leader changed, and the outcome of the write is unknown", outbox);
         outbox.event(Event::SnapshotInstalled { partition: self.partition, index });
-        self.incoming = None;
         true
     }
 }
@@ -394,6 +326,7 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use consort_core::NodeId;
+    use consort_raft::Membership;
 
     use super::*;
 
@@ -401,7 +334,7 @@ mod tests {
         SnapshotMeta {
             index: 300,
             term: 7,
-            membership: sorted_voters(vec![NodeId(2), NodeId(1)]),
+            membership: Membership { voters: vec![NodeId(1), NodeId(2)], ..Membership::default() },
             exact_at: 301,
             terms: Vec::new(),
         }
@@ -435,7 +368,7 @@ mod tests {
         }
         let mut table = Table::new();
         split.narrow(&mut table);
-        assert_eq!((table.slots(), split.partition_count(), split.split_at), ((5, 300), 9, 11));
+        assert_eq!((table.slots(), split.partition_count, split.split_at), ((5, 300), 9, 11));
     }
 
     #[test]

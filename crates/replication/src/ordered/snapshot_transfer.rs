@@ -6,13 +6,14 @@
 //! index: the slices may come from any later state, as long as all entries since are applied after them. The
 //! log from the snapshot's index on is kept during the transfer, so concurrent writes never force a restart.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use consort_core::{NodeId, Now, SnapshotWrite, Time};
+use consort_core::{NodeId, Now, PartitionId, SnapshotWrite, Time};
 use consort_data::{Cursor, Position, Table};
-use consort_raft::SnapshotMeta;
+use consort_raft::throttle::Throttle;
+use consort_raft::{Raft, SnapshotMeta};
 
 use super::Replica;
 use super::snapshot::{Trailer, slice_bytes};
@@ -35,7 +36,7 @@ const TRAILER: Cursor = Cursor { position: Position::MAX, within: None };
 
 /// A snapshot being sent to a follower.
 #[derive(Debug)]
-pub(crate) struct Transfer {
+struct Transfer {
     meta: SnapshotMeta,
     /// Whether the follower has answered the offer.
     accepted: bool,
@@ -56,7 +57,7 @@ pub(crate) struct Transfer {
 
 /// A snapshot being received.
 #[derive(Debug)]
-pub(crate) struct Incoming {
+struct Incoming {
     meta: SnapshotMeta,
     /// The sender's term. Slices from an earlier primary may include writes that were rolled back.
     term: u64,
@@ -74,11 +75,6 @@ pub(crate) struct Incoming {
 }
 
 impl Transfer {
-    /// The snapshot's index. The log after it must be kept.
-    pub fn index(&self) -> u64 {
-        self.meta.index
-    }
-
     /// Records the follower's position.
     fn record_progress(&mut self, next: &Cursor, now: Time) {
         if *next > self.furthest {
@@ -92,27 +88,75 @@ impl Transfer {
     }
 }
 
-impl Incoming {
-    /// The number of the snapshot file being written.
-    pub fn file(&self) -> u64 {
-        self.file
+/// The snapshots that this replica is sending or receiving.
+#[derive(Debug, Default)]
+pub(super) struct Transfers {
+    outgoing: BTreeMap<NodeId, Transfer>,
+    throttle: Throttle,
+    incoming: Option<Incoming>,
+}
+
+impl Transfers {
+    /// The index after which the log must be kept for outgoing snapshots.
+    pub fn needed_after(&self) -> u64 {
+        self.outgoing.values().map(|transfer| transfer.meta.index).min().unwrap_or(u64::MAX)
     }
 
-    /// Whether the snapshot is complete and being made durable.
-    pub fn is_finishing(&self) -> bool {
-        self.finishing.is_some()
+    pub fn step_down(&mut self) {
+        self.outgoing.clear();
     }
 
-    /// Whether the snapshot is being written to this file.
-    pub fn is_file(&self, snapshot: u64) -> bool {
-        self.file == snapshot
+    /// Restarts all transfers, because a split has invalidated the slices already sent.
+    pub fn restart(&mut self, raft: &mut Raft, now: Time) {
+        for (to, _) in std::mem::take(&mut self.outgoing) {
+            raft.snapshot_delivered(to, None, now);
+        }
+    }
+
+    pub fn wake_at(&self) -> Time {
+        let due = |transfer: &Transfer| transfer.sent_at.max(transfer.progress_at) + RESEND_AFTER;
+        let resend = self.outgoing.values().map(due).min().unwrap_or(Time::NEVER);
+        match self.throttle.bytes_per_second > 0 && self.outgoing.values().any(Transfer::can_send) {
+            true => resend.min(self.throttle.ready_at()),
+            false => resend,
+        }
+    }
+
+    pub fn is_receiving(&self) -> bool {
+        self.incoming.is_some()
+    }
+
+    /// Whether the incoming snapshot is complete and being made durable.
+    pub fn is_installing(&self) -> bool {
+        self.incoming.as_ref().is_some_and(|incoming| incoming.finishing.is_some())
+    }
+
+    pub fn abort_incoming(&mut self, partition: PartitionId, outbox: &mut Outbox) {
+        if let Some(incoming) = self.incoming.take() {
+            outbox
+                .outputs
+                .push(Output::Snapshot(SnapshotWrite::Abort { partition, snapshot: incoming.file }));
+        }
+    }
+
+    /// Aborts a partly received snapshot that the log has overtaken.
+    pub fn abort_if_overtaken(&mut self, applied: u64, partition: PartitionId, outbox: &mut Outbox) {
+        if self.incoming.as_ref().is_some_and(|incoming| incoming.meta.index <= applied)
+            && !self.is_installing()
+        {
+            self.abort_incoming(partition, outbox);
+        }
+    }
+
+    pub fn file_failed(&mut self, file: u64) {
+        self.incoming.take_if(|incoming| incoming.file == file);
     }
 }
 
 impl Replica {
     /// Limits the rate of copying to new members; 0 means unlimited.
     pub fn limit_copies(&mut self, bytes_per_second: u64) {
-        self.throttle.bytes_per_second = bytes_per_second;
+        self.transfers.throttle.bytes_per_second = bytes_per_second;
         self.raft.set_copy_rate(bytes_per_second);
     }
 
@@ -121,7 +165,7 @@ impl Replica {
         if !self.raft.is_leader() {
             return;
         }
-        let Some(meta) = self.raft.meta_at(self.applied.min(self.raft.stable())) else { return };
+        let Some(meta) = self.raft.meta_at(self.state.applied().min(self.raft.stable())) else { return };
         let transfer = Transfer {
             meta,
             accepted: false,
@@ -133,7 +177,7 @@ impl Replica {
             progress_at: now.time,
             sent_at: now.time,
         };
-        self.transfers.insert(to, transfer);
+        self.transfers.outgoing.insert(to, transfer);
         self.send_offer(to, outbox);
     }
 
@@ -142,12 +186,12 @@ impl Replica {
     }
 
     fn send_chunk(&self, to: NodeId, from: Cursor, next: Option<Cursor>, bytes: Bytes, outbox: &mut Outbox) {
-        let Some(transfer) = self.transfers.get(&to) else { return };
+        let Some(transfer) = self.transfers.outgoing.get(&to) else { return };
         let (partition, term, mut meta) = (self.partition, self.raft.term(), transfer.meta.clone());
         // Report how far the slice's effects may reach, since a leader that resumes the transfer would not
         // know. The trailer has no effects, and entries applied since may be rolled back.
         if !transfer.trailer_sent {
-            meta.exact_at = self.applied.max(self.exact_at);
+            meta.exact_at = self.state.last_effect();
         }
         let chunk = SnapshotChunk { partition, term, meta, from, next, bytes };
         outbox.send(to, Message::SnapshotChunk(Box::new(chunk)));
@@ -157,14 +201,14 @@ impl Replica {
     fn send_chunks(&mut self, to: NodeId, now: Now, outbox: &mut Outbox) {
         let is_throttled = !self.raft.membership().is_voter(to);
         loop {
-            let Some(transfer) = self.transfers.get_mut(&to) else { return };
+            let Some(transfer) = self.transfers.outgoing.get_mut(&to) else { return };
             if !transfer.accepted
                 || transfer.trailer_sent
                 || transfer.unacknowledged.len() >= MAX_CHUNKS_IN_FLIGHT
             {
                 return;
             }
-            if is_throttled && transfer.cursor.is_some() && !self.throttle.allows(now.time) {
+            if is_throttled && transfer.cursor.is_some() && !self.transfers.throttle.allows(now.time) {
                 return;
             }
             transfer.sent_at = now.time;
@@ -174,24 +218,23 @@ impl Replica {
                 if !transfer.unacknowledged.is_empty() {
                     return;
                 }
-                let exact_at = *transfer.exact_at.get_or_insert(self.applied.max(self.exact_at));
+                let exact_at = *transfer.exact_at.get_or_insert(self.state.last_effect());
                 if self.raft.stable() < exact_at {
                     return;
                 }
                 transfer.trailer_sent = true;
                 transfer.meta.exact_at = exact_at;
                 transfer.meta.terms = self.raft.terms_up_to(exact_at);
-                let meta = transfer.meta.clone();
-                let trailer = self.encode_trailer(&meta);
+                let trailer = self.state.encode_trailer(&transfer.meta, &self.undo.tokens());
                 return self.send_chunk(to, TRAILER, None, trailer, outbox);
             };
             let mut out = BytesMut::new();
-            let next = self.table.slice(&from, slice_bytes(&self.options), &mut out);
+            let next = self.state.table().slice(&from, slice_bytes(&self.options), &mut out);
             transfer.cursor = next.clone();
             transfer.exact_at = None;
             transfer.unacknowledged.push(from.clone());
             if is_throttled {
-                self.throttle.spend(out.len(), now.time);
+                self.transfers.throttle.spend(out.len(), now.time);
             }
             self.send_chunk(to, from, Some(next.unwrap_or(TRAILER)), out.freeze(), outbox);
         }
@@ -204,13 +247,13 @@ impl Replica {
         if !self.raft.is_leader() || ack.term != self.raft.term() {
             return;
         }
-        let Some(transfer) = self.transfers.get_mut(&from) else { return };
+        let Some(transfer) = self.transfers.outgoing.get_mut(&from) else { return };
         let Some(next) = ack.next else {
             if ack.index < transfer.meta.index {
                 return;
             }
             let index = transfer.meta.index;
-            self.transfers.remove(&from);
+            self.transfers.outgoing.remove(&from);
             self.raft.snapshot_delivered(from, Some(ack.index), now.time);
             outbox.event(Event::SnapshotSent { partition, to: from, index, resumed: false, finished: true });
             return self.compact();
@@ -246,10 +289,10 @@ impl Replica {
     /// Handles the reply to an offer: the follower has nothing, or part of a snapshot that may be resumable.
     fn on_offer_accepted(&mut self, to: NodeId, index: u64, next: Cursor, now: Now, outbox: &mut Outbox) {
         // Slices from before and after a split do not form a valid state.
-        let first = self.raft.log_start().max(self.split_state.split_at);
-        let reachable = index >= first && index <= self.applied;
+        let first = self.raft.log_start().max(self.state.split().split_at);
+        let reachable = index >= first && index <= self.state.applied();
         let meta = if reachable { self.raft.meta_at(index) } else { None };
-        let Some(transfer) = self.transfers.get_mut(&to) else { return };
+        let Some(transfer) = self.transfers.outgoing.get_mut(&to) else { return };
         transfer.accepted = true;
         transfer.record_progress(&next, now.time);
         let (mut resumed, start) = (false, Cursor::default());
@@ -266,13 +309,6 @@ impl Replica {
         self.send_chunks(to, now, outbox);
     }
 
-    /// Restarts all transfers, because a split has invalidated the slices already sent.
-    pub(super) fn restart_transfers(&mut self, now: Now) {
-        for (to, _) in std::mem::take(&mut self.transfers) {
-            self.raft.snapshot_delivered(to, None, now.time);
-        }
-    }
-
     /// Resumes stalled transfers and aborts those that make no progress.
     pub(super) fn transfer_wake(&mut self, now: Now, outbox: &mut Outbox) {
         // Raft may have stepped down without this replica having noticed. No chunk may be sent in a term that
@@ -280,15 +316,15 @@ impl Replica {
         if !self.raft.is_leader() {
             return;
         }
-        let waiting: Vec<NodeId> = self.transfers.keys().copied().collect();
+        let waiting: Vec<NodeId> = self.transfers.outgoing.keys().copied().collect();
         for to in waiting {
-            if self.transfers.get(&to).is_some_and(Transfer::can_send) {
+            if self.transfers.outgoing.get(&to).is_some_and(Transfer::can_send) {
                 // The transfer was throttled.
                 self.send_chunks(to, now, outbox);
             }
-            let Some(transfer) = self.transfers.get_mut(&to) else { continue };
+            let Some(transfer) = self.transfers.outgoing.get_mut(&to) else { continue };
             if now.time >= transfer.progress_at + ABORT_AFTER {
-                self.transfers.remove(&to);
+                self.transfers.outgoing.remove(&to);
                 self.raft.snapshot_delivered(to, None, now.time);
                 self.compact();
             } else if now.time >= transfer.sent_at.max(transfer.progress_at) + RESEND_AFTER {
@@ -300,15 +336,6 @@ impl Replica {
                 transfer.trailer_sent = false;
                 self.send_offer(to, outbox);
             }
-        }
-    }
-
-    pub(super) fn transfer_wake_at(&self) -> Time {
-        let due = |transfer: &Transfer| transfer.sent_at.max(transfer.progress_at) + RESEND_AFTER;
-        let resend = self.transfers.values().map(due).min().unwrap_or(Time::NEVER);
-        match self.throttle.bytes_per_second > 0 && self.transfers.values().any(Transfer::can_send) {
-            true => resend.min(self.throttle.ready_at()),
-            false => resend,
         }
     }
 
@@ -329,7 +356,7 @@ impl Replica {
             }
             return;
         }
-        if chunk.meta.index <= self.applied {
+        if chunk.meta.index <= self.state.applied() {
             return self.acknowledge_log(from, chunk.meta.index, outbox);
         }
         if self.raft.has_more_to_apply() {
@@ -337,18 +364,16 @@ impl Replica {
             // offer again.
             return;
         }
-        let appointed = self.raft.is_appointed();
-        let is_from_other_term = |incoming: &mut Incoming| {
-            appointed && incoming.term != chunk.term && incoming.finishing.is_none()
-        };
-        if let Some(former) = self.incoming.take_if(is_from_other_term) {
-            let (partition, snapshot) = (self.partition, former.file);
-            outbox.outputs.push(Output::Snapshot(SnapshotWrite::Abort { partition, snapshot }));
+        let is_from_other_term =
+            |incoming: &Incoming| incoming.term != chunk.term && incoming.finishing.is_none();
+        if self.raft.is_appointed() && self.transfers.incoming.as_ref().is_some_and(is_from_other_term) {
+            self.transfers.abort_incoming(self.partition, outbox);
         }
         let start = Cursor::default();
         let is_offer = chunk.from == start && chunk.next.as_ref() == Some(&start);
-        let same = self.incoming.as_ref().is_some_and(|incoming| incoming.meta.index == chunk.meta.index);
-        match (&self.incoming, is_offer) {
+        let same =
+            self.transfers.incoming.as_ref().is_some_and(|incoming| incoming.meta.index == chunk.meta.index);
+        match (&self.transfers.incoming, is_offer) {
             (Some(incoming), true) => {
                 let next = incoming.next.clone();
                 return self.acknowledge(from, incoming.meta.index, Some(next), outbox);
@@ -364,14 +389,10 @@ impl Replica {
     }
 
     fn begin_incoming(&mut self, meta: SnapshotMeta, term: u64, outbox: &mut Outbox) {
-        self.abort_snapshot(outbox);
-        if let Some(former) = self.incoming.take() {
-            let (partition, snapshot) = (self.partition, former.file);
-            outbox.outputs.push(Output::Snapshot(SnapshotWrite::Abort { partition, snapshot }));
-        }
-        let file = self.next_snapshot_id();
-        let table = self.empty_table();
-        self.incoming = Some(Incoming {
+        self.snapshots.abort(self.partition, outbox);
+        self.transfers.abort_incoming(self.partition, outbox);
+        let (file, table) = (self.snapshots.next_file(), self.state.empty_table());
+        self.transfers.incoming = Some(Incoming {
             meta,
             term,
             table,
@@ -386,7 +407,7 @@ impl Replica {
     }
 
     fn take_chunk(&mut self, from: NodeId, chunk: SnapshotChunk, outbox: &mut Outbox) {
-        let Some(incoming) = &mut self.incoming else { return };
+        let Some(incoming) = &mut self.transfers.incoming else { return };
         let (partition, snapshot, sequence) = (self.partition, incoming.file, incoming.sequence);
         let index = incoming.meta.index;
         if incoming.finishing.is_some() {
@@ -440,7 +461,7 @@ impl Replica {
     /// Acknowledges a snapshot that the local log already covers, if that part is durable. Otherwise the
     /// leader will offer again.
     fn acknowledge_log(&self, to: NodeId, index: u64, outbox: &mut Outbox) {
-        let held = self.applied.min(self.raft.durable_index());
+        let held = self.state.applied().min(self.raft.durable_index());
         if held >= index {
             self.acknowledge(to, held, None, outbox);
         }
@@ -449,16 +470,6 @@ impl Replica {
     fn acknowledge(&self, to: NodeId, index: u64, next: Option<Cursor>, outbox: &mut Outbox) {
         let (partition, term) = (self.partition, self.raft.term());
         outbox.send(to, Message::SnapshotAck(SnapshotAck { partition, term, index, next }));
-    }
-
-    /// Drops a partly received snapshot that the log has overtaken.
-    pub(super) fn drop_overtaken_incoming(&mut self, outbox: &mut Outbox) {
-        let overtaken =
-            |incoming: &mut Incoming| incoming.finishing.is_none() && incoming.meta.index <= self.applied;
-        if let Some(incoming) = self.incoming.take_if(overtaken) {
-            let (partition, snapshot) = (self.partition, incoming.file);
-            outbox.outputs.push(Output::Snapshot(SnapshotWrite::Abort { partition, snapshot }));
-        }
     }
 
     /// Returns true if the written chunk belongs to the incoming snapshot. Installs the snapshot after its
@@ -470,7 +481,7 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) -> bool {
-        let Some(incoming) = self.incoming.as_mut().filter(|incoming| incoming.file == file) else {
+        let Some(incoming) = self.transfers.incoming.as_mut().filter(|incoming| incoming.file == file) else {
             return false;
         };
         if sequence != incoming.sequence || incoming.finishing.is_none() {
@@ -481,7 +492,7 @@ impl Replica {
             }
             return true;
         }
-        let Some(incoming) = self.incoming.take() else { return true };
+        let Some(incoming) = self.transfers.incoming.take() else { return true };
         if let Some((from, trailer)) = incoming.finishing {
             let index = trailer.meta.index;
             if self.install(incoming.table, trailer, now, outbox) {

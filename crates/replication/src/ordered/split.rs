@@ -7,7 +7,7 @@
 //!
 //! Safety:
 //! - **The parent's log backs the child until the child's first snapshot is durable locally.** The parent
-//!   takes no snapshot before then ([`Replica::pending_children`]), so a restart reapplies the split and
+//!   takes no snapshot before then ([`Splits::pending_children`]), so a restart reapplies the split and
 //!   recreates the same child. Entries that the child had logged are set aside and applied on top.
 //! - **All members keep the parent's log until a majority holds the child.** That is the case once the
 //!   child's leader has committed an entry, which the catalogue shows by having a record of the child. The
@@ -42,15 +42,15 @@ use crate::model::split::{CHILD_FIRST_INDEX, ChildState};
 
 /// The effect of splits on a partition. Part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SplitState {
+pub(super) struct SplitState {
     /// The slots covered. `None` if no split has involved the partition, in which case the placement decides.
-    pub(super) slots: Option<(u16, u16)>,
+    pub slots: Option<(u16, u16)>,
     /// Requests routed with a lower partition count may address keys that have left.
-    partition_count: u32,
+    pub partition_count: u32,
     /// The index of the latest split.
     pub split_at: u64,
     /// Whether a majority may not yet hold the child durably.
-    unsettled: bool,
+    pub unsettled: bool,
 }
 
 impl SplitState {
@@ -71,11 +71,6 @@ impl SplitState {
             split_at: bytes.try_get_u64_le().ok()?,
             unsettled: bytes.try_get_u8().ok()? != 0,
         })
-    }
-
-    /// The partition count as of the latest split.
-    pub fn partition_count(&self) -> u32 {
-        self.partition_count
     }
 
     /// Restricts `table` to the partition's slots.
@@ -160,17 +155,46 @@ pub(crate) fn refuse_after_split(requester: Requester, outbox: &mut Outbox) {
     outbox.answers.push((requester, Reply::Refused(text.into())));
 }
 
+/// This replica's progress in splitting its partition. Not replicated.
+#[derive(Debug, Default)]
+pub(super) struct Splits {
+    /// The split that the catalogue wants.
+    wanted: Option<Split>,
+    /// The first slot that a proposed split moves to the child.
+    proposed: Option<u16>,
+    /// Whether the catalogue has a record of the latest child.
+    child_has_record: bool,
+    /// Whether the entry that settles the split has been proposed.
+    settling: bool,
+    /// Children whose state is not yet durable here without this partition's log.
+    pending_children: Vec<PartitionId>,
+}
+
+impl Splits {
+    pub fn is_wanted(&self) -> bool {
+        self.wanted.is_some()
+    }
+
+    pub fn has_pending_children(&self) -> bool {
+        !self.pending_children.is_empty()
+    }
+
+    pub fn step_down(&mut self) {
+        (self.proposed, self.settling) = (None, false);
+    }
+}
+
 impl Replica {
     /// Returns the request if its keys belong here. If a split has moved them, reroutes or refuses it.
     pub(super) fn check_ownership(&self, work: Work, outbox: &mut Outbox) -> Option<Work> {
-        if work.partition_count >= self.split_state.partition_count && self.splitting.is_none() {
+        if work.partition_count >= self.state.split().partition_count && self.splits.proposed.is_none() {
             return Some(work);
         }
         if planted!(self.options.raft, consort_raft::Bug::ServesWhatWasSplitOff) {
             return Some(work);
         }
-        let (first, last) = self.split_state.slots.unwrap_or((0, u16::MAX));
-        let last = self.splitting.map_or(last, |first_slot| last.min(first_slot - 1));
+        let (first, last) = self.state.split().slots.unwrap_or((0, u16::MAX));
+        let last = self.splits.proposed.map_or(last, |first_slot| last.min(first_slot - 1));
         match destination_of(&work.call, &|slot| u32::from((first..=last).contains(&slot))) {
             Destination::Group(1) | Destination::Any => Some(work),
             Destination::Group(_) => {
@@ -188,55 +212,52 @@ impl Replica {
     pub(super) fn conservative_locations<'p>(&self, placement: &'p Placement) -> ConservativeLocations<'p> {
         ConservativeLocations {
             placement,
-            is_split: self.splitting.is_some() || self.split_state.slots.is_some(),
+            is_split: self.splits.proposed.is_some() || self.state.split().slots.is_some(),
         }
     }
 
     /// Records whether the catalogue wants this partition split, and whether it has a record of the latest
     /// child.
     pub fn follow_splits(&mut self, placement: &Placement) {
-        self.split_wanted = placement.split.filter(|split| split.parent == self.partition);
-        self.child_has_record = placement.partition_count() >= self.split_state.partition_count;
+        self.splits.wanted = placement.split.filter(|split| split.parent == self.partition);
+        self.splits.child_has_record = placement.partition_count() >= self.state.split().partition_count;
     }
 
     /// On the leader: proposes the next step of a split.
     pub(super) fn advance_split(&mut self, now: Now) {
-        if self.split_wanted.is_none() && !self.split_state.unsettled {
+        if self.splits.wanted.is_none() && !self.state.split().unsettled {
             return;
         }
-        if !self.is_serving() || self.splitting.is_some() || self.disk_full {
+        if !self.is_serving() || self.splits.proposed.is_some() || self.disk_full {
             return;
         }
-        if self.split_state.unsettled {
-            let child = PartitionId(self.split_state.partition_count - 1);
-            if self.child_has_record && !self.settling {
-                self.settling = self.propose_split_record(SplitRecord::Settled { child }, now);
+        if self.state.split().unsettled {
+            let child = PartitionId(self.state.split().partition_count - 1);
+            if self.splits.child_has_record && !self.splits.settling {
+                self.splits.settling = self.propose_split_record(SplitRecord::Settled { child }, now);
             }
             return;
         }
-        let Some(Split { child, first_slot, .. }) = self.split_wanted else { return };
-        let Some(placed) = &self.placement else { return };
+        let Some(Split { child, first_slot, .. }) = self.splits.wanted else { return };
+        let Some(placed) = self.reconfiguration.placement() else { return };
         let present = self.raft.membership();
-        let moves = !placed.moving_to.is_empty()
-            || self.change.is_some()
-            || present.is_joint()
-            || !present.learners.is_empty();
-        if child.0 < self.split_state.partition_count || moves || !self.raft.membership_is_committed() {
+        let moves = self.reconfiguration.is_changing() || present.is_joint() || !present.learners.is_empty();
+        if child.0 < self.state.split().partition_count || moves || !self.raft.membership_is_committed() {
             return;
         }
-        let (first, last) = self.split_state.slots.unwrap_or((placed.first_slot, placed.last_slot));
+        let (first, last) = self.state.split().slots.unwrap_or((placed.first_slot, placed.last_slot));
         if first_slot <= first || first_slot > last {
             return;
         }
         let slots = (first, last);
         if self.propose_split_record(SplitRecord::Split { child, first_slot, slots }, now) {
-            self.splitting = Some(first_slot);
+            self.splits.proposed = Some(first_slot);
         }
     }
 
     fn propose_split_record(&mut self, split_record: SplitRecord, now: Now) -> bool {
         let time_ms = self.clock_ms(now);
-        self.clock.observe(time_ms, now.time);
+        self.state.observe(time_ms, now.time);
         let payload = Payload { time_ms, token: None, mutation: None, split_record: Some(split_record) };
         self.raft.propose(payload.encode(), now.time).is_ok()
     }
@@ -251,17 +272,17 @@ impl Replica {
     ) {
         match split_record {
             SplitRecord::Settled { child } => {
-                if child.0 + 1 == self.split_state.partition_count {
-                    self.split_state.unsettled = false;
+                if child.0 + 1 == self.state.split().partition_count {
+                    self.state.settle_split();
                     self.compact();
                 }
             }
             SplitRecord::Split { child, first_slot, slots } => {
-                self.splitting = None;
+                self.splits.proposed = None;
                 let meta = self.raft.meta_at(index).expect("the entry being applied is in the log");
                 // Ignore a duplicate from a leader that did not know of the first split, and a split that
                 // would include departing members.
-                if child.0 >= self.split_state.partition_count && !meta.membership.is_joint() {
+                if child.0 >= self.state.split().partition_count && !meta.membership.is_joint() {
                     self.split(child, first_slot, slots, &meta.membership, index, now, outbox);
                 }
             }
@@ -278,36 +299,34 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        assert!(self.applied >= self.exact_at, "a split requires an exact state");
-        if self.snapshot_in_progress.as_ref().is_some_and(|taking| !taking.is_finishing()) {
-            self.abort_snapshot(outbox);
+        assert!(self.state.is_exact(), "a split requires an exact state");
+        if self.snapshots.is_incomplete() {
+            self.snapshots.abort(self.partition, outbox);
         }
-        self.restart_transfers(now);
-        let mut table = self.table.split_off(first_slot);
-        self.table.set_slots(first, first_slot - 1);
+        self.transfers.restart(&mut self.raft, now.time);
+        let (slots, partition_count) = (Some((first, first_slot - 1)), child.0 + 1);
+        let parent = SplitState { slots, partition_count, split_at: index, unsettled: true };
+        let mut table = self.state.split_off(first_slot, parent);
         table.set_slots(first_slot, last);
-        let partition_count = child.0 + 1;
-        self.split_state = SplitState {
-            slots: Some((first, first_slot - 1)),
-            partition_count,
-            split_at: index,
-            unsettled: true,
-        };
-        self.child_has_record = false;
-        self.settling = false;
+        self.splits.child_has_record = false;
+        self.splits.settling = false;
         outbox.event(Event::Split { partition: self.partition, child, index });
         let leads = self.raft.is_leader();
         if leads {
             // This empty entry carries the split's commit index to the followers.
-            let payload =
-                Payload { time_ms: self.clock.latest_ms(), token: None, mutation: None, split_record: None };
+            let payload = Payload {
+                time_ms: self.state.clock().latest_ms(),
+                token: None,
+                mutation: None,
+                split_record: None,
+            };
             let _ = self.raft.propose(payload.encode(), now.time);
         }
         let node = self.options.node;
         if !membership.voters.contains(&node) {
             return;
         }
-        self.pending_children.push(child);
+        self.splits.pending_children.push(child);
         let voters = Membership { voters: membership.voters.clone(), ..Membership::default() };
         let meta = SnapshotMeta {
             index: CHILD_FIRST_INDEX,
@@ -318,7 +337,7 @@ impl Replica {
         };
         let split_state =
             SplitState { slots: Some((first_slot, last)), partition_count, ..SplitState::default() };
-        let order = self.placement.as_ref().map_or(&[][..], |placed| &placed.replicas);
+        let order = self.reconfiguration.placement().map_or(&[][..], |placed| &placed.replicas);
         let mut replicas: Vec<_> =
             order.iter().copied().filter(|node| membership.voters.contains(node)).collect();
         replicas.extend(membership.voters.iter().filter(|node| !order.contains(node)));
@@ -328,8 +347,8 @@ impl Replica {
             meta: Trailer::encode(
                 &meta,
                 &split_state,
-                self.clock.latest_ms(),
-                (&self.tokens, &BTreeSet::new()),
+                self.state.clock().latest_ms(),
+                (self.state.tokens(), &BTreeSet::new()),
             ),
             table,
             placement: PartitionPlacement {
@@ -345,7 +364,7 @@ impl Replica {
 
     /// Records that `child` survives a restart without this replica's log.
     pub fn child_is_durable(&mut self, child: PartitionId) {
-        self.pending_children.retain(|expected| *expected != child);
+        self.splits.pending_children.retain(|expected| *expected != child);
     }
 
     /// Whether a child still depends on this replica's log.
@@ -353,7 +372,7 @@ impl Replica {
         if planted!(self.options.raft, consort_raft::Bug::SnapshotBeforeChildIsDurable) {
             return false;
         }
-        !self.pending_children.is_empty()
+        self.splits.has_pending_children()
     }
 
     /// The highest index up to which an unsettled split allows the log to be trimmed.
@@ -361,29 +380,22 @@ impl Replica {
         if planted!(self.options.raft, consort_raft::Bug::SplitForgottenTooEarly) {
             return u64::MAX;
         }
-        if self.split_state.unsettled { self.split_state.split_at - 1 } else { u64::MAX }
+        if self.state.split().unsettled { self.state.split().split_at - 1 } else { u64::MAX }
     }
 
     /// Whether this replica has applied the split that created `child`, or installed a later snapshot.
     pub fn has_applied_split(&self, child: PartitionId) -> bool {
-        self.split_state.partition_count > child.0
+        self.state.split().partition_count > child.0
     }
 
     /// Starts a new child: requests a snapshot, so that it becomes durable by itself, and campaigns at once
     /// if `leads`.
     pub fn start_as_child(&mut self, leads: bool, now: Now) {
-        self.wants_snapshot = true;
-        if planted!(self.options.raft, consort_raft::Bug::SnapshotBeforeChildIsDurable) {
-            self.wants_snapshot = false;
+        if !planted!(self.options.raft, consort_raft::Bug::SnapshotBeforeChildIsDurable) {
+            self.snapshots.request();
         }
         if leads {
-            self.eager_until = now.time + super::EAGER_CAMPAIGN_PERIOD;
-            self.raft.campaign(now.time);
+            self.leadership.campaign_eagerly(&mut self.raft, now.time);
         }
-    }
-
-    /// Whether this replica has its own snapshot on disk.
-    pub fn has_snapshot(&self) -> bool {
-        self.compactable > 0
     }
 }

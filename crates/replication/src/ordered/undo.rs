@@ -4,169 +4,140 @@
 //! It keeps the inverse of each entry applied beyond the stable index. If deposed, it undoes those entries in
 //! reverse order. The ones that the next primary holds are then reapplied as usual.
 
-use std::time::Duration;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use consort_core::{Entry, Now, Watch};
-use consort_data::{Inverse, Mutation, View};
-use consort_raft::ProposeRefused;
-use consort_raft::group::{Acknowledgement, PrimaryReplica};
+use consort_core::{Entry, Lost, Now, PartitionId, Watch};
+use consort_data::events::KeyspaceEvent;
+use consort_data::{Inverse, View};
+use consort_raft::Raft;
 
-use super::Replica;
+use super::state::StateMachine;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::model::payload::{Payload, keys_written};
 
-/// How long in-sync members may lag before waiting writes are refused. Shorter than the request timeout, so
-/// that clients get the reason.
-const LAG_GRACE_PERIOD: Duration = Duration::from_secs(2);
-
 /// The undo record of an entry that is applied but not stable.
 #[derive(Debug)]
-pub(crate) struct UndoRecord {
+struct UndoRecord {
     index: u64,
     /// The term of the previous entry.
     previous_term: u64,
     term: u64,
     hash: u64,
     inverse: Inverse,
-    token: Option<bytes::Bytes>,
+    token: Option<Bytes>,
 }
 
-impl UndoRecord {
-    /// The write's idempotency token.
-    pub fn token(&self) -> Option<&Bytes> {
-        self.token.as_ref()
+#[derive(Debug, Default)]
+pub(super) struct UndoLog {
+    /// The applied entries that some in-sync member lacks.
+    records: VecDeque<UndoRecord>,
+    /// The size of their inverses.
+    bytes: u64,
+    /// Keyspace events of entries that are not stable yet, in log order.
+    events: VecDeque<(u64, Vec<KeyspaceEvent>)>,
+    /// Lost writes for which the previous state of their keys is not recorded yet.
+    lost: Vec<Lost>,
+}
+
+impl UndoLog {
+    pub fn is_empty(&self) -> bool {
+        self.records.is_empty()
     }
-}
 
-impl Replica {
-    /// Records how to undo an entry that is about to be applied, if it is not stable. Returns true in that
-    /// case.
-    pub(super) fn record_undo(&mut self, entry: &Entry, hash: u64, payload: Option<&Payload>) -> bool {
-        if !self.raft.is_appointed() || entry.index <= self.raft.stable() {
-            return false;
-        }
+    /// Whether the undo log is too large to grow further.
+    pub fn is_full(&self, raft: &Raft) -> bool {
+        raft.group().is_some_and(|group| self.bytes > group.policy.max_lag_bytes.saturating_mul(4))
+    }
+
+    /// The tokens of writes that may be rolled back. Snapshots omit them; a replica that loads one gets them
+    /// from the log.
+    pub fn tokens(&self) -> BTreeSet<&Bytes> {
+        self.records.iter().filter_map(|record| record.token.as_ref()).collect()
+    }
+
+    /// Records how to undo an entry that is about to be applied to `state`.
+    pub fn record(&mut self, entry: &Entry, hash: u64, payload: Option<&Payload>, state: &StateMachine) {
         let mutation = payload.and_then(|payload| payload.mutation.as_ref());
         let inverse = mutation.map_or_else(Inverse::default, |mutation| {
-            self.table.inverse_of(mutation).expect("log entries hold valid mutations")
+            state.table().inverse_of(mutation).expect("log entries hold valid mutations")
         });
-        self.undo_bytes += inverse.bytes();
-        self.undo_log.push_back(UndoRecord {
+        self.bytes += inverse.bytes();
+        self.records.push_back(UndoRecord {
             index: entry.index,
-            previous_term: self.applied_term,
+            previous_term: state.applied_term(),
             term: entry.term,
             hash,
             inverse,
             token: payload.and_then(|payload| payload.token.as_ref()).map(|(token, _)| token.clone()),
         });
-        true
     }
 
-    /// Discards the undo records of stable entries, and releases their deferred events and digests.
-    pub(super) fn release_stable(&mut self, outbox: &mut Outbox) {
-        let stable = self.raft.stable();
-        while let Some(stable_entry) = self.undo_log.pop_front_if(|record| record.index <= stable) {
-            self.undo_bytes -= stable_entry.inverse.bytes();
-            self.announce(stable_entry.index, stable_entry.term, stable_entry.hash, outbox);
+    /// Holds back an entry's keyspace events until it is stable.
+    pub fn defer_events(&mut self, index: u64, events: Vec<KeyspaceEvent>) {
+        self.events.push_back((index, events));
+    }
+
+    /// Discards the records of stable entries and emits their events. With `announce`, also reports the
+    /// entries to the oracles.
+    pub fn release(&mut self, stable: u64, announce: Option<PartitionId>, outbox: &mut Outbox) {
+        while let Some(UndoRecord { index, term, hash, inverse, .. }) =
+            self.records.pop_front_if(|record| record.index <= stable)
+        {
+            self.bytes -= inverse.bytes();
+            if let Some(partition) = announce {
+                outbox.event(Event::Applied { partition, index, term, hash });
+            }
         }
-        while let Some((_, events)) = self.pending_events.pop_front_if(|(index, _)| *index <= stable) {
+        while let Some((_, events)) = self.events.pop_front_if(|(index, _)| *index <= stable) {
             outbox.event(Event::KeyspaceEvents(events));
         }
-        while let Some((index, digest)) = self.unsent_digests.pop_front_if(|(index, _)| *index <= stable) {
-            if self.raft.is_leader() {
-                self.send_digest(index, digest, outbox);
-            }
-        }
-        if self.raft.is_appointed() {
-            // After a forced failover, the entries here may differ from those of the digest's sender.
-            if let Some((index, digest, from)) = self.digests.take_deferred(stable)
-                && self.raft.leader() == Some(from)
-            {
-                self.on_digest(from, index, digest, outbox);
-            }
-            self.compact();
-        }
     }
 
-    /// Rolls back to the index that was stable when this replica stopped being primary.
-    pub(super) fn roll_back_to(&mut self, stable: u64, outbox: &mut Outbox) {
-        self.abort_snapshot(outbox);
-        if self.undo_log.back().is_some_and(|last| last.index > stable) {
-            // The next primary may hold the acknowledged writes that are undone here.
-            self.freshness.forget();
+    /// Undoes the entries after `stable`. Returns true if there were any.
+    pub fn roll_back(&mut self, stable: u64, state: &mut StateMachine) -> bool {
+        let before = self.records.len();
+        while let Some(undone) = self.records.pop_back_if(|record| record.index > stable) {
+            self.bytes -= undone.inverse.bytes();
+            state.undo(&undone.inverse, undone.token.as_ref(), undone.previous_term);
         }
-        while let Some(undone) = self.undo_log.pop_back_if(|record| record.index > stable) {
-            self.undo_bytes -= undone.inverse.bytes();
-            self.table.undo(&undone.inverse);
-            if let Some(token) = &undone.token {
-                self.tokens.remove(token);
-            }
-            self.applied = undone.index - 1;
-            self.applied_term = undone.previous_term;
-        }
-        self.pending_events.retain(|(index, _)| *index <= stable);
-        self.digests.reset();
-        self.unsent_digests.clear();
-        self.release_stable(outbox);
+        self.events.retain(|(index, _)| *index <= stable);
+        self.records.len() < before
+    }
+
+    /// Stores writes that a failover lost. They are stored again by [`UndoLog::fingerprint_lost`].
+    pub fn record_lost(&mut self, lost: Vec<Lost>, partition: PartitionId, outbox: &mut Outbox) {
+        outbox.record_lost(partition, lost.clone());
+        self.lost = lost;
+    }
+
+    pub fn has_lost(&self) -> bool {
+        !self.lost.is_empty()
     }
 
     /// Once the state is the one just before the lost writes, records the fingerprints of their keys, so that
     /// they are not replayed over later changes.
-    pub(super) fn fingerprint_lost(&mut self, now: Now, outbox: &mut Outbox) {
-        let first = self.pending_lost.first().map_or(0, |lost| lost.index);
-        if self.applied + 1 != first || self.applied < self.exact_at {
-            if self.applied + 1 > first {
-                self.pending_lost.clear();
+    pub fn fingerprint_lost(
+        &mut self,
+        state: &StateMachine,
+        partition: PartitionId,
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
+        let first = self.lost.first().map_or(0, |lost| lost.index);
+        if state.applied() + 1 != first || !state.is_exact() {
+            if state.applied() + 1 > first {
+                self.lost.clear();
             }
             return;
         }
-        let view = View::new(&self.table, None, self.clock_ms(now));
-        let mut lost = std::mem::take(&mut self.pending_lost);
+        let view = View::new(state.table(), None, state.clock().at(now));
+        let mut lost = std::mem::take(&mut self.lost);
         for lost in &mut lost {
             let to_watch = |key: Bytes| Watch { fingerprint: consort_data::fingerprint(&key, &view), key };
             lost.before = Some(keys_written(&lost.payload).into_iter().map(to_watch).collect());
         }
-        outbox.record_lost(self.partition, lost);
-    }
-
-    /// Whether the undo log is too large to grow further.
-    pub(super) fn is_undo_log_full(&self) -> bool {
-        let limit = self.raft.group().map_or(u64::MAX, |group| group.policy.max_lag_bytes.saturating_mul(4));
-        self.undo_bytes > limit
-    }
-
-    /// Records the size of the data that a proposed write removes, which the undo log briefly duplicates when
-    /// the write is applied.
-    pub(super) fn record_removed_bytes(&mut self, index: u64, mutation: &Mutation) {
-        let policy = self.raft.group().map(|group| &group.policy);
-        let is_ahead = |policy: &&PrimaryReplica| policy.acknowledgement != Acknowledgement::Sync;
-        // A table within the limit can be removed entirely without exceeding it.
-        if let Some(policy) = policy.filter(is_ahead)
-            && self.table.bytes() > policy.max_lag_bytes
-        {
-            let bytes = self.table.displaced_bytes(mutation);
-            self.pending.record_displaced(index, bytes);
-        }
-    }
-
-    /// Whether a write must wait until earlier ones are applied or held by the in-sync members.
-    pub(super) fn must_delay_writes(&self, now: Now) -> bool {
-        let limit = || self.raft.group().map_or(u64::MAX, |group| group.policy.max_lag_bytes);
-        let removed_bytes = self.pending.displaced_bytes();
-        if removed_bytes > 0 && removed_bytes > limit() {
-            return true;
-        }
-        let is_far_ahead = self.is_undo_log_full()
-            || matches!(self.raft.may_acknowledge(), Err(ProposeRefused::Lagging { .. }));
-        // A single large value or a flush can exceed the limit, so wait unless the members are stuck.
-        is_far_ahead && self.raft.lag().since.is_none_or(|since| now.time < since + LAG_GRACE_PERIOD)
-    }
-
-    /// Reports to the oracles that this entry is permanently applied.
-    pub(super) fn announce(&self, index: u64, term: u64, hash: u64, outbox: &mut Outbox) {
-        if self.options.announce_applied {
-            outbox.event(Event::Applied { partition: self.partition, index, term, hash });
-        }
+        outbox.record_lost(partition, lost);
     }
 }

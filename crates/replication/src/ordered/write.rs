@@ -1,5 +1,7 @@
 //! The leader's write path: prepare a write, propose it and track its reply.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use consort_core::{Now, Time, Watch, planted};
 use consort_data::events::KeyspaceEvent;
@@ -8,9 +10,11 @@ use consort_raft::ProposeRefused;
 use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 
+use super::acks::check_ack_level;
+use super::proposals::Proposal;
 use super::read::PendingRead;
 use super::{Replica, TOKEN_BYTES};
-use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};
+use crate::contract::outbox::{Outbox, Work, is_read_only};
 use crate::contract::wire::call::{decode_value, encode_value};
 use crate::model::consistency::SessionPosition;
 use crate::model::payload::Payload;
@@ -19,20 +23,9 @@ use crate::model::request::{Call, Reply};
 
 const DISK_FULL: &str = "DISKFULL the disk of the partition's leader is full, nothing was written";
 
-/// A write that is in the log but whose outcome is not decided.
-#[derive(Debug)]
-pub(crate) struct Proposal {
-    pub index: u64,
-    pub term: u64,
-    /// `None` if no client is waiting.
-    pub requester: Option<Requester>,
-    pub deadline: Time,
-    pub reply: Value,
-    /// The acknowledgement level that the client requested, if any.
-    pub ack_level: Option<Acknowledgement>,
-    /// Keyspace events to emit once the write is stable.
-    pub events: Vec<KeyspaceEvent>,
-}
+/// How long in-sync members may lag before waiting writes are refused. Shorter than the request timeout, so
+/// that clients get the reason.
+const LAG_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 impl Replica {
     /// Handles a write.
@@ -61,7 +54,7 @@ impl Replica {
             outbox.answers.push((work.requester, Reply::Refused(text)));
             return None;
         }
-        if let Some(reply) = self.tokens.reply(token) {
+        if let Some(reply) = self.state.tokens().reply(token) {
             match known_reply(reply) {
                 // A new primary may have inherited the write with too few copies.
                 Reply::Done(_) if self.raft.may_acknowledge().is_err() => {
@@ -78,10 +71,8 @@ impl Replica {
             }
             return None;
         }
-        if let Some(&index) = self.pending_tokens.get(token) {
-            let position = self.proposals.partition_point(|proposal| proposal.index < index);
-            let reply = self.proposals[position].reply.clone();
-            self.wait_applied(PendingRead::for_proposal(work, reply, index));
+        if let Some(proposal) = self.proposals.with_token(token) {
+            self.reads.wait_applied(PendingRead::for_proposal(work, proposal.reply.clone(), proposal.index));
             return None;
         }
         Some(work)
@@ -94,9 +85,29 @@ impl Replica {
             return outbox.answers.push((work.requester, Reply::Done(reply)));
         };
         // A member that holds everything applied here also holds that write.
-        let held = (self.applied, self.applied_term);
-        self.answer_write(held, Some(ack_level), (work.requester, work.deadline), reply, outbox);
+        let held = (self.state.applied(), self.state.applied_term());
+        self.acks.answer_write(
+            held,
+            Some(ack_level),
+            (work.requester, work.deadline),
+            reply,
+            &self.raft,
+            outbox,
+        );
         self.raft.request_sync();
+    }
+
+    /// Whether a write must wait until earlier ones are applied or held by the in-sync members.
+    pub(super) fn must_delay_writes(&self, now: Now) -> bool {
+        let limit = || self.raft.group().map_or(u64::MAX, |group| group.policy.max_lag_bytes);
+        let removed_bytes = self.proposals.pending().displaced_bytes();
+        if removed_bytes > 0 && removed_bytes > limit() {
+            return true;
+        }
+        let is_far_ahead = self.undo.is_full(&self.raft)
+            || matches!(self.raft.may_acknowledge(), Err(ProposeRefused::Lagging { .. }));
+        // A single large value or a flush can exceed the limit, so wait unless the members are stuck.
+        is_far_ahead && self.raft.lag().since.is_none_or(|since| now.time < since + LAG_GRACE_PERIOD)
     }
 
     /// The error to return if no write can be accepted now.
@@ -104,12 +115,12 @@ impl Replica {
         if self.disk_full {
             return Some(DISK_FULL.into());
         }
-        if self.is_undo_log_full() {
+        if self.undo.is_full(&self.raft) {
             let text = "NOREPLICAS the replicas in sync are behind and do not catch up, and the undo log for a \
                  failover has reached its memory limit; nothing was written";
             return Some(text.into());
         }
-        self.check_ack_level(ack_level?)
+        check_ack_level(&self.raft, ack_level?)
     }
 
     fn prepare_and_propose(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
@@ -120,7 +131,7 @@ impl Replica {
         let mut stamp = self.stamp(now);
         let mut prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
         if let Some(deleted) = prepared.mutation.as_ref().filter(|_| only_looks && !self.may_delete()) {
-            // As in `look_at`.
+            // As in `evaluate_at`.
             let keys = deleted.operations().filter_map(Result::ok).filter_map(|operation| operation.key());
             stamp.time_ms = self.time_before_expiry(keys);
             prepared = self.prepare(&work.call, &stamp, &outbox.locations, now);
@@ -131,7 +142,7 @@ impl Replica {
         };
         if prepared.mutation.is_none() && token.is_none() {
             // Nothing changes, so nothing is logged, but the reply must be confirmed like a read.
-            let min_index = if self.pending.is_empty() { 0 } else { self.raft.last_index() };
+            let min_index = if self.proposals.pending().is_empty() { 0 } else { self.raft.last_index() };
             return self.confirm(work, prepared.reply, min_index, now, outbox);
         }
         self.propose(work, prepared, token, stamp.time_ms, now, outbox);
@@ -139,8 +150,8 @@ impl Replica {
 
     fn prepare(&self, call: &Call, stamp: &Stamp, placement: &Placement, now: Now) -> Prepared {
         let locations = self.conservative_locations(placement);
-        let mut view = View::new(&self.table, Some(&self.pending), stamp.time_ms);
-        (view.ahead_ms, view.locator) = (self.clock.ahead_ms(now), &locations);
+        let mut view = View::new(self.state.table(), Some(self.proposals.pending()), stamp.time_ms);
+        (view.ahead_ms, view.locator) = (self.state.clock().ahead_ms(now), &locations);
         match call {
             Call::Command { command, arguments, .. } => {
                 consort_data::prepare(command, arguments, &view, stamp)
@@ -194,7 +205,7 @@ impl Replica {
     ) {
         let token_and_reply = token.clone().map(|token| (token, encode_value(&reply)));
         let payload = Payload { time_ms, token: token_and_reply, mutation, split_record: None };
-        let (bytes, mutation) = payload.encode_into(&mut self.payloads);
+        let (bytes, mutation) = self.proposals.encode(&payload);
         if bytes.len() > self.options.max_payload_bytes {
             let limit = self.options.max_payload_bytes;
             let text = format!(
@@ -210,16 +221,16 @@ impl Replica {
                     self.record_proposed(index, mutation);
                 }
                 if let Some(token) = token {
-                    self.pending_tokens.insert(token, index);
+                    self.proposals.record_token(token, index);
                 }
                 // Later entries must not be prepared with an earlier time than this one.
-                self.clock.observe(time_ms, now.time);
+                self.state.observe(time_ms, now.time);
                 let (requester, deadline, ack_level) =
                     (Some(work.requester), work.deadline, work.options.ack_level);
                 if ack_level.is_some() {
                     self.raft.request_sync();
                 }
-                self.proposals.push_back(Proposal {
+                self.proposals.push(Proposal {
                     index,
                     term: self.raft.term(),
                     requester,
@@ -254,16 +265,16 @@ impl Replica {
     /// Proposes a mutation that no client requested (expiry). A refusal is ignored.
     pub(super) fn propose_own(&mut self, mutation: Mutation, now: Now) {
         let time_ms = self.clock_ms(now);
-        self.clock.observe(time_ms, now.time);
+        self.state.observe(time_ms, now.time);
         let events = self.expiry_events(&mutation);
         let payload = Payload { time_ms, token: None, mutation: Some(mutation), split_record: None };
-        let (bytes, mutation) = payload.encode_into(&mut self.payloads);
+        let (bytes, mutation) = self.proposals.encode(&payload);
         if let Ok(index) = self.raft.propose(bytes, now.time)
             && let Some(mutation) = &mutation
         {
             self.record_proposed(index, mutation);
             if !events.is_empty() {
-                self.proposals.push_back(Proposal {
+                self.proposals.push(Proposal {
                     index,
                     term: self.raft.term(),
                     requester: None,
@@ -284,9 +295,8 @@ impl Replica {
 
     /// Records a proposed mutation, so that later writes are prepared on top of it.
     fn record_proposed(&mut self, index: u64, mutation: &Mutation) {
-        self.pending.record(index, mutation);
+        self.proposals.record_mutation(index, mutation, self.state.table(), self.raft.group());
         self.watched.record(index, mutation);
-        self.record_removed_bytes(index, mutation);
     }
 
     /// Whether deletions of expired keys can be proposed.
@@ -299,17 +309,18 @@ impl Replica {
         const MAX_EXPIRY_BATCH: usize = 512;
         let clock_ms = self.clock_ms(now);
         if planted!(self.options.raft, consort_raft::Bug::ExpiryByFollower) && !self.raft.is_leader() {
-            let expired = self.table.expired(now.wall_ms, MAX_EXPIRY_BATCH);
+            let expired = self.state.table().expired(now.wall_ms, MAX_EXPIRY_BATCH);
             if let Some(mutation) = (consort_data::Answer { reply: Value::Null, expired }).expire() {
-                self.table.apply(&mutation).expect("a locally built mutation is well formed");
+                self.state.apply(&mutation, None).expect("a locally built mutation is well formed");
             }
         }
-        let is_due = self.may_delete() && self.table.next_expiry_ms().is_some_and(|at| at <= clock_ms);
+        let is_due =
+            self.may_delete() && self.state.table().next_expiry_ms().is_some_and(|at| at <= clock_ms);
         if !is_due || !self.is_serving() || self.must_delay_writes(now) {
             return;
         }
-        let mut expired = self.table.expired(clock_ms, MAX_EXPIRY_BATCH);
-        expired.retain(|key| self.pending.position_of(key).is_none());
+        let mut expired = self.state.table().expired(clock_ms, MAX_EXPIRY_BATCH);
+        expired.retain(|key| self.proposals.pending().position_of(key).is_none());
         if let Some(mutation) = (consort_data::Answer { reply: Value::Null, expired }).expire() {
             self.propose_own(mutation, now);
         }

@@ -1,0 +1,69 @@
+//! Administrative requests to the leader.
+
+use std::time::Duration;
+
+use consort_core::Now;
+use consort_resp::Value;
+
+use super::Replica;
+use super::blocking::BlockedClient;
+use crate::contract::outbox::{Outbox, Work};
+use crate::model::consistency::SessionPosition;
+use crate::model::request::{Admin, Call, Reply};
+
+impl Replica {
+    /// Handles an administrative request on the leader.
+    pub(super) fn admin(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
+        if !self.raft.is_leader() {
+            return outbox.redirected.push((self.partition, work, self.raft.leader()));
+        }
+        match &work.call {
+            Call::Admin(Admin::Wait { term, copies, milliseconds, durably }) => {
+                let wait = (*term, *copies, *milliseconds, *durably);
+                self.acks.wait_for_copies(work.requester, wait, &mut self.raft, now.time, outbox);
+            }
+            Call::Admin(Admin::Await { kind, keys, known, waited_ms, milliseconds }) => {
+                let [waited, left] = [*waited_ms, *milliseconds].map(|ms| Duration::from_millis(ms.into()));
+                let client = BlockedClient {
+                    kind: *kind,
+                    keys: keys.clone(),
+                    stream_positions: known.clone(),
+                    requester: work.requester,
+                    until: now.time + left,
+                };
+                self.blocked.block(
+                    client,
+                    waited,
+                    self.state.table(),
+                    self.proposals.pending(),
+                    now.time,
+                    outbox,
+                );
+            }
+            Call::Admin(Admin::Transfer { to }) => {
+                let reply = match self.raft.transfer(*to, now.time) {
+                    Ok(()) => Reply::Done(Value::OK),
+                    Err(error) => {
+                        Reply::Refused(format!("ERR cannot transfer leadership to that node: {error:?}"))
+                    }
+                };
+                outbox.answers.push((work.requester, reply));
+            }
+            Call::Admin(Admin::SessionPosition) => {
+                // A replica that has applied an entry of this term holds everything acknowledged in earlier
+                // terms.
+                let position = SessionPosition::Log { term: self.raft.term(), index: self.raft.commit() };
+                self.confirm(work, Value::Bulk(position.encode()), 0, now, outbox);
+            }
+            Call::Admin(Admin::Export(_)) if !self.is_serving() => {
+                let text = "TRYAGAIN the leader is new or is transferring leadership, nothing was done";
+                outbox.answers.push((work.requester, Reply::Refused(text.into())));
+            }
+            Call::Admin(Admin::Export(request)) => {
+                let answer = self.export(request, now);
+                self.confirm(work, Value::Bulk(answer.encode()), 0, now, outbox);
+            }
+            _ => unreachable!("not an admin command for a leader"),
+        }
+    }
+}

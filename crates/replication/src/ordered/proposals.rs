@@ -1,0 +1,140 @@
+//! The writes that this replica has proposed and whose outcome is not decided.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::{Bytes, BytesMut};
+use consort_core::Time;
+use consort_data::events::KeyspaceEvent;
+use consort_data::{Mutation, Pending, Table};
+use consort_raft::group::{Acknowledgement, Group, PrimaryReplica};
+use consort_resp::Value;
+
+use crate::contract::outbox::{Outbox, Requester};
+use crate::model::payload::Payload;
+use crate::model::request::Reply;
+
+#[derive(Debug)]
+pub(super) struct Proposal {
+    pub index: u64,
+    pub term: u64,
+    /// `None` if no client is waiting.
+    pub requester: Option<Requester>,
+    pub deadline: Time,
+    pub reply: Value,
+    /// The acknowledgement level that the client requested, if any.
+    pub ack_level: Option<Acknowledgement>,
+    /// Keyspace events to emit once the write is stable.
+    pub events: Vec<KeyspaceEvent>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Proposals {
+    /// In log order. They outlive leadership: the outcome is known once an entry at the same index is
+    /// applied.
+    queue: VecDeque<Proposal>,
+    /// Their mutations, on top of which later writes are prepared (leader only).
+    pending: Pending,
+    /// Their idempotency tokens, each with its index (leader only).
+    tokens: BTreeMap<Bytes, u64>,
+    /// The shared buffer that new payloads are encoded into.
+    buffer: BytesMut,
+}
+
+impl Proposals {
+    pub fn pending(&self) -> &Pending {
+        &self.pending
+    }
+
+    pub fn last_index(&self) -> Option<u64> {
+        self.queue.back().map(|proposal| proposal.index)
+    }
+
+    /// See [`Payload::encode_into`].
+    pub fn encode(&mut self, payload: &Payload) -> (Bytes, Option<Mutation>) {
+        payload.encode_into(&mut self.buffer)
+    }
+
+    /// Records a proposed mutation, and the size of the data that it removes, which a primary's undo log
+    /// briefly duplicates.
+    pub fn record_mutation(&mut self, index: u64, mutation: &Mutation, table: &Table, group: Option<&Group>) {
+        self.pending.record(index, mutation);
+        let is_ahead = |policy: &&PrimaryReplica| policy.acknowledgement != Acknowledgement::Sync;
+        // A table within the limit can be removed entirely without exceeding it.
+        if let Some(policy) = group.map(|group| &group.policy).filter(is_ahead)
+            && table.bytes() > policy.max_lag_bytes
+        {
+            self.pending.record_displaced(index, table.displaced_bytes(mutation));
+        }
+    }
+
+    pub fn record_token(&mut self, token: Bytes, index: u64) {
+        self.tokens.insert(token, index);
+    }
+
+    pub fn forget_token(&mut self, token: &Bytes) {
+        self.tokens.remove(token);
+    }
+
+    pub fn with_token(&self, token: &Bytes) -> Option<&Proposal> {
+        let index = *self.tokens.get(token)?;
+        Some(&self.queue[self.queue.partition_point(|proposal| proposal.index < index)])
+    }
+
+    pub fn push(&mut self, proposal: Proposal) {
+        self.queue.push_back(proposal);
+    }
+
+    /// Decides the proposals up to `index`, where an entry of `term` is now applied: passes that entry's
+    /// proposal to `done` and refuses the others. `leads` is whether this replica leads `term`.
+    pub fn resolve(
+        &mut self,
+        (index, term): (u64, u64),
+        leads: bool,
+        outbox: &mut Outbox,
+        mut done: impl FnMut(Proposal, &mut Outbox),
+    ) {
+        self.pending.applied(index);
+        // Once an entry of this leader's term is committed, earlier terms' proposals that do not precede it
+        // were truncated and can never commit. Terms increase along the queue, so they are at the front.
+        while let Some(proposal) =
+            self.queue.pop_front_if(|proposal| proposal.index <= index || (leads && proposal.term < term))
+        {
+            if (proposal.index, proposal.term) == (index, term) {
+                done(proposal, outbox);
+            } else if let Some(requester) = proposal.requester {
+                outbox.answers.push((requester, leader_changed()));
+            }
+        }
+    }
+
+    /// The proposals remain, but no more writes are prepared on top of them.
+    pub fn step_down(&mut self) {
+        self.pending.clear();
+        self.tokens.clear();
+    }
+
+    /// Answers the proposals up to `index`, whose outcome this replica will never learn.
+    pub fn abandon(&mut self, index: u64, reason: &str, outbox: &mut Outbox) {
+        self.pending.clear();
+        let count = self.queue.partition_point(|proposal| proposal.index <= index);
+        for requester in self.queue.drain(..count).filter_map(|proposal| proposal.requester) {
+            outbox.answers.push((requester, Reply::Unknown(reason.into())));
+        }
+    }
+
+    /// Answers the clients whose deadline has passed. Returns true if others are still waiting.
+    pub fn time_out(&mut self, now: Time, outbox: &mut Outbox) -> bool {
+        for proposal in self.queue.iter_mut().filter(|proposal| proposal.deadline <= now) {
+            if let Some(requester) = proposal.requester.take() {
+                let text = "the write was proposed but not committed in time: it may or may not happen";
+                outbox.answers.push((requester, Reply::Unknown(text.into())));
+            }
+        }
+        self.queue.iter().any(|proposal| proposal.requester.is_some())
+    }
+}
+
+fn leader_changed() -> Reply {
+    let text = "TRYAGAIN the leader changed before the write was committed: it did not happen and never will";
+    Reply::Refused(text.into())
+}

@@ -1,0 +1,255 @@
+//! The replicated state machine: the state after the last applied entry, and its recovery at startup.
+//!
+//! It changes only by applying or undoing an entry, or by installing a snapshot.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use consort_core::{CommandClock, EntryKind, PartitionId, Time};
+use consort_data::slot::SLOTS;
+use consort_data::table::{Hint, Malformed};
+use consort_data::{Inverse, Mutation, Table};
+use consort_raft::{HardState, Initial, SnapshotMeta};
+
+use super::apply::{ENTRY_OVERHEAD_BYTES, hash_of};
+use super::idempotency::Tokens;
+use super::snapshot::Trailer;
+use super::split::SplitState;
+use crate::contract::event::Event;
+use crate::contract::options::Options;
+use crate::contract::outbox::Outbox;
+use crate::contract::recovered::{Recovered, SnapshotContent};
+use crate::model::payload::PayloadRef;
+use crate::model::placement::PartitionPlacement;
+
+#[derive(Debug)]
+pub(super) struct StateMachine {
+    table: Table,
+    applied: u64,
+    applied_term: u64,
+    /// The state is exact only from this index on, because the loaded snapshot was taken during writes.
+    exact_at: u64,
+    /// Timestamps never fall below the latest one in the log.
+    clock: CommandClock,
+    tokens: Tokens,
+    split: SplitState,
+    /// The slots according to the catalogue. The log overrides them once a split involves the partition.
+    slots: Option<(u16, u16)>,
+}
+
+impl StateMachine {
+    /// Builds the state and Raft's initial state from storage. If a received snapshot became durable before
+    /// the log was reset, Raft resets the log.
+    ///
+    /// # Panics
+    /// If the snapshot's trailer or the hard state cannot be decoded (their checksums were valid, so a newer
+    /// version wrote them), or if entries are missing between the snapshot and the log.
+    pub fn recover(
+        recovered: Recovered,
+        placement: Option<&PartitionPlacement>,
+        now: Time,
+    ) -> (StateMachine, Initial) {
+        let partition = recovered.partition;
+        let hard_state = recovered.state.as_ref().map(|state| match HardState::decode(state) {
+            Some(hard_state) => hard_state,
+            None => panic!("the state record of partition {} was written by another version", partition.0),
+        });
+        let hard_state = hard_state.unwrap_or_default();
+        let mut initial = Initial { hard_state, entries: recovered.entries, ..Initial::default() };
+        let slots = placement.map(|placement| (placement.first_slot, placement.last_slot));
+        let mut state = StateMachine {
+            table: empty_table(slots),
+            applied: 0,
+            applied_term: 0,
+            exact_at: 0,
+            clock: CommandClock::after(0, now),
+            tokens: Tokens::default(),
+            split: SplitState::default(),
+            slots,
+        };
+        match recovered.snapshot {
+            Some((_, SnapshotContent::Merged(_))) => {
+                panic!("partition {} has a snapshot of another strategy", partition.0)
+            }
+            Some((trailer, SnapshotContent::Table(table))) => {
+                let Some(trailer) = Trailer::decode(trailer) else {
+                    panic!("the snapshot of partition {} was written by another version", partition.0);
+                };
+                (initial.applied, initial.snapshot) = (trailer.meta.index, trailer.meta.clone());
+                state.clock = CommandClock::after(trailer.last_stamp_ms, now);
+                state.install(table, trailer);
+            }
+            None if initial.hard_state.unadmitted => {}
+            None => {
+                let voters = &mut initial.snapshot.membership.voters;
+                voters.extend(placement.iter().flat_map(|placement| &placement.replicas));
+                voters.sort_unstable();
+            }
+        }
+        assert!(
+            recovered.log_start <= state.applied,
+            "partition {}: entries {} to {} are in no log and no snapshot",
+            partition.0,
+            state.applied + 1,
+            recovered.log_start
+        );
+        (state, initial)
+    }
+
+    /// Fast replay at startup: applies the committed entries as one batch, if there are enough to be worth
+    /// it, and returns their size. No request is waiting and nothing can be rolled back yet, so the entries
+    /// are read once, in place. Replay stops at a split; the replica applies it and the rest as usual.
+    ///
+    /// # Panics
+    /// If an entry holds a malformed mutation, since continuing would let replicas diverge.
+    pub fn replay(
+        &mut self,
+        initial: &mut Initial,
+        partition: PartitionId,
+        options: &Options,
+        now: Time,
+        outbox: &mut Outbox,
+    ) -> u64 {
+        let committed = initial.committed();
+        let count = committed.end - committed.start;
+        if count < options.replay_from {
+            return 0;
+        }
+        let (mut last_stamp_ms, mut log_bytes) = (self.clock.latest_ms(), 0);
+        let StateMachine { table, tokens, applied, applied_term, .. } = self;
+        let mutations = initial.entries.slices(committed).map_while(|(run, payload)| {
+            let parts = match run.kind {
+                EntryKind::Normal => PayloadRef::parse(payload)?,
+                _ => PayloadRef::default(),
+            };
+            (*applied, *applied_term) = (*applied + 1, run.term);
+            log_bytes += payload.len() as u64 + ENTRY_OVERHEAD_BYTES;
+            last_stamp_ms = parts.time_ms.max(last_stamp_ms);
+            if let Some((token, reply)) = parts.token {
+                tokens.insert(token, reply, parts.time_ms, options.token_retention_ms, options.token_limit);
+            }
+            if options.announce_applied {
+                let (index, term) = (*applied, run.term);
+                outbox.event(Event::Applied { partition, index, term, hash: hash_of(term, payload) });
+            }
+            Some(parts.mutation)
+        });
+        if let Err(malformed) = table.apply_all(mutations.flatten(), count as usize) {
+            panic!("entry {applied} of partition {} is not a mutation: {}", partition.0, malformed.0);
+        }
+        initial.applied = self.applied;
+        self.clock = CommandClock::after(last_stamp_ms, now);
+        log_bytes
+    }
+
+    pub fn table(&self) -> &Table {
+        &self.table
+    }
+
+    pub fn applied(&self) -> u64 {
+        self.applied
+    }
+
+    pub fn applied_term(&self) -> u64 {
+        self.applied_term
+    }
+
+    pub fn exact_at(&self) -> u64 {
+        self.exact_at
+    }
+
+    pub fn clock(&self) -> &CommandClock {
+        &self.clock
+    }
+
+    pub fn tokens(&self) -> &Tokens {
+        &self.tokens
+    }
+
+    pub fn split(&self) -> &SplitState {
+        &self.split
+    }
+
+    /// Whether the state has caught up with a snapshot taken during writes.
+    pub fn is_exact(&self) -> bool {
+        self.applied >= self.exact_at
+    }
+
+    /// The last index whose effects the table may include.
+    pub fn last_effect(&self) -> u64 {
+        self.applied.max(self.exact_at)
+    }
+
+    /// The first and last slot of the partition.
+    pub fn slots(&self) -> (u16, u16) {
+        self.split.slots.or(self.slots).unwrap_or((0, SLOTS - 1))
+    }
+
+    /// Sets the slots according to the catalogue.
+    pub fn assign_slots(&mut self, slots: Option<(u16, u16)>) {
+        self.slots = slots;
+        if let (Some((first, last)), true) = (slots, self.split == SplitState::default()) {
+            self.table.set_slots(first, last);
+        }
+    }
+
+    /// A table to load a snapshot into.
+    pub fn empty_table(&self) -> Table {
+        empty_table(self.slots)
+    }
+
+    /// Keeps later commands from seeing a time before `time_ms`, even if the node's clock goes back.
+    pub fn observe(&mut self, time_ms: u64, now: Time) {
+        self.clock.observe(time_ms, now);
+    }
+
+    pub fn apply(&mut self, mutation: &Mutation, hint: Option<Hint>) -> Result<(), Malformed> {
+        self.table.apply_with(mutation, hint)
+    }
+
+    pub fn record_token(&mut self, token: &[u8], reply: &[u8], time_ms: u64, options: &Options) {
+        self.tokens.insert(token, reply, time_ms, options.token_retention_ms, options.token_limit);
+    }
+
+    /// Marks the entry at `index` as applied.
+    pub fn advance(&mut self, index: u64, term: u64) {
+        (self.applied, self.applied_term) = (index, term);
+    }
+
+    /// Undoes the last applied entry.
+    pub fn undo(&mut self, inverse: &Inverse, token: Option<&Bytes>, previous_term: u64) {
+        self.table.undo(inverse);
+        if let Some(token) = token {
+            self.tokens.remove(token);
+        }
+        (self.applied, self.applied_term) = (self.applied - 1, previous_term);
+    }
+
+    /// Applies a split, and returns the keys from `first_slot` on.
+    pub fn split_off(&mut self, first_slot: u16, split: SplitState) -> Table {
+        let upper = self.table.split_off(first_slot);
+        split.narrow(&mut self.table);
+        self.split = split;
+        upper
+    }
+
+    pub fn settle_split(&mut self) {
+        self.split.unsettled = false;
+    }
+
+    /// Replaces the state with a snapshot's. The clock is left to the caller.
+    pub fn install(&mut self, table: Table, Trailer { meta, split_state, tokens, .. }: Trailer) {
+        (self.table, self.split, self.tokens) = (table, split_state, tokens);
+        self.split.narrow(&mut self.table);
+        (self.applied, self.applied_term, self.exact_at) = (meta.index, meta.term, meta.exact_at);
+    }
+
+    /// Encodes a snapshot's trailer, omitting the tokens in `without`.
+    pub fn encode_trailer(&self, meta: &SnapshotMeta, without: &BTreeSet<&Bytes>) -> Bytes {
+        Trailer::encode(meta, &self.split, self.clock.latest_ms(), (&self.tokens, without))
+    }
+}
+
+fn empty_table(slots: Option<(u16, u16)>) -> Table {
+    slots.map_or_else(Table::new, |(first, last)| Table::with_slots(first, last))
+}
