@@ -23,6 +23,7 @@ mod controller;
 mod copies;
 mod explain;
 mod failover;
+mod keyspaces;
 mod libraries;
 pub mod plan;
 mod read_replicas;

@@ -1,7 +1,8 @@
 //! The contract between a shard and its worker, which is a server thread or the simulator.
 //!
 //! ```text
-//! Input  : Request | Message | Persisted | Fetched | SnapshotWritten | SnapshotFailed | Disk | Placement | Wake
+//! Input  : Request | Message | Persisted | Written | Fetched | SnapshotWritten | SnapshotFailed
+//!        | Disk | PeerLost | Placement | AppliedEpoch | Wake
 //! Output : Send | Persist | Fetch | Snapshot | Reply | Event
 //! ```
 //!

@@ -12,10 +12,11 @@ use consort_raft::group::{Acknowledgement, Reconfiguration, ReconfigurationReque
 use consort_resp::Value;
 
 use super::*;
+use crate::model::consistency::SessionPosition;
 use crate::model::replica_set::{
     Conflict, Counters, Leaderless, Level, Quorum, ReplicaSet, ReplicaSetMember,
 };
-use crate::model::request::{Call, RequestId, RequestOptions};
+use crate::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 
 mod clocks;
 

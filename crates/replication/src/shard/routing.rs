@@ -1,0 +1,215 @@
+//! Routes requests and emits their replies.
+//!
+//! A request goes to the local replica, if there is one. If that cannot serve it, for example because it is
+//! not the leader, the request is forwarded or waits until a node can.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use consort_core::{NodeId, Now, PartitionId};
+
+use super::replica::Replica;
+use super::{Shard, forward};
+use crate::contract::Output;
+use crate::contract::outbox::{Requester, Work, is_read};
+use crate::model::consistency::{Consistency, SessionPosition};
+use crate::model::placement::Family;
+use crate::model::request::{Reply, Request};
+
+impl Shard {
+    pub(super) fn on_request(&mut self, request: Request, now: Now) {
+        let Request {
+            id,
+            connection,
+            partition,
+            partition_count,
+            keyspaces,
+            call,
+            options,
+            deadline,
+            ordered,
+        } = request;
+        let arrival = self.next_arrival();
+        let request_options = options.map(|options| *options).unwrap_or_default();
+        if let Some(refusal) = self.consistency_refusal(partition, &call, &request_options) {
+            let reply = Reply::Refused(refusal.into());
+            return self.outbox.answers.push((Requester::Local { id, position_group: None }, reply));
+        }
+        let deadline = match request_options.consistency {
+            Some(Consistency::Bounded(bound)) if is_read(&call) => {
+                deadline.min(now.time + Duration::from_millis(u64::from(bound)))
+            }
+            _ => self.effective_deadline(partition, deadline, now.time),
+        };
+        let requester =
+            Requester::Local { id, position_group: request_options.wants_position.then_some(partition) };
+        let work = Work {
+            requester,
+            connection,
+            call,
+            options: request_options,
+            deadline,
+            ordered,
+            partition_count,
+            keyspace_count: keyspaces,
+            arrival,
+        };
+        self.dispatch(partition, work, now);
+    }
+
+    pub(super) fn next_arrival(&mut self) -> u64 {
+        self.arrivals += 1;
+        self.arrivals
+    }
+
+    /// Routes a request to the local replica or to a node that has one.
+    pub(super) fn dispatch(&mut self, partition: PartitionId, work: Work, now: Now) {
+        if let Some(node) = Shard::target_node(&work.call) {
+            return self.on_request_for_node(partition, work, node, now);
+        }
+        if work.weak_level().is_some()
+            && let Some(to) = self.forwards.flow(partition, work.connection)
+        {
+            // A reply from another replica could be older than those of the connection's pending requests.
+            return match to {
+                Some(to) => self.outbox.redirected.push((partition, work, Some(to))),
+                None => self.forwards.wait(partition, work, now.time),
+            };
+        }
+        let replica = self.replicas.get(partition);
+        // Usually the connection has nothing forwarded, which takes one lookup to establish.
+        if self.forwards.must_wait(partition, work.connection, None)
+            && (self.forwards.has_waiting(partition, work.connection) || replica.is_some_and(Replica::leads))
+        {
+            return self.forwards.wait(partition, work, now.time);
+        }
+        if replica.is_some_and(|replica| replica.accepts_requests(self.options.node)) {
+            return self.serve(partition, work, now);
+        }
+        if let Some(family) = self.placement.family(partition) {
+            let to = match work.weak_level() {
+                // Had others been in flight it would have followed them, so an ordered read here has waited.
+                Some(_) => self.pick_for_weak_read(partition, work.ordered, now),
+                None if family == Family::Merged => self.pick_merged_replica(partition, work.connection, now),
+                None => self.pick_member(partition),
+            };
+            return self.outbox.redirected.push((partition, work, to));
+        }
+        // Keyspace numbers are sequential and never reused.
+        if (1..=self.placement.keyspaces_numbered).contains(&partition.keyspace()) {
+            let text = "TRYAGAIN the keyspace was dropped meanwhile, nothing was done";
+            return self.outbox.answers.push((work.requester, Reply::Refused(text.into())));
+        }
+        if work.partition_count > self.placement.partition_count() || !partition.is_raft() {
+            // Another shard of this node has a newer catalogue.
+            return self.forwards.wait(partition, work, now.time);
+        }
+        let text = format!("ERR there is no partition {}", partition.0);
+        self.outbox.answers.push((work.requester, Reply::Refused(text)));
+    }
+
+    fn serve(&mut self, partition: PartitionId, work: Work, now: Now) {
+        let Some(work) = self.check_keyspace_routing(partition, work) else { return };
+        self.with(partition, |replica, outbox| replica.handle(work, now, outbox));
+    }
+
+    /// Sends a request that the local replica could not serve to the leader, if one is known.
+    fn send_to_leader(&mut self, partition: PartitionId, work: Work, leader: Option<NodeId>, now: Now) {
+        if work.requester == Requester::Internal {
+            return;
+        }
+        if let Requester::Remote { node, incarnation, sequence, generation, .. } = work.requester {
+            self.peers.record_bounce(node, incarnation, sequence, partition, generation);
+            return forward::answer_not_leader(node, incarnation, sequence, leader, &mut self.outbox);
+        }
+        let work = self.with_local_position(partition, work);
+        match leader {
+            Some(leader) if leader != self.options.node => {
+                let work = self.fenced(partition, work, leader);
+                self.forwards.forward(partition, work, leader, &self.peers, now.time, &mut self.outbox);
+            }
+            _ => self.forwards.wait(partition, work, now.time),
+        }
+    }
+
+    /// Fences a write sent to a node that is not the known primary by attaching the required term. That node
+    /// may be deposed without knowing it: a write acknowledged in its old term could be lost, while `WAIT`
+    /// would count it as one of the new term.
+    fn fenced(&self, partition: PartitionId, mut work: Work, to: NodeId) -> Work {
+        if let Some(group) = self.placement.groups.get(&partition)
+            && group.configuration.primary != to
+            && !is_read(&work.call)
+        {
+            work.options.position = Some(SessionPosition::Log { term: group.configuration.term, index: 0 });
+        }
+        work
+    }
+
+    /// Serves a forwarded request or sends it back. It is never forwarded again.
+    pub(super) fn on_forward(
+        &mut self,
+        partition: PartitionId,
+        requester: Requester,
+        routing: (u64, u32, u32),
+        call: Bytes,
+        now: Now,
+    ) {
+        let Requester::Remote { node, incarnation, sequence, generation, .. } = requester else { return };
+        let arrival = self.next_arrival();
+        let work = forward::decode_forward(requester, partition, routing, call, arrival, now.time);
+        let Some(work) = work else {
+            let text = "ERR the node that leads the partition does not know this command";
+            let reply = Reply::Refused(text.into());
+            return forward::answer(node, (incarnation, sequence), &reply, None, &mut self.outbox);
+        };
+        if let Some(node) = Shard::target_node(&work.call) {
+            return self.on_request_for_node(partition, work, node, now);
+        }
+        if self.peers.was_bounced(node, incarnation, sequence, partition, generation)
+            || !self
+                .replicas
+                .get(partition)
+                .is_some_and(|replica| replica.accepts_requests(self.options.node))
+        {
+            let leader = self.leader(partition);
+            return self.send_to_leader(partition, work, leader, now);
+        }
+        self.serve(partition, work, now);
+    }
+
+    /// Emits replies and reroutes unserved requests, in arrival order.
+    pub(super) fn settle(&mut self, now: Now, outputs: &mut Vec<Output>) {
+        let mut elsewhere = std::mem::take(&mut self.outbox.redirected);
+        elsewhere.sort_by_key(|(_, work, _)| work.arrival);
+        for (partition, work, leader) in elsewhere {
+            self.send_to_leader(partition, work, leader, now);
+        }
+        for (partition, work) in std::mem::take(&mut self.outbox.timed_out) {
+            let text =
+                format!("TIMEOUT {}, nothing was done", self.unavailability_reason(partition, now.time));
+            self.outbox.answers.push((work.requester, work.timeout_reply(&text)));
+        }
+        let mut answers = std::mem::take(&mut self.outbox.answers);
+        for (requester, reply) in answers.drain(..) {
+            match requester {
+                Requester::Internal => {}
+                Requester::Local { id, position_group: tells } => {
+                    let reported = self.outbox.positions.remove(&id);
+                    let seen = tells.filter(|_| matches!(reply, Reply::Done(_))).and_then(|partition| {
+                        Some((partition, reported.or_else(|| self.served_position(partition))?))
+                    });
+                    outputs.push(Output::Reply { id, reply, position: seen });
+                }
+                Requester::Remote { node, incarnation, sequence, position_group: tells, .. } => {
+                    let seen = tells.filter(|_| matches!(reply, Reply::Done(_)));
+                    let seen = seen.and_then(|partition| self.served_position(partition));
+                    forward::answer(node, (incarnation, sequence), &reply, seen, &mut self.outbox);
+                }
+            }
+        }
+        if self.outbox.answers.is_empty() {
+            // Reuse the allocation for the next batch.
+            self.outbox.answers = answers;
+        }
+    }
+}
