@@ -37,8 +37,8 @@ impl PartitionId {
         }
     }
 
-    /// Whether this is the catalogue or a partition that all `raft` keyspaces share, rather than a group of one
-    /// keyspace.
+    /// Whether this is the catalogue or a partition that all `raft` keyspaces share, rather than a group of
+    /// one keyspace.
     pub fn is_raft(self) -> bool {
         self.keyspace() == 0
     }

@@ -12,13 +12,14 @@ use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 
 use super::Shard;
 use super::liveness::Peers;
+use crate::catalogue;
 use crate::catalogue::{Catalogue, Change, ControllerInput, MemberState, Report};
 use crate::contract::event::Event;
 use crate::contract::options::Options;
 use crate::contract::outbox::{Requester, Work};
 use crate::contract::wire::Message;
 use crate::model::request::{Call, RequestOptions};
-use crate::{catalogue, ordered};
+use crate::ordered;
 
 /// How often the controller runs when idle.
 const CONTROLLER_INTERVAL: Duration = Duration::from_millis(250);
@@ -131,7 +132,8 @@ impl Controller {
         options: &Options,
         now: Time,
     ) -> Option<Change> {
-        // A suspicion is repeated every election timeout, which is randomised up to twice the configured value.
+        // A suspicion is repeated every election timeout, which is randomised up to twice the configured
+        // value.
         self.expire_suspicions(options.raft.election_timeout * 3, now);
         let read_load = self.read_load(now);
         let change = catalogue::next_change(&ControllerInput {

@@ -17,9 +17,10 @@ use consort_raft::Deferral;
 use super::Shard;
 use crate::contract::outbox::{Outbox, Work};
 use crate::contract::status::PartitionStatus;
+use crate::merged;
 use crate::merged::leaderless::hints::Hints;
 use crate::model::consistency::SessionPosition;
-use crate::{merged, ordered};
+use crate::ordered;
 
 #[derive(Debug)]
 pub(super) enum Replica {
@@ -32,8 +33,8 @@ pub(super) enum Replica {
 }
 
 impl Replica {
-    /// Whether requests go to this replica rather than to another node. An ordered one must be a member of its
-    /// group: neither removed nor waiting to be added.
+    /// Whether requests go to this replica rather than to another node. An ordered one must be a member of
+    /// its group: neither removed nor waiting to be added.
     pub fn accepts_requests(&self, node: NodeId) -> bool {
         match self {
             Replica::Ordered(replica) => replica.membership().contains(node) && !replica.is_removed(),

@@ -109,7 +109,7 @@ pub async fn token(worker: &Worker, mut history: SessionHistory) -> Reply {
     let deadline = worker.deadline();
     let untracked = std::mem::take(&mut history.untracked);
     for partition in untracked.into_iter().filter(|partition| worker.placement().has(*partition)) {
-        let is_merged = worker.placement().replica_sets.contains_key(&partition);
+        let is_merged = worker.placement().is_merged(partition);
         let reply = loop {
             match worker.request(partition, Call::Admin(Admin::SessionPosition), deadline).await {
                 // Leadership is moving. The query is safe to repeat.

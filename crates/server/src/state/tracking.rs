@@ -293,7 +293,7 @@ pub fn observes(state: &ClusterState, partition: PartitionId) -> bool {
     let is_member = |status: &PartitionStatus| {
         status.leader.is_some() && status.membership().is_some_and(|members| members.contains(state.myself))
     };
-    partition.keyspace() == 0 && state.status(partition).is_some_and(is_member)
+    partition.is_raft() && state.status(partition).is_some_and(is_member)
 }
 
 /// Whether this node observes the changes of all keys with `prefix`.

@@ -232,7 +232,7 @@ impl Frontend {
                 1 => Some(Acknowledgement::SemiSync(1)),
                 _ => None,
             };
-            options.ack_level = ack_level.filter(|_| writes && partition.keyspace() != 0);
+            options.ack_level = ack_level.filter(|_| writes && !partition.is_raft());
             effects.requests.push(Request {
                 id,
                 connection,

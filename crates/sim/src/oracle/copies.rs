@@ -31,7 +31,7 @@ impl Copies {
     /// Records that a node wrote an entry.
     pub fn on_written(&mut self, node: NodeId, partition: PartitionId, entry: &Entry) {
         // A term's first entry is tracked too: a retry may be answered once it is replicated.
-        if partition.keyspace() == 0 {
+        if partition.is_raft() {
             return;
         }
         let copied = self.entries.entry((partition, entry.index, entry.term)).or_insert_with(|| {
@@ -98,7 +98,7 @@ struct Group {
 
 impl RecoveredGroups {
     pub fn new(recovered: &[Recovered]) -> RecoveredGroups {
-        let groups = recovered.iter().filter(|found| found.partition.keyspace() != 0).map(|found| {
+        let groups = recovered.iter().filter(|found| !found.partition.is_raft()).map(|found| {
             let log = found.entries.iter().map(|entry| (entry.index, entry.term));
             let lost = found.lost.iter().map(|lost| (lost.index, lost.term));
             (found.partition, Group { start: found.log_start, entries: log.chain(lost).collect() })

@@ -122,7 +122,7 @@ impl World {
                 }
             }
             ShardEvent::SnapshotInstalled { partition, .. }
-                if self.scenario.merged && partition.keyspace() != 0 =>
+                if self.scenario.merged && !partition.is_raft() =>
             {
                 self.counters.add("merged.state_installed");
             }
@@ -256,13 +256,11 @@ impl World {
         for write in &batch.writes {
             match write {
                 Write::Append { partition, entry } => {
-                    if self.scenario.merged && partition.keyspace() != 0 && partition.hinted_group().is_none()
-                    {
+                    if self.scenario.merged && !partition.is_raft() && partition.hinted_group().is_none() {
                         let result = self.merged.on_logged(*partition, &entry.payload);
                         self.pending_violation = self.pending_violation.take().or(result.err());
                     }
-                    if partition.keyspace() != 0
-                        && (self.scenario.relaxed || self.scenario.has_forced_failover())
+                    if !partition.is_raft() && (self.scenario.relaxed || self.scenario.has_forced_failover())
                     {
                         self.copies.on_written(id, *partition, entry);
                     }

@@ -296,7 +296,7 @@ impl World {
     /// pending.
     pub(super) fn on_snapshot_transfer(&mut self, partition: PartitionId, is_done: bool) {
         let leader = self.leaders.latest(partition).and_then(|id| self.index_of.get(&id).copied());
-        let Some(node) = leader.filter(|_| partition.keyspace() != 0) else { return };
+        let Some(node) = leader.filter(|_| !partition.is_raft()) else { return };
         // Half of the crashes happen at the start of the transfer. This is derived without a random draw, so
         // that existing seeds keep their runs.
         let is_now = |lasts: &mut TrueTime| is_done || (*lasts / MILLISECOND).is_multiple_of(2);

@@ -22,7 +22,7 @@ impl World {
     ) -> Result<(), Violation> {
         let last = self.last_acknowledged.entry(partition).or_default();
         *last = (term, index).max(*last);
-        if partition.keyspace() == 0 {
+        if partition.is_raft() {
             return Ok(());
         }
         if self.scenario.merged {

@@ -103,7 +103,7 @@ impl SessionRouter {
         level.is_none()
             && !self.weak_reads_only
             && placement.reads.is_empty()
-            && !is_merged(placement, partition)
+            && !placement.is_merged(partition)
     }
 
     /// Chooses the options for a command's requests. `in_flight` is whether earlier commands are unanswered.
@@ -130,7 +130,7 @@ impl SessionRouter {
             return None;
         }
         for ((partition, call), options) in calls.iter().zip(&mut options) {
-            let is_merged = is_merged(placement, *partition);
+            let is_merged = placement.is_merged(*partition);
             // Later commands wait for all parts or for none, so if one part must be up to date, the other
             // ordered parts are upgraded too. Otherwise a lagging replica could show a later command's
             // effects.
@@ -162,7 +162,7 @@ impl SessionRouter {
             None | Some(Consistency::Strong) => false,
             Some(Consistency::Eventual) => true,
             Some(Consistency::Session | Consistency::Bounded(_)) => {
-                is_merged(placement, partition) || !self.history.untracked.contains(&partition)
+                placement.is_merged(partition) || !self.history.untracked.contains(&partition)
             }
         }
     }
@@ -222,7 +222,7 @@ impl SessionSettings {
         }
         // A cached value must include all changes that this node has applied, because only later ones are
         // invalidated.
-        let is_cached = self.is_caching && partition.keyspace() == 0;
+        let is_cached = self.is_caching && partition.is_raft();
         let level = self.consistency.or_else(|| keyspace_level(placement, call));
         let level = level.map(|level| if is_cached { Consistency::Strong } else { level });
         let replica_set = placement.replica_sets.get(&partition);
@@ -247,11 +247,6 @@ impl SessionSettings {
             ..RequestOptions::default()
         }
     }
-}
-
-#[inline]
-fn is_merged(placement: &Placement, partition: PartitionId) -> bool {
-    partition.keyspace() != 0 && placement.replica_sets.contains_key(&partition)
 }
 
 /// The read level of the keyspaces of a call's keys. If they differ, returns `Strong`, so that no key is read

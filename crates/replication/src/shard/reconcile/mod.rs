@@ -16,12 +16,13 @@ use consort_raft::group::{Configuration, Group};
 
 use super::replica::Replica;
 use super::{Shard, splits};
+use crate::catalogue;
 use crate::catalogue::Catalogue;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::recovered::Recovered;
 use crate::model::placement::{PartitionPlacement, Placement};
-use crate::{catalogue, ordered};
+use crate::ordered;
 
 /// The most election timeouts that a starting node waits for the current catalogue.
 const CATALOGUE_WAIT_ELECTIONS: u32 = 4;
@@ -62,8 +63,8 @@ impl Reconciler {
         }
     }
 
-    /// Takes the state recovered for a replica that is not open yet, or left by a dropped one. Without either,
-    /// the state is empty.
+    /// Takes the state recovered for a replica that is not open yet, or left by a dropped one. Without
+    /// either, the state is empty.
     pub fn take_recovered(&mut self, partition: PartitionId) -> Recovered {
         self.dropped.remove(&partition).unwrap_or_else(|| Recovered::empty(partition))
     }

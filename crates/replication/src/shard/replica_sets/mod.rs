@@ -8,11 +8,12 @@ use consort_core::{NodeId, Now, PartitionId, Time};
 use super::Shard;
 use super::forward::merge_positions;
 use super::replica::Replica;
+use crate::causal;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Requester, Work};
+use crate::merged;
 use crate::model::consistency::Consistency;
 use crate::model::placement::Placement;
-use crate::{causal, merged};
 
 impl Shard {
     /// Adds the local replica's position to a request that is forwarded because that replica is not serving

@@ -180,7 +180,7 @@ impl Dispatch {
         let Route::Location(location) = route else {
             unreachable!("a blocking command's keys are in one slot")
         };
-        if placement.replica_sets.contains_key(&placement.group_at(location)) {
+        if placement.is_merged(placement.group_at(location)) {
             if blocking.kind == consort_data::Kind::Stream {
                 // Merged keyspaces have no streams, which the command itself reports.
                 return self.route(command, arguments, None);

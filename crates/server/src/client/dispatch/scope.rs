@@ -36,7 +36,7 @@ impl Dispatch {
             "dbsize" | "keys" => all.filter(self.scan_filter(placement)).collect(),
             // Only merged keyspaces have conflicts, and they answer even while other partitions are down.
             "conflicts" => match arguments.get(2).map_or(0, |prefix| placement.keyspace_of(prefix)) {
-                0 => all.filter(|partition| placement.replica_sets.contains_key(partition)).collect(),
+                0 => all.filter(|partition| placement.is_merged(*partition)).collect(),
                 keyspace => all.filter(|partition| partition.keyspace() == keyspace).collect(),
             },
             _ => all.collect(),

@@ -50,7 +50,7 @@ impl Dispatch {
     /// Fails if a `raft` partition cannot provide the session's level.
     fn record_write(&mut self, partition: PartitionId) -> Result<Option<Acknowledgement>, Value> {
         let ack_level = self.session.acknowledgement();
-        if partition.keyspace() != 0 {
+        if !partition.is_raft() {
             // Merged groups have no terms.
             let term =
                 self.worker.placement().groups.get(&partition).map_or(0, |group| group.configuration.term);

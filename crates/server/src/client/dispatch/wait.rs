@@ -142,7 +142,7 @@ impl Dispatch {
         let guaranteed = self.guaranteed_replicas();
         self.collect_positions();
         let placement = self.worker.placement();
-        let position = |group| match placement.replica_sets.contains_key(&group) {
+        let position = |group| match placement.is_merged(group) {
             // The query may reach a different replica than the writes did.
             true => self.session.router.history().positions.get(&group).cloned(),
             false => None,

@@ -109,9 +109,9 @@ impl ClusterState {
 
     /// The status of the local replica.
     pub fn status(&self, partition: PartitionId) -> Option<&PartitionStatus> {
-        match partition.keyspace() {
-            0 => self.partitions.get(partition.0 as usize)?.as_ref(),
-            _ => self.groups.get(&partition),
+        match partition.is_raft() {
+            true => self.partitions.get(partition.0 as usize)?.as_ref(),
+            false => self.groups.get(&partition),
         }
     }
 
@@ -166,7 +166,7 @@ impl ClusterState {
         if let Some(group) = self.placement.groups.get(&partition) {
             return &group.configuration.replicas;
         }
-        if self.placement.replica_sets.contains_key(&partition) {
+        if self.placement.is_merged(partition) {
             return self.status(partition).map_or(&[], PartitionStatus::voters);
         }
         let placed = self.placement.get(partition).map_or(&[][..], |placed| &placed.replicas);
@@ -298,7 +298,7 @@ impl ClusterView {
             state.updated_at = now;
             let mut changed = false;
             for status in statuses {
-                if status.partition.keyspace() != 0 {
+                if !status.partition.is_raft() {
                     state.groups.insert(status.partition, status);
                     continue;
                 }
@@ -358,7 +358,7 @@ impl ClusterView {
     /// Removes the status of a dropped replica.
     pub fn clear_status(&self, partition: PartitionId) {
         self.change(|state| match state.partitions.get_mut(partition.0 as usize) {
-            _ if partition.keyspace() != 0 => {
+            _ if !partition.is_raft() => {
                 state.groups.remove(&partition);
                 false
             }
@@ -397,9 +397,7 @@ impl ClusterView {
                 && state.placement.partitions == placement.partitions
                 && state.placement.read_replicas == placement.read_replicas;
             state.nodes = std::mem::take(&mut nodes);
-            state.groups.retain(|partition, _| {
-                placement.groups.contains_key(partition) || placement.replica_sets.contains_key(partition)
-            });
+            state.groups.retain(|partition, _| placement.has(*partition));
             state.partitions.resize(placement.partitions.len(), None);
             state.placement = placement;
             state.catalogue = Some(catalogue);
